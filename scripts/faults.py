@@ -107,8 +107,8 @@ def spread(seconds: list[float]) -> str:
 
 def _outcome(seed: int, *, places: int, protected: bool, liar: bool, long: bool, notes: bool = False) -> Outcome:
     from swarm.testing.faults.long_schedule import draw_long
+    from swarm.testing.faults.scenario import outcome_of
     from swarm.testing.faults.schedule import draw
-    from swarm.testing.faults.story import outcome_of
 
     if long:
         return outcome_of(draw_long(seed, liar=liar or seed % 3 == 2), notes=notes)
@@ -201,7 +201,7 @@ def _start_worker() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the main process handles Ctrl+C
     quiet_libraries(False)
     _quiet()
-    importlib.import_module("swarm.testing.faults.story")
+    importlib.import_module("swarm.testing.faults.scenario")
     gc.freeze()  # or the collector would visit all objects of torch again and again
 
 

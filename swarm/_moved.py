@@ -86,6 +86,8 @@ _RENAMED = {
     "participant.join_line": "participant.join_command",
     "pipeline.finished": "pipeline.admission",
     "plan_report": "forecast.report",
+    "testing.faults.books": "testing.faults.invariants",
+    "testing.faults.story": "testing.faults.scenario",
     "train.life.address_book": "participant.arrive",
     "train.life.join_line": "participant.join_command",
     "train.life.lazy_text": "participant.text.training_text",

@@ -136,7 +136,7 @@ class RequestHandlers:
         await asyncio.sleep(COMING_S)
         with contextlib.suppress(NetworkError):
             header = {"fragment": proposal.fragment, "id": proposal.id}
-            await self._context.tell(proposal.opener, "coming", header, b"", COMING_S)
+            await self._context.notify(proposal.opener, "coming", header, b"", COMING_S)
 
     async def _take_part(self, fragment: FragmentAverager, invitation: Invitation, link: Link) -> dict[str, Any]:
         proposal, directory, opener = invitation.proposal, self._context.directory, link.peer_id

@@ -1,7 +1,7 @@
-"""A simple interface to the simulated clock, network and peer of faults/, for tests that script a story themselves.
+"""A simple interface to the simulated clock, network and peer of faults/, for tests that script a scenario themselves.
 
 All peers of a `World` know each other, and do nothing until they are started. Minutes of a swarm take a fraction of a
-second, and the same seed gives the same story.
+second, and the same seed gives the same scenario.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ class Peer(peer.Peer):
         world.peers[self.id] = self
 
     async def _live(self) -> None:
-        """The story decides what it does."""
+        """The scenario decides what it does."""
 
     def start(self, *, tokens: int = 100, every_s: float = 0.4) -> None:
         self._tokens, self._every_s = tokens, every_s
@@ -103,7 +103,7 @@ class Peer(peer.Peer):
 
     async def kill(self) -> None:  # type: ignore[override]
         super().kill()
-        await self.averager.stop()  # tasks that the story has started do not belong to the process
+        await self.averager.stop()  # tasks that the scenario has started do not belong to the process
 
     def learn(self, tokens: int, fragment: int = 0) -> None:
         """Take an inner step now."""
@@ -125,7 +125,7 @@ class Peer(peer.Peer):
             await super().notify(*arguments, **options)
 
     def is_responsive(self, peer_id: str) -> bool:
-        """Without regard to heartbeats, which many stories leave out."""
+        """Without regard to heartbeats, which many scenarios leave out."""
         return self.world.can_talk(self.id, peer_id) and self.world.try_link(self, peer_id) is not None
 
     @property
@@ -144,7 +144,7 @@ class Peer(peer.Peer):
         return [event for event in self.events if isinstance(event, Round)]
 
 
-def play(story: Coroutine[Any, Any, None]) -> None:
-    """Run a story to its end on a simulated clock. An exception in a task that nobody awaits fails it too."""
-    problems = loop.play(lambda clock: story, random.Random(0)).problems
+def play(scenario: Coroutine[Any, Any, None]) -> None:
+    """Run a scenario to its end on a simulated clock. An exception in a task that nobody awaits fails it too."""
+    problems = loop.play(lambda clock: scenario, random.Random(0)).problems
     assert not problems, problems[0]

@@ -7,7 +7,7 @@ from types import ModuleType
 
 import pytest
 
-from swarm.testing.faults import story
+from swarm.testing.faults import scenario
 from swarm.testing.faults.schedule import draw
 
 
@@ -26,7 +26,7 @@ def test_one_is_told_with_its_log(script: ModuleType, capsys: pytest.CaptureFixt
 def test_a_failure_says_what_and_ends_with_1(
     script: ModuleType, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(story, "GO_ON_S", -1.0)
+    monkeypatch.setattr(scenario, "GO_ON_S", -1.0)
     assert script.main(["--seed", "3"]) == 1
     assert "I3: not within -1 s" in capsys.readouterr().out
     assert script.play_one(3).problem.startswith("I3: ")

@@ -35,9 +35,9 @@ from swarm.testing.faults.insiders import Insider, wrong_reducers
 from swarm.testing.faults.loop import StepLoop, play
 from swarm.testing.faults.network import Network
 from swarm.testing.faults.peer import Disk, Environment, Peer
+from swarm.testing.faults.scenario import KEYS
 from swarm.testing.faults.schedule import CRUMBS, WRONG_RESULTS, ZEROS
 from swarm.testing.faults.shortcuts import shortcuts
-from swarm.testing.faults.story import KEYS
 from swarm.train.holding.held_model import HeldModel, build_held_model, load_states
 from swarm.train.optim.inner import InnerOptimizer
 
@@ -170,7 +170,7 @@ def one(workload: Workload, sequences: Batch, way: str, *, honest: int, liars: i
     peers: list[Peer] = []
     insiders: list[Insider] = []
 
-    async def story(loop: StepLoop) -> None:
+    async def scenario(loop: StepLoop) -> None:
         dice, start = random.Random(workload.run.seed), workload.start
         around = Environment(
             loop,
@@ -206,7 +206,7 @@ def one(workload: Workload, sequences: Batch, way: str, *, honest: int, liars: i
         await asyncio.sleep(SETTLE_S)
 
     with wrong_reducers(), shortcuts():
-        play(story, random.Random(workload.run.seed))
+        play(scenario, random.Random(workload.run.seed))
     [state], held = peers[0].averager.states(), copy.deepcopy(workload.start)
     load_states(held, [state])
     banned = {peer_id for peer in peers for peer_id in peer.averager.context.reputation.caught()}

@@ -142,7 +142,7 @@ class Measurement:
             "committee": tables.spread(committees),
             "most_liars_in_committee": max(lying),
             "contributors": len(last.credit),
-            "real_peers": len(swarm.books.peers),
+            "real_peers": len(swarm.checker.peers),
             "disbelieved": swarm.surplus.num_disbelieved,
             **_invariants(swarm),
             "duties": self._by_duty(),
@@ -175,10 +175,10 @@ class Measurement:
 
 def _invariants(swarm: LargeSwarm) -> dict[str, int]:
     """Whether honest peers are in one history, and what has become of their tokens."""
-    books, honest = swarm.books, swarm.honest()
-    history = books._path_to(swarm.state().digest)
+    checker, honest = swarm.checker, swarm.honest()
+    history = checker._path_to(swarm.state().digest)
     states = [peer.averager.states()[0] for peer in honest]
-    own = books.steps[swarm.state().digest].own
+    own = checker.steps[swarm.state().digest].own
     pending = sum(peer.averager.ledgers()[0].pending_tokens for peer in honest)
     views = [peer.watch.view for peer in honest]
     return {

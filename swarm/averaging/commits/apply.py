@@ -174,7 +174,7 @@ class Applier:
         Returns whether it is part of this peer's history now. Raises BadMessage where it is malformed, NetworkError
         where no peer gives its result bytes. Then nothing has changed, and a later status leads to the next attempt.
         """
-        # shielded: a round may be cancelled, but not between changing the books and adding the commit to the history
+        # shielded: a round may be cancelled, but not between changing the ledger and adding the commit to the history
         considering = self._context.spawn(self._try_apply(commit, began_at, source, backers, makes))
         considering.add_done_callback(ignore_exception)
         return await asyncio.shield(considering)

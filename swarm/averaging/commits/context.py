@@ -123,7 +123,7 @@ class Context:
         answer, _ = await self.endpoint.call(peer_id, method, header, deadline_s=deadline_s, maddrs=maddrs)
         return answer
 
-    async def tell(self, peer_id: str, method: str, header: dict[str, Any], body: bytes, deadline_s: float) -> None:
+    async def notify(self, peer_id: str, method: str, header: dict[str, Any], body: bytes, deadline_s: float) -> None:
         """Send to another peer without an answer; returns once the body is on its way. Raises PeerGone."""
         maddrs = self.directory.maddrs(peer_id)
         await self.endpoint.notify(peer_id, method, header, body, deadline_s=deadline_s, maddrs=maddrs)

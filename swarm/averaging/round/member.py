@@ -86,7 +86,7 @@ class Member:
         self._fragment, self._me = applier.fragment, context.keypair.peer_id
         self._layout: FragmentLayout = applier.layout
         self.reducer = PartReducer(
-            context, applier, is_current=self._is_current, on_result=self._has_result, send=context.tell
+            context, applier, is_current=self._is_current, on_result=self._has_result, send=context.notify
         )
         self.subgroup_leader = SubgroupLeader(context, applier, self.reducer)
         self._on_joined, self._on_result, self._usual_push_s = on_joined, on_result, usual_push_s
@@ -392,7 +392,7 @@ class Member:
                 if reducer == self._me:
                     await self.reducer.receive_contribution(header, data, sender=reducer)
                 else:
-                    await self._context.tell(reducer, "push", header, data, 2 * proposal.push_s)
+                    await self._context.notify(reducer, "push", header, data, 2 * proposal.push_s)
                 return
             except PeerGone:  # the round can still succeed over a new link
                 await asyncio.sleep(PUSH_RETRY_S)

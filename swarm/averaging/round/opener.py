@@ -175,11 +175,11 @@ class Opener:
         return commit, failed
 
     def _spawn_tell(self, peer_id: str, method: str, header: dict[str, object]) -> None:
-        async def tell() -> None:
+        async def send() -> None:
             with contextlib.suppress(NetworkError):  # a peer that misses it sees the new tip in a status
-                await self._context.tell(peer_id, method, header, b"", ANNOUNCE_S)
+                await self._context.notify(peer_id, method, header, b"", ANNOUNCE_S)
 
-        self._context.spawn(tell())
+        self._context.spawn(send())
 
 
 def _tokens(contributors: ContributorTokens) -> int:

@@ -169,9 +169,9 @@ class SubgroupLeader:
             self._subgroup = None
 
     def _tell_subgroup(self, method: str, header: dict[str, Any]) -> None:
-        async def tell(peer_id: str) -> None:
+        async def send(peer_id: str) -> None:
             with contextlib.suppress(NetworkError):  # it sees in a status how far the others are
-                await self._context.tell(peer_id, method, header, b"", SUBGROUP_ANNOUNCE_S)
+                await self._context.notify(peer_id, method, header, b"", SUBGROUP_ANNOUNCE_S)
 
         for peer_id in self._subgroup.members[1:] if self._subgroup is not None else []:
-            self._context.spawn(tell(peer_id))
+            self._context.spawn(send(peer_id))

@@ -148,9 +148,9 @@ class Ledger:
         raise.
         """
         snapshot = torch.zeros_like(self.state.weights)
-        with ExitStack() as books:
+        with ExitStack() as stack:
             with self.weights_lock:  # the next inner step waits for this, so nothing but the copy is done here
-                books.enter_context(self.lock)
+                stack.enter_context(self.lock)
                 check()
                 tokens = min(self.pending_tokens, max_tokens)
                 self._work.snapshot(snapshot)

@@ -4,7 +4,7 @@
     zeros           claims many tokens and contributes nothing
     crumbs          one of several keys that each train one token a step
 
-The books do not check their ledgers, but `check_guards` checks what they have achieved at honest peers.
+The checker does not check their ledgers, but `check_guards` checks what they have achieved at honest peers.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """A malicious peer that has trained nothing and sends well-formed lies.
 
-It announces and serves invented versions, signs commits alone, and opens rounds that it never finishes. The books
-notice if a peer accepts any of this, because its tokens were never offered (books.py).
+It announces and serves invented versions, signs commits alone, and opens rounds that it never finishes. The checker
+notices if a peer accepts any of this, because its tokens were never offered (invariants.py).
 """
 
 from __future__ import annotations

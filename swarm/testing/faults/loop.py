@@ -209,11 +209,11 @@ def _note(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
     loop.problems.append(f"{context.get('message')} {where}: {context.get('exception')!r}")
 
 
-def play(story: Callable[[StepLoop], Coroutine[Any, Any, None]], rng: random.Random) -> StepLoop:
-    """Run a story to its end, and cancel the tasks that it leaves behind."""
+def play(scenario: Callable[[StepLoop], Coroutine[Any, Any, None]], rng: random.Random) -> StepLoop:
+    """Run a scenario to its end, and cancel the tasks that it leaves behind."""
     loop = StepLoop(rng)
     try:
-        loop.run_until_complete(story(loop))
+        loop.run_until_complete(scenario(loop))
     finally:
         for process in loop.processes:
             process.thaw()

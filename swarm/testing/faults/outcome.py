@@ -1,11 +1,11 @@
-"""What is recorded of a story: its figures and its log."""
+"""What is recorded of a scenario: its figures and its log."""
 
 from __future__ import annotations
 
 import logging
 from dataclasses import dataclass, field
 
-from swarm.testing.faults.books import InvariantChecker
+from swarm.testing.faults.invariants import InvariantChecker
 from swarm.testing.faults.loop import running
 from swarm.testing.faults.schedule import Schedule
 
@@ -35,11 +35,11 @@ class Outcome:
 
 
 class Notes(logging.Handler):
-    """Copies the product's log messages to the story's log."""
+    """Copies the product's log messages to the scenario's log."""
 
-    def __init__(self, books: InvariantChecker) -> None:
+    def __init__(self, checker: InvariantChecker) -> None:
         super().__init__()
-        self._books = books
+        self._checker = checker
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._books.note(running(), f"  ({record.getMessage()})")
+        self._checker.note(running(), f"  ({record.getMessage()})")

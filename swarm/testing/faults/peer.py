@@ -115,7 +115,7 @@ class Peer(Endpoint):
         disk.processes += 1
         self.events: list[Event] = []
         self.account = process.name
-        """under which the books count its tokens; a process that continues after a pause takes over the one before"""
+        """under which the checker counts its tokens; a process that resumes after a pause takes over the one before"""
         self.trained_in = dict.fromkeys(holds, 0)
         """tokens of that account, by fragment"""
         self.has_estimated_drift = False
@@ -138,7 +138,7 @@ class Peer(Endpoint):
 
     def _learns(self, fragment: int) -> torch.Tensor:
         """What this process subtracts from the weights in each inner step, fp32 [numel]. It is constant and unique to
-        the process, so the books know exactly what was learnt."""
+        the process, so the checker knows exactly what was learnt."""
         generator = torch.Generator().manual_seed(self.around.rng.getrandbits(62))
         layout = self.around.layouts[fragment]
         return layout.flatten(

@@ -1,4 +1,4 @@
-"""Shortcuts that change no story, only the time that it takes.
+"""Shortcuts that change no scenario, only the time that it takes.
 
 - A message that many peers receive is parsed once, and a result is decoded once.
 - A signature is a hash of the signer and the message. It is checked wherever a real one is, and no simulated liar

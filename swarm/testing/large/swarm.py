@@ -1,5 +1,5 @@
 """A swarm of any size in one process. The founders, and every peer that applies for a seat or has one, are real
-averagers whose books are checked (faults/books.py). The others are rows of a table (surplus.py)."""
+averagers whose ledgers are checked (faults/invariants.py). The others are rows of a table (surplus.py)."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from swarm.config import SPOKEN_FORMATS, AccessConfig, AveragingConfig, DataConf
 from swarm.errors import PeerRefused
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status, Tip
-from swarm.testing.faults.books import InvariantChecker
 from swarm.testing.faults.endpoint import Answer
 from swarm.testing.faults.fragments import layouts_with, starts_of
 from swarm.testing.faults.harm import BROKEN, Broken
+from swarm.testing.faults.invariants import InvariantChecker
 from swarm.testing.faults.loop import StepLoop
 from swarm.testing.faults.network import Network
 from swarm.testing.faults.peer import STEP, Disk, Environment
@@ -50,7 +50,7 @@ class LargeSwarm:
         """`size` peers, of which the first `founders` begin the run. The very first one is its owner. `values`: of each
         fragment; rows of the table need a run with one fragment. `lying`: the share of liars. `stages`: the
         fragments that the peers hold, in turn; by default each holds all."""
-        self.loop, self.size, self.rng, self.books = loop, size, random.Random(seed), InvariantChecker()
+        self.loop, self.size, self.rng, self.checker = loop, size, random.Random(seed), InvariantChecker()
         self._seed, self._num_keys, self._uplink_bytes_per_s = seed, 0, uplink_bytes_per_s
         self._stages = stages or (tuple(range(len(values))),)
         self.keys = [self._new_key() for _ in range(size)]
@@ -74,7 +74,7 @@ class LargeSwarm:
         layouts = layouts_with(tuple(count // LAYOUT_COLUMNS for count in values))
         starts = tuple(replace(start, buffers=()) for start in starts_of(layouts))
         self.network = Network(loop, self.rng, loss=0.0, twice=0.0, delay_s=0.04)
-        self._around = Environment(loop, self.network, self.run, layouts, starts, self.rng, self.books.watch)
+        self._around = Environment(loop, self.network, self.run, layouts, starts, self.rng, self.checker.watch)
         lies = [row > 0 and int((row + 1) * lying) > int(row * lying) for row in range(size)]
         self._lies = lies
         self.liars = {key.peer_id for key, is_liar in zip(self.keys, lies, strict=True) if is_liar}
@@ -107,7 +107,7 @@ class LargeSwarm:
             self.keys[row],
             disk,
             self,
-            name=f"p{row}.{self._num_keys}.{len(self.books.peers)}",
+            name=f"p{row}.{self._num_keys}.{len(self.checker.peers)}",
             holds=self._stages[row % len(self._stages)],
             uplink_bytes_per_s=self._uplink_bytes_per_s,
             every_s=STEP_S,
@@ -164,7 +164,7 @@ class LargeSwarm:
                 raise Broken((BROKEN or self.loop.problems)[0])
         for peer in self.honest():
             for fragment in peer.holds:
-                self.books.check(peer, fragment)
+                self.checker.check(peer, fragment)
 
     # -- rows -------------------------------------------------------------------------------------------------------
 

@@ -148,7 +148,7 @@ def run_format() -> int:
 def tell(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], no_threads: None, run_format: int
 ) -> Tell:
-    """Play a story of four peers."""
+    """Play a scenario of four peers."""
     train = {"total_tokens": 10**9, "learning_rate": 10.0, "warmup_tokens": 0}  # the rate limits the size of results
     run = make_run(train, format=run_format, bits=8, tokens_per_round=1000)
-    return lambda story: play_four(run, layout, keys, story)
+    return lambda scenario: play_four(run, layout, keys, scenario)

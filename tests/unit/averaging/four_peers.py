@@ -15,11 +15,11 @@ from swarm.config import RunConfig
 from swarm.network.wire.keys import Keypair
 from swarm.testing.simulated_swarm import Peer, World, play
 
-Story = Callable[[list[Peer]], Coroutine[Any, Any, None]]
-Tell = Callable[[Story], None]
+Scenario = Callable[[list[Peer]], Coroutine[Any, Any, None]]
+Tell = Callable[[Scenario], None]
 
 
-def play_four(run: RunConfig, layout: FragmentLayout, keys: list[Keypair], story: Story) -> None:
+def play_four(run: RunConfig, layout: FragmentLayout, keys: list[Keypair], scenario: Scenario) -> None:
     """They have learnt 100, 200, 300 and 400 tokens."""
 
     async def told() -> None:
@@ -29,7 +29,7 @@ def play_four(run: RunConfig, layout: FragmentLayout, keys: list[Keypair], story
             peer.averager.is_serving, peer.formats = True, (1, run.format)
             learn(peer, 0.1 * number, 100 * number)
         meet(peers)
-        await story(peers)
+        await scenario(peers)
 
     play(told())
 

@@ -10,7 +10,7 @@ from swarm.host.retention import FULL_RETENTION
 from swarm.testing.faults.loop import play
 from swarm.testing.faults.network import Network
 from swarm.testing.faults.peer import STEP, Disk, Environment, Peer
-from swarm.testing.faults.story import KEYS, LAYOUTS, STARTS
+from swarm.testing.faults.scenario import KEYS, LAYOUTS, STARTS
 
 ROUND_TOKENS, STEP_TOKENS = 3200, 100
 OWNER = KEYS[0]
@@ -85,8 +85,8 @@ class LiveSwarm:
         return state_of(alive[0])
 
 
-def play_live(story, **options):
-    play(lambda loop: story(LiveSwarm(loop, **options)), random.Random(2))
+def play_live(scenario, **options):
+    play(lambda loop: scenario(LiveSwarm(loop, **options)), random.Random(2))
 
 
 def state_of(peer):

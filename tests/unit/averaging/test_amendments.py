@@ -10,7 +10,7 @@ import torch
 
 from swarm.errors import BadMessage
 from swarm.network.wire.records import Tip
-from swarm.testing.faults.story import KEYS
+from swarm.testing.faults.scenario import KEYS
 from swarm.train.storage import state_file
 from swarm.train.storage.amendment_file import KeptVersion, next_amendment
 from tests.unit.averaging.live_swarm import OWNER, applier_of, play_live, state_of
@@ -31,7 +31,7 @@ def roll_back(peer, state):
 
 
 def test_a_change_holds_from_one_version_and_reaches_a_peer_that_was_away(tmp_path):
-    async def story(swarm):
+    async def scenario(swarm):
         owner, other, away = await swarm.begin()
         away.save()
         away.kill()
@@ -55,11 +55,11 @@ def test_a_change_holds_from_one_version_and_reaches_a_peer_that_was_away(tmp_pa
         )
         assert read.control == state.control
 
-    play_live(story)
+    play_live(scenario)
 
 
 def test_amendments_cannot_be_forged_replayed_or_used_in_another_run():
-    async def story(swarm):
+    async def scenario(swarm):
         owner, other = await swarm.begin(2, seconds=25)
         stop = amend(owner, is_stopped=True)
         await asyncio.sleep(5)
@@ -77,20 +77,20 @@ def test_amendments_cannot_be_forged_replayed_or_used_in_another_run():
             with pytest.raises(BadMessage, match=why):
                 rounds.member.refuse_reason(proposal.model_copy(update={"amendment": amendment}))
 
-    play_live(story)
+    play_live(scenario)
 
 
 def test_a_run_of_format_2_takes_no_amendments():
-    async def story(swarm):
+    async def scenario(swarm):
         with pytest.raises(BadMessage):
             next_amendment(OWNER, swarm.run, None, is_stopped=True).check(swarm.run)
 
-    play_live(story, format=2)
+    play_live(scenario, format=2)
 
 
 @pytest.mark.parametrize("adaptive", [False, True])
 def test_a_complete_run_is_extended(adaptive):
-    async def story(swarm):
+    async def scenario(swarm):
         owner, other = await swarm.begin(2, seconds=50)
         assert other.averager.is_complete()
         last_rate = other.averager.learning_rate()
@@ -99,11 +99,11 @@ def test_a_complete_run_is_extended(adaptive):
         assert not other.averager.is_complete() and applier_of(other).run.train.total_tokens == 10**6
         assert other.averager.learning_rate() > 5 * last_rate
 
-    play_live(story, total_tokens=4000, adaptive=adaptive)
+    play_live(scenario, total_tokens=4000, adaptive=adaptive)
 
 
 def test_a_rollback_gives_all_peers_the_earlier_weights_even_if_theirs_are_not_finite():
-    async def story(swarm):
+    async def scenario(swarm):
         owner, other, away = await swarm.begin()
         good = state_of(owner)
         await asyncio.sleep(30)
@@ -131,4 +131,4 @@ def test_a_rollback_gives_all_peers_the_earlier_weights_even_if_theirs_are_not_f
         assert state.version > before.version + 2 and len(state.control.amendments) == 1
         assert (state.weights <= good.weights).float().mean() > 0.9 and not torch.equal(state.weights, good.weights)
 
-    play_live(story)
+    play_live(scenario)

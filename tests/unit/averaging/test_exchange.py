@@ -50,7 +50,7 @@ def agree(peers: list[Peer]) -> bool:
 
 @pytest.mark.parametrize("run_format", [1, 2])  # from format 3 on, newcomers may not reduce
 def test_three_join_one_by_a_download_and_all_start_the_momentum_again(tell: Tell, steps: list[OuterStep]) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         await alone(peers[0], 3)
         for peer in peers:
             peer.start_beating()
@@ -69,12 +69,12 @@ def test_three_join_one_by_a_download_and_all_start_the_momentum_again(tell: Tel
                 learn(peer, 0.05, 100)
         assert len(peers[2].averager.states()[0].contributor_history) == 4
 
-    tell(story)
+    tell(scenario)
     assert decided(steps) == {1: [False], 2: [False], 3: [False], 4: [True] * 4, 5: [False] * 4}
 
 
 def test_one_joins_one_and_the_momentum_goes_on(tell: Tell, steps: list[OuterStep]) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         await alone(peers[0], 2)
         for peer in peers:
             peer.start_beating()
@@ -85,12 +85,12 @@ def test_one_joins_one_and_the_momentum_goes_on(tell: Tell, steps: list[OuterSte
         await asyncio.sleep(1)
         assert agree(peers[:2])
 
-    tell(story)
+    tell(scenario)
     assert decided(steps) == {1: [False], 2: [False], 3: [False] * 2}
 
 
 def test_who_catches_up_commit_by_commit_decides_as_those_who_were_there(tell: Tell, steps: list[OuterStep]) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         await alone(peers[0], 1)
         for peer in peers[1:3]:
             assert await peer.averager._fragments[0].applier.catch_up(peers[0].id)
@@ -103,14 +103,14 @@ def test_who_catches_up_commit_by_commit_decides_as_those_who_were_there(tell: T
         assert await peers[3].averager._fragments[0].applier.catch_up(peers[1].id)
         assert agree(peers)
 
-    tell(story)
+    tell(scenario)
     assert decided(steps) == {1: [False] * 4, 2: [True] * 4, 3: [False] * 4}, "two of three were new in the second"
 
 
 def test_a_commit_that_is_replaced_leaves_no_trace_in_the_roll(tell: Tell) -> None:
     """Two commits of one version: the roll of the worse one goes with it."""
 
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         few = await open_round(peers[:1])
         assert few is not None
         applier = peers[0].averager._fragments[0].applier
@@ -122,4 +122,4 @@ def test_a_commit_that_is_replaced_leaves_no_trace_in_the_roll(tell: Tell) -> No
         assert {entry.peer_id for entry in applier.ledger.state.contributor_history} == {peer.id for peer in peers[1:]}
         assert agree(peers)
 
-    tell(story)
+    tell(scenario)

@@ -51,7 +51,7 @@ async def rounds_without(away: Peer, others: list[Peer], *, count: int) -> None:
 
 @pytest.mark.parametrize("count", [1, 2, 7])
 def test_who_missed_rounds_follows_the_commits_and_keeps_its_drift(tell: Tell, count: int) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         away, others = peers[3], peers[:3]
         await rounds_without(away, others, count=count)
         hear(away, others[1])
@@ -59,14 +59,14 @@ def test_who_missed_rounds_follows_the_commits_and_keeps_its_drift(tell: Tell, c
         assert away.tip == others[0].tip
         assert away.averager.pending() == [400] and not is_busy(away)
 
-    tell(story)
+    tell(scenario)
 
 
 @pytest.mark.parametrize("is_last_survivor", [False, True])
 def test_where_results_are_not_kept_any_more_the_state_is_downloaded(tell: Tell, is_last_survivor: bool) -> None:
     """Those of four rounds of a large model fill what a peer has for them, and its commits go back much further."""
 
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         away, others = peers[3], peers[:3]
         await rounds_without(away, others, count=3)
         for peer in others:
@@ -84,11 +84,11 @@ def test_where_results_are_not_kept_any_more_the_state_is_downloaded(tell: Tell,
         assert away.tip == others[1].tip
         assert away.averager.pending() == [400] and not is_busy(away)
 
-    tell(story)
+    tell(scenario)
 
 
 def test_a_commit_that_comes_by_itself_in_time_is_not_asked_for(tell: Tell) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         away, others = peers[3], peers[:3]
         await rounds_without(away, others, count=1)
         asked = []
@@ -109,23 +109,23 @@ def test_a_commit_that_comes_by_itself_in_time_is_not_asked_for(tell: Tell) -> N
         await asyncio.sleep(FOLLOW_AFTER_S + 1)
         assert away.tip == others[0].tip and not asked
 
-    tell(story)
+    tell(scenario)
 
 
 @pytest.mark.parametrize("behind", [True, False])
 def test_nobody_follows_those_who_are_not_ahead(tell: Tell, behind: bool) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         other = peers[1]
         if behind:
             await rounds_without(other, [peers[0], *peers[2:]], count=1)
         hear(peers[0], other)
         assert not is_busy(peers[0])
 
-    tell(story)
+    tell(scenario)
 
 
 def test_one_is_followed_at_a_time(tell: Tell) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         away, others = peers[3], peers[:3]
         await rounds_without(away, others, count=2)
         asked = []
@@ -140,13 +140,13 @@ def test_one_is_followed_at_a_time(tell: Tell) -> None:
         await asyncio.sleep(FOLLOW_AFTER_S + 2)
         assert len(asked) == 1 and not is_busy(away), "the next status is another chance"
 
-    tell(story)
+    tell(scenario)
 
 
 def test_another_history_with_more_tokens_is_downloaded(tell: Tell) -> None:
     """Two went on by themselves while they were cut off; what their rounds absorbed goes back into their drift."""
 
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         few, many = peers[:2], peers[2:]
         assert await open_round(few) is not None and await open_round(many) is not None
         await asyncio.sleep(1)
@@ -158,11 +158,11 @@ def test_another_history_with_more_tokens_is_downloaded(tell: Tell) -> None:
         assert [peer.averager.pending()[0] for peer in peers] == [100, 200, 0, 0]
         assert not is_busy(few[0]) and not is_excluded(few[0], many[0])
 
-    tell(story)
+    tell(scenario)
 
 
 def test_a_history_with_fewer_tokens_is_not(tell: Tell) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         few, many = peers[:2], peers[2:]
         await open_round(few)
         await open_round(many)
@@ -172,11 +172,11 @@ def test_a_history_with_fewer_tokens_is_not(tell: Tell) -> None:
         await many[0].averager._follower.follow_or_exclude(held(many[0]), few[0].id)
         assert many[0].tip == before and is_excluded(many[0], few[0])
 
-    tell(story)
+    tell(scenario)
 
 
 def test_who_claims_a_version_and_gives_nothing_is_left_out_for_a_while(tell: Tell) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         liar, me = peers[1], peers[0]
         status = liar.status()
         claimed = Tip(version=9, digest="f" * 64, tokens=10**6)
@@ -191,25 +191,25 @@ def test_who_claims_a_version_and_gives_nothing_is_left_out_for_a_while(tell: Te
         _, others = me.averager._scheduler.holders(held(me), {**me.alive(), liar.id: status})
         assert liar.id in others, "it is asked again later: it may have had a bad moment"
 
-    tell(story)
+    tell(scenario)
 
 
 def test_exclusions_are_forgotten_once_they_are_long_over(tell: Tell) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         follower = peers[0].averager._follower
         for number in range(50):
             follower._exclude(held(peers[0]), f"peer {number}")
             await asyncio.sleep(DISTRUST_S + MAX_DISTRUST_S + 1)
         assert list(follower._catch_up_state(held(peers[0])).excluded) == ["peer 49"]
 
-    tell(story)
+    tell(scenario)
 
 
 @pytest.mark.parametrize("has_safeguard", [True, False])
 def test_a_peer_undoes_a_last_commit_that_half_the_voters_refuse(tell: Tell, has_safeguard: bool) -> None:
     """The others have stopped training, so no commit of theirs turns this into a fork."""
 
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         assert await open_round(peers) is not None
         await asyncio.sleep(1)
         learn(peers[0], 0.01, 100)
@@ -223,4 +223,4 @@ def test_a_peer_undoes_a_last_commit_that_half_the_voters_refuse(tell: Tell, has
         assert peers[0].tip[2] == 1100
 
     with contextlib.nullcontext() if has_safeguard else REVERTS["refused-commit"]():
-        tell(story)
+        tell(scenario)

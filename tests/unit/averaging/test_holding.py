@@ -61,7 +61,7 @@ def test_a_peer_moves_from_one_fragment_to_another_and_nothing_is_lost(
 ) -> None:
     """A {0} becomes {0, 1}, then {1}: make before break, as placement does."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = make_world(make_run, keys, ((0,), (0, 1), (1, 2), (2,)), seed=seed, loss=0.05 * (seed % 3))
         mover = start_all(world)[0]
         await asyncio.sleep(20 + seed * 0.37)
@@ -81,7 +81,7 @@ def test_a_peer_moves_from_one_fragment_to_another_and_nothing_is_lost(
         for fragment in range(3):
             assert committed(world, fragment) == trained(world, fragment), "I2, across the move"
 
-    play(story())
+    play(scenario())
 
 
 def check_rounds_since_moved(world: World, mover: Peer) -> None:
@@ -91,7 +91,7 @@ def check_rounds_since_moved(world: World, mover: Peer) -> None:
 
 
 def test_the_rounds_of_the_other_fragments_go_on_meanwhile(make_run: MakeRun, keys: list[Keypair]) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world = make_world(make_run, keys, ((0, 1), (0, 1), (1, 2), (2,)), seed=2)
         peers = start_all(world)
         await asyncio.sleep(20)
@@ -113,11 +113,11 @@ def test_the_rounds_of_the_other_fragments_go_on_meanwhile(make_run: MakeRun, ke
         assert max(event.seconds for event in rounds) < 3.0, "no round of another fragment waits for the move"
         assert seconds < 60
 
-    play(story())
+    play(scenario())
 
 
 def test_a_fragment_is_not_served_before_it_is_there(make_run: MakeRun, keys: list[Keypair]) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world = make_world(make_run, keys, seed=3)
         peers = start_all(world)
         await asyncio.sleep(20)
@@ -140,13 +140,13 @@ def test_a_fragment_is_not_served_before_it_is_there(make_run: MakeRun, keys: li
         tip = tip_in(newcomer, 2)
         assert tip.version >= version > 0 and fragment_of(peers[2], 2).applier.history.includes(tip.version, tip.digest)
 
-    play(story())
+    play(scenario())
 
 
 def test_what_nobody_can_give_is_not_held(make_run: MakeRun, keys: list[Keypair]) -> None:
     """Nobody holds it; or everybody who does is cut off in the middle of it."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = make_world(make_run, keys, ((0,), (0, 1), (1,)), seed=4)
         peers = start_all(world)
         await asyncio.sleep(20)
@@ -165,11 +165,11 @@ def test_what_nobody_can_give_is_not_held(make_run: MakeRun, keys: list[Keypair]
         await asyncio.sleep(20)
         check_truth(world)
 
-    play(story())
+    play(scenario())
 
 
 def test_a_kept_copy_brings_a_fragment_back_that_nobody_holds(make_run: MakeRun, keys: list[Keypair]) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world = make_world(make_run, keys, ((0,), (0, 1), (1, 2)), seed=5)
         peers = start_all(world)
         await asyncio.sleep(40)
@@ -182,12 +182,12 @@ def test_a_kept_copy_brings_a_fragment_back_that_nobody_holds(make_run: MakeRun,
         await until(lambda: peers[0].tip_of(2)[0] > copy.version)
         assert committed(world, 2) > copy.tokens, "the run goes on from that version"
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.slow
 def test_a_kept_copy_that_is_old_is_brought_level(make_run: MakeRun, keys: list[Keypair]) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world = make_world(make_run, keys, seed=6)
         peers = start_all(world)
         await asyncio.sleep(15)
@@ -199,13 +199,13 @@ def test_a_kept_copy_that_is_old_is_brought_level(make_run: MakeRun, keys: list[
         check_truth(world)
         assert committed(world, 2) == trained(world, 2)
 
-    play(story())
+    play(scenario())
 
 
 def test_the_last_drift_of_a_fragment_goes_into_a_round_before_it_is_due(
     make_run: MakeRun, keys: list[Keypair]
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world = make_world(make_run, keys, ((0, 1), (0,), (0,)), seed=7)
         peers = start_all(world)
         await asyncio.sleep(20)
@@ -220,11 +220,11 @@ def test_the_last_drift_of_a_fragment_goes_into_a_round_before_it_is_due(
         assert committed(world, 0) == trained(world, 0), "others have it"
         assert fragment_of(peers[1], 0).lifecycle is Lifecycle.READY
 
-    play(story())
+    play(scenario())
 
 
 def test_what_does_not_get_into_a_round_in_time_is_given_up_and_counted(make_run: MakeRun, keys: list[Keypair]) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world = make_world(make_run, keys, ((0, 1), (0,)), seed=8)
         peers = start_all(world)
         await asyncio.sleep(20)
@@ -237,11 +237,11 @@ def test_what_does_not_get_into_a_round_in_time_is_given_up_and_counted(make_run
         peers[0].averager.trained_fragment(0, 100)
         assert peers[0].averager.pending()[0] == 0, "what comes after counts for nothing"
 
-    play(story())
+    play(scenario())
 
 
 def test_the_last_one_is_let_go_of_too_and_the_peer_then_holds_none(make_run: MakeRun, keys: list[Keypair]) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world = make_world(make_run, keys, ((0,), (0,)), seed=9)
         peers = start_all(world)
         await asyncio.sleep(20)
@@ -255,11 +255,11 @@ def test_the_last_one_is_let_go_of_too_and_the_peer_then_holds_none(make_run: Ma
         peers[0].untrained.clear()
         await until(lambda: [event.contributors for event in peers[1].rounds()][-1] == 2)
 
-    play(story())
+    play(scenario())
 
 
 def test_others_hear_at_once_who_holds_what(make_run: MakeRun, keys: list[Keypair]) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world = make_world(make_run, keys, seed=10)
         peers = start_all(world)
         await asyncio.sleep(20)
@@ -272,16 +272,16 @@ def test_others_hear_at_once_who_holds_what(make_run: MakeRun, keys: list[Keypai
         level, others = peers[1].averager._scheduler.holders(fragment_of(peers[1], 0), peers[1].alive())
         assert peers[0].id not in [*level, *others], "it is invited no more"
 
-    play(story())
+    play(scenario())
 
 
 def test_a_fragment_that_is_held_is_not_added_again(make_run: MakeRun, keys: list[Keypair]) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world = make_world(make_run, keys, seed=11)
         with pytest.raises(AssertionError, match="held already"):
             await add(next(iter(world.peers.values())), 0)
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.parametrize("before", Lifecycle)
@@ -289,7 +289,7 @@ def test_a_fragment_that_is_held_is_not_added_again(make_run: MakeRun, keys: lis
 def test_a_fragment_skips_nothing_of_its_life_and_never_comes_back(
     make_run: MakeRun, keys: list[Keypair], before: Lifecycle, after: Lifecycle
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         fragment = fragment_of(next(iter(make_world(make_run, keys, ((0,),), seed=1).peers.values())), 0)
         assert fragment.lifecycle is Lifecycle.READY, "what a peer begins with is there at once"
         fragment._lifecycle = before
@@ -301,4 +301,4 @@ def test_a_fragment_skips_nothing_of_its_life_and_never_comes_back(
                 fragment.enter(after)
             assert fragment.lifecycle is before
 
-    play(story())
+    play(scenario())

@@ -43,7 +43,7 @@ def invited_by(opener: Peer) -> list[str]:
 
 
 def test_recent_contributors_leave_a_place_for_others(make_run, monkeypatch) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         monkeypatch.setattr("swarm.averaging.state.policy.MAX_MEMBERS", 4)
         opener, *known, newcomer = peers = make_swarm(make_run(), count=6, values=4160)
         exchange_statuses(peers)
@@ -52,11 +52,11 @@ def test_recent_contributors_leave_a_place_for_others(make_run, monkeypatch) -> 
         monkeypatch.setattr(applier.voters, "committee", lambda state, holders: [opener.id, known[0].id])
         assert len(invited_by(opener)) == 3 and newcomer.id in invited_by(opener)
 
-    play(story())
+    play(scenario())
 
 
 def test_in_a_crowd_an_opener_that_fails_at_once_waits_for_its_turn_again(make_run, monkeypatch) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         peers = make_swarm(make_run(), count=18, values=4160)
         peers[0].learn(10**6)
         exchange_statuses(peers)
@@ -69,7 +69,7 @@ def test_in_a_crowd_an_opener_that_fails_at_once_waits_for_its_turn_again(make_r
             await asyncio.sleep(0.2)
         assert failing.call_count == 2, "after 3.4 s each"
 
-    play(story())
+    play(scenario())
 
 
 async def one_round(peers: list[Peer]) -> Commit | None:
@@ -109,19 +109,19 @@ async def one_round(peers: list[Peer]) -> Commit | None:
 def test_a_small_fragment_with_few_reducers_gets_a_commit(
     make_run: MakeRun, count: int, values: int, format: int
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         commit = await one_round(make_swarm(dataclasses.replace(make_run(), format=format), count=count, values=values))
         assert commit is not None and len(commit.contributions) == count
         assert 2 * len({part.reducer for part in commit.proposal.parts}) < count
 
-    play(story())
+    play(scenario())
 
 
 def test_an_opener_invites_the_peers_whose_votes_count(make_run: MakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
     """It knows all 40 holders from earlier versions, but only 12 have contributed lately, and a round has 8 places."""
     monkeypatch.setattr(policy, "MAX_MEMBERS", 8)
 
-    async def story() -> None:
+    async def scenario() -> None:
         peers = make_swarm(dataclasses.replace(make_run(), format=2), count=40, values=256)
         opener, ids = peers[0], [peer.id for peer in peers]
         exchange_statuses(peers)
@@ -134,12 +134,12 @@ def test_an_opener_invites_the_peers_whose_votes_count(make_run: MakeRun, monkey
             assert len(set(invited)) == len(invited) == 7
             assert voters.accept(ledger.state, [opener.id, *invited])
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.slow
 def test_400_holders_get_one_commit_after_another(make_run: MakeRun) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         run = dataclasses.replace(make_run({"total_tokens": 10**12}, tokens_per_round=10**9), format=2)
         peers = make_swarm(run, count=400, values=256)
         for version in (1, 2, 3):
@@ -147,4 +147,4 @@ def test_400_holders_get_one_commit_after_another(make_run: MakeRun) -> None:
             assert commit is not None and len(commit.contributions) > 300
             assert {peer.tip[0] for peer in peers} == {version}
 
-    play(story())
+    play(scenario())

@@ -27,7 +27,7 @@ async def miss_the_commit(peers: list[Peer]) -> Peer:
 
 
 def test_its_own_failed_proposals_do_not_displace_a_committed_contribution(tell: Tell) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         late = await miss_the_commit(peers)
         fragment = late.averager._fragments[0]
         fragment.ledger._set_aside = MIN_SET_ASIDE  # as for a large fragment
@@ -38,11 +38,11 @@ def test_its_own_failed_proposals_do_not_displace_a_committed_contribution(tell:
         assert await fragment.applier.catch_up(peers[0].id)
         assert late.averager.pending() == [0]
 
-    tell(story)
+    tell(scenario)
 
 
 def test_a_contribution_that_nobody_remembers_is_not_offered_again(tell: Tell) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         late, first = await miss_the_commit(peers), peers[0]
         joined_through(first)
         learn(late, 0.1, 7)
@@ -56,7 +56,7 @@ def test_a_contribution_that_nobody_remembers_is_not_offered_again(tell: Tell) -
         await late.averager.synchroniser.sync_all()
         assert late.tip == first.tip and late.averager.pending() == [0]
 
-    tell(story)
+    tell(scenario)
 
 
 def test_peers_that_have_been_silent_for_long_are_forgotten() -> None:

@@ -35,7 +35,7 @@ def reducers_since(peer, version):
 
 
 def test_a_key_without_tokens_reduces_nothing():
-    async def story(swarm):
+    async def scenario(swarm):
         honest = await swarm.begin()
         idle, version = swarm.add(), state_of(honest[0]).version
         idle.training = False
@@ -45,11 +45,11 @@ def test_a_key_without_tokens_reduces_nothing():
         proposal = honest[0].averager._fragments[0].rounds.opener._make_proposal([honest[1].id, idle.id], [idle.id])
         assert "has not contributed" in honest[1].averager._fragments[0].rounds.member.refuse_reason(proposal)
 
-    play_live(story)
+    play_live(scenario)
 
 
 def test_a_wrong_result_of_a_contributor_is_refused_by_all_and_rounds_go_on(monkeypatch):
-    async def story(swarm):
+    async def scenario(swarm):
         *honest, faulty = await swarm.begin(4)
         version = state_of(faulty).version
         make_wrong(faulty, monkeypatch)
@@ -59,12 +59,12 @@ def test_a_wrong_result_of_a_contributor_is_refused_by_all_and_rounds_go_on(monk
             assert sum("wrong results" in text for text in warnings_of(peer)) == 1
             assert peer.averager.context.reputation.caught() == [faulty.id]
 
-    play_live(story)
+    play_live(scenario)
 
 
 @pytest.mark.parametrize(("honest_count", "keys", "tokens"), [(3, 1, 16 * ROUND_TOKENS), (1, 1, 5000), (3, 3, 100)])
 def test_tokens_that_come_with_zeros_count_for_nothing(honest_count, keys, tokens):
-    async def story(swarm):
+    async def scenario(swarm):
         honest = await swarm.begin(honest_count)
         liars = [swarm.add(tokens=tokens, learns=0.0) for _ in range(keys)]
         await asyncio.sleep(20)
@@ -73,11 +73,11 @@ def test_tokens_that_come_with_zeros_count_for_nothing(honest_count, keys, token
         assert state.tokens == sum(peer.trained_in[0] for peer in honest)
         assert not applier_of(honest[0]).voters.accept(state, [peer.id for peer in liars])
 
-    play_live(story, total_tokens=100_000)
+    play_live(scenario, total_tokens=100_000)
 
 
 def test_keys_that_train_one_token_a_step_are_no_majority_and_do_not_displace_the_others():
-    async def story(swarm):
+    async def scenario(swarm):
         honest = await swarm.begin()
         keys, version = [swarm.add(tokens=1, learns=0.001) for _ in range(4)], state_of(honest[0]).version
         await asyncio.sleep(60)
@@ -88,12 +88,12 @@ def test_keys_that_train_one_token_a_step_are_no_majority_and_do_not_displace_th
         assert not reducers_since(honest[0], version) & {peer.id for peer in keys}
         assert all([e for e in peer.events if isinstance(e, Round)][-1].counted == 1 for peer in honest)
 
-    play_live(story)
+    play_live(scenario)
 
 
 @pytest.mark.parametrize("join", ["open", "invite"])
 def test_a_lone_peer_is_joined_by_a_fast_one_and_slow_ones(join):
-    async def story(swarm):
+    async def scenario(swarm):
         await swarm.begin(1, seconds=70)
         fast, *_ = [swarm.add(every_s=every_s) for every_s in (1 / 30, 1.0, 1.0)]
         await asyncio.sleep(15)
@@ -103,21 +103,21 @@ def test_a_lone_peer_is_joined_by_a_fast_one_and_slow_ones(join):
         if join == "invite":
             assert state.tokens == sum(peer.trained_in[0] for peer in swarm.peers)
 
-    play_live(story, join=join)
+    play_live(scenario, join=join)
 
 
 def test_a_run_reaches_its_end_although_the_weights_stand_still():
-    async def story(swarm):
+    async def scenario(swarm):
         for _ in range(3):
             swarm.add(learns=0.0)
         await asyncio.sleep(70)
         assert state_of(swarm.peers[0]).tokens >= 4000
 
-    play_live(story, total_tokens=4000)
+    play_live(scenario, total_tokens=4000)
 
 
 def test_an_honest_average_over_the_limit_is_applied_over_several_rounds():
-    async def story(swarm):
+    async def scenario(swarm):
         peer = swarm.add(learns=80.0)
         start = state_of(peer).weights
         await asyncio.sleep(110)
@@ -126,7 +126,7 @@ def test_an_honest_average_over_the_limit_is_applied_over_several_rounds():
         assert shares[0] < 0.1 and shares[-1] == 1
         assert torch.allclose(start - state.weights, peer.learns[0] * peer.steps[0], rtol=0.01)
 
-    play_live(story, bits=8)
+    play_live(scenario, bits=8)
 
 
 def test_sizes_do_not_depend_on_the_order_of_the_blocks_and_a_minority_cannot_raise_them():
@@ -139,7 +139,7 @@ def test_sizes_do_not_depend_on_the_order_of_the_blocks_and_a_minority_cannot_ra
 
 
 def test_tokens_that_come_with_zeros_soon_bring_on_no_more_rounds():
-    async def story(swarm):
+    async def scenario(swarm):
         [first, *_] = await swarm.begin(2, seconds=25)
         swarm.add(tokens=2 * ROUND_TOKENS, learns=0.0)
         await asyncio.sleep(35)
@@ -147,11 +147,11 @@ def test_tokens_that_come_with_zeros_soon_bring_on_no_more_rounds():
         await asyncio.sleep(20)
         assert 1 <= state_of(first).version - version <= 2, "two honest peers need 16 s for a round"
 
-    play_live(story)
+    play_live(scenario)
 
 
 def test_zeros_neither_begin_a_run_nor_count_for_more_than_its_end_lacks():
-    async def story(swarm):
+    async def scenario(swarm):
         claimed = dict.fromkeys(("a", "b"), 50_000)
         start = swarm._around.starts[0]
         assert standing.counted_tokens(swarm.run, start, claimed, used=()) == {}
@@ -161,4 +161,4 @@ def test_zeros_neither_begin_a_run_nor_count_for_more_than_its_end_lacks():
         ended = dataclasses.replace(start, tokens=100_000, contributor_history=history)
         assert standing.counted_tokens(swarm.run, ended, claimed, used=()) == {}, "although they are proven by now"
 
-    play_live(story, total_tokens=100_000)
+    play_live(scenario, total_tokens=100_000)

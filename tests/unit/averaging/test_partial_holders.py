@@ -68,7 +68,7 @@ def own_only(peer: Peer, fragment: int, others: list[Peer]) -> int:
 def test_without_faults_each_fragment_averages_among_all_its_holders(
     make_run: MakeRun, keys: list[Keypair], stages: tuple[tuple[int, ...], ...]
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world = make_world(make_run, keys, stages, seed=1)
         peers = start_all(world)
         await asyncio.sleep(45)
@@ -88,12 +88,12 @@ def test_without_faults_each_fragment_averages_among_all_its_holders(
         fewest = min(committed(world, fragment) for fragment in FRAGMENTS)
         assert {peer.averager.swarm_tokens() for peer in peers} == {fewest}, "as all of them know"
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.parametrize("seed", seeds(8, always=2))
 def test_lost_and_late_messages_lose_nothing(make_run: MakeRun, keys: list[Keypair], seed: int) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world = make_world(make_run, keys, seed=seed, loss=0.15, delay_s=0.3)
         start_all(world)
         for _ in range(6):
@@ -105,7 +105,7 @@ def test_lost_and_late_messages_lose_nothing(make_run: MakeRun, keys: list[Keypa
         for fragment in FRAGMENTS:
             assert committed(world, fragment) == trained(world, fragment), "committed is what was trained"
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.parametrize("seed", seeds(12, always=3))
@@ -115,7 +115,7 @@ def test_the_death_of_a_holder_takes_no_more_than_what_it_held(
     """In the middle of a round of one of its fragments more often than not. Every fragment keeps a holder, and its
     rounds go on."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = make_world(make_run, keys, seed=seed)
         peers = start_all(world)
         await asyncio.sleep(12 + seed * 0.83)
@@ -135,14 +135,14 @@ def test_the_death_of_a_holder_takes_no_more_than_what_it_held(
             lost = trained(world, fragment) - committed(world, fragment)
             assert 0 <= lost <= held.get(fragment, 0), "nothing twice, and only what the dead one had not given"
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.parametrize("seed", seeds(8, always=2))
 def test_a_parted_swarm_comes_together_and_loses_nothing(make_run: MakeRun, keys: list[Keypair], seed: int) -> None:
     """Some fragments are then held on both sides, and some on one."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = make_world(make_run, keys, seed=seed)
         peers = start_all(world)
         await asyncio.sleep(12 + seed * 0.61)
@@ -154,14 +154,14 @@ def test_a_parted_swarm_comes_together_and_loses_nothing(make_run: MakeRun, keys
         for fragment in FRAGMENTS:
             assert committed(world, fragment) == trained(world, fragment), "committed is what was trained"
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.parametrize("holds", [(1, 2), slow((0,)), slow((0, 1, 2))])
 def test_a_newcomer_takes_over_the_fragments_that_it_holds_and_no_others(
     make_run: MakeRun, keys: list[Keypair], holds: tuple[int, ...]
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world = make_world(make_run, keys, seed=3)
         peers = start_all(world)
         await asyncio.sleep(30)
@@ -180,13 +180,13 @@ def test_a_newcomer_takes_over_the_fragments_that_it_holds_and_no_others(
             assert newcomer.trained_in[fragment] > 0
             assert committed(world, fragment) == trained(world, fragment)
 
-    play(story())
+    play(scenario())
 
 
 def test_a_fragment_with_one_holder_commits_alone_and_goes_on_with_a_second(
     make_run: MakeRun, keys: list[Keypair]
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world = make_world(make_run, keys, ((0, 1), (1, 2), (0, 1)), seed=4)
         peers = start_all(world)
         await asyncio.sleep(40)
@@ -202,13 +202,13 @@ def test_a_fragment_with_one_holder_commits_alone_and_goes_on_with_a_second(
         await settle(world)
         check_truth(world)
 
-    play(story())
+    play(scenario())
 
 
 def test_a_fragment_that_nobody_holds_is_said_to_be_so_and_the_others_go_on(
     make_run: MakeRun, keys: list[Keypair]
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world = make_world(make_run, keys, ((0,), (0, 1), (1,)), seed=5)
         peers = start_all(world)
         await asyncio.sleep(30)
@@ -224,13 +224,13 @@ def test_a_fragment_that_nobody_holds_is_said_to_be_so_and_the_others_go_on(
         newcomer.averager.set_valid_starts({2: True})
         assert await newcomer.averager.synchroniser.sync_all() == 0, "the run's own start will do"
 
-    play(story())
+    play(scenario())
 
 
 def test_when_the_last_holder_dies_the_others_remember_how_far_it_was(make_run: MakeRun, keys: list[Keypair]) -> None:
     """Or the learning rate of everybody would go back to that of the run's start."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = make_world(make_run, keys, ((0,), (0,), (1,), (1, 2)), seed=6)
         peers = start_all(world)
         await asyncio.sleep(40)
@@ -242,4 +242,4 @@ def test_when_the_last_holder_dies_the_others_remember_how_far_it_was(make_run: 
         assert committed(world, 0) > peers[0].averager.swarm_tokens(), "fragment 2 stands still and bounds it"
         assert len(alive(world)) == 3
 
-    play(story())
+    play(scenario())

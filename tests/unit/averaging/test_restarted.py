@@ -54,7 +54,7 @@ def test_without_them_the_state_is_as_good(tmp_path: Path, signed_commit: Callab
 
 
 def test_an_averager_goes_on_with_what_another_one_knew(tell: Tell) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         for _ in range(2):
             assert await open_round(peers) is not None
             await asyncio.sleep(1)
@@ -67,4 +67,4 @@ def test_an_averager_goes_on_with_what_another_one_knew(tell: Tell) -> None:
         assert [commit.proposal.version for commit in known.since(0, limit=9)] == [1, 2]
         assert known.commit(2) == old._fragments[0].applier.history.commit(2)
 
-    tell(story)
+    tell(scenario)

@@ -1,4 +1,4 @@
-"""Simulated swarms with more peers than seats. `advance` checks I1 and I2 with the books of the fault schedules."""
+"""Simulated swarms with more peers than seats. `advance` checks I1 and I2 with the checker of the fault schedules."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from swarm.testing.large.swarm import LargeSwarm
 slow = pytest.mark.slow
 
 
-def play_seats(story, size=9, *, seats=4, seed=0, **options):
-    """`story` begins when the roster is formed."""
+def play_seats(scenario, size=9, *, seats=4, seed=0, **options):
+    """`scenario` begins when the roster is formed."""
 
     async def told(loop):
         swarm = LargeSwarm(loop, size, seats=seats, seed=seed, **{"founders": size, **options})
         while swarm.roster() is None:
             await swarm.advance(1)
-        await story(swarm)
+        await scenario(swarm)
 
     BROKEN.clear()
     play(told, random.Random(seed))
@@ -48,7 +48,7 @@ def rows_of(swarm, peer_ids):
 
 
 def test_surplus_peers_hand_in_their_work_stand_by_and_follow_the_run_by_notices():
-    async def story(swarm):
+    async def scenario(swarm):
         await swarm.advance(3)
         dormant = with_duty(swarm, "waiting", "applying")
         before = {peer: (peer.trained_in[0], peer.averager.states()[0].version) for peer in dormant}
@@ -68,7 +68,7 @@ def test_surplus_peers_hand_in_their_work_stand_by_and_follow_the_run_by_notices
             assert standby_activity(peer.averager) is None and outdated_model_warning(peer.averager) is None
         check_commits_and_notices(swarm, dormant[0])
 
-    play_seats(story)
+    play_seats(scenario)
 
 
 def check_commits_and_notices(swarm, dormant):
@@ -102,7 +102,7 @@ def check_commits_and_notices(swarm, dormant):
 
 
 def test_a_swarm_with_a_seat_for_everybody_has_no_roster_and_sends_nothing_new():
-    async def story(loop):
+    async def scenario(loop):
         swarm = LargeSwarm(loop, 3, seats=3, founders=3)
         await swarm.advance(2)
         for peer in swarm.honest():
@@ -110,12 +110,12 @@ def test_a_swarm_with_a_seat_for_everybody_has_no_roster_and_sends_nothing_new()
             assert "seating" not in commit.document["opening"] and "endorsements" not in commit.document
             assert swarm.roster() is None and peer._needed is None and not peer.status().notices
 
-    play(story, random.Random(0))
+    play(scenario, random.Random(0))
 
 
 @slow
 def test_all_peers_take_turns_and_rounds_keep_their_distance():
-    async def story(swarm):
+    async def scenario(swarm):
         first, began = set(swarm.roster().committee), swarm.loop.time()
         credit = swarm.state().credit
         await swarm.advance(45)
@@ -123,12 +123,12 @@ def test_all_peers_take_turns_and_rounds_keep_their_distance():
         assert len(gained - first) >= 4 and swarm.keys[0].peer_id in swarm.roster().committee
         assert swarm.loop.time() - began >= 44 * swarm.run.averaging.min_round_s
 
-    play_seats(story)
+    play_seats(scenario)
 
 
 @slow
 def test_all_fragments_seat_the_same_peers():
-    async def story(swarm):
+    async def scenario(swarm):
         for _ in range(5):
             await swarm.advance(6)
             trainers = {peer.id for peer in with_duty(swarm, "training")}
@@ -138,26 +138,26 @@ def test_all_fragments_seat_the_same_peers():
                 assert swarm.state(fragment).version >= swarm.state().version - 2
         assert all(max(peer.averager.pending()) <= 2000 for peer in swarm.honest())
 
-    play_seats(story, 20, seats=6, values=(640, 640, 640))
+    play_seats(scenario, 20, seats=6, values=(640, 640, 640))
 
 
 def test_a_small_fragment_waits_for_the_first_roster_of_a_large_one():
-    async def story(swarm):
+    async def scenario(swarm):
         while swarm.roster(1) is None:
             await swarm.advance(1)
         assert set(swarm.roster(1).committee) == set(swarm.roster(0).committee)
 
-    play_seats(story, 14, values=(64_000, 640), seed=1, uplink_bytes_per_s=50_000)
+    play_seats(scenario, 14, values=(64_000, 640), seed=1, uplink_bytes_per_s=50_000)
 
 
 def test_the_first_round_of_a_crowd_on_thin_lines_needs_one_opener():
-    async def story(loop):
+    async def scenario(loop):
         swarm = LargeSwarm(loop, 40, seats=32, founders=40, uplink_bytes_per_s=14_000)
         await swarm.advance(1)
         assert len(swarm.proposals[0, 1]) == 1
 
     BROKEN.clear()
-    play(story, random.Random(0))
+    play(scenario, random.Random(0))
 
 
 STAGES = {
@@ -175,7 +175,7 @@ def test_every_fragment_of_a_pipeline_keeps_trainers_and_commits(stages):
     def trainers(swarm, fragment):
         return [peer for peer in with_duty(swarm, "training") if fragment in peer.holds]
 
-    async def story(loop):
+    async def scenario(loop):
         swarm = LargeSwarm(loop, 18, seats=4, founders=18, values=(640,) * 3, stages=stages)
         await swarm.advance(4)
         assert any(swarm.roster(fragment) for fragment in range(3))
@@ -194,14 +194,14 @@ def test_every_fragment_of_a_pipeline_keeps_trainers_and_commits(stages):
             assert peer.averager.swarm_tokens() > tokens / 2 and max(peer.averager.pending()) <= 4000
 
     BROKEN.clear()
-    play(story, random.Random(0))
+    play(scenario, random.Random(0))
 
 
 @slow
 def test_idle_keys_displace_nobody_and_do_not_keep_newcomers_out():
     """Eight keys of one network always have a winning ticket, and a hundred more are only counted in the DHT."""
 
-    async def story(loop):
+    async def scenario(loop):
         swarm = LargeSwarm(loop, 16, seats=4, founders=16)
         idle, address_of = {swarm.peers[row].id for row in range(8, 16)}, swarm.address_of
         swarm.size += 100
@@ -223,23 +223,23 @@ def test_idle_keys_displace_nobody_and_do_not_keep_newcomers_out():
             assert idle.isdisjoint(map(commit.proposal.reducer_of, commit.proposal.parts))
 
     BROKEN.clear()
-    play(story, random.Random(0))
+    play(scenario, random.Random(0))
 
 
 @slow
 @pytest.mark.parametrize("surviving_seats", [0, 1, 3])
 def test_survivors_go_on_after_most_of_the_roster_has_left(surviving_seats):
-    async def story(swarm):
+    async def scenario(swarm):
         await swarm.advance(6)
         for row in rows_of(swarm, swarm.roster().peers[surviving_seats:]):
             swarm.kill(row)
         await swarm.advance(10, limit_s=900)
         await asyncio.sleep(120)
         digests = [peer.averager.states()[0].digest for peer in with_duty(swarm, "training")]
-        history = swarm.books._path_to(swarm.state().digest)
+        history = swarm.checker._path_to(swarm.state().digest)
         assert len(digests) >= min(6, len(swarm.peers)) and set(digests) <= history.keys()
 
-    play_seats(story, 16, seats=8)
+    play_seats(scenario, 16, seats=8)
 
 
 @slow
@@ -247,7 +247,7 @@ def test_a_peer_gets_a_seat_after_all_whom_it_knew_have_left(monkeypatch):
     """Its state is older than all commits that are kept, and it believes the committee that its neighbours name."""
     monkeypatch.setattr("swarm.averaging.commits.history.KEPT_COMMITS", 4)
 
-    async def story(swarm):
+    async def scenario(swarm):
         await swarm.advance(4)
         [row] = rows_of(swarm, [with_duty(swarm, "waiting", "applying")[0].id])
         away, known = swarm.peers.pop(row), rows_of(swarm, swarm.state().credit)
@@ -265,12 +265,12 @@ def test_a_peer_gets_a_seat_after_all_whom_it_knew_have_left(monkeypatch):
                 break
         assert back.id in swarm.roster().committee and not back.disk.left
 
-    play_seats(story, 17, founders=9)
+    play_seats(scenario, 17, founders=9)
 
 
 @slow
 def test_waiting_peers_learn_that_the_run_is_complete():
-    async def story(swarm):
+    async def scenario(swarm):
         while swarm.state().tokens < swarm.run.train.total_tokens:
             await swarm.advance(1)
         for peer in swarm.honest():
@@ -278,12 +278,12 @@ def test_waiting_peers_learn_that_the_run_is_complete():
         await asyncio.sleep(90)
         assert all(peer.averager.is_complete() for peer in swarm.honest())
 
-    play_seats(story, 30, total_tokens=30_000)
+    play_seats(scenario, 30, total_tokens=30_000)
 
 
 @slow
 def test_a_minority_cannot_bring_in_its_friends():
-    async def story(swarm):
+    async def scenario(swarm):
         owner, friend = swarm.peers[0], swarm._new_key().peer_id
         opener = owner.averager._fragments[0].rounds.opener
         make = opener._make_proposal
@@ -302,13 +302,13 @@ def test_a_minority_cannot_bring_in_its_friends():
         proposed = [c for c in applier_of(owner).history.since(1, limit=99) if friend in c.proposal.seating.applicants]
         assert proposed and all(commit.endorsements[0] == 1 for commit in proposed)
 
-    play_seats(story)
+    play_seats(scenario)
 
 
 @slow
 @pytest.mark.parametrize("seed", range(12))
 def test_crashes_freezes_and_partitions_leave_one_history_with_all_tokens(seed):
-    async def story(swarm):
+    async def scenario(swarm):
         dice, loop = random.Random(seed), swarm.loop
         swarm.network.loss = dice.choice((0.0, 0.02))
         for _ in range(6):
@@ -329,8 +329,8 @@ def test_crashes_freezes_and_partitions_leave_one_history_with_all_tokens(seed):
         await asyncio.sleep(60)
         swarm.network.loss = 0.0
         await swarm.advance(15)
-        history = swarm.books._path_to(swarm.state().digest)
+        history = swarm.checker._path_to(swarm.state().digest)
         awake = with_duty(swarm, "training", "following")
         assert len(awake) >= 5 and all(peer.averager.states()[0].digest in history for peer in awake)
 
-    play_seats(story, 12, seats=5, seed=seed)
+    play_seats(scenario, 12, seats=5, seed=seed)

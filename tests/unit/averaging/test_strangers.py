@@ -134,7 +134,7 @@ def check_only_own_tokens(peers: list[Peer]) -> None:
 
 
 def test_a_commit_that_a_stranger_signs_alone_moves_nobody(begin: Begin, keys: list[Keypair]) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world, peers = begin(3)
         stranger = Stranger(world, keys[7])
         stranger.start_beating()
@@ -166,13 +166,13 @@ def test_a_commit_that_a_stranger_signs_alone_moves_nobody(begin: Begin, keys: l
         assert not asked, "nobody even wants the weights"
         check_only_own_tokens(peers)
 
-    play(story())
+    play(scenario())
 
 
 def test_a_version_that_a_stranger_alone_claims_moves_nobody(begin: Begin, keys: list[Keypair]) -> None:
     """However many tokens it says it has, and though it gives the weights to whoever asks."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         world, peers = begin(3)
         await asyncio.sleep(20)
         stranger, numel = Stranger(world, keys[7]), world.layouts[0].numel
@@ -198,13 +198,13 @@ def test_a_version_that_a_stranger_alone_claims_moves_nobody(begin: Begin, keys:
         check_only_own_tokens(peers)
         assert all(peer.averager.swarm_tokens() == peer.tip[2] for peer in peers), "nor does it end the run"
 
-    play(story())
+    play(scenario())
 
 
 def test_a_stranger_opens_no_round_where_others_have_trained(begin: Begin, keys: list[Keypair]) -> None:
     """It would give its members ten minutes, and never end it."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         world, peers = begin(3)
         stranger = Stranger(world, keys[7])
         stranger.start_beating()
@@ -228,14 +228,14 @@ def test_a_stranger_opens_no_round_where_others_have_trained(begin: Begin, keys:
         proposal.cancel()
         assert reasons.keys() == {"a known contributor will open it", "{'elsewhere': True}"}
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.parametrize("count", some([20, 200], always=1))
 def test_idle_peers_keep_nobody_out_of_the_rounds(begin: Begin, count: int) -> None:
     """They say that they hold the fragment, and answer nothing. There are places for 64."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         world, peers = begin(6)
         await asyncio.sleep(20)
         before = peers[0].tip[0]
@@ -256,4 +256,4 @@ def test_idle_peers_keep_nobody_out_of_the_rounds(begin: Begin, count: int) -> N
         assert standstill < STANDSTILL_S
         assert [event.contributors for event in rounds] == [len(peers)] * len(rounds)
 
-    play(story())
+    play(scenario())

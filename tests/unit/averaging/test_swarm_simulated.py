@@ -97,7 +97,7 @@ def test_two_that_stop_at_the_same_moment_make_one_version_of_what_they_have_lef
 ) -> None:
     """All that they know of each other is that nothing was left."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = make_world(make_run, layout, keys, 2, seed=seed)
         for peer in world.peers.values():
             peer.start()
@@ -113,14 +113,14 @@ def test_two_that_stop_at_the_same_moment_make_one_version_of_what_they_have_lef
         assert len(made) == len({number for number, _ in made}) > 0, "no version twice, not even for a while"
         assert {peer.tip[2] for peer in alive} == {tokens + 2 * 96}, "and nothing of it is left"
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.parametrize(("count", "bits"), [(1, 4), (5, 4), (3, 2), slow(2, 4), slow(3, 4)])
 def test_without_faults_every_round_is_of_all(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], count: int, bits: int
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world = make_world(make_run, layout, keys, count, bits, seed=1)
         for peer in world.peers.values():
             peer.start()
@@ -133,14 +133,14 @@ def test_without_faults_every_round_is_of_all(
         assert len(full) >= len(rounds) - 4, "but the first and the last, when not all have something to contribute"
         assert alive[0].tip[2] == sum(peer.trained for peer in alive)
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.parametrize("seed", seeds(21, always=3))
 def test_lost_and_late_messages_lose_nothing(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], seed: int
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world = make_world(make_run, layout, keys, 3 + seed % 3, seed=seed, loss=0.15, delay_s=0.25)
         for peer in world.peers.values():
             peer.start()
@@ -155,7 +155,7 @@ def test_lost_and_late_messages_lose_nothing(
         assert alive[0].tip[2] == sum(peer.trained for peer in alive), "committed is what was trained"
         assert alive[0].tip[0] >= 2
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.parametrize("seed", seeds(24, always=4))
@@ -164,7 +164,7 @@ def test_the_death_of_one_takes_no_more_than_what_it_held(
 ) -> None:
     """At any moment, in the middle of a round more often than not, an opener, a reducer or neither."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = make_world(make_run, layout, keys, 4, seed=seed)
         peers = list(world.peers.values())
         for peer in peers:
@@ -183,14 +183,14 @@ def test_the_death_of_one_takes_no_more_than_what_it_held(
         lost = sum(peer.trained for peer in peers) - alive[0].tip[2]
         assert 0 <= lost <= held, "nothing twice, and nothing lost but what the dead one had not given"
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.parametrize("seed", seeds(16, always=2))
 def test_a_parted_swarm_comes_together_and_loses_nothing(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], seed: int
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world = make_world(make_run, layout, keys, 4, seed=seed)
         ids = list(world.peers)
         for peer in world.peers.values():
@@ -202,7 +202,7 @@ def test_a_parted_swarm_comes_together_and_loses_nothing(
         alive = await settle(world, limit_s=240)
         assert alive[0].tip[2] == sum(peer.trained for peer in alive), "committed is what was trained"
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.parametrize("seed", seeds(16, always=1))
@@ -211,7 +211,7 @@ def test_every_peer_has_credit_for_what_it_has_trained_and_all_agree(
 ) -> None:
     """One side of a parted swarm gives up its commits, one peer dies, and another one downloads the state."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = make_world(make_run, layout, keys, 4, seed=seed)
         peers = list(world.peers.values())
         for peer in peers:
@@ -233,7 +233,7 @@ def test_every_peer_has_credit_for_what_it_has_trained_and_all_agree(
             assert state.credit == {peer.id: peer.trained for peer in peers}
             assert sum(state.credit.values()) == state.tokens
 
-    play(story())
+    play(scenario())
 
 
 def test_a_simulated_swarm_is_the_same_each_time(
@@ -241,15 +241,15 @@ def test_a_simulated_swarm_is_the_same_each_time(
 ) -> None:
     tips = []
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = make_world(make_run, layout, keys, 3, seed=7, loss=0.1)
         for peer in world.peers.values():
             peer.start()
         await asyncio.sleep(30)
         tips.append([(peer.tip[0], peer.tip[2], peer.trained) for peer in world.peers.values()])
 
-    play(story())
-    play(story())
+    play(scenario())
+    play(scenario())
     assert tips[0] == tips[1]
 
 
@@ -270,10 +270,10 @@ def test_what_a_story_leaves_undone_ends_with_it() -> None:
             ended.append("first")
             tasks.append(asyncio.ensure_future(second()))
 
-    async def story() -> None:
+    async def scenario() -> None:
         tasks.append(asyncio.ensure_future(first()))
 
-    play(story())
+    play(scenario())
     assert ended == ["first", "second"] and all(task.cancelled() for task in tasks)
 
 
@@ -286,7 +286,7 @@ def test_who_has_no_place_in_a_round_comes_with_a_member(
     """Four places for eight: all contribute to nearly every round, and nothing is lost."""
     monkeypatch.setattr(policy, "MAX_MEMBERS", 4)
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = make_world(make_run, layout, keys, 8, seed=1)
         for peer in world.peers.values():
             peer.start()
@@ -304,12 +304,12 @@ def test_who_has_no_place_in_a_round_comes_with_a_member(
         alive = await settle(world)
         assert alive[0].tip[2] == sum(peer.trained for peer in alive)
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.parametrize("claimed", [0, 10**8])
 def test_the_schedule_follows_what_all_have_trained_since_the_last_round(make_run, layout, keys, claimed):
-    async def story():
+    async def scenario():
         world = World(make_run({"total_tokens": 10**9}, tokens_per_round=100_000), layout, seed=1)
         peers = [Peer(world, key) for key in keys[:4]]
         for peer in peers:
@@ -323,11 +323,11 @@ def test_the_schedule_follows_what_all_have_trained_since_the_last_round(make_ru
             doubted = peers[3].trained if claimed else 0
             assert -3000 - doubted < ahead <= (100_000 if claimed else 1000)
 
-    play(story())
+    play(scenario())
 
 
 def test_a_member_whitens_what_it_sends_and_keeps_no_drift(make_run, layout, keys):
-    async def story():
+    async def scenario():
         train = {"total_tokens": 10**9, "learning_rate": 10.0, "warmup_tokens": 0}  # the rate limits results
         run = make_run(train, whiten=True, bits=32, tokens_per_round=100)
         peer = Peer(World(run, layout, seed=1), keys[0])
@@ -341,13 +341,13 @@ def test_a_member_whitens_what_it_sends_and_keeps_no_drift(make_run, layout, key
         moved = (peer.parameters["matrix"] - before).diagonal()
         assert state.version == 1 and moved.min() > 0.9 * moved.max() > 0
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.ci
 def test_two_peers_that_cannot_reach_each_other_contribute_through_the_others(make_run, layout, keys, seed):
-    async def story():
+    async def scenario():
         world = make_world(make_run, layout, keys, 4, seed=seed)
         peers = list(world.peers.values())
         world.parted.add(frozenset((peers[2].id, peers[3].id)))
@@ -361,4 +361,4 @@ def test_two_peers_that_cannot_reach_each_other_contribute_through_the_others(ma
         await settle(world)
         assert peers[0].tip[2] == sum(peer.trained for peer in peers)
 
-    play(story())
+    play(scenario())

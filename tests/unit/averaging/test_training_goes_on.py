@@ -52,7 +52,7 @@ def test_whitening_coding_and_the_outer_step_run_on_workers_and_hold_no_lock_of_
 
         return call
 
-    async def story():
+    async def scenario():
         world = World(run, layout, seed=0)
         peers.extend(Peer(world, Keypair(bytes([number]) * 32)) for number in (1, 2))
         for peer in peers:
@@ -65,6 +65,6 @@ def test_whitening_coding_and_the_outer_step_run_on_workers_and_hold_no_lock_of_
     for module, name in ARITHMETIC:
         monkeypatch.setattr(module, name, beside_a_step(name, getattr(module, name)))
     with futures.ThreadPoolExecutor(1) as training:
-        play(story())
+        play(scenario())
     assert faults == []
     assert seen == {name for _, name in ARITHMETIC}

@@ -58,28 +58,28 @@ def warnings_of(peer):
 
 @pytest.mark.parametrize("join", ["invite", "open"])
 def test_a_fast_peer_counts_in_full_if_it_is_invited_or_the_owner(make_peers, layout, keys, join):
-    async def story():
+    async def scenario():
         peers = make_peers(3, access=AccessConfig(keys[0].peer_id, join), adaptive=True)
         await train_and_average(peers, [30, 1, 1])
         assert steps_moved(peers[1], layout) > 30, "further than the fast peer alone"
         assert [peer.rounds()[-1].counted for peer in peers] == [1, 1, 1] and peers[0].tip[2] > 3000
 
-    play(story())
+    play(scenario())
 
 
 def test_a_run_that_is_not_adaptive_weights_invited_peers_by_their_tokens(make_peers, layout, keys):
-    async def story():
+    async def scenario():
         peers = make_peers(3, access=AccessConfig(keys[0].peer_id, "invite"))
         await train_and_average(peers, [30, 1, 1])
         assert steps_moved(peers[0], layout) == pytest.approx((30 * 30 + 1 + 1) / 32, abs=0.01)
 
-    play(story())
+    play(scenario())
 
 
 def test_what_an_open_run_holds_back_stays_in_the_drift_and_counts_later(make_peers, monkeypatch):
     monkeypatch.setattr(part_checks, "CHECKED", 100)
 
-    async def story():
+    async def scenario():
         peers = make_peers(3)
         await train_and_average(peers, [6, 1, 1])
         counted = peers[0].rounds()[-1].counted
@@ -89,11 +89,11 @@ def test_what_an_open_run_holds_back_stays_in_the_drift_and_counts_later(make_pe
         assert [steps_in_drift(peer) for peer in peers] == pytest.approx([0, 0, 0], abs=0.01)
         assert not any(peer.averager.context.reputation.caught() for peer in peers)
 
-    play(story())
+    play(scenario())
 
 
 def test_a_peer_whose_work_counts_little_is_told_once(make_peers):
-    async def story():
+    async def scenario():
         peers = make_peers(3)
         for steps in [5] + [2] * (SHARE_WINDOW_ROUNDS + 1):
             await train_and_average(peers, [steps, 1, 1], tokens=[1, 1, 1])
@@ -101,11 +101,11 @@ def test_a_peer_whose_work_counts_little_is_told_once(make_peers):
         assert "--private" in warning.text
         assert not any(event.topic for event in warnings_of(peers[1]))
 
-    play(story())
+    play(scenario())
 
 
 def test_a_diverged_peer_is_left_out_even_if_invited_and_then_starts_again(make_peers, layout, keys):
-    async def story():
+    async def scenario():
         peers = make_peers(3, access=AccessConfig(keys[0].peer_id, "invite"))
         await train_and_average(peers, [1, 1, 1000], tokens=[1, 1, 1])
         assert steps_moved(peers[0], layout) == pytest.approx(1, abs=0.01) and peers[2].rounds()[-1].counted == 0
@@ -114,31 +114,31 @@ def test_a_diverged_peer_is_left_out_even_if_invited_and_then_starts_again(make_
         assert any("it is discarded" in event.text for event in warnings_of(peers[2]))
         assert peers[2].rounds()[-1].counted == 1
 
-    play(story())
+    play(scenario())
 
 
 def test_keys_without_work_do_not_lengthen_the_step(make_peers, layout):
-    async def story():
+    async def scenario():
         peers = make_peers(5, adaptive=True)
         await train_and_average(peers, [1, 1, 1, 0, 0], tokens=[1] * 5)
         assert 1 < steps_moved(peers[0], layout) <= 3
 
-    play(story())
+    play(scenario())
 
 
 def test_kept_shares_are_signed_and_must_fit_the_round(make_peers, layout):
-    async def story():
+    async def scenario():
         commit = await train_and_average(make_peers(3), [6, 1, 1])
         for kept, why in (([100, 0, 100], "did not sign"), ([50], "do not match")):
             results = [commit.results[0].model_copy(update={"kept": kept}), *commit.results[1:]]
             with pytest.raises(BadMessage, match=why):
                 commit.model_copy(update={"results": results}).check(layout.num_blocks, max_claim=10**6)
 
-    play(story())
+    play(scenario())
 
 
 def test_four_peers_that_open_their_own_rounds_finish_three_times_sooner(make_peers):
-    async def story():
+    async def scenario():
         clock, seconds = asyncio.get_running_loop().time, []
         for count in (1, 4):
             peers, began = make_peers(count, adaptive=True, bits=2), clock()
@@ -153,4 +153,4 @@ def test_four_peers_that_open_their_own_rounds_finish_three_times_sooner(make_pe
         assert 2.7 < seconds[0] / seconds[1] < 1.05 * scaling.speed_up(4)
 
     torch.manual_seed(0)
-    play(story())
+    play(scenario())

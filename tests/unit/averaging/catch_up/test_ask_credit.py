@@ -32,7 +32,7 @@ def test_the_holders_of_other_fragments_are_asked_now_and_then(
 
         return answer
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = make_world(make_run, keys, seed=1)
         peers = list(world.peers.values())
         for peer in peers:
@@ -52,4 +52,4 @@ def test_the_holders_of_other_fragments_are_asked_now_and_then(
         await credit.refresh(own)
         assert len(asked) == 2 * count
 
-    play(story())
+    play(scenario())

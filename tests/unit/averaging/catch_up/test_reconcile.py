@@ -78,7 +78,7 @@ def refuse(peer: Peer, method: str, error: Exception) -> list[dict[str, Any]]:
 @pytest.mark.parametrize("together", [0, 1, slow(3)])
 @pytest.mark.parametrize("apart", [1, 2, slow(5)])
 def test_what_came_after_the_fork_is_lost_and_no_more(tell: Tell, together: int, apart: int) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=together, apart=apart)
         found = await fates(few[1], many[0], many)
         recent = held(few[1]).ledger.recent()
@@ -87,13 +87,13 @@ def test_what_came_after_the_fork_is_lost_and_no_more(tell: Tell, together: int,
         assert found.common == together
         assert [commit.proposal.version for commit in found.commits] == list(range(together + 1, together + apart + 1))
 
-    tell(story)
+    tell(scenario)
 
 
 def test_one_question_is_enough_where_the_other_remembers_only_what_is_new(tell: Tell) -> None:
     """Found by scripts/faults.py: it was asked for one version after the other, and then the state was gone."""
 
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=2, apart=5)
         for peer in many:
             del held(peer).applier.history._commits[1]
@@ -106,12 +106,12 @@ def test_one_question_is_enough_where_the_other_remembers_only_what_is_new(tell:
         many[0].methods["commits"] = counted
         assert len((await fates(few[0], many[0], many)).lost) == 5 and len(asked) == 1
 
-    tell(story)
+    tell(scenario)
 
 
 @pytest.mark.parametrize("run_format", [1])  # later formats need the common version for its voters
 def test_nothing_of_a_newcomer_can_be_lost_and_nobody_is_asked(tell: Tell) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         few, others = peers[0], peers[1:]
         held(few).ledger.discard_drift()
         assert await open_round(others) is not None
@@ -120,26 +120,26 @@ def test_nothing_of_a_newcomer_can_be_lost_and_nobody_is_asked(tell: Tell) -> No
         asked = refuse(others[0], "commits", PeerGone("silent"))
         assert await fates(few, others[0], others) == Reconciliation() and not asked
 
-    tell(story)
+    tell(scenario)
 
 
 def test_a_donor_that_has_only_downloaded_cannot_tell_but_another_can(tell: Tell) -> None:
     """Found by scripts/faults.py: what it could not tell was taken to be common, and so lost."""
 
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=1, apart=3)
         only_downloaded(many[0])
         assert len((await fates(few[0], many[0], [many[0]])).lost) == 3
         await few[0].averager._follower.follow_or_exclude(held(few[0]), many[0].id)
         assert few[0].tip == many[0].tip and few[0].averager.pending() == [3 * 30]
 
-    tell(story)
+    tell(scenario)
 
 
 def test_nobody_moves_to_a_version_that_its_donors_have_given_up(tell: Tell) -> None:
     """Found by scripts/faults.py: while it was downloaded they moved on, and what it had of this peer was lost."""
 
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=1, apart=2)
         gone = tip_of(many[0]).model_copy(update={"digest": "ab" * 32})
         asking = reconcile_with(few[1].averager.context, held(few[1]).applier, gone, donors=[peer.id for peer in many])
@@ -147,26 +147,26 @@ def test_nobody_moves_to_a_version_that_its_donors_have_given_up(tell: Tell) -> 
             await asking
         assert few[1].tip == few[0].tip and few[1].averager.pending() == [0]
 
-    tell(story)
+    tell(scenario)
 
 
 def test_what_nobody_can_tell_any_more_counts_as_common(tell: Tell) -> None:
     """Better not counted than counted twice."""
 
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=1, apart=2)
         for peer in many:
             only_downloaded(peer)
         found = await fates(few[0], many[0], many)
         assert not found.lost and found.common is None and not found.commits
 
-    tell(story)
+    tell(scenario)
 
 
 def test_versions_beyond_the_new_tip_are_lost_also_where_nobody_can_tell(tell: Tell) -> None:
     """Ours may be ahead in rounds and yet behind in tokens."""
 
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         few, many = peers[:2], peers[2:]
         for _ in range(3):
             learn(few[0], 0.01, 10)
@@ -181,11 +181,11 @@ def test_versions_beyond_the_new_tip_are_lost_also_where_nobody_can_tell(tell: T
         found = await fates(few[0], many[0], many)
         assert set(found.lost) == {key for key, version in recent.items() if version > 1} and len(found.lost) == 2
 
-    tell(story)
+    tell(scenario)
 
 
 def test_commits_that_nobody_signed_are_no_answer(tell: Tell) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=1, apart=2)
         history = held(many[0]).applier.history
         for version, commit in history._commits.items():
@@ -197,22 +197,22 @@ def test_commits_that_nobody_signed_are_no_answer(tell: Tell) -> None:
             await held(few[0]).applier.fetch_commits(many[0].id, {"since": 0})
         assert (await fates(few[1], many[0], many)).common is None
 
-    tell(story)
+    tell(scenario)
 
 
 def test_commits_from_before_a_download_serve_after_the_others_have_forgotten_them(tell: Tell) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=1, apart=2)
         before = await fates(few[0], many[0], many)
         for peer in many:
             only_downloaded(peer)
         assert await fates(few[0], many[0], many) == before and len(before.lost) == 2
 
-    tell(story)
+    tell(scenario)
 
 
 def test_a_peer_that_returns_to_a_history_finds_its_contributions_in_it(tell: Tell) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=1, apart=2)
         left = await fates(few[0], many[0], many)
         assert await held(few[0]).applier.adopt(held(many[0]).ledger.state, left)
@@ -220,21 +220,21 @@ def test_a_peer_that_returns_to_a_history_finds_its_contributions_in_it(tell: Te
         back = await fates(few[0], few[1], [few[1]])
         assert set(back.absorbed) == set(left.lost) and len(back.absorbed) == 2 and back.common == 1
 
-    tell(story)
+    tell(scenario)
 
 
 def test_contributions_older_than_the_own_commits_stay_behind(tell: Tell, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=0, apart=3)
         monkeypatch.setattr("swarm.averaging.commits.history.KEPT_COMMITS", 2)
         recent = held(few[0]).ledger.recent()
         assert sorted(recent[key] for key in (await fates(few[0], many[0], many)).lost) == [2, 3]
 
-    tell(story)
+    tell(scenario)
 
 
 def test_a_round_that_the_others_have_just_forgotten_is_not_offered_again(tell: Tell) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         away, others = peers[0], peers[1:]
         held(away).ledger.contribute("a" * 64, 1)
         joined_through(others[0])
@@ -248,27 +248,27 @@ def test_a_round_that_the_others_have_just_forgotten_is_not_offered_again(tell: 
         await away.averager.synchroniser.sync_all()
         assert away.tip == others[0].tip and away.averager.pending() == [0]
 
-    tell(story)
+    tell(scenario)
 
 
 def test_a_history_is_only_left_after_it_was_saved(tell: Tell) -> None:
     """The choice between two histories can change while the peer waits for a commit to be applied."""
 
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=1, apart=2)
         applier, before = held(few[0]).applier, few[0].tip
         with mock.patch.object(applier, "prefers_history", side_effect=[False, True]):
             await few[0].averager.synchroniser._adopt(applier, (held(many[0]).ledger.state, [many[0].id]))
         assert few[0].tip == before
 
-    tell(story)
+    tell(scenario)
 
 
 @pytest.mark.parametrize("silent", [0, 1])
 def test_who_does_not_answer_is_asked_again_later(tell: Tell, silent: int) -> None:
     """Found by scripts/faults.py: one lost message, and a peer's progress of a partition was lost."""
 
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=0, apart=2)
         only_downloaded(many[1 - silent])
         works = many[silent].methods["commits"]
@@ -288,13 +288,13 @@ def test_who_does_not_answer_is_asked_again_later(tell: Tell, silent: int) -> No
         assert few[0].tip == many[0].tip and few[0].averager.pending() == [100 + 2 * 30]
         beating.cancel()
 
-    tell(story)
+    tell(scenario)
 
 
 def test_who_never_answers_keeps_nobody_in_a_history_that_has_lost(tell: Tell) -> None:
     """Alive, and never a word of what it knows."""
 
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=0, apart=2)
         only_downloaded(many[0])
 
@@ -312,7 +312,7 @@ def test_who_never_answers_keeps_nobody_in_a_history_that_has_lost(tell: Tell) -
         assert took_s >= UNANSWERED_RETRY_S and few[0].averager.pending() == [0], "what nobody tells counts as common"
         beating.cancel()
 
-    tell(story)
+    tell(scenario)
 
 
 @pytest.mark.parametrize("comes_back", [True, False])
@@ -321,7 +321,7 @@ def test_a_newcomer_is_heard_before_those_who_can_tell(tell: Tell, comes_back: b
     """Found in the lab: a line was mended, TCP took longer for one peer than for another that had just begun, and the
     work of half a minute was gone."""
 
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=0, apart=2)
         newcomer, witness = many
         only_downloaded(newcomer)
@@ -347,13 +347,13 @@ def test_a_newcomer_is_heard_before_those_who_can_tell(tell: Tell, comes_back: b
         await away.averager._follower.follow_or_exclude(held(away), newcomer.id)
         assert away.tip == newcomer.tip and held(away).ledger.pending_tokens == (2000 + learnt if comes_back else 0)
 
-    tell(story)
+    tell(scenario)
 
 
 def test_waiting_of_another_time_does_not_count(tell: Tell) -> None:
     """Two partitions within a minute: patience begins anew with the second, or what was done since would be lost."""
 
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=0, apart=2)
         newcomer, witness = many
         only_downloaded(newcomer)
@@ -367,7 +367,7 @@ def test_waiting_of_another_time_does_not_count(tell: Tell) -> None:
         await away.averager._follower.follow_or_exclude(held(away), newcomer.id)
         assert away.tip == before != newcomer.tip and away.tip[2] < newcomer.tip[2]
 
-    tell(story)
+    tell(scenario)
 
 
 @pytest.mark.parametrize(
@@ -384,18 +384,18 @@ def test_of_the_silent_those_count_who_may_hold_it(last_word: dict[str, Any], ma
 
 
 def test_who_refuses_does_not_know(tell: Tell) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=0, apart=2)
         refuse(many[0], "commits", PeerRefused("this peer is still joining"))
         assert len((await fates(few[0], many[0], many)).lost) == 2
 
-    tell(story)
+    tell(scenario)
 
 
 def test_the_commits_of_a_third_history_tell_nothing(tell: Tell) -> None:
     """It has a commit of that version, but not the one that led to that tip."""
 
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         one, two, three = peers[:1], peers[1:2], peers[2:]
         for group in (one, two, three):
             assert await open_round(group) is not None
@@ -405,11 +405,11 @@ def test_the_commits_of_a_third_history_tell_nothing(tell: Tell) -> None:
             only_downloaded(peer)
         assert not (await fates(one[0], three[0], [*two, *three])).lost, "nobody can tell"
 
-    tell(story)
+    tell(scenario)
 
 
 def test_a_contribution_that_the_others_committed_after_the_cut_is_found(tell: Tell) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         away, others = peers[0], peers[1:]
         refuse(away, "commit", PeerGone("cut off"))
         commit = await open_round([others[0], away, *others[1:]])
@@ -422,13 +422,13 @@ def test_a_contribution_that_the_others_committed_after_the_cut_is_found(tell: T
         assert away.tip == others[0].tip and away.averager.pending() == [0]
         assert held(away).ledger.recent() == {commit.proposal.id: 1}
 
-    tell(story)
+    tell(scenario)
 
 
 def test_its_history_is_the_new_one_from_the_fork_on(tell: Tell) -> None:
     """So it can tell others, and itself the next time."""
 
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=2, apart=2)
         await few[0].averager._follower.follow_or_exclude(held(few[0]), many[0].id)
         ours, theirs = held(few[0]).applier.history, held(many[0]).applier.history
@@ -439,13 +439,13 @@ def test_its_history_is_the_new_one_from_the_fork_on(tell: Tell) -> None:
         assert ours.attests(4, many[0].tip[1]) and ours.attests(2, theirs.since(2, limit=1)[0].proposal.base)
         assert not ours.attests(3, theirs.since(3, limit=1)[0].proposal.base), "it has not had that state itself"
 
-    tell(story)
+    tell(scenario)
 
 
 def test_a_round_that_ends_meanwhile_has_a_fate_of_its_own(tell: Tell) -> None:
     """Its contribution would have been neither in the new history nor in the drift."""
 
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=0, apart=1)
         before = await fates(few[0], many[0], many)
         learn(few[0], 0.01, 40)
@@ -459,14 +459,14 @@ def test_a_round_that_ends_meanwhile_has_a_fate_of_its_own(tell: Tell) -> None:
         assert few[0].tip == many[0].tip and few[0].averager.pending() == [100 + 30 + 40]
         assert await applier.adopt(state, Reconciliation()), "there is nothing to do any more"
 
-    tell(story)
+    tell(scenario)
 
 
 @pytest.mark.parametrize("is_forged", [False, True])
 def test_signatures_count_only_for_a_state_that_their_signers_confirm(tell: Tell, is_forged: bool) -> None:
     """One of three signers presents their real commits with a state of its own."""
 
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         away, donor, others = peers[0], peers[1], peers[1:]
         for group in (peers, others):
             for peer in group:
@@ -484,4 +484,4 @@ def test_signatures_count_only_for_a_state_that_their_signers_confirm(tell: Tell
         beating.cancel()
         assert (away.tip == donor.tip) is not is_forged
 
-    tell(story)
+    tell(scenario)

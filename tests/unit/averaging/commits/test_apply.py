@@ -238,7 +238,7 @@ def test_commits_that_lead_nowhere_are_left(peers: list[Peer]) -> None:
 
 
 def test_a_commit_of_other_bits_than_the_run_has_is_refused(peers: list[Peer]) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         a, b = peers[:2]
         a.train(10)
         usual = policy.round_bits(a.context.run, 0)
@@ -247,7 +247,7 @@ def test_a_commit_of_other_bits_than_the_run_has_is_refused(peers: list[Peer]) -
             await consider(commit, b)
         assert b.tip[0] == 0
 
-    play(story())
+    play(scenario())
 
 
 def test_result_bytes_come_from_whoever_has_them(peers: list[Peer]) -> None:

@@ -60,7 +60,7 @@ def slow_down(peer: Peer, seconds: float) -> None:
 
 @pytest.mark.parametrize("run_format", [1, 2])  # in format 3 the drift also has what reducers hold back
 def test_a_peer_whose_microbatch_takes_longer_than_ten_rounds_is_in_each(tell: Tell) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         have_long_microbatches(peers[3], 100.0)
         found = await rounds(peers, 12)
         assert all(has(commit, peer) for commit, _ in found for peer in peers)
@@ -73,11 +73,11 @@ def test_a_peer_whose_microbatch_takes_longer_than_ten_rounds_is_in_each(tell: T
             0.01, abs=0.005
         )
 
-    tell(story)
+    tell(scenario)
 
 
 def test_a_peer_with_long_inner_steps_is_in_rounds_though_all_others_are_quick(tell: Tell) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         assert all(has(commit, peer) for commit, _ in await rounds(peers, 4) for peer in peers)
         slow_down(peers[3], 11.0)
         late = await rounds(peers, 6, pause_s=40)
@@ -88,11 +88,11 @@ def test_a_peer_with_long_inner_steps_is_in_rounds_though_all_others_are_quick(t
         total = peers[0].tip[2] + sum(peer.averager.pending()[0] for peer in peers)
         assert total == sum(peer.trained for peer in peers), "I2: what it could not give in time was in a later round"
 
-    tell(story)
+    tell(scenario)
 
 
 def test_one_that_says_nothing_is_not_waited_for_longer_and_longer(tell: Tell) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         await rounds(peers, 4)
 
         async def never(*_: object) -> Any:
@@ -103,16 +103,16 @@ def test_one_that_says_nothing_is_not_waited_for_longer_and_longer(tell: Tell) -
         assert all(commit is not None and not has(commit, peers[3]) for commit, _ in found)
         assert max(seconds for _, seconds in found) < 2 * MIN_REPLY_S + 2
 
-    tell(story)
+    tell(scenario)
 
 
 def test_one_that_promises_and_never_comes_is_believed_a_few_times(tell: Tell) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         await rounds(peers, 4)
 
         async def promise(link: Any, header: dict[str, Any], _: bytes) -> Any:
             words = {"fragment": 0, "id": proposal_id(peers)}
-            await peers[3].averager.context.tell(link.peer_id, "coming", words, b"", 1.0)
+            await peers[3].averager.context.notify(link.peer_id, "coming", words, b"", 1.0)
             await asyncio.sleep(10_000)
 
         peers[3].methods["open"] = promise
@@ -122,7 +122,7 @@ def test_one_that_promises_and_never_comes_is_believed_a_few_times(tell: Tell) -
         assert seconds[0] < seconds[1] < seconds[2], "waited for, longer each time"
         assert max(seconds[BELIEVED:]) < 2 * MIN_REPLY_S + 2, "and then not any more"
 
-    tell(story)
+    tell(scenario)
 
 
 def proposal_id(peers: list[Peer]) -> str:
@@ -132,7 +132,7 @@ def proposal_id(peers: list[Peer]) -> str:
 
 
 def test_quick_members_say_nothing_but_their_answer(tell: Tell) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         heard, peers[0].world.delay_s = [], 0.01  # a late message would make the opener try again
 
         async def coming(link: Any, header: dict[str, Any], _: bytes) -> Any:
@@ -146,4 +146,4 @@ def test_quick_members_say_nothing_but_their_answer(tell: Tell) -> None:
         await rounds(peers, 1)
         assert heard == [peers[2].id]
 
-    tell(story)
+    tell(scenario)

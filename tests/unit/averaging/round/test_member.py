@@ -32,7 +32,7 @@ from swarm.network.wire.records import Status, Tip
 from swarm.train.loop.boundary import Boundary
 
 RUN, TIP = "run-0123456789ab", Tip(version=0, digest="0" * 64, tokens=0)
-Story, BITS = Callable[["World"], Coroutine[Any, Any, None]], 4
+Scenario, BITS = Callable[["World"], Coroutine[Any, Any, None]], 4
 
 
 class World:
@@ -148,20 +148,20 @@ class World:
 @pytest.fixture
 def play(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], monkeypatch: pytest.MonkeyPatch
-) -> Callable[[Story], None]:
+) -> Callable[[Scenario], None]:
     monkeypatch.setattr(member, "PUSH_RETRY_S", 0.01)
 
-    def run(story: Story) -> None:
+    def run(scenario: Scenario) -> None:
         async def told() -> None:
-            await story(World(make_run(bits=BITS, tokens_per_round=1000), layout, keys))
+            await scenario(World(make_run(bits=BITS, tokens_per_round=1000), layout, keys))
 
         asyncio.run(asyncio.wait_for(told(), 30))
 
     return run
 
 
-def test_what_it_has_learnt_goes_to_the_reducers_in_parts(play: Callable[[Story], None]) -> None:
-    async def story(world: World) -> None:
+def test_what_it_has_learnt_goes_to_the_reducers_in_parts(play: Callable[[Scenario], None]) -> None:
+    async def scenario(world: World) -> None:
         world.learn(0.25, tokens=100)
         proposal = world.proposal()
         assert (await world.member.take_part(proposal))["tokens"] == 100
@@ -175,11 +175,11 @@ def test_what_it_has_learnt_goes_to_the_reducers_in_parts(play: Callable[[Story]
         assert torch.allclose(flat, offered, atol=0.02)
         assert world.proposals == [proposal.id] and world.ledger.pending_tokens == 100, "no commit yet"
 
-    play(story)
+    play(scenario)
 
 
-def test_each_reducer_gets_its_first_part_before_anybody_gets_a_second(play: Callable[[Story], None]) -> None:
-    async def story(world: World) -> None:
+def test_each_reducer_gets_its_first_part_before_anybody_gets_a_second(play: Callable[[Scenario], None]) -> None:
+    async def scenario(world: World) -> None:
         world.learn(0.25, tokens=100)
         proposal = world.proposal(reducers=(1, 1, 2))
         await world.member.take_part(proposal)
@@ -187,11 +187,11 @@ def test_each_reducer_gets_its_first_part_before_anybody_gets_a_second(play: Cal
         assert [index for _, index, _, _ in world.sent] == [0, 2, 1]
         assert policy.waves([part.reducer for part in proposal.parts]) == [[0, 2], [1]]
 
-    play(story)
+    play(scenario)
 
 
-def test_no_contribution_waits_for_the_microbatch_under_way(play: Callable[[Story], None]) -> None:
-    async def story(world: World) -> None:
+def test_no_contribution_waits_for_the_microbatch_under_way(play: Callable[[Scenario], None]) -> None:
+    async def scenario(world: World) -> None:
         boundary = world.context.at_boundary
         assert isinstance(boundary, Boundary)
         world.learn(0.25, tokens=100)
@@ -199,16 +199,16 @@ def test_no_contribution_waits_for_the_microbatch_under_way(play: Callable[[Stor
         assert (await world.member.take_part(world.proposal()))["tokens"] == 100
         await world.all_sent(2)
 
-    play(story)
+    play(scenario)
 
 
 def test_what_is_over_before_its_turn_at_the_weights_costs_nothing(
-    play: Callable[[Story], None], monkeypatch: pytest.MonkeyPatch
+    play: Callable[[Scenario], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Where inner steps take seconds and proposals fail, each left a copy of the fragment in memory."""
     monkeypatch.setattr(context, "INLINE_VALUES", 0)
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.learn(0.25, tokens=100)
         proposal = world.proposal()
         with world.ledger.weights_lock:  # an inner step
@@ -220,11 +220,11 @@ def test_what_is_over_before_its_turn_at_the_weights_costs_nothing(
             await contributing
         assert not world.ledger.outstanding() and not world.sent
 
-    play(story)
+    play(scenario)
 
 
-def test_of_a_proposal_that_came_to_nothing_only_the_bytes_are_kept(play: Callable[[Story], None]) -> None:
-    async def story(world: World) -> None:
+def test_of_a_proposal_that_came_to_nothing_only_the_bytes_are_kept(play: Callable[[Scenario], None]) -> None:
+    async def scenario(world: World) -> None:
         world.learn(0.25, tokens=100)
         proposal = world.proposal()
         await world.member.take_part(proposal)
@@ -235,20 +235,20 @@ def test_of_a_proposal_that_came_to_nothing_only_the_bytes_are_kept(play: Callab
         assert isinstance(contribution, SetAsideContribution)
         assert torch.allclose(contribution.absorbed_values().max(), torch.tensor(0.25), atol=0.02)
 
-    play(story)
+    play(scenario)
 
 
-def test_who_has_nothing_says_so_to_every_reducer(play: Callable[[Story], None]) -> None:
-    async def story(world: World) -> None:
+def test_who_has_nothing_says_so_to_every_reducer(play: Callable[[Scenario], None]) -> None:
+    async def scenario(world: World) -> None:
         assert (await world.member.take_part(world.proposal()))["tokens"] == 0
         await world.all_sent(2)
         assert [(tokens, body) for _, _, tokens, body in world.sent] == [(0, b"")] * 2
 
-    play(story)
+    play(scenario)
 
 
-def test_a_part_of_its_own_is_not_sent(play: Callable[[Story], None]) -> None:
-    async def story(world: World) -> None:
+def test_a_part_of_its_own_is_not_sent(play: Callable[[Scenario], None]) -> None:
+    async def scenario(world: World) -> None:
         world.learn(0.25, tokens=100)
         await world.member.take_part(proposal := world.proposal(reducers=(0, 2)))
         await world.all_sent(1)
@@ -257,22 +257,22 @@ def test_a_part_of_its_own_is_not_sent(play: Callable[[Story], None]) -> None:
         me = proposal.members.index(world.ids[0])
         assert world.member.reducer._gathered[proposal.id].received[0][me].tokens == 100
 
-    play(story)
+    play(scenario)
 
 
-def test_a_link_that_ends_costs_a_moment_and_not_the_round(play: Callable[[Story], None]) -> None:
-    async def story(world: World) -> None:
+def test_a_link_that_ends_costs_a_moment_and_not_the_round(play: Callable[[Scenario], None]) -> None:
+    async def scenario(world: World) -> None:
         world.learn(0.25, tokens=100)
         world.failures = [PeerGone("the link ended") for _ in range(5)]
         await world.member.take_part(world.proposal())
         await world.all_sent(2)
         assert sorted(index for _, index, _, _ in world.sent) == [0, 1]
 
-    play(story)
+    play(scenario)
 
 
-def test_it_is_not_sent_again_where_the_other_side_refuses_it(play: Callable[[Story], None]) -> None:
-    async def story(world: World) -> None:
+def test_it_is_not_sent_again_where_the_other_side_refuses_it(play: Callable[[Scenario], None]) -> None:
+    async def scenario(world: World) -> None:
         world.learn(0.25, tokens=100)
         world.failures = [PeerRefused("a second push")]
         await world.member.take_part(world.proposal())
@@ -280,11 +280,11 @@ def test_it_is_not_sent_again_where_the_other_side_refuses_it(play: Callable[[St
         await asyncio.sleep(0.05)
         assert len(world.sent) == 1
 
-    play(story)
+    play(scenario)
 
 
-def test_nothing_is_sent_for_a_round_that_is_over(play: Callable[[Story], None]) -> None:
-    async def story(world: World) -> None:
+def test_nothing_is_sent_for_a_round_that_is_over(play: Callable[[Scenario], None]) -> None:
+    async def scenario(world: World) -> None:
         world.learn(0.25, tokens=100)
         world.failures = [PeerGone("cut off") for _ in range(1000)]
         proposal = world.proposal()
@@ -296,21 +296,21 @@ def test_nothing_is_sent_for_a_round_that_is_over(play: Callable[[Story], None])
         await asyncio.sleep(0.05)
         assert not world.sent
 
-    play(story)
+    play(scenario)
 
 
-def test_values_that_are_not_finite_are_no_contribution(play: Callable[[Story], None]) -> None:
-    async def story(world: World) -> None:
+def test_values_that_are_not_finite_are_no_contribution(play: Callable[[Scenario], None]) -> None:
+    async def scenario(world: World) -> None:
         world.learn(float("nan"), tokens=100)
         with pytest.raises(PeerRefused, match="finite"):
             await world.member.take_part(world.proposal())
         assert world.ledger.pending_tokens == 100
 
-    play(story)
+    play(scenario)
 
 
-def test_the_better_ranked_of_two_openers_gets_it(play: Callable[[Story], None]) -> None:
-    async def story(world: World) -> None:
+def test_the_better_ranked_of_two_openers_gets_it(play: Callable[[Scenario], None]) -> None:
+    async def scenario(world: World) -> None:
         better, worse = policy.rendezvous_order(world.ids[1:], fragment=0, version=1)
         one, two = (world.proposal(opener=world.ids.index(peer_id)) for peer_id in (better, worse))
         assert world.member.refuse_reason(two) is None, "it is in no round yet"
@@ -320,34 +320,34 @@ def test_the_better_ranked_of_two_openers_gets_it(play: Callable[[Story], None])
         assert member.BUSY_REASON in str(world.member.refuse_reason(two))
         assert world.member.refuse_reason(one) is None, "asked once more, it takes part once more"
 
-    play(story)
+    play(scenario)
 
 
-def test_a_round_with_other_bits_than_the_run_has_is_refused(play: Callable[[Story], None]) -> None:
+def test_a_round_with_other_bits_than_the_run_has_is_refused(play: Callable[[Scenario], None]) -> None:
     """Or one opener could have everybody send eight times as much."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         for bits in (1, 2, 3, 8, 32):
             assert "bit width" in str(world.member.refuse_reason(world.proposal(bits=bits)))
         assert world.member.refuse_reason(world.proposal()) is None
 
-    play(story)
+    play(scenario)
 
 
 @pytest.mark.parametrize("change", [{"version": 2}, {"version": 5}, {"base": "f" * 64}])
-def test_a_round_on_another_version_is_refused(play: Callable[[Story], None], change: dict[str, Any]) -> None:
-    async def story(world: World) -> None:
+def test_a_round_on_another_version_is_refused(play: Callable[[Scenario], None], change: dict[str, Any]) -> None:
+    async def scenario(world: World) -> None:
         assert "at version 0" in str(world.member.refuse_reason(world.proposal(**change)))
 
-    play(story)
+    play(scenario)
 
 
 @pytest.mark.parametrize("at_once", [False, True])
-def test_a_proposal_that_comes_twice_is_contributed_to_once(play: Callable[[Story], None], at_once: bool) -> None:
+def test_a_proposal_that_comes_twice_is_contributed_to_once(play: Callable[[Scenario], None], at_once: bool) -> None:
     """Found by scripts/faults.py: a second contribution took the place of the first one, whose bytes the reducers had.
     The commit then took more off the drift than was in it."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         proposal = world.proposal()
         world.learn(0.1, 100)
         first = asyncio.create_task(world.member.take_part(proposal))
@@ -362,26 +362,26 @@ def test_a_proposal_that_comes_twice_is_contributed_to_once(play: Callable[[Stor
         assert len(world.proposals) == 1
         assert world.ledger._contributions[proposal.id].tokens == again["tokens"]
 
-    play(story)
+    play(scenario)
 
 
 def test_a_flood_of_proposals_is_not_remembered_for_ever_and_stops_nobody(
-    play: Callable[[Story], None], monkeypatch: pytest.MonkeyPatch
+    play: Callable[[Scenario], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(member, "MAX_TAKEN", 3)
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.learn(0.1, 100)
         for nonce in range(10):
             proposal = world.proposal(nonce=nonce)
             assert (await world.member.take_part(proposal))["tokens"] == 100
         assert len(world.member._joined) == 3 and proposal.id in world.member._joined
 
-    play(story)
+    play(scenario)
 
 
-def test_who_asked_may_give_up_and_the_contribution_is_still_whole(play: Callable[[Story], None]) -> None:
-    async def story(world: World) -> None:
+def test_who_asked_may_give_up_and_the_contribution_is_still_whole(play: Callable[[Scenario], None]) -> None:
+    async def scenario(world: World) -> None:
         proposal = world.proposal()
         world.learn(0.1, 100)
         asked = asyncio.create_task(world.member.take_part(proposal))
@@ -391,13 +391,13 @@ def test_who_asked_may_give_up_and_the_contribution_is_still_whole(play: Callabl
         assert isinstance(world.ledger._contributions[proposal.id], SentContribution)
         assert (await world.member.take_part(proposal))["tokens"] == 100
 
-    play(story)
+    play(scenario)
 
 
-def test_the_end_of_a_proposal_may_come_before_its_beginning(play: Callable[[Story], None]) -> None:
+def test_the_end_of_a_proposal_may_come_before_its_beginning(play: Callable[[Scenario], None]) -> None:
     """Found by scripts/faults.py: a peer sat in a round that was over until its time was, and refused others."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         proposal = world.proposal()
         world.learn(0.1, 100)
         world.member.abort(proposal.id, by=world.ids[2])
@@ -415,23 +415,23 @@ def test_the_end_of_a_proposal_may_come_before_its_beginning(play: Callable[[Sto
             world.member.abort("e" * 64, by=world.ids[1])
         assert len(world.member._over) == member.KEPT_OVER
 
-    play(story)
+    play(scenario)
 
 
 def test_proposals_of_versions_that_are_over_are_forgotten(
-    play: Callable[[Story], None], signed_commit: Callable[..., Commit]
+    play: Callable[[Scenario], None], signed_commit: Callable[..., Commit]
 ) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.member.take_part(world.proposal())
         assert len(world.member._joined) == 1
         world.member.on_commit(signed_commit(version=1))
         assert not world.member._joined and not world.member.in_round()
 
-    play(story)
+    play(scenario)
 
 
-def test_a_round_ends_with_its_opener_or_its_time(play: Callable[[Story], None]) -> None:
-    async def story(world: World) -> None:
+def test_a_round_ends_with_its_opener_or_its_time(play: Callable[[Scenario], None]) -> None:
+    async def scenario(world: World) -> None:
         proposal = world.proposal(push_s=0.01)
         await world.member.take_part(proposal)
         assert world.member.in_round()
@@ -447,11 +447,11 @@ def test_a_round_ends_with_its_opener_or_its_time(play: Callable[[Story], None])
         world.member.abort(proposal.id, by=world.ids[1])
         assert world.member._current is None
 
-    play(story)
+    play(scenario)
 
 
-def test_a_result_is_kept_decoded_and_told(play: Callable[[Story], None]) -> None:
-    async def story(world: World) -> None:
+def test_a_result_is_kept_decoded_and_told(play: Callable[[Scenario], None]) -> None:
+    async def scenario(world: World) -> None:
         world.learn(0.25, tokens=100)
         proposal = world.proposal()
         await world.member.take_part(proposal)
@@ -466,13 +466,13 @@ def test_a_result_is_kept_decoded_and_told(play: Callable[[Story], None]) -> Non
         values = [await world.applier._prepared[index][1] for index in (0, 1)]
         assert torch.allclose(torch.cat(values), torch.full((world.layout.numel,), 0.5), atol=1e-3)
 
-    play(story)
+    play(scenario)
 
 
-def test_a_newer_result_of_a_part_takes_the_place_of_the_older(play: Callable[[Story], None]) -> None:
+def test_a_newer_result_of_a_part_takes_the_place_of_the_older(play: Callable[[Scenario], None]) -> None:
     """The reducer makes a second one without somebody who has died; there is never more than one a part in memory."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         proposal = world.proposal()
         await world.member.take_part(proposal)
         for value in (0.5, 0.25, 0.125):
@@ -481,11 +481,11 @@ def test_a_newer_result_of_a_part_takes_the_place_of_the_older(play: Callable[[S
         assert list(world.applier._prepared) == [0]
         assert torch.allclose(await world.applier._prepared[0][1], torch.tensor(0.125), atol=1e-3)
 
-    play(story)
+    play(scenario)
 
 
-def test_results_of_rounds_that_it_is_not_in_are_not_decoded(play: Callable[[Story], None]) -> None:
-    async def story(world: World) -> None:
+def test_results_of_rounds_that_it_is_not_in_are_not_decoded(play: Callable[[Scenario], None]) -> None:
+    async def scenario(world: World) -> None:
         proposal = world.proposal()
         header, data = world.result(proposal, 0)
         world.member.receive_result(header, data, sender=world.ids[1])
@@ -495,11 +495,11 @@ def test_results_of_rounds_that_it_is_not_in_are_not_decoded(play: Callable[[Sto
         world.member.receive_result(header, data, sender=world.ids[1])
         assert len(world.results) == 1 and not world.applier._prepared
 
-    play(story)
+    play(scenario)
 
 
-def test_a_result_that_is_none_changes_nothing(play: Callable[[Story], None]) -> None:
-    async def story(world: World) -> None:
+def test_a_result_that_is_none_changes_nothing(play: Callable[[Scenario], None]) -> None:
+    async def scenario(world: World) -> None:
         proposal = world.proposal()
         await world.member.take_part(proposal)
         header, data = world.result(proposal, 0)
@@ -527,4 +527,4 @@ def test_a_result_that_is_none_changes_nothing(play: Callable[[Story], None]) ->
         world.member.receive_result(header, data, sender=world.ids[1])
         assert len(world.results) == 1
 
-    play(story)
+    play(scenario)

@@ -25,7 +25,7 @@ def reducers(commit: Commit) -> set[str]:
 
 
 def test_all_that_was_learnt_is_in_the_commit_and_everybody_has_it(tell: Tell) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         began = asyncio.get_running_loop().time()
         commit = await open_round(peers)
         assert commit is not None
@@ -36,11 +36,11 @@ def test_all_that_was_learnt_is_in_the_commit_and_everybody_has_it(tell: Tell) -
         assert len({peer.tip for peer in peers}) == 1 and peers[0].tip[::2] == (1, 1000)
         assert all(peer.averager.pending() == [0] for peer in peers)
 
-    tell(story)
+    tell(scenario)
 
 
 def test_members_learn_from_the_proposal_how_to_reach_each_other(tell: Tell) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         met: dict[str, dict[str, list[str]]] = {peer.id: {} for peer in peers}
         for peer in peers:
             peer.add_contact = met[peer.id].__setitem__
@@ -48,28 +48,28 @@ def test_members_learn_from_the_proposal_how_to_reach_each_other(tell: Tell) -> 
         everybody = {peer.id: peer.maddrs(peer.id) for peer in peers}
         assert all(met[peer.id] == everybody for peer in peers[1:]) and met[peers[0].id] == {}
 
-    tell(story)
+    tell(scenario)
 
 
 def test_alone_it_needs_nobody(tell: Tell) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         commit = await open_round(peers[:1])
         assert commit is not None and contributors(commit) == {peers[0].id: 100} and peers[0].tip[0] == 1
 
-    tell(story)
+    tell(scenario)
 
 
 def test_where_nobody_has_learnt_anything_there_is_no_round(tell: Tell) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         assert await open_round(peers) is not None
         await asyncio.sleep(1)
         assert await open_round(peers) is None and {peer.tip[0] for peer in peers} == {1}
 
-    tell(story)
+    tell(scenario)
 
 
 def test_who_is_busy_with_a_better_opener_stops_it_and_nobody_is_blamed(tell: Tell) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         asked = []
 
         async def busy(*_: object) -> Any:
@@ -83,24 +83,24 @@ def test_who_is_busy_with_a_better_opener_stops_it_and_nobody_is_blamed(tell: Te
         assert [peer.averager.pending() for peer in peers] == [[100], [200], [300], [400]]
         assert not any(peer.averager._fragments[0].rounds.member.in_round() for peer in peers), "all are free again"
 
-    tell(story)
+    tell(scenario)
 
 
 def test_a_reducer_that_dies_is_given_nothing_in_the_next_attempt(tell: Tell) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         await peers[1].kill()
         commit = await open_round(peers)
         assert commit is not None
         assert peers[1].id not in contributors(commit) and peers[1].id not in reducers(commit)
         assert contributors(commit) == {peers[0].id: 100, peers[2].id: 300, peers[3].id: 400}
 
-    tell(story)
+    tell(scenario)
 
 
 def test_who_dies_before_it_has_sent_its_part_is_left_out_of_the_results(tell: Tell) -> None:
     """It has answered the proposal, so the reducers wait for it; the opener asks them for a result without it."""
 
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         victim = peers[3]
         take_part = victim.averager._fragments[0].rounds.member.take_part
 
@@ -121,13 +121,13 @@ def test_who_dies_before_it_has_sent_its_part_is_left_out_of_the_results(tell: T
         assert len({peer.tip for peer in peers[:3]}) == 1
         assert victim.averager.ledgers()[0].pending_tokens == 400, "what it has learnt is still its own"
 
-    tell(story)
+    tell(scenario)
 
 
 def test_half_of_the_living_are_not_enough(tell: Tell) -> None:
     """They do not answer, though they are heard: perhaps it is this peer that is cut off."""
 
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         for silent in peers[2:]:
 
             async def never(*_: object) -> Any:
@@ -140,7 +140,7 @@ def test_half_of_the_living_are_not_enough(tell: Tell) -> None:
         assert {peer.tip[0] for peer in peers} == {0}
         assert [peer.averager.pending() for peer in peers] == [[100], [200], [300], [400]]
 
-    tell(story)
+    tell(scenario)
 
 
 async def keep_meeting(peers: list[Peer]) -> None:
@@ -150,7 +150,7 @@ async def keep_meeting(peers: list[Peer]) -> None:
 
 
 def test_one_silent_peer_is_left_out(tell: Tell) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         async def never(*_: object) -> Any:
             await asyncio.sleep(10_000)
 
@@ -160,22 +160,22 @@ def test_one_silent_peer_is_left_out(tell: Tell) -> None:
         beats.cancel()
         assert commit is not None and peers[3].id not in contributors(commit) and len(contributors(commit)) == 3
 
-    tell(story)
+    tell(scenario)
 
 
 def test_a_member_at_another_version_is_named_and_nothing_is_committed(tell: Tell) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         assert await open_round(peers[1:]) is not None  # the first one never hears of it
         await asyncio.sleep(1)
         assert await open_round(peers) is None
         assert set(opener_of(peers[0]).at_other_version) <= {peer.id for peer in peers[1:]}
         assert opener_of(peers[0]).at_other_version and peers[0].tip[0] == 0
 
-    tell(story)
+    tell(scenario)
 
 
 def test_reducers_that_refuse_for_ever_end_it(tell: Tell) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         asked = []
 
         async def no(*_: object) -> Any:
@@ -191,12 +191,12 @@ def test_reducers_that_refuse_for_ever_end_it(tell: Tell) -> None:
         assert [peer.averager.pending() for peer in peers] == [[100], [200], [300], [400]]
         assert not any(peer.averager._fragments[0].rounds.member.in_round() for peer in peers)
 
-    tell(story)
+    tell(scenario)
 
 
 @pytest.mark.parametrize("answer", [{"tokens": -1}, {"tokens": True}, {"tokens": "9"}, {"tokens": 10**9}, {}])
 def test_an_answer_that_is_none_counts_as_a_refusal(tell: Tell, answer: dict[str, Any]) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         async def odd(*_: object) -> Any:
             return answer, b""
 
@@ -204,14 +204,14 @@ def test_an_answer_that_is_none_counts_as_a_refusal(tell: Tell, answer: dict[str
         commit = await open_round(peers, reducers=peers[:3])
         assert commit is not None and peers[3].id not in contributors(commit)
 
-    tell(story)
+    tell(scenario)
 
 
 @pytest.mark.parametrize("asked", [False, True])
 def test_a_reducer_that_signs_nothing_valid_is_given_nothing(tell: Tell, asked: bool) -> None:
     """Its result would make a commit that everybody refuses, round after round."""
 
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         bad = peers[1].averager._fragments[0].rounds.member.reducer
         made = bad._reduce
 
@@ -233,11 +233,11 @@ def test_a_reducer_that_signs_nothing_valid_is_given_nothing(tell: Tell, asked: 
         await asyncio.sleep(2)
         assert {peer.tip[0] for peer in peers} == {1} and len({peer.tip for peer in peers}) == 1
 
-    tell(story)
+    tell(scenario)
 
 
 def test_it_gives_way_to_another_proposal_at_once(tell: Tell) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         proposal = asyncio.ensure_future(open_round(peers))
         await asyncio.sleep(0.05)
         assert not proposal.done()
@@ -248,11 +248,11 @@ def test_it_gives_way_to_another_proposal_at_once(tell: Tell) -> None:
         assert [peer.averager.pending() for peer in peers] == [[100], [200], [300], [400]]
         assert await open_round(peers) is not None, "and can open the next one"
 
-    tell(story)
+    tell(scenario)
 
 
 def test_two_openers_at_the_same_moment_make_one_history(tell: Tell) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         commits = await asyncio.gather(
             open_round(peers), open_round(peers[::-1]), open_round([peers[1], peers[0], *peers[2:]])
         )
@@ -266,13 +266,13 @@ def test_two_openers_at_the_same_moment_make_one_history(tell: Tell) -> None:
             await asyncio.sleep(2)
         assert {peer.tip[2] for peer in peers} == {1000}
 
-    tell(story)
+    tell(scenario)
 
 
 def test_a_round_for_which_too_little_was_learnt_comes_to_nothing(tell: Tell) -> None:
     """A step of a `sync` run is all of it: what was said before the last commit is not there any more."""
 
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         names = [peer.id for peer in peers]
         assert await opener_of(peers[0]).open(names[1:], names, at_least=1001) is None
         await asyncio.sleep(1)
@@ -280,11 +280,11 @@ def test_a_round_for_which_too_little_was_learnt_comes_to_nothing(tell: Tell) ->
         commit = await opener_of(peers[0]).open(names[1:], names, at_least=1000)
         assert commit is not None and commit.tokens == 1000
 
-    tell(story)
+    tell(scenario)
 
 
 def test_a_contribution_that_is_lost_on_its_way_is_not_done_without_where_all_is_needed(tell: Tell) -> None:
-    async def story(peers: list[Peer]) -> None:
+    async def scenario(peers: list[Peer]) -> None:
         names = [peer.id for peer in peers]
         pushes = 0
 
@@ -306,4 +306,4 @@ def test_a_contribution_that_is_lost_on_its_way_is_not_done_without_where_all_is
         commit = await opener_of(peers[0]).open(names[1:], names)
         assert commit is not None and commit.tokens == 600, "without that need the others go on"
 
-    tell(story)
+    tell(scenario)

@@ -44,7 +44,7 @@ class Never(random.Random):
 
 @pytest.fixture
 def make_world(make_run, keys):
-    """Call it inside a story: four peers that check all that they may; the last one may lie."""
+    """Call it inside a scenario: four peers that check all that they may; the last one may lie."""
 
     def make(bits=4):
         run = make_run({"total_tokens": 10**9}, bits=bits, tokens_per_round=2000, max_round_s=20.0)
@@ -90,7 +90,7 @@ def history(peer):
 
 @pytest.mark.parametrize("bits", [1, 2, 4, 32])
 def test_honest_results_come_out_the_same_with_their_feedback(make_world, bits):
-    async def story():
+    async def scenario():
         world = make_world(bits)
         found = [checks(peer) for peer in world.peers.values()]
         await rounds(world, 8)
@@ -98,7 +98,7 @@ def test_honest_results_come_out_the_same_with_their_feedback(make_world, bits):
         feedback = [one for peer in world.peers.values() for one in reducer_of(peer)._feedback.values()]
         assert all(one.worksheet.feedback for one in feedback) and bool(feedback) == (bits < 32)
 
-    play(story())
+    play(scenario())
 
 
 def weights_as_it_likes(reducer):
@@ -133,7 +133,7 @@ def shows_nothing(reducer):
 
 @pytest.mark.parametrize("lies", [weights_as_it_likes, invents_feedback, believes_two, shows_nothing])
 def test_who_invents_results_is_caught_and_not_invited_any_more(make_world, lies):
-    async def story():
+    async def scenario():
         world = make_world()
         *honest, liar = world.peers.values()
         lies(reducer_of(liar))
@@ -144,13 +144,13 @@ def test_who_invents_results_is_caught_and_not_invited_any_more(make_world, lies
         assert all(proposal.reducer_of(part) != liar.id for proposal in newest for part in proposal.parts)
         assert len({peer.tip[1] for peer in honest}) == 1
 
-    play(story())
+    play(scenario())
 
 
 def test_work_is_dropped_after_a_while_however_often_somebody_looks(make_world, monkeypatch):
     monkeypatch.setattr(worksheet, "LONGEST_KEPT_S", 3 * worksheet.KEPT_S)
 
-    async def story():
+    async def scenario():
         world = make_world()
         await rounds(world, 1)
         peer = next(iter(world.peers.values()))
@@ -169,13 +169,13 @@ def test_work_is_dropped_after_a_while_however_often_somebody_looks(make_world, 
                 await asyncio.sleep(worksheet.KEPT_S / 2)
         assert 5 <= answers <= 7
 
-    play(story())
+    play(scenario())
 
 
 def test_a_part_of_all_results_is_checked(make_world, monkeypatch):
     monkeypatch.setattr(part_checks, "CHECKED", 0.1)
 
-    async def story():
+    async def scenario():
         world = make_world()
         peers = list(world.peers.values())
         for number, peer in enumerate(peers):
@@ -185,12 +185,12 @@ def test_a_part_of_all_results_is_checked(make_world, monkeypatch):
         parts = sum(len(history(peers[0]).commit(version).proposal.parts) for version in range(1, 21))
         assert 0.04 < sum(map(len, found)) / parts < 0.16
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.parametrize("seed", seeds(100, always=1))
 def test_a_liar_is_found_within_ten_times_as_many_results_as_it_takes_for_one_check(make_world, seed):
-    async def story():
+    async def scenario():
         world = make_world()
         *honest, liar = world.peers.values()
         weights_as_it_likes(reducer_of(liar))
@@ -207,4 +207,4 @@ def test_a_liar_is_found_within_ten_times_as_many_results_as_it_takes_for_one_ch
             assert made < 10 / part_checks.CHECKED
         assert {caught for peer in honest for caught in peer.averager.context.reputation.caught()} == {liar.id}
 
-    play(story())
+    play(scenario())

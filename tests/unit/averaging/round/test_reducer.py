@@ -32,7 +32,7 @@ from swarm.events import Event
 from swarm.network.wire.keys import Keypair, verify
 from swarm.train.loop.boundary import Boundary
 
-Story = Callable[["World"], Coroutine[Any, Any, None]]
+Scenario = Callable[["World"], Coroutine[Any, Any, None]]
 LARGE_STEPS = {"learning_rate": 10.0, "warmup_tokens": 0}
 """the rate limits the size of results"""
 
@@ -108,20 +108,20 @@ class World:
 @pytest.fixture
 def play(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], run_format: int
-) -> Callable[[Story], None]:
-    def run(story: Story) -> None:
+) -> Callable[[Scenario], None]:
+    def run(scenario: Scenario) -> None:
         async def told() -> None:
             world = World(make_run(LARGE_STEPS, format=run_format, bits=8, tokens_per_round=1000), layout, keys)
             await world.reducer.expect(world.proposal)
-            await story(world)
+            await scenario(world)
 
         asyncio.run(asyncio.wait_for(told(), 30))
 
     return run
 
 
-def test_the_result_is_made_unasked_once_all_have_spoken(play: Callable[[Story], None]) -> None:
-    async def story(world: World) -> None:
+def test_the_result_is_made_unasked_once_all_have_spoken(play: Callable[[Scenario], None]) -> None:
+    async def scenario(world: World) -> None:
         await world.push(0)
         await world.push(1)
         assert not world.results and not world.sent
@@ -138,30 +138,30 @@ def test_the_result_is_made_unasked_once_all_have_spoken(play: Callable[[Story],
         answer = await world.reduce({0: 100, 1: 100, 2: 100})
         assert PartResult(**answer) == result and len(world.results) == 1, "asked for the same, it says the same"
 
-    play(story)
+    play(scenario)
 
 
 def _named(contributors: ContributorTokens) -> list[Contributor]:
     return [Contributor(member=member, tokens=tokens) for member, tokens in contributors]
 
 
-def test_who_has_nothing_speaks_too_and_is_no_contributor(play: Callable[[Story], None]) -> None:
-    async def story(world: World) -> None:
+def test_who_has_nothing_speaks_too_and_is_no_contributor(play: Callable[[Scenario], None]) -> None:
+    async def scenario(world: World) -> None:
         await world.push(0, tokens=0)
         await world.push(1)
         await world.push(2, tokens=0)
         [(contributors, result)] = world.results
         assert contributors == ((1, 100),) and world.value_of(result) == pytest.approx(2.0, abs=0.02)
 
-    play(story)
+    play(scenario)
 
 
 def test_the_result_of_a_party_goes_to_its_guide_alone_and_owes_nothing_to_rounds(
-    play: Callable[[Story], None],
+    play: Callable[[Scenario], None],
 ) -> None:
     """Feedback is of rounds: added to a party's sum it would count twice."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         def open_as(**change: Any) -> None:
             world.proposal = RoundProposal(**{**world.proposal.model_dump(), "parts": world.proposal.parts, **change})
 
@@ -181,13 +181,13 @@ def test_the_result_of_a_party_goes_to_its_guide_alone_and_owes_nothing_to_round
         assert len(contributors) == 3 and world.value_of(result) == pytest.approx(2.0, abs=0.02)
         assert [peer_id for peer_id, _, _ in world.sent] == [world.ids[1]]
 
-    play(story)
+    play(scenario)
 
 
-def test_a_newcomer_weighs_less_until_it_has_contributed_as_much(play: Callable[[Story], None]) -> None:
+def test_a_newcomer_weighs_less_until_it_has_contributed_as_much(play: Callable[[Scenario], None]) -> None:
     """The third one holds 3 where the others hold 1 and 2, with as many tokens, and is new."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         start, run = world.ledger.state, world.run
         warm_tokens = 40 * run.train.batch_sequences * run.train.sequence_length
         old = tuple(sorted((Entry(peer_id, 1, 100, warm_tokens) for peer_id in world.ids[:2]), key=lambda e: e.peer_id))
@@ -200,20 +200,20 @@ def test_a_newcomer_weighs_less_until_it_has_contributed_as_much(play: Callable[
         world.ledger.state = start
         assert (await world.reduce({0: 1000, 1: 1000, 2: 1000}))["hash"] == result.hash, "made already: it stays"
 
-    play(story)
+    play(scenario)
 
 
-def test_where_nobody_has_anything_nothing_is_made(play: Callable[[Story], None]) -> None:
-    async def story(world: World) -> None:
+def test_where_nobody_has_anything_nothing_is_made(play: Callable[[Scenario], None]) -> None:
+    async def scenario(world: World) -> None:
         for number in range(3):
             await world.push(number, tokens=0)
         assert not world.results and not world.sent
 
-    play(story)
+    play(scenario)
 
 
-def test_asked_to_it_makes_a_result_without_the_silent(play: Callable[[Story], None]) -> None:
-    async def story(world: World) -> None:
+def test_asked_to_it_makes_a_result_without_the_silent(play: Callable[[Scenario], None]) -> None:
+    async def scenario(world: World) -> None:
         await world.push(0)
         await world.push(2)
         assert await world.reduce({0: 100, 1: 100, 2: 100}) == {"missing": [1]}
@@ -222,11 +222,11 @@ def test_asked_to_it_makes_a_result_without_the_silent(play: Callable[[Story], N
         await asyncio.sleep(0)
         assert sorted(peer_id for peer_id, _, _ in world.sent) == sorted(world.ids[1:]), "the silent one gets it too"
 
-    play(story)
+    play(scenario)
 
 
-def test_it_waits_for_what_is_on_its_way(play: Callable[[Story], None]) -> None:
-    async def story(world: World) -> None:
+def test_it_waits_for_what_is_on_its_way(play: Callable[[Scenario], None]) -> None:
+    async def scenario(world: World) -> None:
         await world.push(0)
         asked = asyncio.create_task(world.reduce({0: 100, 1: 100}))
         await asyncio.sleep(0.05)
@@ -234,17 +234,17 @@ def test_it_waits_for_what_is_on_its_way(play: Callable[[Story], None]) -> None:
         await world.push(1)
         assert world.value_of(PartResult(**await asked)) == pytest.approx(1.5, abs=0.02)
 
-    play(story)
+    play(scenario)
 
 
 @pytest.mark.parametrize("method", ["reduce", "push"])
 def test_who_waits_may_be_cancelled_twice_and_nobody_else_waits_for_ever(
-    play: Callable[[Story], None], method: str
+    play: Callable[[Scenario], None], method: str
 ) -> None:
     """Found by scripts/faults.py: cancelled again while it was taking the lock back, the lock was never given back, and
     the peer was in no round any more."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.push(0)
         header = {"id": "f" * 64, "part": 0, "tokens": 1}
         waits = (
@@ -264,19 +264,19 @@ def test_who_waits_may_be_cancelled_twice_and_nobody_else_waits_for_ever(
         await asyncio.wait_for(world.reducer.expect(world.proposal), 5)
         assert not world.reducer._changed.locked()
 
-    play(story)
+    play(scenario)
 
 
-def test_other_tokens_than_the_opener_heard_of_count_as_missing(play: Callable[[Story], None]) -> None:
-    async def story(world: World) -> None:
+def test_other_tokens_than_the_opener_heard_of_count_as_missing(play: Callable[[Scenario], None]) -> None:
+    async def scenario(world: World) -> None:
         await world.push(0, tokens=100)
         assert await world.reduce({0: 99}) == {"missing": [0]}
 
-    play(story)
+    play(scenario)
 
 
-def test_a_reducer_that_is_busy_with_a_better_opener_makes_nothing(play: Callable[[Story], None]) -> None:
-    async def story(world: World) -> None:
+def test_a_reducer_that_is_busy_with_a_better_opener_makes_nothing(play: Callable[[Scenario], None]) -> None:
+    async def scenario(world: World) -> None:
         await world.push(0)
         world.current = False
         for number in (1, 2):
@@ -286,25 +286,25 @@ def test_a_reducer_that_is_busy_with_a_better_opener_makes_nothing(play: Callabl
         with pytest.raises(PeerRefused, match="busy"):
             await world.reduce({0: 100})
 
-    play(story)
+    play(scenario)
 
 
-def test_of_a_proposal_that_came_to_nothing_no_values_are_kept(play: Callable[[Story], None]) -> None:
-    async def story(world: World) -> None:
+def test_of_a_proposal_that_came_to_nothing_no_values_are_kept(play: Callable[[Scenario], None]) -> None:
+    async def scenario(world: World) -> None:
         await world.push(0)
         world.reducer.drop_contributions(world.proposal.id)
         world.reducer.drop_contributions("an opening that it never heard of")
         assert await world.reduce({0: 100}) == {"missing": [0]}
 
-    play(story)
+    play(scenario)
 
 
 def test_nonsense_is_refused_and_changes_nothing(
-    play: Callable[[Story], None], monkeypatch: pytest.MonkeyPatch
+    play: Callable[[Scenario], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reducer, "PROPOSAL_KNOWN_S", 0.05)
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         good = {"id": world.proposal.id, "part": 0, "tokens": 100}
         bad = [{"id": 5}, {"tokens": True}, {"tokens": -1}, {"tokens": 10**9}, {"peers": 0}, {"peers": 8}]
         for header in [{}, *({**good, **change} for change in bad)]:
@@ -333,7 +333,7 @@ def test_nonsense_is_refused_and_changes_nothing(
                 await world.reducer.reduce({**good, "contributors": raw}, asker=world.ids[0])
         assert not world.results and not world.sent
 
-    play(story)
+    play(scenario)
 
 
 def test_a_part_is_done_while_the_next_one_still_arrives(
@@ -376,21 +376,21 @@ def test_a_part_is_done_while_the_next_one_still_arrives(
     asyncio.run(asyncio.wait_for(told(), 30))
 
 
-def test_only_so_many_proposals_are_kept(play: Callable[[Story], None]) -> None:
-    async def story(world: World) -> None:
+def test_only_so_many_proposals_are_kept(play: Callable[[Scenario], None]) -> None:
+    async def scenario(world: World) -> None:
         for number in range(reducer.KEPT_PROPOSALS):
             await world.reducer.expect(RoundProposal(**{**world.proposal.model_dump(), "nonce": f"{number + 1:016x}"}))
         assert world.reducer.proposal(world.proposal.id) is None
 
-    play(story)
+    play(scenario)
 
 
 def test_contributors_are_in_order_and_have_something() -> None:
     assert contributors_of({2: 5, 0: 7, 1: 0}) == ((0, 7), (2, 5))
 
 
-def test_a_poisoner_among_three_is_left_out_and_named_once(play: Callable[[Story], None]) -> None:
-    async def story(world: World) -> None:
+def test_a_poisoner_among_three_is_left_out_and_named_once(play: Callable[[Scenario], None]) -> None:
+    async def scenario(world: World) -> None:
         events: list[Event] = []
         world.reducer.trust = Trust(world.run.averaging, fragment=0, emit=events.append)
         world.proposal = RoundProposal(**{**world.proposal.model_dump(), "version": 2})
@@ -408,11 +408,11 @@ def test_a_poisoner_among_three_is_left_out_and_named_once(play: Callable[[Story
         [warning] = events
         assert world.ids[2][-6:] in str(warning)
 
-    play(story)
+    play(scenario)
 
 
-def test_tokens_count_as_far_as_earlier_commits_support_them(play: Callable[[Story], None]) -> None:
-    async def story(world: World) -> None:
+def test_tokens_count_as_far_as_earlier_commits_support_them(play: Callable[[Scenario], None]) -> None:
+    async def scenario(world: World) -> None:
         named = [Contributor(member=member, tokens=100) for member in range(3)]
         unsigned = PartResult(hash="0" * 64, signature="0" * 128)
         for version in (1, 2, 3):
@@ -427,7 +427,7 @@ def test_tokens_count_as_far_as_earlier_commits_support_them(play: Callable[[Sto
         assert contributors == ((0, 20), (1, 100), (2, 1000)), "the commit says what was claimed"
         assert world.value_of(result) == pytest.approx((20 * 1 + 100 * 2 + 200 * 3) / 320, abs=0.02)
 
-    play(story)
+    play(scenario)
 
 
 def test_a_run_that_trusts_its_peers_takes_the_plain_mean(

@@ -69,14 +69,14 @@ async def level(peers: list[Peer]) -> None:
 def crowd(
     make_run: MakeRun,
     layout: FragmentLayout,
-    story: Any,
+    scenario: Any,
     *,
     count: int = 9,
     places: int = 3,
     format: int = 3,
     **averaging: Any,
 ) -> None:
-    """`story(peers, open_round)`: each has learnt 0.1 and 100 tokens more than the one before."""
+    """`scenario(peers, open_round)`: each has learnt 0.1 and 100 tokens more than the one before."""
 
     async def told() -> None:
         run = make_run({"learning_rate": 10.0, "warmup_tokens": 0}, format=format, tokens_per_round=10_000, **averaging)
@@ -91,14 +91,14 @@ def crowd(
             names = [peer.id for peer in peers[:places]]
             return await opener_of(peers[0]).open(names[1:], names, crowded=True)
 
-        await story(peers, open_round)
+        await scenario(peers, open_round)
 
     with mock.patch.object(policy, "MAX_MEMBERS", places):
         play(told())
 
 
 def test_a_round_with_three_places_has_what_nine_have_learnt(make_run: MakeRun, layout: FragmentLayout) -> None:
-    async def story(peers: list[Peer], open_round: Any) -> None:
+    async def scenario(peers: list[Peer], open_round: Any) -> None:
         start = peers[0].averager.states()[0].weights.clone()
         commit = await open_round()
         assert commit is not None and len(commit.proposal.members) == 3 and len(commit.contributors) == 3
@@ -118,11 +118,11 @@ def test_a_round_with_three_places_has_what_nine_have_learnt(make_run: MakeRun, 
             mean += share * sum(0.1 * numbers[p] * weight for p, weight in policy.contribution_shares(brought).items())
         assert torch.allclose(moved[used], torch.full_like(moved[used], -mean), rtol=0.15)
 
-    crowd(make_run, layout, story, robust=False, outer_learning_rate=1.0, outer_momentum=0.0, warm_steps=0)
+    crowd(make_run, layout, scenario, robust=False, outer_learning_rate=1.0, outer_momentum=0.0, warm_steps=0)
 
 
 def test_no_member_is_asked_for_everything_by_its_whole_party(make_run: MakeRun, layout: FragmentLayout) -> None:
-    async def story(peers: list[Peer], open_round: Any) -> None:
+    async def scenario(peers: list[Peer], open_round: Any) -> None:
         given_by: Counter[str] = Counter()
         for peer in peers:
             give = peer.methods["result"]
@@ -143,23 +143,23 @@ def test_no_member_is_asked_for_everything_by_its_whole_party(make_run: MakeRun,
             others = len(contributor.subgroup.tokens) - 1 if contributor.subgroup else 0
             assert given_by[guide] <= parts + 1, f"its party of {others} has the rest of each other"
 
-    crowd(make_run, layout, story)
+    crowd(make_run, layout, scenario)
 
 
 def test_where_a_companion_dies_the_others_still_come(make_run: MakeRun, layout: FragmentLayout) -> None:
-    async def story(peers: list[Peer], open_round: Any) -> None:
+    async def scenario(peers: list[Peer], open_round: Any) -> None:
         await peers[8].kill()
         commit = await open_round()
         assert commit is not None
         assert set(commit.contributions) == {peer.id for peer in peers[:8]}
 
-    crowd(make_run, layout, story)
+    crowd(make_run, layout, scenario)
 
 
 def test_where_nothing_comes_of_a_party_its_guide_goes_alone(
     make_run: MakeRun, layout: FragmentLayout, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def story(peers: list[Peer], open_round: Any) -> None:
+    async def scenario(peers: list[Peer], open_round: Any) -> None:
         for peer in peers[3:]:
 
             async def no(*_: object) -> Any:
@@ -171,13 +171,13 @@ def test_where_nothing_comes_of_a_party_its_guide_goes_alone(
         assert all(one.subgroup is None or len(one.subgroup.tokens) == 1 for one in commit.contributors)
         assert [peer.averager.pending() for peer in peers[3:]] == [[100 * n] for n in range(4, 10)], "nothing is lost"
 
-    crowd(make_run, layout, story)
+    crowd(make_run, layout, scenario)
 
 
 def test_when_the_round_fails_companions_are_free_and_keep_what_they_have(
     make_run: MakeRun, layout: FragmentLayout
 ) -> None:
-    async def story(peers: list[Peer], open_round: Any) -> None:
+    async def scenario(peers: list[Peer], open_round: Any) -> None:
         async def elsewhere(*_: object) -> Any:
             await asyncio.sleep(1)
             return {"elsewhere": True}, b""
@@ -188,18 +188,18 @@ def test_when_the_round_fails_companions_are_free_and_keep_what_they_have(
         assert [peer.averager.pending() for peer in peers] == [[100 * n] for n in range(1, 10)]
         assert not any(peer.averager._fragments[0].rounds.member.in_round() for peer in peers)
 
-    crowd(make_run, layout, story)
+    crowd(make_run, layout, scenario)
 
 
 def test_who_has_memory_for_one_round_only_brings_nobody(make_run: MakeRun, layout: FragmentLayout) -> None:
-    async def story(peers: list[Peer], open_round: Any) -> None:
+    async def scenario(peers: list[Peer], open_round: Any) -> None:
         for peer in peers[:3]:
             peer.averager.context.retention = MINIMAL_RETENTION
         commit = await open_round()
         assert commit is not None and set(commit.contributions) == {peer.id for peer in peers[:3]}
         assert not any(one.subgroup for one in commit.contributors)
 
-    crowd(make_run, layout, story)
+    crowd(make_run, layout, scenario)
 
 
 @pytest.mark.parametrize(
@@ -215,7 +215,7 @@ def test_who_has_memory_for_one_round_only_brings_nobody(make_run: MakeRun, layo
 def test_a_member_that_talks_nonsense_about_its_party_is_left_out(
     make_run: MakeRun, layout: FragmentLayout, change: Any
 ) -> None:
-    async def story(peers: list[Peer], open_round: Any) -> None:
+    async def scenario(peers: list[Peer], open_round: Any) -> None:
         liar = next(
             peer
             for peer in peers[1:3]
@@ -235,20 +235,20 @@ def test_a_member_that_talks_nonsense_about_its_party_is_left_out(
         commit = await opener_of(peers[0]).open(names[1:], names[:1], crowded=True)
         assert commit is not None and liar.id not in commit.contributions
 
-    crowd(make_run, layout, story)
+    crowd(make_run, layout, scenario)
 
 
 def test_where_there_is_room_for_all_nobody_is_led_away(make_run: MakeRun, layout: FragmentLayout) -> None:
-    async def story(peers: list[Peer], open_round: Any) -> None:
+    async def scenario(peers: list[Peer], open_round: Any) -> None:
         policy.MAX_MEMBERS = 9
         commit = await open_round()
         assert commit is not None and set(commit.contributions) == {peer.id for peer in peers[:3]}
 
-    crowd(make_run, layout, story, format=1)  # in later formats three of nine are no majority
+    crowd(make_run, layout, scenario, format=1)  # in later formats three of nine are no majority
 
 
 def test_crowded_rounds_have_four_bits_at_least(make_run: MakeRun, layout: FragmentLayout) -> None:
-    async def story(peers: list[Peer], open_round: Any) -> None:
+    async def scenario(peers: list[Peer], open_round: Any) -> None:
         commit = await open_round()
         assert commit is not None and commit.proposal.bits == 4
         for peer in peers:
@@ -259,7 +259,7 @@ def test_crowded_rounds_have_four_bits_at_least(make_run: MakeRun, layout: Fragm
         commit = await opener_of(peers[0]).open(names[1:], names)
         assert commit is not None and commit.proposal.bits == 1
 
-    crowd(make_run, layout, story, bits=1)
+    crowd(make_run, layout, scenario, bits=1)
 
 
 def test_more_than_parties_have_room_for_take_turns(
@@ -267,7 +267,7 @@ def test_more_than_parties_have_room_for_take_turns(
 ) -> None:
     monkeypatch.setattr(policy, "MAX_SUBGROUP_PEERS", 2)
 
-    async def story(peers: list[Peer], open_round: Any) -> None:
+    async def scenario(peers: list[Peer], open_round: Any) -> None:
         turns: Counter[str] = Counter()
         for _ in range(12):
             commit = await open_round()
@@ -282,7 +282,7 @@ def test_more_than_parties_have_room_for_take_turns(
             meet(peers)
         assert set(turns) == {peer.id for peer in peers} and min(turns.values()) < 12
 
-    crowd(make_run, layout, story, format=1)  # it names the members itself, and not the committee
+    crowd(make_run, layout, scenario, format=1)  # it names the members itself, and not the committee
 
 
 # ---- whom to ask for results ----

@@ -116,7 +116,7 @@ def states_of(peer: Peer, fragment: int) -> GlobalState:
 def test_every_fragment_comes_to_be_on_two_disks_and_stays_fresh(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world, peers = make_spared(make_run, keys, tmp_path, seed=1)
         await until(lambda: everything_is_spared(world))
         keepers = {fragment: set(spared(world, fragment)) for fragment in range(3)}
@@ -138,7 +138,7 @@ def test_every_fragment_comes_to_be_on_two_disks_and_stays_fresh(
                 assert states_of(peer, spare.fragment).digest == spare.tip.digest
         check_truth(world)
 
-    play(story())
+    play(scenario())
 
 
 def test_a_copy_is_downloaded_once_and_then_follows_the_rounds(
@@ -146,7 +146,7 @@ def test_a_copy_is_downloaded_once_and_then_follows_the_rounds(
 ) -> None:
     """And a keeper's rounds are those of the fragments that it holds."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         world, peers = make_spared(make_run, keys, tmp_path, seed=2)
         await until(lambda: everything_is_spared(world))
         await until(lambda: all(tip.version for f in range(3) for tip in spared(world, f).values()))  # it knows voters
@@ -158,7 +158,7 @@ def test_a_copy_is_downloaded_once_and_then_follows_the_rounds(
         for peer in peers:
             assert {event.fragment for event in peer.rounds()} == set(peer.averager.held())
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.parametrize("seed", seeds(6, always=1))
@@ -166,7 +166,7 @@ def test_a_copy_is_downloaded_once_and_then_follows_the_rounds(
 def test_when_the_only_holder_dies_the_next_one_goes_on_from_the_newest_copy(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path, seed: int
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world, peers = make_spared(make_run, keys, tmp_path, seed=seed, loss=0.05 * (seed % 3))
         await until(lambda: everything_is_spared(world))
         await asyncio.sleep(FRESH_S + 13 * seed)
@@ -189,13 +189,13 @@ def test_when_the_only_holder_dies_the_next_one_goes_on_from_the_newest_copy(
         await until(lambda: all(tip.version > newest.version for tip in spared(world, 1).values()), limit_s=FRESH_S)
         check_truth(world)
 
-    play(story())
+    play(scenario())
 
 
 def test_a_peer_that_is_placed_on_the_lost_fragment_goes_on_from_its_own_copy(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world, peers = make_spared(make_run, keys, tmp_path, seed=3)
         await until(lambda: everything_is_spared(world))
         await asyncio.sleep(FRESH_S)
@@ -210,11 +210,11 @@ def test_a_peer_that_is_placed_on_the_lost_fragment_goes_on_from_its_own_copy(
         await until(lambda: mover.trained_in[1] > 0 and mover.tip_of(1)[0] > left[mover.id].version)
         await until(lambda: len(spared(world, 1)) == spare_keeper.SPARES, limit_s=spare_keeper.GONE_S + FRESH_S)
 
-    play(story())
+    play(scenario())
 
 
 def test_another_peer_that_is_placed_there_downloads_it(make_run: MakeRun, keys: list[Keypair], tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world, peers = make_spared(make_run, keys, tmp_path, seed=4)
         await until(lambda: everything_is_spared(world))
         await asyncio.sleep(FRESH_S)
@@ -225,7 +225,7 @@ def test_another_peer_that_is_placed_there_downloads_it(make_run: MakeRun, keys:
         assert await add(mover, 1, trusted=True)
         assert tip_in(mover, 1) in left.values() and mover.tip_of(1)[0] > 0
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.slow
@@ -234,7 +234,7 @@ def test_a_holder_that_has_less_than_a_copy_moves_over_to_it_and_keeps_what_it_h
 ) -> None:
     """The old state comes back later, with more tokens: its history wins."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         world, peers = make_spared(make_run, keys, tmp_path, seed=5)
         await until(lambda: everything_is_spared(world))
         await asyncio.sleep(FRESH_S)
@@ -256,13 +256,13 @@ def test_a_holder_that_has_less_than_a_copy_moves_over_to_it_and_keeps_what_it_h
         # what it had learnt on the other side is in a round of this history
         assert mover.tip_of(1)[2] > newest.tokens
 
-    play(story())
+    play(scenario())
 
 
 def test_the_last_holder_that_leaves_finds_its_newest_state_on_others_disks_soon(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world, peers = make_spared(make_run, keys, tmp_path, seed=6)
         await until(lambda: everything_is_spared(world))
         await asyncio.sleep(15)
@@ -272,7 +272,7 @@ def test_the_last_holder_that_leaves_finds_its_newest_state_on_others_disks_soon
         newest = tip_in(peers[2], 1)
         await until(lambda: list(spared(world, 1).values()) == [newest] * 2, limit_s=3 * spare_keeper.SPARES_CHECK_S)
 
-    play(story())
+    play(scenario())
 
 
 def test_a_keeper_that_dies_is_replaced_and_a_short_silence_moves_nothing(
@@ -280,7 +280,7 @@ def test_a_keeper_that_dies_is_replaced_and_a_short_silence_moves_nothing(
 ) -> None:
     monkeypatch.setattr(spare_keeper, "GONE_S", 20.0)
 
-    async def story() -> None:
+    async def scenario() -> None:
         world, _ = make_spared(make_run, keys, tmp_path, seed=7)
         await until(lambda: everything_is_spared(world))
         before = {fragment: set(spared(world, fragment)) for fragment in range(3)}
@@ -294,14 +294,14 @@ def test_a_keeper_that_dies_is_replaced_and_a_short_silence_moves_nothing(
         assert len(spared(world, 1)) < spare_keeper.SPARES
         await until(lambda: len(spared(world, 1)) == spare_keeper.SPARES, limit_s=spare_keeper.GONE_S + 30)
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.slow
 def test_a_copy_that_another_peer_should_keep_now_stays_until_that_one_has_it(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world, peers = make_spared(make_run, keys[:3], tmp_path, ((0,), (1,), (2,)), seed=8)
         await until(lambda: everything_is_spared(world))
         fewest = [spare_keeper.SPARES]
@@ -315,14 +315,14 @@ def test_a_copy_that_another_peer_should_keep_now_stays_until_that_one_has_it(
         await until(lambda: everything_is_spared(world), limit_s=FRESH_S)
         assert sum(len(copies(peer).announced()) for peer in peers) < 6, "some of it moved to the newcomers"
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.parametrize("room", [1, slow(0), slow(2)])
 def test_disks_are_never_fuller_than_they_may_be(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path, room: int
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         size = max(make_disk(tmp_path).size_bytes(index) for index in range(3))
         rooms = [room * size] * 3
         world, peers = make_spared(make_run, keys, tmp_path, ((0,), (1,), (2,)), rooms=rooms, seed=9)
@@ -333,7 +333,7 @@ def test_disks_are_never_fuller_than_they_may_be(
                 assert sum(store.size_bytes(index) for index in store.tips()) <= room * size
         assert sum(len(spared(world, fragment)) for fragment in range(3)) == 3 * room
 
-    play(story())
+    play(scenario())
 
 
 def test_a_full_disk_for_one_makes_room_for_what_has_fewer_copies(
@@ -341,7 +341,7 @@ def test_a_full_disk_for_one_makes_room_for_what_has_fewer_copies(
 ) -> None:
     """The keeper has a copy of fragment 0 from an earlier time; meanwhile that has many copies, and fragment 1 none."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         size = max(make_disk(tmp_path).size_bytes(index) for index in range(3))
         world, peers = make_spared(make_run, keys, tmp_path, ((0,), (0,), (0,), (1,)), rooms=[0, 0, 0, 0], seed=10)
         await asyncio.sleep(30)
@@ -351,13 +351,13 @@ def test_a_full_disk_for_one_makes_room_for_what_has_fewer_copies(
         await until(lambda: list(spared(world, 1)) == [keeper.id])
         assert list(spared(world, 0)) == []
 
-    play(story())
+    play(scenario())
 
 
 def test_a_damaged_copy_is_neither_served_nor_kept_and_is_made_anew(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world, _ = make_spared(make_run, keys, tmp_path, seed=11)
         await until(lambda: everything_is_spared(world))
         keeper = world.peers[next(iter(spared(world, 1)))]
@@ -372,14 +372,14 @@ def test_a_damaged_copy_is_neither_served_nor_kept_and_is_made_anew(
         assert not copies(keeper).has(1) and not path.exists()
         await until(lambda: everything_is_spared(world), limit_s=FRESH_S)
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.slow
 def test_a_copy_of_a_history_that_has_lost_is_replaced(make_run: MakeRun, keys: list[Keypair], tmp_path: Path) -> None:
     """Its keeper was with the half of a parted swarm that trained less."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         world, peers = make_spared(make_run, keys, tmp_path, ((0,), (0,), (0,), (1,), (1,)), seed=12)
         await until(lambda: len(spared(world, 0)) == spare_keeper.SPARES)
         keepers = list(spared(world, 0))
@@ -394,20 +394,20 @@ def test_a_copy_of_a_history_that_has_lost_is_replaced(make_run: MakeRun, keys: 
         assert all(history.attests(tip.version, tip.digest) for tip in spared(world, 0).values())
         check_truth(world)
 
-    play(story())
+    play(scenario())
 
 
 def test_a_peer_that_lets_go_of_a_fragment_may_become_its_keeper(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world, peers = make_spared(make_run, keys, tmp_path, ((0, 1), (1, 2), (0, 2)), seed=13)
         await until(lambda: all(len(spared(world, fragment)) == 1 for fragment in range(3)))
         assert await remove(peers[0], 1) == 0
         await until(lambda: len(spared(world, 1)) == spare_keeper.SPARES, limit_s=FRESH_S)
         assert peers[0].id in spared(world, 1)
 
-    play(story())
+    play(scenario())
 
 
 def test_large_copies_are_renewed_within_the_write_budget(
@@ -421,12 +421,12 @@ def test_large_copies_are_renewed_within_the_write_budget(
         written.append(disk)
         return write(disk, state)
 
-    async def story() -> None:
+    async def scenario() -> None:
         make_spared(make_run, keys, tmp_path, stages=((0, 1), (2,)), seed=1)
         await asyncio.sleep(75)
 
     monkeypatch.setattr(SpareDisk, "write", noting)
     monkeypatch.setattr(SpareDisk, "size_bytes", lambda disk, fragment: 1_250_000)
     monkeypatch.setattr(WriteBudget, "for_spares", lambda now: WriteBudget(now, 4e9, early_bytes=0))
-    play(story())
+    play(scenario())
     assert sorted(Counter(written).values()) == [3, 4], "one copy thrice, and two copies twice"

@@ -164,7 +164,7 @@ async def settled(peers: list[Peer]) -> None:
 
 
 def test_the_middle_is_rebuilt_and_said_so_in_capitals(make_run: MakeRun, keys: list[Keypair]) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world, peers = make_swarm(make_run, keys, ((0,), (1,), (2,)), seed=1)
         await asyncio.sleep(30)
         await peers[1].kill()
@@ -187,14 +187,14 @@ def test_the_middle_is_rebuilt_and_said_so_in_capitals(make_run: MakeRun, keys: 
         await asyncio.sleep(40)
         assert newcomer.tip_of(1)[0] > 0 and newcomer.tip_of(1)[2] > tokens, "rounds go on"
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.parametrize(("lost", "kept"), [(0, "embed"), slow(2, "norm")])
 def test_at_the_ends_what_is_in_no_block_starts_again(
     make_run: MakeRun, keys: list[Keypair], lost: int, kept: str
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world, peers = make_swarm(make_run, keys, ((0,), (1,), (2,)), seed=2)
         await asyncio.sleep(30)
         await peers[lost].kill()
@@ -207,14 +207,14 @@ def test_at_the_ends_what_is_in_no_block_starts_again(
         for number in range(*SPECS[lost].blocks):
             assert torch.equal(made[f"h.{number}.matrix"], near["h.1.matrix"])
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.parametrize("seed", seeds(4, always=2))
 def test_peers_that_rebuild_at_the_same_moment_end_with_one_history(
     make_run: MakeRun, keys: list[Keypair], seed: int
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world, peers = make_swarm(make_run, keys, ((0,), (1,), (2,)), seed=seed)
         await asyncio.sleep(30)
         await peers[1].kill()
@@ -237,11 +237,11 @@ def test_peers_that_rebuild_at_the_same_moment_end_with_one_history(
         assert newcomers[0].tip_of(1)[0] > 2
         assert any(event.contributors == 2 for event in newcomers[0].rounds())
 
-    play(story())
+    play(scenario())
 
 
 def test_whoever_comes_back_with_the_state_in_time_is_waited_for(make_run: MakeRun, keys: list[Keypair]) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world, peers = make_swarm(make_run, keys, ((0,), (1,), (2,)), seed=5)
         await asyncio.sleep(30)
         world.part([peers[1].id])
@@ -258,11 +258,11 @@ def test_whoever_comes_back_with_the_state_in_time_is_waited_for(make_run: MakeR
         assert newcomer.tip_of(1) == peers[1].tip_of(1) and not newcomer.averager.synchroniser.rebuilt
         assert "LOST" not in words(newcomer)
 
-    play(story())
+    play(scenario())
 
 
 def test_the_old_state_wins_when_it_comes_back_with_more_tokens(make_run: MakeRun, keys: list[Keypair]) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world, peers = make_swarm(make_run, keys, ((0,), (1,), (2,)), seed=6)
         await asyncio.sleep(60)
         await settled(peers)
@@ -283,11 +283,11 @@ def test_the_old_state_wins_when_it_comes_back_with_more_tokens(make_run: MakeRu
         assert newcomer.tip_of(1) == peers[1].tip_of(1)
         assert newcomer.tip_of(1)[2] >= old[2]
 
-    play(story())
+    play(scenario())
 
 
 def test_a_run_that_begins_has_lost_nothing(make_run: MakeRun, keys: list[Keypair]) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world, _ = make_swarm(make_run, keys, ((0,), (2,)), seed=7)
         newcomer = joining(world, keys[4], (1,))
         began = asyncio.get_running_loop().time()
@@ -297,13 +297,13 @@ def test_a_run_that_begins_has_lost_nothing(make_run: MakeRun, keys: list[Keypai
         with pytest.raises(StateError, match="no peer holds fragment 1"):
             await newcomer.averager.synchroniser.sync_all()
 
-    play(story())
+    play(scenario())
 
 
 def test_a_copy_on_anybody_s_disk_is_better_than_a_rebuilt_state(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world, peers = make_swarm(make_run, keys, ((0,), (1,), (2,)), seed=8)
         await asyncio.sleep(30)
         [state] = peers[1].averager.states()
@@ -319,7 +319,7 @@ def test_a_copy_on_anybody_s_disk_is_better_than_a_rebuilt_state(
         assert newcomer.tip_of(1) == (state.version, state.digest, state.tokens)
         assert not newcomer.averager.synchroniser.rebuilt
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.parametrize(("key", "value"), [("source", "somebody/model"), slow("lora", LoraConfig())])
@@ -328,7 +328,7 @@ def test_weights_that_the_run_began_with_are_nearer_than_any_neighbour(
 ) -> None:
     """A fine-tuning run: its start is in no checkpoint of ours, but on the hub; or its adapters begin as nothing."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         world, peers = make_swarm(make_run, keys, ((0,), (1,), (2,)), seed=9)
         object.__setattr__(world.run.model, key, value)
         await asyncio.sleep(30)
@@ -341,4 +341,4 @@ def test_weights_that_the_run_began_with_are_nearer_than_any_neighbour(
         assert all(torch.equal(values, start[name]) for name, values in weights(newcomer, 1).items())
         assert newcomer.tip_of(1)[2] > 0
 
-    play(story())
+    play(scenario())

@@ -14,18 +14,18 @@ from swarm.testing.faults.endpoint import Endpoint
 from swarm.testing.faults.loop import StepLoop, play
 from swarm.testing.faults.network import DIAL_S, Network
 
-Story = Callable[[Endpoint, Endpoint], Coroutine[Any, Any, None]]
+Scenario = Callable[[Endpoint, Endpoint], Coroutine[Any, Any, None]]
 
 
-def tell(story: Story, *, loss: float = 0.0, twice: float = 0.0) -> None:
-    """One process asks, the other answers; the story runs in the first one."""
+def run_scenario(scenario: Scenario, *, loss: float = 0.0, twice: float = 0.0) -> None:
+    """One process asks, the other answers; the scenario runs in the first one."""
 
     async def told(loop: StepLoop) -> None:
         network = Network(loop, random.Random(4), loss=loss, twice=twice, delay_s=0.1)
         one, other = (Endpoint(loop, network, name, loop.process(name)) for name in ("one", "other"))
         for endpoint in (one, other):
             network.arrives(endpoint)
-        await one.process.begin(story(one, other))
+        await one.process.begin(scenario(one, other))
 
     play(told, random.Random(1))
 
@@ -39,7 +39,7 @@ def counting(seen: list[tuple[str, dict[str, Any], bytes]]) -> Any:
 
 
 def test_who_asks_is_answered_and_who_tells_is_not() -> None:
-    async def story(one: Endpoint, other: Endpoint) -> None:
+    async def scenario(one: Endpoint, other: Endpoint) -> None:
         seen: list[Any] = []
         other.register_handler("do", counting(seen), max_body=10)
         assert await one.call("other", "do", {"a": 1}, b"xy", deadline_s=5, max_answer=4) == ({"count": 1}, b"xyxy")
@@ -48,11 +48,11 @@ def test_who_asks_is_answered_and_who_tells_is_not() -> None:
         assert seen == [("one", {"a": 1}, b"xy"), ("one", {"a": 2}, b"z")]
         assert one.is_linked("other") and other.is_linked("one")
 
-    tell(story)
+    run_scenario(scenario)
 
 
 def test_what_is_not_allowed_is_refused_here_or_there() -> None:
-    async def story(one: Endpoint, other: Endpoint) -> None:
+    async def scenario(one: Endpoint, other: Endpoint) -> None:
         seen: list[Any] = []
         other.register_handler("do", counting(seen), max_body=1)
         for method, body in (("what", b""), ("do", b"xy")):
@@ -69,33 +69,33 @@ def test_what_is_not_allowed_is_refused_here_or_there() -> None:
         with pytest.raises(PeerRefused, match="not now"):
             await one.call("other", "do", deadline_s=5)
 
-    tell(story)
+    run_scenario(scenario)
 
 
 def test_what_is_lost_ends_with_the_deadline() -> None:
-    async def story(one: Endpoint, other: Endpoint) -> None:
+    async def scenario(one: Endpoint, other: Endpoint) -> None:
         other.register_handler("do", counting([]))
         began = asyncio.get_running_loop().time()
         with pytest.raises(PeerGone, match="do: no answer within"):
             await one.call("other", "do", deadline_s=7)
         assert asyncio.get_running_loop().time() - began == pytest.approx(7)
 
-    tell(story, loss=1.0)
+    run_scenario(scenario, loss=1.0)
 
 
 def test_what_comes_twice_is_done_twice_and_answered_once() -> None:
-    async def story(one: Endpoint, other: Endpoint) -> None:
+    async def scenario(one: Endpoint, other: Endpoint) -> None:
         seen: list[Any] = []
         other.register_handler("do", counting(seen))
         header, _ = await one.call("other", "do", deadline_s=5)
         await asyncio.sleep(5)
         assert header["count"] in (1, 2) and len(seen) == 2, "whichever answer was first"
 
-    tell(story, twice=1.0)
+    run_scenario(scenario, twice=1.0)
 
 
 def test_who_gives_up_ends_the_work_for_it() -> None:
-    async def story(one: Endpoint, other: Endpoint) -> None:
+    async def scenario(one: Endpoint, other: Endpoint) -> None:
         ended: list[str] = []
 
         async def slow(link: Any, header: dict[str, Any], body: bytes) -> Any:
@@ -110,11 +110,11 @@ def test_who_gives_up_ends_the_work_for_it() -> None:
         await asyncio.sleep(1)
         assert ended == ["slow"] and not other.process.left()
 
-    tell(story)
+    run_scenario(scenario)
 
 
 def test_a_call_ends_with_its_link() -> None:
-    async def story(one: Endpoint, other: Endpoint) -> None:
+    async def scenario(one: Endpoint, other: Endpoint) -> None:
         async def dies(link: Any, header: dict[str, Any], body: bytes) -> Any:
             other.process.kill()
             other.network.dies(other)
@@ -128,22 +128,22 @@ def test_a_call_ends_with_its_link() -> None:
         with pytest.raises(PeerGone, match="cannot reach"):
             await one.call("other", "do", deadline_s=60)
 
-    tell(story)
+    run_scenario(scenario)
 
 
 def test_a_cut_line_cannot_be_dialled() -> None:
-    async def story(one: Endpoint, other: Endpoint) -> None:
+    async def scenario(one: Endpoint, other: Endpoint) -> None:
         one.network.cut({"one"})
         began = asyncio.get_running_loop().time()
         with pytest.raises(PeerGone):
             await one.notify("other", "do", deadline_s=1)
         assert asyncio.get_running_loop().time() - began == pytest.approx(DIAL_S)
 
-    tell(story)
+    run_scenario(scenario)
 
 
 def test_who_is_frozen_answers_when_it_thaws() -> None:
-    async def story(one: Endpoint, other: Endpoint) -> None:
+    async def scenario(one: Endpoint, other: Endpoint) -> None:
         other.register_handler("do", counting([]))
         other.process.frozen = True
         asking = asyncio.ensure_future(one.call("other", "do", deadline_s=60))
@@ -152,4 +152,4 @@ def test_who_is_frozen_answers_when_it_thaws() -> None:
         other.process.thaw()
         assert (await asking)[0] == {"count": 1}
 
-    tell(story)
+    run_scenario(scenario)

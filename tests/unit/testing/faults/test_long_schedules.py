@@ -8,8 +8,8 @@ import pytest
 
 from swarm.averaging.commits.history import KEPT_COMMITS as RELEASED_KEPT_COMMITS
 from swarm.testing.faults.long_schedule import KEPT_COMMITS, MAX_PEERS, draw_long
+from swarm.testing.faults.scenario import Outcome, outcome_of
 from swarm.testing.faults.schedule import Crash, Cut, Fault, Freeze, Join, Schedule
-from swarm.testing.faults.story import Outcome, outcome_of
 from tests.seeds import slow, some
 from tests.unit.testing.faults.stored import stored_schedule
 

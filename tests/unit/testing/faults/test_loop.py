@@ -11,11 +11,11 @@ import pytest
 
 from swarm.testing.faults.loop import Process, StepLoop, play
 
-Story = Callable[[StepLoop], Coroutine[Any, Any, None]]
+Scenario = Callable[[StepLoop], Coroutine[Any, Any, None]]
 
 
-def tell(story: Story) -> StepLoop:
-    return play(story, random.Random(1))
+def run_scenario(scenario: Scenario) -> StepLoop:
+    return play(scenario, random.Random(1))
 
 
 async def count(seen: list[int], *, every_s: float = 0.0) -> None:
@@ -27,7 +27,7 @@ async def count(seen: list[int], *, every_s: float = 0.0) -> None:
 def test_hours_take_no_time_and_come_in_order() -> None:
     seen: list[str] = []
 
-    async def story(loop: StepLoop) -> None:
+    async def scenario(loop: StepLoop) -> None:
         began = loop.time()
         loop.call_later(7200.0, seen.append, "late")
         loop.call_later(1.0, seen.append, "soon")
@@ -35,7 +35,7 @@ def test_hours_take_no_time_and_come_in_order() -> None:
         await asyncio.sleep(7200.5)
         assert loop.time() - began == 7200.5
 
-    tell(story)
+    run_scenario(scenario)
     assert seen == ["soon", "late"]
 
 
@@ -43,35 +43,35 @@ def test_hours_take_no_time_and_come_in_order() -> None:
 def test_a_process_ends_at_the_step_that_was_said(steps: int) -> None:
     seen: list[int] = []
 
-    async def story(loop: StepLoop) -> None:
+    async def scenario(loop: StepLoop) -> None:
         process = loop.process("one")
         process.begin(count(seen))
         process.at_step(steps, process.kill)
         await asyncio.sleep(5)
         assert process.dead and not process.left()
 
-    tell(story)
+    run_scenario(scenario)
     assert seen == list(range(steps))
 
 
 def test_what_belongs_to_others_goes_on() -> None:
     seen: dict[str, list[int]] = {"one": [], "two": []}
 
-    async def story(loop: StepLoop) -> None:
+    async def scenario(loop: StepLoop) -> None:
         processes = {name: loop.process(name) for name in seen}
         for name, process in processes.items():
             process.begin(count(seen[name]))
         processes["one"].at_step(3, processes["one"].kill)
         await asyncio.sleep(1)
 
-    tell(story)
+    run_scenario(scenario)
     assert len(seen["one"]) == 3 and len(seen["two"]) == 100
 
 
 def test_a_frozen_process_does_nothing_and_then_everything_that_was_due() -> None:
     seen: list[int] = []
 
-    async def story(loop: StepLoop) -> None:
+    async def scenario(loop: StepLoop) -> None:
         process = loop.process("one")
         process.begin(count(seen, every_s=1.0))
         await asyncio.sleep(4.5)
@@ -86,13 +86,13 @@ def test_a_frozen_process_does_nothing_and_then_everything_that_was_due() -> Non
         await asyncio.sleep(2)
         assert seen[-1] == 7
 
-    tell(story)
+    run_scenario(scenario)
 
 
 def test_it_can_be_frozen_at_a_step_too() -> None:
     seen: list[int] = []
 
-    async def story(loop: StepLoop) -> None:
+    async def scenario(loop: StepLoop) -> None:
         process = loop.process("one")
 
         def freeze() -> None:
@@ -106,13 +106,13 @@ def test_it_can_be_frozen_at_a_step_too() -> None:
         await asyncio.sleep(1)
         assert len(seen) == 100
 
-    tell(story)
+    run_scenario(scenario)
 
 
 def test_a_frozen_process_can_be_killed_and_a_dead_one_takes_nothing() -> None:
     seen: list[int] = []
 
-    async def story(loop: StepLoop) -> None:
+    async def scenario(loop: StepLoop) -> None:
         process = loop.process("one")
         process.begin(count(seen, every_s=1.0))
         await asyncio.sleep(0.5)
@@ -123,7 +123,7 @@ def test_a_frozen_process_can_be_killed_and_a_dead_one_takes_nothing() -> None:
         await asyncio.sleep(1)
         assert seen == [0] and not process.left()
 
-    tell(story)
+    run_scenario(scenario)
 
 
 def test_what_begins_inside_belongs_to_the_same_process() -> None:
@@ -135,7 +135,7 @@ def test_what_begins_inside_belongs_to_the_same_process() -> None:
         asyncio.get_running_loop().call_later(3.0, seen.append, -1)
         await asyncio.gather(count(seen, every_s=1.0), asyncio.create_task(count(seen, every_s=1.0)))
 
-    async def story(loop: StepLoop) -> None:
+    async def scenario(loop: StepLoop) -> None:
         process = loop.process("one")
         ran.append(process)
         process.begin(outer())
@@ -144,37 +144,37 @@ def test_what_begins_inside_belongs_to_the_same_process() -> None:
         await asyncio.sleep(5)
         assert seen == [0, 0, 1, 1] and len(process.left()) >= 3
 
-    tell(story)
-    assert not ran[0].left(), "and ends with the story"
+    run_scenario(scenario)
+    assert not ran[0].left(), "and ends with the scenario"
 
 
 def test_a_thread_takes_a_moment_and_its_error_comes_through() -> None:
-    async def story(loop: StepLoop) -> None:
+    async def scenario(loop: StepLoop) -> None:
         began = loop.time()
         assert await asyncio.to_thread(lambda: 3) == 3
         assert 0 < loop.time() - began < 0.1
         with pytest.raises(ZeroDivisionError):
             await asyncio.to_thread(lambda: 1 / 0)
 
-    tell(story)
+    run_scenario(scenario)
 
 
 def test_a_story_in_which_nothing_can_happen_any_more_says_so() -> None:
-    async def story(loop: StepLoop) -> None:
+    async def scenario(loop: StepLoop) -> None:
         await loop.create_future()
 
     with pytest.raises(RuntimeError, match="deadlock: all tasks are waiting"):
-        tell(story)
+        run_scenario(scenario)
 
 
 def test_errors_that_nobody_asked_for_are_kept() -> None:
     async def fails() -> None:
         raise ValueError("nobody asks")
 
-    async def story(loop: StepLoop) -> None:
+    async def scenario(loop: StepLoop) -> None:
         task = asyncio.ensure_future(fails())
         await asyncio.sleep(1)
         del task
 
-    loop = tell(story)
+    loop = run_scenario(scenario)
     assert len(loop.problems) == 1 and "fails: ValueError('nobody asks')" in loop.problems[0]

@@ -33,41 +33,41 @@ class Party:
         self.network.dies(self)
 
 
-Story = Callable[[Network, Party, Party], Coroutine[Any, Any, None]]
+Scenario = Callable[[Network, Party, Party], Coroutine[Any, Any, None]]
 
 
-def tell(story: Story, *, loss: float = 0.0, twice: float = 0.0, delay_s: float = 0.1) -> None:
+def run_scenario(scenario: Scenario, *, loss: float = 0.0, twice: float = 0.0, delay_s: float = 0.1) -> None:
     async def told(loop: StepLoop) -> None:
         network = Network(loop, random.Random(2), loss=loss, twice=twice, delay_s=delay_s)
-        await story(network, Party(loop, network, "a"), Party(loop, network, "b"))
+        await scenario(network, Party(loop, network, "a"), Party(loop, network, "b"))
 
     play(told, random.Random(1))
 
 
 def test_messages_come_late_and_in_another_order() -> None:
-    async def story(network: Network, a: Party, b: Party) -> None:
+    async def scenario(network: Network, a: Party, b: Party) -> None:
         for number in range(100):
             a.say(b, number)
         assert not b.heard
         await asyncio.sleep(1)
         assert sorted(b.heard) == list(range(100)) and b.heard != list(range(100))
 
-    tell(story)
+    run_scenario(scenario)
 
 
 def test_some_are_lost_and_some_come_twice() -> None:
-    async def story(network: Network, a: Party, b: Party) -> None:
+    async def scenario(network: Network, a: Party, b: Party) -> None:
         for number in range(400):
             a.say(b, number)
         await asyncio.sleep(2)
         times = [b.heard.count(number) for number in range(400)]
         assert 60 < times.count(0) < 150 and 30 < times.count(2) < 110 and max(times) == 2
 
-    tell(story, loss=0.3, twice=0.2)
+    run_scenario(scenario, loss=0.3, twice=0.2)
 
 
 def test_a_line_that_is_cut_holds_back_what_is_sent_until_it_is_mended() -> None:
-    async def story(network: Network, a: Party, b: Party) -> None:
+    async def scenario(network: Network, a: Party, b: Party) -> None:
         a.say(b, 1)
         await asyncio.sleep(1)
         network.cut({"a"})
@@ -79,11 +79,11 @@ def test_a_line_that_is_cut_holds_back_what_is_sent_until_it_is_mended() -> None
         await asyncio.sleep(STALL_S / 2 + 1)
         assert b.heard == [1, 2] and not a.closed
 
-    tell(story)
+    run_scenario(scenario)
 
 
 def test_a_line_that_is_cut_for_long_loses_its_links() -> None:
-    async def story(network: Network, a: Party, b: Party) -> None:
+    async def scenario(network: Network, a: Party, b: Party) -> None:
         a.say(b, 1)
         network.cut({"a"})
         await asyncio.sleep(STALL_S + 1)
@@ -97,11 +97,11 @@ def test_a_line_that_is_cut_for_long_loses_its_links() -> None:
         await asyncio.sleep(1)
         assert not b.heard, "it was sent on a link that is no more"
 
-    tell(story)
+    run_scenario(scenario)
 
 
 def test_the_end_of_a_process_is_noticed_soon_and_nobody_listens_then() -> None:
-    async def story(network: Network, a: Party, b: Party) -> None:
+    async def scenario(network: Network, a: Party, b: Party) -> None:
         a.say(b, 1)
         b.die()
         await asyncio.sleep(1)
@@ -110,11 +110,11 @@ def test_the_end_of_a_process_is_noticed_soon_and_nobody_listens_then() -> None:
             await network.dial(a, "b")
         assert network.try_link(b, "a") is None
 
-    tell(story)
+    run_scenario(scenario)
 
 
 def test_a_new_process_gets_nothing_of_what_was_for_the_old_one() -> None:
-    async def story(network: Network, a: Party, b: Party) -> None:
+    async def scenario(network: Network, a: Party, b: Party) -> None:
         a.say(b, 1)
         b.die()
         again = Party(asyncio.get_running_loop(), network, "b")  # type: ignore[arg-type]
@@ -125,11 +125,11 @@ def test_a_new_process_gets_nothing_of_what_was_for_the_old_one() -> None:
         await asyncio.sleep(1)
         assert again.heard[-1] == 3
 
-    tell(story)
+    run_scenario(scenario)
 
 
 def test_two_cuts_are_mended_one_by_one() -> None:
-    async def story(network: Network, a: Party, b: Party) -> None:
+    async def scenario(network: Network, a: Party, b: Party) -> None:
         network.cut({"a"})
         network.cut({"a", "c"})
         assert not network.can_talk("a", "b") and not network.can_talk("a", "c") and network.can_talk("b", "d")
@@ -138,12 +138,12 @@ def test_two_cuts_are_mended_one_by_one() -> None:
         network.heal({"a", "c"})
         assert network.can_talk("a", "b")
 
-    tell(story)
+    run_scenario(scenario)
 
 
 def test_who_is_alone_has_no_links() -> None:
-    async def story(network: Network, a: Party, b: Party) -> None:
+    async def scenario(network: Network, a: Party, b: Party) -> None:
         assert network.try_link(a, "a") is None and network.try_link(a, "nobody") is None
         assert not network.is_linked(a, "b") and not network.is_linked(a, "nobody")
 
-    tell(story)
+    run_scenario(scenario)

@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from swarm.testing.faults.reverts import REVERTS
+from swarm.testing.faults.scenario import outcome_of
 from swarm.testing.faults.schedule import Amend, Crash, Cut, Freeze, Schedule
-from swarm.testing.faults.story import outcome_of
 from tests.seeds import slow
 from tests.unit.testing.faults.test_long_schedules import founded, movers, play
 

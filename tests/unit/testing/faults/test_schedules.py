@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import pytest
 
+from swarm.testing.faults.scenario import KEYS, LAYOUTS, Outcome, outcome_of
 from swarm.testing.faults.schedule import Crash, Cut, Freeze, Join, Schedule, Storm, draw
-from swarm.testing.faults.story import KEYS, LAYOUTS, Outcome, outcome_of
 from tests.seeds import seeds
 
 COUNT, GROUPS = 1000, 31

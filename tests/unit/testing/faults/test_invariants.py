@@ -21,8 +21,8 @@ from swarm.averaging.round.opener import Opener
 from swarm.averaging.scheduler import RoundScheduler
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.ledger import Ledger
+from swarm.testing.faults.scenario import outcome_of
 from swarm.testing.faults.schedule import Crash, Cut, Schedule
-from swarm.testing.faults.story import outcome_of
 
 CALM = Schedule(
     seed=1,

@@ -1,6 +1,6 @@
 """Plays a schedule with real averagers, and checks the invariants throughout. It has four phases:
 
-faults     as scheduled; the books of each process are checked every second, and at each commit
+faults     as scheduled; the ledgers of each process are checked every second, and at each commit
 recovery   partitions heal unless they are permanent; each process must reach a new commit or the end (I3, I5)
 settling   training stops; what is not stale must get into commits that all peers agree on (I1, I2)
 quiet      no task may still be waiting (I3)
@@ -28,10 +28,10 @@ from swarm.events import Warning
 from swarm.host import retention
 from swarm.host.retention import FULL_RETENTION, MINIMAL_RETENTION, Retention
 from swarm.network.wire.keys import Keypair
-from swarm.testing.faults.books import InvariantChecker
 from swarm.testing.faults.fragments import layouts_with, starts_of
 from swarm.testing.faults.harm import BROKEN, Broken
 from swarm.testing.faults.insiders import Insider, check_guards, wrong_reducers
+from swarm.testing.faults.invariants import InvariantChecker
 from swarm.testing.faults.liar import Liar
 from swarm.testing.faults.long_schedule import MAX_PEERS
 from swarm.testing.faults.loop import START_S, StepLoop, play
@@ -57,7 +57,7 @@ class Scenario:
     def __init__(self, loop: StepLoop, schedule: Schedule, outcome: Outcome) -> None:
         self.loop, self.schedule, self.outcome = loop, schedule, outcome
         self.rng = random.Random(f"story {schedule.seed}")
-        self.books = InvariantChecker(log=outcome.log, is_exact=schedule.is_exact)
+        self.checker = InvariantChecker(log=outcome.log, is_exact=schedule.is_exact)
         self.network = Network(loop, self.rng, loss=schedule.loss, twice=schedule.twice, delay_s=schedule.delay_s)
         fragments = 1 + max(index for holds in schedule.holds for index in holds)
         is_exact, speeds = schedule.is_exact, [schedule.step_tokens / step_s for step_s in schedule.every_s]
@@ -87,7 +87,7 @@ class Scenario:
         )
         layouts = layouts_with(schedule.rows[:fragments])
         starts = starts_of(layouts, outer_step.num_buffers(run))
-        self.around = Environment(loop, self.network, run, layouts, starts, self.rng, self.books.watch)
+        self.around = Environment(loop, self.network, run, layouts, starts, self.rng, self.checker.watch)
         self.peers: dict[int, Peer] = {}
         """the newest process of each peer"""
         self.coming_back = 0
@@ -95,7 +95,7 @@ class Scenario:
         self.disks = [Disk() for _ in schedule.holds]
         self.insiders: list[Insider] = []
         self.owner = Owner(run, KEYS[0], self.disks[0], self.rng)
-        self.books.on_step = self.on_step
+        self.checker.on_step = self.on_step
         self.next_cuts: list[tuple[Cut, set[str]]] = []
         """partitions that begin with the next commit, and their sides"""
 
@@ -143,7 +143,7 @@ class Scenario:
             every_s=schedule.every_s[number],
             newcomer=number in schedule.late and not self.disks[number].processes,
         )
-        self.books.say(self.peers[number], "begins")
+        self.checker.say(self.peers[number], "begins")
 
     def keep(self, number: int) -> Retention:
         keep = MINIMAL_RETENTION if self.schedule.little[number] else FULL_RETENTION
@@ -175,7 +175,7 @@ class Scenario:
                 )
             )
         elif isinstance(fault, Amend):
-            self.books.say(None, f"{fault}")
+            self.checker.say(None, f"{fault}")
             self.owner.amend(fault.kind)
         elif isinstance(fault, Cut):
             side = {KEYS[number].peer_id for number in fault.side}
@@ -188,7 +188,7 @@ class Scenario:
             if fault.for_s is not None:
                 self.loop.call_later(fault.for_s, self.heal, side)
         elif isinstance(fault, Storm):
-            self.books.say(None, f"{fault}")
+            self.checker.say(None, f"{fault}")
             before, self.network.loss = self.network.loss, max(fault.loss, self.network.loss)
             self.loop.call_later(fault.for_s, setattr, self.network, "loss", before)
         else:
@@ -200,27 +200,27 @@ class Scenario:
 
     def on_step(self, base: GlobalState, state: GlobalState) -> None:
         self.owner.check_step(base, state)
-        self.begin_next_cuts(self.books.steps[state.digest].commit)
+        self.begin_next_cuts(self.checker.steps[state.digest].commit)
 
     def begin_next_cuts(self, commit: Commit | None = None) -> None:
         while self.next_cuts:
             fault, side = self.next_cuts.pop()
-            if commit is not None and len(side) == 1 and (limited := self.books.limited_members(commit)):
+            if commit is not None and len(side) == 1 and (limited := self.checker.limited_members(commit)):
                 side.clear()  # in place, since `heal` has the same set
                 side.add(limited[0])
             self.cut(fault, side)
 
     def cut(self, fault: Cut, side: set[str]) -> None:
-        self.books.say(None, f"{fault}: {sorted(peer.name for peer in self.alive() if peer.id in side)}")
+        self.checker.say(None, f"{fault}: {sorted(peer.name for peer in self.alive() if peer.id in side)}")
         self.network.cut(side)
 
     def heal(self, side: set[str]) -> None:
-        self.books.say(None, "the line is mended")
+        self.checker.say(None, "the line is mended")
         self.network.heal(side)
 
     def crash(self, fault: Crash, peer: Peer) -> None:
         if not peer.process.dead:
-            self.books.say(peer, f"{'pauses' if fault.is_clean else 'dies'} at its step {peer.process.steps}")
+            self.checker.say(peer, f"{'pauses' if fault.is_clean else 'dies'} at its step {peer.process.steps}")
             if fault.is_clean:
                 peer.save_for_pause()
             peer.kill()
@@ -233,12 +233,12 @@ class Scenario:
         self.begin(number)
 
     def freeze(self, fault: Freeze, peer: Peer) -> None:
-        self.books.say(peer, f"freezes at its step {peer.process.steps} for {fault.for_s:.1f} s")
+        self.checker.say(peer, f"freezes at its step {peer.process.steps} for {fault.for_s:.1f} s")
         peer.process.frozen = True
         self.loop.call_later(fault.for_s, self.thaw, peer)
 
     def thaw(self, peer: Peer) -> None:
-        self.books.say(peer, "thaws")
+        self.checker.say(peer, "thaws")
         peer.process.thaw()
 
     # -- what must hold ---------------------------------------------------------------------------------------------
@@ -249,7 +249,7 @@ class Scenario:
             raise Broken(BROKEN[0])
         for peer in self.alive():
             for fragment in peer.averager.held():
-                self.books.check(peer, fragment)
+                self.checker.check(peer, fragment)
             check_guards(peer, self.insiders)
 
     async def wait(self, condition: Callable[[], bool], *, limit_s: float, what: Callable[[], str]) -> float:
@@ -270,7 +270,7 @@ class Scenario:
         }
 
     async def advance(self) -> None:
-        self.books.say(None, "no more faults")
+        self.checker.say(None, "no more faults")
         self.introduce()
         first = self.tips()
         moved: set[tuple[str, int]] = set()
@@ -330,7 +330,7 @@ class Scenario:
             others = self.reachable(peer)
             if others and not peer.disk.known & set(others):
                 peer.disk.known.add(others[0])
-            if self.schedule.late and peer.disk.trusted == {peer.id} and peer.id not in self.books.accompanied:
+            if self.schedule.late and peer.disk.trusted == {peer.id} and peer.id not in self.checker.accompanied:
                 peer.disk.trusted = peer.averager.context.trusted = peer.disk.trusted.union(others[:1])
 
     def reachable(self, peer: Peer) -> list[str]:
@@ -341,7 +341,7 @@ class Scenario:
         return {peer.process.name for peer in self.alive() if peer.is_unanswered() and not self.reachable(peer)}
 
     async def settle(self) -> None:
-        self.books.say(None, "nobody trains any more")
+        self.checker.say(None, "nobody trains any more")
         for peer in [*self.alive(), *self.insiders]:
             peer.training = False
             peer.averager.leaving = True
@@ -373,15 +373,15 @@ class Scenario:
     async def be_quiet(self) -> None:
         for side in self.sides():
             for fragment in range(self.around.run.fragments):
-                self.books.check_agreement(side, fragment)
+                self.checker.check_agreement(side, fragment)
         for peer in self.alive():
             peer.rest()
         await self.wait(
-            lambda: not any(peer.process.left() or peer.is_busy() for peer in self.books.peers),
+            lambda: not any(peer.process.left() or peer.is_busy() for peer in self.checker.peers),
             limit_s=QUIET_S,
             what=lambda: "; ".join(
                 f"{peer.process.name} still waits in {place}"
-                for peer in self.books.peers
+                for peer in self.checker.peers
                 for place in [*peer.waits_in(), *(["a round"] if peer.is_busy() else [])]
             ),
         )
@@ -392,23 +392,23 @@ def outcome_of(schedule: Schedule, *, notes: bool = False) -> Outcome:
     `notes`: include the product's log messages."""
     outcome = Outcome(schedule)
     BROKEN.clear()
-    stories: list[Scenario] = []
+    scenarios: list[Scenario] = []
 
     async def told(loop: StepLoop) -> None:
-        story = Scenario(loop, schedule, outcome)
-        stories.append(story)
-        handler, log = Notes(story.books), logging.getLogger("swarm")
+        scenario = Scenario(loop, schedule, outcome)
+        scenarios.append(scenario)
+        handler, log = Notes(scenario.checker), logging.getLogger("swarm")
         level, handlers = log.level, log.handlers
         if notes:
             log.handlers = [handler]
             log.setLevel(logging.INFO)
         try:
-            await story.run_scenario()
+            await scenario.run_scenario()
         except Broken as broken:
             outcome.problem = str(broken)
             outcome.log += [f"nobody asked for {problem}" for problem in loop.problems]
             outcome.log += [
-                f"{peer.process.name} waits in {place}" for peer in story.alive() for place in peer.waits_in()
+                f"{peer.process.name} waits in {place}" for peer in scenario.alive() for place in peer.waits_in()
             ]
         finally:
             log.handlers = handlers
@@ -425,20 +425,20 @@ def outcome_of(schedule: Schedule, *, notes: bool = False) -> Outcome:
         torch.inference_mode(),
     ):
         loop = play(told, random.Random(f"loop {schedule.seed}"))
-    [story] = stories
+    [scenario] = scenarios
     if not outcome.problem and loop.problems:
         outcome.problem = f"an exception that nobody asked for: {loop.problems[0]}"
-    books = story.books
-    states = [state for peer in story.alive() for state in peer.averager.states()]
-    outcome.commits, outcome.simulated_s = len(books.steps), loop.time() - START_S
+    checker = scenario.checker
+    states = [state for peer in scenario.alive() for state in peer.averager.states()]
+    outcome.commits, outcome.simulated_s = len(checker.steps), loop.time() - START_S
     outcome.versions = max((state.version for state in states), default=0)
-    events = [event for peer in books.peers if peer.is_honest for event in peer.events]
+    events = [event for peer in checker.peers if peer.is_honest for event in peer.events]
     outcome.warnings = [event.text for event in events if isinstance(event, Warning)]
-    outcome.tokens_stale = books.stale_tokens
-    outcome.left_histories = sum(len(disk.left) for disk in story.disks)
-    trained = {peer.account: sum(peer.trained_in.values()) for peer in books.peers if peer.is_honest}
+    outcome.tokens_stale = checker.stale_tokens
+    outcome.left_histories = sum(len(disk.left) for disk in scenario.disks)
+    trained = {peer.account: sum(peer.trained_in.values()) for peer in checker.peers if peer.is_honest}
     outcome.tokens_trained = sum(trained.values())
-    newest = {state.fragment: books.steps.get(state.digest) for state in sorted(states, key=lambda one: one.tokens)}
+    newest = {state.fragment: checker.steps.get(state.digest) for state in sorted(states, key=lambda one: one.tokens)}
     committed = sum(step.own.get(account, 0) for step in newest.values() if step is not None for account in trained)
     outcome.tokens_lost = outcome.tokens_trained - committed
     return outcome

@@ -1,4 +1,4 @@
-"""The books of a whole swarm, kept from outside: what every process has learnt, offered and applied.
+"""Checks the invariants of a whole swarm from outside, by recording what every process has learnt, offered and applied.
 
 With them the invariants can be checked exactly, at each commit and at the end (docs/architecture.md):
 
