@@ -1,13 +1,14 @@
 #!/usr/bin/env python3
 """Benchmarks: each prints a table and writes a JSON file with figures, spread, machine and commit.
 
-The figures are in docs/benchmarks.md and scripts/benches/README.md. Most benchmarks take minutes, and those that train
-take up to hours; --quick only checks that one works.
+The figures are in docs/benchmarks.md, and those of experiments in scripts/experiments/README.md. Most benchmarks take
+minutes, and those that train take up to hours; --quick only checks that one works.
 """
 
 from __future__ import annotations
 
 import argparse
+import importlib
 import json
 import os
 import platform
@@ -15,61 +16,51 @@ import subprocess
 import time
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 from benches import post_training
 from benches.gpu import compare as gpu
 from benches.large_base import bench as large_base
-from benches.links import churn, count, join, large, overlap, traffic, wan
-from benches.links import round as rounds
-from benches.parts import codec, objectives, shared_text, step, text
-from benches.quality import liars, loss, poison, yardstick
-from benches.scale import crowd, many, seats
+from benches.quality import liars
+from benches.scale import count, many, seats
 from benches.soak import bench as soak
-from benches.stages import memory, pipeline, placement
 from benches.throughput import compare as throughput
-from benches.tuning import finetune, first_minutes, first_tune, recipe, reunion, speed_up
+from benches.tuning import first_tune, reunion, speed_up
+from experiments import EXPERIMENTS
 
 from swarm.host.program import guarded, start
 
-BENCHES = {
-    bench.NAME: bench
-    for bench in (
-        speed_up,
-        first_tune,
-        throughput,
-        post_training,
-        gpu,
-        large_base,
-        seats,
-        count,
-        many,
-        soak,
-        liars,
-        loss,
-        yardstick,
-        recipe,
-        finetune,
-        poison,
-        wan,
-        traffic,
-        rounds,
-        large,
-        overlap,
-        join,
-        churn,
-        crowd,
-        pipeline,
-        placement,
-        memory,
-        step,
-        codec,
-        objectives,
-        text,
-        shared_text,
-        first_minutes,
-        reunion,
-    )
+BENCHES = (
+    speed_up,
+    first_tune,
+    throughput,
+    post_training,
+    gpu,
+    large_base,
+    seats,
+    count,
+    many,
+    soak,
+    liars,
+    reunion,
+)
+MODULES = {bench.NAME: (bench.__name__, bench.HELP) for bench in BENCHES} | {
+    name: (f"experiments.{module}", f"experiment: {summary}") for name, (module, summary) in EXPERIMENTS.items()
 }
+
+
+class BenchParser(argparse.ArgumentParser):
+    """Imports its benchmark only when that is chosen, so that a broken experiment affects no other."""
+
+    def __init__(self, *, module: str, **settings: Any) -> None:
+        super().__init__(**settings)
+        self._module = module
+
+    def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
+        if self._module:
+            importlib.import_module(self._module).add_arguments(self)
+            self._module = ""
+        return super().parse_known_args(args, namespace)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -78,7 +69,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
-    bench = BENCHES[options.name]
+    module, _ = MODULES[options.name]
+    bench = importlib.import_module(module)
     began = time.time()
     machine = environment()
     result = bench.measure(options)
@@ -91,13 +83,12 @@ def run(options: argparse.Namespace) -> int:
 
 def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    names = parser.add_subparsers(dest="name", required=True, metavar="NAME")
-    for name, bench in BENCHES.items():
-        sub = names.add_parser(name, help=bench.HELP)
+    names = parser.add_subparsers(dest="name", required=True, metavar="NAME", parser_class=BenchParser)
+    for name, (module, summary) in MODULES.items():
+        sub = names.add_parser(name, help=summary, module=module)
         sub.add_argument("--quick", action="store_true", help="small, to see that it works")
         out = Path(f"bench-{name}.json")
         sub.add_argument("--out", type=Path, default=out, help=f"JSON file for the figures ({out})")
-        bench.add_arguments(sub)
     return parser
 
 

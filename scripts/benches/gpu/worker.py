@@ -16,8 +16,8 @@ import psutil
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
+from benches.commands import peak_bytes
 from benches.gpu.cases import MEMORY_CASES, STEP_CASES, Case
-from benches.stages.memory import peak_bytes
 from swarm.config import PeerConfig
 from swarm.data.base.batch import Batch
 from swarm.evaluation.device_benchmark import peer_step, plain_step

@@ -1,1 +1,1 @@
-"""The loss that averaging costs, with honest and with malicious peers."""
+"""Simulated training in lock-step, liars, and checks of scores against other programs."""

@@ -24,11 +24,10 @@ from typing import Any
 
 from benches import options as common
 from benches import table as tables
-from benches.parts.step import ROOT, unpacked
+from benches.commands import ROOT, say, unpacked
 from benches.public_tasks import bash_pairs, nl2bash, task_folder
 from benches.throughput.trl_steps import FASTEST, SETTINGS
 from benches.tuning.first_tune import MODEL, chat_of
-from benches.tuning.recipe import say
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.huge_pages import HUGE_PAGES_VARIABLE
 

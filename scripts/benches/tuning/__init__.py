@@ -1,1 +1,1 @@
-"""Complete fine-tunes as users run them: time to a first model, quality, and speed-up with friends."""
+"""Complete fine-tunes as users run them: quality, and speed-up with friends."""

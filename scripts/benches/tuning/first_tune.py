@@ -25,8 +25,8 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from benches import options as common
 from benches import table as tables
+from benches.commands import outcome, output_of, say
 from benches.public_tasks import TASKS, Pair, bash_pairs, grimm_text, score_tokens, task_folder
-from benches.tuning.recipe import outcome, output_of, say
 from swarm.model.compute.segment_attention import IGNORED
 from swarm.session.local_swarm import LocalSwarm
 

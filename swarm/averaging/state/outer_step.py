@@ -11,7 +11,7 @@ the weights have long turned away: DiLoCo's 0.9, ten rounds, is meant for runs o
 seventh of the run and at most ten rounds. The learning rate is such that an average moves the weights at most seven
 times its own length in all, as with DiLoCo's 0.9 and 0.7. A run that starts from random weights changes direction
 fastest in its first rounds: there the memory is a seventh of what has been trained so far, until it reaches its final
-length. With Muon a third of the ten rounds is best. Measurements: scripts/benches/README.md.
+length. With Muon a third of the ten rounds is best. Measurements: scripts/experiments/README.md.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 momentum of the gradients, and goes equally far in all of its directions, not mostly in the few large ones.
 
 From random weights, a swarm with Muon reaches a lower loss than one process with AdamW on the same tokens
-(scripts/benches/README.md). MuLoCo (https://arxiv.org/abs/2505.23725) reports that with Muon peers lose less by
+(scripts/experiments/README.md). MuLoCo (https://arxiv.org/abs/2505.23725) reports that with Muon peers lose less by
 averaging rarely; the small models of these benchmarks do not show it.
 
 Steps are as long as AdamW's (https://arxiv.org/abs/2502.16982, section 2.2), so that one learning rate suits all

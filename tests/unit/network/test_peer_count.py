@@ -5,7 +5,7 @@ import random
 from collections import defaultdict
 
 import pytest
-from benches.links.count import KEY, SimulatedDht
+from benches.scale.count import KEY, SimulatedDht
 
 from swarm.network.discovery.peer_count import MAX_COUNT_LOOK_UPS, count_records
 from swarm.network.discovery.record_tree import MAX_NEIGHBOURS, RecordTree, hash_bits, key_of_prefix

@@ -1,1 +1,0 @@
-"""Real peers behind emulated home lines: speed, traffic, rounds, joining and churn."""

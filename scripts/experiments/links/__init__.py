@@ -1,0 +1,1 @@
+"""Rounds over emulated home lines: speed, traffic, joining, churn and crowds."""

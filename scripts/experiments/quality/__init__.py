@@ -1,0 +1,1 @@
+"""The loss that averaging costs, with honest and with malicious peers."""

@@ -1,0 +1,1 @@
+"""Complete runs beside one process, and the time from a fresh clone to a model."""
