@@ -38,6 +38,7 @@ ADVANCED_KEYS = {
 }  # fmt: skip
 FILLED_IN_KEYS = (
     "initial_digests", "base_digests", "tokenizer_digest", "nonce", "text_digest", "extras_digest", "extras_bytes",
+    "loop",
 )  # fmt: skip
 
 

@@ -1,6 +1,7 @@
 """swarm: people with ordinary computers on home connections train a language model together.
 
-`swarm.start` starts a run and `swarm.join` joins one; see docs/python-api.md.
+`swarm.start` starts a run and `swarm.join` joins one; see docs/python-api.md. `swarm.Optimizer` and
+`swarm.TrainerCallback` let a training loop of your own join; see docs/own-loop.md.
 """
 
 import importlib
@@ -12,13 +13,22 @@ from swarm.host.torch_companions import hide_mismatched_companions
 from swarm.version import VERSION
 
 if TYPE_CHECKING:
+    from swarm.api.callback import TrainerCallback
     from swarm.api.handle import PeerHandle
     from swarm.api.launch import join, start
+    from swarm.api.optimizer import Optimizer
     from swarm.errors import SwarmError
 
-__all__ = ["PeerHandle", "SwarmError", "join", "start"]
+__all__ = ["Optimizer", "PeerHandle", "SwarmError", "TrainerCallback", "join", "start"]
 __version__ = VERSION
-_LAZY = {"PeerHandle": "api.handle", "SwarmError": "errors", "join": "api.launch", "start": "api.launch"}
+_LAZY = {
+    "Optimizer": "api.optimizer",
+    "PeerHandle": "api.handle",
+    "SwarmError": "errors",
+    "TrainerCallback": "api.callback",
+    "join": "api.launch",
+    "start": "api.launch",
+}
 
 sys.meta_path.insert(0, MovedModuleFinder())
 hide_mismatched_companions()

@@ -23,6 +23,8 @@ DERIVED_KEYS = {
 
 def model_name(run: RunConfig) -> str:
     """The hub id of the model or the name of its folder, which a started run keeps only as that of its tokenizer."""
+    if run.loop is not None:
+        return run.loop.model.partition(" ")[0]
     if run.model.source is not None and not is_path(run.model.source):
         return run.model.source
     if is_path(run.tokenizer):

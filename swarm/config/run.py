@@ -32,6 +32,7 @@ from swarm.config.data import (
     check_sources,
     source_to_read,
 )
+from swarm.config.loop import LoopConfig
 from swarm.config.lora import LoraConfig
 from swarm.config.peer import MAX_FRAGMENTS
 from swarm.config.reader import dataclass_from_dict, has_text_keys, load_yaml, need, short_repr
@@ -121,6 +122,7 @@ OMITTED_IF_EMPTY = (
     "extras_digest",
     "extras_bytes",
     "tokenizer_revision",
+    "loop",
 )
 
 
@@ -190,6 +192,9 @@ class RunConfig:
     tokenizer_revision: str = ""
     """Branch, tag or commit of a `tokenizer` on the hub. Needs format 4. The peer that starts the run fills in the
     commit, by default the model's if both have the same hub id"""
+    loop: LoopConfig | None = None
+    """Marks the run of a [training script](own-loop.md), which has neither `model` nor text. Needs format 4. Filled in
+    by the peer that starts the run"""
 
     def __post_init__(self) -> None:
         _check_run(self)
@@ -214,6 +219,10 @@ class RunConfig:
         """No round of this run has a higher format. A run that admits peers of format 2 stays with it, so that such
         peers can join later and replay its commits."""
         return max(self.format, 2)
+
+    def is_buffer_fragment(self, index: int) -> bool:
+        """Whether a fragment has statistics that forward passes estimate, instead of weights that steps move."""
+        return self.loop is not None and self.loop.buffer_fragment == index
 
     def trusts(self, peer_id: str) -> bool:
         """Whether that peer's contributions count in full even if they differ from the others'. From format 3 on this
@@ -358,13 +367,15 @@ def _check_run(run: RunConfig) -> None:
     model, data, train, averaging = run.model, run.data, run.train, run.averaging
     name_fits = re.fullmatch(r"[a-z0-9][a-z0-9-]{0,39}", run.name) is not None
     need(name_fits, "name must be 1-40 of a-z, 0-9 and -", f"got {short_repr(run.name)}")
-    need(model.config is not None or model.source is not None, "model needs config, source, or both")
+    is_script = run.loop is not None
+    need(not is_script or run.format >= 4, "loop needs format 4")
+    need(is_script or model.config is not None or model.source is not None, "model needs config, source, or both")
     need(model.config is None or isinstance(model.config.get("model_type"), str), "model.config needs a model_type")
     try:
         need(has_text_keys(model.config), "every key in model.config must be text")
     except RecursionError:
         raise ConfigError("model.config is nested too deeply") from None
-    need((data is None) == bool(run.sources), "a run needs exactly one of data and sources")
+    need(is_script or (data is None) == bool(run.sources), "a run needs exactly one of data and sources")
     if data is not None:
         check_data(data)
     check_sources(run.sources)
@@ -376,7 +387,7 @@ def _check_run(run: RunConfig) -> None:
     why = f"got {short_repr(run.format)}; a higher one needs a newer version of this program"
     oldest, newest = SPOKEN_FORMATS
     need(oldest <= run.format <= newest, f"format must be {oldest} to {newest}", why)
-    need(8 <= train.sequence_length <= 2**20, "train.sequence_length must be 8 to 2**20 tokens")
+    need((1 if is_script else 8) <= train.sequence_length <= 2**20, "train.sequence_length must be 8 to 2**20 tokens")
     need(1 <= train.batch_sequences <= 2**16, "train.batch_sequences must be 1 to 65536")
     need(0 < train.learning_rate <= 10, "train.learning_rate must be over 0 and at most 10")
     need(0 <= train.final_learning_rate <= 1, "train.final_learning_rate must be 0 to 1")

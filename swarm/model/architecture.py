@@ -14,6 +14,7 @@ from huggingface_hub.errors import StrictDataclassError
 from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, AutoConfig, PreTrainedConfig
 
 from swarm.config import RunConfig
+from swarm.config.loop import own_loop_error
 from swarm.errors import ConfigError, SwarmError, one_line
 from swarm.host.gated_models import local_copy_or
 from swarm.host.hub_answer import HubAnswer, find_hub_answer
@@ -37,6 +38,8 @@ def architecture(run: RunConfig) -> PreTrainedConfig:
     Raises ConfigError for a folder or hub id that does not exist, an unknown model_type, impossible sizes, and models
     that are quantised, not causal language models, or need code from the hub; NetworkError if the hub is unreachable.
     """
+    if run.loop is not None:
+        raise own_loop_error(run.run_id)
     values, source = run.model.config, local_copy_or(str(run.model.source))
     try:
         if values is None and is_folder(source):

@@ -8,6 +8,7 @@ import time
 from typing import Any
 
 from swarm.config import RunConfig
+from swarm.config.loop import HOW_TO_JOIN_LOOP
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.gated_models import access_note
 from swarm.host.home import Home
@@ -32,7 +33,9 @@ def needs_own_text(run: RunConfig) -> bool:
 def invitation_notes(command: str, run: RunConfig) -> list[str]:
     """What the person who sends this command should know."""
     notes = [who_can_join([word for word in shlex.split(command) if word.startswith("/")]), access_note(run)]
-    if needs_own_text(run):
+    if run.loop is not None:
+        notes.append(f"This run belongs to a training script. To join it, your friends {HOW_TO_JOIN_LOOP}.")
+    elif needs_own_text(run):
         notes.append(
             "This run does not share its text. Your friend needs --data FOLDER at the end of the line, where FOLDER "
             "holds their own text, or files that you send them."

@@ -20,6 +20,7 @@ import torch
 
 from swarm.averaging.state.rules import rules_of
 from swarm.config import PeerConfig
+from swarm.config.loop import own_loop_error
 from swarm.data.rewards.reward import RewardError, RewardSource
 from swarm.errors import SwarmError
 from swarm.events import Bus, Check
@@ -102,6 +103,8 @@ class Participant(Node):
         self.plan = choice.plan if config.role == "trainer" else None
         self.enter(choice, on_run=on_run, waits=waits, began=began)
         if config.role == "trainer":
+            if self.run.loop is not None:
+                raise own_loop_error(self.run.run_id)
             self.retirement = Retirement(self)
             self.retirement.resume()
             if self.handover is None or config.stay:  # newcomers need the base model and the text from a peer

@@ -92,10 +92,8 @@ def choose_run(
     bad run file fails first. Raises SwarmError."""
     if config.data is not None and not Path(config.data).expanduser().exists():
         raise no_such_folder(Path(config.data))
-    if config.initial_peers:
-        return RunChoice(_named_run(config, home), config.base)
     if not config.new_swarm:
-        return RunChoice(saved_run(home, config.run_id), config.base)
+        return RunChoice(resumed_run(config, home), config.base)
     draft = draft_run(config.run, config.base, home=home.path)
     files = LocalFiles() if config.data is None else FilesBelow(draft.run, Path(config.data))
     run = run_to_start(draft.run, run_file(config.run), home.path, folder=draft.weights_from, files=files, emit=emit)
@@ -113,8 +111,10 @@ def choose_run(
     return RunChoice(run, draft.base_folder, plan, held)
 
 
-def _named_run(config: PeerConfig, home: Home) -> RunConfig | None:
-    """The run that a join command names by its ticket or its run id, if the home folder has it."""
+def resumed_run(config: PeerConfig, home: Home) -> RunConfig | None:
+    """The stored run that the options name. None: a join command names none that the home folder has."""
+    if not config.initial_peers:
+        return saved_run(home, config.run_id)
     with contextlib.suppress(SwarmError):
         if run_id := run_of_ticket((config.ticket or "").strip().lower()) or config.run_id:
             return saved_run(home, run_id) if config.run_id in (None, run_id) else None

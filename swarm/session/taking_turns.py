@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from swarm.participant.participant import Participant
+    from swarm.participant.node import Node
 
 
-def reason_to_rejoin(peer: Participant) -> str:
+def reason_to_rejoin(peer: Node) -> str:
     """Why the peer has to pause and join again; empty if it need not. States are collected only while a peer joins."""
     mailbox, averager = peer.entry.mailbox, peer.averager
     if mailbox is None or averager is None or len(states := averager.states()) < peer.run.fragments:
@@ -17,7 +17,7 @@ def reason_to_rejoin(peer: Participant) -> str:
     return "to get a newer model from the mailbox" if not has_colleagues and mailbox.is_ahead_of(states) else ""
 
 
-def deposit_work(peer: Participant) -> bool:
+def deposit_work(peer: Node) -> bool:
     """Upload the last checkpoint, unless a peer that stays will do so. Returns whether the mailbox has it."""
     mailbox = peer.entry.mailbox
     if mailbox is None:

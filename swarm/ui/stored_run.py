@@ -50,7 +50,8 @@ def stored_progress(run: RunConfig, home: Home) -> StoredProgress:
         from swarm.ui.ending import home_option  # imports pydantic, which --help should not wait for
 
         export = f"{start_words('export')} {run.name}-model{home_option(home)}"
-        ending = Complete([f"The run {run.run_id} is complete: {tokens:,} tokens."], {"export it": export})
+        steps = {"export it": export} if run.loop is None else {"load it": "run the training script again"}
+        ending = Complete([f"The run {run.run_id} is complete: {tokens:,} tokens."], steps)
     if ending is not None and run.run_id != home.last_run_id:  # the stored commands would act on another run
         steps = {
             purpose: f"{command} --run-id {run.run_id}" if _ACTS_ON_RUN.search(command) else command

@@ -132,6 +132,8 @@ def advance(
     rate = scaling.outer_rate(
         scaling.parallelism(contributions.values()), before=scaling.last_parallelism(state.contributor_history)
     )
+    if run.is_buffer_fragment(state.fragment):  # the plain mean, since each peer's statistics are a whole estimate
+        rate = scaling.parallelism(contributions.values()) / max(1, len(contributions))
     contributions = progress_of_commit(run, contributions)
     version, tokens = state.version + 1, state.tokens + sum(contributions.values())
     history = outer_optimizer(run).next_history(state, contributions)

@@ -54,7 +54,7 @@ def usual_size(before: float, average: torch.Tensor) -> float:
 
 def size_limit(run: RunConfig, state: GlobalState, tokens: Iterable[int]) -> float:
     """The largest size of an average of contributions with these `tokens`, in the round that follows `state`."""
-    if not rules_of(run).bounds_results:
+    if not rules_of(run).bounds_results or run.is_buffer_fragment(state.fragment):  # no learning rate moves buffers
         return math.inf
     train = run.train
     rate = train.learning_rate * max(1.0, train.embedding_rate)

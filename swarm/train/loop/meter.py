@@ -52,6 +52,11 @@ class TrainingMeter:
         """The optimizers whose state is saved at a clean stop."""
         return {}
 
+    def count(self, tokens: int, *, for_others: float = 0.0) -> None:
+        """Record a step. `for_others`: all tokens that this peer has computed for other peers by now."""
+        self._tokens += tokens
+        self.record_total(self._tokens + for_others)
+
     def record_loss(self, loss: float) -> None:
         self._losses.append(loss)
         self._num_losses += 1

@@ -87,8 +87,7 @@ class WholeModelTrainer(Trainer):
                 batch = self._stream.next_batch(self._run.train.batch_sequences)
                 loss = self._optimizer.forward_backward(batch)
                 if step(batch):
-                    self._tokens += batch.numel()
-                    self.record_total(self.tokens + self._serving.steps.weighted_tokens)
+                    self.count(batch.numel(), for_others=self._serving.steps.weighted_tokens)
                     self._stepped(loss, batch.numel())
                     if self._run.averaging.method.is_lockstep:
                         self._wait_for_round()

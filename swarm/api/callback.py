@@ -1,0 +1,128 @@
+"""`swarm.TrainerCallback`: lets a trainer of transformers or TRL join a swarm. See docs/own-loop.md."""
+
+from __future__ import annotations
+
+import sys
+import threading
+import time
+import traceback
+from functools import partial, update_wrapper
+from typing import Any
+
+import torch
+import transformers
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from transformers import TrainerControl, TrainerState, TrainingArguments
+
+from swarm.api.loop.loop_session import LoopSession, peer_config
+from swarm.errors import ConfigError
+from swarm.events import Warning
+
+WATCH_S = 0.5
+_RUN_OPTIONS = ("join", "run_name", "private", "steps_per_round", "progress")
+
+
+class TrainerCallback(transformers.TrainerCallback):
+    """Makes `trainer.train()` start, resume or join a run, as `swarm.Optimizer` does for a plain loop. Experimental.
+
+    The run is as long as the training of its first peer would be alone. The learning rate follows the swarm, each peer
+    shuffles its data differently, and the trainer stops when the run is complete.
+
+    Args:
+        **options: The keyword arguments of `swarm.Optimizer`, except `steps` and `scheduler`.
+    """
+
+    def __init__(self, **options: Any) -> None:
+        peer_options = {key: value for key, value in options.items() if key not in _RUN_OPTIONS}
+        peer_config(options.get("join"), peer_options)  # a mistake should not wait for the data to be prepared
+        self._options = options
+        self._session: LoopSession | None = None
+
+    @property
+    def digest(self) -> str:
+        """As `swarm.Optimizer.digest`."""
+        return self._started().digest
+
+    def invite(self, uses: int = 1) -> str:
+        """As `swarm.Optimizer.invite`."""
+        return self._started().invite(uses)
+
+    def on_train_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any
+    ) -> None:
+        optimizer, scheduler = parts["optimizer"], getattr(parts["lr_scheduler"], "scheduler", parts["lr_scheduler"])
+        counts_steps = isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau)
+        session = self._session = LoopSession(
+            parts["model"],
+            optimizer,
+            steps=state.max_steps,
+            scheduler=scheduler if counts_steps else None,
+            **self._options,
+        )
+        # in place of two callbacks around the step, between which an exception would leave the weights locked
+        step = getattr(optimizer.step, "local_step", optimizer.step)  # an earlier train() may have wrapped it
+        optimizer.step = update_wrapper(partial(session.step, step), step)  # with the scheduler's mark on it
+        optimizer.step.local_step = step
+        _close_after_training(session)
+        if session.seed is not None and not _reseed(parts["train_dataloader"], session.seed):
+            text = "this peer cannot shuffle its data differently from the others; give each peer other data or order"
+            session.node.bus.emit(Warning(text))
+
+    def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any) -> None:
+        if self._started().is_finished:  # what the trainer does after its last step
+            control.should_training_stop = True
+            control.should_save |= args.save_strategy == "steps"
+            control.should_evaluate |= args.eval_strategy == "steps"
+        self._finish_if_stopping(control)
+
+    def on_epoch_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any) -> None:
+        self._finish_if_stopping(control)
+
+    def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any) -> None:
+        self._started().finish()
+
+    def on_log(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any) -> None:
+        if self._session is not None:
+            self._session.record_loss(parts["logs"].get("loss"))
+
+    def _finish_if_stopping(self, control: TrainerControl) -> None:
+        """Before the trainer evaluates and saves the model for the last time, or loads its best one."""
+        if control.should_training_stop:
+            self._started().finish()
+
+    def _started(self) -> LoopSession:
+        if self._session is None:
+            raise ConfigError("the trainer has not joined a run yet", do="call trainer.train() first")
+        return self._session
+
+
+def _reseed(loader: Any, seed: int) -> bool:
+    """Returns False if the order of the data does not depend on a seed."""
+    sampler = loader.get_sampler() if hasattr(loader, "get_sampler") else None
+    if hasattr(sampler, "initial_seed"):  # accelerate's, which seeds its generator again in each epoch
+        sampler.initial_seed = seed  # type: ignore[union-attr]
+    elif isinstance(generator := getattr(sampler, "generator", None), torch.Generator):
+        generator.manual_seed(seed)
+    else:
+        return hasattr(sampler, "generator")  # it has none, and draws from the global one
+    return True
+
+
+def _close_after_training(session: LoopSession) -> None:
+    """A trainer does not tell its callbacks of an exception. So a thread waits until the trainer's method that has
+    called this one has returned, and then releases what is left."""
+    trainer_thread = threading.get_ident()
+    callers = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
+    loop = next((frame for frame in callers if isinstance(frame.f_locals.get("self"), transformers.Trainer)), None)
+
+    def is_training() -> bool:
+        top = sys._current_frames().get(trainer_thread)
+        return top is not None and any(frame is loop for frame, _ in traceback.walk_stack(top))
+
+    def watch() -> None:
+        while is_training():
+            time.sleep(WATCH_S)
+        session.close()
+
+    if loop is not None:
+        threading.Thread(target=watch, name="trainer-watch", daemon=True).start()

@@ -1,0 +1,67 @@
+"""What a training script prints about its swarm, on stderr."""
+
+from __future__ import annotations
+
+import sys
+
+from swarm.averaging.averager import Averager
+from swarm.config.loop import HOW_TO_JOIN_LOOP
+from swarm.events import Activity, Check, Event, Ready, Round, Warning
+from swarm.host.installation import as_invitation
+from swarm.units import printable
+
+
+class Messages:
+    """A listener for `Bus.listen`. Without `progress` it prints only warnings."""
+
+    def __init__(self, progress: bool) -> None:
+        self._progress, self._most_contributors = progress, 1
+        self._warned: set[str] = set()
+
+    def __call__(self, event: Event) -> None:
+        if isinstance(event, Warning):
+            self._warn(_in_steps(event.text))
+        elif isinstance(event, Check) and event.name != "reachable":
+            self._say(_in_steps(event.text.partition("\n")[0]))
+        elif isinstance(event, Activity) and event.state == "waiting":
+            self._say(f"waiting {event.text}")
+        elif isinstance(event, Ready) and event.can_invite:
+            title = "create an invitation with" if event.invite else "the invitation is"
+            self._say(f"to join, friends {HOW_TO_JOIN_LOOP}. {event.note}".strip())
+            self._say(f"{title}: {event.invite or as_invitation(event.join)}")
+        elif isinstance(event, Round) and event.contributors > self._most_contributors:
+            self._most_contributors = event.contributors
+            self._say(f"{event.contributors} peers train together")
+
+    def complete_already(self) -> None:
+        self._warn("this run is complete, so the model gets its final weights. To train again, pass another run_name")
+
+    def step_after_end(self) -> None:
+        self._warn("this peer has left its run, so step() changes nothing. End the loop when is_finished is true")
+
+    def finished(self, averager: Averager, checkpoint_problem: str | None) -> None:
+        if checkpoint_problem is not None:
+            self._warn(f"the last checkpoint was not written: {checkpoint_problem}")
+        if averager.is_complete():
+            self._say("the run is complete, and the model has its final weights")
+        else:
+            steps = f"{averager.swarm_tokens():,} of {averager.total_tokens():,} steps"
+            self._say(f"left the run with its weights after {steps}; the same script resumes it")
+
+    def _say(self, text: str) -> None:
+        if self._progress:
+            _print(text)
+
+    def _warn(self, text: str) -> None:
+        if text not in self._warned:
+            self._warned.add(text)
+            _print(f"warning: {text}")
+
+
+def _in_steps(text: str) -> str:
+    """The run counts each step as a token."""
+    return text.replace(" tokens", " steps")
+
+
+def _print(text: str) -> None:
+    print(f"swarm: {printable(text, max_chars=10_000)}", file=sys.stderr, flush=True)

@@ -1,0 +1,178 @@
+"""Which tensors of a user's model are averaged, and how rounds reach them.
+
+All parameters that require gradients are shared, and so are the floating-point buffers in the state dict.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import math
+from collections.abc import Iterable
+
+import torch
+from torch import nn
+
+from swarm.averaging.state.global_state import GlobalState, initial_state
+from swarm.averaging.state.layout import fragment_layout
+from swarm.config.loop import LoopConfig
+from swarm.errors import ConfigError
+from swarm.model.specs import FragmentSpec, TensorSpec
+
+FRAGMENT_VALUES, MAX_PARAMETER_FRAGMENTS = 2_000_000, 4
+"""A larger model is averaged in several fragments, which take turns on the uplink"""
+FROZEN_SAMPLE_VALUES = 1024
+
+
+class SharedTensors:
+    """Use it on the training thread."""
+
+    def __init__(self, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+        """Raises ConfigError if this model cannot be averaged."""
+        self._model = model = _unwrapped(model)
+        _check_model(model, optimizer)
+        trained = {name: one for name, one in model.named_parameters() if one.requires_grad and one.numel()}
+        buffers = _shared_buffers(model)
+        self._mirrors = {
+            name: nn.Parameter(self._mirrored(name).clone(memory_format=torch.contiguous_format), requires_grad=False)
+            for name in [*buffers, *(name for name, one in trained.items() if not one.is_contiguous())]
+        }
+        """Copies that rounds use in place of what they cannot write to: buffers, which a module may replace at any
+        time, and parameters in another memory format, such as channels last"""
+        self.parameters = {_shared_name(name): one for name, one in (trained | self._mirrors).items()}
+        groups = _split([_parameter_spec(name, one) for name, one in trained.items()])
+        if buffers:  # flat, because rounds would whiten a matrix
+            groups.append([TensorSpec(_shared_name(name), (one.numel(),), True) for name, one in buffers.items()])
+        self.fragments = [
+            FragmentSpec(index, (index, index + 1), tuple(sorted(group, key=lambda tensor: tensor.name)))
+            for index, group in enumerate(groups)
+        ]
+        shapes = sorted((_shared_name(name), tuple(one.shape)) for name, one in (trained | buffers).items())
+        values = sum(one.numel() for one in trained.values())
+        self.config = LoopConfig(
+            model=f"{type(model).__name__[:60]} with {values:,} trained values in {len(trained)} tensors",
+            shapes_digest=hashlib.sha256(repr(shapes).encode()).hexdigest()[:32],
+            frozen_digest=_frozen_digest(model),
+            buffer_fragment=len(groups) - 1 if buffers else None,
+        )
+
+    def initial_states(self) -> dict[int, GlobalState]:
+        """The present weights as version 0. An adaptive run has no outer momentum."""
+        return {f.index: initial_state(f.index, fragment_layout(f).flatten(self.parameters), 0) for f in self.fragments}
+
+    def read_model(self) -> None:
+        """Call it after training has changed the model."""
+        for name, mirror in self._mirrors.items():
+            mirror.detach().copy_(self._mirrored(name))
+
+    def write_model(self) -> None:
+        """Call it after a round has changed `parameters`."""
+        for name, mirror in self._mirrors.items():
+            self._tensor(name).copy_(mirror.square() if _is_variance(name) else mirror)
+
+    def load(self, states: Iterable[GlobalState]) -> None:
+        """Set the model to these global states."""
+        for state in states:
+            for name, values in fragment_layout(self.fragments[state.fragment]).views(state.weights):
+                self.parameters[name].detach().copy_(values.view(self.parameters[name].shape))
+        self.write_model()
+
+    def _mirrored(self, name: str) -> torch.Tensor:
+        return self._tensor(name).sqrt() if _is_variance(name) else self._tensor(name)
+
+    def _tensor(self, name: str) -> torch.Tensor:
+        module, _, key = name.rpartition(".")
+        tensor: torch.Tensor = getattr(self._model.get_submodule(module), key)
+        return tensor.detach()
+
+
+def _is_variance(name: str) -> bool:
+    """Variances are shared as standard deviations, so that quantization cannot make one negative."""
+    return name.rpartition(".")[2] == "running_var"
+
+
+def _shared_name(name: str) -> str:
+    """The same with and without torch.compile."""
+    return name.replace("_orig_mod.", "")
+
+
+def _unwrapped(model: nn.Module) -> nn.Module:
+    if not isinstance(model, nn.Module):
+        raise ConfigError(f"model must be a torch.nn.Module, not {type(model).__name__}", do="pass the model first")
+    inner: nn.Module = getattr(model, "_orig_mod", model)
+    return (
+        _unwrapped(inner.module) if isinstance(inner, nn.DataParallel | nn.parallel.DistributedDataParallel) else inner
+    )
+
+
+def _shared_buffers(model: nn.Module) -> dict[str, torch.Tensor]:
+    """Counters stay local, and so do buffers with infinities, such as masks, whose differences are undefined."""
+    persistent = {id(tensor) for tensor in model.state_dict(keep_vars=True).values()}
+    return {
+        name: one
+        for name, one in model.named_buffers()
+        if id(one) in persistent and one.is_floating_point() and one.numel() and bool(one.isfinite().all())
+    }
+
+
+def _parameter_spec(name: str, parameter: torch.Tensor) -> TensorSpec:
+    """A convolution's kernel becomes a matrix with a row for each output, so that rounds whiten it."""
+    is_vector = parameter.dim() < 2
+    shape = (parameter.numel(),) if is_vector else (len(parameter), parameter.numel() // len(parameter))
+    return TensorSpec(_shared_name(name), shape, needs_more_bits=is_vector)
+
+
+def _split(tensors: list[TensorSpec]) -> list[list[TensorSpec]]:
+    """Groups of about the same size. They depend on names and shapes only, like the digest that peers compare."""
+    tensors = sorted(tensors, key=lambda tensor: tensor.name)
+    *starts, total = itertools.accumulate((math.prod(tensor.shape) for tensor in tensors), initial=0)
+    count = min(MAX_PARAMETER_FRAGMENTS, math.ceil(total / FRAGMENT_VALUES))
+    groups = itertools.groupby(zip(starts, tensors, strict=True), lambda pair: pair[0] * count // total)
+    return [[tensor for _, tensor in group] for _, group in groups]
+
+
+def _frozen_digest(model: nn.Module) -> str:
+    """Values are compared in bfloat16, so that peers may hold the same weights in that type or in fp32."""
+    digest = hashlib.sha256()
+    frozen = {_shared_name(name): one for name, one in model.named_parameters() if not one.requires_grad}
+    for name, parameter in sorted(frozen.items()):
+        sample = parameter.detach().flatten()[:: max(1, parameter.numel() // FROZEN_SAMPLE_VALUES)]
+        digest.update(name.encode() + sample.to("cpu", torch.bfloat16).float().numpy().tobytes())
+    return digest.hexdigest()[:32]
+
+
+def _check_model(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+    if not isinstance(optimizer, torch.optim.Optimizer):
+        what = f"optimizer must be a torch.optim.Optimizer, not {type(optimizer).__name__}"
+        raise ConfigError(what, do="create the optimizer first, and pass it after the model")
+    parameters = dict(model.named_parameters())
+    whole = "give each peer the whole model in one process; for several GPUs, run one peer on each"
+    for name, parameter in parameters.items():
+        # DTensor (FSDP2, tensor parallelism), FSDP1 and DeepSpeed's ZeRO-3
+        if any(hasattr(parameter, mark) for mark in ("device_mesh", "_fsdp_flattened", "_is_flat_param", "ds_id")):
+            raise ConfigError("the model is sharded", why=f"this process has only a part of {name}", do=whole)
+        if parameter.is_meta or nn.parameter.is_lazy(parameter):
+            do = "load all weights, and call a model with lazy modules once, before it joins"
+            raise ConfigError(f"the parameter {name} has no values", why="it is lazy or on the meta device", do=do)
+        if parameter.is_complex():
+            raise ConfigError(f"the parameter {name} is complex", do="store it as real values: torch.view_as_real")
+    if (
+        torch.distributed.is_available()
+        and torch.distributed.is_initialized()
+        and torch.distributed.get_world_size() > 1
+    ):
+        raise ConfigError(
+            "the model is sharded or replicated by torch.distributed", why="a peer is one process", do=whole
+        )
+    devices = {str(one.device) for one in parameters.values() if one.requires_grad}
+    if len(devices) > 1:
+        raise ConfigError("the model is sharded", why=f"it is on {' and '.join(sorted(devices))}", do=whole)
+    if not devices:
+        raise ConfigError("the model has no parameter that requires gradients", do="unfreeze what you want to train")
+    known = set(map(id, parameters.values()))
+    if unknown := sum(id(one) not in known for group in optimizer.param_groups for one in group["params"]):
+        raise ConfigError(
+            f"{unknown} of the optimizer's parameters are not in the model",
+            why="they would not be averaged",
+            do="pass a module that contains all of them, such as torch.nn.ModuleList([model, head])",
+        )

@@ -1,0 +1,141 @@
+"""`swarm.Optimizer`: lets any PyTorch training loop join a swarm. See docs/own-loop.md."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch.optim.lr_scheduler import LRScheduler
+
+from swarm.api.loop.loop_session import LoopSession
+
+
+class Optimizer(torch.optim.Optimizer):
+    """Wraps an optimizer, and averages the model with the other peers of a run while the loop trains. Experimental.
+
+    The constructor starts a run, resumes the one that the same script has started, or joins a friend's. It loads the
+    run's newest weights into the model. Except at the start of a run, it also seeds the global random generators of
+    torch, NumPy and Python, so that peers draw different batches.
+
+    Use it as a context manager, or call `finish` after the loop.
+
+    Args:
+        model: The whole model, on one device. Parameters that require gradients and floating-point buffers are shared.
+        optimizer: Its optimizer, whose state stays local.
+        steps: The optimizer steps that the loop would take alone. With friends, the run is complete after fewer.
+        scheduler: A scheduler of `optimizer` that the loop steps after each optimizer step. It follows the swarm.
+        join: An invitation. Default: the variable `SWARM_JOIN`; without it, a run is started or resumed.
+        run_name: Name of a new run. Default: the class of the model.
+        private: Whether a new run admits only invited peers.
+        steps_per_round: The fewest steps between two rounds of a new run. Default: 4 to 50, depending on `steps`.
+        progress: Print the state of the run on stderr. Warnings are always printed.
+        **options: These options of `swarm peer`: `home`, `name`, `run_id`, `listen`, `announce`, `open_port`,
+            `rendezvous`, `mdns`, `no_introductions`, `max_upload` and `join_timeout_s`.
+
+    Raises:
+        SwarmError: The model is sharded or differs from the run's, or the run cannot be joined.
+    """
+
+    _step_supports_amp_scaling = False
+    """so that a GradScaler unscales the gradients itself, even if the wrapped optimizer is fused"""
+
+    def __init__(
+        self,
+        model: torch.nn.Module,
+        optimizer: torch.optim.Optimizer,
+        *,
+        steps: int,
+        scheduler: LRScheduler | None = None,
+        join: str | None = None,
+        run_name: str | None = None,
+        private: bool = True,
+        steps_per_round: int | None = None,
+        progress: bool = True,
+        **options: Any,
+    ) -> None:
+        # the base class is not initialized, since parameter groups, state and hooks are the wrapped optimizer's
+        self.optimizer: torch.optim.Optimizer = optimizer.optimizer if isinstance(optimizer, Optimizer) else optimizer
+        self._session = LoopSession(
+            model,
+            self.optimizer,
+            steps=steps,
+            scheduler=scheduler,
+            join=join,
+            run_name=run_name,
+            private=private,
+            steps_per_round=steps_per_round,
+            progress=progress,
+            **options,
+        )
+
+    def step(  # type: ignore[override]
+        self, closure: Callable[[], Any] | None = None, *, loss: torch.Tensor | float | None = None
+    ) -> Any:
+        """Take a step, and apply the rounds that have ended. The step that completes the run calls `finish`, and later
+        ones change nothing.
+
+        Args:
+            closure: Passed on to the wrapped optimizer.
+            loss: The loss of this step, for `swarm monitor` and `swarm status`.
+
+        Raises:
+            SwarmError: The owner has removed this peer, or its network daemon has ended.
+        """
+        if self._session.schedule is not None:
+            self._session.schedule.check_stepped()
+        return self._session.step(
+            self.optimizer.step if closure is None else lambda: self.optimizer.step(closure), loss
+        )
+
+    def finish(self, *, wait: bool = False) -> None:
+        """Hand over the last steps, leave the run, and load its newest weights into the model. Safe to call twice.
+
+        Args:
+            wait: Stay until the run is complete or no other peer trains, so that the model gets the final weights.
+        """
+        self._session.finish(wait=wait)
+
+    def invite(self, uses: int = 1) -> str:
+        """Return an invitation for `uses` people that is valid for a week, as `swarm invite` prints it."""
+        return self._session.invite(uses)
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether this peer has left: the run is complete, or `finish` or `swarm stop` has ended its part."""
+        return self._session.is_finished
+
+    @property
+    def position(self) -> int:
+        """How far the swarm is, from 0 to `steps`, including an estimate of the steps that await a round."""
+        return self._session.position
+
+    @property
+    def digest(self) -> str:
+        """SHA-256 of the swarm's newest weights. It is the same at all peers that have applied the same rounds."""
+        return self._session.digest
+
+    @property
+    def seed(self) -> int | None:
+        """This peer's seed, for samplers with a generator of their own. None at the peer that begins a run."""
+        return self._session.seed
+
+    def __enter__(self) -> Optimizer:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self._session.end(error)
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        self.optimizer.zero_grad(set_to_none)
+
+    def state_dict(self) -> dict[str, Any]:
+        return self.optimizer.state_dict()
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        self.optimizer.load_state_dict(state_dict)
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "optimizer":  # an instance that was created without its constructor, as by copy
+            raise AttributeError(name)
+        return getattr(self.optimizer, name)

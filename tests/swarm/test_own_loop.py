@@ -1,0 +1,253 @@
+"""swarm.Optimizer and swarm.TrainerCallback on real peers, which are threads of this process."""
+
+import json
+import os
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+
+import swarm
+from swarm.cli import command_module
+from swarm.errors import ConfigError
+from swarm.host.home import Home
+from swarm.session.control_socket import ask_peer
+from tests.conftest import daemons
+from tests.swarm.support import GPTJ, wait_until
+
+pytestmark = pytest.mark.ci
+
+LOOPBACK = "/ip4/127.0.0.1/tcp/0"
+PATTERNS = torch.randn(10, 1, 8, 8, generator=torch.Generator().manual_seed(0))
+
+
+def batch(size, classes=range(10)):
+    labels = torch.randint(classes.start, classes.stop, (size,))
+    return 5 + PATTERNS[labels] + torch.randn(size, 1, 8, 8), labels
+
+
+class Script:
+    """A user's script, with other initial weights each time."""
+
+    def __init__(self, home, *, steps=300, width=8, layout=torch.contiguous_format, **options):
+        layers = nn.Conv2d(1, 2, 1), nn.Conv2d(2, width, 3), nn.BatchNorm2d(width), nn.ReLU(), nn.Flatten()
+        self.model = nn.Sequential(*layers, nn.Linear(36 * width, 10)).to(memory_format=layout)
+        inner = torch.optim.AdamW(self.model.parameters(), 3e-3)
+        self.scheduler = torch.optim.lr_scheduler.OneCycleLR(inner, 3e-3, total_steps=steps)
+        self.optimizer = swarm.Optimizer(
+            self.model, inner, steps=steps, scheduler=self.scheduler, home=home, listen=LOOPBACK, **options
+        )
+        self.steps = 0
+
+    def train(self, steps=10**6, *, classes=range(10), step_s=0.0):
+        for _ in range(steps):
+            if self.optimizer.is_finished:
+                break
+            inputs, labels = batch(16, classes)
+            self.optimizer.zero_grad()
+            loss = nn.functional.cross_entropy(self.model(inputs), labels)
+            loss.backward()
+            self.optimizer.step(loss=loss)
+            self.scheduler.step()
+            self.steps += 1
+            time.sleep(step_s)
+
+    def accuracy(self):
+        inputs, labels = batch(1000)
+        return float((self.model.eval()(inputs).argmax(dim=1) == labels).float().mean())
+
+
+def values(model):
+    return torch.cat([tensor.flatten() for tensor in model.state_dict().values() if tensor.is_floating_point()])
+
+
+def command(capsys, name, *arguments):
+    capsys.readouterr()
+    code = command_module(name).main(list(map(str, arguments)))
+    return code, "".join(capsys.readouterr())
+
+
+def test_peers_with_different_classes_end_sooner_with_one_model(folder):
+    owner = Script(folder / "a", steps=400)
+    line = owner.optimizer.invite(uses=3)
+    friend = Script(folder / "b", steps=400, join=line, layout=torch.channels_last)
+    assert torch.equal(values(friend.model), values(owner.model))
+    assert owner.optimizer.seed is None and friend.optimizer.seed == torch.initial_seed()
+    with pytest.raises(ConfigError, match="the model differs from that of the run"):
+        Script(folder / "c", width=4, join=line)
+    with owner.optimizer, friend.optimizer, ThreadPoolExecutor() as pool:
+        work = [pool.submit(one.train, classes=range(at, at + 5), step_s=0.04) for one, at in [(owner, 0), (friend, 5)]]
+        wait_until(lambda: owner.optimizer.position > 60, timeout_s=60, what="some rounds")
+        late = Script(folder / "c", steps=200, join=line)  # its schedule is stretched over the run
+        with late.optimizer:
+            late.train(5, step_s=0.04)
+            assert late.scheduler.last_epoch > 25
+            late.optimizer.finish(wait=True)
+        for one in work:
+            one.result()
+    assert owner.optimizer.digest == friend.optimizer.digest == late.optimizer.digest
+    assert torch.equal(values(owner.model), values(friend.model)) and torch.equal(
+        values(owner.model), values(late.model)
+    )
+    assert max(owner.steps, friend.steps) < 400 and owner.accuracy() > 0.85
+
+
+def test_a_script_alone_trains_as_without_swarm_and_keeps_its_result(folder, capsys):
+    torch.manual_seed(0)
+    alone = Script(folder, steps=60)
+    alone.train(60)
+    assert alone.optimizer.is_finished and "the run is complete" in capsys.readouterr().err
+    final = values(alone.model)
+    torch.manual_seed(0)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(swarm, "Optimizer", lambda model, inner, **options: inner, raising=False)
+        plain = Script(folder, steps=60)
+    start = values(plain.model)
+    for _ in range(60):
+        plain.optimizer.zero_grad()
+        inputs, labels = batch(16)
+        nn.functional.cross_entropy(plain.model(inputs), labels).backward()
+        plain.optimizer.step()
+        plain.scheduler.step()
+    assert (final - values(plain.model)).norm() < 0.02 * (final - start).norm()
+
+    again = Script(folder, steps=60)
+    assert again.optimizer.is_finished and torch.equal(values(again.model), final)
+    assert "pass another run_name" in capsys.readouterr().err
+    for name, *arguments in [
+        ("export", folder / "out", "--home", folder),
+        ("chat", folder, "--prompt", "hello"),
+        ("evaluate", folder),
+    ]:
+        code, said = command(capsys, name, *arguments)
+        assert code == 2 and "belongs to a training script" in said, said
+    code, said = command(capsys, "status", "--home", folder)
+    assert code == 0 and "is complete" in said and "swarm export" not in said
+
+
+def test_commands_see_and_stop_a_script_and_it_resumes(folder, capsys, run_peer):
+    script = Script(folder / "a", steps=10_000, name="ada")
+    with script.optimizer:
+        script.model.eval()  # buffers that never change must not hold up the run
+        script.train(30, step_s=0.05)
+        code, said = command(capsys, "monitor", "--home", folder / "a", "--once", "--json")
+        [peer] = json.loads(said.splitlines()[0])["peer_list"]
+        assert (code, peer["name"], peer["tokens"]) == (0, "ada", 30) and peer["loss"] > 0
+        code, said = command(capsys, "invite", "--home", folder / "a")
+        assert code == 0 and "SWARM_JOIN" in said
+        options = said.splitlines()[0].split()
+        code, said = run_peer(
+            *options[options.index("--initial-peers") :], "--home", folder / "b", "--listen", LOOPBACK
+        )
+        assert code == 2 and "belongs to a training script" in said
+        assert command(capsys, "status", "--home", folder / "a")[0] == 0
+        ask_peer(folder / "a", "finish")
+        script.train(100, step_s=0.05)
+    resumed = Script(folder / "a", steps=10_000)
+    with resumed.optimizer:
+        assert resumed.optimizer.position == script.steps <= 32
+        torch.testing.assert_close(values(resumed.model), values(script.model))
+
+
+def test_a_diverged_loop_continues_from_the_swarms_weights(folder, capsys):
+    script = Script(folder, steps=20)
+    with script.optimizer:
+        script.train(19)
+        script.model[0].weight.data.fill_(torch.nan)
+        script.train()
+    assert values(script.model).isfinite().all() and "training has diverged" in capsys.readouterr().err
+
+
+def test_an_exception_in_the_optimizer_leaves_no_lock_or_process(folder):
+    before, script = daemons(), Script(folder)
+    with pytest.raises(ZeroDivisionError), script.optimizer:
+        script.train(3)
+        script.optimizer.step(lambda: 1 / 0)
+    Home.open(folder).close()
+    assert daemons() == before
+
+
+def test_a_cell_that_runs_again_replaces_its_earlier_peer(folder):
+    first, second = Script(folder), Script(folder)
+    with second.optimizer:
+        assert first.optimizer.is_finished and second.optimizer.digest == first.optimizer.digest
+
+
+ENDS_EARLY = """
+import sys, torch, swarm
+model = torch.nn.Linear(2, 1)
+optimizer = swarm.Optimizer(model, torch.optim.SGD(model.parameters(), 0.1), steps=1000)
+for inputs in torch.utils.data.DataLoader(torch.ones(7, 2), num_workers=1):
+    model(inputs).square().sum().backward()
+    optimizer.step()
+assert not optimizer.is_finished
+"""
+
+
+def test_a_script_that_ends_without_finish_hands_over_its_steps(folder):
+    variables = {**os.environ, "SWARM_HOME": str(folder), "SWARM_LISTEN": LOOPBACK}
+    root = Path(__file__).parents[2]
+    done = subprocess.run([sys.executable, "-c", ENDS_EARLY], env=variables, cwd=root, capture_output=True, text=True)
+    assert done.returncode == 0 and done.stderr.count("left the run with its weights after 7 of 1,000 steps") == 1
+    assert "Traceback" not in done.stderr and not (folder / "control.sock").exists()
+
+
+def make_trainer(folder, *, step_s=0.0, fails_at=None, **options):
+    import transformers
+
+    class Rows(torch.utils.data.Dataset):
+        seen = None
+
+        def __len__(self):
+            return 200
+
+        def __getitem__(self, index):
+            self.seen.append(index)
+            if len(self.seen) == fails_at:
+                raise OSError("a file is gone")
+            time.sleep(step_s / 2)
+            tokens = torch.arange(index, index + 8)
+            return {"input_ids": tokens, "labels": tokens}
+
+    rows = Rows()
+    rows.seen = []
+    model = transformers.AutoModelForCausalLM.from_config(transformers.AutoConfig.for_model(**GPTJ))
+    settings = transformers.TrainingArguments(
+        folder / "out",
+        max_steps=100,
+        per_device_train_batch_size=2,
+        learning_rate=1e-3,
+        disable_tqdm=True,
+        use_cpu=True,
+    )
+    callback = swarm.TrainerCallback(home=folder, listen=LOOPBACK, **options)
+    return transformers.Trainer(model, settings, train_dataset=rows, callbacks=[callback]), callback
+
+
+def test_two_trainers_read_different_batches_and_save_the_same_model(folder):
+    owner, callback = make_trainer(folder / "a", step_s=0.15)
+    with ThreadPoolExecutor() as pool:
+        training = pool.submit(owner.train)
+        wait_until(lambda: bool(owner.train_dataset.seen) or training.done(), timeout_s=60, what="the first step")
+        friend, other = make_trainer(folder / "b", step_s=0.15, join=callback.invite(), join_timeout_s=20)
+        friend.train()
+        training.result()
+    assert callback.digest == other.digest and torch.equal(values(owner.model), values(friend.model))
+    assert owner.train_dataset.seen[:8] != friend.train_dataset.seen[:8]
+    assert owner.state.global_step < 100 and friend.lr_scheduler.get_last_lr()[0] < 1e-4
+    saved = [folder / f"{name}/out/checkpoint-{one.state.global_step}" for name, one in [("a", owner), ("b", friend)]]
+    assert len({(path / "model.safetensors").read_bytes() for path in saved}) == 1
+
+
+def test_an_exception_in_a_trainer_leaves_no_lock_or_process(folder):
+    before, (trainer, _) = daemons(), make_trainer(folder, fails_at=9)
+    with pytest.raises(OSError, match="a file is gone"):
+        trainer.train()
+    wait_until(lambda: daemons() == before and not (folder / "control.sock").exists(), timeout_s=30, what="the end")
+    time.sleep(0.2)
+    Home.open(folder).close()

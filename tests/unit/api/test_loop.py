@@ -1,0 +1,194 @@
+"""The parts of swarm.Optimizer that need no network: shared tensors, the run's settings and the schedule."""
+
+import copy
+import dataclasses
+import json
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+from torch.optim import lr_scheduler
+
+import swarm
+from swarm.api.loop.loop_run import check_same_model, draft_run, peak_rate
+from swarm.api.loop.schedule import SwarmSchedule
+from swarm.api.loop.shared_tensors import SharedTensors
+from swarm.averaging.state import outer_step, result_size
+from swarm.averaging.state.layout import fragment_layout
+from swarm.config import canonical_json, load_run, run_from_json
+from swarm.errors import ConfigError
+
+ROOT = Path(__file__).parents[3]
+
+
+def cnn(width=4):
+    return nn.Sequential(nn.Conv2d(2, width, 3), nn.BatchNorm2d(width), nn.Flatten(), nn.Linear(width * 4, 3))
+
+
+def shared(model):
+    return SharedTensors(model, torch.optim.SGD(model.parameters(), 0.1))
+
+
+def run_of(model):
+    tensors = shared(model)
+    settings = {"name": None, "rate": 0.1, "steps": 1000, "round_steps": None, "private": True}
+    return draft_run(tensors.config, fragments=len(tensors.fragments), **settings)
+
+
+@pytest.mark.parametrize("layout", [torch.contiguous_format, torch.channels_last])
+def test_states_carry_parameters_and_buffers_to_a_model_of_any_memory_format(layout):
+    source, target = cnn(), cnn().to(memory_format=layout)
+    source(torch.randn(8, 2, 4, 4))
+    shared(target).load(shared(source).initial_states().values())
+    for name, tensor in target.state_dict().items():
+        if tensor.is_floating_point():
+            torch.testing.assert_close(tensor, source.state_dict()[name])
+    assert target[1].num_batches_tracked == 0 and target[0].weight.is_contiguous(memory_format=layout)
+
+
+def test_a_round_cannot_make_a_variance_negative_and_reaches_a_replaced_buffer():
+    model = cnn()
+    tensors = shared(model)
+    model[1].running_var = torch.full((4,), 0.25)
+    tensors.read_model()
+    tensors.parameters["1.running_var"].sub_(0.75)
+    tensors.write_model()
+    assert model[1].running_var.tolist() == [0.0625] * 4
+
+
+def test_masks_counters_and_caches_stay_local():
+    model = nn.Linear(2, 2)
+    model.register_buffer("mask", torch.tensor([0.0, -torch.inf]))
+    model.register_buffer("count", torch.tensor(0))
+    model.register_buffer("cache", torch.ones(2), persistent=False)
+    assert set(shared(model).parameters) == {"weight", "bias"} and shared(model).config.buffer_fragment is None
+
+
+def test_a_large_model_has_several_fragments_with_each_tensor_once(monkeypatch):
+    monkeypatch.setattr("swarm.api.loop.shared_tensors.FRAGMENT_VALUES", 10)
+    model = nn.Sequential(*(nn.Linear(8, 8) for _ in range(8)))
+    names = [[tensor.name for tensor in fragment.tensors] for fragment in shared(model).fragments]
+    assert list(map(len, names)) == [4] * 4 and {name for part in names for name in part} == set(model.state_dict())
+
+
+def test_buffers_take_the_plain_mean_of_unequal_peers_whatever_its_size():
+    model = cnn()
+    run, tensors = run_of(model), shared(model)
+    weights, buffers = tensors.initial_states().values()
+    # three peers have each moved by 1; reducers divide the sum by the parallelism
+    tokens, average = {"a": 20, "b": 5, "c": 5}, torch.full((fragment_layout(tensors.fragments[1]).numel,), 3 / 1.5)
+    after = outer_step.advance(run, buffers, tokens, average, torch.zeros(0))
+    torch.testing.assert_close(buffers.weights - after.weights, torch.ones_like(average))
+    assert result_size.size_limit(run, weights, [20]) < result_size.size_limit(run, buffers, [20]) == torch.inf
+
+
+def test_the_loop_is_part_of_a_runs_id_only_if_it_has_one():
+    run = run_of(cnn())
+    assert run_from_json(canonical_json(run), run_id=run.run_id) == run and run.run_id != run_of(cnn(5)).run_id
+    assert "loop" not in json.loads(canonical_json(load_run(ROOT / "peers/runs/demo.yaml")))
+    with pytest.raises(ConfigError, match="loop needs format 4"):
+        dataclasses.replace(run, format=3)
+
+
+def test_a_model_that_differs_from_the_runs_is_refused():
+    model = cnn()
+    model[0].requires_grad_(False)
+    run, wider, renamed, other_base = run_of(model), cnn(5), nn.Sequential(copy.deepcopy(model)), cnn()
+    other_base[0].requires_grad_(False)
+    for same in (nn.DataParallel(model), copy.deepcopy(model).bfloat16()):
+        check_same_model(run, shared(same).config)
+    for other, why in [(wider, "has Sequential with 59 trained"), (renamed, "other names"), (other_base, "frozen")]:
+        with pytest.raises(ConfigError, match=why):
+            check_same_model(run, shared(other).config)
+    with pytest.raises(ConfigError, match="does not belong to a training script"):
+        check_same_model(load_run(ROOT / "peers/runs/demo.yaml"), shared(model).config)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("kind", ["fully_shard", "replica"])
+def test_a_model_of_several_processes_is_refused(kind):
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
+    from torch.testing._internal.distributed.fake_pg import FakeStore
+
+    torch.distributed.init_process_group("fake", store=FakeStore(), rank=0, world_size=2)
+    try:
+        model = fully_shard(cnn(), mesh=init_device_mesh("cpu", (2,))) if kind == "fully_shard" else cnn()
+        with pytest.raises(ConfigError, match="only a part of 0.weight" if kind == "fully_shard" else "replicated"):
+            shared(model)
+    finally:
+        torch.distributed.destroy_process_group()
+
+
+@pytest.mark.parametrize(
+    ("change", "what"),
+    [
+        ({"model": nn.LazyLinear(2)}, "has no values"),
+        ({"model": nn.Linear(2, 2, device="meta")}, "has no values"),
+        ({"model": nn.Linear(2, 2).requires_grad_(False)}, "no parameter that requires gradients"),
+        ({"model": nn.Linear(2, 2)}, "2 of the optimizer's parameters are not in the model"),
+        ({"model": "resnet"}, "must be a torch.nn.Module"),
+        ({"optimizer": torch.optim.SGD}, "must be a torch.optim.Optimizer"),
+        ({"steps": 0}, "steps must be a positive integer"),
+        ({"steps_per_round": 2.5}, "steps_per_round must be a positive integer"),
+        ({"run_name": "My Run"}, "name must be"),
+        ({"hom": "x"}, "did you mean home"),
+        ({"join": "hello"}, "not a join line"),
+    ],
+)
+def test_a_wrong_argument_is_refused_before_anything_is_stored(change, what, tmp_path):
+    model = nn.Linear(2, 2)
+    arguments = {"model": model, "optimizer": torch.optim.SGD(model.parameters(), 0.1), "steps": 9} | change
+    with pytest.raises(ConfigError, match=what):
+        swarm.Optimizer(**arguments, home=tmp_path / "home")
+    assert not (tmp_path / "home").exists()
+
+
+SCHEDULERS = {
+    "cosine": lambda optimizer: lr_scheduler.CosineAnnealingLR(optimizer, 20),
+    "one cycle": lambda optimizer: lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=20),
+    "lambda": lambda optimizer: lr_scheduler.LambdaLR(optimizer, lambda step: step / 20),
+    "sequential": lambda optimizer: lr_scheduler.SequentialLR(
+        optimizer, [lr_scheduler.LinearLR(optimizer, 0.1, total_iters=5), lr_scheduler.StepLR(optimizer, 4)], [5]
+    ),
+    "chained": lambda optimizer: lr_scheduler.ChainedScheduler([lr_scheduler.ExponentialLR(optimizer, 0.9)]),
+}
+
+
+@pytest.mark.parametrize("name", SCHEDULERS)
+def test_a_scheduler_has_the_rates_of_the_swarms_position(name):
+    def rates(positions, *, follows):
+        optimizer = torch.optim.SGD(nn.Linear(1, 1).parameters(), 0.1, momentum=0.9)
+        scheduler, found = SCHEDULERS[name](optimizer), []
+        assert peak_rate(optimizer) == pytest.approx(0.1)
+        schedule = SwarmSchedule(scheduler)
+        for position in positions:
+            if follows:
+                schedule.check_stepped()
+                schedule.move_to(position)
+            found.append((optimizer.param_groups[0]["lr"], optimizer.param_groups[0]["momentum"]))
+            optimizer.step()
+            scheduler.step()
+        return found
+
+    alone, positions = rates(range(20), follows=False), [3, 4, 4, 4, 9, 10, 19, 19, 19]
+    assert rates(positions, follows=True) == [alone[position] for position in positions]
+
+
+def test_a_scheduler_of_epochs_or_of_a_metric_is_refused():
+    optimizer = torch.optim.SGD(nn.Linear(1, 1).parameters(), 0.1)
+    with pytest.raises(ConfigError, match="cannot follow the swarm"):
+        SwarmSchedule(lr_scheduler.ReduceLROnPlateau(optimizer))
+    schedule = SwarmSchedule(lr_scheduler.StepLR(optimizer, 1))
+    schedule.move_to(0)
+    with pytest.raises(ConfigError, match="was not stepped"):
+        schedule.check_stepped()
+
+
+@pytest.mark.parametrize("example", ["plain_loop.py", "trl_sft.py"])
+def test_an_example_joins_with_at_most_five_added_lines(example):
+    lines = (ROOT / "examples" / example).read_text().splitlines()
+    rest = "\n".join(line for line in lines if not line.endswith("# added"))
+    compile(rest, example, "exec")
+    assert len(lines) - len(rest.splitlines()) <= 5 and "swarm" not in rest
