@@ -24,6 +24,7 @@ from benches.large_base import bench as large_base
 from benches.quality import liars
 from benches.scale import count, many, seats
 from benches.soak import bench as soak
+from benches.systems import own_loop
 from benches.throughput import compare as throughput
 from benches.tuning import first_tune, reunion, speed_up
 from experiments import EXPERIMENTS
@@ -33,6 +34,7 @@ from swarm.host.program import guarded, start
 BENCHES = (
     speed_up,
     first_tune,
+    own_loop,
     throughput,
     post_training,
     gpu,

@@ -169,13 +169,13 @@ def main() -> None:
 
 def run(options: argparse.Namespace) -> None:
     stop, lines, books = process.Stop(), process.Lines(), Contributions()
-    os.register_at_fork(after_in_child=_in_child)
+    os.register_at_fork(after_in_child=in_child)
     import hivemind
     import hivemind.optim.optimizer as optim
 
     from benches.systems.workload import Workload
 
-    dht = _dht(hivemind, options.folder / MADDRS, options.ips[options.number], first=options.number == 0)
+    dht = start_dht(hivemind, options.folder / MADDRS, options.ips[options.number], first=options.number == 0)
     work = Workload(options.run, number=options.number, until_tokens=options.until_tokens)
     optim.TrainingStateAverager = counting_averager(optim.TrainingStateAverager, books)
     started = False
@@ -186,20 +186,10 @@ def run(options: argparse.Namespace) -> None:
     length = work.run.train.sequence_length
     optimizer = optim.Optimizer(
         dht=dht,
-        run_id="bench",
         optimizer=product_step(work, rate),
-        use_local_updates=True,
         batch_size_per_step=work.run.train.batch_sequences,
         target_batch_size=max(1, round(work.run.averaging.tokens_per_round / length)),
-        matchmaking_time=MATCHMAKING_S,
-        averaging_timeout=TIMEOUT_S,
-        allreduce_timeout=TIMEOUT_S,
-        next_chunk_timeout=CHUNK_S,
-        load_state_timeout=TIMEOUT_S,
-        # in the background it gains nothing: with local updates the next step waits for it all the same
-        delay_state_averaging=False,
-        state_averaging_compression=hivemind.compression.Float16Compression(),
-        averager_opts={"target_group_size": len(options.ips)},
+        **settings(hivemind, len(options.ips)),
     )
     started = True
     stop.listen()  # the averager has made this process ignore Ctrl+C
@@ -213,16 +203,37 @@ def run(options: argparse.Namespace) -> None:
     work.save(options.weights)
     if not stop.asked:
         time.sleep(LINGER_S)
-    family = _children()
-    process.within(SHUTDOWN_S, optimizer.shutdown)
-    process.within(SHUTDOWN_S, dht.shutdown)
-    _end_children(family)
+    shut_down(optimizer, dht)
     how = "asked to" if stop.asked else f"{lines.swarm_tokens} tokens"
     lines.left(f"{how}; {books.rounds} rounds averaged, {books.failures} did not")
     process.exit_now()
 
 
-def _dht(hivemind: Any, file: Path, ip: str, *, first: bool) -> Any:
+def settings(hivemind: Any, num_peers: int) -> dict[str, Any]:
+    """The arguments of hivemind.Optimizer that do not depend on the work."""
+    return dict(
+        run_id="bench",
+        use_local_updates=True,
+        matchmaking_time=MATCHMAKING_S,
+        averaging_timeout=TIMEOUT_S,
+        allreduce_timeout=TIMEOUT_S,
+        next_chunk_timeout=CHUNK_S,
+        load_state_timeout=TIMEOUT_S,
+        # in the background it gains nothing: with local updates the next step waits for it all the same
+        delay_state_averaging=False,
+        state_averaging_compression=hivemind.compression.Float16Compression(),
+        averager_opts={"target_group_size": num_peers},
+    )
+
+
+def shut_down(optimizer: Any, dht: Any) -> None:
+    family = _children()
+    process.within(SHUTDOWN_S, optimizer.shutdown)
+    process.within(SHUTDOWN_S, dht.shutdown)
+    _end_children(family)
+
+
+def start_dht(hivemind: Any, file: Path, ip: str, *, first: bool) -> Any:
     """Started before torch is busy: it forks."""
     initial = [] if first else process.published(file).split()
     dht = hivemind.DHT(initial_peers=initial, host_maddrs=[f"/ip4/{ip}/tcp/0"], start=True)
@@ -231,7 +242,7 @@ def _dht(hivemind: Any, file: Path, ip: str, *, first: bool) -> Any:
     return dht
 
 
-def _in_child() -> None:
+def in_child() -> None:
     """In the DHT's and the averager's process: end when asked to, and when this peer is killed (Linux)."""
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     with contextlib.suppress(OSError, AttributeError):

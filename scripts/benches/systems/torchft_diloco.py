@@ -7,10 +7,13 @@ its checkpoint server asks socket.gethostname(), so that is answered with the ad
 
 from __future__ import annotations
 
+import argparse
 import importlib.util
 import os
+import shutil
 import socket
 import sys
+from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -31,7 +34,7 @@ of them is kept beside what arrives"""
 LEAVE_S = 5.0
 QUIET = "RUST_LOG=warn"
 """it writes several lines a round otherwise"""
-LIGHTHOUSE = Path(sys.executable).parent / "torchft_lighthouse"
+LIGHTHOUSE = Path(shutil.which("torchft_lighthouse") or Path(sys.executable).parent / "torchft_lighthouse")
 
 
 class Torchft(Script):
@@ -41,20 +44,12 @@ class Torchft(Script):
         return "" if LIGHTHOUSE.exists() else f"{LIGHTHOUSE} is missing: torchft's wheel brings it"
 
     def helpers(self, setup: Setup, ips: list[str]) -> list[tuple[int, list[str]]]:
-        lighthouse = [
-            "env",
-            QUIET,
-            str(LIGHTHOUSE),
-            "--bind",
-            f"0.0.0.0:{PORT}",
-            "--min_replicas",
-            "1",
-            "--quorum_tick_ms",
-            "100",
-            "--join_timeout_ms",
-            str(round(JOIN_S * 1000)),
-        ]
-        return [(0, lighthouse)]
+        return [(0, lighthouse_command())]
+
+
+def lighthouse_command() -> list[str]:
+    quorum = ["--min_replicas", "1", "--quorum_tick_ms", "100", "--join_timeout_ms", str(round(JOIN_S * 1000))]
+    return ["env", QUIET, str(LIGHTHOUSE), "--bind", f"0.0.0.0:{PORT}", *quorum]
 
 
 SYSTEMS = [
@@ -86,27 +81,20 @@ def fragment_modules(work: Workload) -> list[Any]:
     return modules
 
 
-def main() -> None:
-    options = process.parser(__doc__).parse_args()
-    stop, lines = process.Stop(), process.Lines()
-    ip, num_peers = options.ips[options.number], len(options.ips)
-    socket.gethostname = lambda: ip  # before torchft is imported: it is the default of an argument, too
+def start_manager(
+    options: argparse.Namespace, load: Callable[[dict[str, Any]], None], save: Callable[[], dict[str, Any]]
+) -> tuple[Any, Any]:
+    """Returns the Manager and its store, which the caller must keep. Call it before torchft is imported."""
+    ip, timeout = options.ips[options.number], timedelta(seconds=TIMEOUT_S)
+    socket.gethostname = lambda: ip  # it is the default of an argument, too
     os.environ["GLOO_SOCKET_IFNAME"] = process.interface_of(ip)
     os.environ.update([QUIET.split("=")])
-    import torch
     from torch.distributed import TCPStore
     from torchft import Manager, ProcessGroupGloo
-    from torchft.local_sgd import DiLoCo
 
-    from benches.systems.workload import Workload
-    from swarm.averaging.state.outer_step import outer_settings
-
-    work = Workload(options.run, number=options.number, until_tokens=options.until_tokens)
-    averaging, timeout = work.run.averaging, timedelta(seconds=TIMEOUT_S)
     store = TCPStore(ip, 0, is_master=True, wait_for_workers=False, timeout=timeout)
-    group = ProcessGroupGloo(timeout=timeout)
     manager = Manager(
-        pg=group,
+        pg=ProcessGroupGloo(timeout=timeout),
         min_replica_size=1,
         use_async_quorum=False,
         timeout=timeout,
@@ -119,10 +107,30 @@ def main() -> None:
         lighthouse_addr=f"http://{options.ips[0]}:{PORT}",
         replica_id=f"peer-{options.number}",
         hostname=ip,
-        init_sync=False,  # all draw the same weights from the run's seed
-        load_state_dict=lambda state: _load(work, state),
-        state_dict=lambda: {"model": work.model.state_dict(), "inner": work.adamw.state_dict()},
+        init_sync=False,  # all draw the same weights from one seed
+        load_state_dict=load,
+        state_dict=save,
     )
+    return manager, store
+
+
+def main() -> None:
+    options = process.parser(__doc__).parse_args()
+    stop, lines, num_peers = process.Stop(), process.Lines(), len(options.ips)
+    import torch
+
+    from benches.systems.workload import Workload
+    from swarm.averaging.state.outer_step import outer_settings
+
+    work = Workload(options.run, number=options.number, until_tokens=options.until_tokens)
+    manager, _store = start_manager(
+        options,
+        lambda state: _load(work, state),
+        lambda: {"model": work.model.state_dict(), "inner": work.adamw.state_dict()},
+    )
+    from torchft.local_sgd import DiLoCo
+
+    averaging = work.run.averaging
     modules = fragment_modules(work)
     steps = steps_per_fragment(
         averaging.tokens_per_round, fragments=len(modules), step_tokens=work.step_tokens, num_peers=num_peers
