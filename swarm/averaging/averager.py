@@ -8,12 +8,13 @@ run or some of them, and `add()` and `remove()` change which ones while it runs.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 
 import torch
 
 from swarm.averaging.catch_up.amendment_exchange import AmendmentExchange
+from swarm.averaging.catch_up.departure import KeepHistory
 from swarm.averaging.catch_up.state_sync import Synchroniser
 from swarm.averaging.catch_up.tips import SwarmTokenCounter
 from swarm.averaging.commits.context import Context
@@ -43,9 +44,14 @@ class Averager:
         layouts: Mapping[int, FragmentLayout],
         states: Mapping[int, GlobalState],
         parameters: Mapping[str, torch.nn.Parameter],
+        *,
+        commits: Mapping[int, Sequence[Commit]] = {},
+        invalid_starts: Collection[int] = (),
+        keep_left_history: KeepHistory | None = None,
     ) -> None:
         """`layouts` and `states` are those of the fragments held, by their index in the run; `parameters` are their
-        working weights, by the names in the layouts."""
+        working weights, by the names in the layouts. `commits`: what the method of that name returned before a restart.
+        `invalid_starts`: fragments whose state is not the run's, and must be downloaded first."""
         self.context = context
         self.leaving = False
         self.is_serving = False
@@ -61,6 +67,7 @@ class Averager:
         self.synchroniser = Synchroniser(
             context, lambda: [fragment.applier for fragment in self._fragments.values()], self._load_spare
         )
+        self.synchroniser.departures.keep = keep_left_history
         follower = self._follower = Follower(context, self.synchroniser)
         self.standby = Standby(
             context,
@@ -79,10 +86,13 @@ class Averager:
         self._spare_keeper: SpareKeeper | None = None
         self._keeping_spares: asyncio.Task[None] | None = None
         for index in sorted(layouts):
-            self._fragments[index] = FragmentAverager(
-                context, index, layouts[index], states[index], parameters, on_commit=self._on_commit
+            state, is_valid = states[index], index not in invalid_starts
+            fragment = self._fragments[index] = FragmentAverager(
+                context, index, layouts[index], state, parameters, on_commit=self._on_commit, start_is_valid=is_valid
             )
-            self._fragments[index].enter(Lifecycle.READY)
+            if index in commits:
+                fragment.applier.history.remember(commits[index], state.version, state.digest)
+            fragment.enter(Lifecycle.READY)
         self._handlers.register()
         context.watch_rounds(
             lambda: [
@@ -117,12 +127,6 @@ class Averager:
             self._keeping_spares = None
         elif self._keeping_spares is None and self._spare_keeper is not None and not self.standby.is_dormant():
             self._keeping_spares = self.context.spawn(self._spare_keeper.poll_forever())
-
-    def set_valid_starts(self, trusted: Mapping[int, bool]) -> None:
-        """Set for each fragment whether this peer's initial weights are the run's. If not, it must download them
-        first."""
-        for index, ok in trusted.items():
-            self._fragments[index].applier.start_is_valid = ok
 
     async def stop(self) -> None:
         self.is_serving = False
@@ -163,12 +167,6 @@ class Averager:
         """The commits that led to these states of this peer, by fragment (`CommitHistory.leading_to`)."""
         held = {fragment.index: fragment.applier.history for fragment in self._ready()}
         return {s.fragment: held[s.fragment].leading_to(s.version, s.digest) for s in states if s.fragment in held}
-
-    def remember(self, commits: Mapping[int, Sequence[Commit]]) -> None:
-        """Restore what `commits` returned before a restart, for the states that this averager begins with."""
-        for fragment in self._ready():
-            state = fragment.ledger.state
-            fragment.applier.history.remember(commits.get(fragment.index, ()), state.version, state.digest)
 
     def tips(self) -> list[Tip | None]:
         """One tip for each fragment of the run, None where it is not held. The list is empty while this peer holds

@@ -98,7 +98,6 @@ def restore_state(
             disk.write(state)  # a fragment that this peer held before becomes a spare copy
     if not held.spares_fit:
         disk.stop_offering_space()
-    trusted = dict(held.valid_starts) | dict.fromkeys(states, True)
     held.states.update(states)
     for state in states.values():
         for name, values in layouts[state.fragment].views(state.weights):
@@ -109,13 +108,18 @@ def restore_state(
 
     async def join() -> tuple[Averager, int]:
         nonlocal position
-        averager = Averager(context, {index: layouts[index] for index in held.states}, held.states, held.parameters)
+        averager = Averager(
+            context,
+            {index: layouts[index] for index in held.states},
+            held.states,
+            held.parameters,
+            commits=saved.commits if saved is not None else {},
+            invalid_starts=[index for index in held.states if not held.valid_starts[index] and index not in states],
+            keep_left_history=partial(keep_left_history, folder, run.fragments),
+        )
         averager.keep_spares(disk, layouts)
-        averager.set_valid_starts(trusted)
-        averager.synchroniser.departures.keep = partial(keep_left_history, folder, run.fragments)
         context.colleagues.add(load_colleagues(folder))
         context.spawn(save_colleagues_forever(folder, context.colleagues))
-        averager.remember(saved.commits if saved is not None else {})
         if paused is not None:  # before the download, which finds out what became of open contributions
             resumed = await asyncio.to_thread(paused.resume_ledgers, averager.ledgers())
             position = resumed or position

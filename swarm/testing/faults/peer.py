@@ -169,11 +169,16 @@ class Peer(Endpoint):
             trusted=self.disk.trusted,
             chance=random.Random(self.id),
         )
-        self.averager = Averager(context, layouts, states, self.parameters)
+        self.averager = Averager(
+            context,
+            layouts,
+            states,
+            self.parameters,
+            commits=self.disk.commits,
+            keep_left_history=self.disk.keep_left_history,
+        )
         context.colleagues.add(self.disk.colleagues)
         context.colleagues.on_new = lambda: setattr(self.disk, "colleagues", list(context.colleagues))
-        self.averager.remember(self.disk.commits)
-        self.averager.synchroniser.departures.keep = self.disk.keep_left_history
         if self.disk.paused is not None:
             self._resume(*self.disk.paused)
             self.disk.paused = None

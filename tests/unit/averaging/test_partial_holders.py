@@ -218,10 +218,10 @@ def test_a_fragment_that_nobody_holds_is_said_to_be_so_and_the_others_go_on(
             newcomer.hear(peer.id, peer.status())
         with pytest.raises(StateError, match="no peer holds fragment 2"):
             await newcomer.averager.synchroniser.download(fragment_of(newcomer, 2).applier)
-        newcomer.averager.set_valid_starts({2: False})
+        newcomer.averager._fragments[2].applier.start_is_valid = False
         with pytest.raises(StateError, match="no peer holds fragment 2"):
             await newcomer.averager.synchroniser.sync_all()
-        newcomer.averager.set_valid_starts({2: True})
+        newcomer.averager._fragments[2].applier.start_is_valid = True
         assert await newcomer.averager.synchroniser.sync_all() == 0, "the run's own start will do"
 
     play(scenario())

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from swarm.averaging.averager import Averager
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.state.global_state import GlobalState
 from swarm.testing.simulated_swarm import Peer
@@ -59,10 +60,9 @@ def test_an_averager_goes_on_with_what_another_one_knew(tell: Tell) -> None:
             assert await open_round(peers) is not None
             await asyncio.sleep(1)
             peers[0].learn(100)
-        old, new = peers[0].averager, Peer(peers[0].world, peers[0].averager.context.keypair).averager
-        states = old.states()
-        new._fragments[0].ledger.state = states[0]
-        new.remember(old.commits(states))
+        old, again = peers[0].averager, Peer(peers[0].world, peers[0].averager.context.keypair)
+        states, layouts = old.states(), {0: old._fragments[0].applier.layout}
+        new = Averager(again.averager.context, layouts, {0: states[0]}, again.parameters, commits=old.commits(states))
         known = new._fragments[0].applier.history
         assert [commit.proposal.version for commit in known.since(0, limit=9)] == [1, 2]
         assert known.commit(2) == old._fragments[0].applier.history.commit(2)

@@ -293,7 +293,7 @@ def test_a_run_that_begins_has_lost_nothing(make_run: MakeRun, keys: list[Keypai
         began = asyncio.get_running_loop().time()
         assert await newcomer.averager.synchroniser.sync_all() == 0
         assert asyncio.get_running_loop().time() - began < 1.0 and not newcomer.averager.synchroniser.rebuilt
-        newcomer.averager.set_valid_starts({1: False})
+        newcomer.averager._fragments[1].applier.start_is_valid = False
         with pytest.raises(StateError, match="no peer holds fragment 1"):
             await newcomer.averager.synchroniser.sync_all()
 
