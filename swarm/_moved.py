@@ -84,6 +84,7 @@ _RENAMED = {
     "data.token_file": "data.stream.concatenated_stream",
     "network.places": "network.transport.connection_limits",
     "participant.join_line": "participant.join_command",
+    "participant.own_status": "participant.node",
     "pipeline.finished": "pipeline.admission",
     "plan_report": "forecast.report",
     "testing.faults.books": "testing.faults.invariants",
