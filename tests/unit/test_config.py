@@ -86,7 +86,7 @@ def test_the_hash_of_a_known_config_never_changes():
     assert (document["data"].pop("all_files"), document["data"].pop("eval_files")) == (False, [])
     assert (document.pop("share_text"), document.pop("text_digest")) == (False, "")
     assert (document.pop("extras_digest"), document.pop("extras_bytes")) == ("", 0)
-    assert document.pop("tokenizer_revision") == ""
+    assert document.pop("tokenizer_revision") == "" and document.pop("loop") is None
     for key in LATER_TRAIN:
         del document["train"][key]
     for key in LATER_AVERAGING:

@@ -134,7 +134,7 @@ def test_a_model_of_several_processes_is_refused(kind):
         ({"steps_per_round": 2.5}, "steps_per_round must be a positive integer"),
         ({"run_name": "My Run"}, "name must be"),
         ({"hom": "x"}, "did you mean home"),
-        ({"join": "hello"}, "not a join line"),
+        ({"join": "hello"}, "not a join command"),
     ],
 )
 def test_a_wrong_argument_is_refused_before_anything_is_stored(change, what, tmp_path):
