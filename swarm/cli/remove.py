@@ -18,11 +18,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from swarm.errors import ConfigError, HomeError, NobodyAnswers, did_you_mean
+from swarm.host.home import Home, HomeInUse
 from swarm.host.program import CommandParser, add_join_timeout, guarded, start
 
 if TYPE_CHECKING:
     from swarm.config import RunConfig
-    from swarm.host.home import Home, HomeInUse
     from swarm.network.access.membership import Membership
     from swarm.network.wire.keys import Keypair
     from swarm.observer import Seen

@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from swarm.errors import ConfigError, NetworkError, SwarmError
+from swarm.host.home import Home, HomeInUse
 from swarm.host.program import CommandParser, add_join_timeout, guarded
 from swarm.units import format_count, parse_count, parse_number
 
@@ -31,7 +32,6 @@ if TYPE_CHECKING:
     from swarm.averaging.state.control import AddedText, Amendment, Changes
     from swarm.config import RunConfig
     from swarm.data.sources.added_text import NewText
-    from swarm.host.home import Home, HomeInUse
     from swarm.train.storage.amendment_file import KeptVersion
 
 MAX_AMENDED_TOKENS = 10**15

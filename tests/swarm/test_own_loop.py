@@ -146,6 +146,7 @@ def test_commands_see_and_stop_a_script_and_it_resumes(folder, capsys, run_peer)
         )
         assert code == 2 and "belongs to a training script" in said
         assert command(capsys, "status", "--home", folder / "a")[0] == 0
+        assert command(capsys, "run", "set", "--learning-rate", "1e-3", "--home", folder / "a")[0] == 0
         ask_peer(folder / "a", "finish")
         script.train(100, step_s=0.05)
     resumed = Script(folder / "a", steps=10_000)
