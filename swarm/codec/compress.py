@@ -32,6 +32,12 @@ def compress_and_dequantise(values: torch.Tensor, num_fine: int, bits: int) -> t
     return data if bits == 32 else _compress(data, num_fine, values.numel() // BLOCK_VALUES), decoded
 
 
+def compress_and_subtract(values: torch.Tensor, num_fine: int, bits: int) -> bytes:
+    """The bytes to send. `values` become their quantisation error."""
+    data = quantise.quantise_and_subtract(values, num_fine, bits)
+    return data if bits == 32 else _compress(data, num_fine, values.numel() // BLOCK_VALUES)
+
+
 def decompress_values(data: bytes, num_blocks: int, num_fine: int, bits: int) -> torch.Tensor:
     """fp32 [num_blocks * 256]. Raises BadMessage if `data` does not hold that many blocks or has impossible values."""
     if bits < 32:

@@ -24,7 +24,7 @@ measures the speed.
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 import torch
@@ -104,7 +104,19 @@ def quantise_and_dequantise(values: torch.Tensor, num_fine: int, bits: int) -> t
     """(encoded bytes, values fp32 [num_blocks * 256] that the receiver will decode), for error feedback."""
     values = values.contiguous()
     decoded = values if bits == 32 else torch.empty_like(values)
-    return _encode(values, num_fine, bits, decoded), decoded
+
+    def keep(span: slice, said: torch.Tensor) -> None:
+        decoded.view(-1, BLOCK_VALUES)[span] = said
+
+    return _encode(values, num_fine, bits, keep), decoded
+
+
+def quantise_and_subtract(values: torch.Tensor, num_fine: int, bits: int) -> bytes:
+    """Encode contiguous `values`, and replace them by what the receiver will miss: their quantisation error."""
+    data = _encode(values, num_fine, bits, lambda span, said: values.view(-1, BLOCK_VALUES)[span].sub_(said))
+    if bits == 32:
+        values.zero_()
+    return data
 
 
 def dequantise_values(
@@ -123,6 +135,17 @@ def dequantise_values(
         if not max(float(values.max()), -float(values.min())) < MAX_MAGNITUDE:  # true for NaN too
             raise BadMessage("an encoded part with values that are not finite")
         return to_device(values, device)
+    values = torch.empty(num_blocks, BLOCK_VALUES, device=device)
+    for span, packed, scales, width in _encoded_strides(data, num_blocks, num_fine, bits, device):
+        unpack_ints(packed, width, values[span])
+        values[span].mul_(scales)
+    return values.view(-1)
+
+
+def _encoded_strides(
+    data: bytes, num_blocks: int, num_fine: int, bits: int, device: torch.device
+) -> Iterator[tuple[slice, torch.Tensor, torch.Tensor, Width]]:
+    """(blocks, their packed integers, their scales [blocks, 1], their width) on `device`. Raises BadMessage."""
     header = bytearray(memoryview(data)[: UNIT_BYTES + num_blocks * SCALE_BYTES])  # torch needs writable memory
     unit = float(torch.frombuffer(header, dtype=torch.float32, count=1)[0])
     relative = torch.frombuffer(header, dtype=torch.float16, offset=UNIT_BYTES).to(torch.float32)
@@ -131,12 +154,10 @@ def dequantise_values(
     if not bool((relative.abs() <= 1).all()):  # false for NaN too
         raise BadMessage("an encoded part with an impossible scale")
     scales = to_device(relative * unit, device).unsqueeze(1)
-    values, body = torch.empty(num_blocks, BLOCK_VALUES, device=device), memoryview(data)[len(header) :]
+    body = memoryview(data)[len(header) :]
     for span, place, rounding in _strides(num_blocks, num_fine, bits, device):
         packed = to_device(torch.frombuffer(bytearray(body[place]), dtype=torch.uint8), device)
-        unpack_ints(packed.view(-1, BLOCK_VALUES // rounding.width.per_byte), rounding.width, values[span])
-        values[span].mul_(scales[span])
-    return values.view(-1)
+        yield span, packed.view(-1, BLOCK_VALUES // rounding.width.per_byte), scales[span], rounding.width
 
 
 @dataclass(frozen=True)
@@ -158,9 +179,20 @@ class QuantisedVector:
         """fp32 [numel]"""
         return dequantise_values(self.data, self.numel // BLOCK_VALUES, 0, 8)
 
+    def add_to(self, values: torch.Tensor, share: float) -> torch.Tensor:
+        """Add this share of the vector to `values`, fp32 [numel] on the CPU, without decoding all of it at once."""
+        blocks = values.view(-1, BLOCK_VALUES)
+        work = torch.empty(min(STRIDE_BLOCKS, len(blocks)), BLOCK_VALUES)
+        for span, packed, scales, width in _encoded_strides(self.data, len(blocks), 0, 8, CPU_DEVICE):
+            unpack_ints(packed, width, whole := work[: len(packed)])
+            blocks[span].add_(whole.mul_(scales), alpha=share)
+        return values
 
-def _encode(values: torch.Tensor, num_fine: int, bits: int, decoded: torch.Tensor | None) -> bytes:
-    """Encode; `decoded`, fp32 [num_blocks * 256] or None, gets the values that `dequantise_values` will return."""
+
+def _encode(
+    values: torch.Tensor, num_fine: int, bits: int, on_decoded: Callable[[slice, torch.Tensor], object] | None
+) -> bytes:
+    """Below 32 bits, `on_decoded(blocks, values)` gets each stride as `dequantise_values` will return it."""
     blocks = values.view(-1, BLOCK_VALUES)
     if bits == 32:
         if len(blocks) and not max(float(values.max()), -float(values.min())) < MAX_MAGNITUDE:  # true for NaN too
@@ -178,8 +210,8 @@ def _encode(values: torch.Tensor, num_fine: int, bits: int, decoded: torch.Tenso
             whole = torch.nn.functional.softshrink(whole, rounding.dead_zone)
         whole.round_().clamp_(width.lowest, width.highest)
         pack_ints(whole, width, packed[place].view(-1, BLOCK_VALUES // width.per_byte))
-        if decoded is not None:
-            torch.mul(whole, exact[span], out=decoded.view(-1, BLOCK_VALUES)[span])
+        if on_decoded is not None:
+            on_decoded(span, whole.mul_(exact[span]))
     if packed is not body:
         to_host(packed, body)
     return b"".join((header, body.numpy().data))

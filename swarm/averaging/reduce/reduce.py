@@ -65,5 +65,4 @@ def reduce_part(
 
 def encode_result(wanted: torch.Tensor, *, num_fine: int, bits: int) -> tuple[bytes, torch.Tensor]:
     """(result bytes, what quantising has lost). The second is computed in the memory of `wanted`."""
-    data, decoded = compress.compress_and_dequantise(wanted, num_fine, bits)
-    return data, wanted.sub_(decoded)
+    return compress.compress_and_subtract(wanted, num_fine, bits), wanted

@@ -119,7 +119,8 @@ def robust_weighting(
         return _weighting(shares, kept={})
     likely = [p for p, size in sizes.items() if size >= typical / SCALE_LIMIT and p not in too_large]
     doubted = [p for p in likely if p not in trusted]
-    against = [p for p in doubted if _usual_cosine(p, likely, products) < -_chance(contributions[p])]
+    cosines = {p: _usual_cosine(p, likely, products) for p in doubted}
+    against = [p for p, cosine in cosines.items() if cosine < 0 and cosine < -_chance(contributions[p])]
     majority = len(likely) - len(against) > len(norms) / 2  # otherwise either side may be right
     included = [p for p in likely if p not in against] if majority else likely
     usual = statistics.median(tokens.values())

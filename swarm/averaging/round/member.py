@@ -358,8 +358,7 @@ class Member:
             part = proposal.parts[index]
             span = slice(part.start * BLOCK_VALUES, part.end * BLOCK_VALUES)
             fine = self._layout.fine_in(part.start, part.end)
-            encoded[index], said = compress.compress_and_dequantise(offered[span], fine, proposal.bits)
-            offered[span].sub_(said)
+            encoded[index] = compress.compress_and_subtract(offered[span], fine, proposal.bits)
         return encoded
 
     def _decode(self, proposal: RoundProposal, encoded: dict[int, bytes]) -> torch.Tensor:

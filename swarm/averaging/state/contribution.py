@@ -8,7 +8,7 @@ SetAsideContribution    only what was sent can be decoded again, and the bytes a
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
@@ -82,15 +82,15 @@ class OfferedContribution(Contribution):
         """The values, whitened if the run says so, plus the error feedback: a new tensor, fp32 [numel]. It needs no
         lock, so training continues meanwhile."""
         whitens = is_whitened(run, self.base_tokens, self.base_history)
-        offered = replace(self, values=whitened(layout, self.values)) if whitens else self
-        return offered.with_feedback(run.averaging.error_feedback)
+        values = whitened(layout, self.values) if whitens else self.values.clone()
+        return self._add_feedback(values, run.averaging.error_feedback)
 
     def with_feedback(self, share: float = 1.0) -> torch.Tensor:
         """The values plus this share of the last quantisation error, as a new tensor."""
-        if self.feedback is None:
-            return self.values.clone()
-        feedback = self.feedback.read()
-        return torch.add(self.values, feedback, alpha=share, out=feedback)
+        return self._add_feedback(self.values.clone(), share)
+
+    def _add_feedback(self, values: torch.Tensor, share: float) -> torch.Tensor:
+        return values if self.feedback is None else self.feedback.add_to(values, share)
 
     def all_values(self) -> torch.Tensor:
         return self.values

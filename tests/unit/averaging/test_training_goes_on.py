@@ -13,7 +13,7 @@ from swarm.testing.simulated_swarm import Peer, World, play
 
 ARITHMETIC = [
     (contribution, "whitened"),
-    (compress, "compress_and_dequantise"),
+    (compress, "compress_and_subtract"),
     (compress, "decompress_values"),
     (quantise, "quantise_values"),
     (quantise, "dequantise_values"),

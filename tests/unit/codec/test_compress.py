@@ -86,3 +86,13 @@ def test_a_byte_that_flipped_is_refused_or_gives_bounded_values(bits: int, place
     except BadMessage:
         return
     assert values.shape == (5 * BLOCK_VALUES,) and bool((values.abs() <= 128 * quantise.MAX_MAGNITUDE).all())
+
+
+@pytest.mark.parametrize("bits", [1, 2, 3, 4, 8, 32])
+def test_errors_and_feedback_computed_in_place_have_the_same_bits(bits, monkeypatch):
+    monkeypatch.setattr(quantise, "STRIDE_BLOCKS", 2)
+    values = normal(7)
+    (data, said), error = compress.compress_and_dequantise(values, 3, bits), values.clone()
+    assert compress.compress_and_subtract(error, 3, bits) == data and torch.equal(error, values - said)
+    feedback = quantise.QuantisedVector.of(error)
+    assert torch.equal(feedback.add_to(values.clone(), 0.5), values + 0.5 * feedback.read())

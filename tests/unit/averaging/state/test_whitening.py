@@ -46,6 +46,18 @@ def test_a_large_matrix_is_whitened_in_groups_of_columns(monkeypatch):
     torch.testing.assert_close(whitened(matrix), torch.cat([whitened(half) for half in matrix.chunk(2, 1)], 1))
 
 
+def test_small_matrices_of_one_shape_are_whitened_together_as_they_are_alone(monkeypatch):
+    monkeypatch.setattr(whitening, "STACKED_MATRICES", 3)
+    scales = [1.0, 0.0, 1e-4, math.nan, 5.0]
+    tensors = {f"wide{number}": scale * drawn(8, 40).roll(number) for number, scale in enumerate(scales)}
+    tensors |= {"tall": drawn(40, 8), "vector": drawn(8)}
+    specs = tuple(TensorSpec(name, tuple(tensor.shape), False) for name, tensor in tensors.items())
+    layout = fragment_layout(FragmentSpec(0, (0, 1), specs))
+    together = dict(layout.views(whitening.whitened(layout, layout.flatten(tensors))))
+    monkeypatch.setattr(whitening, "SMALL_VALUES", 0)
+    torch.testing.assert_close(together, {name: whitened(one) for name, one in tensors.items()}, equal_nan=True)
+
+
 def in_fp64(tall):
     left, singular, right = torch.linalg.svd(tall.double(), full_matrices=False)
     even = singular / (singular**2 + whitening.DAMPING * singular.square().mean()).sqrt()
