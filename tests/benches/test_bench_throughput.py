@@ -35,8 +35,11 @@ def test_systems_take_turns_and_rounds_are_charged_as_often_as_they_are_due():
     text = compare.table(
         {
             "steps": [{"weights": "all", "text": "chats", **row} for row in (peer, trl)],
-            "rounds": [{"weights": "all", "system": "peer", **rounds["peer"]}],
+            "rounds": [
+                {"weights": "all", "system": "peer", **rounds["peer"]},
+                {"weights": "all", "system": "older", "alone": 40.0, "of_three": 200.0},
+            ],
         }
     )
     assert "| all | chats | TRL packed | 50 (2.40) | 50 (2.29) | 50 (1.60) |" in text
-    assert "| all | peer | 30 | 100 |" in text
+    assert "| all | peer | 30 | 100 |" in text and "| all | older | 40 (0.75) | 200 (0.50) |" in text

@@ -38,6 +38,7 @@ UNLIMITED_BYTES = 10**12
 TASKS = {
     "load": ("first start", "resume"),
     "use": ("train", "chat", "export"),
+    "train": ("train",),
     "stream": ("train", "train, not streamed"),
 }
 

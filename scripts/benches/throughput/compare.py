@@ -7,6 +7,8 @@ does not count. A peer has the settings and the memory plan that `swarm peer --n
 Rounds are timed in a simulated swarm, on the tensors of a middle fragment. Their time per value is charged for all
 trained values, as often as the run has a round: for a peer that is alone, and for each of three peers. Startup,
 validation, checkpoints and the network are left out for every system.
+
+`--limit` adds a peer of which only the matrix products with weights are timed: its speed if all else took no time.
 """
 
 from __future__ import annotations
@@ -34,6 +36,7 @@ from swarm.host.huge_pages import HUGE_PAGES_VARIABLE
 NAME = "throughput"
 HELP = "tokens per CPU-second of the default fine-tune with its rounds, beside TRL and an older commit"
 PEER, EXAMPLES, WARM_UP_STEPS = "peer", 1500, 2
+LIMIT = "matrix products only"
 SWARMS = {"alone": 1, "of_three": 3}
 
 
@@ -76,6 +79,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="COMMIT",
         help="also the peers of these commits (866728e or later), or of folders with a copy of one",
     )
+    parser.add_argument("--limit", action="store_true", help="also time only the matrix products of the peer's steps")
     parser.add_argument("--steps", type=int, default=12, help="timed steps of each system; 0 times rounds only (12)")
     parser.add_argument("--rounds", type=int, default=2, help="timed rounds of each peer; 0 leaves them out (2)")
     parser.add_argument("--round-values", type=int, default=20_000_000, metavar="N", help="at most (20,000,000)")
@@ -100,6 +104,7 @@ def measure(options: argparse.Namespace) -> dict[str, list[dict[str, Any]]]:
             (copy := folder / f"commit-{number}").mkdir()
             roots[older] = Path(older) if (Path(older) / "swarm").is_dir() else unpacked(older, copy)
         peers = {name: stack.enter_context(_started(root, is_peer=True)) for name, root in roots.items()}
+        limit = {LIMIT: stack.enter_context(_started(ROOT, is_peer=True))} if options.limit and options.steps else {}
         rivals = {name: stack.enter_context(_started(folder, is_peer=False)) for name in options.trl if options.steps}
         model = str(Path(options.model).absolute()) if Path(options.model).is_dir() else options.model
         for weights in options.weights:
@@ -111,7 +116,7 @@ def measure(options: argparse.Namespace) -> dict[str, list[dict[str, Any]]]:
             for name, times in round_ns.items():
                 add("rounds", weights=weights, system=name, **times)
             for text, case in zip(options.text, cases, strict=True) if options.steps else ():
-                for row in _time_steps(peers, rivals, case, round_ns, steps=options.steps):
+                for row in _time_steps(peers | limit, rivals, case, round_ns, steps=options.steps):
                     add("steps", weights=weights, text=text, **row)
     return result
 
@@ -175,7 +180,9 @@ def _time_steps(
     *,
     steps: int,
 ) -> Iterator[dict[str, Any]]:
-    runs = {name: worker.ask({**case, "job": "steps"}) for name, worker in peers.items()}
+    runs = {
+        name: worker.ask({**case, "job": "steps", "only_products": name == LIMIT}) for name, worker in peers.items()
+    }
     shape = {key: runs[PEER][key] for key in ("length", "sequences")}
     for name, worker in rivals.items():
         worker.ask({**case, **shape, "job": "trl", "settings": name})
@@ -204,13 +211,17 @@ def table(result: Mapping[str, list[Mapping[str, Any]]]) -> str:
         own, peer = (one.get(column, one["steps"]) for one in (row, ours[row["weights"], row["text"]]))
         return f"{own:.0f}" if row["system"] == PEER else f"{own:.0f} ({peer / own:.2f})"
 
+    def cost(row: Mapping[str, Any], swarm: str) -> str:
+        peer = next(one for one in rounds if (one["weights"], one["system"]) == (row["weights"], PEER))
+        return f"{row[swarm]:.0f}" + ("" if row is peer else f" ({peer[swarm] / row[swarm]:.2f})")
+
     parts = []
     if steps:
         rows = [[row["weights"], row["text"], row["system"], *(speed(row, key) for key in columns)] for row in steps]
         parts.append("Tokens per CPU-second, and in parentheses how many times faster the peer is:")
         parts.append(tables.markdown(["weights", "text", "system", *columns.values()], rows))
     if rounds:
-        rows = [[row["weights"], row["system"], *(f"{row[swarm]:.0f}" for swarm in SWARMS)] for row in rounds]
-        parts.append("CPU-seconds of a peer's round, per billion values:")
+        rows = [[row["weights"], row["system"], *(cost(row, swarm) for swarm in SWARMS)] for row in rounds]
+        parts.append("CPU-seconds of a round per billion values, and in parentheses the share that the peer takes:")
         parts.append(tables.markdown(["weights", "system", "alone", "one of three"], rows))
     return "\n\n".join(parts)

@@ -10,10 +10,13 @@ import asyncio
 import contextlib
 import math
 import tempfile
+import time
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import torch
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from benches.throughput.worker import Turns
 from swarm.averaging.state.layout import fragment_layout
@@ -33,6 +36,19 @@ from swarm.train.optim.inner import InnerOptimizer
 CPU = torch.device("cpu")
 SETTLE_S, LONGEST_ROUND_S = 3.0, 600
 """of the simulated clock"""
+PRODUCTS = {"mm", "addmm", "addmm_", "bmm", "linear_dynamic_fp16"}
+
+
+class ProductClock(TorchDispatchMode):
+    """Adds up the CPU time of the products with weights. Attention is not among them."""
+
+    cpu_s = 0.0
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        began = time.process_time()
+        result = func(*args, **(kwargs or {}))
+        self.cpu_s += (time.process_time() - began) * (func.overloadpacket.__name__ in PRODUCTS)
+        return result
 
 
 def default_run(model: str, file: str, *, lora: bool) -> RunConfig:
@@ -48,7 +64,7 @@ def round_tokens(run: RunConfig, peers: int) -> int:
     return max(run.averaging.tokens_per_round, run.train.total_tokens // LONE_ROUNDS if peers == 1 else 0)
 
 
-def take_steps(turns: Turns, *, model: str, file: str, lora: bool) -> None:
+def take_steps(turns: Turns, *, model: str, file: str, lora: bool, only_products: bool = False) -> None:
     run = default_run(model, file, lora=lora)
     mode = plan_part(run, PeerConfig(), CPU, statuses={}, peer_id="peer").planner.memory_mode
     held, train = build_held_model(run), run.train
@@ -80,10 +96,11 @@ def take_steps(turns: Turns, *, model: str, file: str, lora: bool) -> None:
         )
         while goes_on:
             batch = text.next_batch(train.batch_sequences)
-            inner.forward_backward(batch)
+            with ProductClock() if only_products else contextlib.nullcontext() as clock:
+                inner.forward_backward(batch)
             inner.step(train.learning_rate)
             padding = sum(length for row in batch.segments or () for prefix, length in row[-1:] if prefix == length)
-            goes_on = turns.done(batch.numel() - padding)
+            goes_on = turns.done(batch.numel() - padding, clock and clock.cpu_s)
 
 
 def take_rounds(turns: Turns, *, model: str, file: str, lora: bool, peers: int, most_values: int) -> None:

@@ -37,9 +37,9 @@ class Turns:
     def restart_clock(self) -> None:
         self._began = time.process_time()
 
-    def done(self, count: int) -> bool:
-        """A turn is over. Returns whether to take another."""
-        return self.ready(count=count, cpu_s=time.process_time() - self._began)
+    def done(self, count: int, cpu_s: float | None = None) -> bool:
+        """A turn is over. Returns whether to take another. `cpu_s`: the time that counts, by default all of it."""
+        return self.ready(count=count, cpu_s=time.process_time() - self._began if cpu_s is None else cpu_s)
 
 
 def main(arguments: Sequence[str]) -> int:
