@@ -11,12 +11,12 @@ import contextlib
 import math
 import tempfile
 import time
+from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
-from typing import Any
 
 import torch
-from torch.utils._python_dispatch import TorchDispatchMode
 
 from benches.throughput.worker import Turns
 from swarm.averaging.state.layout import fragment_layout
@@ -36,19 +36,18 @@ from swarm.train.optim.inner import InnerOptimizer
 CPU = torch.device("cpu")
 SETTLE_S, LONGEST_ROUND_S = 3.0, 600
 """of the simulated clock"""
-PRODUCTS = {"mm", "addmm", "addmm_", "bmm", "linear_dynamic_fp16"}
+PRODUCTS = {"aten::mm", "aten::addmm", "aten::addmm_", "aten::bmm", "quantized::linear_dynamic_fp16"}
 
 
-class ProductClock(TorchDispatchMode):
-    """Adds up the CPU time of the products with weights. Attention is not among them."""
-
-    cpu_s = 0.0
-
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        began = time.process_time()
-        result = func(*args, **(kwargs or {}))
-        self.cpu_s += (time.process_time() - began) * (func.overloadpacket.__name__ in PRODUCTS)
-        return result
+def product_seconds(work: Callable[[], object]) -> float:
+    """The CPU time of the products with weights in `work`, without attention. The profiler's times are from the wall
+    clock, so they are scaled by the share of it for which this process ran."""
+    with torch.profiler.profile() as profile:
+        began, began_cpu = time.perf_counter(), time.process_time()
+        work()
+        share = (time.process_time() - began_cpu) / (time.perf_counter() - began)
+    events = profile.profiler.kineto_results.events()
+    return share * sum(event.duration_ns() for event in events if event.name() in PRODUCTS) / 1e9
 
 
 def default_run(model: str, file: str, *, lora: bool) -> RunConfig:
@@ -96,11 +95,12 @@ def take_steps(turns: Turns, *, model: str, file: str, lora: bool, only_products
         )
         while goes_on:
             batch = text.next_batch(train.batch_sequences)
-            with ProductClock() if only_products else contextlib.nullcontext() as clock:
+            cpu_s = product_seconds(partial(inner.forward_backward, batch)) if only_products else None
+            if not only_products:
                 inner.forward_backward(batch)
             inner.step(train.learning_rate)
             padding = sum(length for row in batch.segments or () for prefix, length in row[-1:] if prefix == length)
-            goes_on = turns.done(batch.numel() - padding, clock and clock.cpu_s)
+            goes_on = turns.done(batch.numel() - padding, cpu_s)
 
 
 def take_rounds(turns: Turns, *, model: str, file: str, lora: bool, peers: int, most_values: int) -> None:
