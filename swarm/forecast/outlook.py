@@ -25,6 +25,7 @@ from swarm.forecast.hardware import HardwareSpec
 from swarm.forecast.needs import Costs
 from swarm.forecast.round_time import TCP_OVER_PAYLOAD, RoundTime, round_time
 from swarm.forecast.topology import Line, LineTopology
+from swarm.train.holding.microbatches import own_in_flight
 from swarm.train.holding.planner import HoldingPlan
 
 STREAM_SHARE = 0.75
@@ -182,7 +183,7 @@ def forecast_stage(costs: Costs, plan: HoldingPlan, computer: HardwareSpec) -> S
         computer.flop_per_s(halved=settings.uses_bf16 or settings.autocast) / flop,
         TCP_OVER_PAYLOAD * (costs.forward_bytes * on + costs.back_bytes * back),
         TCP_OVER_PAYLOAD * (costs.forward_bytes * back + costs.back_bytes * on),
-        max(1, plan.max_in_flight),
+        own_in_flight(plan.planner.run, max(1, plan.max_in_flight)),
     )
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from swarm.config import RunConfig
 
 MICROBATCHES_PER_STEP = 4
@@ -17,6 +19,15 @@ GPU_FORWARD_TOKENS = 4096
 
 def microbatch_sequences(run: RunConfig) -> int:
     return max(1, run.train.batch_sequences // MICROBATCHES_PER_STEP)
+
+
+def own_in_flight(run: RunConfig, memory_for: int) -> int:
+    """The most microbatches that an origin may have under way, if it has memory for this many.
+
+    The rates of an adaptive run are chosen for fresh gradients, so it has only those of one step. With two steps under
+    way, every stage's gradient is one step old, which costs 6 to 8 points on 1,000 rows of banking77."""
+    per_step = math.ceil(run.train.batch_sequences / microbatch_sequences(run))
+    return min(memory_for, per_step) if run.averaging.adaptive else memory_for
 
 
 def forward_sizes(run: RunConfig, *, on_gpu: bool) -> list[int]:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import math
 import random
 import time
 from collections.abc import Callable
@@ -32,7 +31,7 @@ from swarm.pipeline.routing import Router
 from swarm.pipeline.work_queue import WorkQueue
 from swarm.train.holding.held_model import HeldModel
 from swarm.train.holding.memory_modes import MemoryMode, NextMode
-from swarm.train.holding.microbatches import microbatch_sequences
+from swarm.train.holding.microbatches import microbatch_sequences, own_in_flight
 from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.stage_steps import StageSteps, make_steps
 from swarm.train.optim.inner import InnerOptimizer
@@ -41,15 +40,6 @@ from swarm.train.optim.optimizers import OptimizerSet
 FORGET_EVERY_S = 10.0
 NUMBERS_A_MS = 1000
 """the first microbatch's number is the time in ms times this, so that a peer that starts again uses no number twice"""
-STEPS_IN_FLIGHT = 2
-"""In an adaptive run, whose rates are chosen for fresh gradients. A first stage's gradient is then one step old, which
-does no measurable harm. On banking77, two steps cost 4 points of right answers and seven steps cost 8"""
-
-
-def own_in_flight(run: RunConfig, memory_for: int) -> int:
-    """The most microbatches that an origin may have under way, if it has memory for this many."""
-    per_step = math.ceil(run.train.batch_sequences / microbatch_sequences(run))
-    return min(memory_for, STEPS_IN_FLIGHT * per_step) if run.averaging.adaptive else memory_for
 
 
 @dataclass
@@ -71,7 +61,6 @@ class PipelineService:
         own training, or all of it if that is waiting (`is_idle`)."""
         self.boundary.run_pending()
         self.work.run_pending(self.boundary.run_pending, is_idle=is_idle)
-        self.steps.after_serving()
 
 
 async def start_pipeline_service(

@@ -20,7 +20,8 @@ from swarm.data.base.text_stream import TextClosed, TextStream
 from swarm.errors import PeerRefused
 from swarm.network.network import Network
 from swarm.pipeline.origin import Origin
-from swarm.train.loop.serving import PipelineService, own_in_flight
+from swarm.train.holding.microbatches import own_in_flight
+from swarm.train.loop.serving import PipelineService
 from swarm.train.loop.trainer import DRAIN_S, Trainer
 
 QUIET_S = 1.5

@@ -46,9 +46,6 @@ class StageSteps:
         """Take a step with the remaining tokens, because this peer leaves or drops `fragment`."""
         self._take(1, None if fragment is None else [fragment])
 
-    def after_serving(self) -> None:
-        """Called when a peer with the whole model has served other peers, possibly in the middle of its own batch."""
-
     def is_ready(self, start: int, end: int, version: int) -> bool:
         """Whether the fragments [start, end) may compute a microbatch that asks for `version`."""
         return True
@@ -92,9 +89,6 @@ class SyncSteps(StageSteps):
     ) -> None:
         super().__init__(run, inner, compute, averager)
         self._quota, self._announce = 1, announce
-
-    def after_serving(self) -> None:
-        self.step_due()  # the other peers wait for the round, and this does not touch the parameters' own gradients
 
     def is_ready(self, start: int, end: int, version: int) -> bool:
         return all(state.version >= version for state in self._averager.states() if start <= state.fragment < end)

@@ -59,6 +59,7 @@ class WholeModelTrainer(Trainer):
             run, held, self._optimizer, averager, network, boundary, in_flight=plan.max_in_flight, mode=mode
         )
         super().__init__(run, network.run(serving), averager, network, on_step=on_step)
+        self._serving.compute.gradients.subscribe(self._serving.steps.step_due)  # at once, while they are fresh
         self._stream = stream
         self.on_skipped_step: Callable[[], None] = lambda: None
         """called when a step is left out, because its gradient is not finite"""
@@ -93,7 +94,6 @@ class WholeModelTrainer(Trainer):
                         self._wait_for_round()
                 else:
                     self.on_skipped_step()
-                self._serving.steps.step_due()
         self._drain(deadline=time.monotonic() + DRAIN_S)
 
     def _local_step(self, batch: Batch) -> bool:

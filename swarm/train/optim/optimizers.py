@@ -81,14 +81,16 @@ class OptimizerSet:
 
     def step_fragment(self, index: int, gradients: Mapping[str, torch.Tensor], learning_rate: float) -> bool:
         """The same for one fragment, with these mean gradients (name -> fp32) instead of those of its parameters, which
-        are removed. The fragments of a stage take their steps at different times."""
-        optimizer = self._optimizers[index]
-        optimizer.set_gradients([gradients.get(name) for name in self._names[index]])
-        if not self.clip([index]):
-            return False
-        optimizer.step(learning_rate)
+        are kept: a peer with the whole model may be in the middle of its own batch."""
+        optimizer, names = self._optimizers[index], self._names[index]
+        own = [self.parameters[name].grad for name in names]
+        optimizer.set_gradients([gradients.get(name) for name in names])
+        if is_finite := self.clip([index]):
+            optimizer.step(learning_rate)
         optimizer.zero_grad()
-        return True
+        for name, gradient in zip(names, own, strict=True):
+            self.parameters[name].grad = gradient
+        return is_finite
 
     def clip(self, indices: Sequence[int] | None = None) -> bool:
         """Clip the gradient of each fragment, or of these ones. False: one is not finite."""

@@ -13,7 +13,7 @@ from swarm.data.base.batch import Batch
 from swarm.pipeline import origin as origins
 from swarm.pipeline.origin import InFlightLimit, Origin
 from swarm.testing.simulated_swarm import play
-from swarm.train.loop.serving import own_in_flight
+from swarm.train.holding.microbatches import own_in_flight
 from tests.unit.pipeline.chains import Peer, World, finish, largest_error, sums
 from tests.unit.pipeline.toy import in_one_process, microbatches
 
@@ -51,9 +51,9 @@ def test_credit_has_bounds() -> None:
 
 @pytest.mark.parametrize(
     ("adaptive", "sequences", "memory_for", "expected"),
-    [(True, 1, 32, 2), (True, 8, 32, 8), (True, 8, 4, 4), (False, 1, 32, 32)],
+    [(True, 1, 32, 1), (True, 8, 32, 4), (True, 8, 2, 2), (False, 1, 32, 32)],
 )
-def test_an_adaptive_run_has_at_most_two_steps_under_way(adaptive, sequences, memory_for, expected) -> None:
+def test_an_adaptive_run_has_at_most_one_step_under_way(adaptive, sequences, memory_for, expected) -> None:
     run = SimpleNamespace(train=TrainConfig(batch_sequences=sequences), averaging=AveragingConfig(adaptive=adaptive))
     assert own_in_flight(run, memory_for) == expected
 

@@ -249,6 +249,14 @@ def test_every_parameter_is_trained(model: PreTrainedModel) -> None:
     assert all(changed(name) for name in before) and inner.parameters.keys() == before.keys()
 
 
+def test_a_step_for_another_peer_keeps_the_gradients_of_the_own_batch(model: PreTrainedModel) -> None:
+    inner = InnerOptimizer(model, cut(model, 1), run_with())
+    for parameter in inner.parameters.values():
+        parameter.grad = torch.full_like(parameter, 3.0)
+    assert inner.step_fragment(0, {name: torch.ones_like(p) for name, p in inner.parameters.items()}, 1e-2)
+    assert all(bool((parameter.grad == 3.0).all()) for parameter in inner.parameters.values())
+
+
 def test_a_fragment_may_come_and_go_between_two_steps(model: PreTrainedModel, original: PreTrainedModel) -> None:
     """What stays is trained as if nothing had happened; what comes back has lost its moments and starts its ramp."""
     run = run_with(clip_norm=0.0)
