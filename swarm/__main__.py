@@ -9,7 +9,6 @@ from typing import NoReturn
 from swarm.cli import COMMANDS, RARE_COMMANDS, command_module
 from swarm.errors import did_you_mean
 from swarm.host.program import start
-from swarm.network.transport.without_torch import skip_hivemind_init
 from swarm.version import VERSION
 
 USAGE = "\n".join([
@@ -30,7 +29,9 @@ def main() -> NoReturn:
         hint = did_you_mean(_SYNONYMS.get(command, command), COMMANDS) or "swarm --help lists the commands"
         print(f"swarm: unknown command {command!r}; {hint}", file=sys.stderr)
         sys.exit(2)
-    if command == "invite":
+    if command == "invite" and not {"-h", "--help"} & set(arguments):
+        from swarm.network.transport.without_torch import skip_hivemind_init
+
         skip_hivemind_init()
     module = command_module(command)
     if command in ("peer", "start", "join", "follow"):  # a peer handles signals and the output of libraries itself

@@ -201,8 +201,8 @@ class Averager:
         if not self.context.run.averaging.adaptive:
             return estimate
         # statuses are too rare for rounds of a few steps, so the others are assumed to keep pace with this peer
-        me, ledgers = self.context.keypair.peer_id, [fragment.ledger for fragment in self._ready()]
-        return max(estimate, min((ledger.expected_progress(me) for ledger in ledgers), default=0))
+        run, me = self.context.run, self.context.keypair.peer_id
+        return max(estimate, min((fragment.ledger.expected_progress(run, me) for fragment in self._ready()), default=0))
 
     def learning_rate(self) -> float:
         """The learning rate of this peer's next inner step."""

@@ -122,8 +122,8 @@ class RoundScheduler:
         state, progress = fragment.ledger.state, self._schedule(fragment).progress
         others = progress.pending(progress.peers_at(state.digest, statuses), now=asyncio.get_running_loop().time())
         pending = [fragment.ledger.pending_tokens, *others.values()]
-        adaptive = self._context.run.averaging.adaptive
-        return state.tokens + int(scaling.pending_progress(pending) if adaptive else sum(pending))
+        run = self._context.run
+        return state.tokens + int(scaling.pending_progress(run, pending) if run.averaging.adaptive else sum(pending))
 
     def first_openers(self) -> set[str]:
         """The peers that are first in turn to open the next round of each fragment."""

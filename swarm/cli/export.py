@@ -246,7 +246,8 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--adapter",
         action="store_true",
-        help="write only the adapters of a run that trains adapters, for PEFT, vLLM or llama.cpp",
+        help="write only the adapters of a run that trains adapters, for PEFT, vLLM or llama.cpp. If the run also"
+        " trains rows of the embedding, only PEFT can load them",
     )
     parser.add_argument(
         "--dtype",

@@ -140,7 +140,8 @@ def scaled_to(run: RunConfig, replicas: int) -> RunConfig:
     """The run with its total tokens and tokens per round scaled to `replicas` equal peers. Only adaptive runs scale."""
     if not run.averaging.adaptive:
         return run
-    total, efficiency = run.train.total_tokens, scaling.efficiency(replicas)
+    total = run.train.total_tokens
+    efficiency = scaling.speed_up_of(run, [run.averaging.tokens_per_round] * replicas) / replicas
     phases = [replace(phase, tokens=phase.tokens and int(phase.tokens / efficiency)) for phase in run.phases[:-1]]
     return replace(
         run,

@@ -233,7 +233,7 @@ def describe_peers(
         "limited_by": limited_by,
         "seats": limits.get("seats"),
         "least_round_s": least_s,
-        "speed_up": scaling.speed_up(useful) if averaging.adaptive else None,
+        "speed_up": scaling.speed_up_of(run, [averaging.tokens_per_round] * useful) if averaging.adaptive else None,
     }
 
 

@@ -24,6 +24,7 @@ from swarm.data.sources.text_size import measure_text
 from swarm.data.stream.readable_samples import format_files, format_samples
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.events import Check, Warning
+from swarm.forecast.friends import describe_gain
 from swarm.forecast.measured import measure_hardware
 from swarm.forecast.needs import costs_of
 from swarm.forecast.outlook import forecast_stage
@@ -32,6 +33,7 @@ from swarm.host.presets import run_file
 from swarm.new_run.chosen_text import choose_text
 from swarm.new_run.from_model import find_run_file, run_from_model
 from swarm.new_run.post_training import format_groups, format_pairs
+from swarm.new_run.settings import USUAL_SWARM
 from swarm.new_run.start_notes import describe_access
 from swarm.participant.post_training import describe_objective, find_reward
 from swarm.participant.text.training_text import open_text
@@ -161,7 +163,10 @@ def _needs(run: RunConfig, config: PeerConfig) -> Iterator[str]:
     speed = forecast_stage(costs, plan, measure_hardware(device)).compute_tokens_per_s
     alone = "alone" if plan.fragment_span == (0, run.fragments) else "with others that hold the rest of the model"
     time = f"about {format_time_left(run.train.total_tokens / speed)} {alone}, at {format_count(speed)} tokens/s"
-    yield from _item("time", f"{time}; less with more peers")
+    yield from _item("time", time)
+    if run.averaging.adaptive and alone == "alone":
+        upload = config.expected_upload or USUAL_SWARM.upload_bytes_per_s
+        yield from _item("friends", describe_gain(run, costs, tokens_per_s=speed, upload_bytes_per_s=upload))
     yield from _item("traffic", f"{format_bytes(sum(costs.round_bytes))} for each round, in both directions")
 
 

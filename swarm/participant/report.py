@@ -11,6 +11,7 @@ import psutil
 
 from swarm.averaging.averager import Averager
 from swarm.averaging.state import scaling
+from swarm.config import RunConfig
 from swarm.events import Activity, Contributors, Event, Progress, Warning
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Status
@@ -51,9 +52,8 @@ class ProgressReporter:
         missing = missing_fragments(run.fragments, averager.held(), others) if averager is not None else []
         if progress := progress_event(node, others.values(), self._data_parallel):
             total = run.train.total_tokens if averager is None else averager.total_tokens()
-            yield with_outlook(
-                progress, statuses.values(), total=total, is_stuck=bool(missing), is_adaptive=run.averaging.adaptive
-            )
+            adaptive = run if run.averaging.adaptive else None
+            yield with_outlook(progress, statuses.values(), total=total, is_stuck=bool(missing), adaptive=adaptive)
         names = new_names(statuses.items(), self._names)
         if names:
             self._names |= set(names)
@@ -91,22 +91,24 @@ class ProgressReporter:
 
 
 def with_outlook(
-    progress: Progress, statuses: Collection[Status], *, total: int, is_stuck: bool, is_adaptive: bool = False
+    progress: Progress, statuses: Collection[Status], *, total: int, is_stuck: bool, adaptive: RunConfig | None = None
 ) -> Progress:
     """Add the run's progress and remaining time. `statuses` includes this peer, and `total` is the run's length in
-    tokens. `is_stuck`: a fragment has no holder, so the measured speeds are stale. `is_adaptive`: the run counts
-    progress, which grows more slowly than the tokens of several peers."""
+    tokens. `is_stuck`: a fragment has no holder, so the measured speeds are stale. `adaptive`: the run, if it
+    counts progress, which grows more slowly than the tokens of several peers."""
     committed, pending = Counter[int](), defaultdict[int, list[int]](list)
     for status in statuses:
         for index, (tip, tokens) in enumerate(zip(status.tips, status.pending, strict=False)):
             if tip is not None:
                 committed[index] = max(committed[index], tip.tokens)
                 pending[index].append(tokens)
-    coming = {i: round(scaling.pending_progress(each)) if is_adaptive else sum(each) for i, each in pending.items()}
+    coming = {
+        i: round(scaling.pending_progress(adaptive, each)) if adaptive else sum(each) for i, each in pending.items()
+    }
     trained = max(progress.swarm_tokens, min((committed[index] + coming[index] for index in committed), default=0))
     speed = 0.0 if is_stuck else progress.tokens_per_s
     peers = scaling.parallelism(status.tokens_per_s for status in statuses if status.tip(0) is not None)
-    progress_per_s = speed * scaling.efficiency(peers) if is_adaptive else speed
+    progress_per_s = speed * scaling.efficiency(peers) if adaptive else speed
     return dataclasses.replace(
         progress,
         tokens_per_s=speed,

@@ -95,8 +95,8 @@ def test_a_small_gpu_holds_gpt_j_with_adapters(tmp_path: Path, capsys: pytest.Ca
     found = planned("--run", run_file(tmp_path, model=lora), "--memory", "4GB+12GB", "6GB+12GB", capsys=capsys)
     [small, six] = found["machines"]
     assert found["adapters"] and found["trained_parameters"] == 28 * 16 * (4 * 8192 + 2 * 20480)
-    assert small["too_large"] == [] and len(small["peers"]) == 2
-    assert max(end - first for first, end in spans(small)) >= 14 and spans(six) == [[0, 28]]
+    assert small["too_large"] == [] and spans(small) == [[0, 28]], "it streams a part of the base"
+    assert spans(six) == [[0, 28]]
     table = small["peers"][0]["table"]
     assert "frozen base" in table and "temporary tensors" in table
     assert found["round_bytes"] < 0.02e9 and small["peers"][0]["averaging_bytes"] < 0.02e12

@@ -37,6 +37,8 @@ ROUND_TRIPS = 2
 class Line:
     upload_bytes_per_s: float
     rtt_s: float
+    upload_s: float | None = None
+    """time to upload one round of all fragments, whatever its size; None: it follows from the rate"""
 
 
 @dataclass(frozen=True)
@@ -130,7 +132,7 @@ class ClockedSwarm:
             member.is_leaving = True
             del self._reports[peer.name]
             return
-        tokens = min(ledger.expected_progress(peer.name) for ledger in peer.ledgers)
+        tokens = min(ledger.expected_progress(self.run, peer.name) for ledger in peer.ledgers)
         rate = outer_step.inner_rate(self.run, tokens, self.states[0].contributor_history)
         batch = member.stream.next_batch(self.run.train.batch_sequences)
         self._reports[peer.name] = member.stream.reports()
@@ -163,6 +165,8 @@ class ClockedSwarm:
                 alone=holders == 1,
             )
         upload_s = result.bytes_sent / len(peers) / self._line.upload_bytes_per_s
+        if self._line.upload_s is not None and holders > 1:
+            upload_s = self._line.upload_s / len(self.states)
         self._uplink_free_s = max(self._uplink_free_s, self.now_s) + upload_s
         latency_s = ROUND_TRIPS * self._line.rtt_s if holders > 1 else 0.0
         self._in_round.add(index)

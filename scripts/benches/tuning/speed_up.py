@@ -17,6 +17,7 @@ import statistics
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -80,6 +81,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help=f"to choose from, as multiples of the swarm's learning rate and batch ({' '.join(BASELINES)})",
     )
     parser.add_argument("--device", default="cpu", choices=list(TOKENS_PER_S), help="whose step time is simulated")
+    parser.add_argument(
+        "--upload-steps",
+        nargs="+",
+        type=float,
+        default=[],
+        metavar="STEPS",
+        help="instead of 20 Mbit/s, connections on which a round of all fragments takes this many steps to upload",
+    )
+    parser.add_argument("--rows", type=int, help="train on only this many rows, for a short run")
     parser.add_argument("--open", action="store_true", help="without --private, and the owner is not a peer")
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--set", nargs="+", default=[], metavar="KEY=VALUE", help="settings of the swarms")
@@ -118,8 +128,8 @@ class Trial:
             curve.append(self._point(held, seconds=tokens))
         return curve
 
-    def swarm(self, plans: Sequence[PeerPlan]) -> Curve:
-        swarm, scored, curve = ClockedSwarm(self._held, self._rows, plans, LINE), copy.deepcopy(self._held), []
+    def swarm(self, plans: Sequence[PeerPlan], line: Line) -> Curve:
+        swarm, scored, curve = ClockedSwarm(self._held, self._rows, plans, line), copy.deepcopy(self._held), []
         for share in SCORED_AT:
             swarm.run_until(share)
             load_states(scored, swarm.states.values())
@@ -154,6 +164,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
     task = TASKS[options.task](task_folder(options.data, options.task))
     if options.quick:
         task = replace(task, train=task.train[:100], test=task.test[:20])
+    task = replace(task, train=task.train[: options.rows])
     kept, seeds = Kept(options.out.with_suffix("")), range(1 if options.quick else options.seeds)
     tokens_per_s = TOKENS_PER_S[options.device]
     with common.workspace() as folder:
@@ -178,9 +189,11 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
         run = common.changed(chosen, common.settings(options.set))
         run = run if options.open else replace(run, access=AccessConfig(join="invite"))
         step_s = run.train.sequence_length * run.train.batch_sequences / tokens_per_s
-        for swarm in options.swarms:
-            plans, what = plans_of(swarm, step_s), f"swarm {swarm} {options.device}"
-            curves[swarm] = [curve_of(run, seed, what, lambda trial, of=plans: trial.swarm(of)) for seed in seeds]
+        for swarm, steps in itertools.product(options.swarms, options.upload_steps or [None]):
+            name = swarm if steps is None else f"{swarm}, uploads of {steps:g} steps"
+            line = LINE if steps is None else replace(LINE, upload_s=steps * step_s)
+            train = partial(Trial.swarm, plans=plans_of(swarm, step_s), line=line)
+            curves[name] = [curve_of(run, seed, f"swarm {name} {options.device}", train) for seed in seeds]
     return {"task": options.task, "by_loss": task.by_loss, "curves": curves}
 
 

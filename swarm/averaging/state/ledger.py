@@ -41,6 +41,7 @@ from swarm.averaging.state.contribution import (
 from swarm.averaging.state.drift import Drift, GradientAccumulator, NoDrift
 from swarm.averaging.state.global_state import GlobalState
 from swarm.codec.quantise import QuantisedVector
+from swarm.config import RunConfig
 from swarm.host.retention import FULL_RETENTION, Retention
 
 P = ParamSpec("P")
@@ -116,10 +117,11 @@ class Ledger:
     def previous(self) -> GlobalState | None:
         return self._applied.before if self._applied else None
 
-    def expected_progress(self, peer_id: str) -> int:
+    def expected_progress(self, run: RunConfig, peer_id: str) -> int:
         """The token count of an adaptive run including uncommitted work, as the peer with this ledger estimates it."""
         state = self.state
-        return state.tokens + int(self.pending_tokens * scaling.progress_per_token(state.contributor_history, peer_id))
+        per_token = scaling.progress_per_token(run, state.contributor_history, peer_id)
+        return state.tokens + int(self.pending_tokens * per_token)
 
     def trained(self, tokens: int, gradients: Mapping[str, torch.Tensor] | None = None) -> None:
         """An inner step is done. A `sync` run gives the `gradients` of the mean loss over `tokens`."""

@@ -104,13 +104,13 @@ def expected_rounds(run: RunConfig) -> float:
 
 def inner_rate(run: RunConfig, swarm_tokens: int, history: ContributorHistory) -> float:
     """`learning_rate`, scaled for the recent contributors if the run is adaptive."""
-    scale = scaling.inner_rate_scale(scaling.last_parallelism(history)) if run.averaging.adaptive else 1.0
+    scale = scaling.inner_rate_scale(run, history) if run.averaging.adaptive else 1.0
     return scale * learning_rate(run, swarm_tokens)
 
 
 def progress_of_commit(run: RunConfig, contributions: Mapping[str, int]) -> Mapping[str, int]:
     """What the tokens of each contribution add to the run's token count."""
-    return scaling.progress_of(contributions) if run.averaging.adaptive else contributions
+    return scaling.progress_of(run, contributions) if run.averaging.adaptive else contributions
 
 
 def learning_rate(run: RunConfig, swarm_tokens: int) -> float:
@@ -129,9 +129,7 @@ def advance(
     run: RunConfig, state: GlobalState, contributions: Mapping[str, int], average: Tensor, decay: Tensor
 ) -> GlobalState:
     """The next version. `contributions`: peer id -> tokens that count; `average`, `decay`: see `apply`."""
-    rate = scaling.outer_rate(
-        scaling.parallelism(contributions.values()), before=scaling.last_parallelism(state.contributor_history)
-    )
+    rate = scaling.outer_rate(run, state.contributor_history, contributions.values())
     if run.is_buffer_fragment(state.fragment):  # the plain mean, since each peer's statistics are a whole estimate
         rate = scaling.parallelism(contributions.values()) / max(1, len(contributions))
     contributions = progress_of_commit(run, contributions)

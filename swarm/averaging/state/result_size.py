@@ -59,7 +59,7 @@ def size_limit(run: RunConfig, state: GlobalState, tokens: Iterable[int]) -> flo
     train = run.train
     rate = train.learning_rate * max(1.0, train.embedding_rate)
     if run.averaging.adaptive:
-        rate *= scaling.inner_rate_scale(scaling.last_parallelism(state.contributor_history))
+        rate *= scaling.inner_rate_scale(run, state.contributor_history)
     steps = max(1.0, max(tokens) / (train.batch_sequences * train.sequence_length))
     return max(RESULT_GROWTH * state.control.result_size, STEP_REACH * rate * math.sqrt(steps))
 

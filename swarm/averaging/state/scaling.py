@@ -10,6 +10,11 @@ the step of one peer, which levels off like the gain of a larger batch (https://
 factor converts tokens into progress. More peers therefore end the run sooner, and make up for their diminishing returns
 with more tokens.
 
+The longer a round is, the more of the error each peer removes by itself, and the later the average arrives, since the
+next round is trained while this one travels. A multiple of the average then overshoots in most directions. So the
+speed-up shrinks towards 1 when one commit advances the run by more than `averaging.full_speed_tokens`, as on slow lines
+and in short runs. Both learning rates and the progress shrink together.
+
 Results that enter the state use only the basic operations of IEEE 754, which give the same bits everywhere (I1).
 The constants were chosen with `scripts/bench.py speed-up`.
 """
@@ -49,44 +54,65 @@ def last_parallelism(history: ContributorHistory) -> float:
 
 
 def speed_up(peers: float) -> float:
-    """Progress of a swarm with parallelism `peers`, as a multiple of the progress of its fastest peer alone."""
+    """Progress of a swarm with parallelism `peers` and short rounds, as a multiple of that of its fastest peer."""
     return (CRITICAL_PEERS + 1) * peers / (CRITICAL_PEERS + peers)
 
 
 def efficiency(peers: float) -> float:
-    """Progress per trained token, at most 1."""
+    """Progress per trained token with short rounds, at most 1."""
     return speed_up(peers) / peers
 
 
-def pending_progress(tokens: Collection[float]) -> float:
+def speed_up_of(run: RunConfig, tokens: Collection[float]) -> float:
+    """The speed-up of a commit whose contributions have these token counts.
+
+    It is the value s at which `last_speed_up` gives s again for a commit that advances the run by s times its largest
+    contribution."""
+    most, length = speed_up(parallelism(tokens)), max(tokens, default=0) / _full_speed_tokens(run)
+    return min(most, max(1.0, (2 * most - 1) / (1 + (most - 1) * length)))
+
+
+def last_speed_up(run: RunConfig, history: ContributorHistory) -> float:
+    """The speed-up of the newest commit. It falls linearly to 1 as its progress grows from `full_speed_tokens` to
+    twice that value."""
+    last = last_contributions(history).values()
+    most, progress = speed_up(parallelism(last)), sum(last) / _full_speed_tokens(run)
+    return min(most, max(1.0, 1 + (most - 1) * (2 - progress)))
+
+
+def _full_speed_tokens(run: RunConfig) -> float:
+    return run.averaging.full_speed_tokens or math.inf
+
+
+def pending_progress(run: RunConfig, tokens: Collection[float]) -> float:
     """What contributions with these token counts would add to the run's token count."""
-    return sum(tokens) * efficiency(parallelism(tokens))
+    return sum(tokens) * (speed_up_of(run, tokens) / parallelism(tokens))
 
 
-def progress_of(tokens: Mapping[str, int]) -> dict[str, int]:
+def progress_of(run: RunConfig, tokens: Mapping[str, int]) -> dict[str, int]:
     """What each contribution to a commit adds to the run's token count, by peer id."""
-    factor = efficiency(parallelism(tokens.values()))
+    factor = speed_up_of(run, tokens.values()) / parallelism(tokens.values())
     return {peer_id: max(1, round(count * factor)) for peer_id, count in tokens.items()}
 
 
-def progress_per_token(history: ContributorHistory, peer_id: str) -> float:
+def progress_per_token(run: RunConfig, history: ContributorHistory, peer_id: str) -> float:
     """Expected progress of the whole swarm for each token that this peer trains, judged by the newest commit."""
     last = last_contributions(history)
     if peer_id not in last:
         return 1.0
-    return sum(last.values()) / last[peer_id] * efficiency(parallelism(last.values()))
+    return max(last.values()) / last[peer_id] * last_speed_up(run, history)
 
 
-def inner_rate_scale(peers: float) -> float:
-    """Factor on the learning rate of inner steps."""
-    return 1 + INNER_SHARE * (speed_up(peers) - 1)
+def inner_rate_scale(run: RunConfig, history: ContributorHistory) -> float:
+    """Factor on the learning rate of the inner steps that follow the newest commit."""
+    return 1 + INNER_SHARE * (last_speed_up(run, history) - 1)
 
 
-def outer_rate(peers: float, *, before: float) -> float:
-    """Learning rate of the outer step for a commit with parallelism `peers`, whose inner steps were scaled for the
-    parallelism `before`. Contributions that were not whitened overshoot sooner, so they get a shorter step."""
-    rate = max(1.0, speed_up(peers) / inner_rate_scale(before))
-    return rate if before >= WHITENING_PARALLELISM else math.sqrt(rate)
+def outer_rate(run: RunConfig, history: ContributorHistory, tokens: Collection[float]) -> float:
+    """Learning rate of the outer step for the commit that follows `history` and has these token counts. Contributions
+    that were not whitened overshoot sooner, so they get a shorter step."""
+    rate = max(1.0, speed_up_of(run, tokens) / inner_rate_scale(run, history))
+    return rate if whitens(history) else math.sqrt(rate)
 
 
 def whitens(history: ContributorHistory) -> bool:
@@ -103,4 +129,4 @@ def is_round_due(run: RunConfig, pending: Collection[float], *, fragment: int, v
         length = max(length, run.train.total_tokens // LONE_ROUNDS)
     if version == 0:
         length = length * (fragment + 1) // run.fragments
-    return max(pending) >= length or 0 < left <= pending_progress(pending)
+    return max(pending) >= length or 0 < left <= pending_progress(run, pending)

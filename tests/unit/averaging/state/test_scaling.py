@@ -41,12 +41,12 @@ def test_a_lone_peer_trains_like_a_plain_loop(run):
     assert policy.max_bits(run) == 8, "memory is planned for it"
 
 
-def test_each_friend_shortens_the_run_by_less_than_the_one_before():
-    progress = [sum(scaling.progress_of(equal(peers, 10**6)).values()) for peers in range(1, 65)]
+def test_each_friend_shortens_the_run_by_less_than_the_one_before(run):
+    progress = [sum(scaling.progress_of(run, equal(peers, 10**6)).values()) for peers in range(1, 65)]
     gains = [later - earlier for earlier, later in zip([0, *progress], progress, strict=False)]
     assert gains == sorted(gains, reverse=True) and gains[-1] > 0
     assert progress[1] >= 1.7e6 and progress[3] >= 3e6 and progress[7] >= 4e6
-    assert sum(scaling.progress_of({"gpu": 3000, "one": 100, "two": 100}).values()) > 3000
+    assert sum(scaling.progress_of(run, {"gpu": 3000, "one": 100, "two": 100}).values()) > 3000
 
 
 @pytest.mark.parametrize("peers", [2, 4, 16])
@@ -61,6 +61,18 @@ def test_the_step_of_a_swarm_grows_as_its_progress_does(run, peers):
     assert sum(second.credit.values()) == second.tokens
 
 
+@pytest.mark.parametrize("tokens, speed_up", [(2000, 40 / 13), (5000, 2.24), (16_000, 1), (50_000, 1)])
+def test_long_rounds_shrink_progress_and_both_rates_together(run, tokens, speed_up):
+    damped = dataclasses.replace(run, format=4, averaging=dataclasses.replace(run.averaging, full_speed_tokens=8000))
+    first = advance(damped, initial_state(0, torch.zeros(4), 0), equal(4, tokens))
+    second = advance(damped, first, equal(4, tokens))
+    inner = scaling.inner_rate_scale(damped, first.contributor_history)
+    outer = float(first.weights[0] - second.weights[0])
+    assert [inner * outer, first.tokens / tokens] == pytest.approx([speed_up] * 2, rel=0.01)
+    assert 1 <= inner <= outer
+    assert scaling.speed_up_of(run, [tokens] * 4) == scaling.speed_up(4), "a run without the key keeps its rules"
+
+
 def test_a_peer_that_is_left_alone_returns_to_plain_steps(run):
     state = initial_state(0, torch.zeros(4), 0)
     for contributions in (equal(8), equal(8)):
@@ -70,13 +82,13 @@ def test_a_peer_that_is_left_alone_returns_to_plain_steps(run):
     assert not is_whitened(run, alone.tokens, alone.contributor_history)
 
 
-def test_a_peer_expects_the_others_to_keep_its_pace():
+def test_a_peer_expects_the_others_to_keep_its_pace(run):
     tokens = {"fast": 4000, "slow": 1000}
-    history = updated_history((), 1, scaling.progress_of(tokens))
+    history = updated_history((), 1, scaling.progress_of(run, tokens))
     for peer_id, count in tokens.items():
-        expected = count * scaling.progress_per_token(history, peer_id)
-        assert expected == pytest.approx(sum(scaling.progress_of(tokens).values()), rel=0.01)
-    assert scaling.progress_per_token(history, "newcomer") == 1
+        expected = count * scaling.progress_per_token(run, history, peer_id)
+        assert expected == pytest.approx(sum(scaling.progress_of(run, tokens).values()), rel=0.01)
+    assert scaling.progress_per_token(run, history, "newcomer") == 1
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,40 @@
+"""Forecasts how much sooner friends with equal machines and connections would end an adaptive run."""
+
+from __future__ import annotations
+
+from swarm.averaging.state import scaling
+from swarm.config import RunConfig
+from swarm.forecast.needs import Costs
+from swarm.forecast.round_time import round_time
+from swarm.forecast.topology import LineTopology, parse_line
+
+LEAST_GAIN = 1.1
+"""A smaller speed-up is within the error of the forecast"""
+
+
+def times_sooner(run: RunConfig, costs: Costs, *, peers: int, tokens_per_s: float, upload_bytes_per_s: float) -> float:
+    """The time of one peer divided by that of `peers` equal peers, including the wait for their last round."""
+    megabits = 8 * upload_bytes_per_s / 1e6
+    lines = LineTopology((parse_line(f"{megabits:f}/{5 * megabits:f}/80ms"),)).first(peers)
+    rounds = [
+        round_time(lines, round_bytes=size, num_values=values, buffers=0)
+        for size, values in zip(costs.round_bytes, costs.round_values, strict=True)
+    ]
+    round_s = max(sum(one.line_s for one in rounds), *(one.total_s for one in rounds))
+    speed_up = scaling.speed_up_of(run, [max(run.averaging.tokens_per_round, round_s * tokens_per_s)] * peers)
+    alone_s = run.train.total_tokens / tokens_per_s
+    return alone_s / (alone_s / speed_up + round_s)
+
+
+def describe_gain(run: RunConfig, costs: Costs, *, tokens_per_s: float, upload_bytes_per_s: float) -> str:
+    """What one friend and three friends would gain, for a person."""
+    two, four = (
+        times_sooner(run, costs, peers=peers, tokens_per_s=tokens_per_s, upload_bytes_per_s=upload_bytes_per_s)
+        for peers in (2, 4)
+    )
+    line = f"at {8 * upload_bytes_per_s / 1e6:.3g} Mbit/s of upload (--expected-upload)"
+    if max(two, four) < LEAST_GAIN:
+        return f"would not end this run sooner {line}: it is too short for the time that a round takes"
+    return (
+        f"with machines like this one, training ends {two:.1f} times sooner with one and {four:.1f} with three, {line}"
+    )
