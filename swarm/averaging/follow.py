@@ -111,14 +111,9 @@ class Follower:
 
     def _is_news(self, fragment: FragmentAverager, peer_id: str, tip: Tip) -> bool:
         """Whether this peer may have to move to this tip, and has not refused it just now."""
-        state, voters, history = fragment.ledger.state, fragment.applier.voters, fragment.applier.history
-        if voters.decides_by_tokens():
-            return tip.digest != state.digest and tip.tokens >= state.tokens
-        is_refused = asyncio.get_running_loop().time() < self._catch_up_state(fragment).refused_until.get(
-            (peer_id, tip.digest), 0.0
-        )
-        is_own = history.includes(tip.version, tip.digest)
-        return not is_refused and (not is_own or voters.is_outvoted_at(history, state, tip))
+        applier, until = fragment.applier, self._catch_up_state(fragment).refused_until.get((peer_id, tip.digest), 0.0)
+        was_refused = asyncio.get_running_loop().time() < until
+        return applier.voters.is_news(applier.history, fragment.ledger.state, tip, was_refused=was_refused)
 
     async def _follow(self, fragment: FragmentAverager, peer_id: str, tip: Tip) -> None:
         try:

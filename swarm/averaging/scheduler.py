@@ -368,7 +368,7 @@ class RoundScheduler:
         voters: list[str] = []
         if (roster := fragment.ledger.state.control.roster) is not None:
             voters = [p for p in roster.peers if p in holders][:most]
-        elif len(holders) > most and not fragment.applier.voters.decides_by_tokens():
+        elif len(holders) > most:
             committee = fragment.applier.voters.committee(fragment.ledger.state, [self._me, *holders])
             voters = [p for p in committee if p != self._me][:most]
         known = [p for p in holders if p not in voters and fragment.applier.knows(p)]

@@ -40,7 +40,7 @@ async def reconcile_with(
     outstanding, recent = applier.ledger.outstanding(), applier.ledger.recent()
     needed = [version for version in {*outstanding.values(), *recent.values()} if version <= tip.version]
     oldest = min(needed, default=tip.version + 1)
-    if not applier.voters.decides_by_tokens():  # who counts is decided at the newest common version
+    if applier.voters.has_votes:  # who counts is decided at the newest common version
         oldest = min(oldest, tip.version - history.KEPT_COMMITS)
     elif applier.ledger.pending_tokens:  # the drift is kept only if the common version is known and recent
         oldest = min(oldest, tip.version - STALE_VERSIONS)
@@ -99,7 +99,7 @@ async def _unattested_signers(
     def is_known(peer_id: str) -> bool:
         return applier.knows(peer_id) or peer_id in context.colleagues
 
-    if applier.voters.decides_by_tokens() or any(map(context.run.trusts, donors)):
+    if not applier.voters.has_votes or any(map(context.run.trusts, donors)):
         return frozenset()
     signers = frozenset(filter(is_known, {peer_id for commit in commits for peer_id in commit.signers}))
     witnesses = [

@@ -114,7 +114,7 @@ class Synchroniser:
             return True
 
         shape = StateShape(applier.fragment, applier.layout.numel, len(applier.ledger.state.buffers))
-        tokens_decide = applier.start_is_valid and applier.voters.decides_by_tokens()
+        tokens_decide = applier.start_is_valid and not applier.voters.has_votes
         better_than = applier.ledger.state if tokens_decide else None
         try:
             found = await self.fetch(shape, better_than=better_than, before=is_preferred, source=source)
@@ -158,7 +158,7 @@ class Synchroniser:
             now = asyncio.get_running_loop().time()
             self._unanswered[applier.fragment] = here, first, now
             is_stranger = not any(applier.history.has_contributor(peer_id) for peer_id in donors)
-            if not is_stranger or applier.voters.decides_by_tokens():
+            if not is_stranger or not applier.voters.has_votes:
                 self._doubted_at[applier.fragment] = now  # a stranger's claim stops no rounds
             raise
 

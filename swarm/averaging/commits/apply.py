@@ -26,7 +26,7 @@ from swarm.averaging.commits.oversized import OversizedResult, check_sizes
 from swarm.averaging.commits.own_share import OwnShare
 from swarm.averaging.commits.result_sources import sources_of_part
 from swarm.averaging.commits.stale_work import DriftAge
-from swarm.averaging.commits.voters import Candidate, Voters
+from swarm.averaging.commits.voters import Candidate, make_voters
 from swarm.averaging.state import finality, outer_step, standing
 from swarm.averaging.state.contribution import KeptShares
 from swarm.averaging.state.control import NO_CHANGES
@@ -83,7 +83,7 @@ class Applier:
         self.roster_before: Roster | None = None
         """under which the commit was made that was applied last"""
         self.max_claimed_tokens = max_claimed_tokens(context.run)
-        self.voters = Voters(context, fragment, is_new_run=ledger.state.version == 0)
+        self.voters = make_voters(context, fragment, is_new_run=ledger.state.version == 0)
         self._context, self._gets_results_pushed, self._on_applied = context, gets_results_pushed, on_applied
         self._decay = outer_step.outer_optimizer(context.run).decay_mask(layout)
         self._prepared: dict[int, tuple[str, asyncio.Task[torch.Tensor]]] = {}
@@ -129,7 +129,7 @@ class Applier:
 
     def is_stranger(self, peer_id: str) -> bool:
         """Whether the run is protected and that peer is not known to have contributed."""
-        return not self.voters.decides_by_tokens() and not self.knows(peer_id)
+        return self.voters.has_votes and not self.knows(peer_id)
 
     def proven(self, peers: list[str]) -> list[str]:
         """Those of `peers` that may reduce parts in the next round of any opener (`standing.proven`)."""
@@ -146,11 +146,7 @@ class Applier:
 
     def has_majority(self, commit: Commit) -> bool:
         """Whether enough recent contributors have signed a commit that leads on from this peer's version."""
-        return not self._is_put_to_vote(commit) or self.voters.accept(self.ledger.state, self._supporters(commit))
-
-    def _is_put_to_vote(self, commit: Commit) -> bool:
-        """In runs that admit peers of the first release every commit that is well signed counts."""
-        return not self.voters.decides_by_tokens()
+        return self.voters.accept(self.ledger.state, self._supporters(commit))
 
     def _supporters(self, commit: Commit) -> set[str]:
         """The signers, and this peer if it contributed through a subgroup."""
@@ -202,9 +198,7 @@ class Applier:
                 state = previous
             elif version != state.version + 1 or base != state.digest:
                 return False
-            elif self._is_put_to_vote(commit) and not self.voters.accept(
-                state, self._supporters(commit) | set(backers)
-            ):
+            elif not self.voters.accept(state, self._supporters(commit) | set(backers)):
                 log.info("fragment %d: version %d has no majority of its contributors", self.fragment, version)
                 return False
             if finality.is_final(self._context.run, state, commit.proposal.amendment) and (

@@ -23,8 +23,8 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass
 
 from swarm.averaging.commits import long_forks
 from swarm.averaging.commits.context import Context
@@ -46,7 +46,9 @@ REFUSAL_S = 10.0
 
 
 class Voters:
-    """Of one fragment, as one peer sees them. Times are those of the event loop."""
+    """Counts the votes on one fragment's commits and histories. Times are those of the event loop."""
+
+    has_votes = True
 
     def __init__(self, context: Context, fragment: int, *, is_new_run: bool) -> None:
         """`is_new_run`: this peer begins with the run's start, so it has missed nothing."""
@@ -83,11 +85,6 @@ class Voters:
 
     def abstains(self) -> bool:
         return self._looked_at < max(self._asleep_until, self._away_until)
-
-    def decides_by_tokens(self) -> bool:
-        """Whether tokens alone decide, as in the first release. All must decide alike, so votes count only in runs that
-        admit no such peer."""
-        return not rules_of(self._context.run).is_protected
 
     def _weights(self, contributions: Mapping[str, int]) -> dict[str, float]:
         """As in `standing.vote_weights`. Before anybody has contributed, those count through whom this peer has joined,
@@ -138,15 +135,15 @@ class Voters:
         """Of two commits that both lead on from `before`, whether the `other` one counts. Without its digest, which
         takes its results to compute: whether it may count."""
         weights = self._weights(recent_contributors(before.contributor_history, before.version))
-        if self.decides_by_tokens():
-            weights, mine, other = {}, replace(mine, signers=()), replace(other, signers=())
         if weights and not weigh(weights, other.signers):
             return False
-        if not other.digest:
-            return _rank(weights, other)[:2] >= _rank(weights, mine)[:2]
-        return _rank(weights, other) > _rank(weights, mine)
+        return _outranks(other, mine, lambda signers: votes_of(weights, signers))
 
     # -- two histories ----------------------------------------------------------------------------------------------
+
+    def is_news(self, own: CommitHistory, state: GlobalState, tip: Tip, *, was_refused: bool) -> bool:
+        """Whether this peer, which is at `state`, may have to move to `tip`. `was_refused`: a moment ago."""
+        return not was_refused and (not own.includes(tip.version, tip.digest) or self.is_outvoted_at(own, state, tip))
 
     def view_of(self, own: CommitHistory, state: GlobalState, other: Manifest, found: Reconciliation) -> ForkView:
         """What this peer, which is at `state`, sees of the history that leads to `other`. `found`: how they are
@@ -176,7 +173,7 @@ class Voters:
             sides=self._sides(own, state, other, found),
             weights=self._weights(voters),
             remembers_voters=bool(voters) or not common,
-            has_votes=not (self.is_newcomer or self.decides_by_tokens() or is_rebuilt),
+            has_votes=self.has_votes and not (self.is_newcomer or is_rebuilt),
             is_invite_only=run.access is not None and run.access.join == "invite",
             is_owner_there=run.access is not None and run.access.owner in there,
             has_older_peers=not rules_of(run).has_final_versions
@@ -277,6 +274,29 @@ class Voters:
         return status.tip(self._fragment) is not None and not status.is_dormant
 
 
+class Format1Voters(Voters):
+    """Peers of format 1 do not vote, and all must decide alike. So in a run that admits them, every correctly signed
+    commit counts, and the history with more tokens wins."""
+
+    has_votes = False
+
+    def committee(self, state: GlobalState, holders: Iterable[str]) -> list[str]:
+        return []
+
+    def accept(self, state: GlobalState, supporters: Collection[str], *, is_half_enough: bool = False) -> bool:
+        return True
+
+    def prefers(self, before: GlobalState, mine: Candidate, other: Candidate) -> bool:
+        return _outranks(other, mine, lambda signers: 0.0)
+
+    def is_news(self, own: CommitHistory, state: GlobalState, tip: Tip, *, was_refused: bool) -> bool:
+        return tip.digest != state.digest and tip.tokens >= state.tokens
+
+
+def make_voters(context: Context, fragment: int, *, is_new_run: bool) -> Voters:
+    return (Voters if rules_of(context.run).is_protected else Format1Voters)(context, fragment, is_new_run=is_new_run)
+
+
 @dataclass(frozen=True)
 class Candidate:
     """A commit, and who has signed it."""
@@ -286,6 +306,6 @@ class Candidate:
     digest: str
 
 
-def _rank(weights: Mapping[str, float], candidate: Candidate) -> tuple[float, int, int]:
-    """More votes count first, then more tokens, then the lower digest."""
-    return votes_of(weights, candidate.signers), candidate.tokens, -int(candidate.digest or "0", 16)
+def _outranks(other: Candidate, mine: Candidate, votes: Callable[[Collection[str]], float]) -> bool:
+    """More votes count first, then more tokens, then the lower digest. An empty digest is the lowest."""
+    return (votes(other.signers), other.tokens, mine.digest) > (votes(mine.signers), mine.tokens, other.digest)

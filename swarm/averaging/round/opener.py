@@ -136,7 +136,7 @@ class Opener:
         self.at_other_version, failed = replies.at_other_version, replies.failed
         silent = replies.silent & set(self._context.directory.alive())
         is_half_silent = len(silent) >= len(set(proposal.members) - silent)
-        if replies.busy or (is_half_silent and self._applier.voters.decides_by_tokens()):
+        if replies.busy or (is_half_silent and not self._applier.voters.has_votes):
             return None, set()  # half of the live peers do not answer: they may be in a round of their own
         contributors = contributors_of(replies.tokens)
         if _tokens(contributors) < self._at_least:

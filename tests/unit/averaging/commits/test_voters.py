@@ -14,7 +14,7 @@ from swarm.averaging.commits.amendments import KnownAmendments
 from swarm.averaging.commits.fork_choice import choose
 from swarm.averaging.commits.history import CommitHistory, Reconciliation
 from swarm.averaging.commits.long_forks import Sides, yields
-from swarm.averaging.commits.voters import ABSTAIN_S, ASLEEP_S, REFUSAL_S, Candidate, Voters
+from swarm.averaging.commits.voters import ABSTAIN_S, ASLEEP_S, REFUSAL_S, Candidate, Voters, make_voters
 from swarm.averaging.state.contributor_history import Entry
 from swarm.averaging.state.global_state import GlobalState, Manifest
 from swarm.averaging.state.standing import vote_weights
@@ -70,7 +70,7 @@ def voters(
         reputation=SimpleNamespace(is_caught=caught.__contains__),
         amendments=KnownAmendments(run_of(lowest_format)),
     )
-    made = Voters(context, 0, is_new_run=is_new_run)
+    made = make_voters(context, 0, is_new_run=is_new_run)
     made.is_newcomer = False
     made.poll(0.0)
     return made
@@ -172,7 +172,7 @@ def test_in_a_run_that_admits_the_first_release_tokens_alone_decide() -> None:
     here = voters({ANN: status(formats=(1, 1)), BOB: status()}, lowest_format=1)
     more, fewer = (Tip(version=9, digest=THERE, tokens=tokens) for tokens in (1001, 999))
     mine = state(me=100, ann=100)
-    assert here.decides_by_tokens()
+    assert not here.has_votes
     assert prefers_history(here, CommitHistory(), mine, more, Reconciliation())
     assert not prefers_history(here, CommitHistory(), mine, fewer, Reconciliation())
 
