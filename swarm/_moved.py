@@ -64,6 +64,8 @@ _MOVED = {  # (old package, new package): modules
     ("train.life", "participant.text"): "shared_text text_exchange text_found text_origin text_watch",
 }
 _RENAMED = {
+    "averaging.commits.oversized": "averaging.commits.result_fetcher",
+    "averaging.commits.result_sources": "averaging.commits.result_fetcher",
     "averaging.reduce.pace": "averaging.reduce.trust",
     "averaging.round.patience": "averaging.round.deadlines",
     "averaging.state.course": "averaging.state.control",

@@ -331,7 +331,7 @@ class Averager:
     def _on_status(self, peer_id: str, status: Status) -> None:
         if not self.is_serving:
             return
-        if status.caught and any(fragment.applier.knows(peer_id) for fragment in self._fragments.values()):
+        if status.caught and any(peer_id in fragment.applier.known for fragment in self._fragments.values()):
             self.context.reputation.on_accused(peer_id, status.caught)  # strangers could cost all peers many checks
         self._scheduler.on_status(peer_id, status)
         if asyncio.get_running_loop().time() - self._refreshed_at >= TOKENS_REFRESH_S:

@@ -11,6 +11,7 @@ import logging
 from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
 
+from swarm.averaging.catch_up.replay import replay_commits
 from swarm.averaging.catch_up.state_sync import Synchroniser
 from swarm.averaging.commits.context import Context
 from swarm.averaging.fragment import FragmentAverager
@@ -64,7 +65,7 @@ class Follower:
         """Handle the tip in another peer's status."""
         if not fragment.lifecycle.takes_part or not self._is_news(fragment, peer_id, tip):
             return
-        following, is_known = self._catch_up_state(fragment).following, fragment.applier.knows(peer_id)
+        following, is_known = self._catch_up_state(fragment).following, peer_id in fragment.applier.known
         if is_known not in following:
             following.add(is_known)
             task = self._context.spawn(self._follow(fragment, peer_id, tip))
@@ -142,7 +143,7 @@ class Follower:
         clock, pursuit = asyncio.get_running_loop().time, self._catch_up_state(fragment)
         began = clock()
         try:
-            return await fragment.applier.catch_up(peer_id)
+            return await replay_commits(fragment.applier, peer_id)
         except PeerRefused:
             here, (digest, at) = fragment.ledger.state.digest, pursuit.catch_up_refused
             if digest == here and at < began:
@@ -153,7 +154,7 @@ class Follower:
     async def _download_state(self, fragment: FragmentAverager, peer_id: str) -> bool:
         """Download a peer's state if its history is preferred to this one."""
         before, downloading = fragment.ledger.state, self._catch_up_state(fragment).downloading
-        is_known = fragment.applier.knows(peer_id)
+        is_known = peer_id in fragment.applier.known
         if is_known not in downloading:
             downloading.add(is_known)
             try:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from swarm.averaging.catch_up.download import Donor
+from swarm.averaging.catch_up.replay import replay_commits
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import CommitHistory
 from swarm.averaging.commits.messages import Commit, Invitation, RoundProposal
@@ -145,7 +146,9 @@ class RequestHandlers:
             await directory.exchange_status(opener)
         if fragment.ledger.state.version < proposal.version - 1:
             with contextlib.suppress(asyncio.TimeoutError, NetworkError):
-                await asyncio.wait_for(fragment.applier.catch_up(link.peer_id), min(CATCH_UP_S, proposal.push_s / 2))
+                await asyncio.wait_for(
+                    replay_commits(fragment.applier, link.peer_id), min(CATCH_UP_S, proposal.push_s / 2)
+                )
         state = fragment.ledger.state
         before = proposal.version - 1
         if state.version > before or (state.version == before and state.digest != proposal.base):

@@ -212,7 +212,9 @@ class RoundScheduler:
         order = admission.opener_order(fragment.ledger.state, leaders)
         if fragment.ledger.state.control.roster is not None:
             return order
-        return sorted(order, key=lambda peer_id: not fragment.applier.may_lead(peer_id))  # stable: by rank among each
+        return sorted(
+            order, key=lambda peer_id: not fragment.applier.known.may_lead(peer_id)
+        )  # stable: by rank among each
 
     def _discard_surplus(self, fragment: FragmentAverager) -> None:
         """A final fragment is still trained until the others are final too. Its working weights return to the global
@@ -255,7 +257,9 @@ class RoundScheduler:
             if is_crowd:
                 schedule.due_since = None  # the round may fail before the next tick
             directory, unlinked = self._context.directory, self._context.unlinked
-            able = fragment.applier.proven([p for p in leaders if directory.maddrs(p) and unlinked.may_reduce(p, now)])
+            able = fragment.applier.known.proven(
+                [p for p in leaders if directory.maddrs(p) and unlinked.may_reduce(p, now)]
+            )
             reducers = [p for p in leaders if p == self._me or p in able]
             self._context.spawn(self._open(fragment, [*holders, *others], reducers, at_least))
 
@@ -266,7 +270,7 @@ class RoundScheduler:
         return fragment.ledger.state.control.is_rolled_back_by(self._context.amendments.newest) and any(
             (tip := status.tip(fragment.index)) is not None
             and not applier.history.includes(tip.version, tip.digest)
-            and (applier.knows(peer_id) or self._context.run.trusts(peer_id))
+            and (peer_id in applier.known or self._context.run.trusts(peer_id))
             for peer_id, status in self._context.directory.alive().items()
         )
 
@@ -371,7 +375,7 @@ class RoundScheduler:
         elif len(holders) > most:
             committee = fragment.applier.voters.committee(fragment.ledger.state, [self._me, *holders])
             voters = [p for p in committee if p != self._me][:most]
-        known = [p for p in holders if p not in voters and fragment.applier.knows(p)]
+        known = [p for p in holders if p not in voters and p in fragment.applier.known]
         others = [p for p in holders if p not in voters and p not in known]
         first = [p for p in holders if self._schedule(fragment).progress.any_leaving([p])]
         chosen = voters + policy.select_members(

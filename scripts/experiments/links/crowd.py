@@ -20,6 +20,7 @@ from typing import Any
 import torch
 from benches import table as tables
 
+from swarm.averaging.catch_up.replay import replay_commits
 from swarm.averaging.state import policy
 from swarm.averaging.state.layout import fragment_layout
 from swarm.config import AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
@@ -168,7 +169,7 @@ class Crowd:
 
     async def _follow(self, peer: Peer, ahead: str) -> None:
         try:
-            await peer.averager._fragments[0].applier.catch_up(ahead)
+            await replay_commits(peer.averager._fragments[0].applier, ahead)
         except NetworkError:
             pass  # the next heartbeat brings it up again
 

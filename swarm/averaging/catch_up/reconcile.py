@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from swarm.averaging.catch_up.replay import fetch_commits_leading_to
 from swarm.averaging.catch_up.tips import MAX_TIP_QUERIES, peers_with_tip
 from swarm.averaging.commits import history
 from swarm.averaging.commits.apply import Applier
@@ -97,7 +98,7 @@ async def _unattested_signers(
     If all of them are gone, the word of one known peer is enough."""
 
     def is_known(peer_id: str) -> bool:
-        return applier.knows(peer_id) or peer_id in context.colleagues
+        return peer_id in applier.known or peer_id in context.colleagues
 
     if not applier.voters.has_votes or any(map(context.run.trusts, donors)):
         return frozenset()
@@ -133,7 +134,7 @@ async def _leading_to(
     silent: list[str] = []
     for peer_id in dict.fromkeys([*donors, *others]):
         try:
-            found = await applier.fetch_commits_leading_to(tip, peer_id)
+            found = await fetch_commits_leading_to(applier, tip, peer_id)
             if found:
                 return found
         except (PeerRefused, BadMessage):

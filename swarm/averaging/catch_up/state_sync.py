@@ -233,7 +233,7 @@ class Synchroniser:
         return {
             peer_id: tip
             for peer_id, tip in tips.items()
-            if peer_id in self._context.trusted or any(applier.knows(peer_id) for applier in appliers)
+            if peer_id in self._context.trusted or any(peer_id in applier.known for applier in appliers)
         }
 
     def _depends_on_strangers(self, index: int, tips: dict[str, Tip]) -> bool:

@@ -117,11 +117,17 @@ class Context:
         self.tasks.add(work)
         work.add_done_callback(done)
 
-    async def ask(self, peer_id: str, method: str, header: dict[str, Any], *, deadline_s: float) -> dict[str, Any]:
-        """Ask another peer; returns the header of its answer. Raises PeerGone or PeerRefused."""
+    async def call(
+        self, peer_id: str, method: str, header: dict[str, Any], *, deadline_s: float, max_answer: int = 0
+    ) -> tuple[dict[str, Any], bytes]:
+        """Ask another peer; returns the header and body of its answer. Raises PeerGone or PeerRefused."""
         maddrs = self.directory.maddrs(peer_id)
-        answer, _ = await self.endpoint.call(peer_id, method, header, deadline_s=deadline_s, maddrs=maddrs)
-        return answer
+        return await self.endpoint.call(
+            peer_id, method, header, deadline_s=deadline_s, max_answer=max_answer, maddrs=maddrs
+        )
+
+    async def ask(self, peer_id: str, method: str, header: dict[str, Any], *, deadline_s: float) -> dict[str, Any]:
+        return (await self.call(peer_id, method, header, deadline_s=deadline_s))[0]
 
     async def notify(self, peer_id: str, method: str, header: dict[str, Any], body: bytes, deadline_s: float) -> None:
         """Send to another peer without an answer; returns once the body is on its way. Raises PeerGone."""

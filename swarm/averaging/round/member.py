@@ -136,7 +136,11 @@ class Member:
             return "only holders of the fragment open its rounds"
         if self._context.reputation.is_caught(proposal.opener):
             return "its work has failed verification"
-        if not self._applier.may_lead(proposal.opener) and not proposal.party_of and self._has_known_leaders(statuses):
+        if (
+            not self._applier.known.may_lead(proposal.opener)
+            and not proposal.party_of
+            and self._has_known_leaders(statuses)
+        ):
             return "a known contributor will open it"
         if admission.has_too_many_guests(self._context, self._applier.ledger.state, proposal):
             return "too many of its members have no seat"
@@ -144,7 +148,9 @@ class Member:
             proposal.opener, version=proposal.version, limit_s=self._patience_s(proposal), now=now
         ):
             return "its last round did not finish"
-        allowed = proposal.members if proposal.party_of else [proposal.opener, *self._applier.proven(proposal.members)]
+        allowed = (
+            proposal.members if proposal.party_of else [proposal.opener, *self._applier.known.proven(proposal.members)]
+        )
         blocks: Counter[str] = Counter()
         for part in proposal.parts:
             blocks[proposal.reducer_of(part)] += part.end - part.start
@@ -166,7 +172,7 @@ class Member:
             if status.tip(self._fragment) is not None and not status.leaving and not status.is_dormant
         }
         leaders = policy.reachable_by_all(reaches, others_outbound=directory.heard_of_outbound())
-        return any(self._applier.may_lead(p) and not self._context.reputation.is_caught(p) for p in leaders)
+        return any(self._applier.known.may_lead(p) and not self._context.reputation.is_caught(p) for p in leaders)
 
     def _patience_s(self, proposal: RoundProposal) -> float:
         """How long this peer stays in one opener's rounds of a version, including retries. It uses this peer's own
@@ -407,7 +413,7 @@ class Member:
         if type(index) is not int or not 0 <= index < len(proposal.parts) or not isinstance(raw, list):
             raise BadMessage("a result for an unknown part")
         part = proposal.parts[index]
-        if proposal.reducer_of(part) != sender or len(data) > self._applier.part_bytes(proposal, part):
+        if proposal.reducer_of(part) != sender or len(data) > self._applier.results.part_bytes(proposal, part):
             raise BadMessage("a result for another reducer's part, or one that is too long")
         if len(raw) > len(proposal.members):
             raise BadMessage("a result of too many contributors")
@@ -425,7 +431,7 @@ class Member:
             return
         data = self._context.results.get(result.hash)
         if data is not None and self._is_current(proposal.id):
-            self._applier.prepare(proposal, part, data, result.hash)
+            self._applier.results.prepare(proposal, part, data, result.hash)
         self._on_result(proposal, part, contributors, result)
 
     def on_commit(self, commit: Commit) -> None:

@@ -13,7 +13,7 @@ import logging
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit, Contributor, Part, RoundProposal, make_commit
-from swarm.averaging.commits.oversized import OversizedResult
+from swarm.averaging.commits.result_fetcher import OversizedResult
 from swarm.averaging.round.admission import seating_for
 from swarm.averaging.round.deadlines import RoundDeadlines
 from swarm.averaging.round.invitations import Invitations
@@ -48,7 +48,7 @@ class Opener:
             compress.usual_bytes(fine, self._layout.num_blocks - fine, context.run.averaging.bits)
         )
         self.invitations = Invitations(
-            context, self.deadlines, max_tokens=applier.max_claimed_tokens, is_stranger=applier.is_stranger
+            context, self.deadlines, max_tokens=applier.max_claimed_tokens, is_stranger=applier.known.is_stranger
         )
         self.result_collector = ResultCollector(context, member.reducer)
         self._attempting: tuple[str, asyncio.Task[tuple[Commit | None, set[str]]]] | None = None

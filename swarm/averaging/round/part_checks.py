@@ -201,7 +201,7 @@ class PartChecker:
         work = _Work({}, {}, {}, None, None)
         for number, (member, tokens) in enumerate(contributors):
             peer_id, data_hash = proposal.members[member], worksheet.contributions[number]
-            header, data = await ask(number, size=self._applier.part_bytes(proposal, part), data_hash=data_hash)
+            header, data = await ask(number, size=self._applier.results.part_bytes(proposal, part), data_hash=data_hash)
             peers, signature = header.get("peers"), header.get("signature")
             if type(peers) is not int or not is_signed_push(
                 proposal.id, index, peer_id, tokens=tokens, peers=peers, data_hash=data_hash, signature=signature

@@ -71,7 +71,7 @@ class SubgroupLeader:
         bits = policy.round_bits(context.run, 0, crowded=True)
         deadlines = RoundDeadlines(compress.usual_bytes(fine, layout.num_blocks - fine, bits))
         self.invitations = Invitations(
-            context, deadlines, max_tokens=applier.max_claimed_tokens, is_stranger=applier.is_stranger
+            context, deadlines, max_tokens=applier.max_claimed_tokens, is_stranger=applier.known.is_stranger
         )
         self.result_collector = ResultCollector(context, reducer)
         self._subgroup: RoundProposal | None = None

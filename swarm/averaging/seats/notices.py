@@ -121,7 +121,7 @@ class RosterWatch:
         has = max(has, self.applier.ledger.state.version - 1)
         newer = [p for p, status in statuses.items() if status.notices[self.fragment : self.fragment + 1] > [has]]
         self._shunned = {peer_id: until for peer_id, until in self._shunned.items() if until > now}
-        sources = [p for p in newer if p not in self._shunned and (self.view is not None or self.applier.knows(p))]
+        sources = [p for p in newer if p not in self._shunned and (self.view is not None or p in self.applier.known)]
         if not sources:
             return
         chance, self._ask_at = self._context.chance, math.inf

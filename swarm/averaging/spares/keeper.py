@@ -22,6 +22,7 @@ from dataclasses import replace
 from typing import TypeVar
 
 from swarm.averaging.catch_up.download import StateShape
+from swarm.averaging.catch_up.replay import replay_commits
 from swarm.averaging.catch_up.state_sync import Synchroniser
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
@@ -172,14 +173,14 @@ class SpareKeeper:
         if state is None:
             return None
         ledger = Ledger(state, NoDrift(), self._quiet.retention)
-        applier = Applier(self._quiet, fragment=index, layout=self._layouts[index], ledger=ledger)
-        applier.history = self.copies.history(index).copy()
+        history = self.copies.history(index).copy()
+        applier = Applier(self._quiet, fragment=index, layout=self._layouts[index], ledger=ledger, history=history)
         for source in self._ranked(index, ahead)[:SOURCES]:
             try:
                 before = None
                 while ledger.state is not before:
                     before = ledger.state
-                    await applier.catch_up(source)
+                    await replay_commits(applier, source)
             except NetworkError as error:
                 log.info("spare copy of fragment %d, commits of %s: %s", index, source[-6:], error)
         return (ledger.state, applier.history) if ledger.state is not state else None

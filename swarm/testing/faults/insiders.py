@@ -95,5 +95,5 @@ def check_guards(peer: Peer, insiders: Iterable[Insider]) -> None:
         if has_vote and not applier.voters.abstains() and liars[CRUMBS]:
             if applier.voters.accept(state, liars[CRUMBS]):
                 raise Broken(f"{name} takes keys that train next to nothing for a majority at version {state.version}")
-            if applier.proven(sorted(liars[CRUMBS])):
+            if applier.known.proven(sorted(liars[CRUMBS])):
                 raise Broken(f"{name} lets a key that trains next to nothing reduce at version {state.version}")

@@ -7,6 +7,7 @@ import asyncio
 
 import pytest
 
+from swarm.averaging.catch_up.replay import replay_commits
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.outer_step import OuterStep
 from swarm.testing.simulated_swarm import Peer
@@ -93,14 +94,14 @@ def test_who_catches_up_commit_by_commit_decides_as_those_who_were_there(tell: T
     async def scenario(peers: list[Peer]) -> None:
         await alone(peers[0], 1)
         for peer in peers[1:3]:
-            assert await peer.averager._fragments[0].applier.catch_up(peers[0].id)
+            assert await replay_commits(peer.averager._fragments[0].applier, peers[0].id)
         assert await open_round(peers[:3]) is not None
         await asyncio.sleep(1)
         for peer in peers[:3]:
             learn(peer, 0.05, 100)
         assert await open_round(peers[:3]) is not None
         await asyncio.sleep(1)
-        assert await peers[3].averager._fragments[0].applier.catch_up(peers[1].id)
+        assert await replay_commits(peers[3].averager._fragments[0].applier, peers[1].id)
         assert agree(peers)
 
     tell(scenario)

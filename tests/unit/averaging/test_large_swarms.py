@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from swarm.averaging.catch_up.replay import replay_commits
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.state import policy
 from swarm.averaging.state.contributor_history import updated_history
@@ -48,7 +49,7 @@ def test_recent_contributors_leave_a_place_for_others(make_run, monkeypatch) -> 
         opener, *known, newcomer = peers = make_swarm(make_run(), count=6, values=4160)
         exchange_statuses(peers)
         applier = opener.averager._fragments[0].applier
-        monkeypatch.setattr(applier, "knows", lambda peer_id: peer_id != newcomer.id)
+        monkeypatch.setattr(type(applier.known), "__contains__", lambda known, peer_id: peer_id != newcomer.id)
         monkeypatch.setattr(applier.voters, "committee", lambda state, holders: [opener.id, known[0].id])
         assert len(invited_by(opener)) == 3 and newcomer.id in invited_by(opener)
 
@@ -92,7 +93,7 @@ async def one_round(peers: list[Peer]) -> Commit | None:
     await asyncio.sleep(3)
     for peer in peers:
         if peer.tip != opener.tip:
-            await peer.averager._fragments[0].applier.catch_up(opener.id)
+            await replay_commits(peer.averager._fragments[0].applier, opener.id)
     beating.cancel()
     return commit
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from swarm.averaging.catch_up.replay import replay_commits
 from swarm.averaging.commits.history import COMMITS_AT_ONCE
 from swarm.averaging.progress import FORGET_HOLDER_S, HolderProgress
 from swarm.averaging.state.ledger import MIN_SET_ASIDE
@@ -35,7 +36,7 @@ def test_its_own_failed_proposals_do_not_displace_a_committed_contribution(tell:
             stay_in_touch(peers)
             assert await opener_of(late).open([peers[0].id], [late.id]) is None
             await asyncio.sleep(1)
-        assert await fragment.applier.catch_up(peers[0].id)
+        assert await replay_commits(fragment.applier, peers[0].id)
         assert late.averager.pending() == [0]
 
     tell(scenario)

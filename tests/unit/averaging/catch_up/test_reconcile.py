@@ -10,6 +10,7 @@ from unittest import mock
 import pytest
 
 from swarm.averaging.catch_up.reconcile import ABSENT_RETRY_S, UNANSWERED_RETRY_S, _may_hold, reconcile_with
+from swarm.averaging.catch_up.replay import fetch_commits
 from swarm.averaging.catch_up.state_sync import SWITCHING_S
 from swarm.averaging.commits.history import Reconciliation
 from swarm.averaging.fragment import FragmentAverager
@@ -194,7 +195,7 @@ def test_commits_that_nobody_signed_are_no_answer(tell: Tell) -> None:
         assert len(found.lost) == 2 and all(commit.signature != "00" * 64 for commit in found.commits), "the other told"
         only_downloaded(many[1])
         with pytest.raises(BadMessage, match="did not sign"):
-            await held(few[0]).applier.fetch_commits(many[0].id, {"since": 0})
+            await fetch_commits(held(few[0]).applier, many[0].id, {"since": 0})
         assert (await fates(few[1], many[0], many)).common is None
 
     tell(scenario)

@@ -13,6 +13,7 @@ import pytest
 import torch
 
 from swarm.averaging.catch_up.download import Donor
+from swarm.averaging.catch_up.replay import replay_commits
 from swarm.averaging.catch_up.state_sync import Synchroniser
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
@@ -343,7 +344,7 @@ def test_who_was_away_follows_the_commits(peers: list[Peer]) -> None:
         for _ in range(6):
             a.train(10)
             await consider(commit_of([a, b], [a]), a, b)
-        assert await late.applier.catch_up(b.id)
+        assert await replay_commits(late.applier, b.id)
         assert late.tip == a.tip and late.ledger.pending_tokens == 25
         assert torch.allclose(late.drift(), late.learnt, atol=1e-5)
 
@@ -381,7 +382,7 @@ def test_the_loser_of_a_fork_moves_over_and_loses_nothing(peers: list[Peer], was
         for _ in range(3):
             a.train(100)
             await consider(commit_of([a, b], [a]), a, b, peers[2])
-        assert not await lone.applier.catch_up(a.id), "no commits lead from here to there"
+        assert not await replay_commits(lone.applier, a.id), "no commits lead from here to there"
         await synchroniser(lone).download(lone.applier)
         assert lone.tip == a.tip == b.tip
         absorbed = 30 if was_in_the_other else 0
@@ -449,7 +450,7 @@ def test_a_parted_swarm_comes_together_and_loses_no_token(peers: list[Peer], alo
         for peer in right:
             assert peer.ledger.pending_tokens == 0
             peer.train(3)
-            assert not await peer.applier.catch_up(left[0].id)
+            assert not await replay_commits(peer.applier, left[0].id)
             await synchroniser(peer).download(peer.applier)
             assert peer.tip == left[0].tip
             assert peer.ledger.pending_tokens == 5 * alone + 3

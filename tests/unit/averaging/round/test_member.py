@@ -463,7 +463,7 @@ def test_a_result_is_kept_decoded_and_told(play: Callable[[Scenario], None]) -> 
             (index, ((proposal.members.index(world.ids[0]), 100),)) for index in (0, 1)
         ]
         await asyncio.sleep(0)
-        values = [await world.applier._prepared[index][1] for index in (0, 1)]
+        values = [await world.applier.results._prepared[index][1] for index in (0, 1)]
         assert torch.allclose(torch.cat(values), torch.full((world.layout.numel,), 0.5), atol=1e-3)
 
     play(scenario)
@@ -478,8 +478,8 @@ def test_a_newer_result_of_a_part_takes_the_place_of_the_older(play: Callable[[S
         for value in (0.5, 0.25, 0.125):
             header, data = world.result(proposal, 0, value=value)
             world.member.receive_result(header, data, sender=world.ids[1])
-        assert list(world.applier._prepared) == [0]
-        assert torch.allclose(await world.applier._prepared[0][1], torch.tensor(0.125), atol=1e-3)
+        assert list(world.applier.results._prepared) == [0]
+        assert torch.allclose(await world.applier.results._prepared[0][1], torch.tensor(0.125), atol=1e-3)
 
     play(scenario)
 
@@ -493,7 +493,7 @@ def test_results_of_rounds_that_it_is_not_in_are_not_decoded(play: Callable[[Sce
         await world.member.take_part(proposal)
         await world.member.take_part(world.proposal(nonce=1))
         world.member.receive_result(header, data, sender=world.ids[1])
-        assert len(world.results) == 1 and not world.applier._prepared
+        assert len(world.results) == 1 and not world.applier.results._prepared
 
     play(scenario)
 
@@ -523,7 +523,7 @@ def test_a_result_that_is_none_changes_nothing(play: Callable[[Scenario], None])
             world.member.receive_result(header, data, sender=world.ids[2])
         with pytest.raises(BadMessage, match="too long"):
             world.member.receive_result(header, data + bytes(999), sender=world.ids[1])
-        assert not world.results and not world.applier._prepared
+        assert not world.results and not world.applier.results._prepared
         world.member.receive_result(header, data, sender=world.ids[1])
         assert len(world.results) == 1
 

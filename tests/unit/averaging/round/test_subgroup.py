@@ -14,8 +14,9 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from swarm.averaging.catch_up.replay import replay_commits
 from swarm.averaging.commits.messages import Commit, RoundProposal
-from swarm.averaging.commits.result_sources import sources_of_part
+from swarm.averaging.commits.result_fetcher import sources_of_part
 from swarm.averaging.state import policy
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.config import RunConfig
@@ -275,7 +276,7 @@ def test_more_than_parties_have_room_for_take_turns(
             turns.update(commit.contributions.keys())
             for peer in peers:
                 if peer.id not in commit.contributions:
-                    await peer.averager._fragments[0].applier.catch_up(peers[0].id)
+                    await replay_commits(peer.averager._fragments[0].applier, peers[0].id)
             await level(peers)
             for peer in peers:
                 learn(peer, 0.01, 100)

@@ -1,0 +1,37 @@
+"""Which peers have a record as contributors to a fragment, and what that allows them in its rounds."""
+
+from __future__ import annotations
+
+from swarm.averaging.commits.context import Context
+from swarm.averaging.commits.history import CommitHistory
+from swarm.averaging.commits.voters import Voters
+from swarm.averaging.state import standing
+from swarm.averaging.state.ledger import Ledger
+
+
+class KnownPeers:
+    def __init__(self, context: Context, ledger: Ledger, history: CommitHistory, voters: Voters) -> None:
+        self._context, self._ledger, self._history, self._voters = context, ledger, history, voters
+
+    def __contains__(self, peer_id: str) -> bool:
+        """Whether that peer is a known contributor to this peer's state, or one through which this peer joined."""
+        named = any(entry.peer_id == peer_id for entry in self._ledger.state.contributor_history)
+        named = named or peer_id in self._voters.newest_committee
+        return named or self._history.has_contributor(peer_id) or peer_id in self._context.trusted
+
+    def is_stranger(self, peer_id: str) -> bool:
+        """Whether the run is protected and that peer is not known to have contributed."""
+        return self._voters.has_votes and peer_id not in self
+
+    def proven(self, peers: list[str]) -> list[str]:
+        """Those of `peers` that may reduce parts in the next round of any opener (`standing.proven`)."""
+        if (roster := self._ledger.state.control.roster) is not None:
+            committee = set(roster.committee)
+            return [peer_id for peer_id in peers if peer_id in committee]
+        return standing.proven(self._context.run, self._ledger.state, peers)
+
+    def may_lead(self, peer_id: str) -> bool:
+        """Whether that peer may open a round even if known contributors are available."""
+        if (roster := self._ledger.state.control.roster) is not None:
+            return peer_id in roster.committee
+        return not self.is_stranger(peer_id) and (peer_id in self._context.trusted or bool(self.proven([peer_id])))
