@@ -83,8 +83,8 @@ class Follower:
 
     def is_busy(self, fragment: FragmentAverager) -> bool:
         """Whether this peer is catching up with another one."""
-        pursuit = self._catch_up_state(fragment)
-        return bool(pursuit.following or pursuit.downloading)
+        record = self._catch_up_state(fragment)
+        return bool(record.following or record.downloading)
 
     def is_excluded(self, fragment: FragmentAverager, peer_id: str) -> bool:
         """Whether that peer recently claimed another version and could not provide it."""
@@ -92,15 +92,12 @@ class Follower:
         return exclusion is not None and asyncio.get_running_loop().time() <= exclusion.until
 
     def _exclude(self, fragment: FragmentAverager, peer_id: str) -> None:
-        pursuit, here, now = (
-            self._catch_up_state(fragment),
-            fragment.ledger.state.digest,
-            asyncio.get_running_loop().time(),
-        )
-        pursuit.excluded = {key: old for key, old in pursuit.excluded.items() if now < old.until + MAX_DISTRUST_S}
-        last = pursuit.excluded.get(peer_id)
+        record, here = self._catch_up_state(fragment), fragment.ledger.state.digest
+        now = asyncio.get_running_loop().time()
+        record.excluded = {key: old for key, old in record.excluded.items() if now < old.until + MAX_DISTRUST_S}
+        last = record.excluded.get(peer_id)
         times = min(last.times + 1, 16) if last is not None and last.digest == here else 0
-        pursuit.excluded[peer_id] = _Exclusion(here, times, now + min(DISTRUST_S * 2**times, MAX_DISTRUST_S))
+        record.excluded[peer_id] = _Exclusion(here, times, now + min(DISTRUST_S * 2**times, MAX_DISTRUST_S))
 
     def is_switching_history(self, fragment: FragmentAverager) -> bool:
         """Whether this peer is moving to a history that outranks its own. It then opens no rounds, since they would
@@ -133,22 +130,22 @@ class Follower:
             log.info("fragment %d: cannot follow %s yet: %s", fragment.index, peer_id[-6:], error)
 
     def _refuse(self, fragment: FragmentAverager, peer_id: str, tip: Tip) -> None:
-        pursuit, now = self._catch_up_state(fragment), asyncio.get_running_loop().time()
-        pursuit.refused_until = {key: until for key, until in pursuit.refused_until.items() if until > now}
-        pursuit.refused_until[peer_id, tip.digest] = now + REFUSED_S
+        record, now = self._catch_up_state(fragment), asyncio.get_running_loop().time()
+        record.refused_until = {key: until for key, until in record.refused_until.items() if until > now}
+        record.refused_until[peer_id, tip.digest] = now + REFUSED_S
 
     async def _catch_up(self, fragment: FragmentAverager, peer_id: str) -> bool:
         """Follow a peer by its commits. Returns False if a download is needed. Peers keep many more commits than
         results: for a large model, only the results of a few rounds."""
-        clock, pursuit = asyncio.get_running_loop().time, self._catch_up_state(fragment)
+        clock, record = asyncio.get_running_loop().time, self._catch_up_state(fragment)
         began = clock()
         try:
             return await replay_commits(fragment.applier, peer_id)
         except PeerRefused:
-            here, (digest, at) = fragment.ledger.state.digest, pursuit.catch_up_refused
+            here, (digest, at) = fragment.ledger.state.digest, record.catch_up_refused
             if digest == here and at < began:
                 return False
-            pursuit.catch_up_refused = here, clock()  # it may work the next time
+            record.catch_up_refused = here, clock()  # it may work the next time
             raise
 
     async def _download_state(self, fragment: FragmentAverager, peer_id: str) -> bool:

@@ -190,12 +190,8 @@ class Synchroniser:
                 return None
             wanted = DownloadTarget(shape.fragment, manifest.digest, shape.numel, shape.num_buffers)
             try:
-                return await download(
-                    self._context.endpoint,
-                    wanted,
-                    donors,
-                    maddrs=self._context.directory.maddrs,
-                ), donors
+                state = await download(self._context.endpoint, wanted, donors, maddrs=self._context.directory.maddrs)
+                return state, donors
             except StateError as error:  # the swarm replaced this version during the download: take a newer one
                 log.info("download of fragment %d: %s", shape.fragment, error)
                 problem = error

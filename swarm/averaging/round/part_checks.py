@@ -169,14 +169,9 @@ class PartChecker:
         reducer, num_blocks = proposal.reducer_of(part), part.end - part.start
 
         async def ask(item: str | int, *, size: int = 0, data_hash: str = "") -> Answer:
-            header, data = await self._context.endpoint.call(
-                reducer,
-                "work",
-                {"fragment": proposal.fragment, "worksheet": result.worksheet, "item": item},
-                deadline_s=ANSWER_S + size / SLOWEST_BYTES_PER_S,
-                max_answer=size,
-                maddrs=self._context.directory.maddrs(reducer),
-            )
+            asked = {"fragment": proposal.fragment, "worksheet": result.worksheet, "item": item}
+            deadline_s = ANSWER_S + size / SLOWEST_BYTES_PER_S
+            header, data = await self._context.call(reducer, "work", asked, deadline_s=deadline_s, max_answer=size)
             if data_hash and hashlib.sha256(data).hexdigest() != data_hash:
                 raise WrongWork(f"it shows another {item} than it listed")
             return header, data

@@ -183,13 +183,9 @@ class RosterWatch:
 
         async def ask(peer_id: str) -> RosterNotice | None:
             try:
-                _, body = await self._context.endpoint.call(
-                    peer_id,
-                    "roster_notice",
-                    {"fragment": self.fragment},
-                    deadline_s=NOTICE_S,
-                    max_answer=MAX_ROSTER_NOTICE_BYTES,
-                    maddrs=self._context.directory.maddrs(peer_id),
+                header, size = {"fragment": self.fragment}, MAX_ROSTER_NOTICE_BYTES
+                _, body = await self._context.call(
+                    peer_id, "roster_notice", header, deadline_s=NOTICE_S, max_answer=size
                 )
                 notice = RosterNotice.decode(body)
                 notice.check(self._context.run, self.fragment)
