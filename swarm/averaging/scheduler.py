@@ -74,6 +74,7 @@ class RoundScheduler:
         self._context, self._fragments, self._follower, self._is_leaving = context, fragments, follower, is_leaving
         self._standby = standby
         self._lockstep = context.run.averaging.method.is_lockstep
+        self._is_due = self._is_step_due if self._lockstep else self._is_round_due
         self._schedules: WeakKeyDictionary[FragmentAverager, _Schedule] = WeakKeyDictionary()
 
     async def tick_forever(self) -> None:
@@ -120,8 +121,7 @@ class RoundScheduler:
     def trained_tokens(self, fragment: FragmentAverager, statuses: Mapping[str, Status]) -> int:
         """Tokens in the commits of a fragment, and by estimate in the drifts of its holders."""
         state, progress = fragment.ledger.state, self._schedule(fragment).progress
-        others = progress.pending(progress.peers_at(state.digest, statuses), now=asyncio.get_running_loop().time())
-        pending = [fragment.ledger.pending_tokens, *others.values()]
+        pending = self._pending(fragment, progress.peers_at(state.digest, statuses), asyncio.get_running_loop().time())
         run = self._context.run
         return state.tokens + int(scaling.pending_progress(run, pending) if run.averaging.adaptive else sum(pending))
 
@@ -304,47 +304,43 @@ class RoundScheduler:
             for other in self._fragments.values()
         )
 
-    def _is_due(self, fragment: FragmentAverager, holders: list[str], now: float) -> int | None:
-        """Returns None if no round is due, and otherwise the minimum number of tokens for the round. A round with fewer
-        is aborted, since a step of a `sync` run needs its whole batch."""
-        averaging, schedule = self._context.run.averaging, self._schedule(fragment)
-        amendment = None if self._lockstep else self._context.amendments.next_for(fragment.ledger.state)
-        if fragment.ledger.state.control.is_rolled_back_by(amendment):
+    def _is_round_due(self, fragment: FragmentAverager, holders: list[str], now: float) -> int | None:
+        """The minimum number of tokens for the round that is due, or None. In a `local` run any number will do."""
+        state, run = fragment.ledger.state, fragment.applier.run
+        amendment = self._context.amendments.next_for(state)
+        if state.control.is_rolled_back_by(amendment):
             return 0  # even without tokens, since diverged weights yield none
-        mine = fragment.ledger.pending_tokens
-        others = schedule.progress.pending(holders, now=now)
-        total = mine + sum(others.values())
-        if total <= 0:
+        pending = self._pending(fragment, holders, now)
+        if sum(pending) <= 0:
             return None
-        if self._lockstep and self._all_are_whole() and mine > 0 and all(tokens > 0 for tokens in others.values()):
+        if amendment or self._cannot_wait(fragment, holders, now):
             return 0
-        state = fragment.ledger.state
-        target = policy.target_tokens(
-            fragment.applier.run,
-            fragment=fragment.index,
-            version=state.version,
-            tokens=state.tokens,
-            staggered=not self._lockstep,
-        )
-        overdue = now - schedule.last_commit_at >= averaging.max_round_s
-        i_leave = self._is_ending(fragment) and mine > 0
-        if overdue or amendment or i_leave or schedule.progress.any_leaving(holders):
-            return 0
-        if averaging.adaptive:
-            return (
-                0
-                if scaling.is_round_due(
-                    fragment.applier.run,
-                    [mine, *others.values()],
-                    fragment=fragment.index,
-                    version=state.version,
-                    tokens=state.tokens,
-                )
-                else None
-            )
-        if total < target:
+        place = {"fragment": fragment.index, "version": state.version, "tokens": state.tokens}
+        if run.averaging.adaptive:
+            return 0 if scaling.is_round_due(run, pending, **place) else None
+        return 0 if sum(pending) >= policy.target_tokens(run, **place, staggered=True) else None
+
+    def _is_step_due(self, fragment: FragmentAverager, holders: list[str], now: float) -> int | None:
+        """The same in a `sync` run, whose step needs its whole batch: a round with fewer tokens is aborted."""
+        state, pending = fragment.ledger.state, self._pending(fragment, holders, now)
+        if sum(pending) <= 0:
             return None
-        return target if self._lockstep and not self._all_are_whole() else 0
+        if (self._all_are_whole() and min(pending) > 0) or self._cannot_wait(fragment, holders, now):
+            return 0
+        place = {"fragment": fragment.index, "version": state.version, "tokens": state.tokens}
+        target = policy.target_tokens(fragment.applier.run, **place, staggered=False)
+        return None if sum(pending) < target else 0 if self._all_are_whole() else target
+
+    def _pending(self, fragment: FragmentAverager, holders: list[str], now: float) -> list[float]:
+        """The uncommitted tokens of this peer, and by estimate of each other holder."""
+        return [fragment.ledger.pending_tokens, *self._schedule(fragment).progress.pending(holders, now=now).values()]
+
+    def _cannot_wait(self, fragment: FragmentAverager, holders: list[str], now: float) -> bool:
+        """Whether the round is overdue, or a peer with tokens is leaving."""
+        schedule = self._schedule(fragment)
+        is_overdue = now - schedule.last_commit_at >= self._context.run.averaging.max_round_s
+        i_leave = self._is_ending(fragment) and fragment.ledger.pending_tokens > 0
+        return is_overdue or i_leave or schedule.progress.any_leaving(holders)
 
     def _is_ending(self, fragment: FragmentAverager) -> bool:
         """Whether this peer has stopped training the fragment."""
