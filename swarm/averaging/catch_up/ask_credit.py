@@ -8,11 +8,10 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 
 from swarm.averaging.catch_up.tips import ASK_S
+from swarm.averaging.commits.network import Directory, Messenger
 from swarm.averaging.state import credit
 from swarm.averaging.state.credit import Credit
 from swarm.errors import NetworkError, PeerGone
-from swarm.network.discovery.peer_directory import PeerDirectory
-from swarm.network.transport.endpoint import Endpoint
 
 WITNESSES = 3
 """peers that are asked for the same table, so that one of them alone cannot change it"""
@@ -20,7 +19,7 @@ ASK_AGAIN_S = 30.0
 
 
 async def ask_credit(
-    endpoint: Endpoint,
+    endpoint: Messenger,
     fragment: int,
     peers: Sequence[str],
     maddrs: Callable[[str], list[str]],
@@ -57,7 +56,7 @@ async def ask_credit(
 class SwarmCredit:
     """Who has trained how much of the whole model, for a peer that holds a part of it or nothing."""
 
-    def __init__(self, endpoint: Endpoint, directory: PeerDirectory, num_fragments: int) -> None:
+    def __init__(self, endpoint: Messenger, directory: Directory, num_fragments: int) -> None:
         self._endpoint, self._directory, self._num_fragments = endpoint, directory, num_fragments
         self._asked: dict[int, Credit] = {}
         self._refreshed_at = float("-inf")

@@ -19,13 +19,13 @@ from typing import Any
 import torch
 
 from swarm.averaging.catch_up.ask_credit import ask_credit
+from swarm.averaging.commits.network import Messenger
 from swarm.averaging.state import contributor_history
 from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.averaging.state.control import NO_CONTROL, ControlState
 from swarm.averaging.state.credit import Credit, agreed_credit
 from swarm.averaging.state.global_state import HASH_BYTES, GlobalState, Manifest, chunk_length, digest_of, num_chunks
 from swarm.errors import BadMessage, NetworkError, PeerRefused, StateError
-from swarm.network.transport.endpoint import Endpoint
 from swarm.network.wire import records
 from swarm.network.wire.records import MAX_TOKENS
 
@@ -138,7 +138,7 @@ class _Transfer:
 
 
 async def download(
-    endpoint: Endpoint,
+    endpoint: Messenger,
     wanted: DownloadTarget,
     donors: list[str],
     *,
@@ -183,7 +183,7 @@ async def download(
 
 
 async def newest_manifest(
-    endpoint: Endpoint,
+    endpoint: Messenger,
     fragment: int,
     donor: str,
     *,
@@ -203,7 +203,7 @@ async def newest_manifest(
 
 
 async def _manifest(
-    endpoint: Endpoint, wanted: DownloadTarget, donors: list[str], maddrs: Callable[[str], list[str]]
+    endpoint: Messenger, wanted: DownloadTarget, donors: list[str], maddrs: Callable[[str], list[str]]
 ) -> tuple[_Transfer, list[str]]:
     """The transfer as it begins, with the manifest of the first donor that has the right one, and the donors from that
     one on. Raises StateError."""
@@ -253,7 +253,7 @@ def _check_manifest(
 
 
 async def _fetch_from(
-    endpoint: Endpoint,
+    endpoint: Messenger,
     transfer: _Transfer,
     donor: str,
     maddrs: Callable[[str], list[str]],

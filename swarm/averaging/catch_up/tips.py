@@ -16,9 +16,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 
+from swarm.averaging.commits.network import Directory, Messenger
 from swarm.errors import NetworkError
-from swarm.network.discovery.peer_directory import PeerDirectory
-from swarm.network.transport.endpoint import Endpoint
 from swarm.network.wire.records import Status, Tip
 
 ATTEST_S = 10.0
@@ -44,8 +43,8 @@ def rank_tips(tips: Iterable[Tip]) -> list[Tip]:
 
 
 async def choose_tip(
-    endpoint: Endpoint,
-    directory: PeerDirectory,
+    endpoint: Messenger,
+    directory: Directory,
     ask_holders: Callable[[], Awaitable[Mapping[str, Tip | None]]],
     *,
     fragment: int,
@@ -80,7 +79,7 @@ async def choose_tip(
 
 
 async def peers_with_tip(
-    endpoint: Endpoint, directory: PeerDirectory, peers: Iterable[str], *, fragment: int, tip: Tip, keep: bool = False
+    endpoint: Messenger, directory: Directory, peers: Iterable[str], *, fragment: int, tip: Tip, keep: bool = False
 ) -> list[str]:
     """Which of these peers have the tip in their history. The first `MAX_TIP_QUERIES` peers are asked, and one that
     does not answer does not count. `keep`: asks them to keep this version, since it is about to be downloaded."""

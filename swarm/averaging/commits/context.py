@@ -13,6 +13,7 @@ from typing import Any, Protocol, TypeVar
 from swarm.averaging.commits.amendments import KnownAmendments
 from swarm.averaging.commits.colleagues import Colleagues
 from swarm.averaging.commits.history import ResultStore
+from swarm.averaging.commits.network import Directory, Messenger
 from swarm.averaging.commits.stale_work import DiscardReport
 from swarm.averaging.state.roster import Roster
 from swarm.averaging.state.unlinked import UnlinkedReducers
@@ -20,8 +21,6 @@ from swarm.config import RunConfig
 from swarm.events import Event
 from swarm.host.retention import FULL_RETENTION, Retention
 from swarm.network.access.reputation import Reputation
-from swarm.network.discovery.peer_directory import PeerDirectory
-from swarm.network.transport.endpoint import Endpoint
 from swarm.network.wire.keys import Keypair
 
 T = TypeVar("T")
@@ -47,8 +46,8 @@ class AtBoundary(Protocol):
 class Context:
     run: RunConfig
     keypair: Keypair
-    endpoint: Endpoint
-    directory: PeerDirectory
+    endpoint: Messenger
+    directory: Directory
     at_boundary: AtBoundary
     emit: Callable[[Event], None]
     retention: Retention = FULL_RETENTION

@@ -7,7 +7,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -160,8 +160,8 @@ class Peer(Endpoint):
         context = Context(
             around.run,
             self.key,
-            self,  # type: ignore[arg-type]
-            self,  # type: ignore[arg-type]
+            self,
+            self,
             self.at_boundary,
             self.events.append,
             retention=keep,
@@ -404,6 +404,15 @@ class Peer(Endpoint):
 
     def add_contact(self, peer_id: str, maddrs: list[str], reach: str = "") -> None:
         self.disk.known |= {peer_id} - {self.id}
+
+    def observed_maddr(self, peer_id: str) -> str | None:
+        return None
+
+    def estimated_peers(self) -> int:
+        return len(self.alive()) + 1
+
+    def keep_linked(self, peer_ids: Collection[str] | None) -> None:
+        """A small swarm keeps all links."""
 
     def heard_of_outbound(self) -> bool:
         return False
