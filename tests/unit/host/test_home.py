@@ -7,6 +7,7 @@ import resource
 import stat
 import subprocess
 import sys
+import tempfile
 import threading
 from pathlib import Path
 
@@ -139,14 +140,10 @@ except HomeError as error:
 
 
 @pytest.mark.parametrize("below", ["", "home"])
-def test_a_home_that_cannot_be_written_is_explained(tmp_path, below):
-    folder = tmp_path / "closed"
-    folder.mkdir()
-    for path in (folder, *folder.parents):  # the other user must get there, and stop there
-        if path.stat().st_uid == os.geteuid() and path != Path("/"):
-            path.chmod(0o555 if path == folder else path.stat().st_mode | 0o011)
-    done = in_another_process(CANNOT_BE_WRITTEN, folder / below)
-    folder.chmod(0o755)
+def test_a_home_that_cannot_be_written_is_explained(below):
+    with tempfile.TemporaryDirectory(dir="/tmp") as folder:  # the other user cannot enter the parents of tmp_path
+        os.chmod(folder, 0o555)
+        done = in_another_process(CANNOT_BE_WRITTEN, Path(folder, below))
     if "No module named" in done.stderr:
         pytest.skip("the user without rights may not read this installation")
     assert done.returncode == 1, done.stderr
@@ -344,6 +341,7 @@ def test_a_folder_is_not_replaced_by_a_file(tmp_path):
 
 FULL_DISK = """
 import sys
+import tempfile
 from pathlib import Path
 from swarm.errors import HomeError
 from swarm.host.home import Home, atomic_write
