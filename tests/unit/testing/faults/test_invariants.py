@@ -49,7 +49,7 @@ def test_a_step_that_is_not_the_same_everywhere(monkeypatch: pytest.MonkeyPatch)
     step = Applier._step
 
     def off(self: Applier, state: GlobalState, commit: Commit, average: torch.Tensor, *more: Any) -> GlobalState:
-        average[0] += 1e-6 if self._context.keypair.peer_id == commit.proposal.opener else 0.0
+        average[0] += 1e-6 if self.context.keypair.peer_id == commit.proposal.opener else 0.0
         return step(self, state, commit, average, *more)
 
     monkeypatch.setattr(Applier, "_step", off)
