@@ -215,7 +215,7 @@ class Scenario:
         self.network.cut(side)
 
     def heal(self, side: set[str]) -> None:
-        self.checker.say(None, "the line is mended")
+        self.checker.say(None, "the connection is restored")
         self.network.heal(side)
 
     def crash(self, fault: Crash, peer: Peer) -> None:
