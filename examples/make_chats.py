@@ -1,4 +1,4 @@
-"""Prints 200 short chats as JSON Lines, for docs/getting-started.md."""
+"""Prints chats.jsonl, the 200 short chats that README and docs/getting-started.md train on."""
 
 import json
 

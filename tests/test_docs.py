@@ -49,6 +49,8 @@ def parser_of(words):
         assert (ROOT / words[0]).exists(), f"there is no {words[0]}"
         assert (ROOT / words[0]).is_dir() or os.access(ROOT / words[0], os.X_OK), f"{words[0]} cannot be executed"
         name, arguments = Path(words[0]).stem, words[1:]
+        if name in ("start", "join"):  # these install swarm, and then run its command of the same name
+            return parser_of(["swarm", name, *arguments]) if arguments else None
         if not arguments:
             return None
         if name in ("monitor", "export", "quickstart", "local_swarm"):  # ways in to the package's own
@@ -103,12 +105,19 @@ def test_the_readme_links_to_every_page():
 
 
 def test_the_commands_of_the_readme_are_those_of_the_tutorial():
-    """Which a test runs as they are written."""
+    """tests/swarm/test_getting_started.py runs those as they are written."""
 
     def lines(page):
         return {line for kind in ("sh", "bash") for text in blocks(kind, [page]) for line in text.splitlines()}
 
-    assert lines(README) and lines(README) <= lines(ROOT / "docs" / "getting-started.md")
+    commands = {line.replace("scripts/start", "swarm start") for line in lines(README)}
+    assert commands - lines(ROOT / "docs" / "getting-started.md") == {"scripts/test", ". .venv/bin/activate"}
+
+
+def test_the_first_screen_of_the_readme_starts_a_fine_tune_and_runs_the_tests():
+    first_screen = "\n".join(TEXTS[README].splitlines()[:40])
+    start, test = (shlex.split(text) for _, text in BLOCK.findall(first_screen)[:2])
+    assert start[0] == "scripts/start" and (ROOT / start[2]).is_file() and test == ["scripts/test"]
 
 
 def test_the_api_page_shows_the_example_that_is_tested():

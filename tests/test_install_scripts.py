@@ -1,4 +1,4 @@
-"""scripts/install and scripts/setup on mocked machines. Nothing is downloaded: uv, curl and pip are mocks."""
+"""The scripts that install swarm, on mocked machines. Nothing is downloaded: uv, curl and pip are mocks."""
 
 import os
 import shutil
@@ -141,3 +141,14 @@ def test_setup_chooses_the_build_again_if_the_installed_version_is_not_allowed(m
     *torch, rest = machine.calls
     assert rest.endswith("-e . bitsandbytes")
     assert [call.rpartition("/")[2] for call in torch] == ([] if is_kept else ["rocm7.2"])
+
+
+@pytest.mark.parametrize("command", ["start", "join"])
+@pytest.mark.parametrize("prefix, package", [([], "."), (["all"], ".[all]")])
+def test_start_and_join_install_once_and_run_in_the_callers_folder(machine, command, prefix, package):
+    machine.program("python", 'echo "$PWD: $*" >> "$HOME/calls"', folder="venv/bin")
+    for _ in range(2):
+        assert machine.run(command, *prefix, "--name", "ada").returncode == 0
+    *_, install, first, second = machine.calls
+    assert install.endswith(f"install -e {package}")
+    assert first == second == f"{machine.home}: -m swarm {command} --name ada"

@@ -59,11 +59,10 @@ class Shell:
 
 
 def test_the_tutorial_runs_as_written(folder):
-    install, make_data, check, start, invite, status, export, chat, runs = "".join(BLOCKS).splitlines()
+    install, check, start, invite, status, export, chat, runs = "".join(BLOCKS).splitlines()
     assert install.startswith("scripts/setup") and "`--home ada`" in PAGE
     (folder / "examples").symlink_to(ROOT / "examples")
     shell = Shell(folder)
-    shell.run(make_data)
     assert "What comes after" in shell.run(check)
 
     with shell.peer(start, "starter") as starter_prints:
