@@ -224,11 +224,15 @@ class RunConfig:
         """Whether a fragment has statistics that forward passes estimate, instead of weights that steps move."""
         return self.loop is not None and self.loop.buffer_fragment == index
 
+    @property
+    def is_private(self) -> bool:
+        """Whether peers need an invitation."""
+        return self.access is not None and self.access.join == "invite"
+
     def trusts(self, peer_id: str) -> bool:
         """Whether that peer's contributions count in full even if they differ from the others'. From format 3 on this
         holds for the owner, and for all peers of a run that needs an invitation."""
-        access = self.access
-        return self.format >= 3 and access is not None and (access.join == "invite" or access.owner == peer_id)
+        return self.format >= 3 and self.access is not None and (self.is_private or self.access.owner == peer_id)
 
     @property
     def is_mixture(self) -> bool:

@@ -59,14 +59,15 @@ def test_the_first_commands_resume_through_any_known_peer(tmp_path, access, caps
         ada_id = ada.participant.network.peer_id
         wait_until(lambda: ada_id in owner.participant.contributors()[0], timeout_s=WAIT_S, what="Ada's first round")
         wait_until(lambda: ada_id in owner.participant.contributors()[1], timeout_s=WAIT_S, what="Ada's name")
-        bob_id = bob.participant.network.peer_id  # the owner knows only peers that have contributed to its state
-        wait_until(lambda: bob_id in owner.participant.contributors()[0], timeout_s=WAIT_S, what="Bob's first round")
+        if access == "open":  # there, a peer that has never contributed to the owner's state is a stranger
+            bob_id = bob.participant.network.peer_id
+            wait_until(lambda: bob_id in owner.participant.contributors()[0], timeout_s=WAIT_S, what="Bob's round")
         assert not warnings(ada, "alone")
         stopped(owner)
         stopped(ada)
 
         ada = started(make(tmp_path / "ada", **line))
-        assert bob_id in ada.participant.network.directory.alive()
+        assert bob.participant.network.peer_id in ada.participant.network.directory.alive()
         assert not warnings(ada, "alone")
         stopped(ada)
         bob.participant.trainer.stop()

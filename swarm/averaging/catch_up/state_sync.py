@@ -56,6 +56,8 @@ class Synchroniser:
         """`appliers`: one for each fragment that this peer holds at the time of the call; `own_copy(fragment, tokens)`:
         the spare copy on this peer's own disk, if it has more tokens than that."""
         self._context, self._appliers, self._own_copy = context, appliers, own_copy
+        self._has_strangers = rules_of(context.run).is_protected and not context.run.is_private
+        """False if every peer is believed: in format 1, and where all were invited"""
         self.departures = Departures(context, appliers)
         self.attested_by_one = False
         """a state was taken that only one peer attests, because there was no other to ask"""
@@ -213,7 +215,7 @@ class Synchroniser:
         """The tips to choose from: those of peers in this one's join command, and of peers that have contributed to
         what it holds. A newcomer that knows no holder takes a tip that half of them have reached: the largest claim may
         be false. With a history of its own, or if it began the run, this peer believes no strangers."""
-        if not rules_of(self._context.run).is_protected:
+        if not self._has_strangers:
             return tips
         if not self._depends_on_strangers(index, tips):
             return self._known_tips(tips)
@@ -244,7 +246,7 @@ class Synchroniser:
         if self._listens_until is None:
             self._listens_until = clock() + ATTEST_S
         while (
-            rules_of(self._context.run).is_protected
+            self._has_strangers
             and clock() < self._listens_until
             and self._depends_on_strangers(index, self.tips(index))
         ):

@@ -122,14 +122,15 @@ class Voters:
             committee = self.committee(state, known)
             others = {peer_id: abstains for peer_id, abstains in others.items() if peer_id in committee}
         for_it = weigh(weights, supporters)
+        against = weigh(weights, [peer_id for peer_id, abstains in others.items() if not abstains])
         if for_it:
-            against = weigh(weights, [peer_id for peer_id, abstains in others.items() if not abstains])
             return for_it > against or (is_half_enough and for_it == against)
-        if weigh(weights, others):
-            return False  # it comes from strangers, while some that have trained are here
-        if self._me in others:
-            others[self._me] = self._looked_at < self._asleep_until  # who begins a run alone has missed nothing
-        return len(set(supporters)) > sum(not abstains for abstains in others.values())
+        if not self._context.run.is_private:  # invited peers may have trained on while all voters were away
+            if weigh(weights, others):
+                return False  # it comes from strangers, while some that have trained are here
+            if self._me in others:
+                others[self._me] = self._looked_at < self._asleep_until  # who begins a run alone has missed nothing
+        return not against and len(set(supporters)) > sum(not abstains for abstains in others.values())
 
     def prefers(self, before: GlobalState, mine: Candidate, other: Candidate) -> bool:
         """Of two commits that both lead on from `before`, whether the `other` one counts. Without its digest, which
@@ -174,7 +175,7 @@ class Voters:
             weights=self._weights(voters),
             remembers_voters=bool(voters) or not common,
             has_votes=self.has_votes and not (self.is_newcomer or is_rebuilt),
-            is_invite_only=run.access is not None and run.access.join == "invite",
+            is_invite_only=run.is_private,
             is_owner_there=run.access is not None and run.access.owner in there,
             has_older_peers=not rules_of(run).has_final_versions
             and not all(rules_of_format(status.formats[1]).has_final_versions for status in holders.values()),
@@ -241,13 +242,13 @@ class Voters:
                 if (at := holders[peer_id].tip(self._fragment)) and at.version > tip.version
             }
         abstaining = {peer_id for peer_id, status in holders.items() if self._fragment in status.abstains}
-        run, access = self._context.run, self._context.run.access
+        run = self._context.run
         trained = long_forks.trained_with(run, state, found.commits, self._me).union(self._context.colleagues)
         sides = long_forks.Sides(
             here=here | {self._me},
             there=there,
             worked_here={entry.peer_id for entry in state.contributor_history if entry.version > common},
-            known=there if access and access.join == "invite" else there & {*trained, *self._context.trusted},
+            known=there if run.is_private else there & {*trained, *self._context.trusted},
             abstaining=abstaining | ({self._me} if self.abstains() else set()),
         )
         idle = long_forks.idle_keys(run, state, found, {*sides.here, *sides.worked_here, *there} - {self._me})

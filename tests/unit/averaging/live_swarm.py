@@ -39,7 +39,7 @@ class LiveSwarm:
                 }
             ),
         )
-        network = Network(loop, dice, loss=0.0, twice=0.0, delay_s=0.05)
+        network = self.network = Network(loop, dice, loss=0.0, twice=0.0, delay_s=0.05)
         starts = (replace(STARTS[0], buffers=()),)
         self._around = Environment(loop, network, self.run, LAYOUTS[:1], starts, dice, lambda peer: None)
         self.peers = []
