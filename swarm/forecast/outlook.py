@@ -30,7 +30,7 @@ from swarm.train.holding.planner import HoldingPlan
 
 STREAM_SHARE = 0.75
 """Share of a line's rate that streaming microbatches reach: 0.70 and 0.79 were measured on home-100
-(scripts/experiments/README.md, models in parts)."""
+(scripts/experiments/README.md, pipeline stages)."""
 MAX_ROUND_SHARE = 0.5
 """The largest share of a line that rounds take while microbatches need it too: TCP divides it between both."""
 KWH_JOULES = 3.6e6

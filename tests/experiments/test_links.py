@@ -158,7 +158,7 @@ def test_the_plan_foretells_each_round_from_the_labs_own_lines() -> None:
     assert rounds.lines_of(far, far.names[:3]).lines == eight.lines[:3] and len(eight.pairs) == 28
     alone, shared = (rounds.foretold(home, home.names[:2], run, cores=cores) for cores in (1.0, 0.5))
     assert rounds.bound(home, home.names[:2], rounds.encoded_bytes(run)) < alone < shared
-    assert alone == pytest.approx(1.64, rel=0.15), "as scripts/experiments/README.md has it"
+    assert alone == pytest.approx(1.64, rel=0.15)
 
 
 def test_the_table_of_rounds_has_measured_over_foretold() -> None:

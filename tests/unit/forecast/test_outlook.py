@@ -195,7 +195,7 @@ def test_no_swarm_is_faster_than_its_machines_and_all_figures_are_finite(
 
 @pytest.mark.parametrize("measured", [4_114, 4_610])
 def test_the_chain_that_was_measured_on_home_100_is_foretold(measured: int) -> None:
-    """scripts/experiments/README.md, models in parts: four stages, 150 ms for 1,024 tokens, 1,024 hidden values in
+    """scripts/experiments/README.md, pipeline stages: four stages, 150 ms for 1,024 tokens, 1,024 hidden values in
     int8, 13 under way."""
     on, back = (TCP_OVER_PAYLOAD * (1024 * (1 + 2 / 256) + ids) for ids in (2, 0))
     stages = [
