@@ -75,7 +75,8 @@ def _prose(text: str) -> str:
     """A docstring or help text on one line. Its links are relative to docs/, and its source paths are dropped."""
     text = re.sub(r" \([\w/]+\.py\)", "", " ".join(text.split()))
     text = re.sub(r"\]\((?=[\w-]+\.md)", "](../", text)
-    return text[:1].upper() + text[1:] if re.match(r"[a-z]+\b(?![,:|]| \|)", text) else text
+    begins_with_name = re.match(r"(auto|trainer|starting),|llama\.cpp|\w+(:| ?\|)", text)  # such as a list of values
+    return text if begins_with_name else text[:1].upper() + text[1:]
 
 
 def _table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

@@ -60,5 +60,5 @@ def command_module(command: str) -> ModuleType:
 if not TYPE_CHECKING:  # type checkers would accept every attribute
 
     def __getattr__(name: str) -> Any:
-        """In the first release, `swarm.cli` was the module that parses a peer's options."""
+        """In release 025c8e6, `swarm.cli` was the module that parses a peer's options."""
         return moved_attribute(__name__, name)

@@ -1,4 +1,4 @@
-"""swarm invite: print the line with which a friend joins a run that is only for invited people.
+"""swarm invite: print the command with which a friend joins your run.
 
     swarm invite                          for one person, within a week
     swarm invite ada                      the same, with a name for their peer
@@ -7,8 +7,8 @@
     swarm invite --role delegate          for someone who may invite others
     swarm invite ada --wormhole public    a short code to read out
 
-The line is as good as a key: send it only to the person that it is for. Your friend joins through your peer, or through
-another one that is named in the line. Only the person who started the run, and delegates, can invite.
+Anyone who has the command can use it, so send it only to the person that it is for. Your friend joins through your
+peer, or through another one that the command names. Only the run's owner and delegates can invite.
 """
 
 from __future__ import annotations

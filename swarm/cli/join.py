@@ -1,4 +1,4 @@
-"""swarm join: train in a friend's run. Paste the line that they sent you:
+"""swarm join: train in a friend's run. Paste the command that they sent you:
 
     swarm join WORD
     swarm join --initial-peers ADDRESS --ticket TICKET
@@ -85,7 +85,9 @@ def _add_own_options(parser: argparse.ArgumentParser) -> None:
 def make_parser() -> argparse.ArgumentParser:
     parser = verb_parser("join", __doc__, _SHOWN)
     parser.usage = "%(prog)s [INVITATION] [options]"
-    parser.add_argument("invitation", nargs="?", metavar="INVITATION", help="the line you were sent, or an address")
+    parser.add_argument(
+        "invitation", nargs="?", metavar="INVITATION", help="the join command you were sent, or an address"
+    )
     _add_own_options(parser)
     add_follow_options(parser, is_shown=False)
     return parser

@@ -27,7 +27,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     )
     add_checkpoint_options(parser)
     parser.add_argument(
-        "--initial-peers", nargs="+", metavar="MADDR", help="or peers of a live swarm: from a join command"
+        "--initial-peers", nargs="+", metavar="MADDR", help="use a live swarm: its peers, from a join command"
     )
     parser.add_argument("--run-id", metavar="ID", help="which run, if there are several")
     parser.add_argument("--base", metavar="DIR", help=BASE)

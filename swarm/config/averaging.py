@@ -115,10 +115,10 @@ class AveragingConfig:
     0: no limit. Needs format 4"""
     seats: int = 48
     """The most peers that train a fragment at a time, 2 to 48. [Further peers stand by](large-swarms.md) and take
-    turns. For `local` runs of format 3"""
+    turns. For `local` runs from format 3 on"""
     min_round_s: float = 10.0
     """Least time between two rounds of a fragment while peers stand by. Rounds then also take at most half of the time,
-    so slow lines make them rarer"""
+    so slow connections make them rarer"""
 
     @property
     def method(self) -> AveragingMethod:

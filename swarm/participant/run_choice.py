@@ -54,7 +54,7 @@ STARTED_HERE = "started here"
 FROM_PEERS = "swarm"
 """The value of `--base` that downloads the base from other peers"""
 _KINDS_OF_TEXT = {"text": "text", "chat": "chats", "pairs": "preference pairs", "prompts": "prompts"}
-NOT_KNOWN = "whether you started this run yourself is not known (home folders of the first release do not say so)"
+NOT_KNOWN = "whether you started this run yourself is not known (older home folders do not record it)"
 
 
 @dataclass(frozen=True)

@@ -37,7 +37,7 @@ OPTION_HELP: dict[str, dict[str, tuple[str, str]]] = {
             "serve the finished model until the owner has it: yes, no, or auto, which is yes on a terminal",
         ),
         "no_group": ("", "do not announce this run to the members of your group; it is remembered for the run"),
-        "restart": ("", "restart the peer automatically after a crash (not on Windows)"),
+        "restart": ("", "restart the peer automatically after a crash"),
     },
     "a new run from --model and --data": {
         "lora": ("", "train LoRA adapters instead of all weights: less memory and traffic"),

@@ -13,7 +13,7 @@ FIRST_RELEASE, SECOND_RELEASE, THIRD_RELEASE = "025c8e6", "866728e", "39046dd"
 
 @pytest.fixture(scope="session")
 def released(tmp_path_factory):
-    """A folder with the first release. `python -m swarm.peer` started in it is the released one."""
+    """A folder with release 025c8e6. `python -m swarm.peer` started in it is the released one."""
     return checkout(FIRST_RELEASE, tmp_path_factory.mktemp("released"))
 
 

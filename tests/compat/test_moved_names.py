@@ -1,4 +1,4 @@
-"""Functions of the first release give the results that they gave, under the names that they had."""
+"""Functions of release 025c8e6 give the results that they gave, under the names that they had."""
 
 import json
 import signal

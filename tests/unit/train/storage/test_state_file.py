@@ -82,7 +82,7 @@ def test_credit_comes_back_and_the_longest_header_is_not_too_long(tmp_path: Path
     path = tmp_path / "state.safetensors"
     state_file.write_state(path, state)
     assert read(path, state).credit == credit
-    assert state_file.read_tip(path) == (3, tip_of(state)), "peers of the first release read no more of it either"
+    assert state_file.read_tip(path) == (3, tip_of(state)), "peers of release 025c8e6 read no more of it either"
     assert path.stat().st_size <= state_file.file_bytes(NUMEL, 2)
 
 
