@@ -91,7 +91,7 @@ def test_imports_point_to_lower_layers_only():
     assert wrong == []
 
 
-def test_rooms_of_a_package_import_in_their_order_only():
+def test_subpackages_import_in_their_order_only():
     def room_of(part, words):
         return ROOMS[part].index(words[0]) if words[0] in ROOMS[part] else len(ROOMS[part])
 
@@ -153,7 +153,7 @@ def test_the_lowest_layer_uses_the_standard_library_and_yaml_only():
             assert {module.split(".")[0] for module in modules} <= light, name_of(path)
 
 
-def test_no_file_is_longer_than_anybody_wants_to_read():
+def test_no_file_exceeds_the_line_limit():
     ours = [path for folder in ("swarm", "scripts", "tests") for path in (ROOT / folder).rglob("*.py")]
     assert [name_of(path) for path in ours if len(path.read_text().splitlines()) > MAX_LINES] == []
 
@@ -163,7 +163,7 @@ def test_code_is_ascii():
     assert [name_of(path) for path, text in PACKAGE.items() if not text.isascii()] == []
 
 
-def test_every_file_of_the_package_says_what_it_is():
+def test_every_module_has_a_docstring():
     assert [name_of(path) for path, tree in trees().items() if PACKAGE[path] and not ast.get_docstring(tree)] == []
 
 
@@ -180,7 +180,7 @@ def test_the_wheel_carries_every_folder_of_the_package():
         assert settings["options.package_data"][package] == "*.yaml"
 
 
-def test_what_is_imported_is_declared():
+def test_every_imported_library_is_declared():
     settings = configparser.ConfigParser()
     settings.read(ROOT / "setup.cfg")
     extras = settings["options.extras_require"]

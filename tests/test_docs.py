@@ -74,7 +74,7 @@ def test_every_command_parses(command):
             assert end.code == 0, f"{command} is refused"
 
 
-def test_there_are_commands_to_check():
+def test_manual_has_commands_to_check():
     assert len(commands()) > 40 and "scripts/quickstart" in commands()
 
 

@@ -103,7 +103,7 @@ def test_only_supported_systems_get_an_installation(machine, system, is_arm, wor
         ("my copy.whl", "{home}/my%20copy.whl"),
     ],
 )
-def test_it_installs_from_a_git_url_or_a_wheel_and_joins(machine, source, url):
+def test_install_takes_a_git_url_or_a_wheel_and_joins(machine, source, url):
     (machine.home / "my copy.whl").touch()
     assert machine.run("install", "--light", source, "join", "word", "--name", "ada").returncode == 0
     assert machine.calls[0].endswith(f" swarm-train @ {url.format(home=machine.home.as_uri())}")

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.skipif(bool(why_unavailable()), reason=why_unavailable(
     ],
 )
 @pytest.mark.ci
-def test_on_the_stand_in(kind, marks):
+def test_gpu_tests_pass_on_the_stand_in(kind, marks):
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-m", marks, "tests/gpu"],
         cwd=Path(__file__).parent.parent,

@@ -27,7 +27,7 @@ def a_round(version: int, at: float, **more: Any) -> dict[str, Any]:
     return {"version": version, "at": at, "digest": "a", "contributors": 2, "seconds": 1.0, "tokens": 1} | more
 
 
-def test_nothing_is_lost_where_all_adds_up() -> None:
+def test_summary_reports_no_loss_when_tokens_add_up() -> None:
     rounds = [
         [a_round(1, 5.0, contributors=1), a_round(2, 12.0), a_round(3, 20.0, seconds=4.0)],
         [a_round(2, 12.5, seconds=2.0), a_round(3, 20.0)],
@@ -39,7 +39,7 @@ def test_nothing_is_lost_where_all_adds_up() -> None:
     assert found["lost_tokens"] == found["left_behind"] == 0 and found["heads"] == found["truths_of_a_version"] == 1
 
 
-def test_what_is_wrong_is_seen() -> None:
+def test_summary_reports_lost_tokens_and_diverged_peers() -> None:
     peers = [peer(0), peer(1, version=1, digest="b", trained=250)]
     rounds = [[a_round(1, 11.0)], [a_round(1, 11.0, digest="c", contributors=1)]]
     found = many.summary(peers, rounds, since=10.0)
@@ -48,7 +48,7 @@ def test_what_is_wrong_is_seen() -> None:
     assert many.summary(peers, [[], []], since=0.0)["contributors"] is None
 
 
-def test_its_table_has_no_figures_where_there_was_no_round() -> None:
+def test_table_is_blank_without_rounds() -> None:
     found = many.summary([peer(0), peer(1)], [[], []], since=0.0)
     more = {
         "peers": 2,
@@ -62,6 +62,6 @@ def test_its_table_has_no_figures_where_there_was_no_round() -> None:
 
 
 @pytest.mark.parametrize("words", [["--peers", "1"], ["--processes", "0"], ["--round-s", "0"], ["--seconds", "-1"]])
-def test_what_cannot_be_measured_is_refused_at_once(words: list[str], tmp_path: Path, capsys: Any) -> None:
+def test_invalid_options_are_refused(words: list[str], tmp_path: Path, capsys: Any) -> None:
     assert bench.main(["many", *words, "--out", str(tmp_path / "out.json")]) == 2
     assert "--peers must be at least 2" in capsys.readouterr().err

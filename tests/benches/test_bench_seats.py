@@ -19,6 +19,6 @@ def test_a_small_version_has_one_history_and_loses_nothing() -> None:
 
 
 @pytest.mark.parametrize("nonsense", [["--peers", "50"], ["--rounds", "0"], ["--lying", "50"], ["--uplink", "0"]])
-def test_nonsense_is_refused_before_anything_is_played(nonsense: list[str]) -> None:
+def test_invalid_options_are_refused_before_the_simulation(nonsense: list[str]) -> None:
     with pytest.raises(ConfigError, match="at least twice"):
         seats.measure(bench.make_parser().parse_args(["seats", *nonsense]))

@@ -58,7 +58,7 @@ def stage(kind: type[Any], first: int, end: int, *, forward_s: float = 1.0, back
     return made
 
 
-def test_padded_computing_is_real_and_lasts_as_long_as_was_said(clock: Clock) -> None:
+def test_padded_computation_takes_the_requested_time(clock: Clock) -> None:
     texts = microbatches(4, seed=3)
     wanted, losses = in_one_process(NUM, texts)
     first, last = stage(Padded, 0, 1), stage(Padded, 1, 3)
@@ -80,9 +80,7 @@ def test_padded_computing_is_real_and_lasts_as_long_as_was_said(clock: Clock) ->
                 assert torch.allclose(values * tokens, wanted[name], rtol=1e-4, atol=1e-6)
 
 
-def test_computing_that_is_slower_than_was_said_is_not_made_slower_yet(
-    clock: Clock, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_slow_computation_is_not_padded_further(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
     slow = stage(Padded, 0, 1)
     run = emulated.StageCompute._run
 
@@ -96,7 +94,7 @@ def test_computing_that_is_slower_than_was_said_is_not_made_slower_yet(
     assert clock.now_s == 5
 
 
-def test_emulated_computing_passes_on_what_comes_and_keeps_the_books(clock: Clock) -> None:
+def test_emulated_stage_passes_values_on_and_counts_tokens(clock: Clock) -> None:
     first, last = stage(Emulated, 0, 1), stage(Emulated, 1, 3)
     (tokens,) = microbatches(1, seed=1)
     values = first.forward(7, tokens, start=0, end=1, tokens=tokens.numel())
@@ -113,7 +111,7 @@ def test_emulated_computing_passes_on_what_comes_and_keeps_the_books(clock: Cloc
         assert taken == [({}, tokens.numel())] * len(part.fragments)
 
 
-def test_what_turns_took_too_long_is_taken_off_the_next_ones(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_overrun_of_a_turn_is_deducted_from_later_turns(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Emulated, "turns_s", 0.0)
     monkeypatch.setattr(Emulated, "owed_s", 0.0)
     queue = emulated.Calibrated(clock.monotonic)
@@ -138,7 +136,7 @@ def test_what_turns_took_too_long_is_taken_off_the_next_ones(clock: Clock, monke
     assert Emulated.owed_s == pytest.approx(0.25)
 
 
-def test_emulated_computing_forgets(clock: Clock) -> None:
+def test_emulated_stage_drops_forgotten_microbatches(clock: Clock) -> None:
     first = stage(Emulated, 0, 1)
     (tokens,) = microbatches(1, seed=1)
     first.forward(1, tokens, start=0, end=1, tokens=tokens.numel(), keep=False)
@@ -151,7 +149,7 @@ def test_emulated_computing_forgets(clock: Clock) -> None:
     assert first.in_flight == 0 and first.gradients.tokens(0) == 0
 
 
-def test_a_commit_is_told_with_the_fragments_it_was_of(clock: Clock, told: list[dict[str, Any]]) -> None:
+def test_commit_event_names_its_fragments(clock: Clock, told: list[dict[str, Any]]) -> None:
     part = stage(stage_peer.told(Emulated, Times(0.5, 0.5)), 1, 3)
     (tokens,) = microbatches(1, seed=1)
     values = torch.zeros(*tokens.shape, HIDDEN)
@@ -163,7 +161,7 @@ def test_a_commit_is_told_with_the_fragments_it_was_of(clock: Clock, told: list[
     assert part.gradients.tokens(1) == 2 * tokens.numel()
 
 
-def test_an_origin_tells_the_path_and_a_chain_tells_who_was_asked_instead(
+def test_origin_reports_its_path_and_chain_reports_reroutes(
     monkeypatch: pytest.MonkeyPatch, told: list[dict[str, Any]]
 ) -> None:
     monkeypatch.setattr(chains, "MicrobatchHandler", stage_peer.ToldChain)
@@ -186,7 +184,7 @@ def test_an_origin_tells_the_path_and_a_chain_tells_who_was_asked_instead(
     play(story())
 
 
-def test_what_is_put_in_can_be_found_there(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_emulation_patches_the_serving_classes(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("StageCompute", "MicrobatchHandler", "Origin"):
         monkeypatch.setattr(stage_peer.serving, name, None)
     monkeypatch.setattr(stage_peer.transport, "register_handlers", stage_peer.transport.register_handlers)

@@ -47,17 +47,17 @@ def test_a_rate_goes_from_the_first_commit_in_the_window_to_the_last() -> None:
     assert tables.rate(tables.rises([said]), began=3.0, ended=4.5) == tables.Rate(0.0, 1)
 
 
-def test_catching_up_after_a_standstill_is_no_speed():
+def test_speed_excludes_catching_up_after_a_stall():
     commits = [(0.0, 0.0), (25.0, 2000.0), (26.0, 26_000.0), (28.0, 28_000.0), (30.0, 30_000.0)]
     assert 700 < tables.slope(commits, began=3.0, ended=31.0) <= 1000
     assert tables.slope(commits, began=27.0, ended=31.0) == pytest.approx(1000)
 
 
-def test_rises_are_those_of_the_most_advanced_peer() -> None:
+def test_token_counts_follow_the_most_advanced_peer() -> None:
     assert tables.rises([[(1.0, 10.0), (3.0, 30.0)], [(2.0, 20.0), (4.0, 25.0)]]) == [(1, 10), (2, 20), (3, 30)]
 
 
-def test_tokens_at_is_on_the_line_between_two_words() -> None:
+def test_tokens_at_interpolates_between_reports() -> None:
     said = [(1.0, 100.0), (3.0, 300.0)]
     assert [tables.tokens_at(said, at) for at in (0.5, 1.0, 2.0, 3.0, 9.0)] == [0, 0, 200, 300, 300]
 
@@ -67,7 +67,7 @@ def test_the_longest_gap_counts_the_edges() -> None:
     assert tables.longest_gap([], began=0, ended=11) == 11
 
 
-def test_spreads_leave_out_what_is_no_figure_and_what_not_all_have() -> None:
+def test_spreads_skip_non_numeric_and_incomplete_fields() -> None:
     found = tables.spreads([{"a": 1, "b": "x", "c": 2.0}, {"a": 3, "b": "y"}, {"a": 2, "b": "z", "c": 1.0}])
     assert found == {"a": {"median": 2, "min": 1, "max": 3, "values": [1, 3, 2]}}
     assert tables.spreads([]) == {}
@@ -118,14 +118,14 @@ def test_every_benchmark_has_a_help(capsys: Any) -> None:
 # ---- labrun ----
 
 
-def test_a_peer_of_the_product_resumes_without_words_about_the_run() -> None:
+def test_swarm_peer_resumes_without_run_options() -> None:
     first = ["python", "--home", "h", "--new-swarm", "--run", "r.yaml", "--until-tokens", "5"]
     assert labrun.without_run(first) == ["python", "--home", "h", "--until-tokens", "5"]
     later = ["python", "--initial-peers", "/ip4/1", "/ip4/2", "--home", "h"]
     assert labrun.without_run(later) == ["python", "--home", "h"]
 
 
-def test_a_peer_remembers_what_it_said(tmp_path: Path) -> None:
+def test_peer_output_is_recorded(tmp_path: Path) -> None:
     errors = tmp_path / "errors"
     errors.write_text("one\ntwo\n")
     peer = life([(1.0, {"event": "ready"}), progress(2.0, 10, 5), progress(3.0, 20, 15)])

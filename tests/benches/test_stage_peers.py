@@ -76,7 +76,7 @@ def specs(*parts: tuple[int, int]) -> list[StageSpec]:
     return [StageSpec(part, SERVICE_S * (part[1] - part[0])) for part in parts]
 
 
-def test_what_an_origin_says_is_done_is_added_up_once_by_each_peer_of_the_path(tmp_path: Path) -> None:
+def test_completed_microbatch_is_accumulated_once_by_each_peer(tmp_path: Path) -> None:
     with swarm(tmp_path, Stages(specs((0, 1), (1, 3)), emulate=False)) as peers:
         wait_until(lambda: len(peers[0].of("done")) >= 12, timeout_s=LIMIT_S, what="microbatches")
     first, second = (peer.of("ready")[0]["peer_id"] for peer in peers)

@@ -34,7 +34,7 @@ def setup_of(tmp_path: Path, **changes: object) -> Setup:
     return dataclasses.replace(setup, **changes)  # type: ignore[arg-type]
 
 
-def test_all_systems_are_there_and_say_what_was_chosen() -> None:
+def test_all_systems_are_listed_with_their_settings() -> None:
     assert list(SYSTEMS) == NAMES
     for name, system in SYSTEMS.items():
         assert system.name == name and system.settings and "\n" not in system.settings
@@ -94,7 +94,9 @@ def test_listing_the_systems_does_not_wait_for_torch() -> None:
     assert result.stdout.strip() == "[]", result.stderr
 
 
-def test_lines_go_on_while_a_peer_waits(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_progress_is_printed_while_a_peer_waits(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(process, "INTERVAL_S", 0.02)
     lines = process.Lines()
     lines.ready()
@@ -115,7 +117,7 @@ def test_a_peer_finds_the_interface_of_its_address() -> None:
         process.interface_of("192.0.2.1")
 
 
-def test_waiting_has_an_end() -> None:
+def test_waiting_times_out() -> None:
     assert process.within(5.0, lambda: None)
     assert not process.within(0.05, lambda: time.sleep(0.5))
     assert not process.within(5.0, lambda: 1 // 0)
@@ -139,7 +141,7 @@ def test_hiveminds_tokens_count_once_they_are_averaged() -> None:
     assert books.swarm_tokens == 110 + 300 + 5 and books.rounds == 2 and books.pending == 0
 
 
-def test_others_are_not_held_against_a_swarm_with_another_optimizer(tmp_path: Path) -> None:
+def test_systems_are_not_compared_across_optimizers(tmp_path: Path) -> None:
     setup = setup_of(tmp_path, run=write_run(tmp_path, train={"optimizer": "muon"}))
     assert SYSTEMS["swarm"].command(setup, 0, IPS, JOIN)
     with pytest.raises(ConfigError, match="cannot be compared"):

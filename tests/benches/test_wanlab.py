@@ -24,7 +24,7 @@ def rtt_s(topology, a, b):
     ("home-100", 100e6, 100e6, 0.08), ("home-asym", 20e6, 100e6, 0.08), ("thin-10", 10e6, 10e6, 0.12),
     ("yardstick", 200e6, 200e6, 0.05),
 ])  # fmt: skip
-def test_ready_made_homes(name, up, down, rtt):
+def test_home_presets_load(name, up, down, rtt):
     topology = load(name)
     assert topology.names == ["a", "b", "c", "d"]
     for a, b in combinations(topology.names, 2):
@@ -33,7 +33,7 @@ def test_ready_made_homes(name, up, down, rtt):
         assert topology.loss(a, b) == 0
 
 
-def test_ready_made_eight_countries():
+def test_eight_country_preset_loads():
     topology = load("gpt-jt")
     pairs = list(combinations(topology.names, 2))
     assert len(topology.names) == 8 and len(topology.pairs) == len(pairs)
@@ -44,7 +44,7 @@ def test_ready_made_eight_countries():
     assert len(set(rates)) > 10
 
 
-def test_ready_made_nat():
+def test_nat_preset_loads():
     topology = load("nat")
     assert {host.name: host.nat for host in topology.hosts} == {
         "p1": "",
@@ -59,14 +59,14 @@ def test_ready_made_nat():
     assert topology.up_bits_per_s("s1") == 100e6
 
 
-def test_every_ready_made_one_is_known_and_survives_the_run_folder():
+def test_every_preset_round_trips_through_the_run_folder():
     assert ready_made() == ["gpt-jt", "home-100", "home-asym", "nat", "thin-10", "yardstick"]
     for name in ready_made():
         topology = load(name)
         assert from_json(json.loads(json.dumps(dataclasses.asdict(topology)))) == topology
 
 
-def test_units():
+def test_rates_times_and_losses_are_parsed():
     assert [parse_rate(text) for text in ("100mbit", "1.5 Gbit", "0", 0)] == [100e6, 1.5e9, 0, 0]
     assert [parse_time(text) for text in ("20ms", "12.5ms", "1s", "100us")] == pytest.approx([0.02, 0.0125, 1, 1e-4])
     assert [parse_loss(text) for text in ("0.1%", 0, "100%")] == pytest.approx([0.001, 0, 1])
@@ -76,7 +76,7 @@ def test_units():
     (parse_rate, "100"), (parse_rate, "100mb"), (parse_rate, "-1mbit"), (parse_rate, "fast"), (parse_rate, True),
     (parse_time, 20), (parse_time, "20min"), (parse_time, "nan"), (parse_loss, "0.1"), (parse_loss, "101%"),
 ])  # fmt: skip
-def test_what_is_no_quantity_is_refused(parser, text):
+def test_invalid_quantity_is_refused(parser, text):
     with pytest.raises(ConfigError) as caught:
         parser(text)
     assert str(text) in caught.value.what and caught.value.do
@@ -107,7 +107,7 @@ def test_changes_leave_the_rest_as_it_was():
     assert len(after.pairs) == 1 and not before.pairs
 
 
-def test_what_the_forwarder_is_told():
+def test_forwarder_commands_encode_links_and_paths():
     topology = parse({"hosts": TWO, "pairs": [{"between": ["a", "b"], "rate": "8mbit"}]})
     assert forwarder.link_line(topology, "a") == "link a 20000000 0 250000 30000"
     assert forwarder.path_line(topology, "b", "a") == "path b a 12500000 1000000 0.100000000 8000000 100000"
@@ -127,7 +127,7 @@ def test_what_the_forwarder_is_told():
     ({"hosts": TWO, "sysctls": {"vm.swappiness": 1}}, "is not below net."),
     ({"hosts": TWO, "sysctls": ["net.core"]}, "it is not a table"),
 ])  # fmt: skip
-def test_what_a_topology_may_not_say_in_a_lab(document, says):
+def test_invalid_lab_topology_is_refused(document, says):
     """What plans refuse as well is in tests/unit/forecast/test_topology.py."""
     with pytest.raises(ConfigError) as caught:
         parse(document)
@@ -148,7 +148,7 @@ def test_a_file_of_ones_own_is_named_in_its_errors(tmp_path):
     assert load(str(path)).up_bits_per_s("a") == 1e6
 
 
-def test_hosts_and_paths_that_are_not_there():
+def test_unknown_hosts_and_paths_are_refused():
     topology = parse({"hosts": TWO})
     with pytest.raises(ConfigError, match="no host 'z'"):
         topology.up_bits_per_s("z")

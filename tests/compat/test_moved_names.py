@@ -53,6 +53,6 @@ def test_watch_starts_a_peer_only_within_its_hours(monkeypatch, capsys, is_stopp
     assert "asleep until 22:00" in capsys.readouterr().err
 
 
-def test_a_name_that_never_existed_is_no_attribute():
+def test_unknown_name_raises_attribute_error():
     with pytest.raises(AttributeError, match="has no attribute 'nothing'"):
         _ = config_reader.nothing

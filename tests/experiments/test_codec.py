@@ -41,7 +41,7 @@ def test_more_bits_lose_less_and_feedback_owes_no_more_than_one_contribution(res
     assert four["error_normal"] == pytest.approx(0.11, abs=0.01)
 
 
-def test_what_is_owed_does_not_grow_with_the_rounds() -> None:
+def test_error_feedback_does_not_grow_with_the_rounds() -> None:
     """Of the widest tails too: a codec that clipped would owe more with each round, and here one does."""
     from swarm.codec import quantise
 
@@ -73,7 +73,7 @@ def test_samples_are_the_same_every_time_and_one_has_heavier_tails() -> None:
 
 
 @pytest.mark.parametrize("nonsense", [["--values", "0"], ["--repeats", "-1"]])
-def test_nonsense_is_said_to_be_that(nonsense: list[str]) -> None:
+def test_non_positive_options_are_refused(nonsense: list[str]) -> None:
     with pytest.raises(ConfigError, match="must be positive"):
         bench_codec.measure(bench.make_parser().parse_args(["codec", *nonsense]))
 

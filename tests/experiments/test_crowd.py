@@ -16,7 +16,7 @@ def few_places(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(policy, "MAX_MEMBERS", 6)
 
 
-def test_all_are_in_it_and_come_to_one_truth() -> None:
+def test_all_peers_contribute_and_agree() -> None:
     figures = crowd.Crowd(20, dying=0.0, seed=0).play()
     assert figures["contributors"] >= 18 and figures["truths"] == 1
     assert figures["behind"] == figures["lost_tokens"] == 0
@@ -32,7 +32,7 @@ def test_members_that_do_not_know_the_opener_take_part(format: int, monkeypatch:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_who_dies_takes_nobody_along(seed: int) -> None:
+def test_deaths_cost_survivors_no_tokens(seed: int) -> None:
     figures = crowd.Crowd(20, dying=0.2, seed=seed).play()
     assert figures["truths"] == 1 and figures["behind"] == figures["lost_tokens"] == 0
     assert figures["contributors"] > 5
@@ -46,7 +46,7 @@ def test_the_largest_crowd_gets_a_commit_while_some_die(monkeypatch: pytest.Monk
     assert figures["behind"] == figures["lost_tokens"] == 0
 
 
-def test_its_table_has_a_row_for_each_number_and_share_of_deaths() -> None:
+def test_table_has_a_row_for_each_size_and_death_rate() -> None:
     options = bench.make_parser().parse_args(["crowd", "--peers", "9", "12", "--dying", "0", "10"])
     result = crowd.measure(options)
     assert [(row["peers"], row["dying_percent"]) for row in result["rows"]] == [(9, 0), (9, 10), (12, 0), (12, 10)]
@@ -54,6 +54,6 @@ def test_its_table_has_a_row_for_each_number_and_share_of_deaths() -> None:
 
 
 @pytest.mark.parametrize("nonsense", [["--peers", "1"], ["--seeds", "0"], ["--dying", "50"]])
-def test_nonsense_is_said_before_anything_is_played(nonsense: list[str]) -> None:
+def test_invalid_options_are_refused_before_the_simulation(nonsense: list[str]) -> None:
     with pytest.raises(ConfigError, match="at least 2"):
         crowd.measure(bench.make_parser().parse_args(["crowd", *nonsense]))

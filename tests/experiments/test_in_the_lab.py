@@ -95,7 +95,7 @@ def test_speed_up_of_real_peers(folder: Path) -> None:
     assert 0 < min(figures["tokens"]) and max(figures["tokens"]) < 200 * figures["seconds"]["owner_ended"]
 
 
-def test_wan(folder: Path) -> None:
+def test_wan_benchmark_measures_efficiency(folder: Path) -> None:
     row, text = bench(folder, "wan", "--quick")
     assert 0.1 < row["efficiency"]["median"] < 3  # of two speeds of a few seconds each: a busy machine upsets them
     assert row["tokens_per_s"]["median"] == pytest.approx(
@@ -106,7 +106,7 @@ def test_wan(folder: Path) -> None:
     assert "| home-100 | 2 | swarm | " in text
 
 
-def test_churn(folder: Path) -> None:
+def test_churn_benchmark_counts_no_token_twice(folder: Path) -> None:
     # one crash: where both peers are dead at the same moment, what came after their checkpoints is gone with them
     faults = ["--kinds", "crash", "--faults-per-hour", "240", "--seed", "7"]
     row, _ = bench(folder, "churn", "--peers", "2", "--seconds", "15", "--set", "tokens_per_round=12000", *faults)
@@ -142,7 +142,7 @@ def test_a_pipeline_whose_holders_are_killed(folder: Path) -> None:
     assert "| home-100 | 3 | " in text
 
 
-def test_one_that_is_stopped_leaves_nothing(folder: Path) -> None:
+def test_stopped_benchmark_leaves_nothing_behind(folder: Path) -> None:
     process = start(folder, "wan", "--quick")
     deadline = time.monotonic() + END_S
     while not list(folder.glob("bench-*/*/*/peer-0.0.err")):

@@ -32,7 +32,7 @@ def applied(at: float, fragment: int, version: int) -> tuple[float, dict[str, An
     return at, {"event": "round", "fragment": fragment, "version": version, "seconds": 0.5, "contributors": 2}
 
 
-def test_it_is_the_demo_in_another_shape() -> None:
+def test_quick_model_is_a_reshaped_bench_model() -> None:
     run = rounds.shaped(load_run(BENCH), large.QUICK_SHAPE, 2, max_round_s=7.0)
     assert run.fragments == 2 and run.averaging.max_round_s == 7 and 100_000 < large.parameters_of(run) < 500_000
 
@@ -48,7 +48,7 @@ def test_each_round_has_legs_of_its_own() -> None:
     assert eight - one == pytest.approx(7 * rounds.LEGS * home.latency_s("a", "b"))
 
 
-def test_what_a_peer_planned_is_held_against_what_it_took() -> None:
+def test_planned_memory_is_compared_with_the_peak() -> None:
     told = "they fit\nweights  1 GB\nmain memory   2.5 GB  of 3 GB"
     found = large.memory(life([(0.0, {"event": "check", "name": "memory", "text": told})]))
     assert found["plan"] == 2_500_000_000 and found["peak"] > 50_000_000

@@ -84,7 +84,9 @@ def test_efficiency_is_over_what_the_peers_did_alone_before_and_after(
     assert not ours["failures"] and not theirs["failures"]
 
 
-def test_who_does_not_finish_is_in_the_table_and_stops_nobody(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_failed_system_is_reported_and_does_not_stop_the_others(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     lab = Alone(monkeypatch, {"alone": [100.0, 100.0, 100.0], "swarm": [90.0, 90.0], "torchft": ["it died", 30.0]})
     theirs, ours = lab.rows(["torchft", "swarm"], 2, tmp_path)
     assert ours["efficiency"]["values"] == pytest.approx([0.9, 0.9])
@@ -93,7 +95,7 @@ def test_who_does_not_finish_is_in_the_table_and_stops_nobody(monkeypatch: pytes
     assert failure == "did not finish: it died"
 
 
-def test_the_wan_table_has_reasons_where_there_are_no_figures() -> None:
+def test_wan_table_shows_the_reason_for_missing_figures() -> None:
     figures = {
         "seconds": 90.0,
         "efficiency": 0.9,
@@ -150,7 +152,7 @@ def test_a_round_lasts_until_the_last_peer_has_applied_it() -> None:
     assert rounds.whole_rounds([opener, other], 2) == [(pytest.approx(0.6), 0.5)]
 
 
-def test_the_plan_foretells_each_round_from_the_labs_own_lines() -> None:
+def test_prediction_uses_the_labs_own_connections() -> None:
     run = rounds.sized(load_run(Path(__file__).parents[2] / "peers" / "runs" / "bench.yaml"), "10M", 4)
     home, far = load("home-100"), load("gpt-jt")
     assert rounds.lines_of(home, home.names) == dataclasses.replace(read_topology("home-100"), name="")
@@ -161,7 +163,7 @@ def test_the_plan_foretells_each_round_from_the_labs_own_lines() -> None:
     assert alone == pytest.approx(1.64, rel=0.15)
 
 
-def test_the_table_of_rounds_has_measured_over_foretold() -> None:
+def test_round_table_shows_measured_over_predicted_time() -> None:
     row = {"topology": "home-100", "size": "10M", "bits": 4, "encoded_bytes": 5e6, "bound_s": 0.6, "foretold_s": 1.7}
     good = {"seconds": tables.spread([1.6]), "over_bound": tables.spread([2.7]), "over_foretold": tables.spread([0.94])}
     text = rounds.table({"rounds": 1, "rows": [{**row, **good, "peers": 2}, {**row, "peers": 4, "failure": "it died"}]})
@@ -203,7 +205,7 @@ def test_the_parts_of_joining_add_up() -> None:
 # ---- churn ----
 
 
-def test_the_books_of_a_peer_that_was_killed() -> None:
+def test_accounting_covers_a_killed_peer() -> None:
     """It trained 1000 a second: 5000 until its last word and 500 more unseen; 2000 of them before its last round."""
     killed = life([*(progress(at, 1000 * at) for at in range(6)), a_round(2.5, 1, 0.5)], ended=5.5)
     alive = life([progress(0.0, 0), progress(9.0, 9000, 10_900), a_round(2.3, 1, 0.2)], number=1)
@@ -215,7 +217,7 @@ def test_the_books_of_a_peer_that_was_killed() -> None:
     assert books["participation"] == pytest.approx(10_900 / 14_500)
 
 
-def test_books_find_what_was_counted_twice() -> None:
+def test_accounting_finds_tokens_counted_twice() -> None:
     books = churn.books([life([progress(0.0, 0), progress(9.0, 9000, 9_500)])])
     assert books["counted_twice_tokens"] == 500 and books["lost_tokens"] == 0
 

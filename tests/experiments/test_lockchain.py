@@ -110,7 +110,7 @@ def test_holders_of_a_stage_share_the_microbatches_and_agree_after_a_round(
         assert all(holder.compute.in_flight == 0 for holder in stage)
 
 
-def test_it_goes_on_from_a_checkpoint_where_the_schedule_was(run: RunConfig, tokens: torch.Tensor) -> None:
+def test_checkpoint_resumes_the_schedule(run: RunConfig, tokens: torch.Tensor) -> None:
     first = LockChain(run, (0, 4), tokens, bits=FP32)
     for _ in range(3):
         first.step()
@@ -123,7 +123,7 @@ def test_it_goes_on_from_a_checkpoint_where_the_schedule_was(run: RunConfig, tok
     assert all(torch.equal(first.weights()[index], weights) for index, weights in start.items()), "a copy"
 
 
-def test_it_is_deterministic_and_learns(run: RunConfig, tokens: torch.Tensor) -> None:
+def test_training_is_deterministic_and_lowers_the_loss(run: RunConfig, tokens: torch.Tensor) -> None:
     def losses() -> list[float]:
         swarm = LockChain(run, (0, 2, 4), tokens, bits=8, num_holders=2, num_origins=2)
         return [swarm.step() for _ in range(20)]
@@ -133,7 +133,7 @@ def test_it_is_deterministic_and_learns(run: RunConfig, tokens: torch.Tensor) ->
     assert found[-1] < found[0] - 0.5
 
 
-def test_the_benchmark_at_its_smallest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_smallest_benchmark_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = write_run(tmp_path, fragments=4, model={"config": {**GPTJ, "n_layer": 4}}, train={"total_tokens": 8_000})
     monkeypatch.setattr(pipeline_loss, "QUICK_TOKENS", 1_500)
     options = argparse.Namespace(

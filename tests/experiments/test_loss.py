@@ -88,7 +88,7 @@ def test_peers_together_see_the_batch_of_the_one(tmp_path: Path, text: Text) -> 
     assert alone.run.train.batch_sequences == 16 and [len(part) for part in whole.split(4)] == [4] * 4
 
 
-def test_it_goes_on_from_given_weights(tmp_path: Path, text: Text) -> None:
+def test_training_continues_from_given_weights(tmp_path: Path, text: Text) -> None:
     run = tiny(tmp_path)
     start = trained(lockstep.Alone(run, num_peers=4, tokens=text.tokens), 1_024)
     alone = lockstep.Alone(run, num_peers=4, tokens=text.tokens, start=start, before=1_024)
@@ -115,7 +115,7 @@ def test_bytes_are_those_that_leave_a_peer(tmp_path: Path, text: Text) -> None:
         assert swarm.bytes_sent / count == pytest.approx(expected, rel=0.05), "what is squeezed has no exact size"
 
 
-def test_who_takes_anothers_place_begins_at_the_newest_version(tmp_path: Path, text: Text) -> None:
+def test_replacement_peer_starts_at_the_newest_version(tmp_path: Path, text: Text) -> None:
     run = tiny(tmp_path, momentum_restart=0.4)
     swarm = lockstep.Simulation(run, num_peers=2, tokens=text.tokens)
     trained(swarm, 2_048)
@@ -208,7 +208,7 @@ def test_each_case_has_its_rows() -> None:
 # ---- kept ----
 
 
-def test_what_was_kept_is_found_again_and_only_under_its_key(tmp_path: Path) -> None:
+def test_cached_results_are_found_only_under_their_key(tmp_path: Path) -> None:
     kept = Kept(tmp_path / "found")
     assert kept.figures("a") is None and kept.weights("a") is None
     weights = {0: torch.randn(512), 3: torch.randn(256)}
@@ -224,7 +224,7 @@ def test_what_was_kept_is_found_again_and_only_under_its_key(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("content", [b"", b"{", b"[]", b'{"key": "b", "figures": {}}', b"\xff\xfe"])
-def test_what_is_damaged_is_measured_again(tmp_path: Path, content: bytes) -> None:
+def test_damaged_cache_entry_is_ignored(tmp_path: Path, content: bytes) -> None:
     kept = Kept(tmp_path)
     kept.keep("a", {"loss": 1.25})
     kept.keep_weights("a", {0: torch.zeros(256)})
@@ -237,7 +237,7 @@ def test_what_is_damaged_is_measured_again(tmp_path: Path, content: bytes) -> No
 
 
 @pytest.mark.parametrize("case", ["checkpoint", "cold"])
-def test_a_small_one_to_the_end_and_again_from_what_it_kept(
+def test_small_benchmark_completes_and_reuses_its_cache(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], case: str
 ) -> None:
     tiny(tmp_path)
@@ -280,7 +280,7 @@ def test_a_small_one_to_the_end_and_again_from_what_it_kept(
     assert json.loads(out.read_text())["result"] == result
 
 
-def test_runs_at_once_find_what_runs_one_by_one_do(tmp_path: Path) -> None:
+def test_parallel_and_sequential_runs_agree(tmp_path: Path) -> None:
     tiny(tmp_path)
     words = ["loss", "--case", "checkpoint", "--quick", "--run", str(tmp_path / "run.yaml"), "--peers", "2"]
     results = []
@@ -293,7 +293,7 @@ def test_runs_at_once_find_what_runs_one_by_one_do(tmp_path: Path) -> None:
     assert results[0] == results[1] and len(results[0]["rows"]) == 2
 
 
-def test_momentum_is_that_of_so_many_rounds_unless_it_is_set(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_momentum_is_automatic_unless_it_is_set(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     tiny(tmp_path, outer_learning_rate=0.3, outer_momentum=0.25)
     asked: list[tuple[float | None, float | None]] = []
 

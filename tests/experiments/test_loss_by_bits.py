@@ -38,7 +38,7 @@ def test_all_peers_of_a_simulation_agree_and_nothing_is_lost(tmp_path: Path) -> 
     assert simulation.bytes_sent > 0
 
 
-def test_it_is_deterministic_and_learns(tmp_path: Path) -> None:
+def test_training_is_deterministic_and_lowers_the_loss(tmp_path: Path) -> None:
     torch.set_num_threads(1)
     run, tokens, sequences = setup(tmp_path, 32)
     first = loss.one(run, tokens, sequences, num_peers=2)

@@ -70,7 +70,7 @@ def test_stages_are_four_equal_parts_or_what_was_asked_for() -> None:
 
 
 @pytest.mark.parametrize("nonsense", ["2", "2:2", "3:1", "0:9", "a:b", "-1:2"])
-def test_a_stage_that_is_none_is_a_stated_error(nonsense: str) -> None:
+def test_invalid_stage_is_an_error(nonsense: str) -> None:
     with pytest.raises(ConfigError, match="not A:B"):
         memory.parts_of(options(stages=[nonsense]), 8)
 
@@ -89,7 +89,7 @@ def test_speed_is_of_all_steps_but_the_first() -> None:
     assert memory.speed([(10.0, 100.0), (12.0, 300.0), (15.0, 600.0)]) == 100.0
 
 
-def test_what_nvidia_smi_says_of_each_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gpu_memory_is_read_from_nvidia_smi(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     program = tmp_path / "nvidia-smi"
     program.write_text("#!/bin/sh\necho '41, 818'\necho '42, 10'\n")
     program.chmod(0o755)

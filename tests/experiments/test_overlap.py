@@ -98,7 +98,7 @@ def test_the_peer_is_the_product_with_a_clock(tmp_path: Path) -> None:
     assert second[2] == SLEEPS and SLEEPS not in first
 
 
-def test_who_sleeps_learns_from_the_first_sequence_and_takes_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_paced_step_computes_one_sequence_and_sleeps_for_the_rest(monkeypatch: pytest.MonkeyPatch) -> None:
     """Eight sequences at a tenth of a second each."""
     now, seen = [0.0], []
 

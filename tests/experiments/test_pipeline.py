@@ -137,7 +137,7 @@ def test_a_burst_does_not_make_a_hub_quicker_than_it_is() -> None:
 # ---- speed ----
 
 
-def test_the_cases_cover_what_the_issue_asks_for() -> None:
+def test_cases_cover_chain_hub_slow_and_helped_stages() -> None:
     chain, hub, slow, helped = pipeline_speed.cases(4, 0.1)
     assert [case.hub for case in (chain, hub, slow, helped)] == [False, True, False, False]
     assert chain.specs == hub.specs and [spec.part for spec in chain.specs] == [(0, 1), (1, 2), (2, 3), (3, 4)]
@@ -214,7 +214,7 @@ def test_a_stages_command_is_the_products_with_other_parts_in_it(tmp_path: Path)
 # ---- churn ----
 
 
-def test_everybody_gets_killed_in_turn_but_for_who_holds_a_stage_alone() -> None:
+def test_all_peers_except_sole_holders_are_killed_in_turn() -> None:
     parts = [(0, 2), (2, 4), (4, 6), (0, 2), (2, 4)]
     faults = pipeline_churn.kills(parts, seed=1, seconds=300.0, every_s=30.0, down_s=2.0)
     assert faults == pipeline_churn.kills(parts, seed=1, seconds=300.0, every_s=30.0, down_s=2.0)
@@ -225,7 +225,7 @@ def test_everybody_gets_killed_in_turn_but_for_who_holds_a_stage_alone() -> None
     assert all(fault.ends_s <= 300 for fault in faults)
 
 
-def test_books_balance_where_nothing_goes_wrong() -> None:
+def test_accounting_balances_without_faults() -> None:
     lives = [
         life("P", [done(2.0, 1, ("P", 0, 1), ("Q", 1, 3)), committed(2.0, "P", 1, 0, 1)]),
         life("Q", [committed(2.1, "P", 1, 1, 3)], number=1),
@@ -246,7 +246,7 @@ def test_a_gradient_that_nobody_added_up_is_lost_or_gone_with_the_dead() -> None
     assert pipeline_churn.books(origin_died, tokens=100, num_fragments=3)["gone_tokens"] == [0, 100, 100]
 
 
-def test_a_gradient_that_was_added_up_twice_or_without_a_word_is_counted() -> None:
+def test_duplicate_or_unreported_gradient_is_counted() -> None:
     twice = [
         life("P", [done(2.0, 1, ("P", 0, 1), ("Q", 1, 2)), committed(2.0, "P", 1, 0, 1)]),
         life("Q", [committed(2.1, "P", 1, 1, 2)], number=1),
@@ -271,7 +271,7 @@ def test_a_reroute_lasts_from_the_death_to_the_answer_of_another() -> None:
     assert pipeline_churn.reroutes(lives[1:])["reroute_p95_s"] is None
 
 
-def test_capacity_is_that_of_the_scarcest_stage() -> None:
+def test_scarcest_stage_determines_the_capacity() -> None:
     parts = [(0, 1), (1, 2), (1, 2)]
     lives = [
         life("P", [], number=0),

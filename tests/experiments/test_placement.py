@@ -71,14 +71,14 @@ def test_peers_stay_within_their_room_and_serve_what_they_have(name: str) -> Non
         assert any(peer.room == room and 0.7 * speed <= peer.speed <= 1.3 * speed for room, speed in CLASSES)
 
 
-def test_who_breaks_serves_complete_stages_only() -> None:
+def test_petals_peers_serve_only_complete_stages() -> None:
     swarm = Swarm(RULES["petals"], SHORT, seed=2)
     swarm.run()
     assert all(peer.serving in (NO_STAGE, peer.target) for peer in swarm.peers.values())
     assert swarm.loads > 0
 
 
-def test_ours_never_goes_below_what_a_move_takes_away() -> None:
+def test_swarm_rule_moves_without_opening_a_gap() -> None:
     """In a swarm that nobody leaves, moves are make before break: there is never a gap."""
     swarm = Swarm(RULES["ours"], Trace(14, float("inf"), hours=0.5, warm_hours=0.0), seed=0)
     found = swarm.run()
@@ -87,7 +87,7 @@ def test_ours_never_goes_below_what_a_move_takes_away() -> None:
     assert flows[-1] >= 0.9 * flows[0]
 
 
-def test_ours_keeps_small_swarms_together_better_than_the_others() -> None:
+def test_swarm_rule_keeps_small_swarms_complete_most_often() -> None:
     trace = Trace(14, 3600.0, hours=1.5, warm_hours=0.25)
     mean = {
         name: np.mean([Swarm(RULES[name], trace, seed=seed).run()["efficiency"] for seed in range(2)])
@@ -135,7 +135,7 @@ def test_swarm_moves_the_slowest_of_the_richest_stage_to_the_poorest() -> None:
     assert slow.target == (28, 32) and fast.target is None and slow.again_s == 270.0
 
 
-def test_ours_is_the_products_own() -> None:
+def test_swarm_rule_is_the_products_own() -> None:
     known = PlacementSnapshot([holder("a", (0, 4)), holder("b", (0, 4))], EIGHT)
     step = Ours().step(known, holder("a", (0, 4)), None, now_s=5.0, load_s=1.0, rng=np.random.default_rng(0))
     assert step.claim is not None and step.claim.heals and step.claim.stage == (4, 8) and step.target is None

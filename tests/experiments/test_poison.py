@@ -43,7 +43,7 @@ def test_all_follow_the_same_rounds_whatever_some_contribute(tmp_path: Path) -> 
     assert ends[poison.UNHEARD].tokens < ends["x -10"].tokens == ends[poison.CLEAN].tokens
 
 
-def test_what_is_refused_for_its_size_does_as_much_harm_as_what_is_not_heard(tmp_path: Path) -> None:
+def test_oversized_contribution_has_no_effect(tmp_path: Path) -> None:
     """The weights are those of a swarm without it, but for the noise of the codec and the tokens it claims."""
     run = small(tmp_path)
     start = poison.Simulation(run, num_peers=1, tokens=torch.zeros(4_000, dtype=torch.long)).peers[0].ledgers[1].state
@@ -56,7 +56,7 @@ def test_what_is_refused_for_its_size_does_as_much_harm_as_what_is_not_heard(tmp
     assert float(plain.norm()) > 20 * float(ends[poison.CLEAN].norm())
 
 
-def test_attacks_are_what_they_are_called() -> None:
+def test_attacks_match_their_names() -> None:
     honest = [torch.tensor([1.0, -2.0, 0.0]), torch.tensor([3.0, -2.5, 0.0]), torch.tensor([2.0, -1.5, 0.0])]
     own = torch.tensor([1.0, -1.0, 2.0])
     assert torch.equal(poison.ATTACKS["x -10"](own, honest), -10 * own)
@@ -75,7 +75,7 @@ def test_the_baseline_is_the_plain_mean_of_honest_peers() -> None:
     assert poison.cases(["zeros"], only_robust=True) == [("none", False), ("none", True), ("zeros", True)]
 
 
-def test_it_measures_and_shows(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_benchmark_measures_and_prints_a_table(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(poison, "QUICK_TOKENS", 2_000)
     monkeypatch.setattr(poison, "QUICK_SEQUENCES", 4)
     options = argparse.Namespace(
@@ -105,7 +105,7 @@ def test_it_measures_and_shows(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) 
     assert len(lines) == 2 + 4 + 2 and lines[2].startswith("| 0 of 4 | none | plain mean |")
 
 
-def test_a_run_that_was_destroyed_is_no_number() -> None:
+def test_diverged_run_is_shown_as_destroyed() -> None:
     row = poison.row((8, 3, "x 1000", False), [2.0, math.inf], [1.9, 2.0])
     assert row["losses"] == [2.0, None] and row["gap_percent"] == [5.263, None]
     text = poison.table({"rows": [row], "tokens": 10, "tokens_per_round": 5})
@@ -113,6 +113,6 @@ def test_a_run_that_was_destroyed_is_no_number() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "4", "4:", "4:4", "a:b", "100:1", "-1:0"])
-def test_nonsense_is_no_swarm(text: str) -> None:
+def test_invalid_swarm_size_is_refused(text: str) -> None:
     with pytest.raises(argparse.ArgumentTypeError, match="such as 4:1"):
         poison.swarm_of(text)

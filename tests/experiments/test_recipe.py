@@ -48,7 +48,7 @@ def peer(number: int, **progress: Any) -> LocalPeer:
     return found
 
 
-def test_it_is_one_of_the_benches_with_options_of_its_own() -> None:
+def test_benchmark_is_registered_with_its_options() -> None:
     parser = argparse.ArgumentParser()
     recipe.add_arguments(parser)
     options = parser.parse_args(["--tokens", "1000"])
@@ -118,7 +118,7 @@ def test_a_loss_is_found_by_source_and_objective() -> None:
     assert missing != missing
 
 
-def test_what_is_said_meanwhile_knows_peers_that_have_no_loss_yet() -> None:
+def test_progress_line_handles_peers_without_a_loss() -> None:
     peers = [peer(0, swarm_tokens=12_000, loss=2.5), peer(1, swarm_tokens=9_000)]
     assert recipe.said(peers) == "12,000 tokens, losses 2.50, nan"
 
@@ -185,7 +185,7 @@ def test_the_table_holds_bytes_against_ddp_and_hides_no_warning() -> None:
     json.dumps(found)
 
 
-def test_what_is_started_in_another_folder_is_this_program(tmp_path: Path) -> None:
+def test_subprocess_imports_this_checkout_from_any_folder(tmp_path: Path) -> None:
     text = recipe.output_of(
         [sys.executable, "-c", "import os, swarm; print(swarm.__file__, os.getcwd())"], tmp_path, timeout_s=60.0
     )

@@ -50,7 +50,7 @@ def test_a_swarm_fits_a_phone_and_no_text_is_html(browser, count):
         assert tab.locator("img").count() == 0 and tab.evaluate("document.documentElement.scrollWidth") == 360
 
 
-def test_the_keyboard_does_it_all(browser):
+def test_page_can_be_used_by_keyboard_alone(browser):
     commands = []
 
     def on_command(request):

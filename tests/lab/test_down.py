@@ -54,7 +54,7 @@ def nothing_of_the_lab_is_left():
     assert not left_behind()
 
 
-def test_all_of_it_goes_and_the_machine_is_as_before():
+def test_down_restores_the_machine():
     """Also what all labs share, if no other lab is up beside this one."""
     alone = not machine.labs()
     found = machine.ALLOWED.read_text()
@@ -119,7 +119,7 @@ def test_up_that_was_killed_half_way_is_taken_down(after_s):
     assert not left_behind()
 
 
-def test_what_another_version_made_is_left_to_it():
+def test_lab_of_another_version_is_left_alone():
     folder = machine.RUN / NAME
     with machine.locked():
         folder.mkdir()
@@ -133,7 +133,7 @@ def test_what_another_version_made_is_left_to_it():
             shutil.rmtree(folder)
 
 
-def test_somebody_elses_namespace_is_not_touched():
+def test_foreign_namespace_is_not_touched():
     namespaces.run("ip", "netns", "add", f"{NAME}.b")
     try:
         with pytest.raises(SwarmError, match="cannot be built") as caught:

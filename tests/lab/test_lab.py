@@ -41,7 +41,7 @@ def lab():
 @pytest.mark.parametrize(
     ("sender", "receiver", "bits_per_s"), [("a", "b", 40e6), ("b", "a", 20e6), ("a", "c", 10e6), ("b", "c", 5e6)]
 )
-def test_rate(lab, sender, receiver, bits_per_s):
+def test_tcp_rate_matches_the_narrowest_link(lab, sender, receiver, bits_per_s):
     """Limited by nothing but the access links (40), by the uplink (20), by the downlink (10), by the pair (5)."""
     same(
         f"{sender}->{receiver} Mbit/s",
@@ -52,7 +52,7 @@ def test_rate(lab, sender, receiver, bits_per_s):
 
 
 @pytest.mark.parametrize(("one", "other", "rtt_ms"), [("a", "b", 20), ("a", "c", 80), ("n", "b", 20)])
-def test_latency(lab, one, other, rtt_ms):
+def test_round_trip_time_matches_the_topology(lab, one, other, rtt_ms):
     same(f"{one}-{other} RTT ms", rtt_ms, lambda: 1e3 * statistics.median(pings(lab, one, lab.public_ip(other), 20)))
 
 
@@ -67,7 +67,7 @@ def datagrams_lost(lab: Lab) -> float:
 
 
 @pytest.mark.parametrize("loss", [LOSSY, 0.3])
-def test_loss(lab, loss):
+def test_packet_loss_matches_the_setting(lab, loss):
     lab.set_path("a", "b", loss=loss)
     try:
         same("a->b loss", loss, lambda: datagrams_lost(lab))
@@ -114,7 +114,7 @@ def test_a_crash_is_heard_and_a_power_failure_is_not(lab, verb, heard):
     assert len(pings(lab, "a", lab.ip("b"))) == 3
 
 
-def test_who_is_behind_nat_calls_out_under_the_routers_address(lab):
+def test_host_behind_nat_uses_the_routers_address(lab):
     with running(program(lab, "a", support.SERVE, 5001)):
         called = subprocess.Popen(program(lab, "n", support.CALL, lab.ip("a"), 5001), stdout=subprocess.PIPE, text=True)
         assert called.communicate(timeout=20)[0] == f"{lab.public_ip('n')}\nsilence\n"

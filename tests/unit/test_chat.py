@@ -122,7 +122,7 @@ def test_a_swarm_that_does_not_answer_now_may_do_so_later(
     assert code == 0 and "did not answer" in err and [found["prompt"] for found in answers(out)] == ["two"]
 
 
-def test_nothing_but_plain_characters_gets_to_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:
+def test_control_characters_do_not_reach_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:
     screen = chat.AnswerPrinter()
     for text in ("a", "a\ufffd", "aé", "aé\x1b[2J", "aé\x1b[2J\tb\r\n", "aé\x1b[2J\tb\r\nc\ufffd"):
         screen.show(text)
@@ -136,7 +136,7 @@ def broken(tmp_path: Path) -> Iterator[Path]:
     yield tmp_path
 
 
-def test_errors_are_said(broken: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_errors_are_explained_without_a_traceback(broken: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for folder, says in ((broken, "cannot load the model"), (broken / "x", "there is no folder")):
         code, out, err = run(capsys, folder, "--prompt", "x")
         assert code == 2 and says in err and "do:" in err and out == "" and "Traceback" not in err
@@ -152,7 +152,7 @@ def test_errors_are_said(broken: Path, capsys: pytest.CaptureFixture[str]) -> No
         ["x", "--max-tokens", "many"],
     ],
 )
-def test_the_command_line_refuses_nonsense(wrong: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_options_are_usage_errors(wrong: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as caught:
         chat.main(wrong)
     assert caught.value.code == 2 and "usage:" in capsys.readouterr().err

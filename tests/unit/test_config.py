@@ -53,7 +53,7 @@ def refused(document, origin="run.yaml"):
 # --- the hash
 
 
-def test_what_is_said_as_it_is_anyway_makes_no_other_run():
+def test_explicit_default_keeps_the_run_id():
     plain, said = (run_from_dict(changed(**parts), origin="test") for parts in ({}, {"pipeline__activation_bits": 8}))
     assert plain == said and plain.run_id == said.run_id
     four = run_from_dict(changed(pipeline__activation_bits=4), origin="test")
@@ -169,14 +169,14 @@ def test_a_tampered_run_config_is_told_from_the_real_one():
         (json.dumps(changed(model__source="~/models/mine")).encode(), "names a folder in model.source"),
     ],
 )  # fmt: skip
-def test_nonsense_from_the_network_is_a_stated_error(text, said):
+def test_malformed_json_is_a_config_error(text, said):
     with pytest.raises(ConfigError, match=said):
         run_from_json(text)
 
 
 @patient
 @given(st.binary(max_size=200))
-def test_no_bytes_make_it_stumble(text):
+def test_arbitrary_bytes_never_crash_the_parser(text):
     with pytest.raises(ConfigError):
         run_from_json(text)
 
@@ -189,7 +189,7 @@ def test_no_bytes_make_it_stumble(text):
         max_leaves=8,
     )
 )
-def test_no_document_makes_it_stumble(value):
+def test_arbitrary_documents_never_crash_the_parser(value):
     for key in ("name", "model", "data", "train", "averaging", "seed", "initial_digests"):
         try:
             run_from_dict({**SMALLEST, key: value}, origin="test")
@@ -204,7 +204,7 @@ def test_no_document_makes_it_stumble(value):
         '{"model_type":"x","a":"\\ud800"}', '{"model_type":"x","\\udfff":1}',
     ],
 )  # fmt: skip
-def test_what_json_cannot_spell_inside_the_model_is_a_stated_error(text):
+def test_non_json_model_config_is_a_config_error(text):
     document = json.dumps(SMALLEST).replace('{"model_type": "gptj"}', text)
     with pytest.raises(ConfigError, match="cannot be written as JSON"):
         run_from_json(document.encode())
@@ -303,14 +303,14 @@ def test_numbers_beyond_all_bounds_are_stated_errors():
         ({"tokenizer": "x" * 9000}, "too long for a DHT record"),
     ],
 )  # fmt: skip
-def test_what_cannot_be_is_refused_with_the_file_and_the_key(change, said):
+def test_invalid_value_is_refused_with_file_and_key(change, said):
     message = refused(changed(**change))
     assert said in message
     assert message.startswith("run.yaml: ")
 
 
 @pytest.mark.parametrize("key", ["name", "model"])
-def test_what_is_missing_is_named(key):
+def test_missing_key_is_named(key):
     assert f"missing key '{key}'" in refused({k: v for k, v in SMALLEST.items() if k != key})
 
 
@@ -326,7 +326,7 @@ def test_sync_is_exact_and_allowed_with_32_bits():
 POLICY = {"first_round_tokens": 4_000, "ramp_tokens": 10**6, "warm_steps": 0, "momentum_restart": 1.0}
 
 
-def test_settings_that_came_later_are_spelt_only_where_they_say_something():
+def test_later_settings_are_serialized_only_if_set():
     """Runs from before keep their run_id, and so their peers."""
     plain = run_from_dict(SMALLEST, origin="test")
     assert not set(POLICY) & set(json.loads(canonical_json(plain))["averaging"])
@@ -413,7 +413,7 @@ def test_other_spans_are_refused(text):
 LORA = {**SMALLEST, "model": {"config": {"model_type": "gptj"}, "lora": {"rank": 8, "targets": ["q_proj"]}}}
 
 
-def test_adapters_are_spelt_where_they_are_used_and_only_there():
+def test_adapters_are_serialized_only_if_used():
     plain, lora = (run_from_dict(document, origin="test") for document in (SMALLEST, LORA))
     assert b"lora" not in canonical_json(plain) and b"base_digests" not in canonical_json(plain)
     spelt = json.loads(canonical_json(lora))["model"]["lora"]
@@ -436,7 +436,7 @@ def test_adapters_are_spelt_where_they_are_used_and_only_there():
         ({"ranks": 2}, "unknown key 'model.lora.ranks'"),
     ],
 )
-def test_adapters_that_cannot_be_are_refused(lora, said):
+def test_invalid_adapters_are_refused(lora, said):
     with pytest.raises(ConfigError, match=said):
         run_from_dict({**SMALLEST, "model": {"config": {"model_type": "gptj"}, "lora": lora}}, origin="test")
 
@@ -467,7 +467,7 @@ def test_access_is_written_down_only_where_it_was_asked_for():
         ("invite", "keys and values"),
     ],
 )
-def test_access_that_cannot_be_is_refused(access, said):
+def test_invalid_access_is_refused(access, said):
     with pytest.raises(ConfigError) as caught:
         run_from_dict({**SMALLEST, "access": access}, origin="test")
     assert said in str(caught.value)

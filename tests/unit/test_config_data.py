@@ -50,7 +50,7 @@ def test_a_run_with_sources_and_phases():
     assert last.tokens is None and last.mixture == {"pile": 0.55, "p3": 0.2, "ni": 0.25}
 
 
-def test_only_what_is_said_is_spelt():
+def test_canonical_json_omits_defaults():
     """So that keys that come later do not rename the runs from before."""
     document = json.loads(canonical_json(run_of()))
     assert document["sources"]["pile"] == {"files": ["pile/*.jsonl.zst"]}
@@ -139,7 +139,7 @@ REFUSED = [
 
 
 @pytest.mark.parametrize(("changes", "says"), REFUSED, ids=[str(changes) for changes, _ in REFUSED])
-def test_what_cannot_be_is_refused_by_the_name_of_its_key(changes, says):
+def test_invalid_value_is_refused_with_its_key(changes, says):
     with pytest.raises(ConfigError) as caught:
         run_of(**changes)
     text = str(caught.value)

@@ -63,7 +63,7 @@ def test_dataclasses_lie_in_dataclasses_dicts_and_lists():
     ],
     ids=str,
 )
-def test_what_does_not_fit_is_named(document, says):
+def test_invalid_value_is_named(document, says):
     with pytest.raises(ConfigError) as caught:
         read(document)
     assert says in str(caught.value) and str(caught.value).startswith("t.yaml: ")
@@ -106,12 +106,12 @@ def test_a_key_may_be_there_again_elsewhere_and_in_a_merge(tmp_path):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_what_windows_programs_save_is_read(encoding, tmp_path):
+def test_windows_encodings_are_read(encoding, tmp_path):
     (tmp_path / "a.yaml").write_bytes("name: caf\u00e9\r\n".encode(encoding))
     assert load_yaml(tmp_path / "a.yaml") == {"name": "caf\u00e9"}
 
 
-def test_what_is_shown_is_short():
+def test_long_values_are_shortened():
     assert len(short_repr("x" * 1000)) == 200 and short_repr(10**5000) == "a value too long to show"
 
 

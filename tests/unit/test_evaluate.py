@@ -59,7 +59,7 @@ def test_a_home_and_an_export_have_the_same_loss(
     assert home["warnings"] == []
 
 
-def test_people_get_a_table(places: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_terminal_output_is_a_table(places: Path, capsys: pytest.CaptureFixture[str]) -> None:
     code, out, err = run(capsys, places / "home", "--sequences", 3)
     assert code == 0 and "after 1,234 tokens" in out.splitlines()[0]
     assert "nats per token" in out and "causal" in out and "Traceback" not in err
@@ -103,7 +103,7 @@ def test_a_model_of_which_nothing_is_known_can_be_asked_raft(
         (("x", "--wrong"), "unrecognized"),
     ],
 )
-def test_the_command_line_refuses_nonsense(
+def test_invalid_options_are_usage_errors(
     arguments: tuple[str, ...], says: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit) as caught:
@@ -123,7 +123,7 @@ def test_the_command_line_refuses_nonsense(
         (("home", "--card", "--sequences", "1"), "no model card"),
     ],
 )
-def test_what_is_wrong_is_said_without_a_traceback(
+def test_errors_are_explained_without_a_traceback(
     places: Path,
     arguments: tuple[str, ...],
     says: str,

@@ -16,14 +16,14 @@ def script() -> ModuleType:
     return importlib.import_module("faults")
 
 
-def test_one_is_told_with_its_log(script: ModuleType, capsys: pytest.CaptureFixture[str]) -> None:
+def test_single_seed_prints_its_log(script: ModuleType, capsys: pytest.CaptureFixture[str]) -> None:
     assert script.main(["--seed", "3"]) == 0
     text = capsys.readouterr().out
     assert text.startswith(draw(3).text()), "what was drawn"
     assert "p0.0  begins" in text and "applies" in text and "all holds" in text
 
 
-def test_a_failure_says_what_and_ends_with_1(
+def test_failure_is_reported_with_exit_code_1(
     script: ModuleType, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(scenario, "GO_ON_S", -1.0)
@@ -32,7 +32,7 @@ def test_a_failure_says_what_and_ends_with_1(
     assert script.play_one(3).problem.startswith("I3: ")
 
 
-def test_the_sum_of_many(script: ModuleType) -> None:
+def test_many_seeds_are_summarized(script: ModuleType) -> None:
     total = script.Sum()
     for seed in range(100):
         problem = "I2: lost" if seed == 99 else ""
@@ -45,7 +45,7 @@ def test_the_sum_of_many(script: ModuleType) -> None:
     assert "never" in script.Sum().text()
 
 
-def test_what_is_played_is_what_was_drawn(script: ModuleType) -> None:
+def test_seed_runs_its_drawn_schedule(script: ModuleType) -> None:
     played = script.play_one(5)
     assert played.seed == 5 and not played.problem and played.commits > 0 and played.simulated_s > 0
 
@@ -61,7 +61,9 @@ def test_what_is_played_is_what_was_drawn(script: ModuleType) -> None:
         ["what"],
     ],
 )
-def test_nonsense_is_refused_in_words(script: ModuleType, capsys: pytest.CaptureFixture[str], words: list[str]) -> None:
+def test_invalid_options_are_usage_errors(
+    script: ModuleType, capsys: pytest.CaptureFixture[str], words: list[str]
+) -> None:
     with pytest.raises(SystemExit) as ended:
         script.main(words)
     assert ended.value.code == 2

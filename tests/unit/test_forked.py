@@ -36,7 +36,7 @@ def failing() -> None:
     raise OSError("cannot enter")
 
 
-def test_it_is_a_process_as_popen_starts_one() -> None:
+def test_forked_process_behaves_like_popen() -> None:
     forked = Forked(loaded, ["one", "two"])
     assert forked.stdout.read() == "one two True True\n" and forked.stderr.read() == "to stderr\n"
     assert forked.wait(END_S) == forked.poll() == forked.returncode == 7
@@ -44,7 +44,7 @@ def test_it_is_a_process_as_popen_starts_one() -> None:
 
 
 @pytest.mark.parametrize(("end", "code"), [(Forked.kill, -signal.SIGKILL), (Forked.terminate, -signal.SIGTERM)])
-def test_it_can_be_ended(end: Callable[[Forked], None], code: int) -> None:
+def test_forked_process_can_be_terminated(end: Callable[[Forked], None], code: int) -> None:
     forked = Forked(endless, [])
     assert forked.stdout.readline() == "begun\n" and forked.poll() is None
     with pytest.raises(subprocess.TimeoutExpired):
@@ -53,13 +53,13 @@ def test_it_can_be_ended(end: Callable[[Forked], None], code: int) -> None:
     assert forked.wait(END_S) == code and forked.stdout.read() == ""
 
 
-def test_what_fails_before_it_begins_is_said() -> None:
+def test_setup_failure_is_written_to_stderr() -> None:
     forked = Forked(endless, [], enter=failing)
     assert "cannot enter" in forked.stderr.read() and forked.wait(END_S) == 1 and forked.stdout.read() == ""
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="namespaces are Linux's")
-def test_nobody_enters_a_host_that_is_not_there(tmp_path: Path) -> None:
+def test_entering_a_missing_host_fails(tmp_path: Path) -> None:
     enter = functools.partial(warm.enter_host, str(tmp_path / "none"), {}, str(tmp_path / "said"), 0.0)
     forked = Forked(endless, [], enter=enter)
     assert forked.wait(END_S) == 1 and forked.stdout.read() == ""

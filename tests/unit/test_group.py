@@ -89,7 +89,7 @@ def test_a_board_keeps_groups_apart_and_knows_who_is_online():
         ({"secret": b"t" * 32}, [ADA.peer_id], ""),
     ],
 )
-def test_who_becomes_a_second_member(invitation, removed, reason):
+def test_second_member_needs_a_valid_invitation(invitation, removed, reason):
     roster = Roster(cards={ADA.peer_id: card_of(ADA)})
     refusal = refusal_of(card_of(BO, **invitation).verified_ticket(), roster, removed)
     assert reason in refusal and bool(reason) == bool(refusal)
@@ -175,7 +175,7 @@ def test_options_are_remembered_for_one_owner_only(invited, tmp_path):
         (["--group"], ["--data", "/no/such"], "there is no"),
     ],
 )
-def test_what_cannot_be_followed(invited, tmp_path, kind, options, message):
+def test_invalid_follow_request_is_refused(invited, tmp_path, kind, options, message):
     with pytest.raises(ConfigError, match=message):
         follow.prepare(invited(*kind), ["--home", str(tmp_path / "ada"), *options])
     assert load_following(tmp_path / "ada") is None

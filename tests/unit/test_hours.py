@@ -19,7 +19,7 @@ from swarm.config.hours import DAY_MINUTES, format_minute, parse_hours
         ("18-0:30", ["23:59", "00:29"], ["00:30", "17:59"]),
     ],
 )
-def test_what_is_inside(text, inside, outside):
+def test_ranges_contain_their_minutes(text, inside, outside):
     def minute(text):
         hour, minutes = text.split(":")
         return 60 * int(hour) + int(minutes)
@@ -38,7 +38,7 @@ def test_the_whole_day_is_the_whole_day():
 
 
 @pytest.mark.parametrize("text", ["", "night", "22:00", "22-25", "7-7", "24:30-2", "7:60-9", "22:00-07:00,", "-3-5"])
-def test_what_is_no_time_is_refused(text):
+def test_invalid_hours_are_refused(text):
     with pytest.raises(ValueError, match=r"22:00-07:00|has the same start and end"):
         parse_hours(text)
 

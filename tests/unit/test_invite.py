@@ -158,7 +158,7 @@ def test_without_a_run_or_an_address_there_is_nothing_to_join(tmp_path, capsys):
     assert "start it once" in refused(capsys, invite, "--home", tmp_path)
 
 
-def test_the_run_belongs_to_whom_starts_it():
+def test_starter_owns_the_run():
     run = dataclasses.replace(RUN, access=AccessConfig(join="invite"))
     mine = with_owner(run, key("a").peer_id)
     assert mine.access == AccessConfig(owner=key("a").peer_id, join="invite") and with_owner(RUN, "x") is RUN
@@ -199,7 +199,7 @@ def test_no_identity_is_replaced_by_accident(tmp_path, capsys):
     assert identity.main(["export", str(file), "--home", str(two), "--force"]) == 0
 
 
-def test_what_is_no_saved_identity_is_refused(tmp_path, capsys):
+def test_invalid_identity_file_is_refused(tmp_path, capsys):
     one, file = make_home(tmp_path / "one")[0], tmp_path / "me"
     assert identity.main(["export", str(file), "--home", str(one)]) == 0
     good = json.loads(file.read_text())
@@ -221,7 +221,7 @@ def test_what_is_no_saved_identity_is_refused(tmp_path, capsys):
     assert "no identity" in refused(capsys, identity, "export", file, "--home", tmp_path / "empty", "--force")
 
 
-def test_the_home_folder_is_that_of_the_peer(monkeypatch):
+def test_default_home_is_the_peers_home(monkeypatch):
     monkeypatch.delenv("SWARM_HOME", raising=False)
     assert str(invite.make_parser().parse_args([]).home) == PeerConfig().home
     monkeypatch.setenv("SWARM_HOME", "/elsewhere")

@@ -32,7 +32,7 @@ def test_help_is_a_short_table(monkeypatch, capsys):
     assert started(monkeypatch, capsys) == (0, text)
 
 
-def test_the_version_is_that_of_the_package(monkeypatch, capsys):
+def test_version_option_prints_the_package_version(monkeypatch, capsys):
     assert started(monkeypatch, capsys, "--version") == (0, f"swarm {__version__}\n")
 
 
@@ -121,7 +121,7 @@ def test_libraries_report_nothing_to_the_hub_unless_somebody_wants_it():
         assert done.stdout.strip() == said, done.stderr
 
 
-def test_what_is_to_be_typed_next_can_be_typed(monkeypatch, tmp_path):
+def test_suggested_command_works_with_and_without_an_active_environment(monkeypatch, tmp_path):
     """In an active environment, in one that is not, and through a link, as pipx and uv make it."""
     own, links = tmp_path / "own venv" / "bin", tmp_path / "links"
     own.mkdir(parents=True)
@@ -151,7 +151,7 @@ def test_bash_completes_commands_and_options(monkeypatch, capsys, tmp_path):
     assert done.stdout.split() == ["monitor", "--initial-peers"], done.stderr
 
 
-def test_it_starts_beside_a_folder_that_is_called_swarm(tmp_path):
+def test_program_starts_beside_a_folder_named_swarm(tmp_path):
     (tmp_path / "swarm").mkdir()
     done = subprocess.run([sys.executable, "-m", "swarm.peer", "--version"], cwd=tmp_path, capture_output=True)
     assert done.stdout.decode() == f"swarm {__version__}\n", done.stderr

@@ -29,7 +29,7 @@ A, B = (f"/{host}/tcp/31337{EXAMPLE_PEER}" for host in ("ip4/203.0.113.7", "ip6/
         f"--initial-peers\u00a0{A}\u00a0{B}\u200b",
     ],
 )
-def test_a_pasted_line_is_read(line):
+def test_pasted_command_is_read(line):
     assert parse_peer_config(shlex.split(line), {}).initial_peers == [A, B]
     assert monitor.make_parser().parse_args(shlex.split(line)).initial_peers == [A, B]
 
@@ -42,7 +42,7 @@ def test_advice_on_extras_suits_an_environment_without_pip(monkeypatch, tmp_path
     assert installation.install_command("extra") == f"pipx inject {tmp_path.name} extra"
 
 
-def test_a_line_that_was_cut_is_named():
+def test_truncated_command_is_reported():
     with pytest.raises(ConfigError, match="49 characters instead of 52"):
         parse_peer_config(["--initial-peers", A[:-3]], {})
     assert parse_peer_config(["--initial-peers", A, "—ticket", "“ab\ncd”"], {}).ticket == "abcd"
@@ -61,7 +61,7 @@ def test_a_line_that_was_cut_is_named():
         ("", ""),
     ],
 )
-def test_the_line_brings_its_installation(monkeypatch, remote, begins):
+def test_join_command_includes_its_installation(monkeypatch, remote, begins):
     monkeypatch.setattr(installation, "_origin", lambda: remote)
     line = installation.install_and_join(join_command([A], ticket="abc"))
     assert line == f"{begins}scripts/install join --initial-peers {A} --ticket abc"

@@ -76,17 +76,17 @@ def test_the_killed_one_is_started_again_and_resumes(tmp_path: Path) -> None:
         (f"kill{signal.SIGKILL:d}", 128 + signal.SIGKILL),  # it never was in the swarm
     ],
 )
-def test_what_was_wanted_or_never_worked_is_not_undone(tmp_path: Path, life: str, code: int) -> None:
+def test_clean_exit_or_failed_first_start_is_not_restarted(tmp_path: Path, life: str, code: int) -> None:
     forked = Forked(scripted, [str(tmp_path / "lives"), life, "ready,wait"])
     assert len(lines(forked)) == 1 and forked.wait(END_S) == code
 
 
-def test_who_was_in_the_swarm_is_started_again_until_it_is_there_again(tmp_path: Path) -> None:
+def test_peer_that_had_joined_is_restarted_repeatedly(tmp_path: Path) -> None:
     forked = Forked(scripted, [str(tmp_path / "lives"), "ready,kill9", "1", "1", "0"])
     assert len(lines(forked)) == 4 and forked.wait(END_S) == 0
 
 
-def test_an_error_in_the_peer_is_no_second_peer(tmp_path: Path) -> None:
+def test_exception_in_the_child_does_not_become_a_second_supervisor(tmp_path: Path) -> None:
     """An exception must not run on in the fork as if that was the process that waits."""
     forked = Forked(scripted, [str(tmp_path / "lives"), "ready,raise", "ready,0"])
     assert [line.split()[0] for line in lines(forked)] == ["0", "1"] and forked.wait(END_S) == 0
@@ -101,7 +101,7 @@ def test_a_signal_to_stop_is_passed_on_and_is_the_end(tmp_path: Path, number: si
     assert forked.wait(END_S) in (130, 128 + number) and forked.stdout.read() == ""
 
 
-def test_a_peer_that_stops_well_is_a_command_that_ends_well(tmp_path: Path) -> None:
+def test_clean_stop_exits_with_zero(tmp_path: Path) -> None:
     forked = Forked(scripted, [str(tmp_path / "lives"), "ready,stoppable"])
     forked.stdout.readline()
     assert forked.stdout.readline() == "stoppable\n"
@@ -109,7 +109,7 @@ def test_a_peer_that_stops_well_is_a_command_that_ends_well(tmp_path: Path) -> N
     assert forked.wait(END_S) == 0
 
 
-def test_it_can_be_stopped_between_two_lives(tmp_path: Path) -> None:
+def test_supervisor_stops_between_restarts(tmp_path: Path) -> None:
     """Who fails at once again and again has long pauses; Ctrl+C need not wait for their end."""
     forked = Forked(scripted, [str(tmp_path / "lives"), "ready,1", "1"])
     told = ""
@@ -126,7 +126,7 @@ def stopped_early(arguments: list[str]) -> int:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_it_can_be_stopped_while_it_loads_libraries(tmp_path: Path, number: signal.Signals) -> None:
+def test_supervisor_stops_while_loading_libraries(tmp_path: Path, number: signal.Signals) -> None:
     """Libraries take seconds to load, and nobody is there to whom the signal could be passed on."""
     (tmp_path / "stops_its_process.py").write_text(f"import os\nos.kill(os.getpid(), {number:d})\n")
     forked = Forked(stopped_early, [str(tmp_path)])
@@ -160,7 +160,7 @@ def test_pauses_grow_while_it_ends_soon(code: int, was_ready: bool, early: int, 
     assert restart.restart_delay_s(code, was_ready=was_ready, early=early) == pytest.approx(pause_s)
 
 
-def test_ends_are_told_in_words() -> None:
+def test_exit_reasons_are_described() -> None:
     assert restart.describe_exit(3) == "exit code 3" and restart.describe_exit(-signal.SIGSEGV) == "killed by SIGSEGV"
     assert restart.describe_exit(-(signal.NSIG + 5)) == f"killed by signal {signal.NSIG + 5}"
 
@@ -171,7 +171,7 @@ def test_the_next_start_resumes_what_the_home_has() -> None:
     assert not restart.resume_config(PeerConfig(new_swarm=True, run="r.yaml")).new_swarm
 
 
-def test_where_nothing_can_be_forked_it_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restart_without_fork_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(os, "fork")
     with pytest.raises(ConfigError, match="--restart"):
         restart.supervise(PeerConfig(restart=True), lambda config, on_ready: 0)

@@ -40,13 +40,13 @@ def test_a_run_is_called_as_its_file_and_fits_a_record(run, request):
     assert len(text) <= MAX_RUN_CONFIG_BYTES and run_from_json(text, run_id=complete.run_id) == complete
 
 
-def test_its_model_can_be_cut_as_it_says(run):
+def test_preset_model_splits_into_its_fragments(run):
     config = architecture(run).get_text_config()
     assert config.max_position_embeddings >= run.train.sequence_length
     assert len(cut(build_skeleton(run), run.fragments)) == run.fragments
 
 
-def test_its_vocabulary_has_room_for_its_objectives(run):
+def test_preset_vocabulary_fits_its_objectives(run):
     if run.tokenizer == "bytes":
         marks = SpecialTokens.of(BYTES, architecture(run).get_text_config().vocab_size)
     else:  # GPT-J's own 50,257 tokens cannot be fetched here, and the small run's are made with its data
@@ -174,7 +174,7 @@ def test_the_answers_are_right():
         )
 
 
-def test_the_same_seed_makes_the_same_files_and_another_one_others(tmp_path):
+def test_generated_files_depend_only_on_the_seed(tmp_path):
     for name, seed in (("a", 0), ("b", 0), ("c", 1)):
         make_small_data.write(tmp_path / name, seed=seed, examples=20, text_bytes=20_000)
     files = [path.relative_to(tmp_path / "a") for path in (tmp_path / "a").rglob("*") if path.is_file()]

@@ -30,7 +30,7 @@ def test_sizes_are_read(text, num_bytes):
 
 
 @pytest.mark.parametrize("text", ["", "GB", "6 parsecs", "six", "-5MB", "1.2.3", "0x10", "nan", "1e999", "1\n2"])
-def test_what_is_no_size_is_refused_with_an_example(text):
+def test_invalid_size_is_refused_with_an_example(text):
     with pytest.raises(ValueError, match="6GB or 512MiB"):
         parse_bytes(text)
 
@@ -53,7 +53,7 @@ def test_rates_are_read_as_disks_and_as_providers_have_them(text, bytes_per_s):
 
 
 @pytest.mark.parametrize("text", ["", "fast", "8mbits", "-1MB", "mbit", "1MB/h"])
-def test_what_is_no_rate_is_refused(text):
+def test_invalid_rate_is_refused(text):
     with pytest.raises(ValueError, match="8mbit"):
         parse_rate(text)
 
@@ -66,7 +66,7 @@ def test_counts_are_read(text, count):
 
 
 @pytest.mark.parametrize("text", ["", "-", "--1", "many", "1 MB", "3x"])
-def test_what_is_no_count_is_refused(text):
+def test_invalid_count_is_refused(text):
     with pytest.raises(ValueError, match="20M"):
         parse_count(text)
 
@@ -122,7 +122,7 @@ def test_a_written_size_is_short_and_never_reaches_the_next_unit(num_bytes):
 
 @patient
 @given(st.text())
-def test_nothing_written_by_a_stranger_steers_the_terminal(text):
+def test_printable_removes_terminal_codes(text):
     shown = printable(text)
     assert shown.isprintable()
     assert "\x1b" not in shown
@@ -187,5 +187,5 @@ def test_an_address_to_listen_on_needs_no_peer_id_and_may_leave_the_port_open():
 
 @patient
 @given(st.text(max_size=40))
-def test_no_text_makes_the_address_check_stumble(text):
+def test_arbitrary_text_never_crashes_the_address_check(text):
     assert isinstance(maddr_problem(f"/ip4/{text}", needs_peer_id=True), str)

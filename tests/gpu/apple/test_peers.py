@@ -20,7 +20,7 @@ def test_auto_takes_it_and_frees_cached_memory_below_the_hard_limit(monkeypatch)
 
 @pytest.mark.parametrize("lora", [False, True])
 @pytest.mark.parametrize("capability, dtype, bound", [(8, "bfloat16", 0.03), (7, "float16", 0.003)])
-def test_it_trains_in_16_bits_if_that_is_faster(meter, capability, dtype, bound, lora):
+def test_training_uses_16_bits_if_that_is_faster(meter, capability, dtype, bound, lora):
     meter.capability, run = capability, tiny_run(lora=lora)
     measure_precision(torch.device("mps"))
     _, inner, mode = prepared(run, "mps")

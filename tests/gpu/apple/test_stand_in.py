@@ -6,7 +6,7 @@ import pytest
 import torch
 
 
-def test_it_trains():
+def test_backward_pass_runs_on_the_device():
     layer = torch.nn.Linear(4, 4).to("mps")
     layer(torch.ones(2, 3, 4, device="mps")).sum().backward()
     assert layer.bias.grad.is_mps and layer.bias.grad.tolist() == [6.0] * 4

@@ -10,7 +10,7 @@ from tests.gpu.support import train_alone, train_in_stages
 XPU = torch.device("xpu")
 
 
-def test_auto_takes_it():
+def test_auto_selects_the_intel_gpu():
     assert choose_device("auto", 0)[0] == XPU
 
 

@@ -21,7 +21,7 @@ def normal(num_blocks: int, seed: int = 0) -> torch.Tensor:
 
 @settings(max_examples=60, derandomize=True, deadline=None)
 @given(st.integers(0, 9), st.integers(0, 9), st.sampled_from([1, 2, 3, 4, 8, 32]), st.integers(0, 3))
-def test_it_says_what_the_codec_says(num_fine: int, num_coarse: int, bits: int, seed: int) -> None:
+def test_compression_decodes_like_the_plain_codec(num_fine: int, num_coarse: int, bits: int, seed: int) -> None:
     values, num_blocks = normal(num_fine + num_coarse, seed), num_fine + num_coarse
     values[torch.randperm(len(values))[: len(values) * seed // 3]] = 0.0
     data, said = compress.compress_and_dequantise(values, num_fine, bits)
@@ -33,7 +33,7 @@ def test_it_says_what_the_codec_says(num_fine: int, num_coarse: int, bits: int, 
 
 
 @squeezed_bits
-def test_normal_values_travel_in_as_many_bits_as_plans_reckon_with(bits: int) -> None:
+def test_compressed_size_matches_the_planned_size(bits: int) -> None:
     data, _ = compress.compress_and_dequantise(normal(2000), 0, bits)
     assert len(data) == pytest.approx(compress.usual_bytes(0, 2000, bits), rel=0.06)
     assert len(data) < 0.95 * quantise.encoded_bytes(0, 2000, bits)
@@ -52,7 +52,7 @@ def test_one_bit_is_half_of_two_and_feedback_says_the_rest() -> None:
 
 
 @squeezed_bits
-def test_no_values_are_worse_than_plain(bits: int) -> None:
+def test_compression_never_exceeds_the_plain_size(bits: int) -> None:
     """Bytes that no code makes shorter: whole numbers that are all equally frequent."""
     levels = {1: 4, 2: 4, 3: 16, 4: 16, 8: 255}[bits]
     numbers = torch.randint(0, levels, (600, BLOCK_VALUES), generator=torch.Generator().manual_seed(1)) - (
@@ -63,7 +63,7 @@ def test_no_values_are_worse_than_plain(bits: int) -> None:
 
 
 @squeezed_bits
-def test_what_is_no_part_is_refused(bits: int) -> None:
+def test_malformed_part_is_refused(bits: int) -> None:
     data, _ = compress.compress_and_dequantise(normal(6), 2, bits)
     plain = quantise.quantise_values(normal(6), 2, bits)
     bomb = zstandard.ZstdCompressor().compress(bytes(10**9 // 16))

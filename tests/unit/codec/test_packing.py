@@ -25,7 +25,7 @@ def unpacked(data: torch.Tensor, width: Width) -> torch.Tensor:
     return out
 
 
-def test_bytes_by_hand() -> None:
+def test_packing_matches_worked_examples() -> None:
     """What another program would have to write: a wire format is these lines."""
     assert packed(torch.tensor([[-1.0, 0.0, 1.0, 2.0, 2.0, -1.0, -1.0, 0.0]]), TWO).tolist() == [
         [0b11_10_01_00, 0b01_00_00_11]

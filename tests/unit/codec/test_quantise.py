@@ -130,7 +130,7 @@ def test_blocks_of_very_different_size_in_one_part(blocks: list[tuple[float, int
 
 @fixed
 @given(st.lists(st.floats(-(2.0**83), 2.0**83, width=32), min_size=1, max_size=40), st.sampled_from([1, 2, 3, 4, 8]))
-def test_any_values(some: list[float], bits: int) -> None:
+def test_arbitrary_values_round_trip(some: list[float], bits: int) -> None:
     values = torch.zeros(2 * BLOCK_VALUES)
     values[torch.arange(len(some)) * 7 % (2 * BLOCK_VALUES)] = torch.tensor(some)
     assert_within_bounds(values, 1, bits)
@@ -190,7 +190,7 @@ def test_a_block_in_the_range_where_fp16_is_coarse_is_made_good_by_feedback() ->
 @bits_of_runs
 @pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf, 3.3e38])
 @pytest.mark.parametrize("at", [0, 300, 767])
-def test_what_is_not_finite_is_refused_before_it_is_sent(bits: int, bad: float, at: int) -> None:
+def test_non_finite_values_are_refused_by_the_encoder(bits: int, bad: float, at: int) -> None:
     values = gaussian(3)
     values[at] = bad
     with pytest.raises(PeerRefused, match="not finite"):
@@ -313,7 +313,7 @@ def test_encode_leaves_its_input_alone_and_takes_any_memory_layout() -> None:
 
 
 @rounded_bits
-def test_what_is_read_while_encoding_is_what_is_decoded(bits: int) -> None:
+def test_encoder_returns_the_values_that_the_decoder_gives(bits: int) -> None:
     """Of whole strides, the end of one, fine and coarse blocks in one: or feedback would be of something else."""
     num_blocks, num_fine = 2 * quantise.STRIDE_BLOCKS + 37, quantise.STRIDE_BLOCKS + 5
     values = gaussian(num_blocks, seed=3, scale=1e-5)
@@ -323,7 +323,7 @@ def test_what_is_read_while_encoding_is_what_is_decoded(bits: int) -> None:
 
 
 @rounded_bits
-def test_turning_every_sign_turns_every_sign(bits: int) -> None:
+def test_negated_input_gives_negated_output(bits: int) -> None:
     """The range reaches further on the side of the largest value, so neither sign is treated better over many."""
     values = gaussian(40, seed=11)
     assert torch.equal(round_trip(-values, 7, bits), -round_trip(values, 7, bits))

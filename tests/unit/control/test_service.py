@@ -54,7 +54,7 @@ def test_launchd_neither_throttles_a_peer_nor_restarts_it_after_a_final_error(ho
     assert [guarded(lambda code=code: code) for code in (0, 1, 2, 77, 130)] == [0, 1, 0, 0, 0]
 
 
-def test_what_cannot_work_leaves_nothing(home, tmp_path, capsys):
+def test_failed_installation_leaves_no_unit_file(home, tmp_path, capsys):
     assert service.main(["install", "--home", home, "--new-swarm"]) == 2
     with Home.open(home):
         assert service.main(["install", "--home", home]) == 1

@@ -28,12 +28,12 @@ def test_a_wrong_limit_changes_nothing(tmp_path, wrong):
 
 
 @pytest.mark.parametrize("text", ["", "[]", '{"pause": 3}', '{"pause": null, "limits": {"hours": {}}}'])
-def test_a_damaged_file_is_no_pause(tmp_path, text):
+def test_damaged_file_does_not_pause_the_peer(tmp_path, text):
     (tmp_path / STEERING_FILE).write_text(text)
     assert not Steering(PeerConfig(), tmp_path).pause_reason()
 
 
-def test_a_night_a_day_and_a_night(tmp_path, monkeypatch):
+def test_hours_pause_and_resume_across_days(tmp_path, monkeypatch):
     made = Steering(PeerConfig(hours="22:00-07:00"), tmp_path)
     for hour, reason in [(23, ""), (7, "until 22:00: its hours are 22:00-07:00"), (22, "")]:
         monkeypatch.setattr(steering, "minute_of_day", lambda hour=hour: 60 * hour)
@@ -54,7 +54,7 @@ def test_heat_pauses_for_a_while_and_never_shortens_a_pause(tmp_path, monkeypatc
 
 
 @pytest.mark.parametrize("plugged", [True, False, None])
-def test_a_battery_pauses_who_wants_that(tmp_path, monkeypatch, plugged):
+def test_battery_pauses_only_if_configured(tmp_path, monkeypatch, plugged):
     monkeypatch.setattr(psutil, "sensors_battery", lambda: SimpleNamespace(power_plugged=plugged))
     made = Steering(PeerConfig(), tmp_path)
     made.read_sensors()

@@ -29,7 +29,7 @@ def test_a_segment_that_goes_on_has_targets_after_what_is_given() -> None:
 
 
 @pytest.mark.parametrize("sequences", [1, 2, 3, 4, 9])
-def test_parts_are_the_whole(sequences: int) -> None:
+def test_split_batches_add_up_to_the_whole(sequences: int) -> None:
     batch = Batch(TOKENS, SEGMENTS)
     parts = batch.split(sequences)
     assert torch.equal(torch.cat([part.tokens for part in parts]), TOKENS)

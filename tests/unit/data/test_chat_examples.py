@@ -65,7 +65,7 @@ def test_a_long_chat_is_cut_and_keeps_its_answers() -> None:
     assert "".join(part for example in found for part in learnt(tokenizer, example)) == " Paris.<|end|>" * 2
 
 
-def test_what_a_template_does_not_take_is_put_another_way() -> None:
+def test_unsupported_messages_are_rewritten_as_text() -> None:
     strict = "{% if messages[0].role == 'system' %}{{ raise_exception('no system') }}{% endif %}" + CHATML
     tokenizer = letter_tokenizer(strict)
     call = {"type": "function", "function": {"name": "add", "arguments": {"a": 1}}}

@@ -107,7 +107,7 @@ def test_without_an_answer_there_is_nothing_to_learn(row: dict[str, Any]) -> Non
     assert chat_of(row) is None
 
 
-def test_what_is_no_chat_is_refused_with_what_to_do() -> None:
+def test_invalid_chat_is_refused_with_advice() -> None:
     with pytest.raises(ConfigError, match="preference pairs"):
         chat_of({"prompt": "Who?", "response_a": "Me.", "response_b": "You."})
     with pytest.raises(ConfigError, match="'messages' holds text and no list"):

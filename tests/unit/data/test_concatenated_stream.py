@@ -65,7 +65,7 @@ def test_large_vocabularies_take_four_bytes() -> None:
     assert tokens.dtype == torch.int32 and tokens.tolist() == [70_001, 5, 1]
 
 
-def test_no_documents_no_tokens() -> None:
+def test_no_documents_give_no_tokens() -> None:
     assert len(tokenise_documents(dataset(), byte_tokenizer())) == 0
 
 

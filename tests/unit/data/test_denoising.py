@@ -51,7 +51,7 @@ def test_every_token_comes_back(
     assert bool(examples) == bool(ids)
 
 
-def test_the_form_of_an_example() -> None:
+def test_example_has_the_expected_form() -> None:
     """[mode] given <0> given <1> | <0> span <1> span <end>"""
     objective = DenoisingObjective([Denoiser("[NLG]", 1.0, 0.5, 3)], length=64, special=FEW)
     (example,) = objective.examples(np.arange(20), np.random.RandomState(3))
@@ -97,7 +97,7 @@ def test_spans_are_anywhere_and_of_any_length() -> None:
 
 
 @pytest.mark.parametrize(("rate", "most"), [(0.25, 50), (0.5, 100)])
-def test_what_s_hides_is_uniform(rate: float, most: int) -> None:
+def test_s_denoiser_hides_a_uniform_share(rate: float, most: int) -> None:
     dice = np.random.RandomState(3)
     left = np.array([100 - split_at(100, rate, dice) for _ in range(20_000)])
     assert left.min() == 1 and left.max() == most
@@ -165,7 +165,7 @@ def as_lists(examples: list[TrainingExample]) -> list[tuple[list[int], int]]:
     return [(example.tokens.tolist(), example.prefix) for example in examples]
 
 
-def test_nothing_is_left_of_the_example_before() -> None:
+def test_examples_share_no_state() -> None:
     """Together's code appended to one list that all examples shared: prefixes grew without end."""
     objective, text = DenoisingObjective(UL2R, length=512, special=MARKS), text_of(400)
     seeds, before = range(9), text.copy()

@@ -71,7 +71,7 @@ def test_every_type_gives_the_same_rows(name: str, packed: str, tmp_path: Path) 
 
 @pytest.mark.parametrize("mark", ["utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("name", ["a.jsonl", "a.json", "a.csv"])
-def test_what_begins_with_a_byte_order_mark_is_read(name: str, mark: str, tmp_path: Path) -> None:
+def test_byte_order_mark_is_accepted(name: str, mark: str, tmp_path: Path) -> None:
     (tmp_path / name).write_bytes(FILES[name].decode().encode(mark))
     assert [sample.text for sample in read(tmp_path / name)] == TEXTS
 
@@ -80,7 +80,7 @@ def test_what_begins_with_a_byte_order_mark_is_read(name: str, mark: str, tmp_pa
     ("name", "kind"),
     [("a.jsonl", ".jsonl"), ("a.b.JSONL", ".jsonl"), ("a.jsonl.ZST", ".jsonl"), ("a.txt.gz", ".txt"), ("a.zst", "")],
 )
-def test_the_type_of_a_file_is_that_of_its_content(name: str, kind: str) -> None:
+def test_file_type_ignores_the_compression_suffix(name: str, kind: str) -> None:
     assert ending(Path(name)) == kind
 
 
@@ -138,7 +138,7 @@ def test_a_column_that_is_there_twice_is_an_error(tmp_path: Path) -> None:
         ("a.parquet", b"version https://git-lfs.github.com/spec/v1\noid sha256:12\n", "Git LFS pointer"),
     ],
 )
-def test_what_is_damaged_is_named(name: str, content: bytes, says: str, tmp_path: Path) -> None:
+def test_damaged_file_is_named_in_the_error(name: str, content: bytes, says: str, tmp_path: Path) -> None:
     (tmp_path / name).write_bytes(content)
     with pytest.raises(ConfigError, match=says):
         read(tmp_path / name)

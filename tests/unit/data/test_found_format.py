@@ -54,7 +54,7 @@ def test_the_first_row_says_the_format(row: dict[str, object], name: str, tmp_pa
     assert (found.run_id == run.run_id) == (name == "text")
 
 
-def test_files_that_are_missing_are_no_matter_here() -> None:
+def test_missing_files_leave_the_format_unchanged() -> None:
     run = run_over({"a": {"files": ["/no/such.jsonl"]}})
     assert with_found_formats(run) is run
 

@@ -46,14 +46,14 @@ def test_rows_are_of_held_out_samples_of_every_source(run):
     assert all(batch.tokens.shape[1] == 128 and batch.num_targets > 0 for batch in found.values())
 
 
-def test_they_are_the_same_each_time_and_no_more_than_asked_for(run):
+def test_held_out_rows_are_deterministic_and_limited(run):
     one, two = held_out_rows(run, BYTES, vocabulary=320), held_out_rows(run, BYTES, vocabulary=320)
     assert all(one[name].tokens.equal(two[name].tokens) and one[name].segments == two[name].segments for name in one)
     few = held_out_rows(run, BYTES, vocabulary=320, sequences=3)
     assert all(len(batch) <= 3 for batch in few.values()) and len(few["pile"]) == 3
 
 
-def test_the_objective_is_the_last_phase_s_or_the_one_that_is_named(run):
+def test_objective_defaults_to_the_last_phases(run):
     prefixed = held_out_rows(run, BYTES, vocabulary=320)["p3"]
     assert any(prefix > 1 for row in prefixed.segments for prefix, size in row if prefix < size)
     causal = held_out_rows(run, BYTES, vocabulary=320, objective="causal")["p3"]
@@ -61,7 +61,7 @@ def test_the_objective_is_the_last_phase_s_or_the_one_that_is_named(run):
     assert 257 in held_out_rows(run, BYTES, vocabulary=320, objective="ul2")["pile"].tokens, "a mode's mark"
 
 
-def test_no_peer_trains_on_them(run):
+def test_held_out_rows_are_never_trained_on(run):
     held = {number for number in range(500) if is_held_out(f"p3.jsonl#{number}", held_out_percent=1.0)}
     mixture = open_mixture(run, BYTES, vocabulary=320, reader="anna", swarm_tokens=lambda: 10**9)
     mixture.start()
@@ -71,7 +71,7 @@ def test_no_peer_trains_on_them(run):
     assert sum(f"Is {number} even?" in text for number in range(500)) > 400
 
 
-def test_a_stream_s_are_those_of_its_beginning(run, tmp_path, monkeypatch):
+def test_held_out_rows_of_a_stream_come_from_its_beginning(run, tmp_path, monkeypatch):
     monkeypatch.setattr(held_out_file, "STREAMED_SAMPLES", 150)
     path = str(write_jsonl(tmp_path / "s.jsonl", p3_rows(400)))
     streamed = run_over({"p3": {"format": "p3", "files": [path], "streaming": True, "held_out_percent": 5}}, length=128)

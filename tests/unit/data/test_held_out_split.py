@@ -99,14 +99,14 @@ def test_parquet_as_datasets_writes_it(tmp_path: Path) -> None:
     assert sorted(read_all(DataConfig(files=[str(tmp_path / "*.parquet")])).values()) == sorted(texts)
 
 
-def test_kinds_mix(tmp_path: Path) -> None:
+def test_file_types_can_be_mixed(tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_text("one")
     write_jsonl(tmp_path / "b.jsonl", [{"text": "two"}])
     datasets.Dataset.from_dict({"text": ["three"]}).to_parquet(tmp_path / "c.parquet")
     assert [text for _, text in read_files(tmp_path / "*")] == ["one", "two", "three"]
 
 
-def test_nothing_is_left_behind(home: Path, tmp_path: Path) -> None:
+def test_loading_writes_no_files(home: Path, tmp_path: Path) -> None:
     write_jsonl(tmp_path / "in" / "a.jsonl", [{"text": f"row {i}"} for i in range(100)])
     datasets.Dataset.from_dict({"text": ["x"] * 10}).to_parquet(tmp_path / "in" / "b.parquet")
     before = sorted(tmp_path.rglob("*"))
@@ -171,7 +171,7 @@ def test_missing_text_field_names_the_fields_there_are(kind: str, tmp_path: Path
 
 
 @pytest.mark.parametrize("kind", ["jsonl", "parquet"])
-def test_field_that_is_no_text(kind: str, tmp_path: Path) -> None:
+def test_non_text_field_is_refused(kind: str, tmp_path: Path) -> None:
     path = tmp_path / f"a.{kind}"
     if kind == "jsonl":
         write_jsonl(path, [{"text": "fine"}, {"text": 3}])
@@ -196,7 +196,7 @@ def test_field_that_is_no_text(kind: str, tmp_path: Path) -> None:
         ("a.txt", b"x", "too short"),
     ],
 )
-def test_broken_files(name: str, content: bytes, says: str, tmp_path: Path) -> None:
+def test_broken_files_are_explained(name: str, content: bytes, says: str, tmp_path: Path) -> None:
     (tmp_path / name).write_bytes(content)
     with pytest.raises(ConfigError, match=says) as caught:
         load_documents(DataConfig(files=[str(tmp_path / name)]))
@@ -204,7 +204,7 @@ def test_broken_files(name: str, content: bytes, says: str, tmp_path: Path) -> N
 
 
 @pytest.mark.skipif(os.name != "posix" or os.geteuid() == 0, reason="root reads everything")
-def test_unreadable_file(tmp_path: Path) -> None:
+def test_unreadable_file_is_explained(tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_text("x")
     (tmp_path / "a.txt").chmod(0)
     with pytest.raises(ConfigError, match="cannot read"):
@@ -303,7 +303,7 @@ def test_standard_library_skips_what_it_cannot_read(tmp_path: Path) -> None:
     assert names == ["stdlib/good.py", "stdlib/pkg/inner.py"]
 
 
-def test_no_standard_library(tmp_path: Path) -> None:
+def test_missing_standard_library_is_explained(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="standard library is not at"):
         standard_library(tmp_path / "none")
 
@@ -321,7 +321,7 @@ def local_hub(tmp_path: Path) -> str:
     return str(folder)
 
 
-def test_data_set(local_hub: str, home: Path, tmp_path: Path) -> None:
+def test_hub_dataset_is_loaded(local_hub: str, home: Path, tmp_path: Path) -> None:
     data = DataConfig(hub=local_hub, text_field="body", held_out_percent=10.0)
     train, held_out = load_documents(data, cache=tmp_path / "cache")
     assert sorted([*train["text"], *held_out["text"]]) == sorted(f"row {i}" for i in range(1, 50))
@@ -339,13 +339,13 @@ def test_data_set(local_hub: str, home: Path, tmp_path: Path) -> None:
         ({"text_field": "body", "subset": "nosuch"}, "cannot load the data set"),
     ],
 )
-def test_data_set_errors(changes: dict[str, Any], says: str, local_hub: str, tmp_path: Path) -> None:
+def test_hub_dataset_errors_are_explained(changes: dict[str, Any], says: str, local_hub: str, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=says) as caught:
         load_documents(DataConfig(hub=local_hub, **changes), cache=tmp_path / "cache")
     assert caught.value.why and caught.value.do
 
 
-def test_data_set_out_of_reach(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreachable_hub_is_explained(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)  # fail at once instead of retrying
     monkeypatch.setattr("datasets.config.HF_HUB_OFFLINE", True)
     with pytest.raises(ConfigError, match="cannot load the data set 'nobody/nothing'") as caught:

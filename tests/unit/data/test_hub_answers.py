@@ -77,7 +77,7 @@ def test_a_hub_that_is_out_of_order_is_not_a_wrong_name(kind: str, status: int, 
 
 
 @pytest.mark.parametrize("kind", READERS)
-def test_what_is_gated_or_private_says_how_to_get_in(kind: str, hub: SmallHub) -> None:
+def test_gated_or_private_repository_explains_how_to_log_in(kind: str, hub: SmallHub) -> None:
     hub.answers["some/gated"] = (403, {"X-Error-Code": "GatedRepo"})
     error = refusal(kind, "some/gated")
     assert isinstance(error, ConfigError) and "gated" in error.why and "hf auth login" in error.do

@@ -63,13 +63,13 @@ def test_a_bad_line_is_left_out_and_the_others_keep_their_numbers(
         names(path, warnings, streaming=False)
 
 
-def test_tasks_are_no_other(tmp_path: Path) -> None:
+def test_invalid_task_rows_are_skipped(tmp_path: Path) -> None:
     rows: list[dict[str, Any]] = [{"inputs": "1+1?", "targets": "2"}, {"inputs": "x", "targets": {}}, {"inputs": "y"}]
     path = write(tmp_path / "a.jsonl", [json.dumps(row).encode() for row in (*rows, rows[0])])
     assert names(path, [], format="p3") == ["a.jsonl#0", "a.jsonl#3"]
 
 
-def test_rows_of_the_hub_are_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_hub_rows_are_skipped_only_when_streaming(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hub, "open_rows", lambda source, cache: [[{"text": "a"}, {"text": 3}, {"text": "b"}]])
     [shard] = find_shards(SourceConfig(hub="a/b", streaming=True))
     assert [sample.name for sample in shard.samples()] == ["a/b/train#0", "a/b/train#2"]
@@ -97,7 +97,7 @@ def test_a_few_bad_rows_of_a_source_that_is_read_whole_are_left_out(tmp_path: Pa
     assert "line 10 is not JSON" in caught.value.why and caught.value.do and len(warnings) == 1
 
 
-def test_it_is_said_once_and_then_seldom(tmp_path: Path) -> None:
+def test_warnings_about_skipped_rows_back_off(tmp_path: Path) -> None:
     path, warnings = write(tmp_path / "a.jsonl", ([good(0)] * 19 + [CUT]) * 99), list[str]()
     [shard] = find_shards(SourceConfig(files=[str(path)], streaming=True), warn=warnings.append)
     for _ in range(3):

@@ -62,7 +62,7 @@ def test_of_a_larger_folder_only_what_the_run_names_is_read(patterns: list[str],
     assert read("~", *patterns) == found
 
 
-def test_all_that_the_run_names_is_read_with_the_root_as_the_folder() -> None:
+def test_root_folder_reads_all_files_of_the_run() -> None:
     assert read("/", "~/letters/*.txt") == read("/", "letters/*.txt") == ["letters/d.txt"]
 
 
@@ -126,7 +126,7 @@ def test_without_a_folder_nothing_is_read_and_the_owner_is_told_what_the_run_wan
     assert all(way in problem.do for way in ("--data FOLDER", "--fragments A:B", "--role rendezvous"))
 
 
-def test_a_folder_that_is_none_is_named(home: Path) -> None:
+def test_missing_folder_is_named(home: Path) -> None:
     with pytest.raises(ConfigError, match=f"there is no folder {home / 'nothing'}"):
         read("~/nothing", "~/**/*.txt")
 

@@ -207,7 +207,7 @@ def test_tokens_of_text_that_has_changed_are_replaced(tmp_path: Path, gate: thre
     assert [len(files) for files in found] == [1, 1] and found[0] != found[1]
 
 
-def test_no_room_for_a_long_text(tmp_path: Path, gate: threading.Event) -> None:
+def test_unwritable_cache_for_a_long_text_is_explained(tmp_path: Path, gate: threading.Event) -> None:
     gate.set()
     (tmp_path / "cache").mkdir()
     (tmp_path / "cache" / "text").write_text("a file where the folder belongs")

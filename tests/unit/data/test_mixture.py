@@ -214,7 +214,7 @@ def test_the_next_phase_is_opened_before_it_begins(world):
 # --- sources that stall
 
 
-def test_what_stalls_is_held_back_reported_and_made_up(world):
+def test_stalled_source_is_reported_and_catches_up(world):
     one = world({"a": 0.5, "b": 0.5})
     mixture = one.mixture()
     draw(mixture, 5)
@@ -239,7 +239,7 @@ def test_what_stalls_is_held_back_reported_and_made_up(world):
     mixture.close()
 
 
-def test_nothing_of_a_source_is_lost_by_its_stall(world):
+def test_stalled_source_loses_no_rows(world):
     one = world({"a": 0.5, "b": 0.5})
     mixture = one.mixture()
     rows = draw(mixture, 5)
@@ -255,7 +255,7 @@ def test_nothing_of_a_source_is_lost_by_its_stall(world):
     mixture.close()
 
 
-def test_one_that_hangs_is_not_waited_for_longer_than_its_patience(world):
+def test_hanging_source_is_skipped_after_a_timeout(world):
     one = world({"a": 0.5, "b": 0.5})
     mixture = one.mixture()
     draw(mixture, 2)
@@ -282,7 +282,7 @@ def test_a_stall_at_the_start_does_not_keep_the_others_from_training(world):
     mixture.close()
 
 
-def test_where_all_stall_training_waits_and_is_told_so(world):
+def test_training_waits_and_warns_if_all_sources_stall(world):
     one = world({"a": 0.5, "b": 0.5})
     mixture = one.mixture()
     draw(mixture, 1)
@@ -305,14 +305,14 @@ def test_where_all_stall_training_waits_and_is_told_so(world):
     mixture.close()
 
 
-def test_a_source_that_cannot_be_is_an_error_at_the_start(world):
+def test_invalid_source_is_an_error_at_the_start(world):
     one = world({"a": 0.5, "b": 0.5})
     one["b"].error = ConfigError("sources.b is nonsense", do="mend it")
     with pytest.raises(ConfigError, match="nonsense"):
         one.mixture()
 
 
-def test_closing_wakes_who_waits(world):
+def test_closing_wakes_waiting_readers(world):
     one = world({"a": 1.0})
     mixture = one.mixture()
     one["a"].error = OSError("gone")
@@ -325,7 +325,7 @@ def test_closing_wakes_who_waits(world):
     mixture.close()
 
 
-def test_nobody_waits_while_sources_are_quick(world):
+def test_fast_sources_cause_no_waiting(world):
     one = world()
     mixture = one.mixture()
     for _ in range(30):

@@ -36,14 +36,14 @@ def test_windows_are_the_text_and_its_end(name: str, text: np.ndarray, length: i
 
 
 @pytest.mark.parametrize("name", OBJECTIVES)
-def test_no_text_no_examples(name: str) -> None:
+def test_empty_text_gives_no_examples(name: str) -> None:
     objective = make_objective(name, sequence_length=16, special=MARKS)
     assert objective.examples(np.array([], dtype=np.uint16), dice()) == []
     assert objective.examples(np.array([], dtype=np.uint16), dice(), prompt=3) == []
 
 
 @pytest.mark.parametrize("name", OBJECTIVES)
-def test_the_same_for_the_same_dice(name: str) -> None:
+def test_examples_are_deterministic_for_a_seed(name: str) -> None:
     objective, text = make_objective(name, sequence_length=32, special=MARKS), np.arange(90) % 99
     one, other, third = (objective.examples(text, dice(seed), prompt=0) for seed in (1, 1, 2))
     assert [(e.tokens.tolist(), e.prefix) for e in one] == [(e.tokens.tolist(), e.prefix) for e in other]
@@ -77,7 +77,7 @@ def test_a_task_is_split_at_the_end_of_its_prompt() -> None:
         (15, 12, ([*range(15), 99], 12)),
     ],
 )
-def test_of_a_task_longer_than_a_row(tokens: int, prompt: int, wanted: tuple[list[int], int]) -> None:
+def test_task_longer_than_a_row_is_truncated(tokens: int, prompt: int, wanted: tuple[list[int], int]) -> None:
     objective = make_objective("prefix", sequence_length=16, special=MARKS)
     (example,) = objective.examples(np.arange(tokens), dice(), prompt=prompt)
     assert (example.tokens.tolist(), example.prefix) == wanted
@@ -85,7 +85,7 @@ def test_of_a_task_longer_than_a_row(tokens: int, prompt: int, wanted: tuple[lis
 
 @given(tokens=st.integers(1, 60), prompt=st.integers(1, 80), room=st.integers(2, 40))
 @settings(max_examples=80, deadline=None)
-def test_what_is_left_of_a_task_is_a_part_of_it(tokens: int, prompt: int, room: int) -> None:
+def test_truncated_task_is_a_contiguous_part(tokens: int, prompt: int, room: int) -> None:
     part, given, whole = truncate_task(np.arange(tokens), prompt, room)
     assert part.tolist() == list(range(int(part[0]), int(part[0]) + len(part))) and len(part) == min(tokens, room)
     assert 0 < given <= len(part) and int(part[0]) + given == min(prompt, tokens), "the split stays where it was"
@@ -100,7 +100,7 @@ def test_only_the_answer_of_a_task_is_learnt_causally() -> None:
     assert (example.prefix, example.answers) == (0, ()), "plain text is learnt whole"
 
 
-def test_what_is_wrong_is_said() -> None:
+def test_invalid_objective_is_explained() -> None:
     with pytest.raises(ConfigError, match="no objective 'ul3'") as caught:
         make_objective("ul3", sequence_length=64, special=MARKS)
     assert "causal, answers, prefix, ul2, ul2r" in caught.value.why and caught.value.do

@@ -73,7 +73,7 @@ def test_rows_come_in_order_over_blocks_and_passes(one):
 
 
 @pytest.mark.parametrize("taken", [0, 1, ROWS - 1, ROWS, ROWS + 1, 3 * ROWS, 40])
-def test_it_goes_on_at_its_place(one, taken):
+def test_prefetcher_resumes_at_its_cursor(one, taken):
     first = one(source())
     first.take(taken)
     other = one(source(), first.feeder.cursor)
@@ -110,7 +110,7 @@ def test_a_failure_is_tried_again_after_longer_and_longer(one):
     assert each.feeder.error is None
 
 
-def test_one_that_hangs_is_waited_for_for_a_while(one):
+def test_hanging_source_is_stalled_only_after_a_timeout(one):
     made = source()
     made.gate.clear()
     each = one(made)
@@ -166,7 +166,7 @@ def test_a_library_s_own_errors_do_not_end_it(one):
     assert reason(NetworkError("no route", why="cable")) == "no route (cable)"
 
 
-def test_it_ends_when_told_to(one):
+def test_stop_ends_the_thread(one):
     each = one(source())
     each.take(1)
     each.feeder.stop()

@@ -83,6 +83,6 @@ def test_a_number_is_an_answer():
 
 
 @pytest.mark.parametrize("value", [{"a": 1}, [{"a": 1}], b"x"])
-def test_what_is_no_text_is_refused(value):
+def test_non_text_target_is_refused(value):
     with pytest.raises(ConfigError, match="row 3: 'targets' is not text"):
         sample("p3", {"inputs": "x", "targets": value})

@@ -61,7 +61,7 @@ def test_all_examples_are_in_rows_and_all_else_is_padding(sizes: list[tuple[int,
     assert to_batch(rows).tokens.shape == (len(rows), 32) if rows else not examples
 
 
-def test_the_row_that_it_leaves_least_room_in() -> None:
+def test_example_goes_into_the_tightest_row() -> None:
     packer = Packer(10, PAD, open_rows=3)
     for number, size in enumerate((6, 7, 8)):
         assert packer.add(example(number, size, 1)) == []
@@ -70,7 +70,7 @@ def test_the_row_that_it_leaves_least_room_in() -> None:
     assert [size for row in packer.flush() for _, size in row.segments] == [6, 4, 8, 2]
 
 
-def test_where_nothing_fits_the_fullest_row_is_closed() -> None:
+def test_fullest_row_is_closed_if_an_example_fits_nowhere() -> None:
     packer = Packer(10, PAD, open_rows=2)
     assert packer.add(example(0, 5, 1)) == packer.add(example(1, 7, 1)) == []
     (row,) = packer.add(example(2, 6, 1))
@@ -103,7 +103,7 @@ def test_answers_are_segments_that_go_on_and_are_never_cut() -> None:
     assert are_causal(to_batch([row]).segments), "such a row needs no mask"
 
 
-def test_little_is_empty() -> None:
+def test_rows_have_little_padding() -> None:
     dice = np.random.RandomState(0)
     sizes = np.clip(dice.lognormal(4.5, 1.0, 3_000).astype(int), 2, 1024)
     _, packer = pack([example(0, size, 1) for size in sizes], length=1024, open_rows=16)
@@ -111,7 +111,7 @@ def test_little_is_empty() -> None:
 
 
 @pytest.mark.parametrize("size", [0, 33])
-def test_what_no_row_can_hold_is_a_bug(size: int) -> None:
+def test_oversized_example_raises_value_error(size: int) -> None:
     with pytest.raises(ValueError, match="in rows of 32"):
         Packer(32, PAD).add(TrainingExample(np.zeros(size, dtype=np.int32), 0))
 

@@ -95,7 +95,7 @@ def test_a_file_or_two_of_text_are_cut_and_their_ends_held_out(tmp_path: Path) -
     assert [len(sample.text) for sample in (*stock.train(), *stock.held_out())] == [990, 10]
 
 
-def test_a_source_without_anything_to_train_on(tmp_path: Path) -> None:
+def test_empty_source_is_refused(tmp_path: Path) -> None:
     (tmp_path / "c.json").write_text(json.dumps({"law": ""}))
     with pytest.raises(ConfigError, match="'cot' has no training data") as caught:
         SampleSource(
@@ -111,7 +111,7 @@ def test_streams_give_what_is_kept(p3: Any) -> None:
     assert numbers[0] == numbers[1]
 
 
-def test_an_objective_that_the_vocabulary_has_no_room_for(p3: Any) -> None:
+def test_objective_without_vocabulary_room_is_refused(p3: Any) -> None:
     run = run_over({"one": p3})
     with pytest.raises(ConfigError, match="no room"):
         RowSource(SampleSource("one", run.sources["one"]), "ul2", run, BYTES, SpecialTokens.of(BYTES, 257), key="k")

@@ -133,7 +133,7 @@ def test_of_many_tasks_a_pass_reads_a_window_each(monkeypatch: pytest.MonkeyPatc
     assert len(names(few)) > 160, "what is open at once is read whole"
 
 
-def test_what_breaks_off_is_read_again_from_its_mark() -> None:
+def test_interrupted_read_resumes_from_its_mark() -> None:
     fails = [False]
 
     def samples() -> Iterator[Sample]:
@@ -155,12 +155,12 @@ def test_what_breaks_off_is_read_again_from_its_mark() -> None:
     assert found == whole
 
 
-def test_what_is_held_out_is_never_in_a_stream() -> None:
+def test_stream_has_no_held_out_samples() -> None:
     found = names(blocks_of_pass(StreamingReader(Counted(3000).shards, RULE, key="k", settings=LAYOUT)))
     assert 2600 < len(found) < 2800
     assert not [name for name in found if is_held_out(name, held_out_percent=10.0)]
 
 
-def test_dice_never_change_between_versions() -> None:
+def test_random_streams_never_change_between_versions() -> None:
     """Pinned: a checkpoint written before an upgrade must go on with the same rows after it."""
     assert seeded_rng("0/anna/pile/0", 0).randint(1000, size=3).tolist() == [291, 709, 240]

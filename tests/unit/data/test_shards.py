@@ -166,7 +166,7 @@ def test_unknown_columns_are_listed(streaming: bool, local_hub: str, tmp_path: P
 
 
 @pytest.mark.parametrize("changes", [{"split": "nosuch"}, {"subset": "nosuch"}])
-def test_what_is_not_there_is_refused(changes: dict[str, str], local_hub: str, tmp_path: Path) -> None:
+def test_missing_dataset_is_refused(changes: dict[str, str], local_hub: str, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="cannot load the data set") as caught:
         find_shards(SourceConfig(format="p3", hub=local_hub, **changes), cache=tmp_path / "cache")
     assert caught.value.why and hub.PARQUET in caught.value.do

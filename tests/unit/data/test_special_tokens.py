@@ -31,7 +31,7 @@ def test_gpt_js_extra_tokens_are_spare() -> None:
     assert SpecialTokens.of(tokenizer, 18) == SpecialTokens(10, (11, 12, 13), (14, 15, 16, 17))
 
 
-def test_without_room_there_are_none() -> None:
+def test_full_vocabulary_has_no_spare_tokens() -> None:
     for vocabulary in (257, 258, 259):
         assert SpecialTokens.of(byte_tokenizer(), vocabulary) == SpecialTokens(256)
     assert SpecialTokens.of(byte_tokenizer(), 260) == SpecialTokens(256, (257, 258, 259))
@@ -59,6 +59,6 @@ def test_named_modes_are_taken_at_their_word() -> None:
     assert [marks.names[token] for token in marks.modes] == list(MODES)
 
 
-def test_a_name_beyond_the_model_is_no_row_of_it() -> None:
+def test_token_beyond_the_vocabulary_is_not_used() -> None:
     tokenizer = words(*(f"<|extratoken_{number}|>" for number in range(1, 8)))
     assert SpecialTokens.of(tokenizer, 15) == SpecialTokens(10, (11, 12, 13), (14,))

@@ -28,14 +28,14 @@ def test_only_tasks_for_training_are_read(tmp_path):
     assert len(task_paths(write_instructions(tmp_path / "all", TASKS))) == 3
 
 
-def test_a_task_that_is_named_and_not_there(tmp_path):
+def test_missing_task_is_refused(tmp_path):
     folder = write_instructions(tmp_path / "ni", TASKS, train=["task001_add", "task999_gone"])
     with pytest.raises(ConfigError, match="train_tasks") as caught:
         task_paths(folder)
     assert "task999_gone" in caught.value.why
 
 
-def test_a_folder_that_is_something_else(tmp_path):
+def test_folder_without_tasks_is_refused(tmp_path):
     with pytest.raises(ConfigError, match="does not hold Natural-Instructions") as caught:
         task_paths(tmp_path)
     assert "clone" in caught.value.do
@@ -54,14 +54,14 @@ def test_a_folder_that_is_something_else(tmp_path):
         ('{"Definition": "a", "Instances": [{"input": "x", "output": ["y"]}, 3]}', "instance 1"),
     ],
 )
-def test_a_task_that_is_not_as_it_should_be(content, says, tmp_path):
+def test_malformed_task_is_refused(content, says, tmp_path):
     (tmp_path / "t.json").write_text(content)
     with pytest.raises(ConfigError) as caught:
         list(read_task(tmp_path / "t.json"))
     assert says in str(caught.value) and str(tmp_path / "t.json") in str(caught.value)
 
 
-def test_older_files_have_one_definition_and_answers_that_are_no_lists(tmp_path):
+def test_older_task_format_is_read(tmp_path):
     document = {"Definition": "Add.", "Instances": [{"input": "1 1", "output": "2"}]}
     (tmp_path / "t.json").write_text(json.dumps(document))
     assert list(read_task(tmp_path / "t.json")) == [Sample("t#0", "2", "1 1", "t", "Add.")]
@@ -74,7 +74,7 @@ def test_each_subject_is_a_document(tmp_path):
     ]  # fmt: skip
 
 
-def test_a_subject_that_is_no_text(tmp_path):
+def test_non_text_subject_is_refused(tmp_path):
     (tmp_path / "c.json").write_text('{"law": ["Q"]}')
     with pytest.raises(ConfigError, match="'law' is not text"):
         list(read_subjects(tmp_path / "c.json"))

@@ -48,7 +48,7 @@ def test_end_of_text_separates_the_documents_of_a_txt(tmp_path: Path) -> None:
         ("a.epub", b"PK", "pandoc"),
     ],
 )
-def test_what_is_no_text_is_left_out_and_named(name: str, content: bytes, says: str, tmp_path: Path) -> None:
+def test_non_text_file_is_skipped_and_named(name: str, content: bytes, says: str, tmp_path: Path) -> None:
     (tmp_path / name).write_bytes(content)
     with pytest.raises(ConfigError, match=says):
         [sample for shard in find_shards(SourceConfig(files=[str(tmp_path)])) for sample in shard.samples()]

@@ -81,14 +81,14 @@ def test_tokens_are_bytes_and_come_back(tokenizer: PreTrainedTokenizerFast) -> N
         assert tokenizer(text)["input_ids"] == ids
 
 
-def test_vocabulary(tokenizer: PreTrainedTokenizerFast) -> None:
+def test_byte_tokenizer_has_257_tokens(tokenizer: PreTrainedTokenizerFast) -> None:
     assert len(tokenizer) == 257 and tokenizer.eos_token_id == EOS_ID == 256
     assert is_byte_tokenizer(tokenizer)
     assert tokenizer.decode([72, 105, 256]) == "Hi<eos>"
     assert tokenizer.decode([72, 105, 256], skip_special_tokens=True) == "Hi"
 
 
-def test_bytes_that_are_no_text_still_decode(tokenizer: PreTrainedTokenizerFast) -> None:
+def test_invalid_utf8_still_decodes(tokenizer: PreTrainedTokenizerFast) -> None:
     """A model in its first minutes writes anything; a sample must show something and not raise."""
     assert tokenizer.decode([0xC3, 0x28, 0xFF, 65]).endswith("A")
     for token in range(256):
@@ -161,7 +161,7 @@ def test_tokenizer_without_end_of_text(tmp_path: Path) -> None:
         load_tokenizer(run_with(str(tmp_path)))
 
 
-def test_folder_that_is_none(tmp_path: Path) -> None:
+def test_missing_tokenizer_folder_is_refused(tmp_path: Path) -> None:
     for path in (str(tmp_path / "none"), "./none", "~/no/such"):
         with pytest.raises(ConfigError, match="no tokenizer folder"):
             load_tokenizer(run_with(path))
@@ -187,6 +187,6 @@ def test_hub_out_of_reach(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> No
         load_tokenizer(run_with("nobody/nothing"))
 
 
-def test_each_call_makes_its_own() -> None:
+def test_each_call_builds_a_new_tokenizer() -> None:
     """Callers may add to a tokenizer; that must not reach others."""
     assert byte_tokenizer() is not byte_tokenizer()

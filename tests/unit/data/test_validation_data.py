@@ -220,7 +220,7 @@ def test_shared_own_and_added_text_have_no_held_out_prompt(tmp_path, has_eval_fi
         assert trained == set(range(count)) - held_out
 
 
-def test_a_task_whose_prompt_is_the_word_chat_is_no_chat():
+def test_task_with_the_prompt_chat_stays_a_task():
     task = Sample("french#0", "cat", "chat", "french")
     assert [one.kind for one in (task, Sample("a", "{}", CHAT), Sample("a", "text"))] == ["task", "chat", "text"]
     assert content_key(task, of_opening=True) == content_key(task._replace(prompt="Chat"), of_opening=True)

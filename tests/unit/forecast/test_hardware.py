@@ -24,7 +24,7 @@ def test_the_smallest_known_gpu_with_the_memory_is_assumed() -> None:
 
 
 @pytest.mark.parametrize("name", KNOWN_GPUS)
-def test_what_is_known_is_plausible(name: str) -> None:
+def test_known_gpu_specs_are_plausible(name: str) -> None:
     computer = KNOWN_GPUS[name]
     assert hardware_spec(name, gpu_bytes=0) == computer
     assert computer.bf16_flops >= 1.9 * computer.fp32_flops > 1e13 and computer.gpu_bytes % GIB == 0
@@ -40,7 +40,7 @@ def test_peers_with_bfloat16_weights_use_tensor_cores() -> None:
     assert computer.flop_per_s(halved=False) == pytest.approx(UTILISATION * 12.7e12)
 
 
-def test_who_plans_knows_better() -> None:
+def test_given_figures_override_the_specs() -> None:
     mine = hardware_spec("rtx-3060", gpu_bytes=0, utilisation=0.5, watts=250.0)
     assert mine.flop_per_s(halved=True) == pytest.approx(0.5 * 25.5e12) and mine.watts == 250
     stated = hardware_spec(None, gpu_bytes=12 * 10**9, flops=1e13, utilisation=0.1)

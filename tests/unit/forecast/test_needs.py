@@ -95,7 +95,7 @@ def test_of_adapters_there_is_little_to_send() -> None:
 
 @settings(max_examples=12, deadline=None)
 @given(st.integers(30, 900), st.integers(0, 400))
-def test_every_fragment_is_held_once_or_said_to_be_too_large(planner: MemoryPlanner, main: int, gpu: int) -> None:
+def test_every_fragment_is_placed_once_or_reported_as_too_large(planner: MemoryPlanner, main: int, gpu: int) -> None:
     machine = MachineMemory("any", PROGRAM_BYTES + main * MB, gpu * MB)
     need = fewest_machines(planner, machine)
     held = [index for place in need.holding_plans for index in range(*place.fragment_span)]

@@ -128,7 +128,7 @@ def test_rounds_are_opened_by_tokens_or_by_time(costs: Costs, whole: tuple[Holdi
     assert by_time.sent_bytes == pytest.approx(4 * by_tokens.sent_bytes, rel=0.01), "more rounds, more traffic"
 
 
-def test_what_a_machine_sends_is_codec_arithmetic_and_tcps_own(costs: Costs, whole: tuple[HoldingPlan, ...]) -> None:
+def test_traffic_is_codec_bytes_plus_tcp_overhead(costs: Costs, whole: tuple[HoldingPlan, ...]) -> None:
     found = seen(costs, whole)
     assert found.sent_bytes == pytest.approx(100 * TCP_OVER_PAYLOAD * sum(costs.round_bytes)), "two members: half twice"
 
@@ -140,7 +140,7 @@ def test_thin_lines_make_rounds_rarer_and_stop_nobody(costs: Costs, whole: tuple
     assert thin.tokens_per_s == pytest.approx(seen(costs, whole).tokens_per_s), "whole models need no line to train"
 
 
-def test_alone_there_are_no_rounds_on_any_line(costs: Costs, whole: tuple[HoldingPlan, ...]) -> None:
+def test_single_machine_has_no_rounds(costs: Costs, whole: tuple[HoldingPlan, ...]) -> None:
     found = seen(costs, whole, LineTopology((parse_line("1/1/30ms"),)))
     assert found.sent_bytes == 0 and found.round_share == 0 and found.machines == 1
 
@@ -169,7 +169,7 @@ def test_few_microbatches_at_once_leave_machines_waiting(costs: Costs, parts: tu
     assert two.tokens_per_s == pytest.approx(2 * one.tokens_per_s, rel=1e-3)
 
 
-def test_a_chain_by_hand() -> None:
+def test_chain_matches_a_worked_example() -> None:
     stages = [StageForecast((0, 1), 100.0, 1.0, 1.0, 2), StageForecast((1, 2), 50.0, 1.0, 1.0, 4)]
     chain = forecast_chain(stages, Line("a", 80.0, 160.0, 0.25), free=1.0, microbatch_tokens=10, crossing_bytes=1.5)
     assert chain.computing == 50 and chain.line == pytest.approx(STREAM_SHARE * 10)
@@ -194,7 +194,7 @@ def test_no_swarm_is_faster_than_its_machines_and_all_figures_are_finite(
 
 
 @pytest.mark.parametrize("measured", [4_114, 4_610])
-def test_the_chain_that_was_measured_on_home_100_is_foretold(measured: int) -> None:
+def test_prediction_matches_the_measured_chain(measured: int) -> None:
     """scripts/experiments/README.md, pipeline stages: four stages, 150 ms for 1,024 tokens, 1,024 hidden values in
     int8, 13 under way."""
     on, back = (TCP_OVER_PAYLOAD * (1024 * (1 + 2 / 256) + ids) for ids in (2, 0))

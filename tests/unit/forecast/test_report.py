@@ -107,11 +107,11 @@ def test_with_lines_it_says_speed_rounds_and_cost() -> None:
         ({"round_s": 0.59}, "takes 0.59 s, every"),
     ],
 )
-def test_what_is_special_is_said(changes: dict[str, Any], said: str) -> None:
+def test_special_cases_are_mentioned(changes: dict[str, Any], said: str) -> None:
     assert said in text(**changes)
 
 
-def test_rent_is_said_where_it_has_a_price() -> None:
+def test_rent_is_shown_if_it_has_a_price() -> None:
     [machine] = RESULT["machines"]
     rented = {
         **RESULT,

@@ -31,9 +31,7 @@ VALUES = {"1M": 1_075_000, "10M": 9_957_500}
 
 
 @pytest.mark.parametrize(("size", "bits", "peers", "megabytes", "seconds"), MEASURED)
-def test_rounds_that_were_measured_are_foretold(
-    size: str, bits: int, peers: int, megabytes: float, seconds: float
-) -> None:
+def test_predictions_match_measured_rounds(size: str, bits: int, peers: int, megabytes: float, seconds: float) -> None:
     found = round_time(
         read_topology("home-100").first(peers),
         round_bytes=int(megabytes * 1e6),
@@ -139,7 +137,7 @@ def test_pieces_are_those_of_the_protocol() -> None:
 
 @settings(max_examples=20, deadline=None)
 @given(st.integers(2, 64), st.integers(1, 10**9))
-def test_what_one_sends_hardly_grows_with_the_members(count: int, size: int) -> None:
+def test_upload_per_member_hardly_grows_with_the_swarm(count: int, size: int) -> None:
     found = round_time(LineTopology((parse_line("20/100/30ms"),)).first(count), round_bytes=size, num_values=size)
     assert found.wire_bytes == pytest.approx(TCP_OVER_PAYLOAD * 2 * size * (count - 1) / count)
     assert found.total_s > found.wire_bytes * 8 / 20e6

@@ -27,7 +27,7 @@ from swarm.forecast.topology import (
 TWO: dict[str, Any] = {"a": {"up": "20mbit", "latency": "5ms", "loss": "10%"}, "b": {"latency": "7.5ms", "nat": "cone"}}
 
 
-def test_a_line_is_what_people_know_of_theirs() -> None:
+def test_connection_is_parsed_from_up_down_and_rtt() -> None:
     line = parse_line("20/100/30ms")
     assert (line.up_bits_per_s, line.down_bits_per_s) == (20e6, 100e6)
     two = LineTopology((line,)).first(2)
@@ -48,7 +48,7 @@ def test_any_line_of_three_numbers_is_read(up: int, down: int, milliseconds: int
     "20/100/fast", "20/100/-30ms",
     "1e9/100/30ms", "20/100/30ms/5", "nan/100/30ms", "inf/100/30ms", "20/100/90s", "2000000/1/1ms",
 ])  # fmt: skip
-def test_nonsense_for_a_line_is_refused(text: str) -> None:
+def test_invalid_connection_is_refused(text: str) -> None:
     with pytest.raises(ConfigError, match="is not valid") as caught:
         parse_line(text)
     assert "20/100/30ms" in caught.value.do and caught.value.why
@@ -66,7 +66,7 @@ def test_a_plan_and_the_lab_read_the_ready_made_ones_alike(name: str) -> None:
         assert ours.bits_per_s(a, b) == theirs.pair(a.name, b.name).bits_per_s
 
 
-def test_what_a_plan_does_not_need_is_passed_over() -> None:
+def test_lab_only_keys_are_ignored() -> None:
     pairs = [{"between": ["c", "a"], "rate": "5mbit"}]
     lines = parse_topology({"hosts": {**TWO, "c": None}, "pairs": pairs, "seed": 3})
     a, b, c = lines.lines
@@ -102,7 +102,7 @@ def test_defaults_give_way_to_what_a_host_says() -> None:
         ({"hosts": TWO, "pairs": [{"between": ["a", "b"], "speed": 1}]}, "unknown: speed"),
     ],
 )
-def test_what_is_no_topology_is_said_by_plans_and_the_lab(document: Any, says: str, tmp_path: Path) -> None:
+def test_planner_and_lab_refuse_an_invalid_topology(document: Any, says: str, tmp_path: Path) -> None:
     with pytest.raises(ValueError, match=re.escape(says)):
         parse_topology(document)
     with pytest.raises(ConfigError) as caught:

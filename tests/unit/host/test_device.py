@@ -83,7 +83,7 @@ def test_a_gpu_is_taken_and_one_too_many_is_not():
     assert "cuda:0" in caught.value.why
 
 
-def test_free_memory_is_no_more_than_there_is():
+def test_free_memory_is_at_most_the_total():
     assert 0 < available_bytes() <= psutil.virtual_memory().total
 
 

@@ -42,7 +42,7 @@ def files_in(folder):
 # --- the folder and its lock
 
 
-def test_it_is_made_for_its_user_alone_with_missing_parents(tmp_path):
+def test_home_is_created_private_with_its_parents(tmp_path):
     with Home.open(tmp_path / "a" / "b"):
         assert stat.S_IMODE((tmp_path / "a" / "b").stat().st_mode) == 0o700
 
@@ -111,7 +111,7 @@ def test_reading_beside_a_running_peer_needs_no_lock_and_makes_nothing(home):
     assert files_in(home.path) == before
 
 
-def test_reading_where_there_is_no_home_is_an_error(tmp_path):
+def test_reading_a_missing_home_fails(tmp_path):
     with pytest.raises(HomeError, match="no home folder"):
         Home.open(tmp_path / "none", exclusive=False)
     assert not (tmp_path / "none").exists()
@@ -152,7 +152,7 @@ def test_a_home_that_cannot_be_written_is_explained(below):
     assert "--home DIR" in done.stdout
 
 
-def test_what_a_killed_peer_left_half_written_is_cleared(tmp_path):
+def test_temporary_files_of_a_killed_peer_are_removed(tmp_path):
     Home.open(tmp_path).close()
     (tmp_path / ".state.json.abc.tmp").write_text("{")
     (tmp_path / "mine.tmp").write_text("")
@@ -227,12 +227,12 @@ def test_the_book_has_an_end_and_the_oldest_go(home):
 
 
 @pytest.mark.parametrize("bad", ["", "tcp/1", "/ip4/1.2.3.4/tcp/1\n", "/\x1b[2J", "/" + "x" * 512, 7, None, "/\u00e9"])
-def test_what_is_no_address_does_not_enter_the_book(home, bad):
+def test_invalid_address_is_not_remembered(home, bad):
     home.remember([bad, *addresses(1)])
     assert home.address_book == addresses(1)
 
 
-def test_nothing_new_writes_nothing(home):
+def test_unchanged_addresses_are_not_rewritten(home):
     home.remember(addresses(3))
     before = (home.path / "state.json").stat().st_mtime_ns, (home.path / "state.json").stat().st_ino
     home.remember(addresses(3))
@@ -289,7 +289,7 @@ def test_damage_in_one_part_spares_the_others(tmp_path):
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None, max_examples=50)
 @given(state=st.recursive(st.none() | st.booleans() | st.integers() | st.text(), lambda inner: st.lists(inner)
        | st.dictionaries(st.sampled_from(["address_book", "listen_port", "last_run_id"]), inner)))  # fmt: skip
-def test_no_state_keeps_a_peer_from_starting(tmp_path, state):
+def test_damaged_state_never_prevents_a_start(tmp_path, state):
     (tmp_path / "state.json").write_text(json.dumps(state))
     with Home.open(tmp_path) as home:
         assert all(isinstance(maddr, str) for maddr in home.address_book)
@@ -307,7 +307,7 @@ def test_a_run_has_a_folder_of_its_own(home):
     ["", ".", "..", "../etc-0123456789ab", "/tmp/x-0123456789ab", "demo", "demo-0123456789AB", f"{RUN}/..", f"{RUN}\n",
      "demo-0123456789ab0/x", "-0123456789ab", "a" * 41 + "-0123456789ab"],
 )  # fmt: skip
-def test_what_is_no_run_id_makes_no_folder(home, run_id):
+def test_invalid_run_id_creates_no_folder(home, run_id):
     with pytest.raises(HomeError, match="is not a run id"):
         home.run_folder(run_id)
     with pytest.raises(HomeError, match="is not a run id"):

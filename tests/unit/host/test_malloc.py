@@ -34,7 +34,7 @@ def free_every_other(arguments: list[str]) -> int:
     return len(kept) - 10
 
 
-def test_holes_between_what_stays_go_back() -> None:
+def test_freed_heap_memory_is_returned() -> None:
     if sys.platform != "linux":
         assert not return_freed_memory()
         return

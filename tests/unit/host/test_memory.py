@@ -41,7 +41,7 @@ def activation_bytes(size: StageSize, work: Workload) -> int:
     return activations(size, work) + temporaries(size, work)
 
 
-def test_each_row_by_hand() -> None:
+def test_rows_match_a_worked_example() -> None:
     """A stage of one fragment, of 1 M parameters; all that a byte each makes 1 MB."""
     assert rows() == {
         "program": PROGRAM_BYTES,
@@ -67,7 +67,7 @@ def test_muon_works_on_one_matrix_at_a_time() -> None:
     assert more.main_bytes - plan_memory(MILLION + MILLION, WORK, main_limit_bytes=ROOM).main_bytes == 24_000
 
 
-def test_with_as_few_bytes_as_can_be() -> None:
+def test_smallest_mode_uses_the_fewest_bytes() -> None:
     work = {
         "uses_bf16": True,
         "optimizer_bits": 8,
@@ -92,7 +92,7 @@ def test_with_as_few_bytes_as_can_be() -> None:
     }
 
 
-def test_what_changes_a_row() -> None:
+def test_settings_change_their_rows_of_the_plan() -> None:
     assert "error feedback" not in rows(averaging_bits=32)
     assert rows(averaging_bits=32)["own contributions"] == 8 * rows()["own contributions"]
     assert rows(optimizer_bits=8)["AdamW, 8-bit"] == 2_000_000 + 8 * 3907
@@ -356,7 +356,7 @@ def test_a_frozen_base_adds_up_over_fragments_and_its_largest_matrix_does_not() 
     assert (both.base_bytes, both.base_values, both.largest_matrix) == (150, 10, 40)
 
 
-def test_what_is_there_once_is_marked_so() -> None:
+def test_only_temporary_tensors_are_marked_as_shared() -> None:
     work = dataclasses.replace(WORK, recompute=True, on_gpu=True)
     size = dataclasses.replace(MILLION, base_bytes=1000, largest_matrix=10)
     plan = plan_memory(size, work, main_limit_bytes=ROOM, gpu_limit_bytes=ROOM)

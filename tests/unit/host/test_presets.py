@@ -23,11 +23,11 @@ def installed(request, tmp_path):
     return tmp_path / request.param.split("/")[0] / "swarm"
 
 
-def test_it_is_found_whichever_way_swarm_was_installed(installed):
+def test_preset_is_found_in_every_kind_of_installation(installed):
     assert preset_path("runs/demo.yaml", package=installed).read_text() == "name: demo\n"
 
 
-def test_what_the_package_carries_comes_before_a_stranger_s_peers_folder_beside_it(installed):
+def test_packaged_preset_precedes_a_foreign_peers_folder(installed):
     for folder in (installed / "presets" / "runs", installed.parent / "peers" / "runs"):
         folder.mkdir(parents=True, exist_ok=True)
         (folder / "demo.yaml").write_text(str(folder))

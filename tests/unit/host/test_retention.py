@@ -5,7 +5,7 @@ from __future__ import annotations
 from swarm.host.retention import FULL_RETENTION, MAX_OWN_CONTRIBUTIONS, MINIMAL_RETENTION, RETENTION_LEVELS, Retention
 
 
-def test_what_is_kept_gets_less_from_level_to_level() -> None:
+def test_each_level_retains_less() -> None:
     levels = list(RETENTION_LEVELS)
     for more, less in zip(levels, levels[1:], strict=False):
         assert more.leases >= less.leases and more.keeps_previous >= less.keeps_previous

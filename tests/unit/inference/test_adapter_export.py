@@ -87,7 +87,7 @@ def test_merging_into_a_base_that_is_not_rounded_is_exact(base: Path, weights: G
     assert "merged into it here. That is exact." in (tmp_path / "model" / "README.md").read_text()
 
 
-def test_a_run_that_trains_all_weights_has_none(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_full_run_has_no_adapter_to_export(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     make_home(tmp_path / "home", make_weights(tmp_path / "run"))
     out = str(tmp_path / "out")
     assert export.main([out, "--home", str(tmp_path / "home"), "--adapter"]) == 2

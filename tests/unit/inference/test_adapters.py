@@ -81,7 +81,7 @@ def test_a_home_is_asked_and_says_what_its_export_says(
     assert texts[0] == texts[1]
 
 
-def test_where_the_peer_had_none_the_base_is_given(
+def test_export_asks_for_a_missing_base(
     bare: Path, base: Path, weights: GlobalWeights, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     out = str(tmp_path / "model")
@@ -99,7 +99,9 @@ def test_where_the_peer_had_none_the_base_is_given(
         assert found.load().base_digests == dict(enumerate(weights.run.base_digests))
 
 
-def test_a_base_that_is_none(home: Path, base: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_wrong_base_folder_is_refused(
+    home: Path, base: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     with pytest.raises(ConfigError, match="there is no folder") as caught:
         global_weights.from_folder(home, base=str(tmp_path / "nowhere"), say=print)
     assert "--base" in caught.value.why and caught.value.do

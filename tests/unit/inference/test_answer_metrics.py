@@ -63,7 +63,7 @@ def test_macro_f1_by_hand() -> None:
     assert macro_f1(["yes"] * 4, rights) == pytest.approx((6 / 7 + 0) / 2), "always the same is no good answer"
 
 
-def test_an_answer_that_is_no_label_is_a_miss_only() -> None:
+def test_answer_outside_the_labels_counts_only_as_a_miss() -> None:
     assert macro_f1(["rubbish", "yes", "no"], ["yes", "yes", "no"]) == pytest.approx((2 / 3 + 1) / 2)
     assert macro_f1(["", ""], ["yes", "no"]) == 0.0
 
@@ -75,7 +75,7 @@ def test_a_label_that_is_answered_though_it_is_never_right_counts() -> None:
 
 @given(st.lists(st.tuples(LABELS, LABELS), min_size=1, max_size=20))
 @settings(max_examples=60, deadline=None)
-def test_macro_f1_is_that_of_precision_and_recall(pairs: list[tuple[str, str]]) -> None:
+def test_macro_f1_follows_from_precision_and_recall(pairs: list[tuple[str, str]]) -> None:
     answers, rights = [a for a, _ in pairs], [r for _, r in pairs]
     scores = []
     for label in set(rights):

@@ -45,12 +45,12 @@ def test_an_answer_grows_and_is_remembered() -> None:
     assert shown(parrot) == "It is me\n"
 
 
-def test_a_text_can_be_gone_on_with() -> None:
+def test_plain_text_is_continued() -> None:
     parrot = reads_out(" upon")
     assert list(conversation(parrot).reply("Once", goes_on=True))[-1] == " upon" and shown(parrot) == "Once"
 
 
-def test_the_oldest_is_forgotten_where_there_is_no_room() -> None:
+def test_oldest_turns_are_dropped_from_a_full_context() -> None:
     parrot = reads_out("one")
     talk = conversation(parrot, length=40, max_tokens=10)
     for number in range(6):
@@ -70,7 +70,7 @@ def test_of_a_line_that_is_too_long_the_end_is_shown(mark: int) -> None:
     assert parrot.shown[0][0][:mark] == [299] * mark
 
 
-def test_half_of_what_it_sees_is_left_for_the_text() -> None:
+def test_prompt_keeps_half_of_the_context() -> None:
     parrot = reads_out("x")
     list(conversation(parrot, length=20, max_tokens=1000).reply("0123456789abcdefghij"))
     assert len(parrot.shown[0][0]) == 10
@@ -84,7 +84,7 @@ def test_an_answer_may_end_with_its_line() -> None:
     assert list(conversation(reads_out("yes\nno")).reply("?"))[-1] == "yes\nno"
 
 
-def test_what_was_written_before_somebody_stopped_listening_is_remembered() -> None:
+def test_interrupted_answer_is_remembered() -> None:
     talk = conversation(reads_out("abcdefgh"))
     said = talk.reply("?")
     assert list(itertools.islice(said, 3)) == ["a", "ab", "abc"]

@@ -63,5 +63,5 @@ def test_bars_in_names_do_not_break_the_table() -> None:
 
 
 @pytest.mark.parametrize("report", [{}, {"held_out": [], "raft": []}])
-def test_nothing_was_measured(report: dict[str, Any]) -> None:
+def test_empty_report_has_no_lines(report: dict[str, Any]) -> None:
     assert report_lines(report) == [] and markdown(report) == ""

@@ -50,14 +50,14 @@ def last(ids: list[int]) -> int:
     return ids[-1] + 1
 
 
-def test_it_goes_on_until_it_may_not() -> None:
+def test_generation_stops_at_max_tokens() -> None:
     parrot = Parrot(last)
     found = list(generate_tokens(parrot, [1, 2], MANNER, choose=make_token_sampler(MANNER), max_tokens=3))
     assert found == [3, 4, 5]
     assert parrot.shown == [([1, 2], 0), ([1, 2, 3], 0), ([1, 2, 3, 4], 0)]
 
 
-def test_the_end_of_the_text_ends_it_and_is_not_told() -> None:
+def test_end_of_text_token_stops_generation_and_is_omitted() -> None:
     assert list(generate_tokens(Parrot(last), [253], MANNER, choose=make_token_sampler(MANNER), max_tokens=9)) == [
         254,
         255,
@@ -70,7 +70,7 @@ def test_an_empty_prompt_is_the_beginning_of_a_text() -> None:
     assert parrot.shown == [([256], 0)]
 
 
-def test_of_a_long_text_it_is_shown_the_end() -> None:
+def test_long_prompt_keeps_its_end() -> None:
     parrot = Parrot(lambda ids: 9)
     list(generate_tokens(parrot, list(range(7)), MANNER, choose=make_token_sampler(MANNER), max_tokens=4))
     assert [ids for ids, _ in parrot.shown] == [
@@ -81,7 +81,7 @@ def test_of_a_long_text_it_is_shown_the_end() -> None:
     ]
 
 
-def test_where_a_prefix_was_learnt_the_prompt_is_one() -> None:
+def test_prompt_is_a_prefix_after_prefix_training() -> None:
     manner = PromptFormat(sequence_length=8, end=256, num_tokens=257, has_bidirectional_prompt=True, leading_ids=(299,))
     parrot = Parrot(lambda ids: 9)
     list(generate_tokens(parrot, [1, 2, 3, 4, 5], manner, choose=make_token_sampler(manner), max_tokens=5))
@@ -96,7 +96,7 @@ def test_where_a_prefix_was_learnt_the_prompt_is_one() -> None:
 
 @given(st.integers(1, 20), st.integers(1, 30), st.booleans(), st.integers(0, 2))
 @settings(max_examples=40, deadline=None)
-def test_it_is_never_shown_more_than_it_sees_at_once(prompt: int, tokens: int, prefix: bool, mark: int) -> None:
+def test_input_never_exceeds_the_context(prompt: int, tokens: int, prefix: bool, mark: int) -> None:
     manner = PromptFormat(
         sequence_length=8, end=256, num_tokens=257, has_bidirectional_prompt=prefix, leading_ids=(299,) * mark
     )
@@ -122,7 +122,7 @@ def test_an_answer_ends_with_its_line() -> None:
     assert generate_answer(reads_out(""), tokenizer, "x", MANNER, max_tokens=9) == ""
 
 
-def test_an_answer_has_its_room() -> None:
+def test_context_reserves_room_for_the_answer() -> None:
     """Of a prompt that is too long the end is asked, so that all of it stays while the answer is written."""
     parrot = reads_out("abc")
     assert generate_answer(parrot, byte_tokenizer(), "0123456789", MANNER, max_tokens=3) == "abc"
@@ -138,7 +138,7 @@ def test_rows_of_the_vocabulary_without_a_token_are_never_chosen() -> None:
     assert max(drawn(logits) for _ in range(200)) < 257
 
 
-def test_the_same_seed_draws_the_same() -> None:
+def test_sampling_is_deterministic_for_a_seed() -> None:
     logits = torch.randn(300, generator=torch.Generator().manual_seed(0))
     draws = [[make_token_sampler(MANNER, temperature=1.0, seed=seed)(logits) for _ in range(1)] for seed in (3, 3)]
     assert draws[0] == draws[1]

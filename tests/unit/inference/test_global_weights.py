@@ -66,7 +66,7 @@ def test_loading_sets_the_model_to_the_states(found: GlobalWeights, home: Path) 
     assert seen == parameters.keys()
 
 
-def test_a_damaged_checkpoint_is_passed_over_with_a_word(found: GlobalWeights, tmp_path: Path) -> None:
+def test_damaged_checkpoint_is_skipped_with_a_warning(found: GlobalWeights, tmp_path: Path) -> None:
     run_folder = make_home(tmp_path, found)
     make_home(tmp_path, found)
     newest = run_folder / "checkpoints" / "000002"
@@ -86,7 +86,7 @@ def test_a_part_of_a_model_is_not_enough(found: GlobalWeights, tmp_path: Path) -
     assert "1 of its 2 fragments" in caught.value.why and "--initial-peers" in caught.value.do
 
 
-def test_without_a_checkpoint(found: GlobalWeights, tmp_path: Path) -> None:
+def test_missing_checkpoint_is_explained(found: GlobalWeights, tmp_path: Path) -> None:
     run_folder = make_home(tmp_path, found)
     for file in (run_folder / "checkpoints" / "000001").iterdir():
         file.unlink()
@@ -95,7 +95,7 @@ def test_without_a_checkpoint(found: GlobalWeights, tmp_path: Path) -> None:
         from_folder(tmp_path, say=print)
 
 
-def test_whoever_gave_a_name_is_remembered_by_the_journal(found: GlobalWeights, tmp_path: Path) -> None:
+def test_contributor_names_are_read_from_the_journal(found: GlobalWeights, tmp_path: Path) -> None:
     run_folder = make_home(tmp_path, found)
     assert from_folder(tmp_path, say=print).names == [], "there is no journal"
     journal = Journal(run_folder, warn=print)
@@ -122,7 +122,7 @@ def test_credit_and_names_of_contributors_come_with_a_checkpoint(found: GlobalWe
     assert f"| `Ada` | {tokens:,} |" in card and f"| `{friendly_name(bob)}` | 100 |" in card
 
 
-def test_places_that_hold_no_run(tmp_path: Path) -> None:
+def test_folders_without_a_run_are_refused(tmp_path: Path) -> None:
     with pytest.raises(HomeError, match="no home folder"):
         from_folder(tmp_path / "nowhere", say=print)
     with pytest.raises(HomeError, match="there is no run"):

@@ -58,7 +58,7 @@ def test_bytes_are_those_of_the_targets() -> None:
     assert target_bytes(PREFIXED, byte_tokenizer()) == 9
 
 
-def test_what_cannot_be_predicted_is_said() -> None:
+def test_source_without_targets_is_an_error() -> None:
     with pytest.raises(ConfigError, match="nothing of p3"):
         losses(Known(), byte_tokenizer(), {("p3", "prefix"): Batch(ROWS, (((10, 10),),) * 3)})
 

@@ -20,7 +20,7 @@ def installed(monkeypatch: pytest.MonkeyPatch, does: Any) -> None:
     monkeypatch.setitem(sys.modules, "lm_eval", module)
 
 
-def test_without_it_the_error_says_what_to_install(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_missing_harness_names_the_package_to_install(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setitem(sys.modules, "lm_eval", None)
     with pytest.raises(ConfigError, match="cannot be run") as caught:
         run_lm_eval(tmp_path, ["piqa"])
@@ -48,12 +48,12 @@ def test_results_come_through(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -
 
 
 @pytest.mark.parametrize("answer", [None, {}, {"results": {}}])
-def test_no_results(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, answer: Any) -> None:
+def test_missing_results_give_an_empty_dict(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, answer: Any) -> None:
     installed(monkeypatch, lambda **_: answer)
     assert run_lm_eval(tmp_path, ["piqa"]) == {}
 
 
-def test_what_it_says_is_told(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_harness_error_is_passed_on(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     def evaluate(**_: Any) -> None:
         raise RuntimeError("Tasks not found: x\nlong trace")
 

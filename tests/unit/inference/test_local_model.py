@@ -106,7 +106,7 @@ def test_a_prefix_is_seen_from_both_sides(model: Any) -> None:
     )
 
 
-def test_the_loss_of_plain_rows_is_that_of_transformers(model: Any) -> None:
+def test_loss_of_plain_rows_matches_transformers(model: Any) -> None:
     rows = torch.tensor([ids_of(20, seed=seed) for seed in range(11)])
     heard: list[tuple[int, int]] = []
     loss, targets = LocalModel(model).loss(Batch(rows), on_progress=lambda done, total: heard.append((done, total)))

@@ -75,7 +75,7 @@ def test_a_model_of_somebody_else_has_no_run(places: dict[str, Path], tmp_path: 
         assert len(answers(target)) == 12
 
 
-def test_a_run_config_that_is_none(places: dict[str, Path], tmp_path: Path) -> None:
+def test_invalid_run_config_is_refused(places: dict[str, Path], tmp_path: Path) -> None:
     for file in places["export"].iterdir():
         (tmp_path / file.name).write_bytes(file.read_bytes())
     (tmp_path / RUN_FILE).write_text("[]")
@@ -92,7 +92,7 @@ def test_a_run_config_that_is_none(places: dict[str, Path], tmp_path: Path) -> N
         ("device", "cannot be used"),
     ],
 )
-def test_what_is_wrong_is_said(places: dict[str, Path], tmp_path: Path, problem: str, says: str) -> None:
+def test_unusable_model_is_explained(places: dict[str, Path], tmp_path: Path, problem: str, says: str) -> None:
     folder, device = tmp_path, "cpu"
     if problem == "nowhere":
         folder = tmp_path / "x"
@@ -108,7 +108,7 @@ def test_what_is_wrong_is_said(places: dict[str, Path], tmp_path: Path, problem:
     assert caught.value.why and caught.value.do
 
 
-def test_a_swarm_that_is_not_there() -> None:
+def test_unreachable_swarm_is_explained() -> None:
     nobody = "/ip4/127.0.0.1/tcp/1/p2p/12D3KooWDpJ7As7BWAwRMfu1VU2WCqNjvq387JEYKDBj4kx6nXTN"
     with pytest.raises(JoinError), open_model(None, initial_peers=[nobody], join_timeout_s=0.5, say=print):
         pass

@@ -21,14 +21,14 @@ from swarm.model.export.hf_folder import with_names
         ("prefix:x", True, ()),
     ],
 )
-def test_the_objective_decides(objective: str, prefix: bool, mark: tuple[int, ...]) -> None:
+def test_objective_determines_the_prompt_format(objective: str, prefix: bool, mark: tuple[int, ...]) -> None:
     manner = make_prompt_format(byte_tokenizer(), sequence_length=64, objective=objective, vocabulary=300)
     assert (manner.has_bidirectional_prompt, manner.leading_ids) == (prefix, mark)
     assert (manner.sequence_length, manner.end, manner.num_tokens) == (64, 256, 257)
 
 
 @pytest.mark.parametrize("objective", ["causal", "prefix", "ul2"])
-def test_named_marks_are_no_text(objective: str) -> None:
+def test_named_special_tokens_are_not_text_tokens(objective: str) -> None:
     """GPT-J's tokenizer names its spare rows, and an exported one ours."""
     named = with_names(byte_tokenizer(), SpecialTokens.of(byte_tokenizer(), 300).names)
     assert len(named) == 300

@@ -30,12 +30,12 @@ def task(name: str = "ade_corpus_v2", *, rows: int = 50, instructions: str = "")
     )
 
 
-def test_there_are_eleven_tasks() -> None:
+def test_benchmark_has_eleven_tasks() -> None:
     assert len(TASKS) == 11 and all(FIELDS[name] for name in TASKS)
     assert not {"Label", "ID"} & {field for fields in FIELDS.values() for field in fields}
 
 
-def test_the_split_is_that_of_datasets() -> None:
+def test_split_matches_the_datasets_library() -> None:
     found = task()
     parts = as_dataset("ade_corpus_v2", made_up("ade_corpus_v2")).train_test_split(test_size=0.8, seed=42)
     to_show, to_ask = split_shown_and_asked(found)

@@ -34,7 +34,7 @@ def test_csv_and_parquet_say_the_same(tmp_path: Path, place: str) -> None:
     assert task.rows[3].text == 'Sentence: sentence number 3, "so"'
 
 
-def test_all_that_is_there_is_read_and_what_is_missing_is_said(tmp_path: Path) -> None:
+def test_present_tasks_are_read_and_missing_ones_are_reported(tmp_path: Path) -> None:
     write_csv(tmp_path, NEURIPS, made_up(NEURIPS))
     write_csv(tmp_path, ADE, made_up(ADE))
     tasks, notes = read(tmp_path)
@@ -52,7 +52,7 @@ def test_published_instructions_and_order_of_fields_are_used(tmp_path: Path) -> 
     assert task.instructions == "Do this." and task.rows[0].text.startswith("Paper title: ") and notes == []
 
 
-def test_files_that_begin_with_a_byte_order_mark_are_no_other(tmp_path: Path) -> None:
+def test_byte_order_marks_change_nothing(tmp_path: Path) -> None:
     write_csv(tmp_path, ADE, made_up(ADE))
     write_settings(tmp_path, {ADE: "Do this."})
     before = read(tmp_path, ADE)
@@ -81,7 +81,7 @@ def test_the_hub_is_asked_for_the_revision_that_loads_today(monkeypatch: pytest.
     assert "offline" in caught.value.why
 
 
-def test_what_the_hub_gives_is_read_as_its_files_are(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_hub_dataset_and_files_give_the_same_tasks(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     from tests.unit.data.raft_support import as_dataset
 
     monkeypatch.setattr(raft_benchmark_files, "load_dataset", lambda *_, **__: as_dataset(ADE, made_up(ADE)))
@@ -129,7 +129,7 @@ def wrong(folder: Path, problem: str) -> None:
         ("names", "a label has no name"),
     ],
 )
-def test_what_is_wrong_with_the_files_is_said(tmp_path: Path, problem: str, says: str) -> None:
+def test_invalid_files_are_explained(tmp_path: Path, problem: str, says: str) -> None:
     import re
 
     wrong(tmp_path, problem)
@@ -138,7 +138,7 @@ def test_what_is_wrong_with_the_files_is_said(tmp_path: Path, problem: str, says
     assert re.search(says, str(caught.value), re.DOTALL) and caught.value.do
 
 
-def test_a_place_without_raft(tmp_path: Path) -> None:
+def test_folder_without_raft_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="no folder"):
         read(tmp_path / "nowhere")
     with pytest.raises(ConfigError, match="no files of RAFT"):

@@ -40,7 +40,7 @@ def last(weights: GlobalWeights) -> str:
     return weights.run.phases[-1].objective
 
 
-def test_it_is_asked_as_its_last_phase_taught(weights: GlobalWeights, export: Path, tmp_path: Path) -> None:
+def test_prompt_format_follows_the_last_phase(weights: GlobalWeights, export: Path, tmp_path: Path) -> None:
     make_home(tmp_path, weights)
     written = []
     for place in (tmp_path, export):
@@ -63,7 +63,7 @@ def test_it_is_asked_as_its_last_phase_taught(weights: GlobalWeights, export: Pa
 
 
 @torch.no_grad()
-def test_what_the_card_says_works_with_plain_transformers(weights: GlobalWeights, export: Path) -> None:
+def test_model_card_example_runs_with_plain_transformers(weights: GlobalWeights, export: Path) -> None:
     """The example in the card is run as it stands, but for the folder and the length."""
     card = (export / "README.md").read_text()
     code = card.split("```python\n")[1].split("\n```")[0]

@@ -150,7 +150,7 @@ def test_other_routes_host_names_and_keys_are_refused(client):
             locked.completions.create(model="tiny", prompt=":")
 
 
-def test_neither_a_client_that_leaves_nor_a_failure_blocks_the_next_request():
+def test_disconnect_or_failure_does_not_block_the_next_request():
     def says(ids):
         if ids[0] == ord("!"):
             raise NetworkError("no peer answers")

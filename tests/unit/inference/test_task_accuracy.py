@@ -51,7 +51,7 @@ def task(name: str = "ade_corpus_v2") -> RaftTask:
     return RaftTask(name, rows, LABELS, "Label the sentence.")
 
 
-def test_who_knows_all_gets_all_and_sees_prompts_as_published() -> None:
+def test_perfect_model_scores_one_on_the_published_prompts() -> None:
     known = {question.prompt.asked: question.right for question in questions(task())}
     student = Student(lambda prompt: f" {known[prompt.split(chr(10) * 2)[-1]]}\nSentence: and so on")
     heard: list[tuple[str, int, int]] = []
@@ -61,7 +61,7 @@ def test_who_knows_all_gets_all_and_sees_prompts_as_published() -> None:
     assert heard[-1] == ("ade_corpus_v2", 120, 120) and len(heard) == 120
 
 
-def test_who_always_says_the_same_is_right_as_often_as_it_is() -> None:
+def test_constant_answer_scores_its_share_of_the_labels() -> None:
     asked = list(questions(task()))
     share = sum(question.right == "ADE-related" for question in asked) / len(asked)
     (score,) = ask_raft(target(Student(lambda prompt: "ade-related.\n")), [task()])
@@ -69,7 +69,7 @@ def test_who_always_says_the_same_is_right_as_often_as_it_is() -> None:
     assert score.macro_f1 == pytest.approx(2 * share / (1 + share) / 2), "nothing for the other label"
 
 
-def test_who_says_too_much_is_wrong() -> None:
+def test_answer_with_extra_words_is_wrong() -> None:
     (score,) = ask_raft(target(Student(lambda prompt: " not ADE-related, I think" * 5)), [task()], questions_max=3)
     assert score == Score("ade_corpus_v2", 9, 0.0, 0.0)
 
@@ -80,7 +80,7 @@ def test_the_answer_has_thirty_tokens_at_most() -> None:
     assert len(student.left) == 100 + 1 - 3 * 30, "three trials"
 
 
-def test_where_there_is_no_room_examples_are_left_out_from_the_last() -> None:
+def test_last_examples_are_dropped_from_a_full_context() -> None:
     whole = next(questions(task())).prompt
     room = len(whole.text(2).encode()) + 30
     student = Student(lambda prompt: "\n")
@@ -143,7 +143,7 @@ def test_letters_signs_and_decimal_points_count() -> None:
     assert (score.quasi_exact_match, score.macro_f1) == (0.5, pytest.approx(1 / 3))
 
 
-def test_who_never_ends_is_stopped() -> None:
+def test_endless_answer_is_cut_off() -> None:
     student = Student(lambda prompt: "a" * 500)
     assert ask_tasks(target(student), {"x": [("q:", "abcd")]})[0].quasi_exact_match == 0.0
     assert len(student.left) == 501 - (2 * 4 + 8)

@@ -73,7 +73,7 @@ def test_values_that_float16_would_change_get_no_panels(value, is_exact):
 
 
 @pytest.mark.parametrize("shape", [(0,), (), (1,), (2, 3)])
-def test_inputs_of_any_shape(shape):
+def test_panels_accept_inputs_of_any_shape(shape):
     values, inputs = torch.randn(256, 256).bfloat16(), torch.randn(*shape, 256)
     cpu_panels.add_panels(values)
     found = frozen_matrix.product(inputs, frozen_matrix.plain_matrix(values))

@@ -20,7 +20,7 @@ from swarm.train.optim.inner import InnerOptimizer
 DEMO = Path(__file__).parents[3] / "peers" / "runs" / "demo.yaml"
 
 
-def test_demo_is_what_it_says() -> None:
+def test_demo_has_its_stated_size() -> None:
     run = load_run(DEMO)
     assert embed_local_config(run) is run and len(canonical_json(run)) < 2_000
     assert (run.averaging.mode, run.averaging.bits) == ("local", 4)

@@ -180,6 +180,6 @@ def test_balance_of_a_large_model_is_quick() -> None:
 
 
 @pytest.mark.parametrize(("sizes", "num_parts"), [([1, 2], 3), ([1, 2], 0), ([], 1), ([1, -1], 1)])
-def test_balance_refuses_nonsense(sizes: list[int], num_parts: int) -> None:
+def test_balance_refuses_invalid_sizes(sizes: list[int], num_parts: int) -> None:
     with pytest.raises(ValueError):
         balance(sizes, num_parts)

@@ -42,7 +42,7 @@ def test_each_weight_becomes_the_nearest_level_times_its_blocks_scale() -> None:
     torch.testing.assert_close((values_of(matrix, torch.float32) - values).abs(), best, rtol=0, atol=1e-8)
 
 
-def test_bits_a_weight() -> None:
+def test_storage_has_the_expected_bits_per_weight() -> None:
     values = weight(64, 64)
     assert [8 * freeze_matrix(values, kind).num_bytes / values.numel() for kind in KINDS] == [4.25, 16, 32]
 
@@ -99,7 +99,7 @@ def test_a_product_and_its_gradient_are_those_of_the_values(kind: str) -> None:
     torch.testing.assert_close(mine, plain, rtol=1e-5, atol=1e-6)
 
 
-def test_it_computes_in_the_type_of_what_comes_in() -> None:
+def test_product_uses_the_input_dtype() -> None:
     matrix = freeze_matrix(weight(24, 64), "nf4")
     inputs = torch.randn(3, 64, dtype=torch.bfloat16, requires_grad=True)
     found = linear(inputs, matrix, torch.randn(24))
@@ -117,7 +117,7 @@ def test_a_graph_keeps_no_values_of_a_matrix() -> None:
     assert left.requires_grad and sum(saved) == 0
 
 
-def test_nothing_is_computed_for_inputs_that_need_no_gradient() -> None:
+def test_inputs_without_gradients_build_no_graph() -> None:
     matrix = freeze_matrix(weight(8, 64), "nf4")
     assert not linear(torch.randn(2, 64), matrix, torch.zeros(8)).requires_grad
 

@@ -82,7 +82,7 @@ def test_plain_transformers_reads_it_bit_for_bit(name: str, tmp_path: Path) -> N
 
 
 @pytest.mark.slow
-def test_it_works_without_any_code_of_ours(tmp_path: Path) -> None:
+def test_export_loads_without_swarm(tmp_path: Path) -> None:
     export(trained("gptj"), byte_tokenizer(), tmp_path / "model")
     program = (
         "import sys; from transformers import AutoModelForCausalLM as M, AutoTokenizer as T\n"

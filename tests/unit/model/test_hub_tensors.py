@@ -105,7 +105,7 @@ def test_a_newcomer_downloads_the_blocks_that_it_holds(hub: Hub, tmp_path: Path)
     assert not list((tmp_path / "cache").rglob(ONE)), "the whole file never came"
 
 
-def test_what_cannot_be_read_in_parts_is_downloaded_whole(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_without_range_support_is_downloaded_whole(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     hub.sends_ranges = False
     assert open_large("somebody/something", ONE) is None
     hub.sends_ranges = True

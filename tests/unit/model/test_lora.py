@@ -84,7 +84,7 @@ def test_gradients_go_to_the_adapters_only() -> None:
             assert float(parameter.grad.norm()) == 0, "B is zero: A learns from the second step on"
 
 
-def test_a_gradient_is_that_of_the_merged_weights() -> None:
+def test_gradient_matches_that_of_the_merged_weights() -> None:
     """Chain rule by hand: dL/dB = scale * dL/dW A^T."""
     run = lora_run(base="fp32", targets=["fc_in"])
     model, whole = adapted(run), plain(run)
@@ -107,7 +107,7 @@ def test_a_fragment_is_its_adapters() -> None:
     assert sum(frozen_counts(build_skeleton(run)).values()) == sum(p.numel() for p in model.parameters())
 
 
-def test_layers_that_are_no_targets_are_frozen_in_as_few_bits() -> None:
+def test_untargeted_layers_are_quantized_too() -> None:
     model = adapted(lora_run(targets=["q_proj"]))
     block = model.transformer.h[0]
     assert block.mlp.fc_in.lora_a is None and block.mlp.fc_in.base.dtype == torch.uint8
@@ -116,7 +116,7 @@ def test_layers_that_are_no_targets_are_frozen_in_as_few_bits() -> None:
 
 
 @pytest.mark.parametrize("part", [(0, 1), (1, 3), (3, 4)])
-def test_a_part_is_that_of_the_whole(part: tuple[int, int]) -> None:
+def test_stage_has_the_tensors_of_the_whole_model(part: tuple[int, int]) -> None:
     run = lora_run()
     whole, found = dict(named_tensors(adapted(run))), dict(named_tensors(build_stage(run, part).model))
     assert any(name.endswith("lora_a") for name in found)

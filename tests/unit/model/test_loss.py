@@ -35,7 +35,7 @@ def model() -> Any:
     )
 
 
-def test_loss_is_that_of_transformers(model: Any) -> None:
+def test_loss_matches_transformers(model: Any) -> None:
     sequences = torch.randint(0, 257, (5, 24), generator=torch.Generator().manual_seed(0))
     model.eval()
     expected = model(input_ids=sequences, labels=sequences).loss.item()
@@ -130,7 +130,7 @@ def test_the_mean_is_over_tokens() -> None:
     assert mean_loss([]) == mean_loss([(0.0, 0)]) == 0.0, "of a text without targets"
 
 
-def test_perplexity_is_among_how_many_it_guesses() -> None:
+def test_perplexity_is_the_exponential_of_the_loss() -> None:
     assert perplexity(math.log(300)) == pytest.approx(300) and perplexity(0.0) == 1.0
     assert math.isfinite(perplexity(1e6)), "a model that was never any good is no error"
 
@@ -159,5 +159,5 @@ def test_top_k_leaves_out_the_others(top_k: int, tokens: set[int]) -> None:
     assert set(draws(temperature=5.0, top_k=top_k)) == tokens
 
 
-def test_the_same_seed_draws_the_same() -> None:
+def test_sampling_is_deterministic_for_a_seed() -> None:
     assert draws(temperature=1.0) == draws(temperature=1.0)

@@ -201,7 +201,7 @@ def test_folder_without_weights(tmp_path: Path) -> None:
         build_model(run_with(source=tmp_path))
 
 
-def test_path_that_leads_nowhere_is_no_hub_id(tmp_path: Path) -> None:
+def test_missing_path_is_not_taken_for_a_hub_id(tmp_path: Path) -> None:
     for path in (str(tmp_path / "none"), "./none", "~/none/at/all"):
         with pytest.raises(ConfigError, match="no model folder"):
             build_model(run_with(source=path))
@@ -219,7 +219,7 @@ def test_path_that_leads_nowhere_is_no_hub_id(tmp_path: Path) -> None:
         (family("llama", attn_implementation="someone/kernel"), "attention kernel from the hub"),
     ],
 )
-def test_configs_that_cannot_be(config: dict[str, Any], says: str) -> None:
+def test_invalid_configs_are_refused(config: dict[str, Any], says: str) -> None:
     with pytest.raises(ConfigError, match=says) as caught:
         build_model(run_with(config))
     assert caught.value.why and caught.value.do

@@ -70,7 +70,7 @@ def test_the_hub_can_read_its_beginning() -> None:
     }
 
 
-def test_it_states_the_run_config_tokens_people_and_digests() -> None:
+def test_card_states_config_tokens_contributors_and_digests() -> None:
     text = render_model_card(facts())
     assert RUN.run_id in text and "6,053,381,344 parameters" in text and "1,500 tokens" in text
     config = text.split("```json\n")[1].split("\n```")[0]
@@ -119,7 +119,7 @@ def test_no_token_is_counted_twice(drawn: list[tuple[int, int]], tokens: int) ->
         assert sum(sources.values()) == pytest.approx(here, abs=len(sources))
 
 
-def test_nobody_is_thanked_where_nobody_is_known() -> None:
+def test_card_handles_unnamed_contributors() -> None:
     assert "No named contributors" in render_model_card(facts(names=[]))
 
 
@@ -160,7 +160,7 @@ def test_an_evaluation_is_put_in_its_place_and_replaced(tmp_path: Path) -> None:
         assert text.split(BEGIN)[0] == before.split(BEGIN)[0] and text.split(END)[1] == before.split(END)[1]
 
 
-def test_a_card_that_is_not_there_or_not_ours(tmp_path: Path) -> None:
+def test_missing_or_foreign_card_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="no model card"):
         add_evaluation(tmp_path, "x")
     (tmp_path / FILE).write_text("my notes")

@@ -166,9 +166,7 @@ def test_norms_of_old_files_are_understood(tmp_path: Path) -> None:
         assert_part_of(build_stage(run, blocks), whole)
 
 
-def test_what_is_stored_in_pieces_is_put_together_from_those_alone(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_fused_tensor_is_built_from_only_its_pieces(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     trained("mixtral").save_pretrained(tmp_path)
     run = run_with(source=tmp_path)
     counting = Counting(monkeypatch)

@@ -146,7 +146,7 @@ def test_one_causal_text_needs_no_mask_whatever_is_learnt_of_it(segments: Segmen
 
 
 @pytest.mark.parametrize("segments", [None, (((0, 8),), ((1, 8),))])
-def test_nothing_is_made_where_all_is_causal(segments: Segments | None) -> None:
+def test_causal_segments_need_no_mask(segments: Segments | None) -> None:
     assert are_causal(segments) and attention_inputs(segments, dtype=torch.float32) == {}
     tokens = torch.arange(16).view(2, 8)
     if segments is None:
@@ -155,7 +155,7 @@ def test_nothing_is_made_where_all_is_causal(segments: Segments | None) -> None:
 
 
 @pytest.mark.parametrize("segments", [(((0, 4), (0, 4)),), (((2, 8),),), (((0, 3), (0, 4), (1, 1)),)])
-def test_what_is_not_causal_has_a_mask_and_positions(segments: Segments) -> None:
+def test_non_causal_segments_get_a_mask_and_positions(segments: Segments) -> None:
     assert not are_causal(segments) and attention_inputs(segments, dtype=torch.float32).keys() == {
         "attention_mask",
         "position_ids",

@@ -25,14 +25,14 @@ def test_a_listed_family_computes_segments_as_each_alone(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["qwen3_next", "roberta"])
-def test_a_family_that_does_not_is_not_listed(name: str) -> None:
+def test_unsupported_family_is_not_listed(name: str) -> None:
     assert name not in packed_families()
     with pytest.raises(AssertionError, match="a segment is off"):
         families.check_packed(name)
 
 
 @pytest.mark.parametrize("name", ["gpt_neo", "bloom", "mamba", "qwen3_next", "nemotron_h"])
-def test_its_run_ends_in_an_error_that_says_what_to_do(name: str) -> None:
+def test_unsupported_family_is_refused_with_advice(name: str) -> None:
     with pytest.raises(ConfigError, match=f"'{name}' cannot learn from prefixes") as caught:
         check_segments(AutoConfig.for_model(name), sequence_length=128)
     assert "gptj" in caught.value.do and caught.value.why
@@ -50,7 +50,7 @@ def test_its_run_ends_in_an_error_that_says_what_to_do(name: str) -> None:
         ("llama4_text", {}),
     ],
 )
-def test_whose_attention_reaches_as_far_as_a_sequence_may(name: str, changes: dict[str, Any]) -> None:
+def test_window_as_long_as_the_sequence_is_accepted(name: str, changes: dict[str, Any]) -> None:
     check_segments(AutoConfig.for_model(name, **changes), sequence_length=128)
 
 

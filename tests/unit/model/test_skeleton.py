@@ -36,7 +36,7 @@ def test_a_skeleton_of_any_size_takes_no_memory() -> None:
     assert len(cut(outline, 96)) == 96
 
 
-def test_it_says_which_weights_start_as_equals() -> None:
+def test_skeleton_reports_tied_weights() -> None:
     def tied(name: str, tie: bool) -> tuple[str, str] | None:
         model = build_model(run_with(family(name, tie_word_embeddings=tie)))
         config = model.config
@@ -49,7 +49,7 @@ def test_it_says_which_weights_start_as_equals() -> None:
 
 
 @pytest.mark.parametrize("config", [{"model_type": "no-such"}, {"model_type": "t5"}, family("gptj", n_embd=15)])
-def test_what_cannot_be_is_refused_as_by_the_real_one(config: dict[str, object]) -> None:
+def test_invalid_config_fails_as_for_the_real_model(config: dict[str, object]) -> None:
     with pytest.raises(ConfigError) as caught:
         build_skeleton(run_with(config))
     with pytest.raises(ConfigError) as real:
@@ -75,7 +75,7 @@ def shared() -> Shared:
         return Shared()
 
 
-def test_what_gets_memory_cannot_pass_for_weights_until_it_is_set() -> None:
+def test_allocated_tensors_are_nan_until_they_are_set() -> None:
     model = shared()
     assert allocate(model, ["one.bias", "nothing"]) == ["one.bias"]
     assert model.one.weight.is_meta and torch.isnan(model.one.bias).all()
@@ -140,7 +140,7 @@ def test_every_module_and_every_seed_has_values_of_its_own() -> None:
     assert len(firsts) == len(matrices), "no two modules start alike"
 
 
-def test_what_was_put_is_not_drawn_over_and_what_has_no_memory_stays_so() -> None:
+def test_initialization_skips_set_and_unallocated_tensors() -> None:
     model = build_skeleton(run_with(family("gpt2")))
     mine = torch.full((16, 48), 7.0)
     set_tensors(model, {"transformer.h.1.attn.c_attn.weight": mine})

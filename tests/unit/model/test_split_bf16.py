@@ -26,7 +26,7 @@ def random(*shape: int, seed: int = 0) -> torch.Tensor:
     return torch.randn(shape, generator=generator) * sizes
 
 
-def test_it_is_off_by_at_most_its_last_bit() -> None:
+def test_error_is_at_most_the_last_bit() -> None:
     values = random(300, 40)
     parameter = parameter_of(values)
     assert ((values_of(parameter) - values).abs() <= values.abs() * 2**-16).all()
@@ -40,7 +40,7 @@ def test_the_model_sees_the_nearest_bfloat16() -> None:
     assert (error <= best + 2 * values.abs() * 2**-16).all(), "but for those just in the middle"
 
 
-def test_it_takes_three_bytes_a_weight() -> None:
+def test_storage_is_three_bytes_per_weight() -> None:
     parameter = parameter_of(random(64, 64))
     rest = split_bf16.low_bits_of(parameter)
     assert rest is not None
@@ -55,7 +55,7 @@ def test_exact_values_stay_and_the_sign_too(value: float) -> None:
     assert torch.signbit(found).item() == torch.signbit(torch.tensor(value)).item()
 
 
-def test_what_was_read_is_written_back_without_a_change() -> None:
+def test_read_and_write_round_trip_exactly() -> None:
     parameter = parameter_of(random(1000))
     before, rest = parameter.detach().clone(), split_bf16.low_bits_of(parameter)
     assert rest is not None
@@ -81,7 +81,7 @@ def test_a_span_is_read_and_written_alone() -> None:
 @pytest.mark.parametrize(
     "numel", [1, 7, split_bf16.VALUES_AT_ONCE - 1, split_bf16.VALUES_AT_ONCE, 2 * split_bf16.VALUES_AT_ONCE + 3]
 )
-def test_all_of_it_in_strides(halved: bool, numel: int) -> None:
+def test_strides_cover_the_whole_tensor(halved: bool, numel: int) -> None:
     values, change = random(numel), random(numel, seed=1)
     parameter = parameter_of(values, halved=halved)
     limit = 0.0 if not halved else 2**-15

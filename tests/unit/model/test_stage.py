@@ -66,7 +66,7 @@ CUTS = [(0, *inner, 4) for count in range(4) for inner in itertools.combinations
 
 @pytest.mark.parametrize("edges", CUTS)
 @pytest.mark.parametrize("name", ["gptj", slow("llama"), slow("gpt_neox")])
-def test_any_cut_will_do(name: str, edges: tuple[int, ...]) -> None:
+def test_chain_equals_the_whole_model_for_any_cut(name: str, edges: tuple[int, ...]) -> None:
     families.compare(name, edges)
 
 
@@ -82,7 +82,7 @@ def test_stages_hold_the_parameters_of_their_fragments(name: str) -> None:
 
 
 @pytest.mark.parametrize("span", [(0, 0), (2, 1), (-1, 2), (3, 5)])
-def test_there_must_be_such_blocks(span: tuple[int, int]) -> None:
+def test_invalid_block_range_is_refused(span: tuple[int, int]) -> None:
     with pytest.raises(ConfigError, match="no blocks"):
         Stage(families.make("llama"), *span)
 
@@ -97,7 +97,7 @@ def test_a_stage_can_be_cut_before_there_are_any_weights() -> None:
     assert find_blocks(stage.model)[1] == 4 and all(".1." in key or ".2." in key for key in held), "their own numbers"
 
 
-def test_the_families_that_the_project_is_for_are_among_them() -> None:
+def test_main_families_can_be_staged() -> None:
     assert {"gptj", "llama", "gpt_neox", "qwen3", "mistral", "gemma2"} <= set(FULL)
 
 

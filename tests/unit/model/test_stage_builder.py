@@ -29,7 +29,7 @@ def together(stages: list[Any]) -> torch.Tensor:
 
 
 @pytest.mark.parametrize(("name", "tied"), TIED)
-def test_a_random_part_is_that_of_the_whole(name: str, tied: bool) -> None:
+def test_random_stage_equals_that_part_of_the_whole_model(name: str, tied: bool) -> None:
     run = run_with(family(name, tie_word_embeddings=tied), seed=5)
     whole = build_model(run)
     held: list[str] = []
@@ -41,7 +41,7 @@ def test_a_random_part_is_that_of_the_whole(name: str, tied: bool) -> None:
 
 
 @pytest.mark.parametrize(("name", "tied"), TIED)
-def test_a_part_of_a_folder_is_that_of_the_whole(name: str, tied: bool, tmp_path: Path) -> None:
+def test_loaded_stage_equals_that_part_of_the_whole_model(name: str, tied: bool, tmp_path: Path) -> None:
     trained(name, tie_word_embeddings=tied).save_pretrained(tmp_path)
     run = run_with(source=tmp_path)
     whole = build_model(run)
@@ -108,7 +108,7 @@ def test_torchs_random_state_is_left_alone() -> None:
     assert all(torch.equal(a, b) for (_, a), (_, b) in zip(one.held(), two.held(), strict=True))
 
 
-def test_nothing_is_made_that_the_stage_does_not_hold() -> None:
+def test_only_held_tensors_are_allocated() -> None:
     """A model of 16 GB in fp32: 64 blocks of it could not be made here; one can, and its fragment is known."""
     config = family("llama", num_hidden_layers=64, hidden_size=2048, intermediate_size=8192, vocab_size=260)
     config |= {"num_attention_heads": 16, "num_key_value_heads": 16}
@@ -133,7 +133,7 @@ def test_nothing_is_made_that_the_stage_does_not_hold() -> None:
 
 @pytest.mark.parametrize("blocks", [(0, 0), (3, 2), (-1, 2), (2, 5)])
 @pytest.mark.parametrize("from_file", [True, False])
-def test_there_must_be_such_blocks(blocks: tuple[int, int], from_file: bool, tmp_path: Path) -> None:
+def test_invalid_block_range_is_refused(blocks: tuple[int, int], from_file: bool, tmp_path: Path) -> None:
     trained("llama").save_pretrained(tmp_path)
     run = run_with(source=tmp_path) if from_file else run_with(family("llama"))
     with pytest.raises(ConfigError, match="no blocks"):

@@ -73,7 +73,7 @@ def test_a_run_whose_text_must_be_made_first_says_how(letters: Path) -> None:
     assert "python scripts/make_small_data.py" in caught.value.do
 
 
-def test_little_text_is_learnt_by_heart(letters: Path) -> None:
+def test_tiny_text_warns_of_memorization(letters: Path) -> None:
     (letters / "a.txt").write_text("Dear Ada, " * 150)
     (letters.parent / "run.yaml").write_text(RUN.format(files="My letters/a.txt"))
     assert "1.5 kB is very little text" in check_early(PeerConfig(new_swarm=True, run="run.yaml"))
@@ -95,6 +95,6 @@ def test_a_folder_for_a_run_that_is_joined_must_exist(letters: Path) -> None:
         check_early(PeerConfig(data="letters"))
 
 
-def test_nobody_waits_for_torch_to_hear_of_a_mistake() -> None:
+def test_early_checks_do_not_import_torch() -> None:
     code = "import sys, swarm.peer; print({'torch', 'transformers', 'datasets', 'numpy'} & set(sys.modules))"
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True).stdout == "set()\n"

@@ -103,7 +103,7 @@ def test_all_files_reads_what_a_folder_leaves_out(asked):
         check_early(PeerConfig(new_swarm=True, run=str(filtered), all_files=True))
 
 
-def test_the_same_command_finds_its_file_whatever_would_be_chosen_now(asked, monkeypatch):
+def test_command_finds_its_run_file_after_defaults_change(asked, monkeypatch):
     commands = [{}, {"lora": True}, {"private": True}, {"epochs": 2.0}]
     files = [start(asked, **changes)[0] for changes in commands]
     assert [file.stem for file in files] == ["letters", "letters-2", "letters-3", "letters-4"]

@@ -37,7 +37,7 @@ def odd(asked):
     )
 
 
-def test_in_the_run_file_the_preview_and_the_card(odd):
+def test_special_characters_survive_run_file_preview_and_card(odd):
     with Home.open(Path(odd.home)) as home:
         run = load_run(write_run_file(odd, home, lambda event: None).run)
     (source,) = run.sources.values()
@@ -57,7 +57,7 @@ def test_in_the_run_file_the_preview_and_the_card(odd):
     assert Path("README.md").read_text() == card.replace(NOT_YET, "| table |")
 
 
-def test_in_an_error(odd):
+def test_special_characters_are_escaped_in_errors(odd):
     with pytest.raises(ConfigError) as caught:
         list(preview_run(replace(odd, text_field="missing")))
     lines = str(caught.value).splitlines()

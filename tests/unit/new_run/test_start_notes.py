@@ -82,7 +82,7 @@ def test_a_run_on_other_files_warns_only_if_it_displaces_an_unfinished_run(home,
     assert len(warnings(home, replace(FIRST, name="poems", data=DataConfig(files=["poems"])))) == num_warnings
 
 
-def test_there_is_no_warning_where_no_training_is_dropped(home, tmp_path):
+def test_no_warning_appears_if_no_training_is_dropped(home, tmp_path):
     store(home, FIRST, 0)
     assert warnings(home, CHANGED) == [], "nothing was trained"
     store(home, FIRST, 5)

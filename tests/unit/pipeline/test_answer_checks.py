@@ -148,7 +148,7 @@ def test_a_peer_is_not_blamed_for_a_gradient_that_it_was_sent() -> None:
     play(story())
 
 
-def test_where_two_disagree_nobody_is_blamed_and_little_is_spent() -> None:
+def test_tie_between_two_peers_blames_neither_and_costs_little() -> None:
     async def story() -> None:
         world = World(2, seed=4)
         origin, liar, honest = Peer(world, "origin", 0, 1), Liar(world, "cheat", 1, 2), Peer(world, "a", 1, 2)
@@ -163,7 +163,7 @@ def test_where_two_disagree_nobody_is_blamed_and_little_is_spent() -> None:
     play(story())
 
 
-def test_nobody_works_with_a_peer_that_was_caught() -> None:
+def test_caught_peer_is_avoided_and_refused() -> None:
     texts = microbatches(3, seed=5)
 
     async def story() -> None:

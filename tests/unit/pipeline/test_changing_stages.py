@@ -82,7 +82,7 @@ def test_peers_that_move_all_the_time_lose_nothing_and_count_nothing_twice(seed:
     play(story())
 
 
-def test_what_is_let_go_of_is_refused_and_done_by_somebody_else() -> None:
+def test_microbatch_of_a_dropped_fragment_is_rerouted() -> None:
     """The microbatch is under way and waits for a fragment that nobody holds for long: whoever asked goes elsewhere."""
     tokens = microbatches(1, seed=1)
     wanted, _ = in_one_process(3, tokens)
@@ -108,7 +108,7 @@ def test_what_is_let_go_of_is_refused_and_done_by_somebody_else() -> None:
     play(story())
 
 
-def test_what_waits_for_its_verdict_is_given_up_last() -> None:
+def test_answered_microbatch_is_cancelled_last() -> None:
     async def story() -> None:
         world = World(2, seed=2)
         asker, peer = Peer(world, "asker", 0, 1), Peer(world, "peer", 1, 2)
@@ -167,7 +167,7 @@ def test_a_dead_origin_makes_room_and_one_that_is_alive_keeps_its_places(dead: b
 
 
 @pytest.mark.parametrize("swept", [True, False])
-def test_what_a_dead_origin_has_under_way_is_given_up_and_asks_nobody_any_more(swept: bool) -> None:
+def test_microbatches_of_a_dead_origin_are_abandoned(swept: bool) -> None:
     """Its call has ended with its link, and nobody else asks for the rest: the place is free after a while."""
 
     async def story() -> None:
@@ -199,7 +199,7 @@ def test_what_a_dead_origin_has_under_way_is_given_up_and_asks_nobody_any_more(s
     play(story())
 
 
-def test_what_an_origin_gives_up_keeps_nobody_else_out() -> None:
+def test_abandoned_microbatches_free_their_places() -> None:
     """It comes to hold other fragments while its microbatches wait for somebody who holds the last one. The peer in the
     middle has room for two: once it waited two minutes for verdicts that would never come."""
     texts = microbatches(12, seed=5)

@@ -106,7 +106,7 @@ def test_weights_are_not_copied_where_no_graph_needs_them() -> None:
     assert {p.data_ptr() for p in parameters.values()}.isdisjoint(places.values())
 
 
-def test_what_is_forgotten_leaves_nothing() -> None:
+def test_forgotten_microbatch_leaves_no_gradient() -> None:
     stage, _ = held(0, 3)
     tokens = microbatches(1, seed=7)[0]
     stage.loss("done", tokens, tokens, start=0, end=3)
@@ -204,7 +204,7 @@ def test_the_stage_may_be_exchanged_while_microbatches_are_under_way() -> None:
     assert torch.equal(compute.forward("new", under_way, start=1, end=2, tokens=12), under_way), "zero weights now"
 
 
-def test_what_was_let_go_of_counts_for_nothing() -> None:
+def test_dropped_fragment_accumulates_nothing() -> None:
     tokens = microbatches(1, seed=9)[0]
     compute, _ = held(0, 3)
     compute.loss("late", tokens, tokens, start=0, end=3)

@@ -112,7 +112,7 @@ class Holders:
         slow(torch.bfloat16, 1000),
     ],
 )
-def test_nobody_is_blamed(dtype: torch.dtype, count: int) -> None:
+def test_honest_peers_are_not_blamed(dtype: torch.dtype, count: int) -> None:
     holders, events, cosines = Holders(dtype), list[Event](), list[float]()
     dice = torch.Generator().manual_seed(0)
 

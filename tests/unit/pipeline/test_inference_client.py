@@ -169,7 +169,7 @@ def test_training_asks_do_not_learn_from_guests_how_fast_a_peer_is() -> None:
     play(story())
 
 
-def test_what_is_too_large_is_refused_before_anybody_is_asked() -> None:
+def test_oversized_request_is_refused_before_sending() -> None:
     async def story() -> None:
         world = World(4, seed=8)
         Peer(world, "a", 0, 4)

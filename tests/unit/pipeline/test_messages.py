@@ -100,7 +100,7 @@ def test_a_path_begins_with_who_answers_and_leads_to_the_end() -> None:
         [(B, 1, 5)],
     ],
 )
-def test_a_path_with_gaps_or_overlaps_or_of_somebody_else_is_none(path: list[tuple[str, int, int]]) -> None:
+def test_path_with_gaps_overlaps_or_a_wrong_peer_is_refused(path: list[tuple[str, int, int]]) -> None:
     with pytest.raises(BadMessage, match="path"):
         MicrobatchAnswer(loss=1.0, path=hops(*path)).check(parse(MicrobatchRequest, GOOD), B, 4)
 

@@ -39,7 +39,7 @@ def test_quantising_takes_out_no_bias() -> None:
     assert abs(float(errors.mean())) < 3 * float(errors.std()) / values.numel() ** 0.5
 
 
-def test_what_is_no_number_is_not_sent() -> None:
+def test_non_finite_values_are_not_sent() -> None:
     with pytest.raises(PeerRefused):
         microbatch_codec.encode_values(torch.tensor([1.0, float("nan")]), 8)
 
@@ -52,7 +52,7 @@ def test_values_of_a_wrong_size_are_refused(bits: int) -> None:
             microbatch_codec.decode_values(wrong, (2, 300), bits)
 
 
-def test_an_activation_that_is_no_number_is_refused() -> None:
+def test_non_finite_activation_is_refused() -> None:
     data = torch.full((1, 256), float("inf")).numpy().tobytes()
     with pytest.raises(BadMessage):
         microbatch_codec.decode_values(data, (1, 256), 32)
@@ -99,7 +99,7 @@ def test_the_run_config_says_with_how_many_bits(mode: str, chosen: int, found: t
 
 
 @pytest.mark.parametrize(("bits", "error"), [(8, 0.008), (4, 0.14), (32, 0.0)])
-def test_how_far_off_an_activation_is(bits: int, error: float) -> None:
+def test_activation_error_is_within_its_bound(bits: int, error: float) -> None:
     """Of Gaussian values, by their norm: a quantum is the largest of 256 (about 2.8 deviations) over 127 or 7, and the
     error a quantum over the root of 12. A few values a hundred times as large cost only the blocks that they are in."""
     values = torch.randn(16, 64, 256, generator=torch.Generator().manual_seed(1))

@@ -163,7 +163,7 @@ def test_a_death_is_repaired_by_the_neighbour_above_and_nothing_else_is_done_aga
 
 
 @pytest.mark.parametrize("dies", [False, True])
-def test_what_was_asked_of_the_dead_goes_first_at_whoever_is_left_and_further_down(dies: bool) -> None:
+def test_repair_work_has_priority_downstream(dies: bool) -> None:
     async def story() -> None:
         world = World(3, seed=18)
         peers = [Peer(world, name, index, index + 1) for name, index in (("a", 0), ("b", 1), ("c", 1), ("d", 2))]
@@ -226,7 +226,7 @@ def test_an_answer_that_waits_for_the_line_is_not_silence_but_a_frozen_machine_i
 
 
 @pytest.mark.parametrize(("sender", "receiver"), ["ab", "ba", "bc", "cb"])
-def test_what_waits_for_the_fullest_line_of_a_path_is_told_to_the_origin(sender: str, receiver: str) -> None:
+def test_origin_learns_the_longest_send_queue_of_its_path(sender: str, receiver: str) -> None:
     async def story() -> None:
         world = World(3, seed=17)
         peers = {name: Peer(world, name, index, index + 1) for index, name in enumerate("abc")}
@@ -256,7 +256,7 @@ def test_a_peer_that_was_given_up_and_answers_when_asked_again_is_not_told_to_fo
     play(story())
 
 
-def test_what_a_dead_origin_has_sent_is_forgotten_in_time() -> None:
+def test_microbatches_of_a_dead_origin_expire() -> None:
     tokens = microbatches(1, seed=4)[0]
 
     async def story() -> None:
@@ -311,7 +311,7 @@ def test_microbatches_are_under_way_together() -> None:
     play(story())
 
 
-def test_where_nobody_holds_the_rest_it_is_said_and_asked_again_later(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_holder_is_reported_and_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(downstream, "HOLDER_WAIT_S", 3.0)
     tokens = microbatches(1, seed=8)[0]
     wanted, _ = in_one_process(2, [tokens])
@@ -329,7 +329,7 @@ def test_where_nobody_holds_the_rest_it_is_said_and_asked_again_later(monkeypatc
     play(story())
 
 
-def test_what_cannot_be_done_is_refused_before_anything_is_computed() -> None:
+def test_invalid_microbatch_is_refused_before_computing() -> None:
     async def story() -> None:
         world = World(3, seed=9)
         origin, peer = Peer(world, "origin", 0, 1), Peer(world, "peer", 2, 3)
@@ -440,7 +440,7 @@ def test_a_microbatch_that_came_just_before_its_fragment_was_given_up_can_be_ref
 
 
 @pytest.mark.parametrize("is_frozen", [False, True])
-def test_who_handed_over_early_goes_on_itself_where_nobody_else_can(is_frozen: bool) -> None:
+def test_peer_continues_itself_if_the_next_holder_dies(is_frozen: bool) -> None:
     """Measured with three stages of two holders each: the only other holder of a fragment died, and those that had
     handed over to it waited half a minute for it to come back, though they held the fragment as well."""
     texts = microbatches(24, seed=7)

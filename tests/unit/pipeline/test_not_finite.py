@@ -65,7 +65,7 @@ def spoil(world: World, what: str, numbers: Collection[int]) -> list[int]:
         (SPARE, "backward"),
     ],
 )
-def test_it_is_left_out_everywhere_and_the_others_count(stages: Stages, what: str) -> None:
+def test_non_finite_microbatch_is_skipped_by_all_stages(stages: Stages, what: str) -> None:
     texts, bad = microbatches(12, seed=1), (0, 5, 6)
     wanted, losses = in_one_process(4, [tokens for number, tokens in enumerate(texts) if number not in bad])
 
@@ -87,7 +87,7 @@ def test_it_is_left_out_everywhere_and_the_others_count(stages: Stages, what: st
     play(story())
 
 
-def test_its_origin_says_so_now_and_then() -> None:
+def test_origin_warns_at_intervals() -> None:
     async def story() -> None:
         world = World(4, seed=2)
         first, _ = Peer(world, "a", 0, 2), Peer(world, "b", 2, 4, service_s=1.0)

@@ -96,7 +96,7 @@ def gradients_of(parts: list[Small]) -> dict[str, torch.Tensor]:
     ],
 )
 @pytest.mark.parametrize("sequences", [8, 7])
-def test_the_gradients_are_those_of_the_whole(where: int, forward: int, backward: int, sequences: int) -> None:
+def test_split_batch_gives_the_same_gradients(where: int, forward: int, backward: int, sequences: int) -> None:
     texts = microbatches(4, seed=1, sequences=sequences)
     wanted, losses = in_one_process(NUM, texts)
     room = [{"forward": forward, "backward": backward} if index == where else {} for index in range(NUM)]
@@ -106,7 +106,7 @@ def test_the_gradients_are_those_of_the_whole(where: int, forward: int, backward
     assert [bool(part.said) for part in parts] == [index == where for index in range(NUM)]
 
 
-def test_it_is_said_once_and_the_smaller_size_stays() -> None:
+def test_smaller_size_is_reported_once_and_kept() -> None:
     texts = microbatches(5, seed=2, sequences=8)
     parts = [Small(0, 1), Small(1, 3, forward=3)]
     for key, tokens in enumerate(texts):
@@ -150,7 +150,7 @@ def test_pieces_use_the_weights_of_the_forward_that_was_sent_on() -> None:
     assert largest_error(gradients_of(parts), wanted) < 1e-6
 
 
-def test_where_one_sequence_is_too_much_it_is_the_error_that_it_is_and_nothing_stays() -> None:
+def test_oversized_single_sequence_raises_and_leaves_no_graph() -> None:
     (tokens,) = microbatches(1, seed=5, sequences=4)
     for room in ({"forward": 0}, {"backward": 0}):
         part = Small(0, 3, **room)
@@ -204,7 +204,7 @@ def test_a_chain_with_a_stage_that_runs_out_of_memory_loses_nothing() -> None:
         (3, 1, [0, 1, 2, 3]),
     ],
 )
-def test_pieces_are_all_of_it(sequences: int, at_once: int, edges: list[int]) -> None:
+def test_pieces_cover_the_whole_batch(sequences: int, at_once: int, edges: list[int]) -> None:
     found = sequence_slices(sequences, at_once)
     assert [(span.start, span.stop) for span in found] == list(zip(edges, edges[1:], strict=False))
 
@@ -222,7 +222,7 @@ def room_for(limit: int) -> Iterator[tuple[Callable[[int], int], list[int]]]:
     yield compute, tried
 
 
-def test_it_is_halved_until_it_fits() -> None:
+def test_batch_is_halved_until_it_fits() -> None:
     pieces = OomSplitter()
     with room_for(3) as (compute, tried):
         assert pieces.run(13, compute) == 3 and pieces.run(20, compute) == 3

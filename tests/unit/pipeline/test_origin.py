@@ -24,7 +24,7 @@ def told(credit: InFlightLimit, crowded: float, times: int = 1) -> int:
     return credit.current
 
 
-def test_credit_doubles_until_somebody_is_busy_and_then_feels_its_way() -> None:
+def test_limit_doubles_until_a_peer_is_busy_and_then_grows_slowly() -> None:
     credit = InFlightLimit(largest=64)
     assert credit.current == 2
     assert [told(credit, 0.0, credit.current) for _ in range(3)] == [4, 8, 16]
@@ -35,14 +35,14 @@ def test_credit_doubles_until_somebody_is_busy_and_then_feels_its_way() -> None:
     assert told(credit, 9.0, 1) == 10, "a fifth, or a few that wait"
 
 
-def test_credit_falls_at_once_by_those_that_wait_in_vain() -> None:
+def test_limit_falls_at_once_by_the_waiting_microbatches() -> None:
     credit = InFlightLimit(largest=32)
     credit.current = 32
     assert told(credit, 16.0, 32) == 20
     assert told(credit, 99.0, 20) == 10, "but by half at most"
 
 
-def test_credit_has_bounds() -> None:
+def test_limit_is_bounded() -> None:
     credit = InFlightLimit(largest=3)
     assert told(credit, 0.0, 50) == 3
     assert told(credit, 99.0, 50) == 1
@@ -66,7 +66,7 @@ def test_one_odd_answer_changes_nothing() -> None:
     assert credit.current == 8
 
 
-def test_what_was_begun_before_a_change_says_nothing_of_it() -> None:
+def test_microbatches_from_before_a_change_do_not_adapt_the_limit() -> None:
     credit = InFlightLimit(largest=32)
     credit.current = 16
     for number in range(16):

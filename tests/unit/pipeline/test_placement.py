@@ -71,11 +71,11 @@ def test_beside_whole_peers_only_a_first_stage_has_work() -> None:
     assert choose_stage(snapshot(whole, first), joiner(room=4)) == (4, 8)
 
 
-def test_who_fits_everything_takes_everything() -> None:
+def test_peer_with_enough_memory_holds_everything() -> None:
     assert choose_stage(snapshot(holder("a", (0, 4))), joiner(room=100)) == (0, 8)
 
 
-def test_it_goes_where_rate_is_lowest() -> None:
+def test_newcomer_takes_the_slowest_stage() -> None:
     known = snapshot(holder("a", (0, 4), speed=8), holder("b", (4, 8), speed=2), holder("c", (0, 8), speed=1))
     assert choose_stage(known, joiner(room=4)) == (4, 8)
 
@@ -120,14 +120,14 @@ def test_work_counts_not_the_number_of_fragments() -> None:
     assert choose_stage(known, joiner(room=1)) == (3, 4)
 
 
-def test_who_fits_nothing_is_told_what_to_do() -> None:
+def test_peer_that_fits_no_fragment_gets_advice() -> None:
     with pytest.raises(ConfigError, match="can hold no part of it") as raised:
         choose_stage(PlacementSnapshot([], FragmentCosts((5_000_000, 4_000_000), (1.0, 1.0))), joiner(room=3_000_000))
     assert "4 MB" in raised.value.why and "more memory" in raised.value.do
 
 
 @pytest.mark.parametrize("sizes, work", [((), ()), ((1,), (1.0, 1.0)), ((0,), (1.0,)), ((1,), (0.0,))])
-def test_fragments_make_sense_or_are_refused(sizes: tuple[int, ...], work: tuple[float, ...]) -> None:
+def test_invalid_fragment_costs_are_refused(sizes: tuple[int, ...], work: tuple[float, ...]) -> None:
     with pytest.raises(ValueError, match="positive"):
         FragmentCosts(sizes, work)
 
@@ -168,7 +168,7 @@ def test_another_target_in_the_next_round_starts_again() -> None:
     assert second.act is PlacementAction.STAY and second.memory.wanted != (4, 8)
 
 
-def test_nobody_moves_in_a_balanced_swarm() -> None:
+def test_balanced_swarm_does_not_move() -> None:
     halves = [holder(f"{side}{i}", (side, side + 4), speed=2) for side in (0, 4) for i in range(3)]
     memory = PlacementState()
     for minute in range(5):
@@ -190,7 +190,7 @@ def test_a_slow_line_keeps_a_peer_where_it_is() -> None:
     assert decide(known, ME, PlacementState(), now_s=LATE_S, load_s=1e5).memory.wanted is None
 
 
-def test_who_holds_everything_never_moves() -> None:
+def test_whole_peer_never_moves() -> None:
     whole = holder("whole", (0, 8), speed=3)
     assert asked(snapshot(whole, holder("a", (0, 2))), whole, PlacementState(), LATE_S) == Decision(
         PlacementAction.STAY, PlacementState(looked_at_s=LATE_S)
@@ -223,7 +223,7 @@ def test_a_claim_that_is_never_carried_out_does_not_hold_up_the_swarm() -> None:
     assert act is PlacementAction.GO and now_s > LATE_S + PATIENCE_S
 
 
-def test_patience_with_one_is_not_impatience_with_another() -> None:
+def test_timeout_of_one_claim_does_not_affect_another() -> None:
     memory = PlacementState(wanted=(4, 8), ahead=(("crowd-1", LATE_S - PATIENCE_S),))
     boasts = [replace(crowd, claim=Claim((4, 8), 1e9)) for crowd in CROWDED[1:3]]
     assert asked(snapshot(ME, boasts[0], *CROWDED[2:], LEAN), ME, memory, LATE_S).act is PlacementAction.CLAIM
@@ -274,13 +274,13 @@ def test_a_gap_is_more_than_any_gain() -> None:
     assert asked(snapshot(ME, boast, *CROWDED[2:]), ME, PlacementState(), LATE_S).act is PlacementAction.CLAIM
 
 
-def test_a_gap_that_somebody_is_loading_is_no_gap() -> None:
+def test_gap_that_is_being_loaded_causes_no_move() -> None:
     loading = PlacedPeer("loads", (0, 4), (4, 8), 4, 1.0)
     decision = asked(snapshot(*CROWDED, loading), ME, PlacementState(looked_at_s=LATE_S), LATE_S)
     assert decision.act is PlacementAction.STAY and decision.claim is None
 
 
-def test_nobody_tears_one_gap_to_mend_another() -> None:
+def test_sole_holder_does_not_leave_to_fill_a_gap() -> None:
     alone = holder("alone", (0, 4))
     assert asked(snapshot(alone), alone, PlacementState(), LATE_S).act is PlacementAction.STAY
 

@@ -122,7 +122,7 @@ def test_when_all_are_new_none_gets_more_than_half() -> None:
     assert counts["B"] == pytest.approx(100, abs=10), "of 200"
 
 
-def test_nobody_is_held_back_by_a_peer_that_is_far_slower() -> None:
+def test_slow_peer_does_not_hold_back_the_others() -> None:
     made, clock = router()
     steadily(made, clock, {A: 0.05}, seconds=10, every_s=0.1)
     counts = steadily(made, clock, {A: 0.05, B: 3.0}, seconds=60, every_s=0.1)
@@ -147,7 +147,7 @@ def test_a_peer_that_restarts_is_not_new() -> None:
     assert made.estimate_of("A").answers == 0
 
 
-def test_who_finds_most_microbatches_not_finite_gets_as_few_as_a_new_one() -> None:
+def test_peer_with_mostly_non_finite_results_loses_its_trust() -> None:
     made, clock = router()
     steadily(made, clock, {A: 0.08, B: 0.05}, seconds=30, every_s=0.1)
     assert made.estimate_of("B").answers == TRUSTED_ANSWERS
@@ -199,7 +199,7 @@ def test_a_bad_moment_is_not_remembered_for_ever() -> None:
     assert 1 <= chosen.count(B) <= 9 and chosen[0] is A
 
 
-def test_who_fails_is_left_alone_ever_longer_and_forgiven_once_it_answers() -> None:
+def test_failing_peer_is_banned_with_backoff_until_it_answers() -> None:
     made, clock = router()
     learn(made, "A", 0.1)
     learn(made, "B", 9.0)
@@ -220,7 +220,7 @@ def test_who_fails_is_left_alone_ever_longer_and_forgiven_once_it_answers() -> N
     assert made.choose([A, B], 1) is A
 
 
-def test_all_that_a_dead_peer_was_asked_counts_once() -> None:
+def test_simultaneous_failures_of_a_peer_count_once() -> None:
     made, clock = router()
     learn(made, "A", 0.1)
     learn(made, "B", 9.0)
@@ -246,7 +246,7 @@ def test_a_banned_peer_is_better_than_nobody() -> None:
     assert made.choose([A, B], 1, excluded=["A", "B"]) is None and made.choose([], 1) is None
 
 
-def test_only_who_holds_the_fragment_is_asked() -> None:
+def test_only_holders_of_the_fragment_are_asked() -> None:
     made, _ = router()
     wide, late = StagePeer("W", 0, 4), StagePeer("L", 3, 4)
     assert {made.choose([A, wide, late], 3) for _ in range(20)} <= {wide, late}
@@ -269,14 +269,14 @@ def test_of_a_crowd_some_are_compared_and_everybody_gets_a_turn() -> None:
     assert len({made.choose(crowd, 1) for _ in range(500)}) > 3 * SAMPLE
 
 
-def test_what_a_peer_says_of_itself_is_bounded_by_the_clock() -> None:
+def test_reported_times_are_bounded_by_the_measured_time() -> None:
     made, _ = router()
     made.asked("A")
     made.answered("A", fragments=1, total_s=1.0, inside_s=1e5, service_s=1e5, queue=0)
     assert made.estimate_of("A").service_s == 1.0 and made.estimate_of("A").link_s == 0.0
 
 
-def test_who_is_busy_hands_over_early() -> None:
+def test_busy_peer_hands_over_early() -> None:
     made, _ = router()
     learn(made, "N", 0.1)
     after = [StagePeer("N", 1, 4)]
@@ -286,7 +286,7 @@ def test_who_is_busy_hands_over_early() -> None:
     assert made.choose_end(after, start=2, end=3, queue=9, num_fragments=4) == 3, "at least one"
 
 
-def test_who_can_go_on_itself_hands_over_no_more_than_half_to_the_quickest() -> None:
+def test_peer_that_can_continue_hands_over_at_most_half() -> None:
     made, clock = router()
     quick, last = StagePeer("Q", 1, 4), StagePeer("L", 3, 4)
     for _ in range(TRUSTED_ANSWERS):
@@ -312,7 +312,7 @@ def test_who_can_go_on_itself_hands_over_no_more_than_half_to_the_quickest() -> 
     assert {made.choose_end([quick], start=0, end=3, queue=0, num_fragments=4) for _ in range(9)} == {1}, "no other one"
 
 
-def test_counts_of_what_is_out_return_to_nothing() -> None:
+def test_outstanding_counts_return_to_zero() -> None:
     made, clock = router()
     for end in (made.failed, made.refused, made.withdrawn):
         made.asked("A")

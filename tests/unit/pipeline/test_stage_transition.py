@@ -48,7 +48,7 @@ def test_a_newcomer_begins_where_rate_is_lowest_and_grows() -> None:
     assert all(outer[0] <= inner[0] and inner[1] <= outer[1] for inner, outer in zip(served, served[1:], strict=False))
 
 
-def test_what_nobody_serves_is_loaded_first() -> None:
+def test_unserved_fragment_is_loaded_first() -> None:
     known = PlacementSnapshot([holder("a", (0, 5))], EIGHT)
     assert next_fragment(known, holder("new", NO_STAGE, (2, 6)), set()) == 5
     assert next_fragment(known, holder("new", (3, 4), (2, 6)), {3}) == 5
@@ -81,7 +81,7 @@ def test_the_last_holder_does_not_leave_before_it_must() -> None:
     assert stage_to_serve(known, holder("me", (0, 4), (4, 8)), {0, 1, 2, 3, 5, 6}) == (0, 4)
 
 
-def test_nothing_is_left_to_load_at_the_target_and_nothing_served_without_anything() -> None:
+def test_reached_target_loads_nothing_and_empty_peer_serves_nothing() -> None:
     known = PlacementSnapshot([], EIGHT)
     assert next_fragment(known, holder("me", (2, 4)), {2, 3}) is None
     assert stage_to_serve(known, holder("me", NO_STAGE, (2, 4)), set()) == NO_STAGE
@@ -134,21 +134,21 @@ def test_entries_that_make_no_sense_are_left_out(nonsense: PlacedPeer) -> None:
     assert known.served_rates(me).tolist() == [1.0] * 4 + [0.0] * 4
 
 
-def test_a_boast_counts_as_so_many_times_the_median() -> None:
+def test_claimed_speed_is_capped_at_a_multiple_of_the_median() -> None:
     others = [holder(str(i), (0, 8)) for i in range(4)]
     me = holder("me", (0, 8))
     found = PlacementSnapshot([*others, holder("boast", (0, 8), speed=1e300)], EIGHT).served_rates(me)
     np.testing.assert_allclose(found, (4 + SPEED_CAP) * 4.0 / 8)
 
 
-def test_gaps_are_what_neither_the_others_nor_i_hold_or_load() -> None:
+def test_gaps_are_fragments_that_no_peer_holds_or_loads() -> None:
     me = holder("me", (4, 6), (5, 7))
     assert np.flatnonzero(PlacementSnapshot([holder("a", (0, 4)), me], EIGHT).gaps(me)).tolist() == [7]
     assert np.flatnonzero(PlacementSnapshot([holder("a", (0, 4))], EIGHT).gaps(me)).tolist() == [7]
     assert np.flatnonzero(PlacementSnapshot([me], EIGHT).gaps(holder("b", (0, 2)))).tolist() == [2, 3, 7]
 
 
-def test_worth_of_an_option_is_that_of_the_swarm_with_me_there() -> None:
+def test_placement_value_includes_this_peer() -> None:
     known = PlacementSnapshot([holder("a", (0, 4)), holder("b", (4, 8)), holder("me", (0, 4))], EIGHT)
     options = np.array([(0, 4), (4, 8), (0, 0)], dtype=np.int64)
     there, other, nowhere = known.placement_values(holder("me", (0, 4)), options).tolist()

@@ -106,7 +106,7 @@ def test_a_new_peer_that_invents_its_answers_gets_few_microbatches() -> None:
     play(story())
 
 
-def test_what_was_sent_and_what_came_back_can_be_looked_at() -> None:
+def test_subscribers_see_requests_and_answers() -> None:
     (tokens,) = microbatches(1, seed=6)
 
     async def story() -> None:

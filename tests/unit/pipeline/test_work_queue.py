@@ -36,7 +36,7 @@ def test_the_most_urgent_first_and_equals_in_their_order() -> None:
     assert done == ["v", "b", "r", "f1", "f2", "own"]
 
 
-def test_times_are_told() -> None:
+def test_work_times_are_reported() -> None:
     now = [0.0]
 
     def compute() -> str:
@@ -54,7 +54,7 @@ def test_times_are_told() -> None:
     asyncio.run(story())
 
 
-def test_an_error_goes_to_who_asked_and_the_thread_goes_on() -> None:
+def test_error_goes_to_the_caller_and_the_thread_continues() -> None:
     async def story() -> None:
         work = WorkQueue()
         bad, good = work(lambda: 1 // 0, urgency=OWN), work(lambda: 7, urgency=OWN)
@@ -66,7 +66,7 @@ def test_an_error_goes_to_who_asked_and_the_thread_goes_on() -> None:
     asyncio.run(story())
 
 
-def test_what_nobody_waits_for_is_not_computed() -> None:
+def test_cancelled_work_is_not_computed() -> None:
     done: list[int] = []
 
     async def story() -> None:

@@ -99,7 +99,7 @@ def assert_equal_to_trl(loss, held, trainer, inputs):
     ],
     ids=["chats", "texts"],
 )
-def test_dpo(rows, tmp_path):
+def test_dpo_matches_trl(rows, tmp_path):
     run = run_of("dpo")
     held, encoder = trained_model(run), AnswerEncoder(load_tokenizer(run))
     pairs = [encoder.pair(json.loads(record)) for record in records_of("pairs", rows)]
@@ -110,7 +110,7 @@ def test_dpo(rows, tmp_path):
     assert_equal_to_trl(loss, held, trainer, trainer.data_collator(list(trainer.train_dataset)))
 
 
-def test_grpo(tmp_path, monkeypatch):
+def test_grpo_matches_trl(tmp_path, monkeypatch):
     monkeypatch.setenv("TRL_EXPERIMENTAL_SILENCE", "1")
     (tmp_path / "mine.py").write_text(REWARD)
     source = RewardSource.read(f"{tmp_path}/mine.py:score")

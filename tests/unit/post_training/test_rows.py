@@ -48,7 +48,7 @@ def sample_of(format_name, row, notes=None, **fields) -> Sample:
         ({"chosen": [Q, NO, Q, YES], "rejected": [Q, NO, Q, NO]}, (f"{CHAT[0]} n<eos>{CHAT[0]}", *CHAT[1:])),
     ],
 )
-def test_pairs(row, wanted):
+def test_pair_rows_are_encoded(row, wanted):
     chosen, rejected = AnswerEncoder(TOKENIZER).pair(json.loads(sample_of("pairs", row).text))
     assert chosen.prompt == rejected.prompt
     assert tuple(TOKENIZER.decode(list(ids)) for ids in (*chosen, rejected.answer)) == wanted
@@ -100,7 +100,7 @@ def test_long_answers_that_differ_only_at_their_end_keep_the_difference():
         ({"text": "Q"}, {"prompt_field": "text"}, "Q", ""),
     ],
 )
-def test_prompts(row, fields, asked, answer):
+def test_prompt_rows_are_encoded(row, fields, asked, answer):
     notes = []
     record = json.loads(sample_of("prompts", row, notes, **fields).text)
     assert (record["asked"], record["answer"], record["row"], notes) == (asked, answer, row, [])

@@ -59,7 +59,7 @@ def test_the_join_command_is_whole_and_alone_on_its_line(run):
     assert f"  {run.INVITATION}" in lines
 
 
-def test_where_people_need_an_invitation_the_command_makes_one(run):
+def test_private_run_shows_the_invite_command(run):
     event = dataclasses.replace(run.ready(), invite="python -m swarm.invite --home /home/ada/.swarm")
     lines = shown("plain", event).splitlines()
     assert f"  {event.invite}" in lines and "--initial-peers" not in "".join(lines) and "Only invited" in lines[1]
@@ -84,7 +84,7 @@ def test_rounds_are_told_one_by_one_only_with_verbose(run):
     assert [line[:7] for line in lines] == ["round 3", "round 4"]
 
 
-def test_the_same_warning_is_shown_once_a_minute_with_its_count(run):
+def test_repeated_warning_is_shown_once_a_minute_with_its_count(run):
     events = [(t, run.warning("peer gone")) for t in range(0, 70, 10)] + [(70, run.warning("other"))]
     assert shown("plain", *events).splitlines() == [
         "warning: peer gone",
@@ -133,7 +133,7 @@ def test_json_is_flushed_line_by_line(run):
 # --- live
 
 
-def test_live_shows_it_all_and_the_join_command_outside_the_panel(run):
+def test_live_view_keeps_the_join_command_outside_the_panel(run):
     events = [run.check(), run.ready(), run.progress(), run.committed(), run.warning(), run.left()]
     lines = ANSI.sub("", shown("live", *events, stream=Terminal(), verbose=True)).splitlines()
     assert f"  {run.INVITATION}" in lines
@@ -299,7 +299,7 @@ def test_a_paused_terminal_holds_up_nobody(run, kind):
 
 
 @pytest.mark.parametrize("kind", ["plain", "live", "json"])
-def test_a_closed_stream_is_no_error(run, kind):
+def test_closed_stream_is_tolerated(run, kind):
     stream = Terminal()
     ui = make_ui(kind, stream)
     stream.close()
@@ -336,7 +336,7 @@ def test_a_reader_that_goes_away_costs_neither_training_nor_the_exit_code(kind):
     assert errors.decode() == "trained to the end\n"
 
 
-def test_what_was_queued_is_shown_even_without_a_close(run):
+def test_queued_events_are_shown_without_a_close(run):
     program = (
         "import sys\nfrom swarm.events import Left\nfrom swarm.ui.console import make_ui\n"
         "make_ui('plain', sys.stdout)(Left('an error'))\n"

@@ -35,7 +35,7 @@ def test_every_event_is_a_json_line_with_its_time(tmp_path, run, warnings):
     assert warnings == []
 
 
-def test_it_is_on_the_disk_at_once_for_a_peer_may_be_killed(tmp_path, run, warnings):
+def test_events_are_flushed_at_once(tmp_path, run, warnings):
     journal = Journal(tmp_path, warn=warnings.append)
     journal(run.committed())
     assert len(lines_of(tmp_path / JOURNAL_FILE)) == 1
@@ -85,7 +85,7 @@ def test_on_a_full_disk_it_stops_with_one_warning(tmp_path, run, warnings):
 
 
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="this system has no /dev/full")
-def test_its_warning_may_come_back_to_it_as_an_event(tmp_path, run):
+def test_write_warning_can_be_emitted_as_an_event(tmp_path, run):
     (tmp_path / JOURNAL_FILE).symlink_to("/dev/full")
     bus, seen = Bus(), []
     bus.listen(Journal(tmp_path, warn=lambda text: bus.emit(Warning(text))))
@@ -128,7 +128,7 @@ def test_a_line_is_valid_json_whatever_the_numbers_and_names(run):
     assert json.loads(line)["text"] == run.EVIL + "\u2028"
 
 
-def test_it_stays_within_its_limit_and_still_covers_the_whole_run(tmp_path, run, warnings, monkeypatch):
+def test_journal_stays_within_its_limit_and_covers_the_whole_run(tmp_path, run, warnings, monkeypatch):
     monkeypatch.setattr(journal_module, "MAX_JOURNAL_BYTES", 100_000)
     path, seconds = tmp_path / JOURNAL_FILE, itertools.count()
     journal = Journal(tmp_path, warn=warnings.append, clock=lambda: float(next(seconds)))

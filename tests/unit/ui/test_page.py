@@ -57,7 +57,7 @@ def get(url, data=None, **headers):
         return error.code, error.headers["Content-Type"], error.read().decode()
 
 
-def test_what_happens_is_on_it(page, run):
+def test_page_shows_the_events(page, run):
     code, kind, text = get(page.url)
     assert (code, kind, text) == (200, "text/html; charset=utf-8", HTML)
     assert json.loads(get(f"{page.url}/status.json")[2])["progress"] is None
@@ -75,7 +75,7 @@ def test_what_happens_is_on_it(page, run):
     assert seen["fragments"] == 2
 
 
-def test_who_has_trained_how_much_is_on_it():
+def test_page_shows_each_contributors_credit():
     """Also of those who have left, whose names are known or made up."""
     credit = {"12D3KooWada": 600_000, "12D3KooWgone": 300_000, "others": 100_000}
     with contextlib.closing(make_page(credit=(credit, {"12D3KooWada": "Ada"}))) as page:
@@ -110,7 +110,7 @@ def test_only_this_machine_is_listened_to_and_nothing_stays_open(run):
     make_page(port).close()
 
 
-def test_where_the_usual_ports_are_taken_any_other_will_do():
+def test_page_takes_a_free_port_if_the_usual_ones_are_busy():
     with contextlib.ExitStack() as taken:
         for port in range(FIRST_PORT, FIRST_PORT + PORTS):
             with contextlib.suppress(OSError):  # another test has it, which is as good
@@ -138,7 +138,7 @@ def test_a_long_run_has_a_whole_curve_of_bounded_length():
     assert len({after - before for before, after in zip(seconds, seconds[1:], strict=False)}) == 1, "evenly"
 
 
-def test_how_much_less_is_said_only_where_it_says_something(run):
+def test_traffic_ratio_is_shown_only_if_it_applies(run):
     now = run.progress()
     assert times_less(None) is None and times_less(now) is None, "a part of the model, or nobody else there"
     more = type(now)(**{**vars(now), "data_parallel_bytes": 250 * now.bytes_sent})

@@ -26,7 +26,7 @@ def test_the_status_line_has_its_fixed_shape(run):
     assert status_line(reduced(run.progress())) == run.LINE
 
 
-def test_there_is_no_status_line_before_there_is_something_to_say(run):
+def test_status_line_is_empty_before_any_progress(run):
     assert status_line(reduced(run.check(), run.ready())) == ""
 
 
@@ -80,7 +80,7 @@ def test_a_round_is_told_in_one_line(run):
     )
 
 
-def test_a_loss_that_is_no_number_is_shown_as_such(run):
+def test_nan_loss_is_shown_as_nan(run):
     assert "loss nan" in status_line(reduced(run.progress(loss=float("nan"))))
 
 

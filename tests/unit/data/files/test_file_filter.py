@@ -150,7 +150,7 @@ def test_the_files_that_are_read_are_listed_as_plain_text():
     assert [line.split() for line in format_files(files.found())] == [["3", "B", "a?[2J.txt"], ["1", "B", "sub/b.txt"]]
 
 
-def test_the_run_key_reads_all_files_and_is_no_part_of_other_run_ids():
+def test_all_files_key_reads_everything_and_keeps_other_run_ids():
     write({"p/a.txt": "a", "p/yarn.lock": "a"})
     assert len(find_shards(SourceConfig(files=["p"], all_files=True))) == 2
     for all_files in (False, True):

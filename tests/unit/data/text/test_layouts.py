@@ -118,7 +118,7 @@ SPANS = {"text": ["A", "An A"], "answer_start": [0, 3]}
         ({"prompt": ASKED, "response_a": "B", "response_b": "A", "winner": "model_b"}, [ASKED, "A"]),
     ],
 )
-def test_chats(read, row, wanted):
+def test_each_layout_gives_its_chat(read, row, wanted):
     assert [*map(said, read([row]))] == [wanted]
 
 
@@ -189,7 +189,7 @@ def test_plain_text_in_a_column_called_contents_stays_text(read):
         },
     ],
 )
-def test_pairs(read, row):
+def test_each_layout_gives_its_pair(read, row):
     assert said(*read([row])) == [ASKED, "A"] and holds_pairs(read.source)
     (pair,) = read([row], "pairs")
     assert (said(pair), said(pair["rejected"])) == ([ASKED, "A"], [ASKED, "B"])

@@ -103,7 +103,7 @@ def test_control_tokens_inside_messages_stay_text():
     assert example.tokens[: example.answers[0][0]].tolist() == ChatTemplate(tokenizer).question_ids(messages[:1])
 
 
-def test_nothing_comes_between_a_prompt_and_its_answer_with_sentencepiece():
+def test_sentencepiece_adds_nothing_between_prompt_and_answer():
     core = Tokenizer(models.BPE())
     core.pre_tokenizer, core.decoder = (kind.Metaspace(prepend_scheme="first") for kind in (pre_tokenizers, decoders))
     trainer = trainers.BpeTrainer(special_tokens=["</s>"], show_progress=False)

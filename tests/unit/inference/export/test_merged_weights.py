@@ -116,7 +116,7 @@ def test_the_current_model_computes_what_was_trained(folder, logits, as_peft):
     assert all(one.requires_grad == ("lora" in name or not as_peft) for name, one in model.named_parameters())
 
 
-def test_a_run_without_adapters_is_no_peft_model(tmp_path):
+def test_run_without_adapters_cannot_load_as_peft(tmp_path):
     make_home(tmp_path / "home", make_weights(tmp_path / "run"))
     with pytest.raises(ConfigError, match="has no adapters"):
         load_current_model(tmp_path / "home", as_peft=True)
