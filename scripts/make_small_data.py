@@ -46,9 +46,9 @@ EOS = "<eos>"
 Pair = tuple[str, str]
 
 
-def kind(dice: random.Random) -> Pair:
-    word, answer = dice.choice([(word, "animal") for word in ANIMALS] + [(word, "food") for word in FOODS])
-    asks = dice.choice(
+def kind(rng: random.Random) -> Pair:
+    word, answer = rng.choice([(word, "animal") for word in ANIMALS] + [(word, "food") for word in FOODS])
+    asks = rng.choice(
         [
             "Is {} an animal or a food?",
             "Animal or food: {}?",
@@ -61,10 +61,10 @@ def kind(dice: random.Random) -> Pair:
     return asks.format(word), answer
 
 
-def review(dice: random.Random) -> Pair:
-    is_good = dice.random() < 0.5
-    word, thing = dice.choice(GOOD if is_good else BAD), dice.choice(THINGS)
-    asks = dice.choice(
+def review(rng: random.Random) -> Pair:
+    is_good = rng.random() < 0.5
+    word, thing = rng.choice(GOOD if is_good else BAD), rng.choice(THINGS)
+    asks = rng.choice(
         [
             "The {} was {}. Good or bad?",
             "A {} that is {}. Is that good or bad?",
@@ -74,10 +74,10 @@ def review(dice: random.Random) -> Pair:
     return asks.format(thing, word), "good" if is_good else "bad"
 
 
-def opposite(dice: random.Random) -> Pair:
+def opposite(rng: random.Random) -> Pair:
     """Cloze: the word that is left out."""
-    first, second = dice.sample(dice.choice(OPPOSITES), 2)
-    asks = dice.choice(
+    first, second = rng.sample(rng.choice(OPPOSITES), 2)
+    asks = rng.choice(
         [
             "The opposite of {} is ___.",
             "Not {} but ___.",
@@ -90,24 +90,24 @@ def opposite(dice: random.Random) -> Pair:
     return asks.format(first), second
 
 
-def verdict(dice: random.Random) -> Pair:
-    is_good = dice.random() < 0.5
-    word = dice.choice(GOOD if is_good else BAD)
-    return f"the {dice.choice(THINGS)} was {word}", "positive" if is_good else "negative"
+def verdict(rng: random.Random) -> Pair:
+    is_good = rng.random() < 0.5
+    word = rng.choice(GOOD if is_good else BAD)
+    return f"the {rng.choice(THINGS)} was {word}", "positive" if is_good else "negative"
 
 
-def parity(dice: random.Random) -> Pair:
-    number = dice.randrange(300)
+def parity(rng: random.Random) -> Pair:
+    number = rng.randrange(300)
     return str(number), "odd" if number % 2 else "even"
 
 
-def first_colour(dice: random.Random) -> Pair:
-    colours = dice.sample(COLOURS, 3)
+def first_colour(rng: random.Random) -> Pair:
+    colours = rng.sample(COLOURS, 3)
     return " ".join(colours), colours[0]
 
 
-def sum_of_three(dice: random.Random) -> Pair:
-    a, b, c = (dice.randint(1, 6) for _ in range(3))
+def sum_of_three(rng: random.Random) -> Pair:
+    a, b, c = (rng.randint(1, 6) for _ in range(3))
     return f"{a} + {b} + {c} = ?", f"{a} + {b} = {a + b}. {a + b} + {c} = {a + b + c}. The answer is {a + b + c}"
 
 
@@ -150,8 +150,8 @@ def write(folder: Path, *, seed: int = SEED, examples: int = EXAMPLES, text_byte
 
 def different_pairs(name: str, make: Callable[[random.Random], Pair], seed: int, number: int) -> list[Pair]:
     """Different ones, so that what is held out is nowhere in what is trained on; fewer where there are no more."""
-    dice = random.Random(f"{seed}/{name}")
-    found = dict.fromkeys(make(dice) for _ in range(20 * number))
+    rng = random.Random(f"{seed}/{name}")
+    found = dict.fromkeys(make(rng) for _ in range(20 * number))
     return list(found)[:number]
 
 

@@ -44,14 +44,14 @@ def schedule(
 ) -> list[Fault]:
     """Faults arrive as a Poisson process, each at a random healthy peer, and all end in time. `spare_first`: exempt the
     first peer, whose host runs a service that the others need."""
-    dice = random.Random(seed)
+    rng = random.Random(seed)
     found: list[Fault] = []
     at = 0.0
     while True:
-        at += dice.expovariate(per_hour / 3600)
-        kind = dice.choice(list(kinds))
-        lasts_s = min(dice.uniform(*LASTS_S[kind]), seconds / 4)
-        order = dice.sample(range(num_peers), num_peers)
+        at += rng.expovariate(per_hour / 3600)
+        kind = rng.choice(list(kinds))
+        lasts_s = min(rng.uniform(*LASTS_S[kind]), seconds / 4)
+        order = rng.sample(range(num_peers), num_peers)
         if at + lasts_s >= seconds:
             return found
         now = [fault for fault in found if fault.ends_s > at]

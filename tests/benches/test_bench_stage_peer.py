@@ -122,7 +122,7 @@ def test_overrun_of_a_turn_is_deducted_from_later_turns(clock: Clock, monkeypatc
         part.forward(key, tokens, start=0, end=1, tokens=tokens.numel())
         clock.sleep(packing_s)
 
-    async def story() -> list[float]:
+    async def scenario() -> list[float]:
         ends = []
         for key, packing_s in enumerate((0.25, 0.25, 0.25, 1.75, 0.25, 0.25)):
             done = queue(lambda key=key, packing_s=packing_s: turn(key, packing_s), urgency=2)  # type: ignore[misc]
@@ -131,7 +131,7 @@ def test_overrun_of_a_turn_is_deducted_from_later_turns(clock: Clock, monkeypatc
             ends.append(clock.now_s)
         return ends
 
-    ends = asyncio.run(story())
+    ends = asyncio.run(scenario())
     assert ends == [1.25, 2.25, 3.25, 5.75, 6.0, 7.0], "a second each; who stalled catches up, by a second at most"
     assert Emulated.owed_s == pytest.approx(0.25)
 
@@ -167,7 +167,7 @@ def test_origin_reports_its_path_and_chain_reports_reroutes(
     monkeypatch.setattr(chains, "MicrobatchHandler", stage_peer.ToldChain)
     monkeypatch.setattr(chains, "CountingOrigin", stage_peer.ToldOrigin)
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(2, seed=1)
         first, one, other = Peer(world, "origin", 0, 1), Peer(world, "one", 1, 2), Peer(world, "other", 1, 2)
         asyncio.get_running_loop().call_later(0.5, one.kill)
@@ -181,7 +181,7 @@ def test_origin_reports_its_path_and_chain_reports_reroutes(
             ((first.id, 0, 1), (holder.id, 1, 2)) for holder in (one, other)
         }
 
-    play(story())
+    play(scenario())
 
 
 def test_emulation_patches_the_serving_classes(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -116,7 +116,7 @@ def test_the_owner_invites_members_through_a_rendezvous_peer_and_removes_one(fol
                     return letter
         pytest.fail(f"no letter with {field}")
 
-    async def story(announcer):
+    async def scenario(announcer):
         async with outgoing_endpoint(folder) as endpoint:
             invitation = decode_invitation((await letter_with(endpoint, announcer, "invitation")).invitation)
             ticket, secret = decode(invitation.ticket)
@@ -132,7 +132,7 @@ def test_the_owner_invites_members_through_a_rendezvous_peer_and_removes_one(fol
             assert "withdrawn" in owner.membership.admit(BO.peer_id, copy)
 
     with Home.open(path) as home:
-        owner.run(story(Announcer(owner, home, run, lambda: owner.maddrs, lambda event: None)))
+        owner.run(scenario(Announcer(owner, home, run, lambda: owner.maddrs, lambda event: None)))
     assert json.loads(capsys.readouterr().out) == {"members": [{"name": "ada", "id": ADA.peer_id, "state": "online"}]}
     new_run = PeerConfig(new_swarm=True, home=str(path))
     assert with_group_rendezvous(new_run).rendezvous == rendezvous.maddrs
@@ -233,9 +233,9 @@ class Member:
             await asyncio.sleep(0.01)
         pytest.fail(str(self.events))
 
-    def play(self, story):
+    def play(self, scenario):
         async def both():
-            await asyncio.wait_for(asyncio.gather(self.follower.run(), story()), 60)
+            await asyncio.wait_for(asyncio.gather(self.follower.run(), scenario()), 60)
 
         asyncio.run(both())
 
@@ -243,7 +243,7 @@ class Member:
 def test_a_member_moves_to_each_new_run_retries_a_crash_and_stops_with_its_peer(invited, tmp_path, monkeypatch):
     member = Member(invited("--group"), tmp_path / "ada", monkeypatch)
 
-    async def story():
+    async def scenario():
         member.send(FIRST)
         await member.until(lambda: len(member.started) == 1)
         member.script = "test -e crashed || { touch crashed; exit 1; }"
@@ -252,7 +252,7 @@ def test_a_member_moves_to_each_new_run_retries_a_crash_and_stops_with_its_peer(
         member.script = f"exit {restart.STOPPED_BY_USER}"
         member.send(SECOND, start=1)
 
-    member.play(story)
+    member.play(scenario)
     assert [config.run_id for config in member.started] == [FIRST, SECOND, SECOND, SECOND] and member.stop.asked
     assert {(config.data, config.reward) for config in member.started} == {(None, None)}
 
@@ -263,13 +263,13 @@ def test_a_member_leaves_a_run_that_exceeds_a_limit(invited, tmp_path, monkeypat
     folder = f"../runs/{FIRST}/{name}"
     member.script = f"mkdir -p {folder}; head -c 200000 /dev/zero > {folder}/file; exec sleep 60"
 
-    async def story():
+    async def scenario():
         member.send(FIRST)
         await member.until(lambda: any(event.kind == "warning" and option in event.text for event in member.events))
         member.follower._on_letter(Letter(number=2, refusal="its owner has removed you"))
 
     with pytest.raises(NotAdmitted, match="has removed you"):
-        member.play(story)
+        member.play(scenario)
     assert len(member.started) == 1
 
 
@@ -277,10 +277,10 @@ def test_a_member_starts_nothing_outside_its_hours(invited, tmp_path, monkeypatc
     hour = (time.localtime().tm_hour + 12) % 24
     member = Member(invited("--group"), tmp_path / "ada", monkeypatch, "--hours", f"{hour}-{hour + 1}")
 
-    async def story():
+    async def scenario():
         member.send(FIRST)
         await member.until(lambda: any(event.kind == "activity" and event.state == "paused" for event in member.events))
         member.stop.asked = True
 
-    member.play(story)
+    member.play(scenario)
     assert member.started == []

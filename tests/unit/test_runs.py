@@ -158,15 +158,15 @@ def test_the_tokenizer_has_the_words_of_the_tasks(small):
 
 
 def test_the_answers_are_right():
-    dice = make_small_data.random.Random(0)
+    rng = make_small_data.random.Random(0)
     for _ in range(200):
-        question, answer = make_small_data.sum_of_three(dice)
+        question, answer = make_small_data.sum_of_three(rng)
         assert int(answer.split()[-1]) == eval(question.removesuffix(" = ?"))
-        number, answer = make_small_data.parity(dice)
+        number, answer = make_small_data.parity(rng)
         assert (answer == "odd") == (int(number) % 2 == 1)
-        colours, answer = make_small_data.first_colour(dice)
+        colours, answer = make_small_data.first_colour(rng)
         assert colours.split()[0] == answer
-        given, answer = make_small_data.opposite(dice)
+        given, answer = make_small_data.opposite(rng)
         assert any(
             pair in ([w, answer], [answer, w])
             for w in given.lower().replace(",", " ").replace(".", " ").split()

@@ -171,14 +171,14 @@ def one(workload: Workload, sequences: Batch, way: str, *, honest: int, liars: i
     insiders: list[Insider] = []
 
     async def scenario(loop: StepLoop) -> None:
-        dice, start = random.Random(workload.run.seed), workload.start
+        rng, start = random.Random(workload.run.seed), workload.start
         around = Environment(
             loop,
-            Network(loop, dice, loss=0.0, twice=0.0, delay_s=0.05),
+            Network(loop, rng, loss=0.0, twice=0.0, delay_s=0.05),
             workload.run,
             (start.layouts[0],),
             (start.states[0],),
-            dice,
+            rng,
             lambda peer: setattr(peer, "workload", workload),
         )
         for number, key in enumerate(KEYS[:honest]):

@@ -129,12 +129,12 @@ class ManyPeer:
         self._learning = asyncio.create_task(self._learn())
 
     async def _learn(self) -> None:
-        dice = random.Random(self.number)
+        rng = random.Random(self.number)
         generator = torch.Generator().manual_seed(self.number)
         # drawn once, since drawing for each step would take most of the machine
         steps = [(one, torch.randn(one.shape, generator=generator)) for one in self._parameters.values()]
         while True:
-            await asyncio.sleep(self._every_s * dice.uniform(0.5, 1.5))
+            await asyncio.sleep(self._every_s * rng.uniform(0.5, 1.5))
             if not self.averager.may_train():
                 continue
             with torch.no_grad():

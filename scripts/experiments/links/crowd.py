@@ -86,8 +86,8 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
 class Crowd:
     def __init__(self, count: int, *, dying: float, seed: int, format: int = 1) -> None:
         self._format = format
-        self._count, self._dice = count, random.Random(seed)
-        self._dying = {number for number in range(1, count) if self._dice.random() < dying}  # not who opens
+        self._count, self._rng = count, random.Random(seed)
+        self._dying = {number for number in range(1, count) if self._rng.random() < dying}  # not who opens
         self._seed, self._sent = seed, Counter[str]()
         self._figures: dict[str, float] = {}
 
@@ -112,7 +112,7 @@ class Crowd:
             peer.averager.is_serving = True
             peer.learn(TOKENS)
             self._count_bytes(peer)
-        knows = {peer.id: self._dice.sample(peers, min(KNOWN, self._count)) for peer in peers}
+        knows = {peer.id: self._rng.sample(peers, min(KNOWN, self._count)) for peer in peers}
         beating = asyncio.ensure_future(self._beat(peers, knows))
         await asyncio.sleep(0)
         loop = asyncio.get_running_loop()
@@ -163,7 +163,7 @@ class Crowd:
             for peer in behind:
                 told = [other for other in knows[peer.id] if other.id in ahead]
                 if told:
-                    followed.append(self._follow(peer, self._dice.choice(told).id))
+                    followed.append(self._follow(peer, self._rng.choice(told).id))
             await asyncio.gather(*followed, asyncio.sleep(TELL_S))
         return TELLS * TELL_S
 
@@ -174,7 +174,7 @@ class Crowd:
             pass  # the next heartbeat brings it up again
 
     async def _kill(self, peer: Peer) -> None:
-        await asyncio.sleep(ROUND_S * self._dice.random())
+        await asyncio.sleep(ROUND_S * self._rng.random())
         await peer.kill()
 
     def _count_bytes(self, peer: Peer) -> None:

@@ -56,8 +56,8 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
 
 def samples(num_blocks: int) -> tuple[torch.Tensor, torch.Tensor]:
     """fp32 [num_blocks * 256]: normal, Student's t."""
-    dice = torch.Generator().manual_seed(0)
-    normal, other, *three = (torch.randn(num_blocks * quantise.BLOCK_VALUES, generator=dice) for _ in range(5))
+    rng = torch.Generator().manual_seed(0)
+    normal, other, *three = (torch.randn(num_blocks * quantise.BLOCK_VALUES, generator=rng) for _ in range(5))
     return normal, other / torch.stack(three).square().mean(dim=0).sqrt()
 
 
@@ -161,10 +161,10 @@ def errors(round_trip: RoundTrip, normal: torch.Tensor, heavy: torch.Tensor) -> 
 
 def owed(round_trip: RoundTrip, values: torch.Tensor, rounds: int = ROUNDS) -> float:
     """The residual of error feedback after rounds of `values` plus equal noise, relative to a contribution's norm."""
-    dice, feedback, contribution = torch.Generator().manual_seed(1), torch.zeros_like(values), values
+    rng, feedback, contribution = torch.Generator().manual_seed(1), torch.zeros_like(values), values
     noise = values.square().mean().sqrt()
     for _ in range(rounds):
-        contribution = values + noise * torch.randn(len(values), generator=dice).to(values.device)
+        contribution = values + noise * torch.randn(len(values), generator=rng).to(values.device)
         wanted = contribution + feedback
         feedback = wanted - round_trip(wanted)
     return _relative(feedback, contribution)

@@ -43,8 +43,8 @@ class TextAndTasks:
             count = round(ASKED_SHARE * len(pairs))
             self.asked += pairs[:count]
             self.solved += [question + answer for question, answer in pairs[count:]]
-        dice = random.Random(0)
-        texts += ["\n".join(dice.choices(self.solved, k=len(text) // CHARS_PER_EXAMPLE)) for text in texts]
+        rng = random.Random(0)
+        texts += ["\n".join(rng.choices(self.solved, k=len(text) // CHARS_PER_EXAMPLE)) for text in texts]
         if isinstance(vocabulary, str):
             self._tokenizer = AutoTokenizer.from_pretrained(vocabulary).backend_tokenizer
         else:

@@ -102,7 +102,7 @@ class LockChain:
             ConcatenatedStream(tokens, sequence_length=length, seed=run.seed, reader=f"origin-{before}-{number}")
             for number in range(num_origins)
         ]
-        self._dice = random.Random(run.seed)
+        self._rng = random.Random(run.seed)
         self._number = 0
         self._averages = num_holders > 1
         self._arriving: list[tuple[int, str, GlobalState]] = []
@@ -127,7 +127,7 @@ class LockChain:
     def microbatch(self, batch: Batch) -> float:
         """Forward and backward pass through all stages, which accumulate their gradients. Returns the mean loss."""
         key, self._number = self._number, self._number + 1
-        path = [self._dice.choice(stage) for stage in self.stages]
+        path = [self._rng.choice(stage) for stage in self.stages]
         values, segments = batch.tokens, batch.segments
         for here in path[:-1]:
             left = here.compute.forward(

@@ -125,12 +125,12 @@ def live(swarm: LabSwarm, faults: list[Fault], *, settle_s: float, calm_s: float
 def kills(parts: Sequence[tuple[int, int]], *, seed: int, seconds: float, every_s: float, down_s: float) -> list[Fault]:
     """One kill every `every_s`, in a seeded order that includes all peers except sole holders of a stage."""
     several = Counter(parts)
-    dice, order, found = random.Random(seed), list[int](), list[Fault]()
+    rng, order, found = random.Random(seed), list[int](), list[Fault]()
     at = every_s / 2
     while at + down_s < seconds:
         if not order:
             order = [number for number, part in enumerate(parts) if several[part] > 1]
-            dice.shuffle(order)
+            rng.shuffle(order)
         found.append(Fault(at, "crash", (order.pop(),), down_s))
         at += every_s
     return found

@@ -49,8 +49,8 @@ def test_every_byte_is_read_as_its_numbers(width: Width) -> None:
 @given(st.sampled_from([TWO, FOUR, EIGHT]), st.integers(1, 5), st.integers(1, 9), st.integers(0, 2**32 - 1))
 def test_any_numbers_come_back(width: Width, rows: int, eights: int, seed: int) -> None:
     """And what is packed is left as it is."""
-    dice = np.random.default_rng(seed)
-    numbers = dice.integers(width.lowest, width.highest + 1, (rows, 8 * eights)).astype(np.float32)
+    rng = np.random.default_rng(seed)
+    numbers = rng.integers(width.lowest, width.highest + 1, (rows, 8 * eights)).astype(np.float32)
     whole = torch.from_numpy(numbers.copy())
     assert torch.equal(unpacked(packed(whole, width), width), whole)
     assert np.array_equal(whole.numpy(), numbers)

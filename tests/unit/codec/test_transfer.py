@@ -131,7 +131,7 @@ def test_a_pipeline_that_encodes_later_has_the_same_gradients_and_leaves_out_wha
     monkeypatch.setattr(transfer._worker, "submit", submit)
     texts = microbatches(8, seed=1)
 
-    async def story():
+    async def scenario():
         world = World(4, seed=1)
         peers = [Peer(world, f"peer{start}", start, end) for start, end in [(0, 1), (1, 3), (3, 4)]]
         spoil(world, "backward", [0])
@@ -139,5 +139,5 @@ def test_a_pipeline_that_encodes_later_has_the_same_gradients_and_leaves_out_wha
         await asyncio.wait_for(origin.run(until=until), 60)
         assert largest_error(sums(world), in_one_process(4, texts[1:])[0]) < 1e-5
 
-    play(story())
+    play(scenario())
     assert calls.count("thread waits for compute") == 4 * len(texts)

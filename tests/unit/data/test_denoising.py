@@ -67,13 +67,13 @@ def test_example_has_the_expected_form() -> None:
 @pytest.mark.parametrize("name", list(ONE))
 def test_rates_and_spans_are_as_published(name: str) -> None:
     """Within 1 % over a million tokens, in windows as long as a row of 2048 allows."""
-    one, dice = ONE[name], np.random.RandomState(1)
+    one, rng = ONE[name], np.random.RandomState(1)
     size = window(one, 2048, 140)
     hidden = count = 0
     rounds = 1_000_000 // size
     longest = 0
     for _ in range(rounds):
-        starts, lengths = draw_hidden_spans(size, one, dice, most=140)
+        starts, lengths = draw_hidden_spans(size, one, rng, most=140)
         assert starts[0] >= 0 and starts[-1] + lengths[-1] <= size and (lengths > 0).all()
         assert (starts[1:] > starts[:-1] + lengths[:-1]).all(), "spans do not touch"
         hidden, count, longest = hidden + int(lengths.sum()), count + len(lengths), max(longest, len(lengths))
@@ -83,10 +83,10 @@ def test_rates_and_spans_are_as_published(name: str) -> None:
 
 
 def test_spans_are_anywhere_and_of_any_length() -> None:
-    dice, one = np.random.RandomState(2), Denoiser("[NLU]", 1.0, 0.15, 3)
+    rng, one = np.random.RandomState(2), Denoiser("[NLU]", 1.0, 0.15, 3)
     first, last, where, sizes = 0, 0, np.zeros(100), Counter[int]()
     for _ in range(4_000):
-        starts, lengths = draw_hidden_spans(100, one, dice, most=50)
+        starts, lengths = draw_hidden_spans(100, one, rng, most=50)
         first, last = first + (starts[0] == 0), last + (starts[-1] + lengths[-1] == 100)
         sizes.update(lengths.tolist())
         for start, length in zip(starts, lengths, strict=True):
@@ -98,8 +98,8 @@ def test_spans_are_anywhere_and_of_any_length() -> None:
 
 @pytest.mark.parametrize(("rate", "most"), [(0.25, 50), (0.5, 100)])
 def test_s_denoiser_hides_a_uniform_share(rate: float, most: int) -> None:
-    dice = np.random.RandomState(3)
-    left = np.array([100 - split_at(100, rate, dice) for _ in range(20_000)])
+    rng = np.random.RandomState(3)
+    left = np.array([100 - split_at(100, rate, rng) for _ in range(20_000)])
     assert left.min() == 1 and left.max() == most
     assert left.mean() == pytest.approx(100 * rate, rel=0.015)
 
@@ -109,13 +109,13 @@ def test_s_denoiser_hides_a_uniform_share(rate: float, most: int) -> None:
 )
 def test_shares_are_of_the_texts_tokens(mixture: tuple[Denoiser, ...], texts: str) -> None:
     """Though X with many spans takes 837 tokens at once and S 2046; and whatever the documents are."""
-    objective, dice = DenoisingObjective(mixture, length=2048, special=MARKS), np.random.RandomState(4)
+    objective, rng = DenoisingObjective(mixture, length=2048, special=MARKS), np.random.RandomState(4)
     found: Counter[str] = Counter()
     total = 3_000_000 if texts == "long" else 600_000
     size = 30_000 if texts == "long" else 150
     text = np.zeros(size, dtype=np.uint16)
     for _ in range(total // size):
-        for example in objective.examples(text, dice):
+        for example in objective.examples(text, rng):
             hidden = int((example.tokens == 0).sum())
             found[{50_257: "[S2S]", 50_258: "[NLU]", 50_259: "[NLG]"}[int(example.tokens[0])]] += hidden
     wanted: Counter[str] = Counter()
@@ -177,7 +177,7 @@ def test_examples_share_no_state() -> None:
 
 def test_no_two_hidden_spans_side_by_side() -> None:
     """Together's code meant to leave something between them, and never set the flag for it."""
-    objective, dice = DenoisingObjective([UL2[2], UL2[0]], length=512, special=MARKS), np.random.RandomState(5)
+    objective, rng = DenoisingObjective([UL2[2], UL2[0]], length=512, special=MARKS), np.random.RandomState(5)
     for _ in range(300):
-        for example in objective.examples(text_of(300), dice):
+        for example in objective.examples(text_of(300), rng):
             assert not given_twice(example, MARKS)

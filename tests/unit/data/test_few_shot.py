@@ -1,4 +1,4 @@
-"""Few-shot packs: every sample once, tasks apart, wordings as published, all of it by the dice."""
+"""Few-shot packs: every sample once, tasks apart, wordings as published, all of it determined by the seed."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from swarm.data.examples import few_shot
 from swarm.data.examples.few_shot import SampleGroup, group_samples, labels_of, render_prompt_and_answer
 
 
-def dice(seed: int = 0) -> np.random.RandomState:
+def rng(seed: int = 0) -> np.random.RandomState:
     return np.random.RandomState(seed)
 
 
@@ -34,7 +34,7 @@ def test_each_sample_is_in_exactly_one_pack_and_tasks_stay_apart(
     samples = [Sample(f"d{i}", "text") for i in range(documents)]
     for number, size in enumerate(sizes):
         samples += task(f"task{number}", size)
-    made = group_samples(samples, dice(seed), shots=shots, room_chars=room)
+    made = group_samples(samples, rng(seed), shots=shots, room_chars=room)
     assert sorted(s.name for pack in made for s in pack.samples) == sorted(s.name for s in samples)
     for pack in made:
         assert len({s.task for s in pack.samples}) == 1
@@ -44,15 +44,15 @@ def test_each_sample_is_in_exactly_one_pack_and_tasks_stay_apart(
 
 
 def test_packs_are_of_all_sizes_and_in_random_order() -> None:
-    made = group_samples(task("a", 4000) + task("b", 400), dice(), shots=3, room_chars=10_000)
+    made = group_samples(task("a", 4000) + task("b", 400), rng(), shots=3, room_chars=10_000)
     sizes = Counter(len(pack.samples) for pack in made)
     assert all(0.2 < sizes[size] / len(made) < 0.3 for size in (1, 2, 3, 4))
     names = [pack.samples[0].task for pack in made]
     assert 10 < names[: len(names) // 2].count("b") < names.count("b") - 10
-    assert made == group_samples(task("a", 4000) + task("b", 400), dice(), shots=3, room_chars=10_000), (
-        "not by the dice alone"
+    assert made == group_samples(task("a", 4000) + task("b", 400), rng(), shots=3, room_chars=10_000), (
+        "not determined by the seed alone"
     )
-    assert made != group_samples(task("a", 4000) + task("b", 400), dice(1), shots=3, room_chars=10_000)
+    assert made != group_samples(task("a", 4000) + task("b", 400), rng(1), shots=3, room_chars=10_000)
 
 
 def test_labels_are_the_answers_where_they_are_few() -> None:
@@ -64,11 +64,11 @@ def test_labels_are_the_answers_where_they_are_few() -> None:
 
 
 def test_text_is_put_as_it_is() -> None:
-    assert render_prompt_and_answer(SampleGroup((Sample("a", " a\nb "),)), dice()) == ("", " a\nb ")
+    assert render_prompt_and_answer(SampleGroup((Sample("a", " a\nb "),)), rng()) == ("", " a\nb ")
 
 
 def all_ways(pack: SampleGroup, number: int = 4000) -> list[tuple[str, str]]:
-    draws = dice()
+    draws = rng()
     return [render_prompt_and_answer(pack, draws) for _ in range(number)]
 
 
@@ -113,8 +113,8 @@ def test_definitions_and_labels_come_as_often_as_published() -> None:
 
 def test_code_keeps_its_indentation() -> None:
     code = Sample("a#0", "\n    return a + b\n", "def add(a, b):", "a")
-    assert render_prompt_and_answer(SampleGroup((code,)), dice()) == ("def add(a, b):", "    return a + b")
-    solved, _ = render_prompt_and_answer(SampleGroup((code, code._replace(name="a#1"))), dice())
+    assert render_prompt_and_answer(SampleGroup((code,)), rng()) == ("def add(a, b):", "    return a + b")
+    solved, _ = render_prompt_and_answer(SampleGroup((code, code._replace(name="a#1"))), rng())
     assert solved.startswith("def add(a, b):    return a + b\n")
 
 
@@ -129,4 +129,4 @@ def test_wordings_never_change_between_versions() -> None:
     """Pinned: a checkpoint written before an upgrade must go on with the same rows after it."""
     pack = SampleGroup(tuple(task("a", 2, definition="Say it.")), ("label0", "label1"))
     asked = "Say it.\n\nExample: a question 0\nOutput: label0\n\nExample: a question 1\nOutput:"
-    assert render_prompt_and_answer(pack, dice(3)) == (asked, " label1")
+    assert render_prompt_and_answer(pack, rng(3)) == (asked, " label1")

@@ -17,7 +17,7 @@ MARKS = SpecialTokens(99, (100, 101, 102), tuple(range(103, 130)))
 TEXTS = st.lists(st.integers(0, 98), max_size=70).map(lambda ids: np.array(ids, dtype=np.uint16))
 
 
-def dice(seed: int = 0) -> np.random.RandomState:
+def rng(seed: int = 0) -> np.random.RandomState:
     return np.random.RandomState(seed)
 
 
@@ -25,7 +25,7 @@ def dice(seed: int = 0) -> np.random.RandomState:
 @given(text=TEXTS, length=st.integers(8, 30), seed=st.integers(0, 99))
 @settings(max_examples=60, deadline=None)
 def test_windows_are_the_text_and_its_end(name: str, text: np.ndarray, length: int, seed: int) -> None:
-    examples = make_objective(name, sequence_length=length, special=MARKS).examples(text, dice(seed))
+    examples = make_objective(name, sequence_length=length, special=MARKS).examples(text, rng(seed))
     whole = [token for example in examples for token in example.tokens.tolist()]
     assert whole in ([*text.tolist(), 99], text.tolist())
     assert not whole or whole[-1] == 99 or len(text) % length == 0, "no row for an end alone"
@@ -38,21 +38,21 @@ def test_windows_are_the_text_and_its_end(name: str, text: np.ndarray, length: i
 @pytest.mark.parametrize("name", OBJECTIVES)
 def test_empty_text_gives_no_examples(name: str) -> None:
     objective = make_objective(name, sequence_length=16, special=MARKS)
-    assert objective.examples(np.array([], dtype=np.uint16), dice()) == []
-    assert objective.examples(np.array([], dtype=np.uint16), dice(), prompt=3) == []
+    assert objective.examples(np.array([], dtype=np.uint16), rng()) == []
+    assert objective.examples(np.array([], dtype=np.uint16), rng(), prompt=3) == []
 
 
 @pytest.mark.parametrize("name", OBJECTIVES)
 def test_examples_are_deterministic_for_a_seed(name: str) -> None:
     objective, text = make_objective(name, sequence_length=32, special=MARKS), np.arange(90) % 99
-    one, other, third = (objective.examples(text, dice(seed), prompt=0) for seed in (1, 1, 2))
+    one, other, third = (objective.examples(text, rng(seed), prompt=0) for seed in (1, 1, 2))
     assert [(e.tokens.tolist(), e.prefix) for e in one] == [(e.tokens.tolist(), e.prefix) for e in other]
     if name not in ("causal", "answers"):
         assert [(e.tokens.tolist(), e.prefix) for e in one] != [(e.tokens.tolist(), e.prefix) for e in third]
 
 
 def test_prefixes_are_of_any_length() -> None:
-    objective, text, throw = make_objective("prefix", sequence_length=16, special=MARKS), np.arange(7), dice()
+    objective, text, throw = make_objective("prefix", sequence_length=16, special=MARKS), np.arange(7), rng()
     counts = np.bincount([objective.examples(text, throw)[0].prefix for _ in range(2_000)], minlength=9)
     assert counts[0] == counts[8] == 0, "one token at least is given, and one is learnt"
     assert abs(counts[1:8] / 2_000 - 1 / 7).max() < 0.03
@@ -60,11 +60,11 @@ def test_prefixes_are_of_any_length() -> None:
 
 def test_a_task_is_split_at_the_end_of_its_prompt() -> None:
     text = np.arange(12)
-    (example,) = make_objective("prefix", sequence_length=16, special=MARKS).examples(text, dice(), prompt=9)
+    (example,) = make_objective("prefix", sequence_length=16, special=MARKS).examples(text, rng(), prompt=9)
     assert example.tokens.tolist() == [*range(12), 99] and example.prefix == 9
-    (example,) = make_objective("causal", sequence_length=16, special=MARKS).examples(text, dice(), prompt=9)
+    (example,) = make_objective("causal", sequence_length=16, special=MARKS).examples(text, rng(), prompt=9)
     assert example.prefix == 0
-    (example,) = make_objective("prefix", sequence_length=16, special=MARKS).examples(text, dice(), prompt=50)
+    (example,) = make_objective("prefix", sequence_length=16, special=MARKS).examples(text, rng(), prompt=50)
     assert example.tokens.tolist() == [*range(12), 99] and example.prefix == 12, "no answer: the end is one"
 
 
@@ -79,7 +79,7 @@ def test_a_task_is_split_at_the_end_of_its_prompt() -> None:
 )
 def test_task_longer_than_a_row_is_truncated(tokens: int, prompt: int, wanted: tuple[list[int], int]) -> None:
     objective = make_objective("prefix", sequence_length=16, special=MARKS)
-    (example,) = objective.examples(np.arange(tokens), dice(), prompt=prompt)
+    (example,) = objective.examples(np.arange(tokens), rng(), prompt=prompt)
     assert (example.tokens.tolist(), example.prefix) == wanted
 
 
@@ -94,9 +94,9 @@ def test_truncated_task_is_a_contiguous_part(tokens: int, prompt: int, room: int
 
 def test_only_the_answer_of_a_task_is_learnt_causally() -> None:
     objective = make_objective("answers", sequence_length=16, special=MARKS)
-    (example,) = objective.examples(np.arange(12), dice(), prompt=9)
+    (example,) = objective.examples(np.arange(12), rng(), prompt=9)
     assert example.tokens.tolist() == [*range(12), 99] and (example.prefix, example.answers) == (0, ((9, 13),))
-    (example,) = objective.examples(np.arange(12), dice())
+    (example,) = objective.examples(np.arange(12), rng())
     assert (example.prefix, example.answers) == (0, ()), "plain text is learnt whole"
 
 

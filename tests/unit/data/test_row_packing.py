@@ -104,8 +104,8 @@ def test_answers_are_segments_that_go_on_and_are_never_cut() -> None:
 
 
 def test_rows_have_little_padding() -> None:
-    dice = np.random.RandomState(0)
-    sizes = np.clip(dice.lognormal(4.5, 1.0, 3_000).astype(int), 2, 1024)
+    rng = np.random.RandomState(0)
+    sizes = np.clip(rng.lognormal(4.5, 1.0, 3_000).astype(int), 2, 1024)
     _, packer = pack([example(0, size, 1) for size in sizes], length=1024, open_rows=16)
     assert packer.padded < 0.03 * sizes.sum()
 
@@ -137,10 +137,10 @@ def test_a_model_computes_packed_examples_as_each_alone(name: str) -> None:
             ),
         )
     ).model.eval()
-    marks, dice = SpecialTokens.of(byte_tokenizer(), 320), np.random.RandomState(1)
+    marks, rng = SpecialTokens.of(byte_tokenizer(), 320), np.random.RandomState(1)
     objective, packer = make_objective(name, sequence_length=48, special=marks), Packer(48, marks.end, open_rows=2)
-    documents = [dice.randint(0, 256, size).astype(np.uint16) for size in (5, 70, 20, 11, 33, 2)]
-    rows = [row for text in documents for made in objective.examples(text, dice) for row in packer.add(made)]
+    documents = [rng.randint(0, 256, size).astype(np.uint16) for size in (5, 70, 20, 11, 33, 2)]
+    rows = [row for text in documents for made in objective.examples(text, rng) for row in packer.add(made)]
     batch = to_batch(rows + packer.flush())
     assert batch.segments is not None and batch.num_segments > len(batch) > 2
     total = 0.0

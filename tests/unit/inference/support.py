@@ -90,8 +90,8 @@ def recipe(folder: Path, *, last: str = "prefix") -> dict[str, Any]:
 
 def moved(state: GlobalState, *, tokens: int) -> GlobalState:
     """As after some rounds."""
-    dice = torch.Generator().manual_seed(state.fragment)
-    weights = state.weights + 0.05 * torch.randn(state.weights.shape, generator=dice)
+    rng = torch.Generator().manual_seed(state.fragment)
+    weights = state.weights + 0.05 * torch.randn(state.weights.shape, generator=rng)
     fresh = initial_state(state.fragment, weights, len(state.buffers))
     return dataclasses.replace(fresh, version=3, tokens=tokens)
 

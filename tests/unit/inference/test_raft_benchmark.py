@@ -72,12 +72,12 @@ def test_examples_are_drawn_as_helm_does() -> None:
     """Worked out from its rule: labels by their number of rows, ties shuffled, one row of each label in turn."""
     rows = [RaftRow(f"r{index}", label) for index, label in enumerate("aaabbcd")]
     for trial in range(5):
-        dice = random.Random(trial)
+        rng = random.Random(trial)
         alone = ["c", "d"]  # the order in which ties are shuffled: 3 rows (a), 2 rows (b), 1 row (c, d)
         for labels in (["a"], ["b"], alone):
-            dice.shuffle(labels)
+            rng.shuffle(labels)
         of = {label: [row for row in rows if row.label == label] for label in "abcd"}
-        wanted = [of[label].pop(dice.randrange(len(of[label]))) for label in ["a", "b", *alone, "a"]]
+        wanted = [of[label].pop(rng.randrange(len(of[label]))) for label in ["a", "b", *alone, "a"]]
         assert draw_shown_rows(rows, trial) == wanted
 
 

@@ -181,10 +181,10 @@ class Peer:
 
     def commit(self, tokens, noise=0.0):
         """`noise` on the weights makes the model worse."""
-        dice = torch.Generator().manual_seed(0)
+        rng = torch.Generator().manual_seed(0)
         self._states = [
             dataclasses.replace(
-                one, tokens=tokens, weights=one.weights + noise * torch.randn(one.weights.shape, generator=dice)
+                one, tokens=tokens, weights=one.weights + noise * torch.randn(one.weights.shape, generator=rng)
             )
             for one in self._start
         ]

@@ -25,7 +25,7 @@ def gradients(model: Any, *, seed: int = 0) -> dict[str, torch.Tensor]:
 
 @pytest.mark.parametrize("name", sorted(FAMILIES))
 def test_recomputed_gradients_are_bit_identical(name: str) -> None:
-    """With dropout as well, where the family has it: the second forward throws the same dice."""
+    """With dropout as well, where the family has it: the second forward draws the same random numbers."""
     run = run_with(family(name))
     wanted = gradients(build_model(run))
     again = build_model(run)

@@ -66,7 +66,7 @@ class World:
         bits: Bits = 32,
         back_bits: Bits = 32,
     ) -> None:
-        self.num_fragments, self.dice, self.bits, self.back_bits = num_fragments, random.Random(seed), bits, back_bits
+        self.num_fragments, self.rng, self.bits, self.back_bits = num_fragments, random.Random(seed), bits, back_bits
         self.delay_s, self.twice = delay_s, twice
         self.peers: dict[str, Peer] = {}
         self.messages: list[tuple[str, str, str, int]] = []
@@ -84,7 +84,7 @@ class World:
         return min(peer.compute.fragments) if peer is not None and peer.is_trainer and not peer.forgotten else None
 
     async def travel(self) -> None:
-        await asyncio.sleep(self.delay_s * self.dice.uniform(0.5, 1.5))
+        await asyncio.sleep(self.delay_s * self.rng.uniform(0.5, 1.5))
 
 
 class Processor:
@@ -227,7 +227,7 @@ class Peer:
         if other.dead and method == "verdicts":
             return await other.answer(self.id, method, header, body)
         asking = asyncio.ensure_future(self._there_and_back(other, method, header, body))
-        if self.world.dice.random() < self.world.twice:  # a repeated request, such as after a broken link
+        if self.world.rng.random() < self.world.twice:  # a repeated request, such as after a broken link
             again = asyncio.ensure_future(self._there_and_back(other, method, header, body))
             again.add_done_callback(lambda task: task.cancelled() or task.exception())
         try:

@@ -40,8 +40,8 @@ class Liar(Peer):
         asked = records.parse(MicrobatchRequest, header)
         if not self.sends_numbers:
             return reply, b"\xff" * len(gradient)
-        dice = torch.Generator().manual_seed(self.num_lies)
-        invented = torch.randn((asked.sequences, asked.length, HIDDEN), generator=dice)
+        rng = torch.Generator().manual_seed(self.num_lies)
+        invented = torch.randn((asked.sequences, asked.length, HIDDEN), generator=rng)
         return reply, microbatch_codec.encode_values(invented, asked.back_bits)
 
 
@@ -80,7 +80,7 @@ def requests(world: World, peer: Peer) -> int:
 def test_a_trusted_peer_that_begins_to_invent_gradients_is_caught(num_fragments: int, seed: int) -> None:
     """In a middle stage it takes longer: a check costs more there, and so there are fewer."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(num_fragments, seed=seed)
         origin, liar = Peer(world, "origin", 0, 1), Liar(world, "cheat", 1, 2)
         for stage in range(1, num_fragments):
@@ -94,12 +94,12 @@ def test_a_trusted_peer_that_begins_to_invent_gradients_is_caught(num_fragments:
         assert origin.reputation.caught() == [liar.id]
         assert liar.num_lies <= 10 / (USUAL_RATE / (num_fragments - 1))
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.parametrize("sends_numbers", [True, False])
 def test_a_new_peer_that_invents_gradients_is_caught_at_once(sends_numbers: bool) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(2, seed=1)
         origin, liar = Peer(world, "origin", 0, 1), Liar(world, "cheat", 1, 2)
         liar.sends_numbers, honest = sends_numbers, [Peer(world, name, 1, 2) for name in "ab"]
@@ -108,14 +108,14 @@ def test_a_new_peer_that_invents_gradients_is_caught_at_once(sends_numbers: bool
         assert origin.reputation.caught() == [liar.id] and liar.num_lies < 10
         assert all(origin.reputation.check_rate(peer.id, 0.0) == 0.0 for peer in honest)
 
-    play(story())
+    play(scenario())
 
 
 def test_the_gradients_of_checks_do_not_count() -> None:
     texts = microbatches(30, seed=2)
     wanted, _ = in_one_process(3, texts)
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(3, seed=2)
         origin = Peer(world, "origin", 0, 1)
         others = [Peer(world, f"{name}{first}", first, first + 1) for first in (1, 2) for name in "ab"]
@@ -128,13 +128,13 @@ def test_the_gradients_of_checks_do_not_count() -> None:
         assert largest_error(sums(world), wanted) < 1e-5
         assert not any(peer.reputation.check_rate(other.id, 0.0) for peer in others for other in others)
 
-    play(story())
+    play(scenario())
 
 
 def test_a_peer_is_not_blamed_for_a_gradient_that_it_was_sent() -> None:
     """One of the last stage invents gradients for a single peer before it, and is honest to those that check it."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(3, seed=3)
         origin, misled = Peer(world, "origin", 0, 1), Peer(world, "misZed", 1, 2)
         for name in "ab":
@@ -145,11 +145,11 @@ def test_a_peer_is_not_blamed_for_a_gradient_that_it_was_sent() -> None:
         await finish([origin.origin(microbatches(60, seed=3))])
         assert liar.num_lies > 10 and not origin.reputation.check_rate(misled.id, 0.0)
 
-    play(story())
+    play(scenario())
 
 
 def test_tie_between_two_peers_blames_neither_and_costs_little() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(2, seed=4)
         origin, liar, honest = Peer(world, "origin", 0, 1), Liar(world, "cheat", 1, 2), Peer(world, "a", 1, 2)
         trust_all(origin)
@@ -160,13 +160,13 @@ def test_tie_between_two_peers_blames_neither_and_costs_little() -> None:
         assert SAVINGS < checks <= SAVINGS + MOST * 100
         assert not origin.reputation.caught() and origin.reputation.check_rate(liar.id, 0.0) < 1.0
 
-    play(story())
+    play(scenario())
 
 
 def test_caught_peer_is_avoided_and_refused() -> None:
     texts = microbatches(3, seed=5)
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(2, seed=5)
         origin, liar = Peer(world, "origin", 0, 1), Liar(world, "cheat", 0, 2)
         for _ in range(reputation.FAILURES):
@@ -184,4 +184,4 @@ def test_caught_peer_is_avoided_and_refused() -> None:
         with pytest.raises(PeerRefused, match="failed this peer's verification"):
             await liar.call(honest.id, "microbatch", request.model_dump(), b"", deadline_s=5.0)
 
-    play(story())
+    play(scenario())

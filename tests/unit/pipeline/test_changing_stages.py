@@ -51,9 +51,9 @@ def test_peers_that_move_all_the_time_lose_nothing_and_count_nothing_twice(seed:
     """Every fragment has a holder that stays, as placement sees to; three others never rest."""
     texts = microbatches(60, seed=seed)
     wanted, _ = in_one_process(4, texts)
-    dice = random.Random(seed)
+    rng = random.Random(seed)
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(4, seed=seed, twice=0.1)
         origin = Peer(world, "origin", 0, 1)
         for index in range(1, 4):
@@ -64,9 +64,9 @@ def test_peers_that_move_all_the_time_lose_nothing_and_count_nothing_twice(seed:
         async def wander(peer: Peer) -> None:
             nonlocal moves
             while True:
-                await asyncio.sleep(dice.uniform(0.1, 0.6))
-                first = dice.randrange(1, 4)
-                await go_to(peer, first, dice.randrange(first + 1, 5))
+                await asyncio.sleep(rng.uniform(0.1, 0.6))
+                first = rng.randrange(1, 4)
+                await go_to(peer, first, rng.randrange(first + 1, 5))
                 moves += 1
 
         wandering = [asyncio.ensure_future(wander(peer)) for peer in movers]
@@ -79,7 +79,7 @@ def test_peers_that_move_all_the_time_lose_nothing_and_count_nothing_twice(seed:
         assert sum(peer.compute.gradients.tokens(1) for peer in movers) > 0, "those that move have worked, too"
         assert largest_error(sums(world), wanted) < 1e-5
 
-    play(story())
+    play(scenario())
 
 
 def test_microbatch_of_a_dropped_fragment_is_rerouted() -> None:
@@ -87,7 +87,7 @@ def test_microbatch_of_a_dropped_fragment_is_rerouted() -> None:
     tokens = microbatches(1, seed=1)
     wanted, _ = in_one_process(3, tokens)
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(3, seed=1)
         origin, leaver = Peer(world, "origin", 0, 1), Peer(world, "goes", 1, 2)
         made = origin.origin(tokens)
@@ -105,11 +105,11 @@ def test_microbatch_of_a_dropped_fragment_is_rerouted() -> None:
         assert made[0].lost_tokens == 0 and leaver.compute.gradients.tokens(1) == 0
         assert largest_error(sums(world), wanted) < 1e-5
 
-    play(story())
+    play(scenario())
 
 
 def test_answered_microbatch_is_cancelled_last() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(2, seed=2)
         asker, peer = Peer(world, "asker", 0, 1), Peer(world, "peer", 1, 2)
         await ask(world, asker, peer, number=1)
@@ -118,7 +118,7 @@ def test_answered_microbatch_is_cancelled_last() -> None:
         await peer.chain.cancel_using({1}, answered=True)
         assert peer.chain.count_using({1}) == 0 == peer.compute.in_flight
 
-    play(story())
+    play(scenario())
 
 
 async def ask(world: World, asker: Peer, peer: Peer, *, number: int) -> None:
@@ -142,7 +142,7 @@ async def ask(world: World, asker: Peer, peer: Peer, *, number: int) -> None:
 def test_a_dead_origin_makes_room_and_one_that_is_alive_keeps_its_places(dead: bool) -> None:
     """Also one that serves nothing at the moment, as while it moves: its verdicts are still to come."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(2, seed=3)
         gone, other, peer = Peer(world, "gone", 0, 1), Peer(world, "other", 0, 1), Peer(world, "peer", 1, 2)
         peer.chain.max_in_flight = 2
@@ -163,14 +163,14 @@ def test_a_dead_origin_makes_room_and_one_that_is_alive_keeps_its_places(dead: b
         await ask(world, other, peer, number=3)
         assert peer.compute.in_flight == 1 == peer.chain.count_using({1})
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.parametrize("swept", [True, False])
 def test_microbatches_of_a_dead_origin_are_abandoned(swept: bool) -> None:
     """Its call has ended with its link, and nobody else asks for the rest: the place is free after a while."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(3, seed=4)
         gone, other, peer = Peer(world, "gone", 0, 1), Peer(world, "other", 0, 1), Peer(world, "peer", 1, 2)
         peer.chain.max_in_flight = 1
@@ -196,7 +196,7 @@ def test_microbatches_of_a_dead_origin_are_abandoned(swept: bool) -> None:
         await ask(world, other, peer, number=2)
         assert peer.chain.count_using({1}) == 1
 
-    play(story())
+    play(scenario())
 
 
 def test_abandoned_microbatches_free_their_places() -> None:
@@ -205,7 +205,7 @@ def test_abandoned_microbatches_free_their_places() -> None:
     texts = microbatches(12, seed=5)
     wanted, _ = in_one_process(3, texts[2:])
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(3, seed=5)
         goes, between = Peer(world, "goes", 0, 1), Peer(world, "between", 1, 2)
         between.chain.max_in_flight = 2
@@ -222,4 +222,4 @@ def test_abandoned_microbatches_free_their_places() -> None:
         assert largest_error(sums(world), wanted) < 1e-5, "what was given up counts nowhere"
         assert not goes.losses and all(peer.compute.in_flight == 0 for peer in (goes, between))
 
-    play(story())
+    play(scenario())

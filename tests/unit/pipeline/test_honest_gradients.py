@@ -51,15 +51,15 @@ STEPS_A_ROUND = 20
 TEXT = torch.tensor(list(Path(__file__).read_bytes()))
 
 
-def rows(count: int, dice: torch.Generator) -> torch.Tensor:
-    starts = torch.randint(0, len(TEXT) - LENGTH, (count,), generator=dice)
+def rows(count: int, rng: torch.Generator) -> torch.Tensor:
+    starts = torch.randint(0, len(TEXT) - LENGTH, (count,), generator=rng)
     return TEXT[starts[:, None] + torch.arange(LENGTH)]
 
 
 def train(held: HeldModel, steps: int, *, seed: int) -> None:
-    dice, optimizer = torch.Generator().manual_seed(seed), adamw(list(held.model.parameters()), RUN.train)
+    rng, optimizer = torch.Generator().manual_seed(seed), adamw(list(held.model.parameters()), RUN.train)
     for _ in range(steps):
-        tokens = rows(RUN.train.batch_sequences, dice)
+        tokens = rows(RUN.train.batch_sequences, rng)
         optimizer.zero_grad()
         held.model(input_ids=tokens, labels=tokens).loss.backward()
         torch.nn.utils.clip_grad_norm_(held.model.parameters(), RUN.train.clip_norm)
@@ -114,9 +114,9 @@ class Holders:
 )
 def test_honest_peers_are_not_blamed(dtype: torch.dtype, count: int) -> None:
     holders, events, cosines = Holders(dtype), list[Event](), list[float]()
-    dice = torch.Generator().manual_seed(0)
+    rng = torch.Generator().manual_seed(0)
 
-    async def story() -> None:
+    async def scenario() -> None:
         clock = asyncio.get_running_loop().time
         reputation, router = Reputation(events.append, clock=clock), Router(clock=clock, rng=random.Random(0))
         checks = AnswerChecks(
@@ -132,7 +132,7 @@ def test_honest_peers_are_not_blamed(dtype: torch.dtype, count: int) -> None:
         measure = checks._cosine
         checks._cosine = lambda *gradients: cosines.append(measure(*gradients)) or cosines[-1]  # type: ignore
         for number in range(count):
-            tokens = rows(2, dice)
+            tokens = rows(2, rng)
             request = MicrobatchRequest(origin=holders.origin, number=number, start=1, sequences=2, length=LENGTH)
             hidden = holders.stage.forward(number, tokens, start=0, end=1, tokens=tokens.numel(), keep=False)
             body = microbatch_codec.encode_tokens(tokens, vocabulary=VOCABULARY) + microbatch_codec.encode_values(
@@ -143,5 +143,5 @@ def test_honest_peers_are_not_blamed(dtype: torch.dtype, count: int) -> None:
         assert len(cosines) >= count and not events
         assert not any(reputation.check_rate(peer_id, 0.0) for peer_id in holders.stages)
 
-    play(story())
+    play(scenario())
     print(f"{count} checks: a cosine of {sum(cosines) / len(cosines):.3f} on average, at least {min(cosines):.3f}")

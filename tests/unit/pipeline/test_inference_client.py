@@ -37,7 +37,7 @@ def test_a_guest_hears_what_one_process_would_say(stages: Stages) -> None:
     texts = microbatches(6, seed=1)
     _, losses = in_one_process(4, texts)
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(4, seed=1)
         peers = [Peer(world, f"peer{i}", *stage) for i, stage in enumerate(stages)]
         asking = Visitor(world, "guest").guest
@@ -52,14 +52,14 @@ def test_a_guest_hears_what_one_process_would_say(stages: Stages) -> None:
             assert all(peer.compute.gradients.tokens(fragment) == 0 for fragment in peer.compute.fragments)
         assert {method for _, _, method, _ in world.messages} == {"microbatch", "microbatch's answer"}, "no verdicts"
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.parametrize(("bits", "back_bits", "off"), [(8, 8, 0.05), (4, 8, 0.8)])
 def test_with_fewer_bits_it_is_nearly_the_same(bits: Bits, back_bits: Bits, off: float) -> None:
     (tokens,) = microbatches(1, seed=2)
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(4, seed=2, bits=bits, back_bits=back_bits)
         for index in range(4):
             Peer(world, f"peer{index}", index, index + 1)
@@ -67,14 +67,14 @@ def test_with_fewer_bits_it_is_nearly_the_same(bits: Bits, back_bits: Bits, off:
         errors = await asking.logits(Batch(tokens)) - in_one(tokens, positions=1)
         assert 0 < float(errors.abs().max()) < off
 
-    play(story())
+    play(scenario())
 
 
 def test_a_fragment_without_holder_is_named_and_one_that_comes_back_is_waited_for() -> None:
     (tokens,) = microbatches(1, seed=3)
     _, losses = in_one_process(4, [tokens])
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(4, seed=3)
         Peer(world, "a", 0, 2)
         asking = Visitor(world, "guest").guest
@@ -87,7 +87,7 @@ def test_a_fragment_without_holder_is_named_and_one_that_comes_back_is_waited_fo
         asyncio.get_running_loop().call_later(inference_client.MISSING_HOLDER_S / 2, lambda: Peer(world, "b", 2, 4))
         assert await asking.loss(Batch(tokens)) == pytest.approx(losses[0], rel=1e-6)
 
-    play(story())
+    play(scenario())
 
 
 def test_gaps_are_the_fragments_that_nobody_holds() -> None:
@@ -99,7 +99,7 @@ def test_the_death_of_a_peer_on_the_way_is_repaired() -> None:
     texts = microbatches(8, seed=4)
     _, losses = in_one_process(4, texts)
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(4, seed=4)
         peers = [Peer(world, f"peer{i}", *stage) for i, stage in enumerate([(0, 1), (0, 1), (1, 4), (1, 4)])]
         visitor = Visitor(world, "guest")
@@ -109,7 +109,7 @@ def test_the_death_of_a_peer_on_the_way_is_repaired() -> None:
         assert found == pytest.approx(losses, rel=1e-6)
         assert visitor.router.num_failed > 0
 
-    play(story())
+    play(scenario())
 
 
 def test_a_crowd_of_guests_does_not_keep_training_from_its_places_or_its_time() -> None:
@@ -117,7 +117,7 @@ def test_a_crowd_of_guests_does_not_keep_training_from_its_places_or_its_time() 
     wanted, _ = in_one_process(3, texts)
     _, losses = in_one_process(3, asked)
 
-    def story(crowded: bool) -> float:
+    def scenario(crowded: bool) -> float:
         took: list[float] = []
 
         async def run() -> None:
@@ -147,13 +147,13 @@ def test_a_crowd_of_guests_does_not_keep_training_from_its_places_or_its_time() 
         play(run())
         return took[0]
 
-    assert story(True) < 1.35 * story(False), "one that is being computed is not put off"
+    assert scenario(True) < 1.35 * scenario(False), "one that is being computed is not put off"
 
 
 def test_training_asks_do_not_learn_from_guests_how_fast_a_peer_is() -> None:
     (tokens,) = microbatches(1, seed=7)
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(2, seed=7)
         first, second = Peer(world, "a", 0, 1), Peer(world, "b", 1, 2)
         asking = Visitor(world, "guest")
@@ -166,11 +166,11 @@ def test_training_asks_do_not_learn_from_guests_how_fast_a_peer_is() -> None:
         await asking.guest.loss(Batch(tokens))
         assert first.router.estimate_of(second.id).failures == 0, "it is alive"
 
-    play(story())
+    play(scenario())
 
 
 def test_oversized_request_is_refused_before_sending() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(4, seed=8)
         Peer(world, "a", 0, 4)
         asking = Visitor(world, "guest").guest
@@ -182,7 +182,7 @@ def test_oversized_request_is_refused_before_sending() -> None:
             await asking.loss(Batch(torch.cat(microbatches(3, seed=8), dim=1)))
         assert world.messages == []
 
-    play(story())
+    play(scenario())
 
 
 def test_a_peer_that_finds_nobody_to_go_on_gives_a_guest_up_soon(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -190,7 +190,7 @@ def test_a_peer_that_finds_nobody_to_go_on_gives_a_guest_up_soon(monkeypatch: py
     monkeypatch.setattr(inference_client, "INFERENCE_TIMEOUT_S", 10.0)
     (tokens,) = microbatches(1, seed=9)
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(2, seed=9)
         first, second = Peer(world, "a", 0, 1), Peer(world, "b", 1, 2)
         second.chain.max_in_flight = 1
@@ -211,4 +211,4 @@ def test_a_peer_that_finds_nobody_to_go_on_gives_a_guest_up_soon(monkeypatch: py
             await first.chain.run_or_join(asked, body, asker=guest)
         assert asyncio.get_running_loop().time() - began < downstream.INFERENCE_HOLDER_WAIT_S + 1
 
-    play(story())
+    play(scenario())

@@ -34,7 +34,7 @@ def test_every_cut_has_the_gradients_of_one_process(stages: list[tuple[int, int]
     texts = microbatches(12, seed=1)
     wanted, losses = in_one_process(4, texts)
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(4, seed=1)
         peers = [Peer(world, f"peer{i}", *stage) for i, stage in enumerate(stages)]
         await finish([peers[0].origin(texts)])
@@ -42,16 +42,16 @@ def test_every_cut_has_the_gradients_of_one_process(stages: list[tuple[int, int]
         assert sorted(peers[0].losses) == pytest.approx(sorted(losses), rel=1e-5)
         assert all(peer.compute.in_flight == 0 for peer in peers), "nothing waits for a verdict that has come"
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.parametrize("seed", seeds(12, always=3))
 def test_kills_freezes_delays_and_repeated_calls_lose_nothing_and_count_nothing_twice(seed: int) -> None:
     texts = [microbatches(40, seed=seed), microbatches(40, seed=100 + seed)]
     wanted, _ = in_one_process(4, texts[0] + texts[1])
-    dice = random.Random(seed)
+    rng = random.Random(seed)
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(4, seed=seed, twice=0.1)
         origins = [Peer(world, "origin0", 0, 1), Peer(world, "origin1", 0, 2)]
         stages = [(1, 2), (1, 3), (2, 3), (2, 4), (3, 4), (1, 4)]
@@ -60,10 +60,10 @@ def test_kills_freezes_delays_and_repeated_calls_lose_nothing_and_count_nothing_
 
         async def mischief() -> None:
             while True:
-                await asyncio.sleep(dice.expovariate(1 / 0.7))
-                victim = dice.choice(others)
-                if dice.random() < 0.5:
-                    victim.freeze(dice.uniform(0.5, 12))
+                await asyncio.sleep(rng.expovariate(1 / 0.7))
+                victim = rng.choice(others)
+                if rng.random() < 0.5:
+                    victim.freeze(rng.uniform(0.5, 12))
                     continue
                 victim.kill()
                 others.remove(victim)
@@ -79,7 +79,7 @@ def test_kills_freezes_delays_and_repeated_calls_lose_nothing_and_count_nothing_
         assert sum(peer.router.num_failed for peer in world.peers.values()) > 0, "there was trouble"
         assert largest_error(sums(world), wanted) < 1e-5
 
-    play(story())
+    play(scenario())
 
 
 def forwards(world: World) -> Counter[int]:
@@ -100,7 +100,7 @@ def test_activations_cross_each_link_once_each_way() -> None:
     """Four stages: 2(S-1) = 6 activations a microbatch; through a hub it would be 5(S-1) = 15."""
     texts = microbatches(6, seed=2)
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(4, seed=2)
         peers = [Peer(world, f"peer{i}", i, i + 1) for i in range(4)]
         await finish([peers[0].origin(texts)])
@@ -111,7 +111,7 @@ def test_activations_cross_each_link_once_each_way() -> None:
         carriers = {frozenset((one, other)) for one, other, _, size in world.messages if size}
         assert carriers == {frozenset((a.id, b.id)) for a, b in itertools.pairwise(peers)}, "neighbours only"
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.parametrize(("bits", "back_bits", "error"), [(8, 8, 0.02), (4, 8, 0.25), (32, 32, 1e-5)])
@@ -119,7 +119,7 @@ def test_fewer_bits_forward_cost_little_and_carry_less(bits: Bits, back_bits: Bi
     texts = microbatches(30, seed=14, sequences=8)
     wanted, losses = in_one_process(4, texts)
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(4, seed=14, bits=bits, back_bits=back_bits)
         peers = [Peer(world, f"peer{i}", i, i + 1) for i in range(4)]
         await finish([peers[0].origin(texts)])
@@ -134,7 +134,7 @@ def test_fewer_bits_forward_cost_little_and_carry_less(bits: Bits, back_bits: Bi
         back = {size for *_, method, size in world.messages if method == "microbatch's answer"}
         assert back == {microbatch_codec.values_bytes(shape, back_bits)}
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.parametrize("moment_s", [0.11, 0.16, 0.26, 0.33])
@@ -143,7 +143,7 @@ def test_a_death_is_repaired_by_the_neighbour_above_and_nothing_else_is_done_aga
     tokens = microbatches(1, seed=3)[0]
     wanted, _ = in_one_process(4, [tokens])
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(4, seed=3, delay_s=0.02)
         peers = [Peer(world, f"peer{i}", i, i + 1) for i in range(4)]
         spare = Peer(world, "spare", 1, 2)
@@ -159,12 +159,12 @@ def test_a_death_is_repaired_by_the_neighbour_above_and_nothing_else_is_done_aga
         assert origin.lost_tokens == 0 and peers[0].router.num_failed == 1
         assert largest_error(sums(world), wanted) < 1e-5
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.parametrize("dies", [False, True])
 def test_repair_work_has_priority_downstream(dies: bool) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(3, seed=18)
         peers = [Peer(world, name, index, index + 1) for name, index in (("a", 0), ("b", 1), ("c", 1), ("d", 2))]
         for peer in peers[1:3]:
@@ -181,14 +181,14 @@ def test_repair_work_has_priority_downstream(dies: bool) -> None:
         else:
             assert b == {FORWARD, BACKWARD} and d == {FORWARD} and not c
 
-    play(story())
+    play(scenario())
 
 
 def test_a_frozen_peer_is_passed_over_in_seconds_and_told_to_forget_when_it_is_back() -> None:
     texts = microbatches(3, seed=4)
     wanted, _ = in_one_process(2, texts)
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(2, seed=4)
         origin, frozen, other = Peer(world, "a", 0, 1), Peer(world, "b", 1, 2), Peer(world, "c", 1, 2)
         for peer in (frozen, other):
@@ -204,7 +204,7 @@ def test_a_frozen_peer_is_passed_over_in_seconds_and_told_to_forget_when_it_is_b
         assert frozen.compute.in_flight == 0 and not frozen.chain._entries
         assert largest_error(sums(world), wanted) < 1e-5
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.parametrize("is_frozen", [False, True])
@@ -212,7 +212,7 @@ def test_an_answer_that_waits_for_the_line_is_not_silence_but_a_frozen_machine_i
     texts = microbatches(3, seed=16)
     wanted, _ = in_one_process(2, texts)
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(2, seed=16)
         origin, asked = Peer(world, "a", 0, 1), Peer(world, "b", 1, 2)
         world.answers_wait_s = 3 * downstream.SILENT_S
@@ -222,12 +222,12 @@ def test_an_answer_that_waits_for_the_line_is_not_silence_but_a_frozen_machine_i
         assert (origin.router.num_failed > 0) == is_frozen
         assert largest_error(sums(world), wanted) < 1e-5
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.parametrize(("sender", "receiver"), ["ab", "ba", "bc", "cb"])
 def test_origin_learns_the_longest_send_queue_of_its_path(sender: str, receiver: str) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(3, seed=17)
         peers = {name: Peer(world, name, index, index + 1) for index, name in enumerate("abc")}
         size = microbatch_codec.values_bytes((1, LENGTH, HIDDEN), 32)
@@ -236,14 +236,14 @@ def test_origin_learns_the_longest_send_queue_of_its_path(sender: str, receiver:
         answer = await peers["a"].chain.run_own(0, Batch(microbatches(1, seed=1)[0]))
         assert 6.0 < answer.crowded <= 7.0, "in microbatches; token ids travel one way"
 
-    play(story())
+    play(scenario())
 
 
 def test_a_peer_that_was_given_up_and_answers_when_asked_again_is_not_told_to_forget() -> None:
     texts = microbatches(4, seed=15)
     wanted, _ = in_one_process(2, texts)
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(2, seed=15)
         origin, only = Peer(world, "a", 0, 1), Peer(world, "b", 1, 2)
         asyncio.get_running_loop().call_later(0.09, only.freeze, downstream.SILENT_S + 2)
@@ -253,13 +253,13 @@ def test_a_peer_that_was_given_up_and_answers_when_asked_again_is_not_told_to_fo
         assert made[0].lost_tokens == 0
         assert largest_error(sums(world), wanted) < 1e-5
 
-    play(story())
+    play(scenario())
 
 
 def test_microbatches_of_a_dead_origin_expire() -> None:
     tokens = microbatches(1, seed=4)[0]
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(3, seed=4)
         origin, middle, last = (Peer(world, name, i, i + 1) for i, name in enumerate("abc"))
         asyncio.get_running_loop().call_later(0.3, origin.kill)
@@ -275,14 +275,14 @@ def test_microbatches_of_a_dead_origin_expire() -> None:
             await peer.chain.forget_old()
         assert middle.compute.in_flight == last.compute.in_flight == 0
 
-    play(story())
+    play(scenario())
 
 
 def test_asking_twice_is_asking_once() -> None:
     texts = microbatches(10, seed=5)
     wanted, _ = in_one_process(3, texts)
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(3, seed=5, twice=1.0)
         peers = [Peer(world, f"peer{i}", i, i + 1) for i in range(3)]
         counts = forwards(world)
@@ -290,14 +290,14 @@ def test_asking_twice_is_asking_once() -> None:
         assert counts == {0: 10, 1: 10, 2: 10}
         assert largest_error(sums(world), wanted) < 1e-5
 
-    play(story())
+    play(scenario())
 
 
 def test_microbatches_are_under_way_together() -> None:
     """Three stages of 50 ms each way, links of 100 ms: one after the other would take 0.7 s each."""
     texts = microbatches(40, seed=6)
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(3, seed=6, delay_s=0.1)
         peers = [Peer(world, f"peer{i}", i, i + 1) for i in range(3)]
         clock = asyncio.get_running_loop().time
@@ -308,7 +308,7 @@ def test_microbatches_are_under_way_together() -> None:
         bound_s = 40 * 2 * 0.05  # a forward and a backward of the busiest peer
         assert origin.in_flight_limit.current > 2 and took_s < 1.6 * bound_s
 
-    play(story())
+    play(scenario())
 
 
 def test_missing_holder_is_reported_and_retried(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -316,7 +316,7 @@ def test_missing_holder_is_reported_and_retried(monkeypatch: pytest.MonkeyPatch)
     tokens = microbatches(1, seed=8)[0]
     wanted, _ = in_one_process(2, [tokens])
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(2, seed=8)
         alone = Peer(world, "a", 0, 1)
         with pytest.raises(PeerRefused, match="no peer holds fragment 1"):
@@ -326,11 +326,11 @@ def test_missing_holder_is_reported_and_retried(monkeypatch: pytest.MonkeyPatch)
         await origin.run(until=until)
         assert largest_error(sums(world), wanted) < 1e-5
 
-    play(story())
+    play(scenario())
 
 
 def test_invalid_microbatch_is_refused_before_computing() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(3, seed=9)
         origin, peer = Peer(world, "origin", 0, 1), Peer(world, "peer", 2, 3)
         asked = MicrobatchRequest(origin=origin.id, number=1, start=2, sequences=2, length=6, bits=32, back_bits=32)
@@ -348,14 +348,14 @@ def test_invalid_microbatch_is_refused_before_computing() -> None:
             with pytest.raises(PeerRefused, match=admission.BUSY):
                 await peer.chain.run_or_join(asked.model_copy(update={"origin": name}), b"", asker=origin.id)
 
-    play(story())
+    play(scenario())
 
 
 def test_an_answer_that_lies_about_its_path_is_not_taken() -> None:
     tokens = microbatches(1, seed=10)[0]
     wanted, _ = in_one_process(2, [tokens])
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(2, seed=10)
         origin, liar = Peer(world, "a", 0, 1), Peer(world, "b", 1, 2)
         honest = liar.answer
@@ -374,14 +374,14 @@ def test_an_answer_that_lies_about_its_path_is_not_taken() -> None:
         assert largest_error(sums(world), wanted) < 1e-5, "the liar's part was done by another"
         assert liar.compute.gradients.tokens(1) == 0
 
-    play(story())
+    play(scenario())
 
 
 def test_a_version_that_does_not_come_is_not_waited_for_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(downstream, "HOLDER_WAIT_S", 2.0)
     tokens = microbatches(1, seed=11)[0]
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(1, seed=11)
         peer = Peer(world, "a", 0, 1)
         at = [0]
@@ -391,7 +391,7 @@ def test_a_version_that_does_not_come_is_not_waited_for_for_ever(monkeypatch: py
         asyncio.get_running_loop().call_later(1, at.__setitem__, 0, 3)
         assert (await peer.chain.run_own(0, Batch(tokens), version=3)).loss > 0
 
-    play(story())
+    play(scenario())
 
 
 def test_a_stage_may_change_between_two_microbatches() -> None:
@@ -399,7 +399,7 @@ def test_a_stage_may_change_between_two_microbatches() -> None:
     texts = microbatches(4, seed=12)
     wanted, _ = in_one_process(3, texts)
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(3, seed=12)
         origin, middle, last = Peer(world, "a", 0, 1), Peer(world, "b", 1, 3), Peer(world, "c", 2, 3)
         paths = []
@@ -419,11 +419,11 @@ def test_a_stage_may_change_between_two_microbatches() -> None:
         with pytest.raises(PeerRefused, match="fragment 1 is not held here"):
             await middle.chain.run_or_join(asked, b"", asker=origin.id)
 
-    play(story())
+    play(scenario())
 
 
 def test_a_microbatch_that_came_just_before_its_fragment_was_given_up_can_be_refused() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(3, seed=13)
         origin, peer = Peer(world, "a", 0, 1), Peer(world, "b", 1, 3)
         asked = MicrobatchRequest(origin=origin.id, number=1, start=1, sequences=2, length=6, bits=32, back_bits=32)
@@ -436,7 +436,7 @@ def test_a_microbatch_that_came_just_before_its_fragment_was_given_up_can_be_ref
             await serving
         assert peer.compute.in_flight == 0 and not peer.chain._entries
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.parametrize("is_frozen", [False, True])
@@ -446,7 +446,7 @@ def test_peer_continues_itself_if_the_next_holder_dies(is_frozen: bool) -> None:
     texts = microbatches(24, seed=7)
     wanted, _ = in_one_process(4, texts)
 
-    async def story() -> None:
+    async def scenario() -> None:
         clock = asyncio.get_running_loop().time
         world = World(4, seed=7)
         peer, helper, last = Peer(world, "peer", 0, 2), Peer(world, "other", 1, 2), Peer(world, "end", 2, 4)
@@ -463,7 +463,7 @@ def test_peer_continues_itself_if_the_next_holder_dies(is_frozen: bool) -> None:
         assert made.lost_tokens == 0 and largest_error(sums(world), wanted) < 1e-5
         assert peer.compute.in_flight == last.compute.in_flight == 0
 
-    play(story())
+    play(scenario())
 
 
 def test_going_on_needs_no_second_place() -> None:
@@ -471,7 +471,7 @@ def test_going_on_needs_no_second_place() -> None:
     texts = microbatches(6, seed=8)
     wanted, _ = in_one_process(4, texts)
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(4, seed=8)
         origin, middle = Peer(world, "origin", 0, 1), Peer(world, "second", 1, 3)
         helper, _ = Peer(world, "other", 2, 3), Peer(world, "end", 3, 4)
@@ -482,4 +482,4 @@ def test_going_on_needs_no_second_place() -> None:
         assert largest_error(sums(world), wanted) < 1e-5 and len(origin.losses) == 6
         assert middle.compute.in_flight == 0
 
-    play(story())
+    play(scenario())

@@ -69,7 +69,7 @@ def test_non_finite_microbatch_is_skipped_by_all_stages(stages: Stages, what: st
     texts, bad = microbatches(12, seed=1), (0, 5, 6)
     wanted, losses = in_one_process(4, [tokens for number, tokens in enumerate(texts) if number not in bad])
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(4, seed=1)
         peers = [Peer(world, f"peer{i}", *stage) for i, stage in enumerate(stages)]
         seen = spoil(world, what, bad)
@@ -84,11 +84,11 @@ def test_non_finite_microbatch_is_skipped_by_all_stages(stages: Stages, what: st
             assert not any(known.failures or known.outstanding for known in peer.router._estimates.values())
         assert origin.lost_tokens == 0
 
-    play(story())
+    play(scenario())
 
 
 def test_origin_warns_at_intervals() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(4, seed=2)
         first, _ = Peer(world, "a", 0, 2), Peer(world, "b", 2, 4, service_s=1.0)
         spoil(world, "loss", range(1000))
@@ -100,14 +100,14 @@ def test_origin_warns_at_intervals() -> None:
         assert len(warnings) == 2 and "not finite" in warnings[0] and "(1 so far)" in warnings[0]
         assert first.losses == []
 
-    play(story())
+    play(scenario())
 
 
 def test_a_synchronous_step_is_made_of_the_rest() -> None:
     texts = microbatches(4, seed=3)
     wanted, losses = in_one_process(4, texts[:1] + texts[2:])
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(4, seed=3)
         first, _ = Peer(world, "a", 0, 2), Peer(world, "b", 2, 4)
         spoil(world, "gradient", {1, 4, 5})
@@ -118,13 +118,13 @@ def test_a_synchronous_step_is_made_of_the_rest() -> None:
         nothing = await asyncio.wait_for(origin.step([Batch(text) for text in texts[:2]], version=1), 60)
         assert nothing == (0.0, 0)
 
-    play(story())
+    play(scenario())
 
 
 def test_a_guest_is_told_at_once() -> None:
     (tokens,) = microbatches(1, seed=4)
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(4, seed=4)
         first, last = Peer(world, "a", 0, 2), Peer(world, "b", 2, 4)
         asking = Visitor(world, "guest").guest
@@ -135,4 +135,4 @@ def test_a_guest_is_told_at_once() -> None:
                 await asyncio.wait_for(question(Batch(tokens)), 5)
         assert not first.chain._entries and not last.chain._entries
 
-    play(story())
+    play(scenario())

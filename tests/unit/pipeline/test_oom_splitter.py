@@ -177,7 +177,7 @@ def test_a_chain_with_a_stage_that_runs_out_of_memory_loses_nothing() -> None:
     texts = microbatches(20, seed=7, sequences=6)
     wanted, losses = in_one_process(3, texts)
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(3, seed=7, twice=0.2)
         peers = [Peer(world, f"peer{i}", *stage) for i, stage in enumerate([(0, 1), (1, 2), (1, 3), (2, 3)])]
         for peer, room in ((peers[1], {"forward": 2, "backward": 1000}), (peers[2], {"forward": 1000, "backward": 1})):
@@ -191,7 +191,7 @@ def test_a_chain_with_a_stage_that_runs_out_of_memory_loses_nothing() -> None:
         assert largest_error(sums(world), wanted) < 1e-5
         assert [peer.compute.oom_splitter.max_sequences for peer in peers] == [None, 1, 1, None]
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.parametrize(

@@ -84,7 +84,7 @@ def test_text_may_come_later() -> None:
     texts = microbatches(6, seed=4)
     wanted, _ = in_one_process(2, texts)
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(2, seed=1)
         peer, left = Peer(world, "a", 0, 1), list(texts)
         Peer(world, "b", 1, 2)
@@ -98,14 +98,14 @@ def test_text_may_come_later() -> None:
         assert largest_error(sums(world), wanted) < 1e-5
         await made.run(until=lambda: True)  # nothing is under way: it ends at once
 
-    play(story())
+    play(scenario())
 
 
 def test_several_origins_share_the_same_peers() -> None:
     texts = [microbatches(15, seed=seed) for seed in range(3)]
     wanted, losses = in_one_process(3, [tokens for own in texts for tokens in own])
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(3, seed=1)
         peers = [Peer(world, name, 0, 1) for name in "abc"]
         for name in "de":
@@ -114,14 +114,14 @@ def test_several_origins_share_the_same_peers() -> None:
         assert largest_error(sums(world), wanted) < 1e-5
         assert sorted(loss for peer in peers for loss in peer.losses) == pytest.approx(sorted(losses), rel=1e-5)
 
-    play(story())
+    play(scenario())
 
 
 def test_a_verdict_is_told_again_until_it_is_heard() -> None:
     tokens = microbatches(1, seed=2)[0]
     wanted, _ = in_one_process(2, [tokens])
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(2, seed=2)
         first, last = Peer(world, "a", 0, 1), Peer(world, "b", 1, 2)
         asyncio.get_running_loop().call_later(0.2, last.freeze, 12)  # its answer is out, the verdict is not in
@@ -131,14 +131,14 @@ def test_a_verdict_is_told_again_until_it_is_heard() -> None:
         assert origin.lost_tokens == 0 and last.compute.in_flight == 0
         assert largest_error(sums(world), wanted) < 1e-5
 
-    play(story())
+    play(scenario())
 
 
 def test_a_peer_that_never_hears_the_verdict_is_told_of_as_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(origins, "VERDICT_TRIES", 2)
     tokens = microbatches(1, seed=3)[0]
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(2, seed=3)
         first, last = Peer(world, "a", 0, 1), Peer(world, "b", 1, 2)
         asyncio.get_running_loop().call_later(0.2, last.freeze, 500)
@@ -147,14 +147,14 @@ def test_a_peer_that_never_hears_the_verdict_is_told_of_as_lost(monkeypatch: pyt
         assert origin.lost_tokens == tokens.numel() and last.compute.gradients.tokens(1) == 0
         assert first.losses, "the microbatch itself was done"
 
-    play(story())
+    play(scenario())
 
 
 def test_a_synchronous_step_is_over_when_everybody_has_added_up() -> None:
     texts = microbatches(4, seed=4)
     wanted, losses = in_one_process(3, texts)
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(3, seed=4)
         peers = [Peer(world, name, i, i + 1) for i, name in enumerate("abc")]
         origin, _ = peers[0].origin([])
@@ -165,11 +165,11 @@ def test_a_synchronous_step_is_over_when_everybody_has_added_up() -> None:
         assert loss == pytest.approx(sum(losses) / 4, rel=1e-6)
         assert largest_error(sums(world), {name: 2 * values for name, values in wanted.items()}) < 1e-5
 
-    play(story())
+    play(scenario())
 
 
 def test_a_bug_is_not_taken_for_a_slow_peer() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(1, seed=5)
         peer = Peer(world, "a", 0, 1)
         origin, until = peer.origin(microbatches(1, seed=5))
@@ -180,4 +180,4 @@ def test_a_bug_is_not_taken_for_a_slow_peer() -> None:
     async def broken(*_: object, **__: object) -> None:
         raise ZeroDivisionError
 
-    play(story())
+    play(scenario())

@@ -163,7 +163,7 @@ def test_segments_travel_with_the_microbatch(as_origin: bool, monkeypatch: pytes
         losses.append(float(loss.detach()))
     wanted = {name: p.grad for name, p in whole.model.named_parameters() if p.grad is not None}
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(3, seed=1)
         peers = [Peer(world, f"peer{i}", i, i + 1) for i in range(3)]
         if as_origin:
@@ -178,7 +178,7 @@ def test_segments_travel_with_the_microbatch(as_origin: bool, monkeypatch: pytes
                     assert await peer.chain.apply_verdicts(peers[0].id, own) == []
         assert largest_error(sums(world), wanted) < 1e-5
 
-    play(story())
+    play(scenario())
 
 
 def test_a_step_of_an_origin_has_the_mean_over_its_targets(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -189,13 +189,13 @@ def test_a_step_of_an_origin_has_the_mean_over_its_targets(monkeypatch: pytest.M
         loss = whole.mean_loss(looked_at(whole, batch), targets_of(batch.tokens, batch.segments))
         total += float(loss.detach()) * batch.num_targets
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(3, seed=1)
         peers = [Peer(world, f"peer{i}", i, i + 1) for i in range(3)]
         loss, _ = await peers[0].origin([])[0].step(texts, version=0)
         assert loss == pytest.approx(total / sum(batch.num_targets for batch in texts), rel=1e-5)
 
-    play(story())
+    play(scenario())
 
 
 def test_a_guest_is_told_what_comes_after_a_prefix(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -209,7 +209,7 @@ def test_a_guest_is_told_what_comes_after_a_prefix(monkeypatch: pytest.MonkeyPat
         wanted = looked_at(whole, prefixed)[:, -1:]
         loss = whole.mean_loss(looked_at(whole, packed), targets_of(tokens, packed.segments))
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(3, seed=2)
         for index in range(3):
             Peer(world, f"peer{index}", index, index + 1)
@@ -219,4 +219,4 @@ def test_a_guest_is_told_what_comes_after_a_prefix(monkeypatch: pytest.MonkeyPat
         assert not torch.equal(wanted, causal) and wanted.shape == (2, 1, VOCABULARY)
         assert await asking.loss(packed) == pytest.approx(float(loss), rel=1e-6)
 
-    play(story())
+    play(scenario())

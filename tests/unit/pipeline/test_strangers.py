@@ -37,7 +37,7 @@ def test_text_of_a_peer_that_does_not_train_is_not_learnt() -> None:
     (tokens,) = microbatches(1, seed=1)
     _, losses = in_one_process(2, [tokens])
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(2, seed=1)
         whole, middle, visitor = Peer(world, "a", 0, 2), Peer(world, "b", 1, 2), Visitor(world, "guest")
         body = microbatch_codec.encode_tokens(tokens, vocabulary=VOCABULARY)
@@ -50,14 +50,14 @@ def test_text_of_a_peer_that_does_not_train_is_not_learnt() -> None:
             assert peer.compute.in_flight == 0 and not peer.chain._entries
         assert await visitor.guest.loss(Batch(tokens)) == pytest.approx(losses[0], rel=1e-6), "but it may ask"
 
-    play(story())
+    play(scenario())
 
 
 def test_a_newcomer_whose_status_comes_late_is_refused_and_not_avoided() -> None:
     texts = microbatches(6, seed=2)
     wanted, _ = in_one_process(2, texts)
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(2, seed=2)
         newcomer, peer = Peer(world, "new", 0, 1), Peer(world, "peer", 1, 2)
         newcomer.forgotten = True
@@ -68,14 +68,14 @@ def test_a_newcomer_whose_status_comes_late_is_refused_and_not_avoided() -> None
         assert 1.5 < asyncio.get_running_loop().time() - began < 4.0
         assert largest_error(sums(world), wanted) < 1e-5
 
-    play(story())
+    play(scenario())
 
 
 def test_the_work_of_a_dead_origin_is_not_begun_again_elsewhere() -> None:
     """Its verdict would never come."""
     (tokens,) = microbatches(1, seed=3)
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(3, seed=3)
         origin, middle, last = (Peer(world, name, i, i + 1) for i, name in enumerate("abc"))
         asking = asyncio.ensure_future(origin.chain.run_own(0, Batch(tokens)))
@@ -86,11 +86,11 @@ def test_the_work_of_a_dead_origin_is_not_begun_again_elsewhere() -> None:
         assert middle.work.urgencies and not last.work.urgencies
         asking.cancel()
 
-    play(story())
+    play(scenario())
 
 
 def test_a_new_peer_that_invents_its_answers_gets_few_microbatches() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(2, seed=4)
         origin, honest = Peer(world, "origin", 0, 1), Peer(world, "honest", 1, 2)
         training = asyncio.ensure_future(finish([origin.origin(microbatches(40, seed=4), credit=4)]))
@@ -103,13 +103,13 @@ def test_a_new_peer_that_invents_its_answers_gets_few_microbatches() -> None:
         sent = [to for _, to, method, _ in world.messages if method == "microbatch"]
         assert 1 <= sent.count(inventor.id) <= sent.count(honest.id) / 3
 
-    play(story())
+    play(scenario())
 
 
 def test_subscribers_see_requests_and_answers() -> None:
     (tokens,) = microbatches(1, seed=6)
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(2, seed=6)
         origin, last = Peer(world, "origin", 0, 1), Peer(world, "end", 1, 2)
         seen: list[tuple[Any, ...]] = []
@@ -121,14 +121,14 @@ def test_subscribers_see_requests_and_answers() -> None:
         assert torch.equal(batch.tokens, tokens) and hidden is not None and hidden.shape == (*tokens.shape, HIDDEN)
         assert len(gradient) == microbatch_codec.values_bytes((*tokens.shape, HIDDEN), 32)
 
-    play(story())
+    play(scenario())
 
 
 def test_verdicts_of_one_origin_do_not_let_another_ones_microbatch_begin_again() -> None:
     (tokens,) = microbatches(1, seed=7)
     wanted, _ = in_one_process(2, [tokens])
 
-    async def story() -> None:
+    async def scenario() -> None:
         world = World(2, seed=7)
         origin, other, last = Peer(world, "origin", 0, 1), Peer(world, "other", 0, 1), Peer(world, "end", 1, 2)
         sent: list[tuple[MicrobatchRequest, bytes]] = []
@@ -141,4 +141,4 @@ def test_verdicts_of_one_origin_do_not_let_another_ones_microbatch_begin_again()
             await last.chain.run_or_join(*sent[0], asker=origin.id)
         assert largest_error(sums(world), wanted) < 1e-5
 
-    play(story())
+    play(scenario())

@@ -13,7 +13,7 @@ from swarm.pipeline.work_queue import BACKWARD, FORWARD, INFERENCE, OWN, REPAIR,
 def test_the_most_urgent_first_and_equals_in_their_order() -> None:
     done: list[str] = []
 
-    async def story() -> None:
+    async def scenario() -> None:
         work = WorkQueue()
         asked = [
             work(lambda name=name: done.append(name), urgency=urgency)
@@ -32,7 +32,7 @@ def test_the_most_urgent_first_and_equals_in_their_order() -> None:
         await asyncio.gather(*asked)
         assert work.num_waiting == 0 and not work.run_next()
 
-    asyncio.run(story())
+    asyncio.run(scenario())
     assert done == ["v", "b", "r", "f1", "f2", "own"]
 
 
@@ -43,7 +43,7 @@ def test_work_times_are_reported() -> None:
         now[0] += 2.0
         return "x"
 
-    async def story() -> None:
+    async def scenario() -> None:
         work = WorkQueue(clock=lambda: now[0])
         asked = work(compute, urgency=OWN)
         now[0] += 3.0
@@ -51,11 +51,11 @@ def test_work_times_are_reported() -> None:
         done = await asked
         assert (done.value, done.waited_s, done.service_s) == ("x", 3.0, 2.0)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_error_goes_to_the_caller_and_the_thread_continues() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         work = WorkQueue()
         bad, good = work(lambda: 1 // 0, urgency=OWN), work(lambda: 7, urgency=OWN)
         assert work.run_next() and work.run_next()
@@ -63,13 +63,13 @@ def test_error_goes_to_the_caller_and_the_thread_continues() -> None:
             await bad
         assert (await good).value == 7
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_cancelled_work_is_not_computed() -> None:
     done: list[int] = []
 
-    async def story() -> None:
+    async def scenario() -> None:
         work = WorkQueue()
         task = asyncio.ensure_future(work(lambda: done.append(1), urgency=OWN))
         await asyncio.sleep(0)
@@ -77,11 +77,11 @@ def test_cancelled_work_is_not_computed() -> None:
         await asyncio.gather(task, return_exceptions=True)
         assert work.run_next() and done == []
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_another_thread_computes_and_wakes_up_for_it() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         work, stop = WorkQueue(), threading.Event()
         names: list[str] = []
 
@@ -99,11 +99,11 @@ def test_another_thread_computes_and_wakes_up_for_it() -> None:
             thread.join()
         assert names == ["training"] * 20
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_after_the_end_nobody_waits_for_ever() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         work = WorkQueue()
         before = asyncio.ensure_future(work(lambda: 1, urgency=OWN))
         await asyncio.sleep(0)
@@ -112,7 +112,7 @@ def test_after_the_end_nobody_waits_for_ever() -> None:
             with pytest.raises(asyncio.CancelledError):
                 await asked
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 class Timed:
@@ -132,7 +132,7 @@ class Timed:
 
 
 def test_a_guest_is_served_at_once_where_there_is_nothing_else() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         timed = Timed()
         for _ in range(100):
             timed.put("guest", 5.0, INFERENCE)
@@ -141,11 +141,11 @@ def test_a_guest_is_served_at_once_where_there_is_nothing_else() -> None:
             pass
         assert timed.done == ["guest"] * 100
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_guests_take_a_tenth_of_a_busy_peer_and_are_not_forgotten() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         timed = Timed()
         for _ in range(100):
             timed.put("guest", 0.3, INFERENCE)
@@ -160,11 +160,11 @@ def test_guests_take_a_tenth_of_a_busy_peer_and_are_not_forgotten() -> None:
         gaps = [i for i, name in enumerate(timed.done) if name == "guest" and i > first]
         assert max(b - a for a, b in zip(gaps, gaps[1:], strict=False)) <= 17, "one after 15 of the others"
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_savings_for_guests_do_not_grow_for_ever() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         timed = Timed()
         for _ in range(1000):
             timed.put("own", 1.0, OWN)
@@ -177,11 +177,11 @@ def test_savings_for_guests_do_not_grow_for_ever() -> None:
             timed.work.run_next()
         assert timed.done.count("guest") <= 4
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_a_peer_with_work_of_its_own_gives_guests_a_tenth_of_its_time() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         timed = Timed()
         passed: list[int] = []
         for _ in range(500):
@@ -193,11 +193,11 @@ def test_a_peer_with_work_of_its_own_gives_guests_a_tenth_of_its_time() -> None:
         assert len(passed) == len(timed.done) and "other" in timed.done
         assert 0.1 * 100 - 1 <= 0.5 * timed.done.count("guest") <= 0.1 * 100 + SAVINGS_S + 0.5
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_a_peer_with_work_of_its_own_gives_others_half_of_its_time() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         timed = Timed()
         for _ in range(200):
             timed.put("other", 0.3, FORWARD)
@@ -211,11 +211,11 @@ def test_a_peer_with_work_of_its_own_gives_others_half_of_its_time() -> None:
         timed.work.run_pending(is_idle=True)
         assert timed.done[0] == "verdict" and timed.work.num_waiting == 0, "it can do nothing else meanwhile"
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_verdicts_need_no_time_of_their_own() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         timed = Timed()
         for _ in range(10):
             timed.put("other", 5.0, FORWARD)
@@ -224,11 +224,11 @@ def test_verdicts_need_no_time_of_their_own() -> None:
         timed.work.run_pending()
         assert timed.done == ["other", "verdict"]
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_an_origin_with_many_microbatches_does_not_keep_out_the_others() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         timed = Timed()
         for _ in range(100):
             timed.put("flood", 0.2, REPAIR, origin="flood")
@@ -247,11 +247,11 @@ def test_an_origin_with_many_microbatches_does_not_keep_out_the_others() -> None
             timed.work.run_next()
         assert timed.done.count("few") == 1
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_time_that_an_origin_did_not_want_is_not_kept_for_it() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         timed = Timed()
         timed.put("late", 1.0, FORWARD, origin="late")
         for _ in range(50):
@@ -265,11 +265,11 @@ def test_time_that_an_origin_did_not_want_is_not_kept_for_it() -> None:
             timed.work.run_next()
         assert 4 <= timed.done.count("late") <= 6
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_guests_are_told_of_the_end_as_well() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         work = WorkQueue()
         asked = work(lambda: 1, urgency=INFERENCE)
         work.close()
@@ -277,4 +277,4 @@ def test_guests_are_told_of_the_end_as_well() -> None:
             await asked
         assert not work.run_next()
 
-    asyncio.run(story())
+    asyncio.run(scenario())

@@ -23,10 +23,10 @@ class Toy(nn.Module):
         self.model.blocks = nn.ModuleList(nn.Linear(HIDDEN, HIDDEN) for _ in range(num_blocks))
         self.model.embedding = nn.Embedding(VOCABULARY, HIDDEN)
         self.model.head = nn.Linear(HIDDEN, VOCABULARY)
-        dice = torch.Generator().manual_seed(seed)
+        rng = torch.Generator().manual_seed(seed)
         with torch.no_grad():
             for parameter in self.parameters():
-                parameter.copy_(0.5 * torch.randn(parameter.shape, generator=dice))
+                parameter.copy_(0.5 * torch.randn(parameter.shape, generator=rng))
 
     def forward(self, values: torch.Tensor, *, start: int, end: int, targets=None) -> torch.Tensor:
         hidden = self.model.embedding(values) if start == 0 else values
@@ -62,8 +62,8 @@ def fragments_of(num_blocks: int) -> dict[int, FragmentSpec]:
 
 
 def microbatches(count: int, *, seed: int, sequences: int = 2) -> list[torch.Tensor]:
-    dice = torch.Generator().manual_seed(seed)
-    return [torch.randint(0, VOCABULARY, (sequences, LENGTH), generator=dice) for _ in range(count)]
+    rng = torch.Generator().manual_seed(seed)
+    return [torch.randint(0, VOCABULARY, (sequences, LENGTH), generator=rng) for _ in range(count)]
 
 
 def in_one_process(num_blocks: int, texts: Iterable[torch.Tensor]) -> tuple[dict[str, torch.Tensor], list[float]]:

@@ -177,9 +177,9 @@ def test_compiled_blocks_and_prefixes_that_see_themselves_get_full_rows():
 
 @settings(max_examples=100, deadline=None)
 @given(st.lists(st.lists(st.integers(0, 2), min_size=1, max_size=6), min_size=1, max_size=6), st.randoms())
-def test_a_tree_has_each_needed_prefix_once(texts, dice):
+def test_a_tree_has_each_needed_prefix_once(texts, rng):
     prefixes = [tuple(text[: end + 1]) for text in texts for end in range(len(text))]
-    needed = sorted(dice.sample(range(len(prefixes)), dice.randint(1, len(prefixes))))
+    needed = sorted(rng.sample(range(len(prefixes)), rng.randint(1, len(prefixes))))
     tree = build_token_tree([prefix[-1] for prefix in prefixes], [(0, len(text)) for text in texts], needed)
     paths = [tuple(tree.ids[j] for j in range(i + 1) if i < tree.ends[j]) for i in range(len(tree.ids))]
     assert [paths[node] for node in tree.nodes] == [prefixes[token] for token in needed]
