@@ -20,7 +20,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from swarm.config import ModelConfig, RunConfig, load_run
+from swarm.config import SPOKEN_FORMATS, ModelConfig, RunConfig, load_run
 from swarm.config.reader import load_yaml
 from swarm.errors import ConfigError
 from swarm.forecast.hardware import UTILISATION
@@ -90,16 +90,25 @@ def plan(options: argparse.Namespace) -> dict[str, Any]:
             why="a `sync` run waits for every round",
             do="leave out --line and --topology, or plan with averaging.mode: local",
         )
+    if run.averaging.adaptive and "format" not in load_yaml(Path(run_file(options.run))):
+        run = dataclasses.replace(run, format=SPOKEN_FORMATS[1])  # as a new run is scaled by the newest rules
     as_written, run = run, scaled_to(run, replicas)
     costs, planner = costs_of(run), planner_of(run, on_gpu=False, main_bytes=0, gpu_bytes=0)
     planner = dataclasses.replace(planner, least_in_flight=options.microbatches)
     needs = [fewest_machines(planner, machine) for machine, _ in machines]
+
+    def outlook(need: FewestMachines, computer: HardwareSpec, lines: LineTopology) -> dict[str, Any] | None:
+        usual = describe_forecast(run, costs, need, computer, lines, options)
+        if usual is None or not run.averaging.adaptive:
+            return usual
+        # a slow line makes rounds longer, and an adaptive run then needs more tokens
+        slowed = scaled_to(as_written, replicas, round_tokens=usual["period_s"] * usual["tokens_per_s"] / replicas)
+        return describe_forecast(slowed, costs_of(slowed), need, computer, lines, options)
+
     described_machines = [
-        {
-            **describe_machine(need, costs, replicas=replicas),
-            "outlook": found and describe_forecast(run, costs, need, computer, found, options),
-        } for need, (_, computer) in zip(needs, machines, strict=True)
-    ]  # fmt: skip
+        {**describe_machine(need, costs, replicas=replicas), "outlook": found and outlook(need, computer, found)}
+        for need, (_, computer) in zip(needs, machines, strict=True)
+    ]
     return {
         "run": run.name, "fragments": run.fragments, "replicas": replicas, "tokens": costs.total_tokens,
         "trained_parameters": costs.parameters, "adapters": run.model.lora is not None, "rounds": costs.rounds,

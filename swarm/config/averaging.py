@@ -109,10 +109,6 @@ class AveragingConfig:
     adaptive: bool = False
     """[Follow the peers that contribute](tuning.md#adaptive-runs): `train` and `tokens_per_round` describe a run of
     one peer, and learning rates, whitening, rounds and the end of the run are scaled from there. Needs format 3"""
-    full_speed_tokens: int = 0
-    """In an adaptive run, several peers gain less once a round advances the run by more tokens than this, and nothing
-    from twice as many on, so that long rounds do not overshoot. Runs from `--model` choose a share of `total_tokens`.
-    0: no limit. Needs format 4"""
     seats: int = 48
     """The most peers that train a fragment at a time, 2 to 48. [Further peers stand by](large-swarms.md) and take
     turns. For `local` runs from format 3 on"""
@@ -136,7 +132,6 @@ LATER_AVERAGING = (
     "last_bits",
     "fine_embeddings",
     "adaptive",
-    "full_speed_tokens",
     "seats",
     "min_round_s",
 )
@@ -163,7 +158,6 @@ def check_averaging(averaging: AveragingConfig) -> None:
     fixed = [key for key in CHOSEN_IF_ADAPTIVE if getattr(averaging, key) != getattr(AveragingConfig, key)]
     why = "an adaptive run chooses this itself; remove the key, or turn off averaging.adaptive"
     need(not (averaging.adaptive and fixed), f"averaging.{', '.join(fixed)} cannot be set with averaging.adaptive", why)
-    need(averaging.full_speed_tokens >= 0, "averaging.full_speed_tokens must not be negative")
     need(2 <= averaging.seats <= MAX_SEATS, f"averaging.seats must be 2 to {MAX_SEATS}", f"got {averaging.seats}")
     need(0 <= averaging.min_round_s <= 86_400, "averaging.min_round_s must be 0 to 86400")
     need(0 <= averaging.warm_steps <= 10_000, "averaging.warm_steps must be 0 to 10000")

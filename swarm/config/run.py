@@ -428,7 +428,6 @@ def _check_run(run: RunConfig) -> None:
     why = f"the format is {run.format}"
     need(not sets_seats or run.format >= 3, "averaging.seats and min_round_s need format 3", why)
     need(not averaging.adaptive or run.format >= 3, "averaging.adaptive needs format 3", why)
-    need(not averaging.full_speed_tokens or run.format >= 4, "averaging.full_speed_tokens needs format 4", why)
     need(not run.share_text or run.format >= 3, "share_text needs format 3", why)
     need(not run.tokenizer_revision or run.format >= PINNED_FORMAT, "tokenizer_revision needs format 4", why)
     need(re.fullmatch(r"([0-9a-f]{64})?", run.text_digest) is not None, "text_digest must be SHA-256 in hex")

@@ -136,12 +136,13 @@ def fewest_machines(planner: MemoryPlanner, machine: MachineMemory) -> FewestMac
     return FewestMachines(machine, tuple(holding_plans), tuple(too_large), table)
 
 
-def scaled_to(run: RunConfig, replicas: int) -> RunConfig:
-    """The run with its total tokens and tokens per round scaled to `replicas` equal peers. Only adaptive runs scale."""
+def scaled_to(run: RunConfig, replicas: int, *, round_tokens: float = 0) -> RunConfig:
+    """The run with its total tokens and tokens per round scaled to `replicas` equal peers. Only adaptive runs scale.
+    `round_tokens`: what each peer trains in a round, if its line makes that more than `tokens_per_round`."""
     if not run.averaging.adaptive:
         return run
     total = run.train.total_tokens
-    efficiency = scaling.speed_up_of(run, [run.averaging.tokens_per_round] * replicas) / replicas
+    efficiency = scaling.speed_up_of(run, [max(run.averaging.tokens_per_round, round_tokens)] * replicas) / replicas
     phases = [replace(phase, tokens=phase.tokens and int(phase.tokens / efficiency)) for phase in run.phases[:-1]]
     return replace(
         run,

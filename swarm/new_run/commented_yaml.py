@@ -50,7 +50,6 @@ COMMENTS = {
     "train.ramp_steps": "first steps of each peer, over which its learning rate rises",
     "averaging.warm_steps": "steps until a new peer's work has its full weight",
     "averaging": "rounds, in which the peers combine what they have learnt",
-    "averaging.full_speed_tokens": "friends gain less if a round covers more than this",
     "averaging.adaptive": "rounds and steps follow the peers that are there",
     "averaging.tokens_per_round": "tokens of all peers between two rounds",
     "averaging.max_round_s": "seconds after which a round opens with fewer tokens",

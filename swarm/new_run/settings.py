@@ -78,13 +78,10 @@ FP32_BASE_PARAMETERS = 200_000_000
 BASE_MEMORY_SHARE = 0.5
 """A base is quantised to nf4 if in bfloat16 it would take more than this share of the memory"""
 FRAGMENT_PARAMETERS, FEWEST_FRAGMENTS = 200_000_000, 4
-SHORTEST_ROUND_STEPS, LONGEST_ROUND_STEPS, USUAL_ROUNDS = 4, 20, 200
+SHORTEST_ROUND_STEPS, LONGEST_ROUND_STEPS, USUAL_ROUNDS = 2, 20, 200
 FULL_ROUND_TOKENS, FEWEST_ROUNDS = 4096, 20
 """A round of all weights costs as much CPU time as training about a thousand tokens. This is therefore its minimum
 length, unless the run would have too few rounds"""
-FULL_SPEED_SHARE_LORA, FULL_SPEED_SHARE_ALL = 0.04, 0.1
-"""Share of the run that one round may cover at the full speed-up. Adapters have a higher learning rate, so they
-overshoot sooner than all weights"""
 FULL_BITS, LORA_BITS, LONGEST_UPLOAD_S = 2, (4, 2), 60
 """Adapters use the highest of these precisions at which a peer can upload its share within this time"""
 UPLOAD_SHARE = 0.2
@@ -253,11 +250,9 @@ def choose_rounds(run: RunConfig, upload_bytes_per_s: int) -> AveragingConfig:
     tokens = min(max(train.total_tokens // USUAL_ROUNDS, SHORTEST_ROUND_STEPS * step), LONGEST_ROUND_STEPS * step)
     if run.model.lora is None:
         tokens = max(tokens, min(FULL_ROUND_TOKENS, train.total_tokens // FEWEST_ROUNDS))
-    full_speed_share = FULL_SPEED_SHARE_ALL if run.model.lora is None else FULL_SPEED_SHARE_LORA
     for bits in (FULL_BITS,) if run.model.lora is None else LORA_BITS:
         averaging = AveragingConfig(
             adaptive=True,
-            full_speed_tokens=rounded(full_speed_share * train.total_tokens) if run.format >= 4 else 0,
             tokens_per_round=tokens // step * step,
             bits=bits,
             last_bits=bits,

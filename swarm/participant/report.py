@@ -107,8 +107,8 @@ def with_outlook(
     }
     trained = max(progress.swarm_tokens, min((committed[index] + coming[index] for index in committed), default=0))
     speed = 0.0 if is_stuck else progress.tokens_per_s
-    peers = scaling.parallelism(status.tokens_per_s for status in statuses if status.tip(0) is not None)
-    progress_per_s = speed * scaling.efficiency(peers) if adaptive else speed
+    speeds = [status.tokens_per_s for status in statuses if status.tip(0) is not None]
+    progress_per_s = speed * scaling.efficiency(adaptive, speeds) if adaptive else speed
     return dataclasses.replace(
         progress,
         tokens_per_s=speed,

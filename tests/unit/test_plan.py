@@ -352,3 +352,15 @@ def test_an_adaptive_run_is_planned_with_the_tokens_that_its_peers_train(tmp_pat
     )
     found = planned("--run", file, "--replicas", "8", "--memory", "8GB", capsys=capsys)
     assert found["tokens"] == pytest.approx(1_700_000, abs=1) and found["rounds"] == 213
+
+
+def test_a_slow_line_makes_an_adaptive_run_of_format_4_longer(tmp_path, capsys):
+    def seconds(line, **changes):
+        train, averaging = {"sequence_length": 64, "total_tokens": 10**7}, {"adaptive": True, "tokens_per_round": 1000}
+        file = run_file(tmp_path, model={"config": SMALL}, fragments=2, train=train, averaging=averaging, **changes)
+        found = planned("--run", file, "--replicas", "8", "--memory", "8GB", "--line", line, capsys=capsys)
+        return found["machines"][0]["outlook"]["seconds"]
+
+    fast, slow = "1000/1000/1ms", "0.1/100/1ms"
+    assert seconds(slow) > 1.5 * seconds(fast)
+    assert seconds(slow, format=3) == pytest.approx(seconds(fast, format=3))

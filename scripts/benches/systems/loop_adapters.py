@@ -22,7 +22,7 @@ from swarm.averaging.state import outer_step, scaling
 class Adapter:
     def __init__(self, options: argparse.Namespace, optimizer: Any, steps: int, scheduler: Any) -> None:
         self.round_steps = usual_round_steps(steps)
-        self.total_rounds = round(steps / scaling.speed_up(len(options.ips)) / self.round_steps)
+        self.total_rounds = round(steps / scaling.FULL_LIMITS.speed_up(len(options.ips)) / self.round_steps)
         self.zero_grad, self._schedule, self._steps = optimizer.zero_grad, SwarmSchedule(scheduler), steps
         self._steps_in_round = 0
         torch.manual_seed(options.number)

@@ -31,7 +31,7 @@ from benches.quality.lockstep import inner_optimizer
 from benches.tuning import real_swarm
 from benches.tuning.clocked_swarm import ClockedSwarm, Line, PeerPlan
 from swarm.averaging.state import outer_step
-from swarm.config import AccessConfig, RunConfig, canonical_json
+from swarm.config import AccessConfig, AveragingConfig, RunConfig, canonical_json
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.sources.chunk_writer import write_shared_text
 from swarm.data.stream.shared_stream import SharedStream, TextRows
@@ -145,6 +145,7 @@ def as_baseline(run: RunConfig, factors: str) -> RunConfig:
     rate, batch = factors.split(":")
     return replace(
         run,
+        averaging=AveragingConfig(),
         train=replace(
             run.train,
             learning_rate=run.train.learning_rate * float(rate),

@@ -27,6 +27,8 @@ class FormatRules:
     """only a bounded number of peers train a fragment at a time (roster.py)"""
     has_final_versions: bool = False
     """no commit follows the one that ends the run, unless the owner continues it (finality.py)"""
+    limits_long_rounds: bool = False
+    """the speed-up of an adaptive run shrinks with the length of its rounds (scaling.py)"""
 
 
 FORMAT_RULES = {
@@ -43,7 +45,7 @@ FORMAT_RULES = {
         has_seats=True,
     ),
 }
-FORMAT_RULES[4] = replace(FORMAT_RULES[3], has_final_versions=True)
+FORMAT_RULES[4] = replace(FORMAT_RULES[3], has_final_versions=True, limits_long_rounds=True)
 _SYNC_RULES = {
     number: FormatRules(
         signs_work=rules.signs_work,

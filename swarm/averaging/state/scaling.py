@@ -11,9 +11,9 @@ factor converts tokens into progress. More peers therefore end the run sooner, a
 with more tokens.
 
 The longer a round is, the more of the error each peer removes by itself, and the later the average arrives, since the
-next round is trained while this one travels. A multiple of the average then overshoots in most directions. So the
-speed-up shrinks towards 1 when one commit advances the run by more than `averaging.full_speed_tokens`, as on slow lines
-and in short runs. Both learning rates and the progress shrink together.
+next round is trained while this one travels. A multiple of the average then overshoots in most directions. So from
+format 4 on, the speed-up of a commit times the share of the run that it covers is at most `Limits.round_share`. On slow
+lines and in short runs, both learning rates and the progress thus shrink together, down to those of one peer.
 
 Results that enter the state use only the basic operations of IEEE 754, which give the same bits everywhere (I1).
 The constants were chosen with `scripts/bench.py speed-up`.
@@ -23,12 +23,28 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable, Mapping
+from typing import NamedTuple
 
 from swarm.averaging.state.contributor_history import ContributorHistory
+from swarm.averaging.state.rules import rules_of
 from swarm.config import RunConfig
 
-CRITICAL_PEERS = 9.0
-"""critical batch size, in batches of one peer: the speed-up approaches this value plus one"""
+
+class Limits(NamedTuple):
+    critical_peers: float
+    """critical batch size, in batches of one peer: the speed-up approaches this value plus one"""
+    round_share: float
+    """a round that covers this share of the run gains nothing from several peers"""
+
+    def speed_up(self, peers: float) -> float:
+        """Progress of a swarm with parallelism `peers` and short rounds, as a multiple of that of its fastest peer."""
+        return (self.critical_peers + 1) * peers / (self.critical_peers + peers)
+
+
+FORMAT_3_LIMITS = Limits(critical_peers=9.0, round_share=math.inf)
+FULL_LIMITS = Limits(critical_peers=9.0, round_share=0.3)
+LORA_LIMITS = Limits(critical_peers=24.0, round_share=0.1)
+"""adapters have a higher learning rate, so their gradients are noisier, and long rounds overshoot sooner"""
 INNER_SHARE = 0.25
 """share of the additional step length that comes from a higher inner learning rate; the outer step adds the rest"""
 WHITENING_PARALLELISM = 1.5
@@ -53,35 +69,33 @@ def last_parallelism(history: ContributorHistory) -> float:
     return parallelism(last_contributions(history).values())
 
 
-def speed_up(peers: float) -> float:
-    """Progress of a swarm with parallelism `peers` and short rounds, as a multiple of that of its fastest peer."""
-    return (CRITICAL_PEERS + 1) * peers / (CRITICAL_PEERS + peers)
-
-
-def efficiency(peers: float) -> float:
-    """Progress per trained token with short rounds, at most 1."""
-    return speed_up(peers) / peers
+def limits_of(run: RunConfig) -> Limits:
+    if not rules_of(run).limits_long_rounds:
+        return FORMAT_3_LIMITS
+    return FULL_LIMITS if run.model.lora is None else LORA_LIMITS
 
 
 def speed_up_of(run: RunConfig, tokens: Collection[float]) -> float:
-    """The speed-up of a commit whose contributions have these token counts.
-
-    It is the value s at which `last_speed_up` gives s again for a commit that advances the run by s times its largest
-    contribution."""
-    most, length = speed_up(parallelism(tokens)), max(tokens, default=0) / _full_speed_tokens(run)
-    return min(most, max(1.0, (2 * most - 1) / (1 + (most - 1) * length)))
+    """The speed-up of a commit whose contributions have these token counts. It advances the run by this multiple of
+    the largest one, which is why the limit has a square root."""
+    return min(limits_of(run).speed_up(parallelism(tokens)), math.sqrt(_allowed_speed_up(run, max(tokens, default=0))))
 
 
 def last_speed_up(run: RunConfig, history: ContributorHistory) -> float:
-    """The speed-up of the newest commit. It falls linearly to 1 as its progress grows from `full_speed_tokens` to
-    twice that value."""
+    """The speed-up of the newest commit, from the progress that it made."""
     last = last_contributions(history).values()
-    most, progress = speed_up(parallelism(last)), sum(last) / _full_speed_tokens(run)
-    return min(most, max(1.0, 1 + (most - 1) * (2 - progress)))
+    return min(limits_of(run).speed_up(parallelism(last)), _allowed_speed_up(run, sum(last)))
 
 
-def _full_speed_tokens(run: RunConfig) -> float:
-    return run.averaging.full_speed_tokens or math.inf
+def _allowed_speed_up(run: RunConfig, progress: float) -> float:
+    return max(1.0, limits_of(run).round_share * run.train.total_tokens / max(1, progress))
+
+
+def efficiency(run: RunConfig, speeds: Collection[float]) -> float:
+    """Progress per trained token of peers with these speeds, if rounds have their usual length. At most 1."""
+    fastest = max(speeds, default=0) or 1.0
+    tokens = [run.averaging.tokens_per_round * speed / fastest for speed in speeds]
+    return speed_up_of(run, tokens) / parallelism(tokens)
 
 
 def pending_progress(run: RunConfig, tokens: Collection[float]) -> float:

@@ -38,8 +38,8 @@ class Position:
 
 def max_fresh_tokens(run: RunConfig, parallelism: float = 1.0) -> float:
     """How many tokens a history may gain before work that it lacks is stale."""
-    usual_round = run.averaging.tokens_per_round * (scaling.speed_up(parallelism) if run.averaging.adaptive else 1.0)
-    return max(STALE_SHARE * run.train.total_tokens, FRESH_ROUNDS * usual_round)
+    speed_up = scaling.limits_of(run).speed_up(parallelism) if run.averaging.adaptive else 1.0
+    return max(STALE_SHARE * run.train.total_tokens, FRESH_ROUNDS * run.averaging.tokens_per_round * speed_up)
 
 
 def is_stale(run: RunConfig, base: Position | None, now: Position) -> bool:

@@ -150,7 +150,7 @@ def test_four_peers_that_open_their_own_rounds_finish_three_times_sooner(make_pe
             assert peers[0].averager.estimated_tokens() >= peers[0].tip[2]
             for peer in peers:
                 await peer.kill()
-        assert 2.7 < seconds[0] / seconds[1] < 1.05 * scaling.speed_up(4)
+        assert 2.7 < seconds[0] / seconds[1] < 1.05 * scaling.FORMAT_3_LIMITS.speed_up(4)
 
     torch.manual_seed(0)
     play(scenario())

@@ -5,22 +5,24 @@ from types import SimpleNamespace
 import pytest
 
 from swarm.averaging.state import scaling
-from swarm.config import AveragingConfig, TrainConfig
+from swarm.config import AveragingConfig, LoraConfig, ModelConfig, TrainConfig
 from swarm.forecast.friends import describe_gain, times_sooner
 
 RUN = SimpleNamespace(
     train=TrainConfig(total_tokens=200_000),
-    averaging=AveragingConfig(adaptive=True, tokens_per_round=1000, full_speed_tokens=8000),
+    averaging=AveragingConfig(adaptive=True, tokens_per_round=1000),
+    model=ModelConfig(source="a/b", lora=LoraConfig()),
+    lowest_format=4,
 )
 COSTS = SimpleNamespace(round_bytes=[500_000] * 4, round_values=[1_000_000] * 4)
 
 
 def test_the_gain_falls_with_the_upload_speed():
     gains = [times_sooner(RUN, COSTS, peers=4, tokens_per_s=100, upload_bytes_per_s=rate) for rate in (1e7, 1e5, 1e4)]
-    assert gains[0] == pytest.approx(scaling.speed_up(4), rel=0.01) and gains[0] > gains[1] > 1 > gains[2]
+    assert gains[0] == pytest.approx(scaling.LORA_LIMITS.speed_up(4), rel=0.01) and gains[0] > gains[1] > 1 > gains[2]
 
 
 def test_a_run_that_gains_nothing_says_so():
     slow, fast = (describe_gain(RUN, COSTS, tokens_per_s=rate, upload_bytes_per_s=1.25e6) for rate in (100, 50_000))
-    assert "1.8 times sooner with one and 3.1 with three, at 10 Mbit/s" in slow
+    assert "1.9 times sooner with one and 3.5 with three, at 10 Mbit/s" in slow
     assert fast.startswith("would not end this run sooner")

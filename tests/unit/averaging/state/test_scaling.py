@@ -9,6 +9,7 @@ from swarm.averaging.state import outer_step, policy, scaling
 from swarm.averaging.state.contributor_history import updated_history
 from swarm.averaging.state.global_state import initial_state
 from swarm.averaging.state.whitening import is_whitened
+from swarm.config import LoraConfig
 from swarm.errors import ConfigError
 
 
@@ -61,16 +62,27 @@ def test_the_step_of_a_swarm_grows_as_its_progress_does(run, peers):
     assert sum(second.credit.values()) == second.tokens
 
 
-@pytest.mark.parametrize("tokens, speed_up", [(2000, 40 / 13), (5000, 2.24), (16_000, 1), (50_000, 1)])
-def test_long_rounds_shrink_progress_and_both_rates_together(run, tokens, speed_up):
-    damped = dataclasses.replace(run, format=4, averaging=dataclasses.replace(run.averaging, full_speed_tokens=8000))
+@pytest.mark.parametrize(
+    "lora, tokens, speed_up",
+    [
+        (True, 1000, 25 / 7),
+        (True, 5000, 2),
+        (True, 20_000, 1),
+        (True, 50_000, 1),
+        (False, 5000, 40 / 13),
+        (False, 15_000, 2),
+    ],
+)
+def test_long_rounds_shrink_progress_and_both_rates_together(run, lora, tokens, speed_up):
+    model = dataclasses.replace(run.model, source="a/b", config=None, lora=LoraConfig() if lora else None)
+    damped = dataclasses.replace(run, format=4, model=model)
     first = advance(damped, initial_state(0, torch.zeros(4), 0), equal(4, tokens))
     second = advance(damped, first, equal(4, tokens))
     inner = scaling.inner_rate_scale(damped, first.contributor_history)
     outer = float(first.weights[0] - second.weights[0])
     assert [inner * outer, first.tokens / tokens] == pytest.approx([speed_up] * 2, rel=0.01)
     assert 1 <= inner <= outer
-    assert scaling.speed_up_of(run, [tokens] * 4) == scaling.speed_up(4), "a run without the key keeps its rules"
+    assert scaling.speed_up_of(run, [tokens] * 4) == 40 / 13, "a run of format 3 keeps its rules"
 
 
 def test_a_peer_that_is_left_alone_returns_to_plain_steps(run):

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from swarm.averaging.state.scaling import speed_up
-from swarm.config import AveragingConfig
+from swarm.averaging.state.scaling import FORMAT_3_LIMITS
+from swarm.config import AveragingConfig, TrainConfig
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Status, Tip
 from swarm.participant import report
@@ -127,8 +127,9 @@ def test_the_outlook_of_an_adaptive_run_is_in_progress_not_in_tokens() -> None:
     tip = Tip(version=1, tokens=1000, digest="a" * 64)
     statuses = [Status(run_id="run-" + "0" * 12, name="", role="trainer", heads=[tip], pending=[100], tokens_per_s=10)]
     now = report.Progress(tokens=0, swarm_tokens=1000, loss=1.0, tokens_per_s=80.0, peers=8)
-    run = SimpleNamespace(averaging=AveragingConfig(adaptive=True))
-    found, gain = report.with_outlook(now, 8 * statuses, total=9000, is_stuck=False, adaptive=run), speed_up(8)
+    run = SimpleNamespace(averaging=AveragingConfig(adaptive=True), train=TrainConfig(), lowest_format=3)
+    found = report.with_outlook(now, 8 * statuses, total=9000, is_stuck=False, adaptive=run)
+    gain = FORMAT_3_LIMITS.speed_up(8)
     assert found.trained_tokens == 1000 + round(100 * gain) < 1800 and found.tokens_per_s == 80
     assert found.seconds_left == round((9000 - found.trained_tokens) / (10 * gain), 1)
 
