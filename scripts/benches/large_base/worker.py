@@ -24,7 +24,7 @@ from swarm.config import PeerConfig, RunConfig, load_run
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import SwarmError
 from swarm.events import Bus
-from swarm.host.home import Home
+from swarm.host.home import KEY_BYTES, Home
 from swarm.host.memory import CUDA_BYTES
 from swarm.model.architecture import from_values
 from swarm.model.export.plain_weights import PlainWeights
@@ -172,6 +172,9 @@ def train(job: Job, *, may_stream: bool = True) -> dict[str, Any]:
     def on_step(loss: float, tokens: int) -> None:
         losses.append(loss)
         raise _Done
+
+    with Home.open(config.home) as home:
+        home.replace_key(bytes(KEY_BYTES))  # the peer id seeds the order of the text, and losses are compared
 
     with (
         mock.patch.object(planner, "memory_modes", lambda *_, **__: iter([mode])),
