@@ -80,7 +80,7 @@ def test_people_of_the_run_meet_and_others_are_told_why_not(nets):
     assert time.monotonic() - began < PATIENCE_S, "it does not try until its deadline"
 
 
-def test_who_dials_checks_the_other_side_as_well(nets):
+def test_dialling_peer_checks_the_other_sides_ticket(nets):
     stranger, friend = nets.start("stranger"), enter(nets, "friend")
     with pytest.raises(PeerRefused, match="only for people who were invited"):
         call(friend, stranger, "probe", {"port": 2000})
@@ -112,7 +112,7 @@ def test_the_dht_answers_and_stores_for_people_of_the_run_only(nets):
 @pytest.mark.parametrize(
     "run", [INVITED_RUN, dataclasses.replace(RUN, access=AccessConfig(owner=OWNER.peer_id))], ids=["invite", "open"]
 )
-def test_whom_the_owner_removes_is_out_and_knows_it_also_when_he_comes_back(nets, run):
+def test_removed_peer_is_refused_and_told_also_after_returning(nets, run):
     owner, friend, other = swarm(nets, "owner", "friend", "other", run=run)
     assert owner.run(owner.notices.remove(OWNER, friend.peer_id)) >= 1
     for network in (owner, other):
@@ -131,7 +131,7 @@ def test_whom_the_owner_removes_is_out_and_knows_it_also_when_he_comes_back(nets
     until(lambda: late.membership.is_removed(friend.peer_id), "the notice")
 
 
-def test_who_missed_the_notice_is_told_by_a_refusal(nets):
+def test_refusal_tells_a_peer_of_its_removal(nets):
     owner, friend = swarm(nets, "owner", "friend")
     owner.run(withdraw(owner, friend.peer_id))  # first, because both dial again as soon as a link ends
     friend.run(close_links(friend))

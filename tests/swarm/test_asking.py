@@ -103,7 +103,7 @@ def exported(exact: list[InProcessPeer], tmp_path_factory: pytest.TempPathFactor
     return out
 
 
-def test_the_loss_through_the_chain_is_that_of_the_exported_model(
+def test_live_swarm_and_export_have_the_same_loss(
     exact: list[InProcessPeer], exported: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     model, tokenizer = export.reload(exported)
@@ -118,7 +118,7 @@ def test_the_loss_through_the_chain_is_that_of_the_exported_model(
     assert "which of yours it may read" in capsys.readouterr().err
 
 
-def test_it_writes_what_the_exported_model_writes(
+def test_live_swarm_and_export_generate_the_same_text(
     exact: list[InProcessPeer], exported: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     model, tokenizer = export.reload(exported)
@@ -129,13 +129,13 @@ def test_it_writes_what_the_exported_model_writes(
 
 
 @pytest.mark.slow
-def test_the_seed_decides_what_it_writes(exact: list[InProcessPeer], capsys: pytest.CaptureFixture[str]) -> None:
+def test_seed_determines_the_generated_text(exact: list[InProcessPeer], capsys: pytest.CaptureFixture[str]) -> None:
     how = ["--initial-peers", *exact[2].maddrs, "--max-tokens", "12", "--top-k", "20"]
     drawn = [asked(capsys, chat, "--prompt", PROMPT, *how, "--seed", seed)["text"] for seed in ("1", "1", "2")]
     assert drawn[0] == drawn[1] != drawn[2]
 
 
-def test_it_goes_on_beyond_the_length_that_it_was_trained_with(
+def test_generation_may_exceed_the_training_length(
     exact: list[InProcessPeer], capsys: pytest.CaptureFixture[str]
 ) -> None:
     how = ["--initial-peers", *exact[0].maddrs, "--temperature", "0", "--max-tokens", "40"]
@@ -145,7 +145,7 @@ def test_it_goes_on_beyond_the_length_that_it_was_trained_with(
     assert len(out) > 20 and all(c.isprintable() or c == "\n" for c in out)
 
 
-def test_nothing_of_the_questions_stays(exact: list[InProcessPeer]) -> None:
+def test_inference_leaves_no_state_on_peers(exact: list[InProcessPeer]) -> None:
     for peer in exact:
         serving = stage_trainer(peer)._serving
         wait_until(lambda serving=serving: not serving.chain._entries, timeout_s=10, what="answers")  # type: ignore[misc]
@@ -153,7 +153,7 @@ def test_nothing_of_the_questions_stays(exact: list[InProcessPeer]) -> None:
         assert peer.participant.averager is not None and not any(peer.participant.averager.pending())
 
 
-def test_where_a_fragment_has_no_holder_both_say_so(
+def test_chat_and_evaluate_report_a_fragment_without_holder(
     exact: list[InProcessPeer], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The last test of this swarm: its end is gone."""
@@ -167,7 +167,7 @@ def test_where_a_fragment_has_no_holder_both_say_so(
 
 
 @pytest.mark.slow
-def test_with_8_bits_and_while_it_trains_it_is_close(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_eight_bit_inference_during_training_is_close(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with peers_in_process() as make:
         peers = swarm(make, tmp_path, ["0:2", "2:4"], bits=8)
         busy = asked(capsys, evaluate, *ALL_FILES, "--initial-peers", *peers[0].maddrs, "--sequences", "64")
@@ -185,7 +185,7 @@ def test_with_8_bits_and_while_it_trains_it_is_close(tmp_path: Path, capsys: pyt
 
 
 @pytest.mark.parametrize("arguments", [["--sequences", "0"], ["--sequences", "x"]])
-def test_nonsense_is_refused_by_the_command_line(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_options_are_usage_errors(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     for script, more in [(evaluate, arguments), (chat, ["--top-k", "0"]), (chat, ["--temperature", "-1"])]:
         with pytest.raises(SystemExit) as caught:
             script.main([*more, "--initial-peers", "/ip4/127.0.0.1/tcp/1"])

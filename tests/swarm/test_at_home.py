@@ -71,7 +71,7 @@ def test_pause_resume_limits_and_finish(tmp_path, capsys, flags):
         assert "paused until swarm resume" in (peer.home / "peer.log").read_text()
 
 
-def test_a_paused_peer_ends_with_ctrl_c(tmp_path):
+def test_paused_peer_ends_on_ctrl_c(tmp_path):
     with Swarm(tmp_path) as swarm:
         peer = swarm.start_peer("--new-swarm", "--hours", other_hours())
         wait_for(swarm, lambda: peer.last("activity", "state") == "paused")
@@ -92,7 +92,7 @@ def test_a_closed_terminal_is_a_clean_end_and_the_name_stays(tmp_path):
         assert again.last("contributors", "names") == ["alice"]
 
 
-def test_the_end_leads_on_and_the_same_command_trains_no_more(tmp_path, monkeypatch):
+def test_complete_run_suggests_next_steps_and_trains_no_more(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     start = ["--new-swarm", "--run", str(write_run(tmp_path, train={"total_tokens": 4_000}, format=2))]
     with Swarm(tmp_path) as swarm:

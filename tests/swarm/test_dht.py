@@ -56,7 +56,7 @@ def test_a_renewal_replaces_and_an_observer_only_reads(nets):
         one.run(one.dht.publish(KEY, "x" * 9_500, ttl_s=60))
 
 
-def test_what_a_stranger_may_and_may_not_store(nets):
+def test_stranger_can_store_only_its_own_valid_records(nets):
     one = nets.start("one")
     one.run(one.dht.publish(KEY, "mine", ttl_s=60))
     soon = time.time() + 60.5

@@ -43,7 +43,7 @@ def test_peers_learn_of_each_other_through_those_between_them(nets):
 
 
 @pytest.mark.slow
-def test_who_began_alone_and_its_new_friends_share_one_dht(nets):
+def test_separate_dhts_merge_when_their_peers_meet(nets):
     """Each of two that come back alone has a DHT of its own; once they have met, records are found from both."""
     a, b = nets.start("a"), nets.start("b")
     for network, name in ((a, "a"), (b, "b")):
@@ -82,7 +82,7 @@ async def _maddrs(network, peer_id):
 
 
 @pytest.mark.slow
-def test_the_dht_is_read_every_time_by_who_hears_nobody_and_seldom_by_others(nets, monkeypatch):
+def test_isolated_peer_reads_the_dht_more_often(nets, monkeypatch):
     monkeypatch.setattr(directories, "DHT_TTL_S", 0.4)
     a, b = nets.start("a"), nets.start("b")
     calls = []
@@ -113,7 +113,7 @@ def test_the_dht_is_read_every_time_by_who_hears_nobody_and_seldom_by_others(net
 
 
 @pytest.mark.slow
-def test_who_is_not_known_here_leaves_nothing_behind(nets):
+def test_heartbeat_state_of_an_unknown_peer_is_dropped(nets):
     """An observer is told everything each time, and any number of strangers may say something."""
     a, b = nets.swarm("a", "b")
     watcher = nets.start("watcher", initial_peers=a.maddrs, observe=True)
@@ -163,7 +163,7 @@ def test_a_peer_that_comes_back_is_counted_again(nets):
     assert a.run(_maddrs(a, b.peer_id)) == again.maddrs
 
 
-def test_peers_of_another_run_are_no_peers(nets):
+def test_peers_of_another_run_are_not_counted(nets):
     a, b = nets.start("a"), nets.start("b")
     start_directory(a)
     start_directory(b, run=OTHER_RUN)
@@ -212,7 +212,7 @@ def test_one_stranger_cannot_flood_the_directory(nets, monkeypatch):
     until(lambda: d.peer_id in alive(a), "who speaks takes the place of hearsay")
 
 
-def test_who_is_only_named_is_knocked_at_once(nets):
+def test_gossiped_address_is_dialled_only_once(nets):
     """Six messages made a peer knock hundreds of times, at any address."""
     a, b = nets.start("a"), nets.start("b")
     start_directory(a)
@@ -273,7 +273,7 @@ def directory_alone():
     )
 
 
-def test_the_silent_are_tried_less_and_less_and_forgotten_but_for_the_last():
+def test_silent_peers_are_retried_with_backoff_and_then_forgotten():
     async def test():
         loop = asyncio.get_running_loop()
         now = [loop.time()]
@@ -321,7 +321,7 @@ def test_hearsay_does_not_move_a_live_peer():
 
 
 @pytest.mark.parametrize("has_sent_status", [True, False])
-def test_where_the_user_says_that_a_peer_is_it_is_dialled(has_sent_status):
+def test_address_from_the_user_is_dialled_repeatedly(has_sent_status):
     """As from the address book, where a peer that is alone looks for the others."""
 
     async def test():
@@ -362,7 +362,7 @@ def test_in_a_crowd_those_who_hold_a_fragment_find_each_other_by_it(nets, monkey
     until(lambda: b.peer_id in alive(a) and a.peer_id in alive(b))
 
 
-def test_where_many_are_each_is_told_less_often_and_may_be_silent_for_longer():
+def test_heartbeats_and_timeouts_slow_down_in_a_large_swarm():
     async def test():
         loop = asyncio.get_running_loop()
         now = [loop.time()]

@@ -60,7 +60,7 @@ def test_a_peer_that_was_dialled_in_vain_can_still_be_introduced(nets, introduce
         del one.directory, one.hole_puncher, one.rendezvous_puncher
 
 
-def test_who_knocks_hands_its_connection_on_to_its_own_daemon(nets):
+def test_hole_punched_connection_is_passed_to_the_daemon(nets):
     """The knocking end dials, and yet behaves as if it had listened: libp2p's greeting comes from it."""
     third, one, _ = three(nets)
     with socket.create_server(("127.0.0.1", 0)) as outside:
@@ -97,7 +97,7 @@ PLACES = [
 ]
 
 
-def test_nobody_knocks_at_places_that_are_none(nets):
+def test_hole_punching_refuses_invalid_addresses(nets):
     third, one, _ = three(nets)
     for place in PLACES:
         with pytest.raises(PeerRefused, match=r"not an IP address|must not be dialled"):
@@ -120,7 +120,7 @@ def test_nobody_knocks_at_places_that_are_none(nets):
         ("169.254.169.254", "192.168.1.5", False),
     ],
 )
-def test_strangers_send_nobody_into_its_own_network(host, seen, allowed):
+def test_stranger_cannot_direct_dials_into_the_local_network(host, seen, allowed):
     assert reaches_as_far(host, seen=seen) is allowed
     assert reaches_as_far(host, seen=None) is (host == "198.41.0.4")
 
@@ -143,7 +143,7 @@ def test_the_number_of_knocks_is_bounded(nets, monkeypatch):
 
 
 @pytest.mark.slow
-def test_who_is_not_linked_or_not_willing_introduces_nobody(nets):
+def test_unlinked_or_unwilling_peer_makes_no_introduction(nets):
     third, one, two = three(nets, introduce=False)
     with pytest.raises(PeerRefused, match="no such method"):
         call(one, third, "introduce", {"to": two.peer_id})

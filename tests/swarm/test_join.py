@@ -83,7 +83,7 @@ def test_initial_peers_in_two_runs_need_a_choice(nets):
     assert [find(joiner, run.run_id) for run in (RUN, OTHER_RUN)] == [RUN, OTHER_RUN]
 
 
-def test_what_an_initial_peer_says_is_checked_and_the_dht_asked_instead(nets):
+def test_invalid_config_from_an_initial_peer_falls_back_to_the_dht(nets):
     first = published(nets)
     joiner = nets.start("joiner", initial_peers=first.maddrs)
     tampered = canonical_json(RUN).replace(b'"seed":0', b'"seed":1').decode()
@@ -156,7 +156,7 @@ def test_a_clock_that_is_10_s_off_is_named(nets, off_s, word):
     assert "timedatectl" in caught.value.do
 
 
-def test_where_two_clocks_differ_either_may_be_wrong(nets, caplog):
+def test_clock_error_between_two_peers_blames_neither(nets, caplog):
     """One peer with a wrong clock keeps nobody out who finds its run. Who does not is told why that may be."""
     first = in_a_run(nets, "first", clock=lambda: time.time() - 3600)
     joiner = nets.start("joiner", initial_peers=first.maddrs)
@@ -229,7 +229,7 @@ def test_few_peers_keep_the_run_but_all_do_where_nobody_does(nets):
     assert list(two.run(two.dht.entries(f"{RUN.run_id}/config"))) == [one.peer_id]
 
 
-def test_a_low_peer_does_without_where_enough_lower_ones_keep_the_run(nets):
+def test_peer_skips_storing_the_run_if_enough_others_do(nets):
     """In a large swarm everybody knows others, and so there would be ever more of the lowest."""
     names = sorted((f"peer {n}" for n in range(2 * join.CONFIG_COPIES + 2)), key=key_of)
     *lower, last, one = names
@@ -361,7 +361,7 @@ def test_the_prober_dials_the_host_it_sees_and_no_other(nets, monkeypatch):
     assert len(dialled) == 1
 
 
-def test_what_a_prober_answers_reaches_the_screen_only_as_an_address(nets):
+def test_probe_answer_cannot_inject_terminal_codes(nets):
     one = nets.start("one")
 
     async def lie(link, header, body):

@@ -15,7 +15,7 @@ RATE = 120_000
 
 
 @pytest.mark.slow
-def test_a_thrifty_peer_is_in_the_rounds_and_sends_no_more_than_it_may(tmp_path: Path) -> None:
+def test_upload_limited_peer_joins_rounds_within_its_limit(tmp_path: Path) -> None:
     run = write_run(tmp_path, averaging={"tokens_per_round": 4_000, "bits": 32})
     with peers_in_process() as make:
         thrifty = make(tmp_path / "thrifty", new_swarm=True, run=str(run), max_upload=RATE)

@@ -66,7 +66,7 @@ def test_the_port_of_another_daemon_is_in_use_too(nets):
 @pytest.mark.parametrize(
     "maddr", ["/ip4/127.0.0.1/tcp/99999", "/ip4/127.0.0.1/tcp/x", "/ip4/8.8.8.8/tcp/31337", "nonsense"]
 )
-def test_an_address_to_listen_on_that_cannot_be_is_a_network_error(nets, folder, maddr):
+def test_invalid_listen_address_is_a_network_error(nets, folder, maddr):
     with pytest.raises(NetworkError):
         nets.start("one", listen=[maddr])
     assert list(folder.iterdir()) == []
@@ -137,7 +137,7 @@ def test_a_watchdog_that_is_killed_takes_its_daemon_with_it(nets, caplog):
     until(lambda: not p2pd.is_running() or p2pd.status() == psutil.STATUS_ZOMBIE, "p2pd's end")
 
 
-def test_a_stop_is_no_loss(nets, caplog):
+def test_clean_stop_is_not_logged_as_a_lost_daemon(nets, caplog):
     network = nets.start("one")
     network.stop()
     assert LOST not in caplog.text
@@ -238,7 +238,7 @@ def test_callers_wait_while_dials_cross_but_not_for_ever(nets, monkeypatch, know
 
 
 @pytest.mark.slow
-def test_who_is_dialled_in_vain_may_be_quicker_itself(nets, monkeypatch):
+def test_incoming_link_completes_a_pending_dial(nets, monkeypatch):
     """A push to a member that the sender has no address of goes out as soon as that member dials."""
     monkeypatch.setattr(direct_streams, "BLIND_S", 600.0)
     one, two = nets.start("one"), nets.start("two")
@@ -297,7 +297,7 @@ HEARSAY = [
 ]
 
 
-def test_whatever_strangers_say_of_others_a_dial_fails_as_peer_gone(nets):
+def test_dial_to_a_malformed_address_raises_peer_gone(nets):
     one = nets.start("one")
     for peer_id, maddrs in HEARSAY:
         with pytest.raises(PeerGone) as caught:
@@ -366,7 +366,7 @@ def open_stream(network, other):
     return network.run(go())
 
 
-def test_nothing_is_answered_before_hello(nets):
+def test_calls_before_hello_are_refused(nets):
     one, two = nets.start("one"), nets.start("two")
     link = open_stream(one, two)
     with pytest.raises(PeerRefused, match="say hello first"):
@@ -374,7 +374,7 @@ def test_nothing_is_answered_before_hello(nets):
     one.call_soon(link.close)
 
 
-def test_who_does_not_say_hello_is_closed_and_forgotten(nets, monkeypatch):
+def test_link_without_hello_is_closed(nets, monkeypatch):
     monkeypatch.setattr(endpoints, "HELLO_S", 0.3)
     one, two = nets.start("one"), nets.start("two")
     link = open_stream(one, two)
@@ -392,7 +392,7 @@ def test_who_does_not_say_hello_is_closed_and_forgotten(nets, monkeypatch):
     ],
     ids=str,
 )  # fmt: skip
-def test_a_greeting_that_is_none_is_refused(greeting):
+def test_malformed_greeting_is_refused(greeting):
     async def test():
         endpoint = endpoints.Endpoint.__new__(endpoints.Endpoint)
         endpoint.skews_s, endpoint.membership = {}, Membership()
@@ -417,7 +417,7 @@ def test_a_greeting_that_is_none_is_refused(greeting):
         (97.0, 4.0, 0.0),
     ],
 )
-def test_a_slow_greeting_says_less_of_a_clock(theirs, unsure_s, skew_s):
+def test_slow_greeting_widens_the_clock_uncertainty(theirs, unsure_s, skew_s):
     """On a machine that starts dozens of peers an answer takes seconds; that is no wrong clock."""
 
     async def test():
@@ -469,7 +469,7 @@ def test_closing_the_links_waits_for_dials_under_way(nets, monkeypatch):
     assert not any(network.endpoint._background or network.endpoint._all_links() for network in (one, two))
 
 
-def test_waiting_has_an_end(monkeypatch):
+def test_waiting_times_out(monkeypatch):
     monkeypatch.setattr("tests.swarm.network_support.PATIENCE_S", 0.02)
     with pytest.raises(AssertionError, match="in vain for godot"):
         until(lambda: False, "godot")

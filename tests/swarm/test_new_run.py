@@ -55,7 +55,7 @@ def test_a_friend_without_the_text_hears_it_before_the_state_is_downloaded(tmp_p
 
 
 @pytest.mark.slow
-def test_a_run_from_one_line_has_an_owner_and_is_joined_without_a_ticket(tmp_path: Path) -> None:
+def test_run_from_options_has_an_owner_and_needs_no_ticket(tmp_path: Path) -> None:
     adapted(tmp_path / "model")
     (tmp_path / "letters.txt").write_text("".join(f"Dear {number}, {TEXT * 5}\n\n" for number in range(100)))
     asked = PeerConfig(new_swarm=True, model=f"{tmp_path}/model", data=f"{tmp_path}/letters.txt", share_text=True)

@@ -73,7 +73,7 @@ def test_each_fragment_is_exported_from_whoever_holds_it(
             assert torch.equal(parameters[name], values), name
 
 
-def test_no_method_of_a_peer_may_be_called_without_end(halves: list[InProcessPeer]) -> None:
+def test_every_method_has_a_rate_limit(halves: list[InProcessPeer]) -> None:
     methods = halves[0].participant.network.endpoint._methods
     assert {"hello", "status", "probe", "knock", "open", "push", "chunk", "microbatch", "working"} <= methods.keys()
     for name, method in methods.items():
@@ -94,7 +94,7 @@ def test_each_fragment_s_row_counts_its_holders(
     assert [row.split()[:4:2] for row in rows if row] == [["0", "1"], ["1", "1"]]
 
 
-def test_both_know_how_far_the_swarm_is(halves: list[InProcessPeer]) -> None:
+def test_both_halves_know_the_swarms_progress(halves: list[InProcessPeer]) -> None:
     fewest = min(state.tokens for peer in halves for state in averager(peer).states())
     wait_until(
         lambda: [peer.participant.swarm_tokens() for peer in halves] == [fewest, fewest],
@@ -104,7 +104,7 @@ def test_both_know_how_far_the_swarm_is(halves: list[InProcessPeer]) -> None:
     assert fewest > 0
 
 
-def test_a_checkpoint_holds_what_its_peer_holds_and_is_no_whole_model(
+def test_partial_checkpoint_cannot_be_exported(
     halves: list[InProcessPeer], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for number, peer in enumerate(halves):

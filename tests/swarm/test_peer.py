@@ -128,7 +128,7 @@ def start_twin(home: Path, *arguments: str) -> subprocess.Popen[str]:
 
 
 @pytest.mark.slow
-def test_a_life_from_the_first_start_to_sigkill(folder: Path) -> None:
+def test_peer_life_cycle_from_first_start_to_sigkill(folder: Path) -> None:
     ears = Ears()
     with Swarm(folder, on_event=ears, forked=False) as swarm:
         first = swarm.start_peer("--new-swarm", "--run", str(write_run(folder)), "--page", str(own_ports()))
@@ -259,7 +259,7 @@ def test_until_tokens_all_leave_with_the_same_weights(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("arguments", [["--help"], ["--print-config"]])
-def test_asking_costs_nothing(arguments: list[str], tmp_path: Path) -> None:
+def test_informational_options_are_quick_and_create_no_home(arguments: list[str], tmp_path: Path) -> None:
     began = time.monotonic()
     command = [sys.executable, "-m", "swarm.peer", "--home", str(tmp_path / "home"), *arguments]
     done = subprocess.run(command, capture_output=True, text=True, timeout=30)

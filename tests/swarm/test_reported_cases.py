@@ -53,7 +53,7 @@ def test_odd_machines_train_through_a_dynamic_name_and_a_jump_of_the_clock(tmp_p
         together()
 
 
-def test_an_old_line_to_a_friend_who_has_lost_the_key(tmp_path):
+def test_old_join_command_to_a_changed_identity_is_explained(tmp_path):
     start = ["--new-swarm", "--run", str(write_run(tmp_path))]
     with Swarm(tmp_path) as swarm:
         old = swarm.start_peer(*start)

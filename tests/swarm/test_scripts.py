@@ -242,7 +242,7 @@ def test_a_stage_is_shown_as_its_first_and_last_fragment(held, text):
     assert monitor.span(held, 4) == text
 
 
-def test_those_who_have_left_keep_their_credit():
+def test_departed_peers_keep_their_credit():
     peers = [seen("a", tips=[tip(10, "a")], tokens=5)]
     view = monitor.summary("demo-0123456789ab", peers, num_fragments=1, credit={"id-gone": 75, "id-a": 24, "others": 1})
     assert [(row["peer_id"], row["tokens"], row["share"]) for row in view["contributors"]] == [
@@ -319,12 +319,12 @@ def test_export_says_what_is_wrong_and_writes_nothing(pair, capsys, tmp_path, pr
     assert not out.exists() or [path.name for path in out.iterdir()] == ["thesis.txt"]
 
 
-def test_a_model_cannot_write_to_the_terminal_what_it_likes():
+def test_model_output_cannot_control_the_terminal():
     assert export.quoted("def f():\n\tx\x1b[2J\r\n \n") == ["  | def f():", "  |         x?[2J"]
 
 
 @pytest.mark.parametrize("name", ["monitor.py", "export.py", "quickstart.py", "local_swarm.py"])
-def test_a_script_is_a_way_into_the_package(name):
+def test_script_runs_the_packages_command(name):
     done = subprocess.run(
         [sys.executable, f"scripts/{name}", "--help"],
         cwd=ROOT,
@@ -376,7 +376,7 @@ def test_the_demo_trains_exports_and_says_what_comes_next(capfd, tmp_path, monke
         (SystemExit("peer 1 ended with an error"), 1, "peer 1 ended"),
     ],
 )
-def test_the_demo_ends_with_a_clear_word(capsys, tmp_path, monkeypatch, end, code, text):
+def test_interrupted_or_failed_demo_is_explained(capsys, tmp_path, monkeypatch, end, code, text):
     def train(*_):
         raise end
 

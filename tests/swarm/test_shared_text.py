@@ -204,7 +204,7 @@ def test_only_invited_peers_get_the_text(make, tmp_path, nets, capsys):
 
 
 @pytest.mark.slow
-def test_the_same_command_resumes_the_run_and_says_that_the_files_have_changed(make, tmp_path, monkeypatch):
+def test_resumed_run_warns_of_changed_files(make, tmp_path, monkeypatch):
     monkeypatch.setattr(text_watch, "RESCAN_S", 0.0)
     notes = tmp_path / "notes"
     notes.mkdir()

@@ -88,7 +88,7 @@ def test_the_only_holder_of_the_middle_is_killed_and_a_newcomer_with_an_empty_ho
 
 @pytest.mark.timeout(300)
 @pytest.mark.slow
-def test_who_gives_no_disk_keeps_no_copy_and_a_lost_fragment_is_named_in_capitals(tmp_path: Path) -> None:
+def test_fragment_without_spare_copies_is_reported_as_lost(tmp_path: Path) -> None:
     watch = Words()
     with Swarm(tmp_path, on_event=watch) as swarm:
         first, victim, last = start(swarm, three_fragments(tmp_path), "--spare-disk", "0")

@@ -86,7 +86,7 @@ def test_a_peer_that_fits_the_first_fragment_trains_through_whole_peers(tmp_path
 
 
 @pytest.mark.slow
-def test_a_peer_says_what_nobody_holds_and_that_it_is_over(tmp_path: Path) -> None:
+def test_missing_holder_is_reported_until_it_returns(tmp_path: Path) -> None:
     said: list[str] = []
 
     def listen(peer: LocalPeer, event: dict[str, object]) -> None:

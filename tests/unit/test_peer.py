@@ -38,7 +38,7 @@ def test_the_first_signal_asks_and_the_second_ends(stop: Stop, number: signal.Si
         signal.raise_signal(number)
 
 
-def test_where_signals_are_passed_on_two_at_once_are_one(monkeypatch: pytest.MonkeyPatch, stop: Stop) -> None:
+def test_forwarded_duplicate_signal_counts_once(monkeypatch: pytest.MonkeyPatch, stop: Stop) -> None:
     now = [100.0]
     monkeypatch.setattr(time, "monotonic", lambda: now[0])
     passed_on = Stop(echo_s=1.0)

@@ -38,7 +38,7 @@ def refused(argv, environ=None):
     return str(caught.value)
 
 
-def test_nothing_said_means_the_defaults_of_peer_config():
+def test_no_options_give_the_default_config():
     assert parse_peer_config([], {}) == PeerConfig()
 
 
@@ -167,7 +167,7 @@ def test_a_file_says_on_and_off_as_a_flag_does(config_file, text, port):
         assert parse_peer_config(["--config", config_file(f"restart: {word}")], {}).restart == restart
 
 
-def test_people_have_a_page_and_scripts_ask_for_one():
+def test_page_is_on_by_default_except_for_json_output():
     assert parse_peer_config([], {}).page_port is None, "any free port"
     assert parse_peer_config(["--ui", "json"], {}).page_port == 0, "none"
     assert parse_peer_config(["--ui", "json", "--page", "8000"], {}).page_port == 8000
@@ -177,7 +177,7 @@ def test_people_have_a_page_and_scripts_ask_for_one():
         assert "--page must be on, off, auto, or a port" in refused([f"--page={wrong}"])
 
 
-def test_what_is_sent_at_most_is_bytes_or_bits_a_second():
+def test_max_upload_accepts_bytes_and_bits():
     assert parse_peer_config([], {}).max_upload is None
     assert parse_peer_config(["--max-upload", "1.5MB/s"], {}).max_upload == 1_500_000
     assert parse_peer_config([], {"SWARM_MAX_UPLOAD": "20 mbit"}).max_upload == 2_500_000
@@ -267,7 +267,7 @@ def test_a_file_in_another_encoding_is_a_stated_error(tmp_path):
         (["--initial-peers"], "expected at least one argument"),
     ],
 )
-def test_contradictions_and_nonsense_are_usage_errors(argv, said):
+def test_conflicting_and_invalid_options_are_usage_errors(argv, said):
     assert said in refused(argv)
 
 
@@ -355,7 +355,7 @@ def test_print_config_shows_each_value_and_its_source(capsys, config_file):
     assert "run: null  # default" in lines
 
 
-def test_what_print_config_prints_is_a_config_file(capsys, config_file):
+def test_printed_config_can_be_read_back(capsys, config_file):
     argv = ["--initial-peers", GOOD, "--name", "amber: #1", "--until-tokens", "5k", "--threads", "2"]
     text = printed(capsys, argv)
     assert yaml.safe_load(text)["until-tokens"] == 5000
@@ -390,7 +390,7 @@ def test_help_imports_nothing_heavy():
 
 
 @pytest.mark.slow
-def test_who_draws_no_text_does_not_load_what_reads_it():
+def test_participant_does_not_import_dataset_libraries():
     """A second or two of a start, and memory: of a chain only who holds the first fragment draws text."""
     program = "import sys, swarm.participant.participant\nprint('\\n'.join(sys.modules))"
     environ = {**os.environ, "PYTHONPATH": "."}

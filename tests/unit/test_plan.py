@@ -60,7 +60,7 @@ def spans(machine: dict[str, Any]) -> list[list[int]]:
         ({"averaging": {"adaptive": True, "seats": 9}}, 9, "5.0 times as fast as one"),
     ],
 )
-def test_it_says_how_many_peers_a_run_can_use(
+def test_plan_reports_how_many_peers_a_run_can_use(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], changes: dict[str, Any], useful: int, words: str
 ) -> None:
     file = run_file(tmp_path, model={"config": {**SMALL, "n_positions": 2048}}, fragments=2, **changes)
@@ -137,7 +137,7 @@ def test_stages_send_hidden_states_on_and_gradients_back(tmp_path: Path, capsys:
         assert peer["pipeline_bytes"] == 1e6 * ((forward if end < 4 else 0) + (back if first > 0 else 0))
 
 
-def test_for_people_it_is_short_and_names_what_counts(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_text_report_is_short_and_has_the_key_figures(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert plan.main(["--run", run_file(tmp_path), "--memory", "6GB+28GB", "24GB+56GB"]) == 0
     text = capsys.readouterr().out
     assert "6.1B parameters in 28 fragments" in text and "26 peers, and others for fragments 0, 27" in text
@@ -170,7 +170,7 @@ def test_machines_are_read() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "six", "6GB+", "+6GB", "6GB+x", "6+12", "-6GB", "1GB+2GB+3GB", "12"])
-def test_nonsense_for_memory_is_refused(text: str) -> None:
+def test_invalid_memory_is_refused(text: str) -> None:
     with pytest.raises(ConfigError, match="--memory") as caught:
         parse_machine(text)
     assert "6GB+12GB" in caught.value.do
@@ -281,7 +281,7 @@ def test_gpt_jt_beside_what_others_send(tmp_path: Path, capsys: pytest.CaptureFi
     assert larger["tokens_per_s"] > large["tokens_per_s"] and large["num_rounds"] >= 541
 
 
-def test_with_lines_people_read_what_bounds_the_swarm(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_text_report_names_the_bottleneck(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = run_file(tmp_path, averaging={"tokens_per_round": 6_553_600, "outer_momentum": 0.5, "max_round_s": 7200.0})
     arguments = ["--memory", "6GB+28GB", "24GB+56GB", "--line", "40/100/30ms"]
     assert plan.main(["--run", file, *arguments, "--price-gpu-hour", "0.5"]) == 0
@@ -318,7 +318,7 @@ def test_with_lines_people_read_what_bounds_the_swarm(tmp_path: Path, capsys: py
         (["--cores", "0"], "--cores must be over 0"),
     ],
 )
-def test_nonsense_about_lines_and_machines_is_refused(
+def test_invalid_connections_and_machines_are_refused(
     arguments: list[str], said: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert plan.main(["--run", small(tmp_path), *arguments]) == 2

@@ -24,7 +24,7 @@ ADDRESS = f"/ip4/127.0.0.1/tcp/1{EXAMPLE_PEER}"
         f"git clone https://example.org/swarm my-swarm; my-swarm/scripts/install join --initial-peers {ADDRESS}",
     ],
 )
-def test_every_form_of_the_line_is_read(line):
+def test_every_form_of_a_join_command_is_read(line):
     assert line_arguments(line) == ["--initial-peers", ADDRESS]
 
 
@@ -34,13 +34,13 @@ def test_an_invitation_keeps_its_ticket_and_name():
 
 
 @pytest.mark.parametrize("option", ["--data /", "--home=/tmp", "--config x.yaml", "-v"])
-def test_a_line_cannot_choose_anything_on_this_machine(option):
+def test_join_command_cannot_choose_local_files(option):
     with pytest.raises(ConfigError, match="the line has the option"):
         line_arguments(f"swarm peer --initial-peers {ADDRESS} {option}")
 
 
 @pytest.mark.parametrize("line", ["", "hello", "it's"])
-def test_other_text_is_not_a_line(line):
+def test_other_text_is_refused_as_a_join_command(line):
     with pytest.raises(ConfigError, match="not a join command"):
         swarm.join(line)
 

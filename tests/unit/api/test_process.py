@@ -19,7 +19,7 @@ def started(monkeypatch, events, then):
     return process.PeerProcess(PeerConfig())
 
 
-def test_finishing_a_peer_that_is_already_exiting_is_no_error(monkeypatch):
+def test_finishing_an_exiting_peer_succeeds(monkeypatch):
     peer = started(monkeypatch, [Left("complete")], "time.sleep(600)")
     assert next(peer.events()) == (0, Left("complete"))
     peer.finish()

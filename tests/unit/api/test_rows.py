@@ -17,7 +17,7 @@ def stored(rows, home):
     return [json.loads(line) for line in store_rows(rows, str(home)).read_bytes().splitlines()]
 
 
-def test_the_same_rows_give_the_same_file_from_any_container(tmp_path):
+def test_equal_rows_give_one_file_from_any_container(tmp_path):
     containers = [ROWS, iter(ROWS), datasets.Dataset.from_list(ROWS), pandas.DataFrame(ROWS)]
     [path] = {store_rows(rows, str(tmp_path)) for rows in containers}
     assert stored(ROWS, tmp_path) == ROWS and list(path.parent.iterdir()) == [path]
@@ -55,7 +55,7 @@ def test_strings_and_values_of_other_libraries_become_json(tmp_path):
         ([{"image": b"x"}], r"data\[0\] cannot be stored"),
     ],
 )
-def test_what_is_not_rows_is_refused_and_leaves_no_file(tmp_path, rows, message):
+def test_invalid_rows_are_refused_and_leave_no_file(tmp_path, rows, message):
     with pytest.raises(ConfigError, match=message):
         store_rows(rows, str(tmp_path))
     assert list((tmp_path / "rows").iterdir()) == []

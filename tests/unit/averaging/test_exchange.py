@@ -50,7 +50,7 @@ def agree(peers: list[Peer]) -> bool:
 
 
 @pytest.mark.parametrize("run_format", [1, 2])  # from format 3 on, newcomers may not reduce
-def test_three_join_one_by_a_download_and_all_start_the_momentum_again(tell: Tell, steps: list[OuterStep]) -> None:
+def test_three_newcomers_restart_the_momentum_for_all(tell: Tell, steps: list[OuterStep]) -> None:
     async def scenario(peers: list[Peer]) -> None:
         await alone(peers[0], 3)
         for peer in peers:
@@ -74,7 +74,7 @@ def test_three_join_one_by_a_download_and_all_start_the_momentum_again(tell: Tel
     assert decided(steps) == {1: [False], 2: [False], 3: [False], 4: [True] * 4, 5: [False] * 4}
 
 
-def test_one_joins_one_and_the_momentum_goes_on(tell: Tell, steps: list[OuterStep]) -> None:
+def test_one_newcomer_keeps_the_momentum(tell: Tell, steps: list[OuterStep]) -> None:
     async def scenario(peers: list[Peer]) -> None:
         await alone(peers[0], 2)
         for peer in peers:
@@ -90,7 +90,7 @@ def test_one_joins_one_and_the_momentum_goes_on(tell: Tell, steps: list[OuterSte
     assert decided(steps) == {1: [False], 2: [False], 3: [False] * 2}
 
 
-def test_who_catches_up_commit_by_commit_decides_as_those_who_were_there(tell: Tell, steps: list[OuterStep]) -> None:
+def test_replayed_commits_restart_the_momentum_at_the_same_version(tell: Tell, steps: list[OuterStep]) -> None:
     async def scenario(peers: list[Peer]) -> None:
         await alone(peers[0], 1)
         for peer in peers[1:3]:
@@ -108,7 +108,7 @@ def test_who_catches_up_commit_by_commit_decides_as_those_who_were_there(tell: T
     assert decided(steps) == {1: [False] * 4, 2: [True] * 4, 3: [False] * 4}, "two of three were new in the second"
 
 
-def test_a_commit_that_is_replaced_leaves_no_trace_in_the_roll(tell: Tell) -> None:
+def test_replaced_commit_leaves_no_trace_in_the_contributor_history(tell: Tell) -> None:
     """Two commits of one version: the roll of the worse one goes with it."""
 
     async def scenario(peers: list[Peer]) -> None:

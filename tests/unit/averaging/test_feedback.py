@@ -26,7 +26,7 @@ def most_left(bits: int, scale: float = 1e-4) -> float:
 
 
 @pytest.mark.parametrize("bits", [1, 2, 3, 4, 8])
-def test_the_sender_says_everything_in_the_end(bits: int) -> None:
+def test_sender_feedback_transmits_the_whole_update_eventually(bits: int) -> None:
     """The sum of what was decoded stays within one residual of the sum of what was true, however many rounds."""
     feedback = torch.zeros(NUM_BLOCKS * BLOCK_VALUES)
     told = torch.zeros_like(feedback, dtype=torch.float64)
@@ -47,7 +47,7 @@ def test_the_sender_says_everything_in_the_end(bits: int) -> None:
     assert float((true - told).norm() / true.norm()) < {1: 9e-3, 2: 6e-3}.get(bits, 3e-3)
 
 
-def test_without_feedback_small_values_are_never_heard_of() -> None:
+def test_small_values_are_lost_without_feedback() -> None:
     """Why it exists: values under half a quantum round to zero in every round."""
     values = torch.full((BLOCK_VALUES,), 0.03)
     values[0] = 1.0
@@ -65,7 +65,7 @@ def test_without_feedback_small_values_are_never_heard_of() -> None:
 
 
 @pytest.mark.parametrize("bits", [1, 2, 3, 4, 8])
-def test_the_reducer_of_a_part_says_everything_in_the_end(bits: int) -> None:
+def test_reducer_feedback_transmits_the_whole_average_eventually(bits: int) -> None:
     feedback = torch.zeros(NUM_BLOCKS * BLOCK_VALUES)
     told = torch.zeros_like(feedback, dtype=torch.float64)
     true = torch.zeros_like(told)
@@ -81,7 +81,7 @@ def test_the_reducer_of_a_part_says_everything_in_the_end(bits: int) -> None:
 
 
 @pytest.mark.parametrize("bits", [2, 4])
-def test_both_sides_together(bits: int) -> None:
+def test_feedback_on_both_sides_loses_nothing(bits: int) -> None:
     """Three senders and a reducer, few bits each way, as in a round: the sum of the averages is the true one."""
     names = "abc"
     sender = {name: torch.zeros(NUM_BLOCKS * BLOCK_VALUES) for name in names}

@@ -50,7 +50,7 @@ async def rounds_without(away: Peer, others: list[Peer], *, count: int) -> None:
 
 
 @pytest.mark.parametrize("count", [1, 2, 7])
-def test_who_missed_rounds_follows_the_commits_and_keeps_its_drift(tell: Tell, count: int) -> None:
+def test_peer_replays_missed_commits_and_keeps_its_drift(tell: Tell, count: int) -> None:
     async def scenario(peers: list[Peer]) -> None:
         away, others = peers[3], peers[:3]
         await rounds_without(away, others, count=count)
@@ -63,7 +63,7 @@ def test_who_missed_rounds_follows_the_commits_and_keeps_its_drift(tell: Tell, c
 
 
 @pytest.mark.parametrize("is_last_survivor", [False, True])
-def test_where_results_are_not_kept_any_more_the_state_is_downloaded(tell: Tell, is_last_survivor: bool) -> None:
+def test_state_is_downloaded_if_results_have_been_dropped(tell: Tell, is_last_survivor: bool) -> None:
     """Those of four rounds of a large model fill what a peer has for them, and its commits go back much further."""
 
     async def scenario(peers: list[Peer]) -> None:
@@ -113,7 +113,7 @@ def test_a_commit_that_comes_by_itself_in_time_is_not_asked_for(tell: Tell) -> N
 
 
 @pytest.mark.parametrize("behind", [True, False])
-def test_nobody_follows_those_who_are_not_ahead(tell: Tell, behind: bool) -> None:
+def test_peer_that_is_not_ahead_is_not_followed(tell: Tell, behind: bool) -> None:
     async def scenario(peers: list[Peer]) -> None:
         other = peers[1]
         if behind:
@@ -124,7 +124,7 @@ def test_nobody_follows_those_who_are_not_ahead(tell: Tell, behind: bool) -> Non
     tell(scenario)
 
 
-def test_one_is_followed_at_a_time(tell: Tell) -> None:
+def test_only_one_peer_is_followed_at_a_time(tell: Tell) -> None:
     async def scenario(peers: list[Peer]) -> None:
         away, others = peers[3], peers[:3]
         await rounds_without(away, others, count=2)
@@ -161,7 +161,7 @@ def test_another_history_with_more_tokens_is_downloaded(tell: Tell) -> None:
     tell(scenario)
 
 
-def test_a_history_with_fewer_tokens_is_not(tell: Tell) -> None:
+def test_history_with_fewer_tokens_is_not_downloaded(tell: Tell) -> None:
     async def scenario(peers: list[Peer]) -> None:
         few, many = peers[:2], peers[2:]
         await open_round(few)
@@ -175,7 +175,7 @@ def test_a_history_with_fewer_tokens_is_not(tell: Tell) -> None:
     tell(scenario)
 
 
-def test_who_claims_a_version_and_gives_nothing_is_left_out_for_a_while(tell: Tell) -> None:
+def test_peer_that_withholds_its_claimed_version_is_excluded_for_a_while(tell: Tell) -> None:
     async def scenario(peers: list[Peer]) -> None:
         liar, me = peers[1], peers[0]
         status = liar.status()

@@ -72,7 +72,7 @@ def test_a_fragment_that_the_run_does_not_have_is_malformed(
     tell(scenario)
 
 
-def test_while_joining_it_says_that(tell: Callable[[Scenario], None]) -> None:
+def test_joining_peer_refuses_with_that_reason(tell: Callable[[Scenario], None]) -> None:
     async def scenario(peers: list[Peer]) -> None:
         peers[0].averager.is_serving = False
         for index in range(3):
@@ -106,7 +106,7 @@ def test_each_holder_gives_the_fragment_that_was_asked_for(tell: Callable[[Scena
     tell(scenario)
 
 
-def test_who_is_told_of_a_download_keeps_that_version_for_it(tell: Callable[[Scenario], None]) -> None:
+def test_announced_download_leases_its_version(tell: Callable[[Scenario], None]) -> None:
     async def scenario(peers: list[Peer]) -> None:
         peer, tip, fragment = peers[1], tip_in(peers[1], 0), fragment_of(peers[1], 0)
         asked = {"fragment": 0, "version": tip.version, "digest": tip.digest}

@@ -143,7 +143,7 @@ def test_a_fragment_is_not_served_before_it_is_there(make_run: MakeRun, keys: li
     play(scenario())
 
 
-def test_what_nobody_can_give_is_not_held(make_run: MakeRun, keys: list[Keypair]) -> None:
+def test_unavailable_fragment_is_not_added(make_run: MakeRun, keys: list[Keypair]) -> None:
     """Nobody holds it; or everybody who does is cut off in the middle of it."""
 
     async def scenario() -> None:
@@ -223,7 +223,7 @@ def test_the_last_drift_of_a_fragment_goes_into_a_round_before_it_is_due(
     play(scenario())
 
 
-def test_what_does_not_get_into_a_round_in_time_is_given_up_and_counted(make_run: MakeRun, keys: list[Keypair]) -> None:
+def test_drift_that_misses_its_last_round_is_discarded_and_counted(make_run: MakeRun, keys: list[Keypair]) -> None:
     async def scenario() -> None:
         world = make_world(make_run, keys, ((0, 1), (0,)), seed=8)
         peers = start_all(world)
@@ -240,7 +240,7 @@ def test_what_does_not_get_into_a_round_in_time_is_given_up_and_counted(make_run
     play(scenario())
 
 
-def test_the_last_one_is_let_go_of_too_and_the_peer_then_holds_none(make_run: MakeRun, keys: list[Keypair]) -> None:
+def test_last_fragment_can_be_dropped(make_run: MakeRun, keys: list[Keypair]) -> None:
     async def scenario() -> None:
         world = make_world(make_run, keys, ((0,), (0,)), seed=9)
         peers = start_all(world)

@@ -27,7 +27,7 @@ async def miss_the_commit(peers: list[Peer]) -> Peer:
     return late
 
 
-def test_its_own_failed_proposals_do_not_displace_a_committed_contribution(tell: Tell) -> None:
+def test_failed_proposals_do_not_displace_a_committed_contribution(tell: Tell) -> None:
     async def scenario(peers: list[Peer]) -> None:
         late = await miss_the_commit(peers)
         fragment = late.averager._fragments[0]

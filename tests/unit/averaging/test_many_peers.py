@@ -149,7 +149,7 @@ def test_fp32_and_a_plain_average_is_the_weighted_mean_of_the_working_weights(
 
 
 @pytest.mark.parametrize("bits", [4, slow(8)])
-def test_what_is_learnt_survives_quantising_both_ways(
+def test_quantization_in_both_directions_loses_no_update(
     make_run: Callable[..., RunConfig], swarm_of: Callable[[int], list[Peer]], bits: int
 ) -> None:
     """A plain average of equal peers: start + mean of all learning = global weights + what feedbacks still hold."""

@@ -76,7 +76,7 @@ def test_tokens_that_come_with_zeros_count_for_nothing(honest_count, keys, token
     play_live(scenario, total_tokens=100_000)
 
 
-def test_keys_that_train_one_token_a_step_are_no_majority_and_do_not_displace_the_others():
+def test_one_token_contributors_neither_outvote_nor_displace_others():
     async def scenario(swarm):
         honest = await swarm.begin()
         keys, version = [swarm.add(tokens=1, learns=0.001) for _ in range(4)], state_of(honest[0]).version

@@ -92,7 +92,7 @@ def test_a_common_history_takes_nothing_back() -> None:
     assert peer.ledger.recent() == {"opening": 1}, "but there may be a third side"
 
 
-def test_it_remembers_a_bounded_number_of_commits() -> None:
+def test_ledger_keeps_a_bounded_number_of_commits() -> None:
     peer = Peer()
     for number in range(MAX_OWN_CONTRIBUTIONS + 5):
         peer.train(1)
@@ -101,7 +101,7 @@ def test_it_remembers_a_bounded_number_of_commits() -> None:
     assert f"opening {MAX_OWN_CONTRIBUTIONS + 4}" in peer.ledger.recent()
 
 
-def test_what_the_others_committed_after_the_cut_is_not_offered_twice() -> None:
+def test_contribution_committed_by_the_other_side_is_not_offered_twice() -> None:
     """Cut off between pushing a contribution and its commit, a peer offers the same work again in its own history."""
     peer = Peer()
     peer.train(100)
@@ -121,7 +121,7 @@ def test_what_the_others_committed_after_the_cut_is_not_offered_twice() -> None:
     assert peer.ledger.recent() == {"theirs": 1} and peer.ledger.outstanding() == {"mine 1": 1, "mine 2": 2}
 
 
-def test_who_goes_from_one_history_to_another_and_back_offers_nothing_twice() -> None:
+def test_switching_histories_and_back_offers_nothing_twice() -> None:
     """Found by scripts/faults.py: in the one that it came back to, its contributions were committed long ago."""
     peer = Peer()
     said = []
@@ -140,7 +140,7 @@ def test_who_goes_from_one_history_to_another_and_back_offers_nothing_twice() ->
     assert set(peer.ledger.recent()) == {"one 0", "one 1", "one 2"} and set(peer.ledger.outstanding()) == {"other"}
 
 
-def test_it_may_come_back_by_the_commit_itself_and_take_that_back_too() -> None:
+def test_commit_that_rejoins_a_history_can_be_undone() -> None:
     peer = Peer()
     peer.train(100)
     first = peer.ledger.contribute("theirs", 2)
@@ -179,7 +179,7 @@ def test_a_passed_over_contribution_that_nobody_has_is_still_in_the_drift() -> N
         (100, "f" * 64, False),
     ],
 )
-def test_of_two_histories_all_prefer_the_same(tokens: int, digest: str, wins: bool) -> None:
+def test_all_peers_prefer_the_same_history(tokens: int, digest: str, wins: bool) -> None:
     peer = Peer()
     state = peer.state(other_weights(), 100)
     assert outranks(tokens, digest, state) is wins

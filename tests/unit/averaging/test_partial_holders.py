@@ -205,9 +205,7 @@ def test_a_fragment_with_one_holder_commits_alone_and_goes_on_with_a_second(
     play(scenario())
 
 
-def test_a_fragment_that_nobody_holds_is_said_to_be_so_and_the_others_go_on(
-    make_run: MakeRun, keys: list[Keypair]
-) -> None:
+def test_fragment_without_holder_is_reported_and_others_continue(make_run: MakeRun, keys: list[Keypair]) -> None:
     async def scenario() -> None:
         world = make_world(make_run, keys, ((0,), (0, 1), (1,)), seed=5)
         peers = start_all(world)

@@ -58,7 +58,7 @@ def test_a_commit_takes_off_what_it_absorbed(signed_commit: MakeCommit, keys: li
     assert progress.pending([a], now=2.0) == {a: 50.0}
 
 
-def test_who_gives_little_of_what_it_says_is_believed_so_much(signed_commit: MakeCommit, keys: list[Keypair]) -> None:
+def test_claimed_progress_is_limited_by_delivered_work(signed_commit: MakeCommit, keys: list[Keypair]) -> None:
     """One peer's wrong word made everybody run rounds without pause, ninety times as many."""
     liar, busy, newcomer = (key.peer_id for key in keys[:3])
     progress = HolderProgress(tokens_per_round=1000)
@@ -91,7 +91,7 @@ def test_a_commit_of_another_version_changes_nothing(signed_commit: MakeCommit, 
     assert progress.pending([a], now=1.0) == {a: 100.0} and progress.peers_at("9" * 64, [a]) == [a]
 
 
-def test_who_leaves_has_stopped_training(keys: list[Keypair]) -> None:
+def test_leaving_peer_is_not_extrapolated(keys: list[Keypair]) -> None:
     progress = HolderProgress(tokens_per_round=1000)
     heard(progress, "a", pending=10, speed=1000.0, leaving=True)
     assert progress.pending(["a"], now=2.0) == {"a": 10.0}
@@ -102,7 +102,7 @@ def test_who_leaves_has_stopped_training(keys: list[Keypair]) -> None:
     assert not progress.any_leaving(["a"])
 
 
-def test_who_does_not_hold_the_fragment_is_neither_asked_nor_kept() -> None:
+def test_peer_without_the_fragment_is_forgotten() -> None:
     progress = HolderProgress(tokens_per_round=1000)
     heard(progress, "a")
     heard(progress, "b")
@@ -126,7 +126,7 @@ def test_an_estimate_never_shrinks_by_itself_and_is_bounded(pending: int, speed:
 
 
 @pytest.mark.parametrize("tokens", [50, 100, 500])
-def test_what_is_left_is_never_negative(signed_commit: MakeCommit, keys: list[Keypair], tokens: int) -> None:
+def test_pending_tokens_are_never_negative(signed_commit: MakeCommit, keys: list[Keypair], tokens: int) -> None:
     progress = HolderProgress(tokens_per_round=1000)
     heard(progress, keys[0].peer_id, pending=100)
     progress.on_commit(signed_commit(tokens={0: tokens}), NEW, now=0.0)

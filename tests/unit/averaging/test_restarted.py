@@ -35,7 +35,7 @@ def test_commits_come_back_with_the_checkpoint(tmp_path: Path, signed_commit: Ca
 
 
 @pytest.mark.parametrize("damage", ["gone", "cut short", "a flipped bit", "nonsense that the manifest has the hash of"])
-def test_without_them_the_state_is_as_good(tmp_path: Path, signed_commit: Callable[..., Commit], damage: str) -> None:
+def test_state_restores_without_its_commits(tmp_path: Path, signed_commit: Callable[..., Commit], damage: str) -> None:
     path, read = saved_and_read(tmp_path, {1: [signed_commit()]})
     file = path / "commits-001.json"
     data = file.read_bytes()

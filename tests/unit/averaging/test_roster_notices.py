@@ -55,6 +55,6 @@ def test_an_applicant_asks_at_once():
     ],
     ids=["plain", "empty", "too long"],
 )
-def test_bytes_that_are_no_notice_are_refused(data, words):
+def test_malformed_notice_is_refused(data, words):
     with pytest.raises(BadMessage, match=words):
         RosterNotice.decode(data)

@@ -253,7 +253,7 @@ def test_a_simulated_swarm_is_the_same_each_time(
     assert tips[0] == tips[1]
 
 
-def test_what_a_story_leaves_undone_ends_with_it() -> None:
+def test_unfinished_tasks_are_cancelled_with_their_scenario() -> None:
     """Also what begins at the end only: a loop that is closed over it would say so in the middle of another test."""
     ended, tasks = [], []
 
@@ -277,7 +277,7 @@ def test_what_a_story_leaves_undone_ends_with_it() -> None:
     assert ended == ["first", "second"] and all(task.cancelled() for task in tasks)
 
 
-def test_who_has_no_place_in_a_round_comes_with_a_member(
+def test_surplus_peers_contribute_through_subgroups(
     make_run: Callable[..., RunConfig],
     layout: FragmentLayout,
     keys: list[Keypair],

@@ -76,7 +76,7 @@ def test_a_run_that_is_not_adaptive_weights_invited_peers_by_their_tokens(make_p
     play(scenario())
 
 
-def test_what_an_open_run_holds_back_stays_in_the_drift_and_counts_later(make_peers, monkeypatch):
+def test_clipped_share_stays_in_the_drift_and_counts_later(make_peers, monkeypatch):
     monkeypatch.setattr(part_checks, "CHECKED", 100)
 
     async def scenario():

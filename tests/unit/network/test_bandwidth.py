@@ -29,7 +29,7 @@ def body(line: BandwidthEstimator, *, size: int, bytes_per_s: float, start: floa
     return start + size / bytes_per_s
 
 
-def test_nothing_is_known_before_something_passed() -> None:
+def test_rate_is_zero_before_any_measurement() -> None:
     line = BandwidthEstimator()
     assert line.bytes_per_s == line.share_bytes_per_s("a", now=0.0) == 0.0
     line.on_bytes("a", FRAME, now=1.0)  # one frame has no rate
@@ -61,7 +61,7 @@ def test_two_streams_are_measured_together_and_share() -> None:
     assert line.share_bytes_per_s("new", now=now) == line.bytes_per_s / 3, "who asks will be one of them"
 
 
-def test_who_has_sent_nothing_for_a_while_has_no_share_any_more() -> None:
+def test_idle_stream_loses_its_share() -> None:
     line = BandwidthEstimator()
     end = body(line, size=2**22, bytes_per_s=LINE, start=0.0, stream="gone")
     end = body(line, size=2**22, bytes_per_s=LINE, start=end, stream="here")
@@ -92,7 +92,7 @@ def test_short_pauses_belong_to_a_burst() -> None:
     assert line.bytes_per_s == pytest.approx(LINE, rel=0.1)
 
 
-def test_what_receivers_say_of_our_bytes_comes_in_any_order() -> None:
+def test_acknowledgements_may_arrive_in_any_order() -> None:
     line, dice = BandwidthEstimator(), random.Random(1)
     for number in range(1000):
         line.on_bytes("ab"[number % 2], FRAME, now=number * FRAME / LINE - 0.05 * dice.random())
@@ -108,7 +108,7 @@ def test_a_line_that_was_seldom_full_is_known_by_its_best_hours() -> None:
     assert line.bytes_per_s == pytest.approx(LINE, rel=0.02)
 
 
-def test_bytes_that_waited_for_a_busy_processor_are_no_faster_line() -> None:
+def test_burst_after_a_cpu_stall_does_not_raise_the_rate() -> None:
     """They come all at once, after a pause."""
     line, now = BandwidthEstimator(), 0.0
     for number in range(200):

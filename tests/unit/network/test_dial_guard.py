@@ -62,5 +62,5 @@ def test_a_name_is_looked_up_before_it_is_judged(monkeypatch):
     asyncio.run(test())
 
 
-def test_this_machine_has_a_loopback_address():
+def test_own_addresses_include_loopback():
     assert ipaddress.ip_address("127.0.0.1") in own_addresses()

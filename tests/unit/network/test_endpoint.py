@@ -23,6 +23,6 @@ def test_both_use_the_newest_format_that_both_speak(theirs, common):
     assert common_format(theirs) == common
 
 
-def test_who_has_no_format_in_common_with_us_is_told_to_update():
+def test_peer_without_a_common_format_is_refused():
     with pytest.raises(PeerRefused, match="formats 5 to 6, this one 1 to 4"):
         common_format([5, 6])

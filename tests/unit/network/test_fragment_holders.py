@@ -58,7 +58,7 @@ def test_all_fragments_are_published_in_turn_and_stay_until_their_next() -> None
     asyncio.run(story())
 
 
-def test_who_needs_a_fragment_finds_others_with_it() -> None:
+def test_holders_of_a_fragment_are_found_in_the_dht() -> None:
     async def story() -> None:
         dht = Kept()
         for number, key in enumerate(KEYS[:3]):
@@ -74,7 +74,7 @@ def test_who_needs_a_fragment_finds_others_with_it() -> None:
     asyncio.run(story())
 
 
-def test_nonsense_is_passed_over() -> None:
+def test_malformed_records_are_skipped() -> None:
     async def story() -> None:
         dht = Kept()
         stranger: dict[str, Any] = {"peer_id": KEYS[3].peer_id, "maddrs": []}

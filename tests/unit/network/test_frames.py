@@ -70,7 +70,7 @@ def test_a_stream_that_ends_within_a_frame_is_an_end(data):
 
 @patient
 @given(st.binary(max_size=64))
-def test_no_bytes_make_it_stumble(data):
+def test_arbitrary_bytes_never_crash_the_frame_reader(data):
     try:
         kind, _, payload = read(data)
     except (BadMessage, asyncio.IncompleteReadError):
@@ -125,7 +125,7 @@ def test_the_nesting_is_measured_right_whatever_the_strings_hold(envelope):
         b'{"a":' + b"9" * 5000 + b"e9999}", b"{'a':1}", b'{"a":1,}',
     ],
 )  # fmt: skip
-def test_what_is_no_envelope_is_refused(data):
+def test_malformed_envelope_is_refused(data):
     with pytest.raises(BadMessage):
         frames.parse_json(data)
 
@@ -164,7 +164,7 @@ def test_brackets_in_strings_do_not_count():
 
 @patient
 @given(st.binary(max_size=100))
-def test_no_bytes_make_an_envelope_stumble(data):
+def test_arbitrary_bytes_never_crash_the_envelope_parser(data):
     try:
         assert isinstance(frames.parse_json(data), dict)
     except BadMessage as error:
@@ -178,7 +178,7 @@ def test_we_never_send_what_others_would_refuse():
         frames.pack_json({"a": "x" * frames.MAX_ENVELOPE_BYTES})
 
 
-def test_what_has_arrived_and_when():
+def test_acknowledgement_round_trips():
     sent = frames.pack_ack(2**40, at=-1.5, share=6e6)
     assert frames.parse_ack(sent[frames.HEADER_BYTES :]) == (2**40, -1.5, 6e6)
 
@@ -202,6 +202,6 @@ def test_what_has_arrived_and_when():
         ),
     ],
 )
-def test_bytes_that_arrived_at_no_time_and_shares_of_no_line_are_refused(payload):
+def test_invalid_acknowledgement_is_refused(payload):
     with pytest.raises(BadMessage):
         frames.parse_ack(payload)

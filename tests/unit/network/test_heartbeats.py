@@ -69,7 +69,7 @@ def test_the_first_beats_are_whole_and_the_next_ones_are_differences() -> None:
     assert pair.bytes <= again, "B has said nothing since, so it is the difference to the same one"
 
 
-def test_what_is_as_it_was_costs_two_marks() -> None:
+def test_unchanged_status_sends_only_two_markers() -> None:
     pair = Pair()
     pair.tell(A, status())
     pair.tell(B, status())
@@ -77,7 +77,7 @@ def test_what_is_as_it_was_costs_two_marks() -> None:
     assert set(json.loads(text)) == {"base", "have"} and pair.take(B, text) == status()
 
 
-def test_what_has_its_default_again_is_told_as_gone() -> None:
+def test_field_reset_to_its_default_is_sent_as_gone() -> None:
     pair = Pair()
     pair.tell(A, status(leaving=True, loss=2.0))
     pair.tell(B, status())
@@ -93,7 +93,7 @@ def test_a_key_that_only_the_sender_knows_is_ignored_and_costs_no_whole_status()
     assert older.decode(A, parse(Heartbeat, {"base": mark, "changed": {"tokens": 4}})) == status(tokens=4)
 
 
-def test_what_grows_without_end_is_refused() -> None:
+def test_oversized_status_is_refused() -> None:
     beats, document = Heartbeats(lambda: 0.0), status().model_dump(exclude_defaults=True)
     with pytest.raises(BadMessage, match="too large"):
         beats.decode(A, parse(Heartbeat, {"status": document | {"novelty": "x" * 65_000}}))
@@ -122,7 +122,7 @@ def test_after_a_restart_on_either_side_it_begins_anew(forgetful: str) -> None:
     assert heard[0] in (None, status(tokens=7)) and heard[1] in (None, status(tokens=8)), "never something else"
 
 
-def test_a_difference_to_what_one_does_not_have_is_no_news_and_the_next_is_whole() -> None:
+def test_delta_without_its_base_triggers_a_full_status() -> None:
     pair = Pair()
     pair.tell(A, status())
     pair.tell(B, status())
@@ -177,7 +177,7 @@ def test_in_a_crowd_what_all_are_told_is_worked_out_once(monkeypatch: pytest.Mon
         {"base": "0" * 16, "contacts": [THIRD.model_dump()] * 9},
     ],
 )
-def test_nonsense_is_refused(document: dict[str, Any]) -> None:
+def test_malformed_heartbeat_is_refused(document: dict[str, Any]) -> None:
     with pytest.raises(BadMessage, match="malformed Heartbeat"):
         parse(Heartbeat, document)
 
@@ -237,7 +237,7 @@ changes = st.fixed_dictionaries(
         max_size=25,
     )
 )
-def test_whatever_is_lost_or_late_nothing_but_what_was_said_is_heard(story: list[tuple[str, Any, str]]) -> None:
+def test_lost_or_late_beats_never_give_a_wrong_status(story: list[tuple[str, Any, str]]) -> None:
     pair, late = Pair(), []
     said: dict[str, list[Status]] = {A: [], B: []}
     for sender, change, fate in story:

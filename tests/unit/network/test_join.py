@@ -52,23 +52,23 @@ def connected(answers_s: dict[str, float | None], deadline_s: float = 10.0) -> t
 @pytest.mark.parametrize(("first_s", "until_s"), [
     (0.05, 0.05 + join.SOONEST_S), (1.5, 3.0), (5.0, 5.0 + join.OTHERS_S),
 ])  # fmt: skip
-def test_who_is_gone_is_waited_for_as_long_again_as_the_first_took(first_s: float, until_s: float) -> None:
+def test_wait_for_a_dead_peer_follows_the_first_answer(first_s: float, until_s: float) -> None:
     answered, took_s = connected({FIRST: first_s, GONE: None})
     assert answered == [FIRST]
     assert took_s == pytest.approx(until_s)
 
 
-def test_those_who_answer_a_little_later_are_in() -> None:
+def test_slightly_late_peers_are_included() -> None:
     answered, took_s = connected({FIRST: 0.4, SECOND: 0.7, GONE: None})
     assert set(answered) == {FIRST, SECOND}
     assert took_s == pytest.approx(0.4 + join.SOONEST_S)
 
 
-def test_nobody_is_waited_for_where_all_have_answered() -> None:
+def test_waiting_ends_once_all_have_answered() -> None:
     assert connected({FIRST: 0.1, SECOND: 0.2})[1] == pytest.approx(0.2)
 
 
-def test_nobody_there_is_an_error_with_a_line_for_each() -> None:
+def test_error_lists_each_unreachable_peer() -> None:
     with pytest.raises(JoinError, match="none of the 2 initial peers answered") as caught:
         connected({FIRST: None, GONE: None}, deadline_s=4.0)
     assert "/tcp/1" in str(caught.value) and "/tcp/2" in str(caught.value)

@@ -19,7 +19,7 @@ def test_the_peer_id_is_a_known_one_for_a_known_seed():
 
 @patient
 @given(st.binary(max_size=200))
-def test_what_was_signed_verifies_and_nothing_else(message):
+def test_signature_verifies_only_its_message_and_key(message):
     signature = ONE.sign(message)
     assert verify(ONE.peer_id, message, signature)
     assert not verify(OTHER.peer_id, message, signature)
@@ -27,7 +27,7 @@ def test_what_was_signed_verifies_and_nothing_else(message):
     assert not verify(ONE.peer_id, message, signature[:-1] + bytes([signature[-1] ^ 1]))
 
 
-def test_the_same_signature_is_checked_once_and_few_are_remembered(monkeypatch):
+def test_verification_cache_is_used_and_bounded(monkeypatch):
     monkeypatch.setattr(keys, "_verified", set())
     monkeypatch.setattr(keys, "MAX_VERIFIED", 3)
     signed = [(ONE.peer_id, message, ONE.sign(message)) for message in (b"a", b"b", b"c", b"d")]
@@ -41,7 +41,7 @@ def test_the_same_signature_is_checked_once_and_few_are_remembered(monkeypatch):
 
 @patient
 @given(st.text(max_size=100), st.binary(max_size=100), st.binary(max_size=100))
-def test_no_garbage_makes_it_stumble(peer_id, message, signature):
+def test_garbage_never_crashes_verification(peer_id, message, signature):
     assert not verify(peer_id, message, signature)
 
 
@@ -52,12 +52,12 @@ def test_no_garbage_makes_it_stumble(peer_id, message, signature):
         " " + ONE.peer_id, ONE.peer_id + "\n", "1" + ONE.peer_id, "2" * 1_000_000,
     ],
 )  # fmt: skip
-def test_a_peer_id_that_is_none_verifies_nothing(peer_id):
+def test_malformed_peer_id_verifies_nothing(peer_id):
     assert not verify(peer_id, b"message", ONE.sign(b"message"))
 
 
 @pytest.mark.parametrize("signature", [b"", b"\0" * 64, b"\0" * 10_000])
-def test_a_signature_that_is_none_verifies_nothing(signature):
+def test_malformed_signature_verifies_nothing(signature):
     assert not verify(ONE.peer_id, b"message", signature)
 
 
@@ -68,7 +68,7 @@ def test_the_key_file_is_the_protobuf_that_libp2p_reads():
     assert data[4:36] == b"\1" * 32
 
 
-def test_a_seed_of_another_length_is_our_bug():
+def test_seed_of_a_wrong_length_raises():
     with pytest.raises(ValueError):
         Keypair(b"short")
 

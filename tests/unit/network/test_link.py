@@ -122,7 +122,7 @@ def test_envelopes_overtake_bulk_bodies():
     run(test)
 
 
-def test_who_asked_knows_that_the_answer_is_coming_before_its_body():
+def test_answer_header_is_reported_before_its_body():
     async def test():
         async with one_link() as (ours, reader, writer):
             envelopes = []
@@ -144,7 +144,7 @@ def test_who_asked_knows_that_the_answer_is_coming_before_its_body():
     run(test)
 
 
-def test_what_waits_for_the_line_is_known_and_taken_back():
+def test_queued_bytes_are_counted_and_released_on_cancel():
     async def test():
         async with one_link() as (ours, reader, _):
             tensor = asyncio.create_task(ours.call("push", {}, bytes(4 * MB), deadline_s=PATIENCE_S, steady=True))
@@ -203,7 +203,7 @@ def test_the_body_of_an_unknown_method_is_swallowed():
     run(test)
 
 
-def test_nothing_but_hello_before_hello():
+def test_calls_before_hello_are_refused():
     async def test():
         async with one_link({**METHODS, "hello": Method(echo, OFTEN)}, greeted=False) as (_ours, reader, writer):
             writer.write(request(1, "echo", 3) + frames.pack(frames.REQUEST_BODY, 1, b"abc") + request(2, "hello"))
@@ -215,7 +215,7 @@ def test_nothing_but_hello_before_hello():
     run(test)
 
 
-def test_whom_we_dialled_may_ask_at_once():
+def test_dialled_peer_may_call_at_once():
     """Its answer to our hello and its first question can arrive together."""
 
     async def test():
@@ -318,7 +318,7 @@ def test_a_request_that_is_cancelled_in_mid_body_gives_its_bytes_back():
     run(test)
 
 
-def test_who_has_fallen_silent_is_not_waited_for_and_heard_again_later():
+def test_silent_peer_fails_its_calls_and_can_recover():
     async def test():
         async with one_link() as (ours, reader, writer):
             ours.greeted = True
@@ -482,7 +482,7 @@ def test_bodies_wait_for_the_other_side_and_envelopes_do_not():
     run(test)
 
 
-def test_a_number_of_arrived_bytes_that_is_none_ends_the_link():
+def test_invalid_acknowledged_count_closes_the_link():
     async def test():
         async with one_link() as (ours, _reader, writer):
             await closed_with(ours, frames.pack(frames.ACK, 0, b"123"), writer=writer)

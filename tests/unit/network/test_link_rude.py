@@ -122,7 +122,7 @@ def test_all_links_together_hold_no_more_than_the_budget():
     run(test)
 
 
-def test_who_asks_and_takes_no_answers_is_closed(monkeypatch):
+def test_peer_that_reads_no_answers_is_disconnected(monkeypatch):
     monkeypatch.setattr(incoming_requests, "MAX_QUEUED_FRAMES", 20)
 
     async def test():

@@ -38,7 +38,7 @@ def test_a_whole_address_names_the_peer_at_its_end(maddr):
         f"/ip4/127.0.0.1/tcp/1/p2p/{ID}/p2p-circuit",
     ],
 )  # fmt: skip
-def test_what_is_no_address_is_refused_with_an_example(maddr):
+def test_invalid_address_is_refused_with_an_example(maddr):
     with pytest.raises(ConfigError, match="is not the address of a peer") as caught:
         peer_id_of(maddr)
     assert "/ip4/203.0.113.7/tcp/31337/p2p/12D3KooW" in caught.value.do
@@ -48,7 +48,7 @@ def test_what_is_no_address_is_refused_with_an_example(maddr):
 
 @settings(deadline=None)
 @given(st.text(max_size=60))
-def test_no_text_makes_it_stumble(text):
+def test_arbitrary_text_never_crashes_the_parser(text):
     with pytest.raises(ConfigError):
         peer_id_of(text)
     without_peer_id(text, ID)
@@ -83,7 +83,7 @@ def test_host_and_port(maddr, expected):
         (HERE, 0), ("/ip6/::1/tcp/1", 0), ("/ip4/0.0.0.0/tcp/1", 0),
     ],
 )  # fmt: skip
-def test_how_far_an_address_reaches(maddr, distance):
+def test_address_scope_is_classified(maddr, distance):
     assert maddr_scope(maddr) == distance
 
 
@@ -97,7 +97,7 @@ def test_the_join_command_has_the_two_farthest_classes():
     assert words == ["python", "-m", "swarm.peer", "--initial-peers", PUBLIC, HOME]
 
 
-def test_an_address_of_this_machine_is_in_the_join_command_only_where_there_is_no_other():
+def test_join_command_uses_loopback_only_as_a_last_resort():
     assert shlex.split(join_command([HERE, HOME]))[4:] == [HOME]
     assert shlex.split(join_command([HERE]))[4:] == [HERE]
 
@@ -108,7 +108,7 @@ def test_the_join_command_of_an_invitation_has_its_ticket_and_a_peer_more():
     assert words[4:] == [PUBLIC, far, "--ticket", "abc"]
 
 
-def test_nothing_in_an_address_can_become_another_command():
+def test_address_cannot_inject_a_shell_command():
     words = shlex.split(join_command(["/ip4/1.2.3.4/tcp/1;rm -rf ~/p2p/x"]))
     assert words[-1] == "/ip4/1.2.3.4/tcp/1;rm -rf ~/p2p/x"
 
@@ -125,6 +125,6 @@ def test_nothing_in_an_address_can_become_another_command():
         ("/ip4/8.8.8.8/tcp/1" + "/tcp/1" * 200, None),
     ],
 )
-def test_what_is_dialled_for_a_peer(maddr, dialled):
+def test_peer_id_is_stripped_before_dialling(maddr, dialled):
     found = without_peer_id(maddr, ID)
     assert (found if found is None else str(found)) == dialled

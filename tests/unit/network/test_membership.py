@@ -33,7 +33,7 @@ def came_with(number, keypair, *, uses=1, by=OWNERS, signer=OWNER, kind="member"
     return invitation.grant(secret, "peer", keypair.peer_id, date=NOW)
 
 
-def test_everybody_is_admitted_to_a_run_without_access_and_while_it_is_unknown():
+def test_open_or_unknown_run_admits_everybody():
     for members in (member_of(RUN), Membership(), member_of(OPEN_RUN)):
         assert members.admit(A.peer_id, "") == members.admit(A.peer_id, ["nonsense"]) == ""
 
@@ -82,7 +82,7 @@ def test_an_invitation_to_invite_others_is_counted_too():
         assert ("was for 1" in reason) if place else reason == ""
 
 
-def test_there_is_room_for_everybody_and_an_end_to_what_is_remembered(monkeypatch):
+def test_remembered_peers_are_bounded_without_refusing_any(monkeypatch):
     monkeypatch.setattr(membership, "MAX_MET", 2)
     members = member_of()
     reasons = [members.admit(key.peer_id, encode(came_with(100 + n, key))) for n, key in enumerate((A, B, C))]
@@ -106,7 +106,7 @@ def test_a_crowd_comes_with_one_invitation_and_stays_when_one_of_it_is_removed()
 
 
 @pytest.mark.parametrize("run", [INVITED_RUN, OPEN_RUN])
-def test_whom_the_owner_removes_is_out_wherever_the_notice_comes(run):
+def test_removed_peer_is_refused_wherever_the_notice_arrives(run):
     at_owner, elsewhere = member_of(run), member_of(run)
     words = {key.peer_id: encode(came_with(100, key, uses=3)) for key in (A, B, C)}
     for peer_id in (A.peer_id, B.peer_id):
@@ -147,7 +147,7 @@ def test_an_invitation_can_be_withdrawn():
     assert members.admit(A.peer_id, a) == "" and "withdrawn" in members.admit(B.peer_id, b)
 
 
-def test_nobody_but_the_owner_removes_anybody():
+def test_only_the_owner_can_remove_peers():
     members, at_a = member_of(), member_of()
     members.remove(OWNER, A.peer_id)
     signed = json.loads(members.signed_notice)

@@ -162,7 +162,7 @@ def test_lines_that_are_used_in_both_directions_are_full(ways, mbit):
 
 @pytest.mark.parametrize("mbit", [2, 10, 20, 100, 1000])
 @pytest.mark.parametrize("rtt_s", [0.01, 0.08, 0.25])
-def test_it_fills_the_path_and_adds_little_delay(mbit, rtt_s):
+def test_pacing_fills_the_path_with_little_delay(mbit, rtt_s):
     rate, pacing = mbit * 1e6 / 8, Pacing()
     size = max(4_000_000, int(rate * 8))
     first_s, _ = transfer(pacing, size, bytes_per_s=rate, rtt_s=rtt_s)
@@ -173,14 +173,14 @@ def test_it_fills_the_path_and_adds_little_delay(mbit, rtt_s):
     assert pacing.bytes_per_s == pytest.approx(rate, rel=0.2)
 
 
-def test_without_it_the_queue_would_be_the_whole_body():
+def test_unpaced_body_fills_the_queue():
     """What it is for: 40 MB at once on 10 Mbit/s is half a minute in which no heartbeat gets through."""
     pacing = Pacing()
     _, queue_s = transfer(pacing, 40_000_000, bytes_per_s=1.25e6, rtt_s=0.12)
     assert 40_000_000 / 1.25e6 > 30 and queue_s < 0.35
 
 
-def test_it_starts_as_quickly_as_tcp_does():
+def test_pacing_ramps_up_as_fast_as_tcp():
     """80 ms and 1 Gbit/s: the window doubles each round trip."""
     pacing = Pacing()
     seconds, _ = transfer(pacing, 60_000_000, bytes_per_s=125e6, rtt_s=0.08)
@@ -305,7 +305,7 @@ def test_a_share_is_exceeded_only_while_nothing_waits_on_the_way():
     assert pace_of(pacing, start=known + PROBE_AFTER_S, **share) == pytest.approx(PROBE * 1e6)
 
 
-def test_what_is_late_now_and_then_waited_for_a_processor_and_is_no_queue():
+def test_occasional_delay_is_not_taken_for_a_queue():
     pacing = Pacing()
     pacing.is_steady = True
     now = 0.0

@@ -61,7 +61,7 @@ def status(**more: Any) -> Status:
     return Status(**{"run_id": RUN, "name": "quick otter", "role": "trainer", "maddrs": [], **more})
 
 
-def test_its_patience_follows_the_number_of_those_who_are_there() -> None:
+def test_timeouts_scale_with_the_number_of_live_peers() -> None:
     async def story() -> None:
         endpoint: Any = Endpoint()
         directory = PeerDirectory(endpoint, endpoint, run_id=RUN, my_status=status, rng=random.Random(0))

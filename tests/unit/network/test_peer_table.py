@@ -65,7 +65,7 @@ def test_a_name_without_an_address_waits_for_one():
 
 
 @pytest.mark.parametrize("speaks", [True, False])
-def test_who_has_spoken_or_was_named_by_the_user_is_dialled_again_and_again(speaks):
+def test_known_or_user_given_peer_is_redialled(speaks):
     told = Told("friend", *["x"] if speaks else [])
     if not speaks:
         told.table.add_contact("x", THERE)
@@ -74,7 +74,7 @@ def test_who_has_spoken_or_was_named_by_the_user_is_dialled_again_and_again(spea
     assert told.may_dial("x")
 
 
-def test_who_is_behind_a_router_is_asked_for_again_and_again():
+def test_peer_behind_a_router_is_retried():
     told = Told("friend")
     told.add_gossip("x", reach="punched")
     told.table._take_hearsay("x")

@@ -73,6 +73,6 @@ def test_a_network_is_what_one_home_or_company_has(one, other, same):
     assert (network_of(one) == network_of(other)) is same
 
 
-def test_this_machine_is_no_network():
+def test_loopback_is_exempt_from_network_limits():
     assert [network_of(maddr) for maddr in ("/ip4/127.0.0.1/tcp/1", "/ip6/::1/tcp/1", "/unix/x", "")] == [None] * 4
     assert may("stranger x", many(MAX_STRANGERS - 1, host="127.0.0.1"), host="127.0.0.1")

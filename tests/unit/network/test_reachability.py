@@ -35,14 +35,14 @@ def test_a_situation_follows_from_the_sightings(sightings, reach):
         assert judge(order, port=PORT).reach == reach
 
 
-def test_a_machine_in_the_same_home_is_no_witness_beside_one_outside():
+def test_outside_probe_overrides_a_local_one():
     neighbour, outside = seen(PORT, reached=True, host="192.168.1.7"), seen(PORT, host="8.8.8.8")
     for sightings in itertools.permutations([neighbour, outside, neighbour]):
         assert judge(sightings, port=PORT).reach == PUNCHED and "8.8.8.8" in judge(sightings, port=PORT).text
     assert judge([neighbour], port=PORT).reach == PUBLIC, "in a swarm of one home it is what matters"
 
 
-def test_those_outside_are_asked_first():
+def test_outside_peers_are_asked_first():
     class Endpoint:
         def __init__(self):
             self.asked = []
@@ -60,7 +60,7 @@ def test_those_outside_are_asked_first():
     assert endpoint.asked == ["far0", "far1", "near0"]
 
 
-def test_who_listens_nowhere_only_dials():
+def test_peer_without_a_port_is_outbound_only():
     assert judge([seen(PORT, reached=True)], port=None).reach == OUTBOUND
 
 
@@ -70,7 +70,7 @@ def test_the_text_says_where_and_what_it_means(sightings):
     assert "203.0.113.7" in text and len(text) > 30
 
 
-def test_who_can_dial_whom():
+def test_dialling_is_possible_between_these_reachabilities():
     places = (PUBLIC, PUNCHED, OUTBOUND, UNKNOWN)
     cannot = {(mine, theirs) for mine in places for theirs in places if not can_dial(mine, theirs)}
     assert cannot == {(mine, OUTBOUND) for mine in places} | {(OUTBOUND, PUNCHED)}

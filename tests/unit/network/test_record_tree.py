@@ -87,7 +87,7 @@ def test_a_small_swarm_is_one_record_and_one_read() -> None:
 
 
 @pytest.mark.parametrize("seed", [0, 1])
-def test_who_comes_in_turn_never_makes_a_large_record(seed: int) -> None:
+def test_sequential_joins_keep_records_small(seed: int) -> None:
     async def story() -> None:
         swarm = Swarm(seed)
         for number in range(300):
@@ -139,7 +139,7 @@ def test_a_newcomer_finds_its_neighbours_under_an_empty_root() -> None:
     asyncio.run(story())
 
 
-def test_who_is_left_comes_together_again() -> None:
+def test_records_merge_when_the_swarm_shrinks() -> None:
     async def story() -> None:
         swarm = Swarm()
         swarm.join(*range(250))
@@ -152,7 +152,7 @@ def test_who_is_left_comes_together_again() -> None:
     asyncio.run(story())
 
 
-def test_who_finds_nobody_stays_at_the_root() -> None:
+def test_lone_peer_stays_at_the_root() -> None:
     async def story() -> None:
         dht = Records()
         alone = dht.peer("me")
@@ -185,7 +185,7 @@ def test_strays_at_the_root_find_the_others_by_and_by() -> None:
     asyncio.run(story())
 
 
-def test_keys_are_those_of_old_where_the_swarm_is_small() -> None:
+def test_small_swarm_uses_the_released_keys() -> None:
     peer = Records().peer("me")
     assert peer.key_at(0) == KEY and peer.key_at(3) == f"{KEY}/{hash_bits('me')[:3]}"
 
@@ -258,7 +258,7 @@ def test_a_newcomer_goes_where_most_are(settled: dict[str, int]) -> None:
     assert settled_depth(hash_bits(me), {}, depth=3) == 0, "who finds nobody is at the root"
 
 
-def test_who_lives_deeper_stands_for_as_many_as_have_split() -> None:
+def test_deeper_peers_are_weighted_by_their_depth() -> None:
     me = "me"
     deep = {3: [f"neighbour {number}" for number in range(10)]}
     assert settled_depth(hash_bits(me), deep, depth=0) == 1, "8 times 10 are too many for the root, 4 times are not"
@@ -267,7 +267,7 @@ def test_who_lives_deeper_stands_for_as_many_as_have_split() -> None:
     )
 
 
-def test_neither_65_nor_what_they_split_into_is_split_and_joined_for_ever() -> None:
+def test_depth_does_not_oscillate_at_the_split_size() -> None:
     for seed in range(5):
         depths = settle(dict.fromkeys(names(MAX_NEIGHBOURS + 1, seed), 0), times=4)
         assert settle(depths, times=2) == depths

@@ -29,7 +29,7 @@ def opened(value, *, peer_id=ME.peer_id, key=KEY, expires=SOON, now=NOW):
 
 @patient
 @given(st.text(max_size=300))
-def test_what_was_sealed_opens(payload):
+def test_sealed_record_opens(payload):
     assert opened(seal(ME, KEY, payload, expires=SOON)) == payload
 
 
@@ -64,13 +64,13 @@ def test_an_expiry_of_another_type_is_refused(expires):
         b'{"payload":"x","payload":"y","sig":"00"}', b'{"payload":["x"],"sig":"00"}',
     ],
 )  # fmt: skip
-def test_what_is_no_record_opens_to_nothing(value):
+def test_malformed_record_opens_to_none(value):
     assert opened(value) is None
 
 
 @patient
 @given(st.binary(max_size=100))
-def test_no_bytes_make_it_stumble(value):
+def test_arbitrary_bytes_never_crash_opening(value):
     assert opened(value) is None
 
 
@@ -109,7 +109,7 @@ def test_the_smallest_status_fits_and_travels_without_its_defaults():
     ],
     ids=str,
 )  # fmt: skip
-def test_what_does_not_fit_a_status_is_refused_with_the_place(change):
+def test_invalid_status_is_refused_with_the_field_name(change):
     with pytest.raises(BadMessage, match="malformed Status") as caught:
         parse(Status, {**SMALLEST, **change})
     assert next(iter(change)) in caught.value.why
@@ -123,7 +123,7 @@ def test_a_digest_is_64_hex_digits_and_nothing_more(digest):
 
 
 @pytest.mark.parametrize("document", [None, 7, "x", [], b"{}"])
-def test_what_is_no_dictionary_is_no_message(document):
+def test_non_dictionary_is_refused(document):
     with pytest.raises(BadMessage):
         parse(Status, document)
 
@@ -160,7 +160,7 @@ def test_a_status_has_none_for_the_fragments_that_its_peer_does_not_hold():
 
 
 @pytest.mark.parametrize("entry", [0, False, "", [], {}, "none"])
-def test_nothing_but_none_stands_for_a_fragment_that_is_not_held(entry):
+def test_only_none_marks_a_fragment_that_is_not_held(entry):
     with pytest.raises(BadMessage, match="malformed Status"):
         parse(Status, {**SMALLEST, "heads": [entry]})
 
@@ -193,7 +193,7 @@ def test_a_status_names_spare_copies_and_the_room_for_them():
         {"fragment": 1, "head": {"version": 1, "digest": "x", "tokens": 1}},
     ],
 )
-def test_a_spare_that_is_none_is_refused(spare):
+def test_malformed_spare_is_refused(spare):
     with pytest.raises(BadMessage, match="malformed Status"):
         parse(Status, {**SMALLEST, "spares": [spare]})
     with pytest.raises(BadMessage, match="malformed Status"):

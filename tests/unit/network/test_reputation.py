@@ -39,14 +39,14 @@ def test_a_suspect_that_passes_is_like_any_other_again(world):
     assert not world.reputation.is_caught(A)
 
 
-def test_what_others_say_only_makes_this_peer_look(world):
+def test_accusation_only_raises_the_check_rate(world):
     for _ in range(10):
         world.reputation.on_accused(B, [A])
     assert world.reputation.check_rate(A, 0.03) == reputation.ACCUSED_RATE
     assert not world.reputation.is_caught(A) and world.reputation.caught() == []
 
 
-def test_what_others_have_found_too_is_no_accident(world):
+def test_accusation_and_one_failure_catch_a_peer(world):
     world.reputation.on_accused(B, [A])
     world.reputation.failed(A, "results")
     assert world.reputation.is_caught(A)
@@ -62,7 +62,7 @@ def test_an_accuser_that_was_wrong_is_not_heard_again(world):
     assert world.reputation.check_rate(A, 0.03) == reputation.ACCUSED_RATE
 
 
-def test_who_never_shows_its_work_is_caught_and_who_does_so_once_is_not(world):
+def test_only_repeated_evasion_catches_a_peer(world):
     for _ in range(reputation.EVASIONS - 1):
         world.reputation.evaded(A, "results")
         assert world.reputation.check_rate(A, 0.03) == 1.0

@@ -16,7 +16,7 @@ RATE = 100_000.0
 BODY = 1_000_000
 
 
-def test_nothing_waits_without_a_limit() -> None:
+def test_unlimited_throttle_never_waits() -> None:
     throttle = Throttle()
     throttle.sent(10**12, 5.0)
     assert throttle.turn(10**12, 5.0) <= 5.0

@@ -73,7 +73,7 @@ def test_a_ticket_names_the_keys_that_it_depends_on():
     (FRIENDS, FRIEND, "peer"),
     (guest(FRIENDS, FRIEND), COMMAND, "guest"), (guest(OWNERS, OWNER), COMMAND, "member"),
 ])  # fmt: skip
-def test_nobody_grants_more_than_he_may(ticket, keypair, kind):
+def test_grant_cannot_exceed_the_granters_role(ticket, keypair, kind):
     with pytest.raises(BadMessage, match="may not grant"):
         ticket.grant(keypair, kind, COMMAND.peer_id, date=NOW, uses=int(kind in ("member", "delegate")))
 
@@ -84,7 +84,7 @@ def test_an_invitation_admits_somebody_and_not_everybody(kind, uses):
         OWNERS.grant(OWNER, kind, INVITED.peer_id, date=NOW, uses=uses)
 
 
-def test_dates():
+def test_expired_and_future_dates_are_refused():
     late = NOW + 400 * DAY
     for ticket in (OWNERS, FRIENDS, HIS_FRIENDS):
         ticket.check_dates(late)  # who has come in time stays
@@ -99,7 +99,7 @@ def test_dates():
         FRIENDS.check_dates(NOW - 61)
 
 
-def test_what_one_run_s_owner_signed_is_worth_nothing_elsewhere():
+def test_signature_is_invalid_for_another_run_or_owner():
     for changes in ({"run_id": "demo-0123456789ac"}, {"owner": THIRD.peer_id}):
         with pytest.raises(BadMessage, match="a signature is wrong"):
             decode.__wrapped__(encode(FRIENDS.model_copy(update=changes)))
@@ -141,14 +141,14 @@ def test_no_letter_of_a_word_can_be_changed_or_left_out(who):
 
 @settings(deadline=None, max_examples=50)
 @given(st.one_of(st.text(max_size=20), st.text("abcdefghijklmnopqrstuvwxyz234567", max_size=300)))
-def test_garbage_is_no_ticket(word):
+def test_garbage_is_refused(word):
     with pytest.raises(BadMessage):
         decode.__wrapped__(word)
 
 
 @settings(deadline=None, max_examples=50)
 @given(st.binary(max_size=300))
-def test_nor_are_bytes_that_begin_like_one(rest):
+def test_garbage_with_a_valid_prefix_is_refused(rest):
     start = bytes([1, len(RUN)]) + RUN.encode()
     word = tickets.base64.b32encode(start + rest).decode().rstrip("=").lower()
     if len(rest) != 32:  # that many may be an owner's key

@@ -68,7 +68,7 @@ def test_a_link_works_and_the_middle_can_neither_read_nor_change_it(identity):
 
 @pytest.mark.parametrize("side", [0, 1])
 @pytest.mark.parametrize("announces_theirs", [False, True])
-def test_nobody_can_pose_as_either_end(identity, side, announces_theirs):
+def test_neither_end_can_be_impersonated(identity, side, announces_theirs):
     async def test():
         ends, impostor = [identity(CLIENT), identity(SERVER)], identity(OTHER)
         if announces_theirs:  # certificates are public; only the key is missing

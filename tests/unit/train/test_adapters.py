@@ -259,7 +259,7 @@ def test_a_start_names_base_and_adapters(tmp_path: Path) -> None:
     assert "--base" in caught.value.do
 
 
-def test_where_the_base_is_is_remembered(tmp_path: Path) -> None:
+def test_base_folder_is_remembered(tmp_path: Path) -> None:
     run, plain = run_with(), dataclasses.replace(run_with(), model=ModelConfig(config=GPTJ))
     assert run_choice.resolve_base_folder(run, tmp_path, None) is None
     assert run_choice.resolve_base_folder(run, tmp_path, str(tmp_path)) == str(tmp_path)
@@ -280,7 +280,7 @@ def test_pieces_carry_their_own_part_of_the_base() -> None:
         assert torch.equal(stage(values), held.stage(values, start=1, end=NUM))
 
 
-def test_what_was_trained_comes_back_from_states_and_merges() -> None:
+def test_trained_adapters_reload_from_states_and_merge() -> None:
     run = run_with()
     held = stirred(build_held_model(run))
     flat = {i: layout.flatten(dict(held.stage.held())) for i, layout in held.layouts.items()}

@@ -75,7 +75,7 @@ def error(gradient, lora=None):
         MemoryMode(uses_bf16=True),
     ],
 )
-def test_bfloat16_rounds_and_no_more(step, lora, mode):
+def test_bfloat16_differs_only_by_rounding(step, lora, mode):
     gradient = step(mode, lora)
     assert 1e-4 < error(gradient, lora) < 0.02 and (gradient.dtype == torch.float32) == bool(mode.autocast or lora)
 

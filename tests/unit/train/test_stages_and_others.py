@@ -77,7 +77,7 @@ def test_a_whole_peer_stays_for_those_who_lack_or_finish_something(theirs: Statu
         (status(None, None), False),
     ],
 )
-def test_fragments_that_either_does_not_hold_keep_nobody(theirs: Status, needed: bool) -> None:
+def test_unshared_fragments_do_not_delay_leaving(theirs: Status, needed: bool) -> None:
     assert needs_us(theirs, ours(10, None)) is needed
 
 

@@ -239,7 +239,7 @@ def test_a_manifest_that_does_not_match_the_digest_is_refused(change: Any) -> No
 
 
 @pytest.mark.parametrize(("version", "field"), [(1, "version"), (0, "version"), (0, "tokens")])
-def test_true_is_no_version(version: int, field: str) -> None:
+def test_boolean_version_is_refused(version: int, field: str) -> None:
     """It equals 1 and hashes to the same digest, but nothing can be done with it afterwards."""
     state = dataclasses.replace(state_of(numel=256), version=version)
     fault = manifest_fault(lambda header, hashes: ({**header, field: bool(header[field])}, hashes))
@@ -262,7 +262,7 @@ ROLL = tuple(
 )
 
 
-def test_who_has_contributed_comes_along() -> None:
+def test_contributor_history_is_downloaded_with_the_state() -> None:
     """The newcomer's next outer step depends on it, as everybody's does."""
     state = dataclasses.replace(state_of(), contributor_history=ROLL)
     wire = Wire({"a": donor_of(state), "b": donor_of(state)})
@@ -283,7 +283,7 @@ def test_who_has_contributed_comes_along() -> None:
         [[[]]],
     ],
 )
-def test_a_donor_that_lies_about_it_is_passed_over(lie: object) -> None:
+def test_donor_with_a_wrong_contributor_history_is_skipped(lie: object) -> None:
     state = dataclasses.replace(state_of(), contributor_history=ROLL)
 
     def liar(method: str, header: dict[str, Any], answer: Answer) -> Answer:
@@ -346,7 +346,7 @@ def test_leases_are_bounded() -> None:
     assert kept == MAX_LEASES
 
 
-def test_a_donor_without_room_for_old_versions_knows_that_somebody_is_outrun() -> None:
+def test_donor_without_room_knows_that_a_download_is_outrun() -> None:
     now, states = [0.0], [state_of(7)]
     donor = Donor(lambda: states, lambda: now[0], max_leases=0)
     assert not donor.has_unleased_download()
@@ -373,7 +373,7 @@ def test_a_donor_with_room_keeps_what_is_asked_for_and_need_not_wait() -> None:
     assert not donor.has_unleased_download()
 
 
-def test_who_names_no_version_gets_the_newest_and_it_is_kept() -> None:
+def test_request_without_a_version_leases_the_newest() -> None:
     state = state_of(numel=256)
     donor = donor_of(state)
     assert donor.manifest(None) == donor.manifest(state.digest)

@@ -78,7 +78,7 @@ def refuse(peer: Peer, method: str, error: Exception) -> list[dict[str, Any]]:
 
 @pytest.mark.parametrize("together", [0, 1, slow(3)])
 @pytest.mark.parametrize("apart", [1, 2, slow(5)])
-def test_what_came_after_the_fork_is_lost_and_no_more(tell: Tell, together: int, apart: int) -> None:
+def test_only_commits_after_the_fork_are_lost(tell: Tell, together: int, apart: int) -> None:
     async def scenario(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=together, apart=apart)
         found = await fates(few[1], many[0], many)
@@ -111,7 +111,7 @@ def test_one_question_is_enough_where_the_other_remembers_only_what_is_new(tell:
 
 
 @pytest.mark.parametrize("run_format", [1])  # later formats need the common version for its voters
-def test_nothing_of_a_newcomer_can_be_lost_and_nobody_is_asked(tell: Tell) -> None:
+def test_newcomer_needs_no_reconciliation(tell: Tell) -> None:
     async def scenario(peers: list[Peer]) -> None:
         few, others = peers[0], peers[1:]
         held(few).ledger.discard_drift()
@@ -137,7 +137,7 @@ def test_a_donor_that_has_only_downloaded_cannot_tell_but_another_can(tell: Tell
     tell(scenario)
 
 
-def test_nobody_moves_to_a_version_that_its_donors_have_given_up(tell: Tell) -> None:
+def test_version_abandoned_by_its_donors_is_not_adopted(tell: Tell) -> None:
     """Found by scripts/faults.py: while it was downloaded they moved on, and what it had of this peer was lost."""
 
     async def scenario(peers: list[Peer]) -> None:
@@ -151,7 +151,7 @@ def test_nobody_moves_to_a_version_that_its_donors_have_given_up(tell: Tell) -> 
     tell(scenario)
 
 
-def test_what_nobody_can_tell_any_more_counts_as_common(tell: Tell) -> None:
+def test_contribution_of_unknown_fate_counts_as_committed(tell: Tell) -> None:
     """Better not counted than counted twice."""
 
     async def scenario(peers: list[Peer]) -> None:
@@ -185,7 +185,7 @@ def test_versions_beyond_the_new_tip_are_lost_also_where_nobody_can_tell(tell: T
     tell(scenario)
 
 
-def test_commits_that_nobody_signed_are_no_answer(tell: Tell) -> None:
+def test_unsigned_commits_are_refused(tell: Tell) -> None:
     async def scenario(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=1, apart=2)
         history = held(many[0]).applier.history
@@ -266,7 +266,7 @@ def test_a_history_is_only_left_after_it_was_saved(tell: Tell) -> None:
 
 
 @pytest.mark.parametrize("silent", [0, 1])
-def test_who_does_not_answer_is_asked_again_later(tell: Tell, silent: int) -> None:
+def test_silent_peer_is_asked_again_later(tell: Tell, silent: int) -> None:
     """Found by scripts/faults.py: one lost message, and a peer's progress of a partition was lost."""
 
     async def scenario(peers: list[Peer]) -> None:
@@ -292,7 +292,7 @@ def test_who_does_not_answer_is_asked_again_later(tell: Tell, silent: int) -> No
     tell(scenario)
 
 
-def test_who_never_answers_keeps_nobody_in_a_history_that_has_lost(tell: Tell) -> None:
+def test_silent_peer_does_not_block_a_switch_for_ever(tell: Tell) -> None:
     """Alive, and never a word of what it knows."""
 
     async def scenario(peers: list[Peer]) -> None:
@@ -351,7 +351,7 @@ def test_a_newcomer_is_heard_before_those_who_can_tell(tell: Tell, comes_back: b
     tell(scenario)
 
 
-def test_waiting_of_another_time_does_not_count(tell: Tell) -> None:
+def test_earlier_wait_does_not_shorten_a_new_one(tell: Tell) -> None:
     """Two partitions within a minute: patience begins anew with the second, or what was done since would be lost."""
 
     async def scenario(peers: list[Peer]) -> None:
@@ -380,11 +380,11 @@ def test_waiting_of_another_time_does_not_count(tell: Tell) -> None:
         ({"heads": [TIP, None]}, True),
     ],
 )
-def test_of_the_silent_those_count_who_may_hold_it(last_word: dict[str, Any], may_know: bool) -> None:
+def test_silent_peers_count_only_if_they_may_hold_the_fragment(last_word: dict[str, Any], may_know: bool) -> None:
     assert _may_hold(Status(**{**JOINING, **last_word}), 0) == may_know
 
 
-def test_who_refuses_does_not_know(tell: Tell) -> None:
+def test_refusal_counts_as_not_knowing_the_commits(tell: Tell) -> None:
     async def scenario(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=0, apart=2)
         refuse(many[0], "commits", PeerRefused("this peer is still joining"))
@@ -426,7 +426,7 @@ def test_a_contribution_that_the_others_committed_after_the_cut_is_found(tell: T
     tell(scenario)
 
 
-def test_its_history_is_the_new_one_from_the_fork_on(tell: Tell) -> None:
+def test_new_history_is_recorded_from_the_fork_on(tell: Tell) -> None:
     """So it can tell others, and itself the next time."""
 
     async def scenario(peers: list[Peer]) -> None:

@@ -55,7 +55,7 @@ def ask(answers: dict[str, Any], *, keep: bool = False) -> tuple[list[str], list
     return found, others.asked
 
 
-def test_who_says_so_knows_it_and_nobody_else() -> None:
+def test_only_an_explicit_true_confirms_a_tip() -> None:
     found, asked = ask(
         {
             "yes": {"known": True},
@@ -71,16 +71,16 @@ def test_who_says_so_knows_it_and_nobody_else() -> None:
     assert found == ["yes", "too"] and len(asked) == 8
 
 
-def test_only_so_many_are_asked() -> None:
+def test_number_of_queried_peers_is_bounded() -> None:
     found, asked = ask({f"{number}": {"known": True} for number in range(3 * MAX_TIP_QUERIES)})
     assert found == asked == [f"{number}" for number in range(MAX_TIP_QUERIES)]
 
 
-def test_who_is_about_to_download_says_so() -> None:
+def test_request_announces_a_download() -> None:
     assert ask({"yes": {"known": True}}, keep=True) == (["yes"], ["yes"])
 
 
-def test_nobody_to_ask_is_no_error() -> None:
+def test_empty_peer_list_confirms_nothing() -> None:
     assert ask({}) == ([], [])
 
 
@@ -104,7 +104,7 @@ def test_the_best_tip_that_two_holders_know_is_chosen() -> None:
     assert choose({"a": OTHER, "b": TIP, "c": TIP}, {"a": {"known": False}}) == AttestedTip(TIP, ["b", "c"], 3)
 
 
-def test_one_holder_is_enough_where_there_is_no_other() -> None:
+def test_sole_holder_attests_its_tip() -> None:
     assert choose({"a": TIP}, {}) == AttestedTip(TIP, ["a"], 1)
 
 
@@ -139,21 +139,21 @@ def peer(*tokens: int | None) -> Status:
     return Status(run_id="demo-0123456789ab", name="x", role="trainer", heads=tips)
 
 
-def test_the_most_that_two_holders_say_counts() -> None:
+def test_token_count_is_the_highest_that_two_holders_report() -> None:
     assert attested_tokens([peer(100, None), peer(90, 50), peer(80, None)]) == {0: 90, 1: 50}
     assert attested_tokens([peer(100)]) == {0: 100}, "there is no other to ask"
     assert attested_tokens([peer(100), peer(100)]) == {0: 100}
     assert attested_tokens([]) == attested_tokens([peer(), peer(None, None)]) == {}, "nobody holds anything"
 
 
-def test_one_liar_ends_nobodys_run() -> None:
+def test_one_liar_cannot_end_the_run() -> None:
     others = SwarmTokenCounter(2)
     others.on_statuses([peer(MAX_TOKENS, MAX_TOKENS), peer(None, 70), peer(None, 60)])
     assert others.swarm_tokens({0: 65}) == 65
     assert others.swarm_tokens({0: 900}) == 70
 
 
-def test_own_books_count_for_what_is_held() -> None:
+def test_own_ledger_counts_for_held_fragments() -> None:
     others = SwarmTokenCounter(2)
     others.on_statuses([peer(10, 500), peer(10, 500)])
     assert others.swarm_tokens({0: 80}) == 80, "whatever others say of fragment 0"
@@ -161,7 +161,7 @@ def test_own_books_count_for_what_is_held() -> None:
     assert others.swarm_tokens({}) == 10
 
 
-def test_what_nobody_has_spoken_of_bounds_nothing_and_before_any_word_it_is_the_start() -> None:
+def test_unreported_fragments_do_not_bound_the_token_count() -> None:
     others = SwarmTokenCounter(4)
     assert others.swarm_tokens({}) == 0 and others.swarm_tokens({1: 30}) == 30
     others.on_statuses([peer(None, None, 0, None)])
@@ -179,7 +179,7 @@ def test_fragments_whose_holders_are_gone_are_remembered() -> None:
     assert others.swarm_tokens({}) == 20
 
 
-def test_fragments_that_the_run_does_not_have_are_none() -> None:
+def test_unknown_fragments_are_ignored() -> None:
     others = SwarmTokenCounter(1)
     others.on_statuses([peer(50, 1, 2)])
     assert others.swarm_tokens({}) == 50

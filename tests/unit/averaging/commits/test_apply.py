@@ -216,7 +216,7 @@ def test_a_commit_makes_everybody_equal(peers: list[Peer]) -> None:
     play(scene())
 
 
-def test_commits_that_lead_nowhere_are_left(peers: list[Peer]) -> None:
+def test_commits_that_do_not_continue_the_history_are_ignored(peers: list[Peer]) -> None:
     async def scene() -> None:
         a, b = peers[:2]
         a.train(10)
@@ -337,7 +337,7 @@ def test_of_two_commits_with_as_many_tokens_all_end_at_the_lower_digest(
     play(scene())
 
 
-def test_who_was_away_follows_the_commits(peers: list[Peer]) -> None:
+def test_absent_peer_replays_the_commits(peers: list[Peer]) -> None:
     async def scene() -> None:
         a, b, late, _ = peers
         late.train(25)
@@ -400,7 +400,7 @@ def synchroniser(peer: Peer) -> Synchroniser:
     return Synchroniser(peer.context, lambda: [peer.applier])
 
 
-def test_who_cannot_keep_a_version_is_not_the_only_one_asked_for_its_newest(peers: list[Peer]) -> None:
+def test_download_tries_another_donor_if_a_version_is_dropped(peers: list[Peer]) -> None:
     """Found by scripts/faults.py: it was the first of equals each time, and each time it had gone on."""
 
     async def scene() -> None:
@@ -486,7 +486,7 @@ def test_a_download_keeps_what_is_in_the_history_that_it_leads_to(peers: list[Pe
     play(scene())
 
 
-def test_where_nobody_is_there_is_nothing_to_download(peers: list[Peer]) -> None:
+def test_download_without_holders_fails(peers: list[Peer]) -> None:
     async def scene() -> None:
         for peer in peers[1:]:
             peer.dead = True

@@ -44,7 +44,7 @@ def test_history_leads_on_without_a_gap(signed_commit: MakeCommit) -> None:
     assert history.commit(4) is commits[4] and history.commit(6) is None
 
 
-def test_who_is_started_again_remembers_what_led_to_its_state(signed_commit: MakeCommit) -> None:
+def test_restart_keeps_the_commits_that_led_to_the_state(signed_commit: MakeCommit) -> None:
     before, after = CommitHistory(), CommitHistory()
     digests = [f"{version:064x}" for version in range(40)]
     for version in range(1, 40):
@@ -57,7 +57,7 @@ def test_who_is_started_again_remembers_what_led_to_its_state(signed_commit: Mak
     assert after.attests(20, digests[20]) and not after.attests(20, digests[21])
 
 
-def test_what_led_to_another_state_is_not_remembered(signed_commit: MakeCommit) -> None:
+def test_commits_of_another_state_are_not_restored(signed_commit: MakeCommit) -> None:
     history = CommitHistory()
     history.saw(7, "7" * 64)
     for commits in ([], [signed_commit(version=6)], [signed_commit(version=5), signed_commit(version=7)]):
@@ -66,7 +66,7 @@ def test_what_led_to_another_state_is_not_remembered(signed_commit: MakeCommit) 
     assert history.leading_to(7, "7" * 64) == history.leading_to(7, "8" * 64) == history.leading_to(9, "9" * 64) == []
 
 
-def test_what_others_say_of_the_way_is_passed_on_but_not_saved(signed_commit: MakeCommit) -> None:
+def test_reported_commits_are_served_but_not_saved(signed_commit: MakeCommit) -> None:
     history = CommitHistory()
     new = tuple(signed_commit(version=version, base=base * 64) for version, base in ((4, "3"), (5, "a")))
     history.switch_history(Reconciliation(common=3, commits=new), 5, "b" * 64)
@@ -124,7 +124,7 @@ def test_after_a_jump_nothing_of_the_old_history_is_attested(signed_commit: Make
     assert history.since(8, limit=9) == [] and history.commit(9) is None
 
 
-def test_what_is_common_to_both_is_still_attested_and_what_is_new_is_known(signed_commit: MakeCommit) -> None:
+def test_switch_keeps_common_commits_and_adds_the_new_ones(signed_commit: MakeCommit) -> None:
     history = CommitHistory()
     for version in range(1, 7):
         history.add(signed_commit(version=version), f"{version}" * 64)
@@ -138,7 +138,7 @@ def test_what_is_common_to_both_is_still_attested_and_what_is_new_is_known(signe
     assert history.since(3, limit=9) == list(new)
 
 
-def test_where_nobody_can_tell_what_is_common_only_the_new_is_attested(signed_commit: MakeCommit) -> None:
+def test_switch_without_a_common_version_attests_only_the_new_tip(signed_commit: MakeCommit) -> None:
     history = CommitHistory()
     history.add(signed_commit(version=1), "1" * 64)
     new = (signed_commit(version=3, base="2" * 64),)

@@ -90,7 +90,7 @@ def proposal_with(commit: Commit, **changes: Any) -> RoundProposal:
     return parse(RoundProposal, {**commit.proposal.model_dump(), **changes})
 
 
-def test_gaps_and_overlaps_are_no_tiles(signed_commit: MakeCommit) -> None:
+def test_parts_with_gaps_or_overlaps_are_refused(signed_commit: MakeCommit) -> None:
     for parts in ([(0, 2), (3, 5)], [(0, 3), (2, 5)], [(2, 5), (0, 2)], [(0, 5), (0, 5)]):
         listed = [{"start": start, "end": end, "owner": i} for i, (start, end) in enumerate(parts)]
         with pytest.raises(BadMessage, match="tile"):
@@ -143,7 +143,7 @@ def test_a_proposal_that_does_not_fit_its_schema_is_refused(signed_commit: MakeC
 
 
 @pytest.mark.parametrize("document", [None, [], "x", 3, {}, {"opening": {}}])
-def test_a_commit_that_is_none_is_refused(document: Any) -> None:
+def test_malformed_commit_is_refused(document: Any) -> None:
     with pytest.raises(BadMessage, match="malformed Commit"):
         parse(Commit, document)
 
@@ -249,7 +249,7 @@ def commit_to_flip(signed_commit: MakeCommit) -> None:
 
 @settings(max_examples=100, derandomize=True, deadline=None)
 @given(st.binary(max_size=300))
-def test_bytes_of_a_stranger_are_no_commit(data: bytes) -> None:
+def test_arbitrary_bytes_are_refused_as_a_commit(data: bytes) -> None:
     with pytest.raises(BadMessage):
         received(data)
 
@@ -275,7 +275,7 @@ def party(**tokens: int) -> Subgroup:
     return Subgroup(opening="e" * 64, tokens={KEYS[int(name[1:])].peer_id: count for name, count in tokens.items()})
 
 
-def test_whoever_came_with_a_member_is_in_the_commit(signed_commit: MakeCommit, keys: list[Keypair]) -> None:
+def test_commit_includes_the_contributions_of_subgroups(signed_commit: MakeCommit, keys: list[Keypair]) -> None:
     commit = signed_commit(crowded=True, parties={2: party(k2=20, k5=30)})
     assert received(over_the_wire(commit)) == commit and commit.tokens == 150
     ids = [key.peer_id for key in keys]
@@ -283,7 +283,7 @@ def test_whoever_came_with_a_member_is_in_the_commit(signed_commit: MakeCommit, 
     assert commit.subgroup_with(ids[5]) == (ids[2], party(k2=20, k5=30)) and commit.subgroup_with(ids[0]) is None
 
 
-def test_what_a_party_has_learnt_is_no_round(signed_commit: MakeCommit) -> None:
+def test_subgroup_result_is_refused_as_a_round(signed_commit: MakeCommit) -> None:
     """Its reducers have signed for it as for a round's results: its guide could make a history of it."""
     commit = signed_commit(crowded=True)
     proposal = proposal_with(commit, party_of=commit.proposal.members[1])
@@ -300,7 +300,7 @@ def test_what_a_party_has_learnt_is_no_round(signed_commit: MakeCommit) -> None:
         ({0: party(k5=100), 2: party(k5=50)}, True, "contributor twice"),
     ],
 )
-def test_parties_that_cannot_be_are_refused(
+def test_invalid_subgroups_are_refused(
     signed_commit: MakeCommit, parties: dict[int, Subgroup], crowded: bool, why: str
 ) -> None:
     with pytest.raises(BadMessage, match=why):

@@ -76,7 +76,7 @@ def voters(
     return made
 
 
-def test_nobody_weighs_more_than_the_median() -> None:
+def test_vote_weight_is_capped_at_the_median() -> None:
     assert vote_weights(run_of(2), {ANN: 100, BOB: 300, STRANGER: 10**9}) == {ANN: 100.0, BOB: 300.0, STRANGER: 300.0}
     assert vote_weights(run_of(2), {ANN: 100, STRANGER: 10**9}) == {ANN: 100.0, STRANGER: 100.0}
     assert vote_weights(run_of(2), {}) == {}
@@ -99,7 +99,7 @@ def test_more_than_half_of_those_who_have_trained_must_have_signed(signers: list
     assert here.accept(state(me=100, ann=100, bob=100), signers) is accepted
 
 
-def test_who_is_gone_has_no_say_and_who_was_asleep_follows() -> None:
+def test_absent_voters_do_not_count_and_woken_peers_abstain() -> None:
     contributors = state(me=100, ann=100, bob=100)
     assert voters({}).accept(contributors, [ME]), "the only survivor goes on"
     assert not voters({ANN: status()}).accept(contributors, [ANN]), "one of two"
@@ -124,7 +124,7 @@ def test_two_that_wake_up_together_do_not_outvote_the_one_that_has_trained() -> 
     assert awake.abstains() and awake.accept(state(me=100, ann=100, bob=100), [ANN])
 
 
-def test_before_anybody_has_trained_those_count_through_whom_it_joined() -> None:
+def test_initial_peers_vote_before_anybody_has_trained() -> None:
     crowd = {f"key {number}": status() for number in range(200)}
     start = GlobalState(0, 0, 0, torch.zeros(1), ())
     joined = voters({ANN: status(), **crowd}, trusted=[ANN])
@@ -151,7 +151,7 @@ def test_a_history_without_a_common_version_needs_those_who_have_trained_here() 
     assert prefers_history(moved, own, mine, claimed, Reconciliation())
 
 
-def test_half_of_those_who_count_is_enough_once_they_have_gone_on() -> None:
+def test_half_of_the_votes_suffice_for_a_continued_history() -> None:
     mine, ahead = state(me=100, ann=100), Tip(version=6, digest=THERE, tokens=1100)
     here = voters({ANN: status(THERE), STRANGER: status(THERE)})
     assert not here.accept(mine, [ANN])
@@ -161,14 +161,14 @@ def test_half_of_those_who_count_is_enough_once_they_have_gone_on() -> None:
 
 
 @pytest.mark.parametrize(("trusted", "moves"), [([BOB], True), ([ANN], True), ([ME], False), ([ME, ANN], True)])
-def test_survivors_of_a_young_run_find_together(trusted: list[str], moves: bool) -> None:
+def test_survivors_of_a_young_run_converge(trusted: list[str], moves: bool) -> None:
     """They have gone on apart from its start. Where nobody is left whom they trusted, all count alike."""
     mine, more = state(me=100), Tip(version=4, digest=THERE, tokens=1001)
     here = voters({ANN: status(THERE)}, trusted=trusted)
     assert prefers_history(here, CommitHistory(), mine, more, Reconciliation(common=0)) is moves
 
 
-def test_in_a_run_that_admits_the_first_release_tokens_alone_decide() -> None:
+def test_format_1_decides_by_tokens_alone() -> None:
     here = voters({ANN: status(formats=(1, 1)), BOB: status()}, lowest_format=1)
     more, fewer = (Tip(version=9, digest=THERE, tokens=tokens) for tokens in (1001, 999))
     mine = state(me=100, ann=100)

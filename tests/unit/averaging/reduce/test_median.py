@@ -29,7 +29,7 @@ def test_every_order_of_zeros_and_ones_ends_in_the_right_middle(count: int) -> N
 
 
 @pytest.mark.parametrize("count", [12, 16, 17, 31, 33, 63, 64])
-def test_many_rows(count: int) -> None:
+def test_median_of_many_rows_is_correct(count: int) -> None:
     rows = torch.randn(count, 500, generator=torch.Generator().manual_seed(count))
     ordered = rows.sort(dim=0).values
     assert torch.equal(median_of(rows), (ordered[(count - 1) // 2] + ordered[count // 2]) * 0.5)
@@ -38,7 +38,7 @@ def test_many_rows(count: int) -> None:
 @settings(max_examples=40, derandomize=True, deadline=None)
 @given(st.lists(numbers, min_size=1, max_size=9), st.randoms(use_true_random=False))
 # type: ignore[no-untyped-def]
-def test_it_is_one_of_the_middle_and_knows_no_order(values: list[float], random) -> None:
+def test_median_is_a_middle_value_in_any_order(values: list[float], random) -> None:
     rows = torch.tensor(values).unsqueeze(1)
     middle = median_of(rows)
     ordered = sorted(rows.squeeze(1).tolist())
@@ -48,7 +48,7 @@ def test_it_is_one_of_the_middle_and_knows_no_order(values: list[float], random)
     assert torch.equal(median_of(-rows), -middle), "neither side is preferred"
 
 
-def test_what_the_middle_does_not_depend_on_is_left_out() -> None:
+def test_median_network_omits_unneeded_exchanges() -> None:
     assert median_exchanges(1) == ()
     assert median_exchanges(2) == (Exchange(0, 1, True, True),) and len(median_exchanges(3)) == 3
     assert all(
@@ -62,7 +62,7 @@ def test_what_the_middle_does_not_depend_on_is_left_out() -> None:
     )
 
 
-def test_it_works_in_the_memory_it_is_given() -> None:
+def test_median_works_in_the_given_buffers() -> None:
     """Rows may lie in one tensor with the scratch, and the result in a view of another."""
     room = torch.randn(6, 32, generator=torch.Generator().manual_seed(1))
     expected = room[:5].median(dim=0).values

@@ -40,7 +40,7 @@ def test_a_peer_that_returns_without_a_pace_is_believed_in_its_next_rounds() -> 
     assert paces.believed({**EQUAL, "back": 150}, version=23)["back"] == 150
 
 
-def test_who_has_no_past_counts_up_to_the_median() -> None:
+def test_newcomer_is_believed_up_to_the_median() -> None:
     paces = after(*[EQUAL] * 3)
     assert paces.believed({**EQUAL, "new": 900}, version=4)["new"] == 100
     assert paces.believed({**EQUAL, "new": 30}, version=4)["new"] == 30
@@ -66,7 +66,7 @@ def test_a_lie_told_every_round_is_believed_slowly() -> None:
     assert believed == sorted(believed) and believed[5] < 900 <= believed[9]
 
 
-def test_what_missed_rounds_may_all_come_at_once() -> None:
+def test_work_of_missed_rounds_may_arrive_at_once() -> None:
     paces = after(*[EQUAL] * 4, *[{"a": 100, "b": 100, "c": 100}] * 3)
     assert paces.believed({**EQUAL, "d": 400}, version=8)["d"] == 400
     assert paces.believed({**EQUAL, "d": 4000}, version=8)["d"] == 800, "twice its pace, four times over"
@@ -96,7 +96,7 @@ def test_rounds_of_two_say_nothing_of_paces() -> None:
     assert paces.believed({**EQUAL, "d": 900}, version=6)["d"] == 200, "as if all were new"
 
 
-def test_only_so_many_are_remembered() -> None:
+def test_tracked_peers_are_bounded() -> None:
     paces = PaceTracker()
     for version in range(1, 5 * trust.MAX_PACED_PEERS):
         paces.saw({"a": 10, "b": 10, f"passer-by {version}": 10}, version=version)
@@ -110,7 +110,7 @@ claims = st.dictionaries(st.sampled_from("abcdefgh"), st.integers(1, 2**40), min
 
 @settings(max_examples=60, derandomize=True, deadline=None)
 @given(st.lists(st.tuples(st.integers(1, 40), claims), max_size=12), claims, st.integers(1, 50))
-def test_nobody_is_believed_more_than_it_says_or_less_than_a_token(
+def test_believed_tokens_are_between_one_and_the_claim(
     commits: list[tuple[int, dict[str, int]]], now: dict[str, int], version: int
 ) -> None:
     paces = PaceTracker()
@@ -125,7 +125,7 @@ def test_nobody_is_believed_more_than_it_says_or_less_than_a_token(
     assert again.believed(now, version=version) == believed, "the order within a commit makes no difference"
 
 
-def test_to_look_changes_nothing() -> None:
+def test_query_does_not_change_the_tracker() -> None:
     paces = after(EQUAL)
     first = paces.believed({**EQUAL, "d": 900}, version=2)
     assert paces.believed({**EQUAL, "d": 900}, version=2) == first == {**EQUAL, "d": 200}

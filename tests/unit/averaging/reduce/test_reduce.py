@@ -41,7 +41,7 @@ def test_the_order_of_arrival_makes_no_difference(order: list[str], bits: int) -
     assert one[0] == two[0] and torch.equal(one[1], two[1])
 
 
-def test_one_contribution_is_itself() -> None:
+def test_single_contribution_is_returned_unchanged() -> None:
     assert torch.equal(combine({"a": vector(3)}, {"a": 17}), vector(3))
 
 
@@ -75,7 +75,7 @@ def test_a_verdict_is_what_counts_and_the_centre_makes_up_for_what_is_cut_off() 
     assert torch.count_nonzero(left) == 0
 
 
-def test_what_comes_in_is_left_as_it_is() -> None:
+def test_inputs_are_not_modified() -> None:
     """The same contributions may be asked for again, without somebody."""
     values = {name: vector(ord(name)) for name in "abcde"}
     feedback = vector(1, 0.01)
@@ -84,14 +84,14 @@ def test_what_comes_in_is_left_as_it_is() -> None:
     assert torch.equal(feedback, vector(1, 0.01))
 
 
-def test_a_mean_of_people_who_trust_each_other() -> None:
+def test_trusted_run_takes_the_plain_mean() -> None:
     values = {"a": vector(0), "b": vector(1), "c": vector(2), "d": vector(3, 1000)}
     tokens = {"a": 1, "b": 1, "c": 1, "d": 1}
     mean = combine(values, tokens, robust.plain(policy.contribution_shares(tokens)))
     assert torch.allclose(mean, sum(values.values()) / 4, atol=1e-3)
 
 
-def test_nothing_but_zeros_gives_zeros() -> None:
+def test_zero_contributions_give_zero() -> None:
     values = {name: torch.zeros(N) for name in "abcd"}
     data, left = reduce_part(values, dict.fromkeys(values, 3), torch.zeros(N), num_fine=1, bits=4)
     assert torch.count_nonzero(compress.decompress_values(data, 2, 1, 4)) == torch.count_nonzero(left) == 0

@@ -85,7 +85,7 @@ def test_short_first_steps_of_many_newcomers_make_nobody_else_too_long() -> None
 
 @some
 @given(st.integers(1, 9), seeds, st.lists(st.integers(1, 10**6), min_size=9, max_size=9))
-def test_where_all_agree_it_is_what_they_say(count: int, seed: int, tokens: list[int]) -> None:
+def test_equal_contributions_give_their_value(count: int, seed: int, tokens: list[int]) -> None:
     values = {f"{number}": vector(seed) for number in range(count)}
     one = dict(zip(values, tokens[:1] * count, strict=True))
     assert error(robust_mean(values, one), vector(seed)) < 1e-5
@@ -139,7 +139,7 @@ def test_the_bound_holds_where_the_others_have_learnt_nothing() -> None:
 
 @pytest.mark.parametrize(("count", "liars"), [(4, 1), (5, 2), (8, 3), (16, 7)])
 @pytest.mark.parametrize("factor", [-1000.0, -10.0, 1000.0, 1e20])
-def test_crude_attacks_are_left_out_as_if_nobody_had_come(count: int, liars: int, factor: float) -> None:
+def test_oversized_contributions_are_ignored(count: int, liars: int, factor: float) -> None:
     values = swarm(count)
     honest = {name: value for name, value in values.items() if int(name[5:]) >= liars}
     values |= {name: value * factor for name, value in values.items() if name not in honest}
@@ -152,9 +152,7 @@ def test_crude_attacks_are_left_out_as_if_nobody_had_come(count: int, liars: int
 @pytest.mark.parametrize("agreement", [0.1, 0.5])
 @pytest.mark.parametrize(("count", "liars"), [(3, 1), (4, 1), (8, 3), (9, 4)])
 @pytest.mark.parametrize("factor", [-7.0, -1.0, -0.2])
-def test_what_is_turned_round_is_left_out_whatever_its_size(
-    count: int, liars: int, factor: float, agreement: float
-) -> None:
+def test_reversed_contribution_is_dropped_at_any_size(count: int, liars: int, factor: float, agreement: float) -> None:
     values = swarm(count, agreement=agreement)
     honest = {name: value for name, value in values.items() if int(name[5:]) >= liars}
     values |= {name: value * factor for name, value in values.items() if name not in honest}
@@ -169,7 +167,7 @@ def test_of_two_halves_neither_is_left_out() -> None:
     assert float(robust_mean(values).norm()) < float(drift(0).norm())
 
 
-def test_who_has_nothing_in_common_with_the_others_is_heard() -> None:
+def test_uncorrelated_contributions_are_kept() -> None:
     """By chance half of such cosines are negative."""
     values = {f"{number}": vector(number) for number in range(8)}
     assert min(verdict_of(values).kept.values()) > 0.9
@@ -177,7 +175,7 @@ def test_who_has_nothing_in_common_with_the_others_is_heard() -> None:
 
 @pytest.mark.parametrize(("count", "liars"), [(4, 1), (8, 3)])
 @pytest.mark.parametrize("together", [False, True])
-def test_what_goes_elsewhere_is_brought_near_the_others(count: int, liars: int, together: bool) -> None:
+def test_orthogonal_outlier_is_clipped(count: int, liars: int, together: bool) -> None:
     """At right angles to the truth, five times too long; each of them somewhere else, or all to the same place."""
     values = swarm(count)
     for number in range(liars):
@@ -187,7 +185,7 @@ def test_what_goes_elsewhere_is_brought_near_the_others(count: int, liars: int, 
     assert error(robust_mean(values), honest) < (1.0 if together else 0.7)
 
 
-def test_zeros_are_no_opinion() -> None:
+def test_zero_contributions_are_ignored() -> None:
     values = swarm(8) | {f"peer-{number}": torch.zeros(N) for number in range(3)}
     honest = {name: value for name, value in values.items() if int(name[5:]) >= 3}
     assert error(robust_mean(values), mean(honest)) < 0.05
@@ -223,7 +221,7 @@ def test_names_and_their_order_make_no_difference(count: int, seed: int) -> None
     assert torch.equal(robust_mean(backwards, tokens), robust_mean(values, tokens)), "to the bit"
 
 
-def test_it_is_the_same_in_one_stride_or_many(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_result_does_not_depend_on_the_stride(monkeypatch: pytest.MonkeyPatch) -> None:
     values = swarm(5) | {"peer-0": vector(7, 2.0)}
     whole = robust_mean(values)
     monkeypatch.setattr(robust, "STRIDE_VALUES", 500)
@@ -231,7 +229,7 @@ def test_it_is_the_same_in_one_stride_or_many(monkeypatch: pytest.MonkeyPatch) -
     assert error(robust_mean(values), whole) < 1e-5
 
 
-def test_what_fp32_cannot_square_is_left_out() -> None:
+def test_contribution_that_overflows_fp32_is_dropped() -> None:
     values = swarm(4) | {"peer-0": torch.full((N,), 9e29)}
     assert verdict_of(values).too_large == {"peer-0"}
     everybody = {name: torch.full((N,), 9e29) for name in values}
@@ -257,7 +255,7 @@ def test_a_sync_run_gets_the_exact_mean_without_accidents() -> None:
     assert verdict_of(nothing, exact=True).factors["d"] == pytest.approx(0.25)
 
 
-def test_the_run_says_how() -> None:
+def test_run_config_selects_the_reduction() -> None:
     values, tokens = swarm(4) | {"peer-0": vector(0, 20.0)}, dict.fromkeys(swarm(4), 100)
     shares = policy.contribution_shares(tokens)
     believed = Trust(AveragingConfig(robust=False), fragment=0, emit=print).judge(values, tokens, {})

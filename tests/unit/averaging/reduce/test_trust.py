@@ -75,7 +75,7 @@ def test_runs_that_want_an_exact_mean_believe_every_claim(
     assert not heard and not caplog.records
 
 
-def test_who_is_left_out_for_its_size_is_named_once() -> None:
+def test_oversized_contributor_is_reported_once() -> None:
     heard: list[Event] = []
     reducer = trust(heard)
     values = contributions("12D3KooWamber", "b", "c", "d")
@@ -90,7 +90,7 @@ def test_who_is_left_out_for_its_size_is_named_once() -> None:
     assert len(heard) == 2, "another one is news"
 
 
-def test_who_began_a_run_alone_is_no_accident() -> None:
+def test_oversized_first_contribution_is_not_reported() -> None:
     heard: list[Event] = []
     reducer, values = trust(heard), contributions("a", "b", "c", "d")
     values["a"] *= 100
@@ -108,7 +108,7 @@ def test_an_exact_run_names_who_is_left_out_too() -> None:
     assert len(heard) == 1
 
 
-def test_who_goes_against_the_others_is_in_the_log_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_opposing_contributor_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     heard: list[Event] = []
     reducer = trust(heard)
@@ -123,7 +123,7 @@ def test_who_goes_against_the_others_is_in_the_log_once(caplog: pytest.LogCaptur
 
 
 @pytest.mark.parametrize(("names", "said"), [("a", 0), ("ab", 1), ("abc", 1), ("abcd", 0)])
-def test_where_it_cannot_help_the_log_says_so_once(names: str, said: int, caplog: pytest.LogCaptureFixture) -> None:
+def test_too_few_contributors_are_logged_once(names: str, said: int, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     reducer = trust()
     for _ in range(3):
@@ -132,7 +132,7 @@ def test_where_it_cannot_help_the_log_says_so_once(names: str, said: int, caplog
     assert all(f"{ {2: 'two', 3: 'three'}[len(names)] } contributors" in r.getMessage() for r in caplog.records)
 
 
-def test_what_was_said_is_not_remembered_without_end() -> None:
+def test_warnings_about_contributors_are_bounded() -> None:
     heard: list[Event] = []
     reducer = trust(heard)
     for number in range(5 * MAX_MEMBERS):

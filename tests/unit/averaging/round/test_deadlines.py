@@ -19,7 +19,7 @@ def quick(patience: RoundDeadlines, rounds: int = policy.MIN_TIMED_ROUNDS) -> Ro
     return patience
 
 
-def test_before_anything_is_known_the_bytes_say_how_long() -> None:
+def test_first_deadline_follows_the_size() -> None:
     patience = RoundDeadlines(SIZE)
     assert patience.push_s() == pytest.approx(USUAL_S)
     assert patience.max_silence_s(USUAL_S) == patience.longest_s(USUAL_S) == USUAL_S + OPENING_S
@@ -31,7 +31,7 @@ def test_the_silent_are_not_waited_for_once_answers_are_known_to_be_quick() -> N
     assert patience.max_silence_s(push_s) == MIN_REPLY_S < patience.longest_s(push_s) <= push_s + OPENING_S
 
 
-def test_each_time_that_it_was_too_short_for_a_slow_one_it_is_twice_as_long() -> None:
+def test_deadline_doubles_after_a_slow_member_misses_it() -> None:
     patience = quick(RoundDeadlines(SIZE))
     first = patience.push_s()
     found = []
@@ -42,7 +42,7 @@ def test_each_time_that_it_was_too_short_for_a_slow_one_it_is_twice_as_long() ->
     assert patience.max_silence_s(first) == MIN_REPLY_S, "the silent are waited for no longer"
 
 
-def test_two_that_are_late_together_are_not_twice_as_late() -> None:
+def test_two_late_members_double_the_deadline_once() -> None:
     patience = quick(RoundDeadlines(SIZE))
     first = patience.push_s()
     patience.on_no_show("slow")
@@ -53,7 +53,7 @@ def test_two_that_are_late_together_are_not_twice_as_late() -> None:
     assert patience.push_s() == 4 * first, "and what was learnt of one is not forgotten for another"
 
 
-def test_once_all_are_in_time_it_gets_shorter_again_and_never_too_short() -> None:
+def test_deadline_shrinks_to_its_minimum_when_all_are_in_time() -> None:
     patience = quick(RoundDeadlines(SIZE))
     first = patience.push_s()
     patience.on_no_show("slow")
@@ -63,7 +63,7 @@ def test_once_all_are_in_time_it_gets_shorter_again_and_never_too_short() -> Non
     assert patience.push_s() == first
 
 
-def test_who_never_comes_is_not_believed_until_it_answers() -> None:
+def test_repeatedly_absent_peer_stops_extending_the_deadline() -> None:
     patience = RoundDeadlines(SIZE)
     first = patience.push_s()
     for _ in range(BELIEVED):

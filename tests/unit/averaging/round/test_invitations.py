@@ -91,7 +91,7 @@ def test_a_peer_with_long_inner_steps_is_in_rounds_though_all_others_are_quick(t
     tell(scenario)
 
 
-def test_one_that_says_nothing_is_not_waited_for_longer_and_longer(tell: Tell) -> None:
+def test_silent_peer_does_not_extend_the_deadline(tell: Tell) -> None:
     async def scenario(peers: list[Peer]) -> None:
         await rounds(peers, 4)
 
@@ -106,7 +106,7 @@ def test_one_that_says_nothing_is_not_waited_for_longer_and_longer(tell: Tell) -
     tell(scenario)
 
 
-def test_one_that_promises_and_never_comes_is_believed_a_few_times(tell: Tell) -> None:
+def test_broken_promises_extend_the_deadline_only_a_few_times(tell: Tell) -> None:
     async def scenario(peers: list[Peer]) -> None:
         await rounds(peers, 4)
 

@@ -160,7 +160,7 @@ def play(
     return run
 
 
-def test_what_it_has_learnt_goes_to_the_reducers_in_parts(play: Callable[[Scenario], None]) -> None:
+def test_drift_is_sent_to_the_reducers_in_parts(play: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         world.learn(0.25, tokens=100)
         proposal = world.proposal()
@@ -202,7 +202,7 @@ def test_no_contribution_waits_for_the_microbatch_under_way(play: Callable[[Scen
     play(scenario)
 
 
-def test_what_is_over_before_its_turn_at_the_weights_costs_nothing(
+def test_aborted_proposal_leaves_no_contribution(
     play: Callable[[Scenario], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Where inner steps take seconds and proposals fail, each left a copy of the fragment in memory."""
@@ -223,7 +223,7 @@ def test_what_is_over_before_its_turn_at_the_weights_costs_nothing(
     play(scenario)
 
 
-def test_of_a_proposal_that_came_to_nothing_only_the_bytes_are_kept(play: Callable[[Scenario], None]) -> None:
+def test_failed_proposal_keeps_only_its_bytes(play: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         world.learn(0.25, tokens=100)
         proposal = world.proposal()
@@ -238,7 +238,7 @@ def test_of_a_proposal_that_came_to_nothing_only_the_bytes_are_kept(play: Callab
     play(scenario)
 
 
-def test_who_has_nothing_says_so_to_every_reducer(play: Callable[[Scenario], None]) -> None:
+def test_empty_contribution_is_sent_to_every_reducer(play: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         assert (await world.member.take_part(world.proposal()))["tokens"] == 0
         await world.all_sent(2)
@@ -271,7 +271,7 @@ def test_a_link_that_ends_costs_a_moment_and_not_the_round(play: Callable[[Scena
     play(scenario)
 
 
-def test_it_is_not_sent_again_where_the_other_side_refuses_it(play: Callable[[Scenario], None]) -> None:
+def test_refused_part_is_not_sent_again(play: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         world.learn(0.25, tokens=100)
         world.failures = [PeerRefused("a second push")]
@@ -283,7 +283,7 @@ def test_it_is_not_sent_again_where_the_other_side_refuses_it(play: Callable[[Sc
     play(scenario)
 
 
-def test_nothing_is_sent_for_a_round_that_is_over(play: Callable[[Scenario], None]) -> None:
+def test_aborted_round_stops_sending(play: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         world.learn(0.25, tokens=100)
         world.failures = [PeerGone("cut off") for _ in range(1000)]
@@ -299,7 +299,7 @@ def test_nothing_is_sent_for_a_round_that_is_over(play: Callable[[Scenario], Non
     play(scenario)
 
 
-def test_values_that_are_not_finite_are_no_contribution(play: Callable[[Scenario], None]) -> None:
+def test_non_finite_drift_is_refused(play: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         world.learn(float("nan"), tokens=100)
         with pytest.raises(PeerRefused, match="finite"):
@@ -380,7 +380,7 @@ def test_a_flood_of_proposals_is_not_remembered_for_ever_and_stops_nobody(
     play(scenario)
 
 
-def test_who_asked_may_give_up_and_the_contribution_is_still_whole(play: Callable[[Scenario], None]) -> None:
+def test_cancelled_request_still_completes_the_contribution(play: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         proposal = world.proposal()
         world.learn(0.1, 100)
@@ -498,7 +498,7 @@ def test_results_of_rounds_that_it_is_not_in_are_not_decoded(play: Callable[[Sce
     play(scenario)
 
 
-def test_a_result_that_is_none_changes_nothing(play: Callable[[Scenario], None]) -> None:
+def test_malformed_result_changes_nothing(play: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         proposal = world.proposal()
         await world.member.take_part(proposal)

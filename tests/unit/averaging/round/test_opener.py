@@ -24,7 +24,7 @@ def reducers(commit: Commit) -> set[str]:
     return {commit.proposal.reducer_of(part) for part in commit.proposal.parts}
 
 
-def test_all_that_was_learnt_is_in_the_commit_and_everybody_has_it(tell: Tell) -> None:
+def test_commit_has_all_work_and_reaches_all_peers(tell: Tell) -> None:
     async def scenario(peers: list[Peer]) -> None:
         began = asyncio.get_running_loop().time()
         commit = await open_round(peers)
@@ -51,7 +51,7 @@ def test_members_learn_from_the_proposal_how_to_reach_each_other(tell: Tell) -> 
     tell(scenario)
 
 
-def test_alone_it_needs_nobody(tell: Tell) -> None:
+def test_lone_peer_commits_by_itself(tell: Tell) -> None:
     async def scenario(peers: list[Peer]) -> None:
         commit = await open_round(peers[:1])
         assert commit is not None and contributors(commit) == {peers[0].id: 100} and peers[0].tip[0] == 1
@@ -59,7 +59,7 @@ def test_alone_it_needs_nobody(tell: Tell) -> None:
     tell(scenario)
 
 
-def test_where_nobody_has_learnt_anything_there_is_no_round(tell: Tell) -> None:
+def test_no_commit_is_made_without_work(tell: Tell) -> None:
     async def scenario(peers: list[Peer]) -> None:
         assert await open_round(peers) is not None
         await asyncio.sleep(1)
@@ -68,7 +68,7 @@ def test_where_nobody_has_learnt_anything_there_is_no_round(tell: Tell) -> None:
     tell(scenario)
 
 
-def test_who_is_busy_with_a_better_opener_stops_it_and_nobody_is_blamed(tell: Tell) -> None:
+def test_better_ranked_opener_ends_the_round_without_blame(tell: Tell) -> None:
     async def scenario(peers: list[Peer]) -> None:
         asked = []
 
@@ -97,7 +97,7 @@ def test_a_reducer_that_dies_is_given_nothing_in_the_next_attempt(tell: Tell) ->
     tell(scenario)
 
 
-def test_who_dies_before_it_has_sent_its_part_is_left_out_of_the_results(tell: Tell) -> None:
+def test_member_that_dies_before_sending_is_left_out(tell: Tell) -> None:
     """It has answered the proposal, so the reducers wait for it; the opener asks them for a result without it."""
 
     async def scenario(peers: list[Peer]) -> None:
@@ -174,7 +174,7 @@ def test_a_member_at_another_version_is_named_and_nothing_is_committed(tell: Tel
     tell(scenario)
 
 
-def test_reducers_that_refuse_for_ever_end_it(tell: Tell) -> None:
+def test_persistently_refusing_reducers_end_the_round(tell: Tell) -> None:
     async def scenario(peers: list[Peer]) -> None:
         asked = []
 
@@ -195,7 +195,7 @@ def test_reducers_that_refuse_for_ever_end_it(tell: Tell) -> None:
 
 
 @pytest.mark.parametrize("answer", [{"tokens": -1}, {"tokens": True}, {"tokens": "9"}, {"tokens": 10**9}, {}])
-def test_an_answer_that_is_none_counts_as_a_refusal(tell: Tell, answer: dict[str, Any]) -> None:
+def test_malformed_answer_counts_as_a_refusal(tell: Tell, answer: dict[str, Any]) -> None:
     async def scenario(peers: list[Peer]) -> None:
         async def odd(*_: object) -> Any:
             return answer, b""
@@ -236,7 +236,7 @@ def test_a_reducer_that_signs_nothing_valid_is_given_nothing(tell: Tell, asked: 
     tell(scenario)
 
 
-def test_it_gives_way_to_another_proposal_at_once(tell: Tell) -> None:
+def test_opener_yields_to_another_proposal_at_once(tell: Tell) -> None:
     async def scenario(peers: list[Peer]) -> None:
         proposal = asyncio.ensure_future(open_round(peers))
         await asyncio.sleep(0.05)
@@ -269,7 +269,7 @@ def test_two_openers_at_the_same_moment_make_one_history(tell: Tell) -> None:
     tell(scenario)
 
 
-def test_a_round_for_which_too_little_was_learnt_comes_to_nothing(tell: Tell) -> None:
+def test_round_with_too_few_tokens_is_not_committed(tell: Tell) -> None:
     """A step of a `sync` run is all of it: what was said before the last commit is not there any more."""
 
     async def scenario(peers: list[Peer]) -> None:
@@ -283,7 +283,7 @@ def test_a_round_for_which_too_little_was_learnt_comes_to_nothing(tell: Tell) ->
     tell(scenario)
 
 
-def test_a_contribution_that_is_lost_on_its_way_is_not_done_without_where_all_is_needed(tell: Tell) -> None:
+def test_lost_contribution_fails_a_round_that_needs_all(tell: Tell) -> None:
     async def scenario(peers: list[Peer]) -> None:
         names = [peer.id for peer in peers]
         pushes = 0

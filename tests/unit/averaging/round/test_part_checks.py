@@ -132,7 +132,7 @@ def shows_nothing(reducer):
 
 
 @pytest.mark.parametrize("lies", [weights_as_it_likes, invents_feedback, believes_two, shows_nothing])
-def test_who_invents_results_is_caught_and_not_invited_any_more(make_world, lies):
+def test_reducer_that_invents_results_is_caught_and_excluded(make_world, lies):
     async def scenario():
         world = make_world()
         *honest, liar = world.peers.values()

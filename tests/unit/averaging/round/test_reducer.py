@@ -145,7 +145,7 @@ def _named(contributors: ContributorTokens) -> list[Contributor]:
     return [Contributor(member=member, tokens=tokens) for member, tokens in contributors]
 
 
-def test_who_has_nothing_speaks_too_and_is_no_contributor(play: Callable[[Scenario], None]) -> None:
+def test_member_without_tokens_is_not_a_contributor(play: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         await world.push(0, tokens=0)
         await world.push(1)
@@ -156,7 +156,7 @@ def test_who_has_nothing_speaks_too_and_is_no_contributor(play: Callable[[Scenar
     play(scenario)
 
 
-def test_the_result_of_a_party_goes_to_its_guide_alone_and_owes_nothing_to_rounds(
+def test_subgroup_result_goes_only_to_its_member_without_feedback(
     play: Callable[[Scenario], None],
 ) -> None:
     """Feedback is of rounds: added to a party's sum it would count twice."""
@@ -203,7 +203,7 @@ def test_a_newcomer_weighs_less_until_it_has_contributed_as_much(play: Callable[
     play(scenario)
 
 
-def test_where_nobody_has_anything_nothing_is_made(play: Callable[[Scenario], None]) -> None:
+def test_no_result_is_made_without_tokens(play: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         for number in range(3):
             await world.push(number, tokens=0)
@@ -212,7 +212,7 @@ def test_where_nobody_has_anything_nothing_is_made(play: Callable[[Scenario], No
     play(scenario)
 
 
-def test_asked_to_it_makes_a_result_without_the_silent(play: Callable[[Scenario], None]) -> None:
+def test_reducer_omits_silent_members_on_request(play: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         await world.push(0)
         await world.push(2)
@@ -225,7 +225,7 @@ def test_asked_to_it_makes_a_result_without_the_silent(play: Callable[[Scenario]
     play(scenario)
 
 
-def test_it_waits_for_what_is_on_its_way(play: Callable[[Scenario], None]) -> None:
+def test_reducer_waits_for_a_part_in_transit(play: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         await world.push(0)
         asked = asyncio.create_task(world.reduce({0: 100, 1: 100}))
@@ -238,9 +238,7 @@ def test_it_waits_for_what_is_on_its_way(play: Callable[[Scenario], None]) -> No
 
 
 @pytest.mark.parametrize("method", ["reduce", "push"])
-def test_who_waits_may_be_cancelled_twice_and_nobody_else_waits_for_ever(
-    play: Callable[[Scenario], None], method: str
-) -> None:
+def test_double_cancellation_releases_the_lock(play: Callable[[Scenario], None], method: str) -> None:
     """Found by scripts/faults.py: cancelled again while it was taking the lock back, the lock was never given back, and
     the peer was in no round any more."""
 
@@ -289,7 +287,7 @@ def test_a_reducer_that_is_busy_with_a_better_opener_makes_nothing(play: Callabl
     play(scenario)
 
 
-def test_of_a_proposal_that_came_to_nothing_no_values_are_kept(play: Callable[[Scenario], None]) -> None:
+def test_failed_proposal_keeps_no_values(play: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         await world.push(0)
         world.reducer.drop_contributions(world.proposal.id)
@@ -299,7 +297,7 @@ def test_of_a_proposal_that_came_to_nothing_no_values_are_kept(play: Callable[[S
     play(scenario)
 
 
-def test_nonsense_is_refused_and_changes_nothing(
+def test_malformed_request_is_refused_and_changes_nothing(
     play: Callable[[Scenario], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reducer, "PROPOSAL_KNOWN_S", 0.05)
@@ -376,7 +374,7 @@ def test_a_part_is_done_while_the_next_one_still_arrives(
     asyncio.run(asyncio.wait_for(told(), 30))
 
 
-def test_only_so_many_proposals_are_kept(play: Callable[[Scenario], None]) -> None:
+def test_kept_proposals_are_bounded(play: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         for number in range(reducer.KEPT_PROPOSALS):
             await world.reducer.expect(RoundProposal(**{**world.proposal.model_dump(), "nonce": f"{number + 1:016x}"}))

@@ -36,7 +36,7 @@ MakeRun = Callable[..., RunConfig]
 
 @settings(max_examples=25, deadline=None)
 @given(st.integers(2, 64), st.integers(0, 400), st.integers(1, 9))
-def test_everybody_without_a_place_falls_to_one_member(places: int, others: int, version: int) -> None:
+def test_each_surplus_peer_is_in_one_subgroup(places: int, others: int, version: int) -> None:
     members, rest = [f"member {i}" for i in range(places)], [f"peer {i}" for i in range(others)]
     parties = {m: policy.select_subgroup(rest, members, m, fragment=0, version=version) for m in members}
     assert max(map(len, parties.values())) <= policy.MAX_SUBGROUP_PEERS - 1
@@ -48,7 +48,7 @@ def test_everybody_without_a_place_falls_to_one_member(places: int, others: int,
         assert set(seen) >= set(found) & set(some)
 
 
-def test_others_have_their_turn_with_others_next_time() -> None:
+def test_subgroups_change_between_versions() -> None:
     members, rest = [f"member {i}" for i in range(4)], [f"peer {i}" for i in range(200)]
     rounds = [
         {p for m in members for p in policy.select_subgroup(rest, members, m, fragment=0, version=v)}
@@ -98,7 +98,7 @@ def crowd(
         play(told())
 
 
-def test_a_round_with_three_places_has_what_nine_have_learnt(make_run: MakeRun, layout: FragmentLayout) -> None:
+def test_round_with_three_places_includes_nine_peers(make_run: MakeRun, layout: FragmentLayout) -> None:
     async def scenario(peers: list[Peer], open_round: Any) -> None:
         start = peers[0].averager.states()[0].weights.clone()
         commit = await open_round()
@@ -122,7 +122,7 @@ def test_a_round_with_three_places_has_what_nine_have_learnt(make_run: MakeRun, 
     crowd(make_run, layout, scenario, robust=False, outer_learning_rate=1.0, outer_momentum=0.0, warm_steps=0)
 
 
-def test_no_member_is_asked_for_everything_by_its_whole_party(make_run: MakeRun, layout: FragmentLayout) -> None:
+def test_subgroup_spreads_its_requests_over_members(make_run: MakeRun, layout: FragmentLayout) -> None:
     async def scenario(peers: list[Peer], open_round: Any) -> None:
         given_by: Counter[str] = Counter()
         for peer in peers:
@@ -147,7 +147,7 @@ def test_no_member_is_asked_for_everything_by_its_whole_party(make_run: MakeRun,
     crowd(make_run, layout, scenario)
 
 
-def test_where_a_companion_dies_the_others_still_come(make_run: MakeRun, layout: FragmentLayout) -> None:
+def test_subgroup_survives_the_death_of_a_peer(make_run: MakeRun, layout: FragmentLayout) -> None:
     async def scenario(peers: list[Peer], open_round: Any) -> None:
         await peers[8].kill()
         commit = await open_round()
@@ -157,7 +157,7 @@ def test_where_a_companion_dies_the_others_still_come(make_run: MakeRun, layout:
     crowd(make_run, layout, scenario)
 
 
-def test_where_nothing_comes_of_a_party_its_guide_goes_alone(
+def test_member_contributes_alone_if_its_subgroup_fails(
     make_run: MakeRun, layout: FragmentLayout, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario(peers: list[Peer], open_round: Any) -> None:
@@ -175,9 +175,7 @@ def test_where_nothing_comes_of_a_party_its_guide_goes_alone(
     crowd(make_run, layout, scenario)
 
 
-def test_when_the_round_fails_companions_are_free_and_keep_what_they_have(
-    make_run: MakeRun, layout: FragmentLayout
-) -> None:
+def test_failed_round_frees_the_subgroup_and_keeps_its_drift(make_run: MakeRun, layout: FragmentLayout) -> None:
     async def scenario(peers: list[Peer], open_round: Any) -> None:
         async def elsewhere(*_: object) -> Any:
             await asyncio.sleep(1)
@@ -192,7 +190,7 @@ def test_when_the_round_fails_companions_are_free_and_keep_what_they_have(
     crowd(make_run, layout, scenario)
 
 
-def test_who_has_memory_for_one_round_only_brings_nobody(make_run: MakeRun, layout: FragmentLayout) -> None:
+def test_member_with_little_memory_forms_no_subgroup(make_run: MakeRun, layout: FragmentLayout) -> None:
     async def scenario(peers: list[Peer], open_round: Any) -> None:
         for peer in peers[:3]:
             peer.averager.context.retention = MINIMAL_RETENTION
@@ -213,9 +211,7 @@ def test_who_has_memory_for_one_round_only_brings_nobody(make_run: MakeRun, layo
         {"tokens": 3},
     ],
 )
-def test_a_member_that_talks_nonsense_about_its_party_is_left_out(
-    make_run: MakeRun, layout: FragmentLayout, change: Any
-) -> None:
+def test_member_with_a_malformed_subgroup_is_left_out(make_run: MakeRun, layout: FragmentLayout, change: Any) -> None:
     async def scenario(peers: list[Peer], open_round: Any) -> None:
         liar = next(
             peer
@@ -239,7 +235,7 @@ def test_a_member_that_talks_nonsense_about_its_party_is_left_out(
     crowd(make_run, layout, scenario)
 
 
-def test_where_there_is_room_for_all_nobody_is_led_away(make_run: MakeRun, layout: FragmentLayout) -> None:
+def test_no_subgroups_form_if_all_peers_fit(make_run: MakeRun, layout: FragmentLayout) -> None:
     async def scenario(peers: list[Peer], open_round: Any) -> None:
         policy.MAX_MEMBERS = 9
         commit = await open_round()
@@ -263,7 +259,7 @@ def test_crowded_rounds_have_four_bits_at_least(make_run: MakeRun, layout: Fragm
     crowd(make_run, layout, scenario, bits=1)
 
 
-def test_more_than_parties_have_room_for_take_turns(
+def test_peers_beyond_the_subgroups_take_turns(
     make_run: MakeRun, layout: FragmentLayout, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(policy, "MAX_SUBGROUP_PEERS", 2)

@@ -79,9 +79,7 @@ def test_tight_disks_are_used_as_well_as_can_be(found: tuple[Swarm, list[int]]) 
 
 @settings(max_examples=100, deadline=None)
 @given(swarms(rooms=st.sampled_from([0, AMPLE])), st.randoms(use_true_random=False))
-def test_it_is_the_same_whatever_the_order_in_which_peers_are_known(
-    found: tuple[Swarm, list[int]], dice: random.Random
-) -> None:
+def test_assignment_does_not_depend_on_the_order_of_peers(found: tuple[Swarm, list[int]], dice: random.Random) -> None:
     keepers, sizes = found
     shuffled = list(keepers.items())
     dice.shuffle(shuffled)
@@ -103,7 +101,7 @@ def test_a_newcomer_moves_only_what_it_keeps_itself(found: tuple[Swarm, list[int
             assert come == {"newcomer"} and len(copies(before, index)) == SPARES
 
 
-def test_whole_peers_keep_none_and_are_no_spare() -> None:
+def test_whole_peers_keep_no_spare_copies() -> None:
     everything = frozenset(range(4))
     keepers = {"whole": SpareCandidate(everything, AMPLE), "part": SpareCandidate(frozenset({0, 1}), AMPLE)}
     assert assign(keepers, [10] * 4) == {"whole": [], "part": [2, 3]}
@@ -125,7 +123,7 @@ def test_every_fragment_gets_one_copy_before_any_gets_two() -> None:
     assert [len(copies(assigned, index)) for index in range(6)] == [1] * 6
 
 
-def test_what_is_on_a_full_disk_moves_where_another_has_room_for_it() -> None:
+def test_copy_moves_to_make_room_on_a_full_disk() -> None:
     """Only `a` may keep fragment 1, and by rank it would keep fragment 0, which `b` can keep as well."""
     keepers = {"a": SpareCandidate(frozenset(), 1), "b": SpareCandidate(frozenset({1}), 1)}
     assert assign(keepers, [1, 1]) == {"a": [1], "b": [0]}

@@ -85,7 +85,7 @@ def test_at_the_ends_there_is_one_neighbour(span: tuple[int, int], neighbour: in
     assert all(torch.all(values == value) for values in made.values())
 
 
-def test_what_has_no_neighbour_stays_as_it_starts() -> None:
+def test_tensor_without_a_neighbor_keeps_its_initial_value() -> None:
     start = {**tensors(1, fill=9.0), "embed": torch.full((4,), 5.0), "h.1.odd": torch.full((2,), 7.0)}
     start["h.1.bias"] = torch.full((4,), 6.0)  # of another shape than its neighbours'
     made = interpolate_blocks(start, "h", (1, 2), {0: inside(0), 2: inside(2)})
@@ -163,7 +163,7 @@ async def settled(peers: list[Peer]) -> None:
     await asyncio.sleep(30)
 
 
-def test_the_middle_is_rebuilt_and_said_so_in_capitals(make_run: MakeRun, keys: list[Keypair]) -> None:
+def test_middle_fragment_is_rebuilt_with_a_warning(make_run: MakeRun, keys: list[Keypair]) -> None:
     async def scenario() -> None:
         world, peers = make_swarm(make_run, keys, ((0,), (1,), (2,)), seed=1)
         await asyncio.sleep(30)
@@ -240,7 +240,7 @@ def test_peers_that_rebuild_at_the_same_moment_end_with_one_history(
     play(scenario())
 
 
-def test_whoever_comes_back_with_the_state_in_time_is_waited_for(make_run: MakeRun, keys: list[Keypair]) -> None:
+def test_rebuild_waits_for_a_holder_that_returns_in_time(make_run: MakeRun, keys: list[Keypair]) -> None:
     async def scenario() -> None:
         world, peers = make_swarm(make_run, keys, ((0,), (1,), (2,)), seed=5)
         await asyncio.sleep(30)

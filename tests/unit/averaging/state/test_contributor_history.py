@@ -62,7 +62,7 @@ def equal(names: str, tokens: int = 100) -> dict[str, int]:
 
 @fixed
 @given(commits)
-def test_it_says_who_contributed_when_and_how_much(rounds: list[dict[str, int]]) -> None:
+def test_history_records_versions_and_tokens_of_contributors(rounds: list[dict[str, int]]) -> None:
     found, last = history(*rounds), len(rounds)
     assert [entry.peer_id for entry in found] == sorted({entry.peer_id for entry in found})
     for name in NAMES:
@@ -77,7 +77,7 @@ def test_it_says_who_contributed_when_and_how_much(rounds: list[dict[str, int]])
                 assert entry.trained == sum(tokens for _, tokens in mine)
 
 
-def test_who_stays_away_for_long_is_forgotten_and_begins_anew() -> None:
+def test_long_absent_contributor_is_forgotten() -> None:
     others = [{"b": 10}] * (KEPT_VERSIONS - 1)
     assert "a" in contributor_history.recent_contributors(history({"a": 500}, {"b": 10}), 2)
     [known, _] = history({"a": 500}, *others, {"a": 7, "b": 10})
@@ -86,7 +86,7 @@ def test_who_stays_away_for_long_is_forgotten_and_begins_anew() -> None:
     assert known.trained == 507
 
 
-def test_it_is_bounded_and_keeps_the_newest() -> None:
+def test_history_is_bounded_and_keeps_the_newest() -> None:
     crowd = [{f"peer-{number:03}": 1 for number in range(64 * i, 64 * i + 64)} for i in range(4)]
     found = history(*crowd)
     assert len(found) == MAX_ENTRIES and {entry.version for entry in found} == {3, 4}
@@ -97,7 +97,7 @@ def test_it_is_bounded_and_keeps_the_newest() -> None:
 @fixed
 @given(commits, st.randoms(use_true_random=False))
 # type: ignore[no-untyped-def]
-def test_the_order_in_which_contributors_are_named_is_no_matter(rounds: list[dict[str, int]], random) -> None:
+def test_history_does_not_depend_on_the_order_of_contributors(rounds: list[dict[str, int]], random) -> None:
     shuffled = []
     for contributions in rounds:
         items = list(contributions.items())
@@ -107,7 +107,7 @@ def test_the_order_in_which_contributors_are_named_is_no_matter(rounds: list[dic
     assert one == two and contributor_history.canonical_history(one) == contributor_history.canonical_history(two)
 
 
-def test_where_commits_have_no_room_for_all_who_is_not_in_one_has_not_left() -> None:
+def test_peers_that_take_turns_in_a_full_commit_have_not_left() -> None:
     halves = [equal([f"{side}{number:02}" for number in range(40)]) for side in "ab"]  # type: ignore[arg-type]
     turns = [halves[0]] * 4 + [halves[1]] * 4
     assert shocks(*turns) == [], "80 peers of late: too many for one commit"
@@ -119,13 +119,13 @@ def test_where_commits_have_no_room_for_all_who_is_not_in_one_has_not_left() -> 
 
 @fixed
 @given(commits)
-def test_it_comes_through_json(rounds: list[dict[str, int]]) -> None:
+def test_history_round_trips_through_json(rounds: list[dict[str, int]]) -> None:
     found = history(*rounds)
     assert contributor_history.from_json(json.loads(contributor_history.canonical_history(found))) == found
     assert contributor_history.from_json(contributor_history.to_json(found)) == found
 
 
-def test_the_longest_fits_into_a_tip_and_a_files_header() -> None:
+def test_largest_history_fits_a_tip_and_a_file_header() -> None:
     longest = tuple(Entry("Q" * 79 + f"{i}"[:1], 2**40, 2**40, 10**15) for i in range(1, MAX_ENTRIES + 1))
     assert len(contributor_history.canonical_history(longest)) < 24_000
     assert len(json.dumps({"roll": contributor_history.canonical_history(longest).decode()})) < 32_000
@@ -158,7 +158,7 @@ GOOD = {"peer_id": NAMES[0], "version": 3, "tokens": 5, "trained": 9}
         [{**GOOD, "peer_id": name} for name in sorted(NAMES, reverse=True)],
     ],
 )
-def test_what_is_no_roll_is_refused(said: object) -> None:
+def test_malformed_history_is_refused(said: object) -> None:
     with pytest.raises(BadMessage):
         contributor_history.from_json(said)
 
@@ -166,31 +166,31 @@ def test_what_is_no_roll_is_refused(said: object) -> None:
 # ---- shocks ----
 
 
-def test_the_first_round_and_a_steady_swarm_are_no_shocks() -> None:
+def test_first_round_and_steady_swarm_keep_the_momentum() -> None:
     assert shocks({"a": 10}) == shocks(*[equal("abcd")] * 9) == []
     assert shocks(*[{"a": 10 + i % 7, "b": 90 - i % 5, "c": 33} for i in range(20)]) == []
 
 
-def test_one_that_joins_one_of_two_that_leaves_and_a_slow_exchange_are_none() -> None:
+def test_small_or_slow_membership_changes_keep_the_momentum() -> None:
     assert shocks(*[equal("a")] * 3, *[equal("ab")] * 5) == []
     assert shocks(*[equal("ab")] * 3, *[equal("a")] * 9) == []
     assert shocks(*[equal(names) for names in ("abcd", "abce", "abfe", "agfe", "hgfe", "hgfi")]) == []
 
 
-def test_where_most_is_new_it_is_one_at_once() -> None:
+def test_mostly_new_contributors_restart_the_momentum() -> None:
     assert shocks(*[equal("a")] * 3, *[equal("abcd")] * 5) == [4]
     assert shocks(*[equal("abcd")] * 3, *[equal("efgh")] * 5) == [4], "and not again when the old ones are gone"
     assert shocks(*[equal("abcd")] * 3, *[equal("aefg")] * 9, limit=1.0) == [], "1: never"
 
 
-def test_who_misses_a_round_or_two_has_not_left() -> None:
+def test_missing_two_rounds_does_not_count_as_leaving() -> None:
     steady, few = equal("abcd"), equal("a")
     for missed in range(1, PRESENT_VERSIONS):
         assert shocks(*[steady] * 3, *[few] * missed, *[steady] * 4) == []
     assert shocks(*[steady] * 3, *[few] * PRESENT_VERSIONS, *[steady] * 4) == [6, 7], "three have left, and come again"
 
 
-def test_a_claim_does_not_bring_it_about() -> None:
+def test_inflated_claim_does_not_restart_the_momentum() -> None:
     honest = equal("abcd")
     assert shocks(*[honest] * 3, {**honest, "d": 2**40}, honest, {**honest, "d": 2**40}, honest) == []
     assert shocks(*[honest] * 3, {**honest, "liar": 2**40}, *[honest] * 6) == []
@@ -198,7 +198,7 @@ def test_a_claim_does_not_bring_it_about() -> None:
 
 @fixed
 @given(commits, st.floats(0.05, 0.95))
-def test_a_shock_is_a_matter_of_shares(rounds: list[dict[str, int]], limit: float) -> None:
+def test_momentum_restart_depends_on_token_shares(rounds: list[dict[str, int]], limit: float) -> None:
     """Ten times as many tokens of everybody are no other swarm."""
     small = [{name: tokens % 2**20 + 1 for name, tokens in of.items()} for of in rounds]
     more = [{name: tokens * 8 for name, tokens in of.items()} for of in small]  # 8: shares keep their very bits
@@ -224,14 +224,14 @@ def test_a_newcomer_weighs_little_and_grows(make_run: MakeRun) -> None:
     assert shares == pytest.approx({"old": 1 / 1.1, "new": 0.1 / 1.1})
 
 
-def test_where_all_are_cold_all_weigh_by_their_tokens(make_run: MakeRun) -> None:
+def test_all_new_contributors_are_weighted_by_tokens(make_run: MakeRun) -> None:
     tokens = {"a": 3000, "b": 1000, "c": 2000}
     assert policy.contribution_shares(tokens, warmth((), tokens, make_run())) == pytest.approx(
         policy.contribution_shares(tokens)
     )
 
 
-def test_it_can_be_switched_off_and_is_nothing_in_sync_runs(make_run: MakeRun) -> None:
+def test_warm_up_is_off_if_disabled_or_in_sync_runs(make_run: MakeRun) -> None:
     tokens = {"a": 3000, "b": 1000}
     assert warmth((), tokens, make_run(warm_steps=0)) == warmth((), tokens, make_run(mode="sync", bits=32)) == {}
 

@@ -16,7 +16,7 @@ from swarm.model.compute import split_bf16
 from tests.unit.averaging.state.test_ledger import draw
 
 
-def test_half_precision_working_weights(layout: FragmentLayout) -> None:
+def test_drift_works_with_half_precision_weights(layout: FragmentLayout) -> None:
     """A GPU may train in bfloat16: global weights stay fp32, and moving does not fail."""
     state = initial_state(0, draw(0), 1)
     parameters = {name: torch.nn.Parameter(v.bfloat16()) for name, v in layout.views(state.weights)}
@@ -31,7 +31,7 @@ def test_half_precision_working_weights(layout: FragmentLayout) -> None:
 
 
 @pytest.mark.parametrize("halved", [False, True])
-def test_what_rounding_bfloat16_loses_stays_in_the_drift(layout: FragmentLayout, halved: bool) -> None:
+def test_bfloat16_rounding_error_stays_in_the_drift(layout: FragmentLayout, halved: bool) -> None:
     """With 8 further bits: what was learnt comes out of the drift, and after a commit nothing is left that was not
     there. Nobody learns the rounding error of a start."""
     state = initial_state(0, draw(0), 1)
@@ -56,7 +56,7 @@ def test_what_rounding_bfloat16_loses_stays_in_the_drift(layout: FragmentLayout,
     assert ((moved + left - new.weights).abs() <= 1e-6).all(), "no more and no less than the distance"
 
 
-def test_who_writes_says_so_before(layout: FragmentLayout) -> None:
+def test_callback_runs_before_weights_are_written(layout: FragmentLayout) -> None:
     state = initial_state(0, draw(0), 1)
     parameters = {name: torch.nn.Parameter(v.clone()) for name, v in layout.views(state.weights)}
     seen: list[torch.Tensor] = []
@@ -75,9 +75,7 @@ def test_who_writes_says_so_before(layout: FragmentLayout) -> None:
     assert sync == [1]
 
 
-def test_what_does_not_fit_into_the_devices_memory_is_written_later(
-    layout: FragmentLayout, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_write_is_retried_after_running_out_of_memory(layout: FragmentLayout, monkeypatch: pytest.MonkeyPatch) -> None:
     """It was lost, while the books said otherwise: the next round then took back what the others had learnt."""
     state = initial_state(0, draw(0), 1)
     parameters = {name: torch.nn.Parameter(v.clone()) for name, v in layout.views(state.weights)}

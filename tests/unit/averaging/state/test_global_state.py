@@ -59,7 +59,7 @@ def test_version_tokens_and_fragment_change_the_digest() -> None:
     assert dataclasses.replace(state).digest == state.digest
 
 
-def test_who_contributed_is_part_of_the_digest_and_nobody_is_as_before() -> None:
+def test_digest_covers_a_non_empty_contributor_history() -> None:
     """Versions from before there were rolls keep their digests; the start of a run is one of them."""
     state = state_of(300)
     one, two = Entry("a", 7, 5, 9), Entry("b", 7, 5, 9)

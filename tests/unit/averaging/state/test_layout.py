@@ -44,7 +44,7 @@ def test_slots_tile_the_fine_and_then_the_coarse_blocks(fragment: FragmentSpec) 
 
 @fixed
 @given(fragments)
-def test_flatten_and_views_are_each_other_backwards(fragment: FragmentSpec) -> None:
+def test_flatten_and_views_are_inverses(fragment: FragmentSpec) -> None:
     layout = fragment_layout(fragment)
     tensors = random_tensors(layout)
     flat = layout.flatten(tensors)
@@ -101,7 +101,7 @@ def test_decay_applies_to_matrices_only(layout: FragmentLayout) -> None:
     assert int(mask.sum()) == 300, "padding does not decay"
 
 
-def test_the_layout_by_hand(layout: FragmentLayout) -> None:
+def test_layout_matches_a_worked_example(layout: FragmentLayout) -> None:
     assert [(slot.name, slot.start, slot.numel) for slot in layout.slots] == [
         ("bias", 0, 10),
         ("norm", 10, 7),

@@ -360,7 +360,7 @@ def test_weights_after_a_commit_keep_what_was_learnt_meanwhile(
             assert torch.allclose(LAYOUT.flatten(parameters), new.weights + left, atol=1e-6)
 
 
-def test_books_change_at_once_and_working_weights_at_the_next_boundary(
+def test_ledger_changes_at_once_and_weights_at_the_next_boundary(
     peer: tuple[Ledger, dict[str, torch.nn.Parameter]],
 ) -> None:
     """A microbatch may take longer than several rounds."""
@@ -395,7 +395,7 @@ def test_contributing_changes_nothing(peer: tuple[Ledger, dict[str, torch.nn.Par
     assert torch.allclose(contribution.values, -draw(1), atol=1e-6), "a copy, not a view"
 
 
-def test_of_proposals_that_came_to_nothing_only_what_was_sent_is_kept(
+def test_failed_proposals_keep_only_the_sent_bytes(
     peer: tuple[Ledger, dict[str, torch.nn.Parameter]],
 ) -> None:
     ledger, parameters = peer

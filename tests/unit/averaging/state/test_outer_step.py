@@ -132,7 +132,7 @@ def test_the_last_round_of_a_sync_run_is_like_any_other(make_run: MakeRun) -> No
     assert torch.equal(one[1][0], other[1][0]), "its moments are kept"
 
 
-def test_momentum_that_starts_again_is_that_of_a_first_round(make_run: MakeRun) -> None:
+def test_restarted_momentum_equals_that_of_a_first_round(make_run: MakeRun) -> None:
     run = make_run({"total_tokens": 10**9}, outer_learning_rate=0.7, outer_momentum=0.9)
     weights, momentum, average = vector(0), vector(1), vector(2, 0.01)
     restarted = outer_step.apply(OuterStep(run, 9, 5, 6, restart=True), weights, [momentum], average, torch.ones(N))
@@ -151,7 +151,7 @@ def advanced(run: RunConfig, *rounds: dict[str, int]) -> list[GlobalState]:
     return states
 
 
-def test_a_commit_makes_the_next_version_and_its_roll(make_run: MakeRun) -> None:
+def test_commit_makes_the_next_version_and_contributor_history(make_run: MakeRun) -> None:
     run = make_run({"total_tokens": 10**9}, outer_learning_rate=0.7, outer_momentum=0.5)
     first, second, third = advanced(run, {"a": 30}, {"a": 10, "b": 10})
     assert (first.version, second.version, third.version) == (0, 1, 2)
@@ -163,7 +163,7 @@ def test_a_commit_makes_the_next_version_and_its_roll(make_run: MakeRun) -> None
     assert torch.equal(third.weights, exact[0]) and torch.equal(third.buffers[0], exact[1][0])
 
 
-def test_who_sees_only_the_newest_version_takes_the_same_step(make_run: MakeRun) -> None:
+def test_downloaded_state_gives_the_same_outer_step(make_run: MakeRun) -> None:
     """One downloads what others have computed: that state alone says whether the momentum starts again (I1)."""
     run = make_run({"total_tokens": 10**9}, outer_momentum=0.9)
     few, many = {"a": 100}, dict.fromkeys("abcd", 100)
@@ -191,7 +191,7 @@ def test_who_sees_only_the_newest_version_takes_the_same_step(make_run: MakeRun)
     assert not torch.equal(never[3].buffers[0], vector(3, 0.01))
 
 
-def test_a_sync_run_keeps_no_roll(make_run: MakeRun) -> None:
+def test_sync_run_keeps_no_contributor_history(make_run: MakeRun) -> None:
     run = make_run(mode="sync", bits=32)
     assert [state.contributor_history for state in advanced(run, {"a": 1}, {"b": 1, "c": 5})] == [(), (), ()]
 
@@ -233,7 +233,7 @@ def test_sync_equals_torch_adamw(make_run: MakeRun, warmup: int) -> None:
 
 
 @pytest.mark.parametrize("sync", [False, True])
-def test_the_same_bits_with_any_number_of_threads(make_run: MakeRun, sync: bool) -> None:
+def test_outer_step_is_bit_identical_for_any_thread_count(make_run: MakeRun, sync: bool) -> None:
     run = make_run(mode="sync", bits=32) if sync else make_run()
     generator = torch.Generator().manual_seed(0)
     inputs = [torch.randn(200_000, generator=generator) for _ in range(4)]
@@ -305,7 +305,7 @@ def test_the_schedule_at_its_corners(make_run: MakeRun) -> None:
         (10_000, 0.7, 0.9),
     ],
 )
-def test_the_longer_the_run_the_longer_the_memory(
+def test_momentum_grows_with_the_length_of_the_run(
     make_run: MakeRun, rounds: float, rate: float, momentum: float
 ) -> None:
     run = make_run({"total_tokens": round(rounds * 1000)}, tokens_per_round=1000)
@@ -313,12 +313,12 @@ def test_the_longer_the_run_the_longer_the_memory(
 
 
 @pytest.mark.parametrize(("rounds", "momentum"), [(7, 0.0), (18, 0.61), (35, 0.7), (10_000, 0.7)])
-def test_with_muon_it_is_never_long(make_run: MakeRun, rounds: float, momentum: float) -> None:
+def test_momentum_is_capped_with_muon(make_run: MakeRun, rounds: float, momentum: float) -> None:
     run = make_run({"total_tokens": round(rounds * 1000), "optimizer": "muon"}, tokens_per_round=1000)
     assert outer_settings(run) == (1.0, momentum)
 
 
-def test_what_is_said_holds_and_the_rest_follows(make_run: MakeRun) -> None:
+def test_explicit_settings_override_the_derived_ones(make_run: MakeRun) -> None:
     train = {"total_tokens": 35_000}
     assert outer_settings(make_run(train, tokens_per_round=1000, outer_momentum=0.9)) == (0.7, 0.9)
     assert outer_settings(make_run(train, tokens_per_round=1000, outer_momentum=0.0)) == (1.0, 0.0)
@@ -339,9 +339,7 @@ def test_what_is_said_holds_and_the_rest_follows(make_run: MakeRun) -> None:
         (99_000, 1.0, 0.8),
     ],
 )
-def test_from_drawn_weights_the_memory_grows_with_what_is_trained(
-    make_run: MakeRun, tokens: int, rate: float, momentum: float
-) -> None:
+def test_momentum_ramps_up_from_random_weights(make_run: MakeRun, tokens: int, rate: float, momentum: float) -> None:
     """Where everything is still to be learnt, what was right ten rounds ago is not any more."""
     run = make_run({"total_tokens": 35_000}, tokens_per_round=1000)
     assert outer_settings(run, tokens) == (rate, momentum)
@@ -351,7 +349,7 @@ def test_from_drawn_weights_the_memory_grows_with_what_is_trained(
     assert outer_settings(said, tokens) == (0.7, 0.9), "what is said holds always"
 
 
-def test_short_first_rounds_do_not_make_the_memory_longer(make_run: MakeRun) -> None:
+def test_short_first_rounds_do_not_raise_the_momentum(make_run: MakeRun) -> None:
     """It is a seventh of the tokens, whatever rounds they came in."""
     same = make_run({"total_tokens": 100_000}, tokens_per_round=1000)
     growing = make_run({"total_tokens": 100_000}, tokens_per_round=1000, first_round_tokens=250, ramp_tokens=20_000)

@@ -267,7 +267,7 @@ def test_the_deadline_grows_with_the_spread_up_to_twice_the_longest() -> None:
         ({"d": "outbound"}, "d"),
     ],
 )
-def test_who_leads_can_be_dialled_by_all(reaches: dict[str, str], leading: str) -> None:
+def test_leaders_are_reachable_by_all_peers(reaches: dict[str, str], leading: str) -> None:
     assert policy.reachable_by_all(reaches) == list(leading)
 
 
@@ -306,7 +306,7 @@ def test_of_many_others_have_their_turn_each_time_and_nobody_is_left_out_for_lon
     assert min(times) >= 3 and max(times) <= 18 and sum(times) == 30 * 50
 
 
-def test_who_leaves_goes_first() -> None:
+def test_leaving_peers_are_selected_first() -> None:
     peers = [f"peer {number}" for number in range(100)]
     leaving = peers[90:]
     for version in range(5):
@@ -319,7 +319,7 @@ def test_who_leaves_goes_first() -> None:
 
 
 @pytest.mark.parametrize("bits", [1, 2, 3, 4, 8, 32])
-def test_the_last_round_says_what_later_ones_cannot_make_good(make_run: MakeRun, bits: int) -> None:
+def test_last_round_has_at_least_four_bits(make_run: MakeRun, bits: int) -> None:
     run = make_run(bits=bits, tokens_per_round=1000)
     total = run.train.total_tokens
     before = {policy.round_bits(run, tokens) for tokens in (0, total // 2, total - 1500)}
@@ -335,7 +335,7 @@ def test_a_run_may_spare_the_bits_of_its_last_round_unless_it_is_crowded(make_ru
     assert policy.round_bits(run, end, crowded=True) == policy.max_bits(run) == 4
 
 
-def test_it_is_the_round_that_takes_all_that_is_left(make_run: MakeRun) -> None:
+def test_last_round_takes_all_remaining_tokens(make_run: MakeRun) -> None:
     """As long as a round goes on to the run's end, it has the bits of the last one."""
     run = make_run(bits=1, tokens_per_round=1000)
     for left in range(1, 4000, 7):

@@ -22,7 +22,7 @@ def test_only_two_that_miss_each_other_lose_their_parts(missing, reducers):
     assert [peer for peer in "abc" if unlinked.may_reduce(peer, 1)] == list(reducers)
 
 
-def test_they_are_tried_again_less_and_less_often():
+def test_unlinked_reducers_are_retried_with_backoff():
     unlinked = UnlinkedReducers()
     for now, until in [(0, UNLINKED_S), (1, UNLINKED_S), (UNLINKED_S, 3 * UNLINKED_S)]:
         unlinked.note(APART, now)

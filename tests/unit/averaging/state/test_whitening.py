@@ -75,7 +75,7 @@ def in_fp64(tall):
     ids=["steep spectrum", "low rank", "sparse rows", "fewer changed rows than columns"],
 )
 @pytest.mark.parametrize("converges", [True, False])
-def test_the_result_is_that_of_an_exact_decomposition(matrix, converges, monkeypatch):
+def test_whitening_matches_an_exact_decomposition(matrix, converges, monkeypatch):
     eigh = torch.linalg.eigh
 
     def only_in_fp64(gram):
@@ -109,7 +109,7 @@ def test_tokens_that_were_not_seen_stay_zero():
     ],
     ids=["vector", "no matrix", "zero", "rank 1", "tiny", "huge", "nan", "inf"],
 )
-def test_what_cannot_be_whitened_stays(tensor):
+def test_tensor_that_cannot_be_whitened_is_unchanged(tensor):
     torch.testing.assert_close(whitened(tensor), tensor, equal_nan=True, atol=1e-3, rtol=1e-3)
 
 

@@ -38,7 +38,7 @@ def counting(seen: list[tuple[str, dict[str, Any], bytes]]) -> Any:
     return handler
 
 
-def test_who_asks_is_answered_and_who_tells_is_not() -> None:
+def test_calls_are_answered_and_notifications_are_not() -> None:
     async def scenario(one: Endpoint, other: Endpoint) -> None:
         seen: list[Any] = []
         other.register_handler("do", counting(seen), max_body=10)
@@ -51,7 +51,7 @@ def test_who_asks_is_answered_and_who_tells_is_not() -> None:
     run_scenario(scenario)
 
 
-def test_what_is_not_allowed_is_refused_here_or_there() -> None:
+def test_unknown_oversized_or_rejected_call_is_refused() -> None:
     async def scenario(one: Endpoint, other: Endpoint) -> None:
         seen: list[Any] = []
         other.register_handler("do", counting(seen), max_body=1)
@@ -72,7 +72,7 @@ def test_what_is_not_allowed_is_refused_here_or_there() -> None:
     run_scenario(scenario)
 
 
-def test_what_is_lost_ends_with_the_deadline() -> None:
+def test_lost_call_ends_at_its_deadline() -> None:
     async def scenario(one: Endpoint, other: Endpoint) -> None:
         other.register_handler("do", counting([]))
         began = asyncio.get_running_loop().time()
@@ -83,7 +83,7 @@ def test_what_is_lost_ends_with_the_deadline() -> None:
     run_scenario(scenario, loss=1.0)
 
 
-def test_what_comes_twice_is_done_twice_and_answered_once() -> None:
+def test_duplicated_call_runs_twice_and_is_answered_once() -> None:
     async def scenario(one: Endpoint, other: Endpoint) -> None:
         seen: list[Any] = []
         other.register_handler("do", counting(seen))
@@ -94,7 +94,7 @@ def test_what_comes_twice_is_done_twice_and_answered_once() -> None:
     run_scenario(scenario, twice=1.0)
 
 
-def test_who_gives_up_ends_the_work_for_it() -> None:
+def test_timeout_cancels_the_handler() -> None:
     async def scenario(one: Endpoint, other: Endpoint) -> None:
         ended: list[str] = []
 
@@ -142,7 +142,7 @@ def test_a_cut_line_cannot_be_dialled() -> None:
     run_scenario(scenario)
 
 
-def test_who_is_frozen_answers_when_it_thaws() -> None:
+def test_frozen_peer_answers_after_thawing() -> None:
     async def scenario(one: Endpoint, other: Endpoint) -> None:
         other.register_handler("do", counting([]))
         other.process.frozen = True

@@ -31,12 +31,12 @@ STORIES = {
 
 
 @pytest.mark.parametrize("name", STORIES)
-def test_the_story_holds(name: str) -> None:
+def test_scenario_keeps_the_invariants(name: str) -> None:
     assert not outcome_of(STORIES[name][0]).problem
 
 
 @pytest.mark.parametrize("name", [name if name == "used-tokens" else slow(name) for name in STORIES])
-def test_it_fails_without_its_safeguard(name: str) -> None:
+def test_scenario_fails_without_its_safeguard(name: str) -> None:
     schedule, problem = STORIES[name]
     with REVERTS[name]():
         assert problem in outcome_of(schedule).problem
@@ -80,7 +80,7 @@ def test_a_rollback_that_was_signed_during_a_partition_holds_on_both_sides_of_an
     assert {line.split()[1][:2] for line in outcome.log if "discards its drift" in line} == {"p0", "p1", "p2"}
 
 
-def test_what_a_peer_trains_alone_after_a_crash_is_kept_although_the_others_credit_it_with_more() -> None:
+def test_solo_training_after_a_crash_is_kept_despite_higher_credit_elsewhere() -> None:
     outcome = outcome_of(newest(Crash(16.5, 0, 0, 80.0), Cut(95.0, (0,), 10.0), peers=3, round_s=1.0))
     assert not outcome.problem and outcome.left_histories == 1
 

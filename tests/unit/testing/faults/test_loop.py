@@ -54,7 +54,7 @@ def test_a_process_ends_at_the_step_that_was_said(steps: int) -> None:
     assert seen == list(range(steps))
 
 
-def test_what_belongs_to_others_goes_on() -> None:
+def test_killing_a_process_spares_the_others() -> None:
     seen: dict[str, list[int]] = {"one": [], "two": []}
 
     async def scenario(loop: StepLoop) -> None:
@@ -89,7 +89,7 @@ def test_a_frozen_process_does_nothing_and_then_everything_that_was_due() -> Non
     run_scenario(scenario)
 
 
-def test_it_can_be_frozen_at_a_step_too() -> None:
+def test_process_freezes_at_a_given_step() -> None:
     seen: list[int] = []
 
     async def scenario(loop: StepLoop) -> None:
@@ -126,7 +126,7 @@ def test_a_frozen_process_can_be_killed_and_a_dead_one_takes_nothing() -> None:
     run_scenario(scenario)
 
 
-def test_what_begins_inside_belongs_to_the_same_process() -> None:
+def test_child_tasks_and_callbacks_belong_to_their_process() -> None:
     """Tasks of tasks, and callbacks."""
     seen: list[int] = []
     ran: list[Process] = []
@@ -159,7 +159,7 @@ def test_a_thread_takes_a_moment_and_its_error_comes_through() -> None:
     run_scenario(scenario)
 
 
-def test_a_story_in_which_nothing_can_happen_any_more_says_so() -> None:
+def test_deadlocked_scenario_is_reported() -> None:
     async def scenario(loop: StepLoop) -> None:
         await loop.create_future()
 

@@ -141,7 +141,7 @@ def test_two_cuts_are_mended_one_by_one() -> None:
     run_scenario(scenario)
 
 
-def test_who_is_alone_has_no_links() -> None:
+def test_lone_peer_has_no_links() -> None:
     async def scenario(network: Network, a: Party, b: Party) -> None:
         assert network.try_link(a, "a") is None and network.try_link(a, "nobody") is None
         assert not network.is_linked(a, "b") and not network.is_linked(a, "nobody")

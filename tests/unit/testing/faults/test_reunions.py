@@ -99,6 +99,6 @@ def test_the_owner_can_continue_a_complete_run():
         slow("rolled-back-history", AWAY_DURING_A_ROLLBACK, "has rolled back"),
     ],
 )
-def test_it_fails_without_its_safeguard(name, schedule, problem):
+def test_scenario_fails_without_its_safeguard(name, schedule, problem):
     with REVERTS[name]():
         assert problem in outcome_of(schedule).problem

@@ -17,7 +17,7 @@ CROWDS, CROWD_GROUPS = 150, 10
 
 
 @pytest.mark.parametrize("group", seeds(GROUPS, always=1))
-def test_all_holds_under_every_schedule(group: int) -> None:
+def test_invariants_hold_under_every_schedule(group: int) -> None:
     for seed in range(group, COUNT, GROUPS):
         outcome = outcome_of(draw(seed))
         assert not outcome.problem, f"scripts/faults.py --seed {seed}: {outcome.problem}"
@@ -25,7 +25,7 @@ def test_all_holds_under_every_schedule(group: int) -> None:
 
 
 @pytest.mark.parametrize("group", seeds(CROWD_GROUPS, always=1))
-def test_all_holds_where_a_round_has_two_places(group: int) -> None:
+def test_invariants_hold_with_two_places_per_round(group: int) -> None:
     """So that most swarms are crowds, and members bring others along (party.py)."""
     for seed in range(group, CROWDS, CROWD_GROUPS):
         outcome = outcome_of(draw(seed, places=2))
@@ -34,7 +34,7 @@ def test_all_holds_where_a_round_has_two_places(group: int) -> None:
 
 
 @pytest.mark.parametrize("group", seeds(GROUPS, always=1))
-def test_all_holds_where_those_who_have_trained_decide(group: int) -> None:
+def test_invariants_hold_in_protected_runs(group: int) -> None:
     for seed in range(group, COUNT, GROUPS):
         outcome = outcome_of(draw(seed, protected=True))
         assert not outcome.problem, f"scripts/faults.py --protected --seed {seed}: {outcome.problem}"
@@ -56,7 +56,7 @@ HARD = [
 
 
 @pytest.mark.parametrize(("seed", "places"), HARD)
-def test_what_once_failed_holds(seed: int, places: int) -> None:
+def test_previously_failing_seeds_pass(seed: int, places: int) -> None:
     outcome = outcome_of(draw(seed, places=places))
     assert not outcome.problem, f"scripts/faults.py --places {places} --seed {seed}: {outcome.problem}"
     check_figures(outcome)
@@ -77,7 +77,7 @@ def test_what_once_failed_holds(seed: int, places: int) -> None:
         (10338, True),  # the only one left was in the liar's rounds all the time
     ],
 )
-def test_what_once_parted_a_protected_run_holds(seed: int, liar: bool) -> None:
+def test_seeds_that_split_a_protected_run_pass(seed: int, liar: bool) -> None:
     outcome = outcome_of(draw(seed, protected=True, liar=liar))
     assert not outcome.problem, outcome.problem
 
@@ -93,7 +93,7 @@ def check_figures(outcome: Outcome) -> None:
     assert outcome.tokens_lost <= outcome.tokens_stale or deadly or parted or outcome.left_histories
 
 
-def test_the_same_seed_is_the_same_story() -> None:
+def test_outcome_is_deterministic_for_a_seed() -> None:
     one, other = (outcome_of(draw(38)) for _ in range(2))
     assert one.log == other.log and len(one.log) > 10
     assert one == other
@@ -132,7 +132,7 @@ def check_kinds(schedules: list[Schedule]) -> None:
     assert any(len(schedule.holds) == 1 for schedule in schedules) and any(s.twice and s.loss for s in schedules)
 
 
-def test_who_cannot_talk_at_the_end_is_on_another_side() -> None:
+def test_unmended_cuts_determine_the_sides() -> None:
     def sides(*faults: Cut) -> list[set[int]]:
         return Schedule(
             seed=0,
@@ -152,7 +152,7 @@ def test_who_cannot_talk_at_the_end_is_on_another_side() -> None:
     assert sides(Cut(1.0, (0, 1), None), Cut(2.0, (1, 2), None)) == [{1}, {0}, {2}, {3}]
 
 
-def test_people_can_read_it() -> None:
+def test_schedule_has_a_readable_description() -> None:
     text = draw(222).text()
     assert text.startswith("seed 222: ") and "p0 holds fragment 0" in text and "Cut(" in text
     assert all(len(line) < 120 for line in text.splitlines())

@@ -52,7 +52,7 @@ def test_pieces_built_one_by_one_make_the_stage_that_is_built_at_once(run: RunCo
         assert torch.equal(values, whole.eval()(input_ids=IDS).logits)
 
 
-def test_what_was_built_at_once_comes_apart_and_stages_share_its_memory(run: RunConfig) -> None:
+def test_split_fragments_share_memory_with_their_stages(run: RunConfig) -> None:
     held = build_held_model(run, part=(1, 4))
     apart = fragment_tensors.split_fragments(held)
     assert [piece.spec.index for piece in apart] == [1, 2, 3]

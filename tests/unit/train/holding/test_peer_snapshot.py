@@ -48,13 +48,13 @@ def test_a_peer_is_where_it_serves_and_goes_where_it_says() -> None:
         {"target": [3, 1]},
     ],
 )
-def test_who_leaves_or_makes_no_sense_is_not_there(changes: dict[str, Any]) -> None:
+def test_leaving_or_invalid_peer_is_omitted(changes: dict[str, Any]) -> None:
     odd = status(**{"serving": [0, 2], "speed": 1.0, **changes})
     found = peer_snapshot.snapshot_of_peers(RUN, {"x": odd, "y": status(speed=1.0)}, FRAGMENTS)
     assert [holder.peer_id for holder in found.peers] == ["y"]
 
 
-def test_who_has_not_said_how_fast_it_is_counts_as_the_usual_one() -> None:
+def test_peer_without_a_speed_gets_the_median() -> None:
     statuses = {
         "a": status(speed=4.0),
         "b": status(tokens_per_s=2.0),
@@ -69,7 +69,7 @@ def test_who_has_not_said_how_fast_it_is_counts_as_the_usual_one() -> None:
     assert peer_snapshot.median_speed(RUN, {}) == peer_snapshot.median_speed(RUN, {"d": statuses["d"]}) == 1.0
 
 
-def test_what_was_worked_out_is_used_again_where_only_claims_have_changed() -> None:
+def test_placements_are_reused_if_only_claims_change() -> None:
     statuses = {"a": status(serving=[0, 2], speed=1.0)}
     first = peer_snapshot.snapshot_of_peers(RUN, statuses, FRAGMENTS)
     claimed = {"a": status(serving=[0, 2], speed=1.0, claim=StageClaim(stage=[1, 3], gain=2.0))}

@@ -78,7 +78,7 @@ def eight_bit(**config: Any) -> dict[str, Any]:
     return {"weights": "bf16", "optimizer_bits": "8", **config}
 
 
-def test_where_it_fits_a_peer_holds_the_whole_model() -> None:
+def test_peer_holds_the_whole_model_if_it_fits() -> None:
     chosen = place()
     assert chosen.fragment_span == (0, 6) and "the whole model" in chosen.description and chosen.memory_plan.fits
 
@@ -90,7 +90,7 @@ def test_a_peer_holds_what_it_was_told_to_also_where_more_would_fit() -> None:
     assert chosen.memory_plan.main_bytes < place().memory_plan.main_bytes
 
 
-def test_what_was_asked_for_and_does_not_fit_is_refused_with_the_table() -> None:
+def test_requested_fragments_that_do_not_fit_are_refused() -> None:
     with pytest.raises(ConfigError, match="do not fit") as caught:
         place(fragments="0:5", **with_room(30))
     assert "global weights and momentum" in caught.value.why and "--max-memory" in caught.value.do
@@ -119,13 +119,13 @@ def test_fewer_microbatches_come_before_fewer_fragments() -> None:
         ([(0, 6), (0, 2), (4, 6)], 3),
     ],
 )
-def test_it_goes_where_nobody_or_the_fewest_are(others: list[tuple[int, int]], gap: int) -> None:
+def test_peer_takes_the_least_held_fragments(others: list[tuple[int, int]], gap: int) -> None:
     statuses = {f"peer{number}": holding(*stage) for number, stage in enumerate(others)}
     first, end = place(statuses, **with_room(170)).fragment_span
     assert first <= gap < end
 
 
-def test_where_not_even_one_fragment_fits_it_says_what_would_help() -> None:
+def test_model_without_a_fitting_fragment_is_refused_with_advice() -> None:
     with pytest.raises(SwarmError, match="this model does not fit") as caught:
         place(**with_room(1))
     assert "gradients" in caught.value.why and "--max-memory" in caught.value.do
@@ -137,7 +137,7 @@ def test_statuses_that_make_no_sense_do_not_count() -> None:
     assert first <= 0 < end
 
 
-def test_who_is_on_its_way_there_counts_and_who_leaves_does_not() -> None:
+def test_arriving_peers_count_and_leaving_peers_do_not() -> None:
     coming = holding(0, 0).model_copy(update={"serving": None, "target": [0, 3]})
     first, end = place({"coming": coming, "a": holding(3, 4), "b": holding(4, 5)}, **with_room(170)).fragment_span
     assert first <= 5 < end, "0 to 2 are cared for"
@@ -194,7 +194,7 @@ def test_packed_rows_need_masks() -> None:
 # --- how memory is used
 
 
-def test_what_costs_precision_comes_last() -> None:
+def test_precision_is_reduced_last() -> None:
     """From much memory to little: the past goes first, then bits."""
     seen = []
     for megabytes in (5000, 700, 300, 230, 200, 180):
@@ -228,7 +228,7 @@ def test_fewer_bits_where_only_they_fit() -> None:
     assert kinds[0] == (True, 8) and kinds[-1] == (False, 32), found
 
 
-def test_what_was_asked_for_is_kept_to() -> None:
+def test_requested_precision_is_kept() -> None:
     assert (
         place(**eight_bit()).planner.memory_mode.uses_bf16
         and place(**eight_bit()).planner.memory_mode.optimizer_bits == 8
@@ -253,7 +253,7 @@ def test_a_sync_run_is_exact() -> None:
         place(run=sync, weights="bf16")
 
 
-def test_what_this_machine_cannot_do_is_said_and_not_taken_by_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unsupported_mode_is_refused_and_never_chosen(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("swarm.train.holding.memory_modes.eight_bit_problem", lambda device: "bitsandbytes is broken")
     with pytest.raises(ConfigError, match="cannot be used here") as caught:
         place(optimizer_bits="8")

@@ -39,7 +39,7 @@ def test_each_peer_has_its_farthest_reaching_addresses_and_the_last_one_met_is_f
     assert found[PEERS[1]] == [maddr(host, PEERS[1]) for host in ("8.8.8.8", "192.168.1.5", "10.0.0.7")]
 
 
-def test_who_stays_does_not_fall_out_for_newcomers(tmp_path: Path) -> None:
+def test_present_peer_is_not_evicted_by_newcomers(tmp_path: Path) -> None:
     stays, comes = (
         [maddr("8.8.8.8", PEERS[1])],
         [[maddr(f"10.0.{n}.{k}", PEERS[n]) for k in range(9)] for n in range(2, 100)],
@@ -50,7 +50,7 @@ def test_who_stays_does_not_fall_out_for_newcomers(tmp_path: Path) -> None:
         assert PEERS[1] in written(home, comes[:50], [stays], comes[50:])
 
 
-def test_what_comes_while_it_writes_is_written_too_and_a_full_disk_is_no_error(
+def test_concurrent_updates_are_saved_and_a_full_disk_is_tolerated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def story(home: Home) -> None:

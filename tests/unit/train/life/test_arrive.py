@@ -165,7 +165,7 @@ def test_the_others_are_met_while_they_find_out_whether_this_peer_can_be_dialled
     play(story())
 
 
-def test_nobody_waits_long_for_machines_that_lost_their_power_and_are_still_in_the_dht(
+def test_dead_peers_in_the_dht_delay_joining_only_briefly(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def story() -> None:
@@ -179,7 +179,7 @@ def test_nobody_waits_long_for_machines_that_lost_their_power_and_are_still_in_t
     play(story())
 
 
-def test_who_is_being_asked_is_not_asked_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pending_request_is_not_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
     async def story() -> None:
         others = {"a": holder([0, 1]), "b": holder([1, 2])}
         made, directory = arriving(monkeypatch, others, nothing, answered=("a",), dead=("b",))
@@ -190,7 +190,7 @@ def test_who_is_being_asked_is_not_asked_again(monkeypatch: pytest.MonkeyPatch) 
     play(story())
 
 
-def test_who_has_not_heard_of_every_fragment_asks_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_joiner_asks_again_until_it_knows_every_fragment(monkeypatch: pytest.MonkeyPatch) -> None:
     """As where a swarm starts at once: those who are there have no state yet."""
 
     async def story() -> None:
@@ -204,7 +204,7 @@ def test_who_has_not_heard_of_every_fragment_asks_again(monkeypatch: pytest.Monk
     play(story())
 
 
-def test_who_hears_of_no_more_goes_on_after_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_joiner_continues_after_a_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     async def story() -> None:
         made, _ = arriving(monkeypatch, {"a": holder([0, 1])}, nothing, answered=("a",), in_dht=False)
         began = asyncio.get_running_loop().time()
@@ -215,9 +215,7 @@ def test_who_hears_of_no_more_goes_on_after_a_while(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_who_has_met_others_does_not_wait_until_the_run_is_published_again(
-    monkeypatch: pytest.MonkeyPatch, fails: bool
-) -> None:
+def test_joiner_does_not_wait_for_republishing(monkeypatch: pytest.MonkeyPatch, fails: bool) -> None:
     done: list[list[str]] = []
 
     async def publish(dht: Any, run: Any, others: list[str], me: str) -> None:
@@ -235,7 +233,7 @@ def test_who_has_met_others_does_not_wait_until_the_run_is_published_again(
     play(story())
 
 
-def test_who_is_alone_is_found_from_the_moment_that_it_begins(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lone_peer_publishes_the_run_before_it_starts(monkeypatch: pytest.MonkeyPatch) -> None:
     done: list[list[str]] = []
 
     async def publish(dht: Any, run: Any, others: list[str], me: str) -> None:
@@ -249,7 +247,7 @@ def test_who_is_alone_is_found_from_the_moment_that_it_begins(monkeypatch: pytes
     play(story())
 
 
-def test_who_is_alone_looks_for_everybody_it_ever_met_again_and_again() -> None:
+def test_lone_peer_keeps_dialling_its_address_book() -> None:
     ids = [Keypair(bytes([number]) * 32).peer_id for number in (1, 2)]
     book = [f"/ip4/{host}/tcp/1/p2p/{peer_id}" for peer_id in ids for host in ("8.8.8.8", "192.168.1.5")]
     met: list[tuple[str, list[str]]] = []
@@ -268,7 +266,7 @@ def test_who_is_alone_looks_for_everybody_it_ever_met_again_and_again() -> None:
     assert met == [(ids[0], book[:2]), (ids[1], book[2:])] * 2, "with all addresses of each"
 
 
-def test_it_is_asked_again_whether_others_get_in_when_there_is_news(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reachability_is_probed_again_after_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     """A neighbour in the same home came first; then somebody from outside; then the laptop is carried elsewhere."""
     asked: Counter[str] = Counter()
     answers = {"neighbour": reachability.PUBLIC, "outside": reachability.PUNCHED}

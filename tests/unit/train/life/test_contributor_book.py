@@ -26,7 +26,7 @@ def averager(*tables: dict[str, int]) -> Any:
     return SimpleNamespace(states=lambda: [SimpleNamespace(fragment=i, credit=t) for i, t in enumerate(tables)])
 
 
-def test_whoever_has_left_keeps_credit_and_name(tmp_path: Path) -> None:
+def test_departed_peer_keeps_credit_and_name(tmp_path: Path) -> None:
     holds = averager({"ada": 300, "bob": 100}, {"ada": 100})
     present = {"ada": called("Ada"), "bob": called(friendly_name("bob")), "eve": called("Eve")}
     credit = {"ada": 200, "bob": 50}
@@ -53,7 +53,7 @@ def test_a_damaged_file_has_no_names(tmp_path: Path, text: str) -> None:
     assert read_names(tmp_path) == {}
 
 
-def test_names_are_written_where_there_is_room_and_have_an_end(tmp_path: Path) -> None:
+def test_saved_names_are_bounded(tmp_path: Path) -> None:
     known = {f"p{number}": "x" for number in range(MAX_KEPT_NAMES)}
     names = learnt_names(known, {"ada": called("Ada")}, ["ada"])
     assert len(names) == MAX_KEPT_NAMES and names["ada"] == "Ada" and "p0" not in names

@@ -20,7 +20,7 @@ def show(peer, recovery, loss, steps=LOSS_WINDOW_STEPS):
 
 
 @pytest.mark.parametrize("bad_loss", [math.nan, 9.0])
-def test_it_is_said_once_the_owner_rolls_back_and_the_third_time_ends_the_peer(tmp_path, bad_loss):
+def test_divergence_warns_then_rolls_back_then_ends_the_peer(tmp_path, bad_loss):
     async def story(swarm):
         owner, other = await swarm.begin(2, seconds=25)
         recovery, keeper = Recovery(owner.averager, tmp_path), AmendmentKeeper(tmp_path, owner.averager)
@@ -54,7 +54,7 @@ def test_it_is_said_once_the_owner_rolls_back_and_the_third_time_ends_the_peer(t
     play_live(story)
 
 
-def test_single_bad_steps_are_no_divergence_and_the_rate_returns_after_one(tmp_path):
+def test_single_bad_steps_are_tolerated_and_the_rate_recovers(tmp_path):
     async def story(swarm):
         [peer] = await swarm.begin(1, seconds=8)
         recovery = Recovery(peer.averager, tmp_path)

@@ -54,7 +54,7 @@ def test_progress_is_of_this_peer_and_the_speed_of_all() -> None:
     assert event.tokens_per_s == 75.0 and (event.bytes_sent, event.bytes_received) == (11, 22)
 
 
-def test_who_draws_no_text_shows_what_the_others_say() -> None:
+def test_later_stage_shows_the_loss_of_the_others() -> None:
     silent = Trainer()
     silent.loss = None
     assert told(silent, holding(0, loss=4.0), holding(0, loss=3.0), holding(1)).loss == 3.5
@@ -98,7 +98,7 @@ def test_names_that_were_given_are_told_once() -> None:
     assert report.new_names([("12D3KooWx", trained(made_up))], []) == [made_up], "somebody else's words are a choice"
 
 
-def test_names_have_an_end() -> None:
+def test_reported_names_are_bounded() -> None:
     peers = [(f"12D3KooW{number}", trained(f"n{number:05d}")) for number in range(report.MAX_NAMES + 50)]
     first = report.new_names(peers, [])
     assert len(first) == report.MAX_NAMES and report.new_names(peers, first) == []

@@ -34,7 +34,7 @@ def found(files: LocalFiles, run: RunConfig) -> list[str]:
     return [name for name, _ in files.find(run.data.files)]
 
 
-def test_who_has_started_a_run_goes_on_with_it_without_being_asked(run: RunConfig, tmp_path: Path) -> None:
+def test_starter_resumes_with_its_own_files(run: RunConfig, tmp_path: Path) -> None:
     for config in (STARTS, RESUMES, JOINS):
         files = choose_files(run, tmp_path, config)
         assert type(files) is LocalFiles and found(files, run) == ["a.txt"]
@@ -61,7 +61,7 @@ def test_a_run_from_the_network_may_read_nothing_until_a_folder_is_named(run: Ru
     assert not list(tmp_path.glob("*.txt")), "nothing is remembered"
 
 
-def test_who_joins_trusts_the_peers_of_its_join_command_and_those_whom_they_trusted(tmp_path: Path) -> None:
+def test_joiner_trusts_its_initial_peers_and_those_they_trusted(tmp_path: Path) -> None:
     [joined] = [peer_id_of(maddr) for maddr in JOINS.initial_peers]
     assert trusted_peers(tmp_path, RESUMES, me="me") == []
     assert trusted_peers(tmp_path, JOINS, me="me", told=["founder", joined]) == ["founder", joined]
@@ -120,9 +120,7 @@ def test_a_new_run_has_the_newest_format_and_an_owner_unless_its_file_names_an_o
 
 
 @pytest.mark.parametrize(("is_ready_made", "format"), [(False, 1), (False, 3), (True, 1), (True, 2)])
-def test_the_same_command_finds_a_run_that_a_release_has_stored(
-    tmp_path: Path, is_ready_made: bool, format: int
-) -> None:
+def test_command_resumes_a_run_stored_by_a_release(tmp_path: Path, is_ready_made: bool, format: int) -> None:
     (tmp_path / "run.yaml").write_text(PLAIN_FILE)
     file = run_file(None) if is_ready_made else tmp_path / "run.yaml"
     stored = dataclasses.replace(load_run(file), format=format, nonce="0" * 16 if format > 1 else "")

@@ -69,7 +69,7 @@ def test_phases_and_sources_make_a_mixture(text, book, tmp_path):
 
 
 @pytest.mark.parametrize("name", ["data", "sources"])
-def test_it_goes_on_where_the_checkpoint_was(name, book, tmp_path):
+def test_stream_resumes_at_the_checkpoint(name, book, tmp_path):
     run = run_with(**{name: {"files": [book]} if name == "data" else {"book": {"files": [book]}}})
     one = opened(run, tmp_path)
     one.next_batch(5)
@@ -101,7 +101,7 @@ def test_a_place_in_other_text_is_a_new_beginning(book, tmp_path):
         stream.close()
 
 
-def test_what_the_vocabulary_has_no_room_for_is_an_error(book, tmp_path):
+def test_objective_without_vocabulary_room_is_refused(book, tmp_path):
     run = run_with(data={"files": [book]}, phases=[{"objective": "ul2"}])
     run = dataclasses.replace(run, model=ModelConfig(config={**MODEL["config"], "vocab_size": 257}))
     with pytest.raises(ConfigError, match="no room"):

@@ -40,7 +40,7 @@ def training(boundary: Boundary) -> Iterator[dict[str, int]]:
         assert not thread.is_alive()
 
 
-def test_where_nothing_trains_it_runs_at_once() -> None:
+def test_function_runs_at_once_without_training() -> None:
     async def main() -> None:
         boundary, done = Boundary(), []
         future = boundary(lambda: done.append(threading.get_ident()) or "result")
@@ -93,7 +93,7 @@ def test_when_training_ends_everything_that_waits_runs() -> None:
 
 
 @pytest.mark.parametrize("error", [ValueError("no"), KeyboardInterrupt(), SystemExit(3)])
-def test_what_goes_wrong_belongs_to_whoever_asked(error: BaseException) -> None:
+def test_exception_is_raised_to_the_caller_only(error: BaseException) -> None:
     """And never ends the training thread, nor keeps others from their turn."""
 
     def fail() -> None:
@@ -113,7 +113,7 @@ def test_what_goes_wrong_belongs_to_whoever_asked(error: BaseException) -> None:
     asyncio.run(main())
 
 
-def test_who_has_given_up_is_passed_over() -> None:
+def test_cancelled_function_is_skipped() -> None:
     async def main() -> None:
         boundary, done = Boundary(), []
         boundary.begin_training()

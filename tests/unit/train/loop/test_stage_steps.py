@@ -112,7 +112,7 @@ def test_a_step_has_the_gradient_of_all_its_targets() -> None:
     assert all(torch.allclose(found[name], wanted[name], rtol=1e-4, atol=1e-7) for name in wanted)
 
 
-def test_what_sync_peers_give_adds_up_to_all_their_targets() -> None:
+def test_sync_gradients_add_up_to_the_mean_over_all_targets() -> None:
     """Each has done two of four rows; averaging weighs by tokens, as its books count."""
     wanted, share = whole_gradient(), 19 / 44
     sums: dict[str, torch.Tensor] = {}

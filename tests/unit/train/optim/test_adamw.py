@@ -55,7 +55,7 @@ def test_eight_bits_work_on_this_machine() -> None:
     assert eight_bit_problem(torch.device("cpu")) == ""
 
 
-def test_where_they_do_not_it_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unavailable_eight_bit_moments_are_explained(monkeypatch: pytest.MonkeyPatch) -> None:
     def missing() -> None:
         raise ImportError("no bitsandbytes here\nand more")
 
@@ -266,7 +266,7 @@ def test_a_model_learns_as_well_with_fewer_bits(
 
 
 @pytest.mark.slow
-def test_with_muon_it_ends_lower(train: Callable[..., list[float]]) -> None:
+def test_muon_reaches_a_lower_loss(train: Callable[..., list[float]]) -> None:
     adamw, muon = (train(bits=32, halved=False, optimizer=optimizer, steps=150) for optimizer in ("adamw", "muon"))
     assert sum(muon[-30:]) < 0.98 * sum(adamw[-30:])
 

@@ -207,7 +207,7 @@ def test_the_gradient_is_clipped_by_fragment(model: PreTrainedModel) -> None:
 
 
 @pytest.mark.parametrize("clip_norm", [0.0, 1e6])
-def test_what_is_short_enough_is_left_as_it_is(model: PreTrainedModel, clip_norm: float) -> None:
+def test_gradient_below_the_clip_norm_is_unchanged(model: PreTrainedModel, clip_norm: float) -> None:
     inner = inner_of(model, run_with(clip_norm=clip_norm))
     inner.forward_backward(BATCH)
     before = gradients_of(model)

@@ -36,7 +36,7 @@ def test_all_directions_become_equally_long_and_none_turns(shape: tuple[int, int
     assert (seen - torch.diag(seen.diagonal())).abs().max() < 1e-3
 
 
-def test_of_nothing_it_makes_nothing() -> None:
+def test_zero_gradient_gives_zero_update() -> None:
     assert not orthogonal(torch.zeros(8, 16)).any()
 
 

@@ -130,7 +130,7 @@ def ages_after(minutes: int, *, room: int) -> list[int]:
     return [minutes - int(time) // 60 for time in reversed(times)]
 
 
-def test_there_is_a_way_back_by_minutes_hours_and_days_within_the_budget() -> None:
+def test_checkpoints_are_kept_by_minutes_hours_and_days_within_the_budget() -> None:
     now = 16 * 1440 + 15 * 60 + 45
     ages = ages_after(now, room=100)
     assert ages[:7] == [0, 5, 10, 15, 25, 35, 45] and len(ages) <= 3 + 6 + 12 + 14
@@ -139,9 +139,7 @@ def test_there_is_a_way_back_by_minutes_hours_and_days_within_the_budget() -> No
     assert ages_after(1440 + 945, room=1) == [0, 5, 10], "the newest three, whatever the budget"
 
 
-def test_who_leaves_while_a_checkpoint_is_written_loses_neither(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_concurrent_writes_keep_the_newest_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Two writers chose the same folder, and each deleted the other's files: the newest state was lost."""
     peer = Peer(tmp_path)
     writing, go_on, atomic_write = threading.Event(), threading.Event(), checkpoint.atomic_write

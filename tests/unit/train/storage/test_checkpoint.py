@@ -88,7 +88,7 @@ def test_the_newest_comes_back_bit_for_bit(folder: Path) -> None:
     assert names(folder / "000002") == ["fragment-000.safetensors", "fragment-001.safetensors", MANIFEST]
 
 
-def test_where_there_is_none_there_is_none(tmp_path: Path) -> None:
+def test_folder_without_checkpoints_loads_none(tmp_path: Path) -> None:
     assert load(tmp_path) is None and load(tmp_path / "nowhere") is None
 
 
@@ -256,7 +256,7 @@ def test_a_peer_writes_and_reads_just_the_fragments_that_it_holds(tmp_path: Path
         ((0, 2), (1, 2)),
     ],
 )
-def test_whoever_holds_others_now_takes_those_that_it_still_needs(
+def test_changed_stage_loads_the_fragments_that_it_still_holds(
     tmp_path: Path, wanted: tuple[int, int], found: tuple[int, int]
 ) -> None:
     checkpoint.write_checkpoint(tmp_path, stage(1, 3), num_fragments=4)
@@ -322,14 +322,14 @@ def test_fragments_are_named_once_in_order_and_are_the_run_s(tmp_path: Path, ind
     assert load_stage(tmp_path, 0, 4, warnings) is None and len(warnings) == 1
 
 
-def test_all_damaged_means_none(folder: Path) -> None:
+def test_all_damaged_checkpoints_load_none(folder: Path) -> None:
     for number in ("000001", "000002"):
         flip(folder / number / "fragment-000.safetensors", 700)
     warnings: list[str] = []
     assert load(folder, warnings) is None and len(warnings) == 2
 
 
-def test_things_that_are_no_checkpoints_are_left_alone(folder: Path) -> None:
+def test_foreign_files_are_left_alone(folder: Path) -> None:
     (folder / "notes").mkdir()
     (folder / "000007").write_text("a file, not a folder")
     warnings: list[str] = []
@@ -380,7 +380,7 @@ def test_older_checkpoints_make_room_for_a_new_one(tmp_path: Path, monkeypatch: 
     assert len(names(tmp_path)) == 3
 
 
-def test_a_folder_that_cannot_be_made_is_said(tmp_path: Path) -> None:
+def test_unwritable_folder_is_a_home_error(tmp_path: Path) -> None:
     (tmp_path / "taken").write_text("a file")
     with pytest.raises(HomeError, match="cannot write a checkpoint"):
         write(tmp_path / "taken", saved(1))

@@ -45,7 +45,7 @@ def test_copies_come_back_after_a_new_start(tmp_path: Path) -> None:
     assert files(tmp_path) == ["fragment-000.safetensors", "fragment-002.safetensors"]
 
 
-def test_nothing_is_made_where_nothing_is_kept(tmp_path: Path) -> None:
+def test_empty_store_creates_no_folder(tmp_path: Path) -> None:
     assert make(tmp_path).tips() == {} and list(tmp_path.iterdir()) == []
 
 
@@ -58,7 +58,7 @@ def test_without_memory_nothing_is_offered_and_nothing_is_lost(tmp_path: Path) -
     assert set(make(tmp_path).tips()) == {0, 1}
 
 
-def test_what_goes_beyond_the_room_is_not_written_and_what_is_there_stays(tmp_path: Path) -> None:
+def test_copy_over_the_limit_is_refused_and_others_stay(tmp_path: Path) -> None:
     warnings: list[str] = []
     disk = make(tmp_path, make(tmp_path).size_bytes(0) + make(tmp_path).size_bytes(1), warnings)
     assert disk.write(state(0)) and disk.write(state(1))
@@ -84,7 +84,7 @@ def test_a_start_with_less_room_lets_go_of_the_copies_with_fewest_tokens(tmp_pat
 
 
 @pytest.mark.parametrize("position", [-1, 400, 2000])
-def test_a_damaged_copy_is_dropped_with_a_word(tmp_path: Path, position: int) -> None:
+def test_damaged_copy_is_dropped_with_a_warning(tmp_path: Path, position: int) -> None:
     warnings: list[str] = []
     disk = make(tmp_path, warnings=warnings)
     assert disk.write(state(0))
@@ -120,7 +120,7 @@ def test_a_copy_under_another_s_name_or_of_another_run_is_dropped(tmp_path: Path
     assert make(tmp_path).tips() == {} and files(tmp_path) == []
 
 
-def test_a_copy_that_has_gone_is_a_word_and_no_error(tmp_path: Path) -> None:
+def test_missing_copy_is_a_warning(tmp_path: Path) -> None:
     warnings: list[str] = []
     disk = make(tmp_path, warnings=warnings)
     assert disk.write(state(0))
@@ -149,7 +149,7 @@ def test_a_full_disk_costs_the_new_copy_only(tmp_path: Path) -> None:
     assert files(tmp_path) == ["fragment-001.safetensors"], "no half of a file is left behind"
 
 
-def test_a_folder_that_cannot_be_made_is_a_word(tmp_path: Path) -> None:
+def test_unwritable_folder_is_a_warning(tmp_path: Path) -> None:
     warnings: list[str] = []
     (tmp_path / "spares").write_text("a file")
     disk = make(tmp_path, warnings=warnings)

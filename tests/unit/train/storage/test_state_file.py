@@ -55,7 +55,7 @@ def test_a_state_comes_back_bit_for_bit(tmp_path: Path, num_buffers: int) -> Non
     assert path.stat().st_size <= state_file.file_bytes(NUMEL, num_buffers)
 
 
-def test_who_has_contributed_comes_back_and_one_more_or_less_is_another_state(tmp_path: Path) -> None:
+def test_contributor_history_round_trips_and_is_verified(tmp_path: Path) -> None:
     names = sorted(Keypair(bytes([i]) * 32).peer_id for i in range(1, 129))
     listed = tuple(Entry(name, 2**40, 2**40, 10**15) for name in names)
     state, path = dataclasses.replace(some_state(), contributor_history=listed), tmp_path / "state.safetensors"
@@ -146,7 +146,7 @@ def test_no_flipped_bit_gets_through(tmp_path_factory: pytest.TempPathFactory, d
 
 
 @pytest.mark.parametrize("length", [0, 1, 7, 8, 100, 300, 2000])
-def test_a_file_that_was_cut_off_is_no_state(tmp_path: Path, length: int) -> None:
+def test_truncated_file_is_refused(tmp_path: Path, length: int) -> None:
     state, path = some_state(), tmp_path / "state.safetensors"
     state_file.write_state(path, state)
     path.write_bytes(path.read_bytes()[:length])
@@ -154,7 +154,7 @@ def test_a_file_that_was_cut_off_is_no_state(tmp_path: Path, length: int) -> Non
         read(path, state)
 
 
-def test_another_shape_kind_or_tip_is_no_state(tmp_path: Path) -> None:
+def test_wrong_shape_dtype_or_tip_is_refused(tmp_path: Path) -> None:
     state, path = some_state(), tmp_path / "state.safetensors"
     state_file.write_state(path, state)
     for numel, num_buffers in ((NUMEL - 1, 1), (NUMEL, 2)):
@@ -194,7 +194,7 @@ def test_a_file_that_does_not_say_what_it_is_is_refused(tmp_path: Path, said: ob
         state_file.read_tip(path)
 
 
-def test_where_it_cannot_be_written_the_old_file_is_whole(tmp_path: Path) -> None:
+def test_failed_write_keeps_the_old_file(tmp_path: Path) -> None:
     state, path = some_state(), tmp_path / "state.safetensors"
     state_file.write_state(path, state)
     with pytest.raises(HomeError, match="cannot write"):
@@ -202,5 +202,5 @@ def test_where_it_cannot_be_written_the_old_file_is_whole(tmp_path: Path) -> Non
     assert read(path, state).digest == state.digest and [p.name for p in tmp_path.iterdir()] == [path.name]
 
 
-def test_there_is_room_on_this_disk(tmp_path: Path) -> None:
+def test_free_bytes_are_positive(tmp_path: Path) -> None:
     assert state_file.free_bytes(tmp_path) > 0
