@@ -26,7 +26,7 @@ from swarm.config import AveragingConfig, DataConfig, ModelConfig, RunConfig, Tr
 from swarm.model.fragments import FragmentSpec, TensorSpec
 from swarm.network.wire.keys import Keypair
 from swarm.testing.faults.shortcuts import shortcuts
-from tests.unit.averaging.four_peers import Tell, play_four
+from tests.unit.averaging.four_peers import RunScenario, play_four
 
 torch.set_num_threads(1)
 
@@ -145,9 +145,9 @@ def run_format() -> int:
 
 
 @pytest.fixture
-def tell(
+def run_scenario(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], no_threads: None, run_format: int
-) -> Tell:
+) -> RunScenario:
     """Play a scenario of four peers."""
     train = {"total_tokens": 10**9, "learning_rate": 10.0, "warmup_tokens": 0}  # the rate limits the size of results
     run = make_run(train, format=run_format, bits=8, tokens_per_round=1000)

@@ -16,7 +16,7 @@ from swarm.network.wire.keys import Keypair
 from swarm.testing.simulated_swarm import Peer, World, play
 
 Scenario = Callable[[list[Peer]], Coroutine[Any, Any, None]]
-Tell = Callable[[Scenario], None]
+RunScenario = Callable[[Scenario], None]
 
 
 def play_four(run: RunConfig, layout: FragmentLayout, keys: list[Keypair], scenario: Scenario) -> None:

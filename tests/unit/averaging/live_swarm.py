@@ -20,7 +20,7 @@ class LiveSwarm:
     """One fragment. The first peer is the owner, and the others join through it."""
 
     def __init__(self, loop, *, total_tokens=10**9, join="open", format=3, **averaging):
-        dice = random.Random(1)
+        rng = random.Random(1)
         self.run = RunConfig(
             name="live",
             fragments=1,
@@ -39,9 +39,9 @@ class LiveSwarm:
                 }
             ),
         )
-        network = self.network = Network(loop, dice, loss=0.0, twice=0.0, delay_s=0.05)
+        network = self.network = Network(loop, rng, loss=0.0, twice=0.0, delay_s=0.05)
         starts = (replace(STARTS[0], buffers=()),)
-        self._around = Environment(loop, network, self.run, LAYOUTS[:1], starts, dice, lambda peer: None)
+        self._around = Environment(loop, network, self.run, LAYOUTS[:1], starts, rng, lambda peer: None)
         self.peers = []
 
     def add(self, *, tokens=STEP_TOKENS, learns=1.0, every_s=1.0):

@@ -11,7 +11,7 @@ from swarm.averaging.catch_up.replay import replay_commits
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.outer_step import OuterStep
 from swarm.testing.simulated_swarm import Peer
-from tests.unit.averaging.four_peers import Tell, joined_through, learn, open_round
+from tests.unit.averaging.four_peers import RunScenario, joined_through, learn, open_round
 
 pytestmark = pytest.mark.usefixtures("small_pieces")
 
@@ -50,7 +50,7 @@ def agree(peers: list[Peer]) -> bool:
 
 
 @pytest.mark.parametrize("run_format", [1, 2])  # from format 3 on, newcomers may not reduce
-def test_three_newcomers_restart_the_momentum_for_all(tell: Tell, steps: list[OuterStep]) -> None:
+def test_three_newcomers_restart_the_momentum_for_all(run_scenario: RunScenario, steps: list[OuterStep]) -> None:
     async def scenario(peers: list[Peer]) -> None:
         await alone(peers[0], 3)
         for peer in peers:
@@ -70,11 +70,11 @@ def test_three_newcomers_restart_the_momentum_for_all(tell: Tell, steps: list[Ou
                 learn(peer, 0.05, 100)
         assert len(peers[2].averager.states()[0].contributor_history) == 4
 
-    tell(scenario)
+    run_scenario(scenario)
     assert decided(steps) == {1: [False], 2: [False], 3: [False], 4: [True] * 4, 5: [False] * 4}
 
 
-def test_one_newcomer_keeps_the_momentum(tell: Tell, steps: list[OuterStep]) -> None:
+def test_one_newcomer_keeps_the_momentum(run_scenario: RunScenario, steps: list[OuterStep]) -> None:
     async def scenario(peers: list[Peer]) -> None:
         await alone(peers[0], 2)
         for peer in peers:
@@ -86,11 +86,13 @@ def test_one_newcomer_keeps_the_momentum(tell: Tell, steps: list[OuterStep]) -> 
         await asyncio.sleep(1)
         assert agree(peers[:2])
 
-    tell(scenario)
+    run_scenario(scenario)
     assert decided(steps) == {1: [False], 2: [False], 3: [False] * 2}
 
 
-def test_replayed_commits_restart_the_momentum_at_the_same_version(tell: Tell, steps: list[OuterStep]) -> None:
+def test_replayed_commits_restart_the_momentum_at_the_same_version(
+    run_scenario: RunScenario, steps: list[OuterStep]
+) -> None:
     async def scenario(peers: list[Peer]) -> None:
         await alone(peers[0], 1)
         for peer in peers[1:3]:
@@ -104,11 +106,11 @@ def test_replayed_commits_restart_the_momentum_at_the_same_version(tell: Tell, s
         assert await replay_commits(peers[3].averager._fragments[0].applier, peers[1].id)
         assert agree(peers)
 
-    tell(scenario)
+    run_scenario(scenario)
     assert decided(steps) == {1: [False] * 4, 2: [True] * 4, 3: [False] * 4}, "two of three were new in the second"
 
 
-def test_replaced_commit_leaves_no_trace_in_the_contributor_history(tell: Tell) -> None:
+def test_replaced_commit_leaves_no_trace_in_the_contributor_history(run_scenario: RunScenario) -> None:
     """Two commits of one version: the roll of the worse one goes with it."""
 
     async def scenario(peers: list[Peer]) -> None:
@@ -123,4 +125,4 @@ def test_replaced_commit_leaves_no_trace_in_the_contributor_history(tell: Tell) 
         assert {entry.peer_id for entry in applier.ledger.state.contributor_history} == {peer.id for peer in peers[1:]}
         assert agree(peers)
 
-    tell(scenario)
+    run_scenario(scenario)

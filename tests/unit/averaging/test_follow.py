@@ -17,7 +17,7 @@ from swarm.errors import PeerGone
 from swarm.network.wire.records import Tip
 from swarm.testing.faults.reverts import REVERTS
 from swarm.testing.simulated_swarm import Peer
-from tests.unit.averaging.four_peers import Tell, learn, meet, open_round
+from tests.unit.averaging.four_peers import RunScenario, learn, meet, open_round
 
 
 def held(peer: Peer) -> FragmentAverager:
@@ -50,7 +50,7 @@ async def rounds_without(away: Peer, others: list[Peer], *, count: int) -> None:
 
 
 @pytest.mark.parametrize("count", [1, 2, 7])
-def test_peer_replays_missed_commits_and_keeps_its_drift(tell: Tell, count: int) -> None:
+def test_peer_replays_missed_commits_and_keeps_its_drift(run_scenario: RunScenario, count: int) -> None:
     async def scenario(peers: list[Peer]) -> None:
         away, others = peers[3], peers[:3]
         await rounds_without(away, others, count=count)
@@ -59,11 +59,11 @@ def test_peer_replays_missed_commits_and_keeps_its_drift(tell: Tell, count: int)
         assert away.tip == others[0].tip
         assert away.averager.pending() == [400] and not is_busy(away)
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("is_last_survivor", [False, True])
-def test_state_is_downloaded_if_results_have_been_dropped(tell: Tell, is_last_survivor: bool) -> None:
+def test_state_is_downloaded_if_results_have_been_dropped(run_scenario: RunScenario, is_last_survivor: bool) -> None:
     """Those of four rounds of a large model fill what a peer has for them, and its commits go back much further."""
 
     async def scenario(peers: list[Peer]) -> None:
@@ -84,10 +84,10 @@ def test_state_is_downloaded_if_results_have_been_dropped(tell: Tell, is_last_su
         assert away.tip == others[1].tip
         assert away.averager.pending() == [400] and not is_busy(away)
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_a_commit_that_comes_by_itself_in_time_is_not_asked_for(tell: Tell) -> None:
+def test_a_commit_that_comes_by_itself_in_time_is_not_asked_for(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         away, others = peers[3], peers[:3]
         await rounds_without(away, others, count=1)
@@ -109,11 +109,11 @@ def test_a_commit_that_comes_by_itself_in_time_is_not_asked_for(tell: Tell) -> N
         await asyncio.sleep(FOLLOW_AFTER_S + 1)
         assert away.tip == others[0].tip and not asked
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("behind", [True, False])
-def test_peer_that_is_not_ahead_is_not_followed(tell: Tell, behind: bool) -> None:
+def test_peer_that_is_not_ahead_is_not_followed(run_scenario: RunScenario, behind: bool) -> None:
     async def scenario(peers: list[Peer]) -> None:
         other = peers[1]
         if behind:
@@ -121,10 +121,10 @@ def test_peer_that_is_not_ahead_is_not_followed(tell: Tell, behind: bool) -> Non
         hear(peers[0], other)
         assert not is_busy(peers[0])
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_only_one_peer_is_followed_at_a_time(tell: Tell) -> None:
+def test_only_one_peer_is_followed_at_a_time(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         away, others = peers[3], peers[:3]
         await rounds_without(away, others, count=2)
@@ -140,10 +140,10 @@ def test_only_one_peer_is_followed_at_a_time(tell: Tell) -> None:
         await asyncio.sleep(FOLLOW_AFTER_S + 2)
         assert len(asked) == 1 and not is_busy(away), "the next status is another chance"
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_another_history_with_more_tokens_is_downloaded(tell: Tell) -> None:
+def test_another_history_with_more_tokens_is_downloaded(run_scenario: RunScenario) -> None:
     """Two went on by themselves while they were cut off; what their rounds absorbed goes back into their drift."""
 
     async def scenario(peers: list[Peer]) -> None:
@@ -158,10 +158,10 @@ def test_another_history_with_more_tokens_is_downloaded(tell: Tell) -> None:
         assert [peer.averager.pending()[0] for peer in peers] == [100, 200, 0, 0]
         assert not is_busy(few[0]) and not is_excluded(few[0], many[0])
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_history_with_fewer_tokens_is_not_downloaded(tell: Tell) -> None:
+def test_history_with_fewer_tokens_is_not_downloaded(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         few, many = peers[:2], peers[2:]
         await open_round(few)
@@ -172,10 +172,10 @@ def test_history_with_fewer_tokens_is_not_downloaded(tell: Tell) -> None:
         await many[0].averager._follower.follow_or_exclude(held(many[0]), few[0].id)
         assert many[0].tip == before and is_excluded(many[0], few[0])
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_peer_that_withholds_its_claimed_version_is_excluded_for_a_while(tell: Tell) -> None:
+def test_peer_that_withholds_its_claimed_version_is_excluded_for_a_while(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         liar, me = peers[1], peers[0]
         status = liar.status()
@@ -191,10 +191,10 @@ def test_peer_that_withholds_its_claimed_version_is_excluded_for_a_while(tell: T
         _, others = me.averager._scheduler.holders(held(me), {**me.alive(), liar.id: status})
         assert liar.id in others, "it is asked again later: it may have had a bad moment"
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_exclusions_are_forgotten_once_they_are_long_over(tell: Tell) -> None:
+def test_exclusions_are_forgotten_once_they_are_long_over(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         follower = peers[0].averager._follower
         for number in range(50):
@@ -202,11 +202,13 @@ def test_exclusions_are_forgotten_once_they_are_long_over(tell: Tell) -> None:
             await asyncio.sleep(DISTRUST_S + MAX_DISTRUST_S + 1)
         assert list(follower._catch_up_state(held(peers[0])).excluded) == ["peer 49"]
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("has_safeguard", [True, False])
-def test_a_peer_undoes_a_last_commit_that_half_the_voters_refuse(tell: Tell, has_safeguard: bool) -> None:
+def test_a_peer_undoes_a_last_commit_that_half_the_voters_refuse(
+    run_scenario: RunScenario, has_safeguard: bool
+) -> None:
     """The others have stopped training, so no commit of theirs turns this into a fork."""
 
     async def scenario(peers: list[Peer]) -> None:
@@ -223,4 +225,4 @@ def test_a_peer_undoes_a_last_commit_that_half_the_voters_refuse(tell: Tell, has
         assert peers[0].tip[2] == 1100
 
     with contextlib.nullcontext() if has_safeguard else REVERTS["refused-commit"]():
-        tell(scenario)
+        run_scenario(scenario)

@@ -26,7 +26,7 @@ BY_FRAGMENT = ("push", "reduce", "reduced", "abort", "commits", "state", "chunk"
 
 
 @pytest.fixture
-def tell(make_run: MakeRun, keys: list[Keypair], no_threads: None) -> Callable[[Scenario], None]:
+def run_scenario(make_run: MakeRun, keys: list[Keypair], no_threads: None) -> Callable[[Scenario], None]:
     """A {0}, B {0, 1}, C {1, 2}, D {2} have met and have each learnt something; nobody opens rounds by itself."""
 
     async def told(scenario: Scenario) -> None:
@@ -50,39 +50,41 @@ async def ask(peer: Peer, method: str, header: dict[str, Any], body: bytes = b""
 
 
 @pytest.mark.parametrize("method", BY_FRAGMENT)
-def test_a_fragment_that_is_not_held_is_refused_with_the_reason(tell: Callable[[Scenario], None], method: str) -> None:
+def test_a_fragment_that_is_not_held_is_refused_with_the_reason(
+    run_scenario: Callable[[Scenario], None], method: str
+) -> None:
     async def scenario(peers: list[Peer]) -> None:
         header = {"fragment": 2, "version": 0, "digest": "0" * 64, "since": 0, "index": 0, "id": "x", "part": 0}
         for peer in peers[:2]:
             with pytest.raises(PeerRefused, match="does not hold fragment 2"):
                 await ask(peer, method, header)
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("method", BY_FRAGMENT)
 @pytest.mark.parametrize("index", [3, -1, 10**30, True, None, "1", 1.0])
 def test_a_fragment_that_the_run_does_not_have_is_malformed(
-    tell: Callable[[Scenario], None], method: str, index: object
+    run_scenario: Callable[[Scenario], None], method: str, index: object
 ) -> None:
     async def scenario(peers: list[Peer]) -> None:
         with pytest.raises(BadMessage, match="no such fragment"):
             await ask(peers[1], method, {"fragment": index, "version": 0, "digest": "0" * 64})
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_joining_peer_refuses_with_that_reason(tell: Callable[[Scenario], None]) -> None:
+def test_joining_peer_refuses_with_that_reason(run_scenario: Callable[[Scenario], None]) -> None:
     async def scenario(peers: list[Peer]) -> None:
         peers[0].averager.is_serving = False
         for index in range(3):
             with pytest.raises(PeerRefused, match="still joining"):
                 await ask(peers[0], "state", {"fragment": index})
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_a_fragment_in_the_middle_of_its_download_is_not_given(tell: Callable[[Scenario], None]) -> None:
+def test_a_fragment_in_the_middle_of_its_download_is_not_given(run_scenario: Callable[[Scenario], None]) -> None:
     async def scenario(peers: list[Peer]) -> None:
         fragment_of(peers[1], 1)._lifecycle = Lifecycle.JOINING
         with pytest.raises(PeerRefused, match="still downloading fragment 1"):
@@ -90,10 +92,10 @@ def test_a_fragment_in_the_middle_of_its_download_is_not_given(tell: Callable[[S
         header, _ = await ask(peers[1], "state", {"fragment": 0})
         assert header == {"version": 0, "tokens": 0, "roll": []}, "the others are given meanwhile"
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_each_holder_gives_the_fragment_that_was_asked_for(tell: Callable[[Scenario], None]) -> None:
+def test_each_holder_gives_the_fragment_that_was_asked_for(run_scenario: Callable[[Scenario], None]) -> None:
     async def scenario(peers: list[Peer]) -> None:
         for peer, index in ((peers[0], 0), (peers[1], 0), (peers[1], 1), (peers[2], 1), (peers[2], 2), (peers[3], 2)):
             _, hashes = await ask(peer, "state", {"fragment": index})
@@ -103,10 +105,10 @@ def test_each_holder_gives_the_fragment_that_was_asked_for(tell: Callable[[Scena
             known, _ = await ask(peer, "knows", {"fragment": index, "version": 0, "digest": tip.digest})
             assert known == {"known": True}
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_announced_download_leases_its_version(tell: Callable[[Scenario], None]) -> None:
+def test_announced_download_leases_its_version(run_scenario: Callable[[Scenario], None]) -> None:
     async def scenario(peers: list[Peer]) -> None:
         peer, tip, fragment = peers[1], tip_in(peers[1], 0), fragment_of(peers[1], 0)
         asked = {"fragment": 0, "version": tip.version, "digest": tip.digest}
@@ -122,11 +124,11 @@ def test_announced_download_leases_its_version(tell: Callable[[Scenario], None])
         unknown, _ = await ask(peer, "knows", asked | {"digest": "0" * 64, "keep": True})
         assert unknown == {"known": False}, "and nothing is wrong with that"
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
 def test_an_opener_that_believes_otherwise_gets_a_refusal_and_its_round_all_the_same(
-    tell: Callable[[Scenario], None],
+    run_scenario: Callable[[Scenario], None],
 ) -> None:
     """A peer let go of the fragment, and its old status is still about: even if it was to own a part."""
 
@@ -140,11 +142,11 @@ def test_an_opener_that_believes_otherwise_gets_a_refusal_and_its_round_all_the_
         await asyncio.sleep(2)
         assert opener.tip_of(2) == gone.tip_of(2) and opener.averager.pending() == [0, 0, 0]
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
 def test_commits_of_fragments_not_held_change_nothing(
-    tell: Callable[[Scenario], None], signed_commit: Callable[..., Commit]
+    run_scenario: Callable[[Scenario], None], signed_commit: Callable[..., Commit]
 ) -> None:
     async def scenario(peers: list[Peer]) -> None:
         before = peers[0].averager.states()
@@ -152,11 +154,11 @@ def test_commits_of_fragments_not_held_change_nothing(
             await ask(peers[0], "commit", {"commit": signed_commit(fragment=1, version=1).model_dump()})
         assert peers[0].averager.states() == before
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
 def test_peers_of_format_1_are_refused_commits_that_they_cannot_read(
-    tell: Callable[[Scenario], None], signed_commit: Callable[..., Commit]
+    run_scenario: Callable[[Scenario], None], signed_commit: Callable[..., Commit]
 ) -> None:
     """Then they download the state, which they can read. They give up at a message that is malformed to them."""
 
@@ -172,10 +174,10 @@ def test_peers_of_format_1_are_refused_commits_that_they_cannot_read(
             await answer(Caller("old", 1), {"fragment": 0, "since": 0}, b"")  # type: ignore[arg-type]
         assert await answer(Caller("new", 2), {"fragment": 0, "since": 0}, b"")  # type: ignore[arg-type]
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_the_largest_fragment_held_bounds_what_others_may_send(tell: Callable[[Scenario], None]) -> None:
+def test_the_largest_fragment_held_bounds_what_others_may_send(run_scenario: Callable[[Scenario], None]) -> None:
     async def scenario(peers: list[Peer]) -> None:
         bounds: dict[str, int] = {}
 
@@ -188,10 +190,10 @@ def test_the_largest_fragment_held_bounds_what_others_may_send(tell: Callable[[S
             assert bounds["push"] == bounds["reduced"] == 4 * LAYOUTS[largest].numel + 1024
             assert bounds["open"] == bounds["state"] == 0
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_statuses_have_an_entry_a_fragment_of_the_run(tell: Callable[[Scenario], None]) -> None:
+def test_statuses_have_an_entry_a_fragment_of_the_run(run_scenario: Callable[[Scenario], None]) -> None:
     async def scenario(peers: list[Peer]) -> None:
         for peer, held in zip(peers, ({0}, {0, 1}, {1, 2}, {2}), strict=True):
             status = peer.status()
@@ -200,11 +202,13 @@ def test_statuses_have_an_entry_a_fragment_of_the_run(tell: Callable[[Scenario],
             assert [status.tip(i) is None for i in range(4)] == [i not in held for i in range(4)]
             assert [tokens > 0 for tokens in status.pending] == [i in held for i in range(3)]
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("length", [0, 1, 2, 4])
-def test_a_status_of_another_number_of_fragments_says_nothing(tell: Callable[[Scenario], None], length: int) -> None:
+def test_a_status_of_another_number_of_fragments_says_nothing(
+    run_scenario: Callable[[Scenario], None], length: int
+) -> None:
     async def scenario(peers: list[Peer]) -> None:
         fragment, other = fragment_of(peers[0], 0), peers[1]
         tips = ([tip_in(other, 0)] * 4)[:length]
@@ -216,4 +220,4 @@ def test_a_status_of_another_number_of_fragments_says_nothing(tell: Callable[[Sc
         peers[0].averager._on_status(other.id, other.status())
         assert progress.peers_at(fragment.ledger.state.digest, [other.id]) == [other.id]
 
-    tell(scenario)
+    run_scenario(scenario)

@@ -10,7 +10,7 @@ from swarm.averaging.commits.history import COMMITS_AT_ONCE
 from swarm.averaging.progress import FORGET_HOLDER_S, HolderProgress
 from swarm.averaging.state.ledger import MIN_SET_ASIDE
 from swarm.testing.simulated_swarm import Peer
-from tests.unit.averaging.four_peers import Tell, joined_through, learn, open_round, opener_of, stay_in_touch
+from tests.unit.averaging.four_peers import RunScenario, joined_through, learn, open_round, opener_of, stay_in_touch
 
 
 async def miss_the_commit(peers: list[Peer]) -> Peer:
@@ -27,7 +27,7 @@ async def miss_the_commit(peers: list[Peer]) -> Peer:
     return late
 
 
-def test_failed_proposals_do_not_displace_a_committed_contribution(tell: Tell) -> None:
+def test_failed_proposals_do_not_displace_a_committed_contribution(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         late = await miss_the_commit(peers)
         fragment = late.averager._fragments[0]
@@ -39,10 +39,10 @@ def test_failed_proposals_do_not_displace_a_committed_contribution(tell: Tell) -
         assert await replay_commits(fragment.applier, peers[0].id)
         assert late.averager.pending() == [0]
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_a_contribution_that_nobody_remembers_is_not_offered_again(tell: Tell) -> None:
+def test_a_contribution_that_nobody_remembers_is_not_offered_again(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         late, first = await miss_the_commit(peers), peers[0]
         joined_through(first)
@@ -57,7 +57,7 @@ def test_a_contribution_that_nobody_remembers_is_not_offered_again(tell: Tell) -
         await late.averager.synchroniser.sync_all()
         assert late.tip == first.tip and late.averager.pending() == [0]
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
 def test_peers_that_have_been_silent_for_long_are_forgotten() -> None:

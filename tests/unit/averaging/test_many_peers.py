@@ -113,13 +113,13 @@ def test_digests_are_equal_and_no_token_is_lost_or_counted_twice(
     make_run: Callable[..., RunConfig], swarm_of: Callable[[int], list[Peer]], bits: int, count: int
 ) -> None:
     run = make_run({"total_tokens": 10**9}, bits=bits)
-    peers, dice, committed = swarm_of(count), random.Random(count * bits), 0
+    peers, rng, committed = swarm_of(count), random.Random(count * bits), 0
     for version in range(1, 31):
         for peer in peers:
-            for _ in range(dice.randint(0, 3)):
-                peer.train(dice.randint(1, 100))
+            for _ in range(rng.randint(0, 3)):
+                peer.train(rng.randint(1, 100))
         ready = [peer for peer in peers if peer.ledger.pending_tokens > 0]
-        contributors = dice.sample(ready, dice.randint(1, len(ready))) if ready else []
+        contributors = rng.sample(ready, rng.randint(1, len(ready))) if ready else []
         if not contributors:
             peers[0].train(10)
             contributors = [peers[0]]

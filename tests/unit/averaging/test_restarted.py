@@ -17,7 +17,7 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.testing.simulated_swarm import Peer
 from swarm.train.storage import checkpoint
 from swarm.train.storage.checkpoint import Checkpoint
-from tests.unit.averaging.four_peers import Tell, open_round
+from tests.unit.averaging.four_peers import RunScenario, open_round
 
 
 def saved_and_read(folder: Path, commits: dict[int, list[Commit]]) -> tuple[Path, Callable[[], Checkpoint | None]]:
@@ -54,7 +54,7 @@ def test_state_restores_without_its_commits(tmp_path: Path, signed_commit: Calla
     assert found is not None and found.commits == {0: [], 1: []} and [s.version for s in found.states] == [4, 4]
 
 
-def test_an_averager_goes_on_with_what_another_one_knew(tell: Tell) -> None:
+def test_an_averager_goes_on_with_what_another_one_knew(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         for _ in range(2):
             assert await open_round(peers) is not None
@@ -67,4 +67,4 @@ def test_an_averager_goes_on_with_what_another_one_knew(tell: Tell) -> None:
         assert [commit.proposal.version for commit in known.since(0, limit=9)] == [1, 2]
         assert known.commit(2) == old._fragments[0].applier.history.commit(2)
 
-    tell(scenario)
+    run_scenario(scenario)

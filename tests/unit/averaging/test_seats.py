@@ -309,11 +309,11 @@ def test_a_minority_cannot_bring_in_its_friends():
 @pytest.mark.parametrize("seed", range(12))
 def test_crashes_freezes_and_partitions_leave_one_history_with_all_tokens(seed):
     async def scenario(swarm):
-        dice, loop = random.Random(seed), swarm.loop
-        swarm.network.loss = dice.choice((0.0, 0.02))
+        rng, loop = random.Random(seed), swarm.loop
+        swarm.network.loss = rng.choice((0.0, 0.02))
         for _ in range(6):
-            await asyncio.sleep(dice.uniform(1, 30))
-            row, fault, for_s = dice.choice(sorted(swarm.peers)), dice.random(), dice.uniform(2, 60)
+            await asyncio.sleep(rng.uniform(1, 30))
+            row, fault, for_s = rng.choice(sorted(swarm.peers)), rng.random(), rng.uniform(2, 60)
             peer = swarm.peers[row]
             if fault < 0.4:
                 swarm.peers.pop(row).save()
@@ -323,7 +323,7 @@ def test_crashes_freezes_and_partitions_leave_one_history_with_all_tokens(seed):
                 peer.process.frozen = True
                 loop.call_later(for_s, peer.process.thaw)
             else:
-                side = {key.peer_id for key in dice.sample(swarm.keys, dice.randint(1, 6))}
+                side = {key.peer_id for key in rng.sample(swarm.keys, rng.randint(1, 6))}
                 swarm.network.cut(side)
                 loop.call_later(for_s, swarm.network.heal, side)
         await asyncio.sleep(60)

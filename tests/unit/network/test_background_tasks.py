@@ -7,10 +7,10 @@ from swarm.network.wire.background_tasks import BackgroundTasks
 
 
 def test_a_coroutine_that_is_stopped_before_it_begins_is_closed():
-    async def story():
+    async def scenario():
         tasks, notice = BackgroundTasks(), asyncio.sleep(60)
         tasks.spawn(notice)
         await tasks.stop()
         assert inspect.getcoroutinestate(notice) == inspect.CORO_CLOSED and not tasks
 
-    asyncio.run(story())
+    asyncio.run(scenario())

@@ -93,16 +93,16 @@ def test_short_pauses_belong_to_a_burst() -> None:
 
 
 def test_acknowledgements_may_arrive_in_any_order() -> None:
-    line, dice = BandwidthEstimator(), random.Random(1)
+    line, rng = BandwidthEstimator(), random.Random(1)
     for number in range(1000):
-        line.on_bytes("ab"[number % 2], FRAME, now=number * FRAME / LINE - 0.05 * dice.random())
+        line.on_bytes("ab"[number % 2], FRAME, now=number * FRAME / LINE - 0.05 * rng.random())
     assert line.bytes_per_s == pytest.approx(LINE, rel=0.05)
 
 
 def test_a_line_that_was_seldom_full_is_known_by_its_best_hours() -> None:
-    line, now, dice = BandwidthEstimator(), 0.0, random.Random(0)
+    line, now, rng = BandwidthEstimator(), 0.0, random.Random(0)
     for _ in range(WINDOWS // 2):
-        slow = dice.random() < 0.8  # the sender was slower than the line
+        slow = rng.random() < 0.8  # the sender was slower than the line
         rate = LINE * (0.4 if slow else 1.0)
         now = body(line, size=int(2 * WINDOW_S * rate), bytes_per_s=rate, start=now)
     assert line.bytes_per_s == pytest.approx(LINE, rel=0.02)

@@ -43,7 +43,7 @@ class Kept:
 
 
 def test_all_fragments_are_published_in_turn_and_stay_until_their_next() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         dht = Kept()
         holders = dht.of(KEYS[0])
         most = 0
@@ -55,11 +55,11 @@ def test_all_fragments_are_published_in_turn_and_stay_until_their_next() -> None
         assert sorted(dht.kept) == sorted(f"{RUN_ID}/holders/{fragment}" for fragment in range(30))
         assert {ttl_s for _, ttl_s in dht.stores} == {TTL_S} and TTL_S > 60 * 1.2 * RENEWALS
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_holders_of_a_fragment_are_found_in_the_dht() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         dht = Kept()
         for number, key in enumerate(KEYS[:3]):
             for _ in range(RENEWALS):
@@ -71,11 +71,11 @@ def test_holders_of_a_fragment_are_found_in_the_dht() -> None:
             (KEYS[number].peer_id, [f"/ip4/127.0.0.1/tcp/{number}"], "punched") for number in (1, 2)
         ]
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_malformed_records_are_skipped() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         dht = Kept()
         stranger: dict[str, Any] = {"peer_id": KEYS[3].peer_id, "maddrs": []}
         of_another = json.dumps(stranger)
@@ -88,7 +88,7 @@ def test_malformed_records_are_skipped() -> None:
         dht.kept[f"{RUN_ID}/holders/0"][KEYS[3].peer_id] = json.dumps(stranger)
         assert [contact.peer_id for contact in await dht.of(KEYS[0]).find([0])] == [KEYS[3].peer_id]
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_wanted_are_ones_own_fragments_and_those_beside_them() -> None:

@@ -237,10 +237,10 @@ changes = st.fixed_dictionaries(
         max_size=25,
     )
 )
-def test_lost_or_late_beats_never_give_a_wrong_status(story: list[tuple[str, Any, str]]) -> None:
+def test_lost_or_late_beats_never_give_a_wrong_status(events: list[tuple[str, Any, str]]) -> None:
     pair, late = Pair(), []
     said: dict[str, list[Status]] = {A: [], B: []}
-    for sender, change, fate in story:
+    for sender, change, fate in events:
         said[sender].append(status(**change))
         text = pair.make(sender, said[sender][-1])
         if fate == "late":

@@ -50,7 +50,7 @@ async def client(folder: Path, daemon: Daemon) -> tuple[Any, asyncio.AbstractSer
     "answer", [None, p2pd_pb2.Response(type=p2pd_pb2.Response.ERROR, error=p2pd_pb2.ErrorResponse(msg="no route"))]
 )
 def test_a_dial_in_vain_leaves_no_connection_open(tmp_path: Path, answer: Any) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         daemon = Daemon(answer)
         p2p, server = await client(tmp_path, daemon)
         control, kept = p2p._client.control, []
@@ -63,11 +63,11 @@ def test_a_dial_in_vain_leaves_no_connection_open(tmp_path: Path, answer: Any) -
         assert daemon.ever == 2
         server.close()
 
-    asyncio.run(asyncio.wait_for(story(), 20))
+    asyncio.run(asyncio.wait_for(scenario(), 20))
 
 
 def test_a_stream_that_is_open_stays_open(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         daemon = Daemon(
             p2pd_pb2.Response(
                 type=p2pd_pb2.Response.OK,
@@ -84,11 +84,11 @@ def test_a_stream_that_is_open_stays_open(tmp_path: Path) -> None:
         writer.close()
         server.close()
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_an_answer_to_a_call_that_was_just_given_up_is_passed_over(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         p2p, server = await client(tmp_path, Daemon(None))
         control = p2p._client.control
         reader = asyncio.StreamReader()
@@ -110,7 +110,7 @@ def test_an_answer_to_a_call_that_was_just_given_up_is_passed_over(tmp_path: Pat
         assert not is_client_reading(p2p), "and whoever looks is told"
         server.close()
 
-    asyncio.run(asyncio.wait_for(story(), 20))
+    asyncio.run(asyncio.wait_for(scenario(), 20))
 
 
 def feed(reader: asyncio.StreamReader, message: Any) -> None:

@@ -38,14 +38,14 @@ def connected(answers_s: dict[str, float | None], deadline_s: float = 10.0) -> t
     """(who answered, after how many seconds we knew)."""
     found: list[Any] = []
 
-    async def story() -> None:
+    async def scenario() -> None:
         loop = asyncio.get_running_loop()
         began = loop.time()
         maddrs = [f"/ip4/10.0.0.1/tcp/{port}/p2p/{peer_id}" for port, peer_id in enumerate(answers_s, 1)]
         endpoint = cast(Endpoint, Dialler(answers_s))
         found.extend([await join.connect(endpoint, maddrs, deadline_s=deadline_s), loop.time() - began])
 
-    play(story())
+    play(scenario())
     return found[0], found[1]
 
 

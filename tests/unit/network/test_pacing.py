@@ -57,7 +57,7 @@ THEIR_ZERO_S = -12_345.0
 
 def transfer(pacing, total, *, bytes_per_s, rtt_s, jitter_s=0.0, start=0.0, seed=0, tcp=None):
     """Send `total` bytes through a bottleneck with an endless queue; returns (seconds, largest delay in the queue)."""
-    dice = random.Random(seed)
+    rng = random.Random(seed)
     now, free_at, sent, largest, came = start, start, 0, 0.0, 0
     acks = []  # (time, total that has arrived)
     unacknowledged = 0
@@ -78,7 +78,7 @@ def transfer(pacing, total, *, bytes_per_s, rtt_s, jitter_s=0.0, start=0.0, seed
             unacknowledged += size
             if unacknowledged >= ACK_BYTES or sent == total:
                 unacknowledged = 0
-                acks.append((free_at + rtt_s + dice.uniform(0, jitter_s), free_at + rtt_s / 2, first + sent))
+                acks.append((free_at + rtt_s + rng.uniform(0, jitter_s), free_at + rtt_s / 2, first + sent))
         now, there_at, arrived = acks.pop(0)
         came = arrived - first
         pacing.on_ack(arrived, there_at=there_at + THEIR_ZERO_S, now=now)

@@ -29,12 +29,12 @@ def count(stored, *, seed=0, delay_s=lambda key: 0.0, **options):
         await asyncio.sleep(delay_s(key))
         return stored.get(key, ())
 
-    async def story():
+    async def scenario():
         clock = asyncio.get_running_loop().time
         began = clock()
         found.extend([await count_records(KEY, read, rng=random.Random(seed), **options), clock() - began])
 
-    play(story())
+    play(scenario())
     return found
 
 
@@ -81,7 +81,7 @@ def test_slow_keys_widen_the_error_bar_and_a_silent_dht_gives_no_count():
 
 
 def test_no_key_is_read_or_written_by_everybody_while_peers_come_and_go():
-    async def story():
+    async def scenario():
         dht = SimulatedDht(0)
         for joining in (40, 40, 60, 100, 160, 200, 0, 0):
             await dht.refresh(joining=joining)
@@ -91,7 +91,7 @@ def test_no_key_is_read_or_written_by_everybody_while_peers_come_and_go():
         assert all(300 < peer.estimated_peers < 1200 for peer in dht.peers[::10])
         assert (await count_records(KEY, dht.entries, rng=random.Random(0))).peers == 630, "the dead have not expired"
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 @pytest.mark.parametrize(("num_peers", "depth", "hint"), [(5, 0, 9), (5, 0, 16), (300, 3, 1), (300, 3, 12)])

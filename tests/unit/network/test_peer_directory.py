@@ -62,7 +62,7 @@ def status(**more: Any) -> Status:
 
 
 def test_timeouts_scale_with_the_number_of_live_peers() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         endpoint: Any = Endpoint()
         directory = PeerDirectory(endpoint, endpoint, run_id=RUN, my_status=status, rng=random.Random(0))
         crowd = [f"{number:040}" for number in range(2 * FEW)]
@@ -82,11 +82,11 @@ def test_timeouts_scale_with_the_number_of_live_peers() -> None:
             directory._hear(f"{number:040}", Heartbeat(status=status().model_dump()))
         assert directory._slowness() == MAX_SLOWNESS
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_the_silent_are_not_counted_on_nor_waited_for_until_they_speak() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         endpoint: Any = Endpoint()
         directory = PeerDirectory(endpoint, endpoint, run_id=RUN, my_status=status, rng=random.Random(0))
         now = asyncio.get_running_loop().time()
@@ -102,13 +102,13 @@ def test_the_silent_are_not_counted_on_nor_waited_for_until_they_speak() -> None
         endpoint.heard[one] = now
         assert set(directory.alive()) == {one, other} and not directory.silent()
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_after_the_end_of_a_link_only_a_status_is_a_sign_of_life() -> None:
     """A new process with that identity greets us, and what the old one said of itself holds no more."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         endpoint: Any = Endpoint()
         directory = PeerDirectory(endpoint, endpoint, run_id=RUN, my_status=status, rng=random.Random(0))
         peer_id = "1" * 40
@@ -121,11 +121,11 @@ def test_after_the_end_of_a_link_only_a_status_is_a_sign_of_life() -> None:
         directory._hear(peer_id, Heartbeat(status=status().model_dump()))
         assert set(directory.alive()) == {peer_id}
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_a_peer_that_others_name_is_out_of_reach_where_neither_can_dial_the_other() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         endpoint: Any = Endpoint()
         directory = PeerDirectory(endpoint, endpoint, run_id=RUN, my_status=status, rng=random.Random(0))
         one, public, unknown = "1" * 40, "2" * 40, "3" * 40
@@ -141,12 +141,12 @@ def test_a_peer_that_others_name_is_out_of_reach_where_neither_can_dial_the_othe
         directory._hear(one, Heartbeat(status=status().model_dump()))
         assert not directory.is_out_of_reach(one), "they have found a way"
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 @pytest.mark.parametrize(("look_up_s", "crowd"), [(0.0, 0), (15.0, 0), (1.0, 8 * FEW)])
 def test_the_dht_record_is_renewed_in_time_when_look_ups_are_slow_and_while_the_swarm_grows(look_up_s, crowd) -> None:
-    async def story(loop) -> None:
+    async def scenario(loop) -> None:
         endpoint: Any = Endpoint()
         stores = []
 
@@ -167,11 +167,11 @@ def test_the_dht_record_is_renewed_in_time_when_look_ups_are_slow_and_while_the_
             await asyncio.wait_for(directory._refresh_forever(), 1000)
         assert len(stores) > 5 and all(stored < expires for (_, expires), (stored, _) in itertools.pairwise(stores))
 
-    play(story, random.Random(0))
+    play(scenario, random.Random(0))
 
 
 def test_with_kept_peers_heartbeats_go_to_those_and_a_few_others() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         endpoint: Any = Endpoint()
         tips, closed = [Tip(version=1, digest="0" * 64, tokens=1)], list[str]()
         endpoint.is_linked, endpoint.close_unused = lambda peer_id: False, lambda peer_id, since: closed.append(peer_id)
@@ -217,12 +217,12 @@ def test_with_kept_peers_heartbeats_go_to_those_and_a_few_others() -> None:
         directory.add_hearsay("seat", ["/ip4/8.8.8.8/tcp/1"], "", source="0", seen=None)
         assert "seat" in due() and len(due()) == 1 + MAX_CHOSEN
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 @pytest.mark.parametrize(("duty", "are_preferred"), [("training", False), ("waiting", True)])
 def test_only_a_peer_that_stands_by_prefers_waiting_holders_of_its_fragments(duty: str, are_preferred: bool) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         endpoint: Any = Endpoint()
         endpoint.link_maddrs = list
         tips = [{"version": 1, "digest": "1" * 64, "tokens": 1}]
@@ -237,4 +237,4 @@ def test_only_a_peer_that_stands_by_prefers_waiting_holders_of_its_fragments(dut
         directory._choose_peers()
         assert (directory._chosen >= set(crowd[:5])) is are_preferred
 
-    asyncio.run(story())
+    asyncio.run(scenario())

@@ -50,7 +50,7 @@ class Records:
 
 class Swarm:
     def __init__(self, seed: int = 0) -> None:
-        self.dht, self.peers, self.dice = Records(), {}, random.Random(seed)  # type: ignore[var-annotated]
+        self.dht, self.peers, self.rng = Records(), {}, random.Random(seed)  # type: ignore[var-annotated]
 
     def join(self, *numbers: int) -> None:
         self.peers |= {f"peer {number}": self.dht.peer(f"peer {number}") for number in numbers}
@@ -59,7 +59,7 @@ class Swarm:
         """Everybody publishes and looks, one after the other in some order, every 15 s."""
         for _ in range(times):
             self.dht.now += 15.0
-            for name in self.dice.sample(sorted(self.peers), len(self.peers)):
+            for name in self.rng.sample(sorted(self.peers), len(self.peers)):
                 await self.peers[name].publish("here", ttl_s=60.0)
                 await self.peers[name].read_neighbours()
 
@@ -68,7 +68,7 @@ class Swarm:
 
 
 def test_a_small_swarm_is_one_record_and_one_read() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         swarm = Swarm()
         swarm.join(*range(30))
         await swarm.refresh(2)
@@ -83,12 +83,12 @@ def test_a_small_swarm_is_one_record_and_one_read() -> None:
         assert swarm.dht.sizes() == {KEY: MAX_NEIGHBOURS}
         assert {peer.depth for peer in swarm.peers.values()} == {0}
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 @pytest.mark.parametrize("seed", [0, 1])
 def test_sequential_joins_keep_records_small(seed: int) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         swarm = Swarm(seed)
         for number in range(300):
             swarm.join(number)
@@ -106,11 +106,11 @@ def test_sequential_joins_keep_records_small(seed: int) -> None:
             near = {other for other in swarm.peers if hash_bits(other)[:depth] == hash_bits(name)[:depth]}
             assert near <= await swarm.seen(name), "all its neighbours"
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_many_at_the_same_moment_spread_out_by_themselves() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         swarm = Swarm()
         swarm.join(*range(250))
         for peer in swarm.peers.values():
@@ -119,11 +119,11 @@ def test_many_at_the_same_moment_spread_out_by_themselves() -> None:
         await swarm.refresh(6)
         assert max(swarm.dht.sizes().values()) <= MAX_NEIGHBOURS
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_a_newcomer_finds_its_neighbours_under_an_empty_root() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         swarm = Swarm()
         swarm.join(*range(250))
         await swarm.refresh(8)
@@ -136,11 +136,11 @@ def test_a_newcomer_finds_its_neighbours_under_an_empty_root() -> None:
         await swarm.seen("peer 999")
         assert 3 <= len(swarm.dht.reads) <= 4, "from then on around it, and one elsewhere"
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_records_merge_when_the_swarm_shrinks() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         swarm = Swarm()
         swarm.join(*range(250))
         await swarm.refresh(8)
@@ -149,11 +149,11 @@ def test_records_merge_when_the_swarm_shrinks() -> None:
         assert swarm.dht.sizes() == {KEY: 12}
         assert await swarm.seen("peer 3") == set(swarm.peers)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_lone_peer_stays_at_the_root() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         dht = Records()
         alone = dht.peer("me")
         assert await alone.read_neighbours() == {} and alone.depth == 0
@@ -165,11 +165,11 @@ def test_lone_peer_stays_at_the_root() -> None:
         assert dht.reads[KEY] == OTHER_DEPTH_EVERY * MAX_DEPTH == 4 * (sum(dht.reads.values()) - dht.reads[KEY])
         assert await alone.publish("me", ttl_s=60.0) and await alone.read_neighbours() == {"me": "me"}
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_strays_at_the_root_find_the_others_by_and_by() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         swarm = Swarm()
         swarm.join(*range(250))
         await swarm.refresh(8)
@@ -182,7 +182,7 @@ def test_strays_at_the_root_find_the_others_by_and_by() -> None:
         await swarm.refresh(OTHER_DEPTH_EVERY * 5)
         assert swarm.peers["peer 998"].depth > 0 and KEY not in swarm.dht.sizes()
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_small_swarm_uses_the_released_keys() -> None:

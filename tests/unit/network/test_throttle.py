@@ -47,7 +47,7 @@ async def drained(outbox: SendQueue, size: int) -> float:
 
 @pytest.mark.parametrize("num_links", [1, 2, 5])
 def test_all_links_together_keep_to_it_and_none_starves(num_links: int) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         throttle, began = Throttle(RATE), asyncio.get_running_loop().time()
         outboxes = [SendQueue(BandwidthEstimator(), throttle) for _ in range(num_links)]
         for outbox in outboxes:
@@ -57,11 +57,11 @@ def test_all_links_together_keep_to_it_and_none_starves(num_links: int) -> None:
         assert due_s - 2 <= max(ended) - began <= due_s + 2
         assert min(ended) - began >= 0.8 * due_s, "they take turns"
 
-    play(story())
+    play(scenario())
 
 
 def test_a_heartbeat_goes_at_once() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         throttle, clock = Throttle(RATE), asyncio.get_running_loop().time
         outbox = SendQueue(BandwidthEstimator(), throttle)
         throttle.sent(BODY, clock())  # another link has used up ten seconds
@@ -74,4 +74,4 @@ def test_a_heartbeat_goes_at_once() -> None:
         outbox.send_control(frames.pack(frames.REQUEST, 2, b"{}"))
         assert (await waiting)[0] == frames.REQUEST and clock() - began == pytest.approx(1)
 
-    play(story())
+    play(scenario())

@@ -18,7 +18,7 @@ from swarm.errors import BadMessage, PeerGone, PeerRefused, StateError
 from swarm.network.wire.records import Status, Tip
 from swarm.testing.simulated_swarm import Peer
 from tests.seeds import slow
-from tests.unit.averaging.four_peers import Tell, joined_through, learn, meet, open_round
+from tests.unit.averaging.four_peers import RunScenario, joined_through, learn, meet, open_round
 
 JOINING = {"run_id": "run-0123456789ab", "name": "quick otter", "role": "trainer"}
 TIP = Tip(version=3, digest="a" * 64, tokens=5)
@@ -78,7 +78,7 @@ def refuse(peer: Peer, method: str, error: Exception) -> list[dict[str, Any]]:
 
 @pytest.mark.parametrize("together", [0, 1, slow(3)])
 @pytest.mark.parametrize("apart", [1, 2, slow(5)])
-def test_only_commits_after_the_fork_are_lost(tell: Tell, together: int, apart: int) -> None:
+def test_only_commits_after_the_fork_are_lost(run_scenario: RunScenario, together: int, apart: int) -> None:
     async def scenario(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=together, apart=apart)
         found = await fates(few[1], many[0], many)
@@ -88,10 +88,10 @@ def test_only_commits_after_the_fork_are_lost(tell: Tell, together: int, apart: 
         assert found.common == together
         assert [commit.proposal.version for commit in found.commits] == list(range(together + 1, together + apart + 1))
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_one_question_is_enough_where_the_other_remembers_only_what_is_new(tell: Tell) -> None:
+def test_one_question_is_enough_where_the_other_remembers_only_what_is_new(run_scenario: RunScenario) -> None:
     """Found by scripts/faults.py: it was asked for one version after the other, and then the state was gone."""
 
     async def scenario(peers: list[Peer]) -> None:
@@ -107,11 +107,11 @@ def test_one_question_is_enough_where_the_other_remembers_only_what_is_new(tell:
         many[0].methods["commits"] = counted
         assert len((await fates(few[0], many[0], many)).lost) == 5 and len(asked) == 1
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("run_format", [1])  # later formats need the common version for its voters
-def test_newcomer_needs_no_reconciliation(tell: Tell) -> None:
+def test_newcomer_needs_no_reconciliation(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         few, others = peers[0], peers[1:]
         held(few).ledger.discard_drift()
@@ -121,10 +121,10 @@ def test_newcomer_needs_no_reconciliation(tell: Tell) -> None:
         asked = refuse(others[0], "commits", PeerGone("silent"))
         assert await fates(few, others[0], others) == Reconciliation() and not asked
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_a_donor_that_has_only_downloaded_cannot_tell_but_another_can(tell: Tell) -> None:
+def test_a_donor_that_has_only_downloaded_cannot_tell_but_another_can(run_scenario: RunScenario) -> None:
     """Found by scripts/faults.py: what it could not tell was taken to be common, and so lost."""
 
     async def scenario(peers: list[Peer]) -> None:
@@ -134,10 +134,10 @@ def test_a_donor_that_has_only_downloaded_cannot_tell_but_another_can(tell: Tell
         await few[0].averager._follower.follow_or_exclude(held(few[0]), many[0].id)
         assert few[0].tip == many[0].tip and few[0].averager.pending() == [3 * 30]
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_version_abandoned_by_its_donors_is_not_adopted(tell: Tell) -> None:
+def test_version_abandoned_by_its_donors_is_not_adopted(run_scenario: RunScenario) -> None:
     """Found by scripts/faults.py: while it was downloaded they moved on, and what it had of this peer was lost."""
 
     async def scenario(peers: list[Peer]) -> None:
@@ -148,10 +148,10 @@ def test_version_abandoned_by_its_donors_is_not_adopted(tell: Tell) -> None:
             await asking
         assert few[1].tip == few[0].tip and few[1].averager.pending() == [0]
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_contribution_of_unknown_fate_counts_as_committed(tell: Tell) -> None:
+def test_contribution_of_unknown_fate_counts_as_committed(run_scenario: RunScenario) -> None:
     """Better not counted than counted twice."""
 
     async def scenario(peers: list[Peer]) -> None:
@@ -161,10 +161,10 @@ def test_contribution_of_unknown_fate_counts_as_committed(tell: Tell) -> None:
         found = await fates(few[0], many[0], many)
         assert not found.lost and found.common is None and not found.commits
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_versions_beyond_the_new_tip_are_lost_also_where_nobody_can_tell(tell: Tell) -> None:
+def test_versions_beyond_the_new_tip_are_lost_also_where_nobody_can_tell(run_scenario: RunScenario) -> None:
     """Ours may be ahead in rounds and yet behind in tokens."""
 
     async def scenario(peers: list[Peer]) -> None:
@@ -182,10 +182,10 @@ def test_versions_beyond_the_new_tip_are_lost_also_where_nobody_can_tell(tell: T
         found = await fates(few[0], many[0], many)
         assert set(found.lost) == {key for key, version in recent.items() if version > 1} and len(found.lost) == 2
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_unsigned_commits_are_refused(tell: Tell) -> None:
+def test_unsigned_commits_are_refused(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=1, apart=2)
         history = held(many[0]).applier.history
@@ -198,10 +198,10 @@ def test_unsigned_commits_are_refused(tell: Tell) -> None:
             await fetch_commits(held(few[0]).applier, many[0].id, {"since": 0})
         assert (await fates(few[1], many[0], many)).common is None
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_commits_from_before_a_download_serve_after_the_others_have_forgotten_them(tell: Tell) -> None:
+def test_commits_from_before_a_download_serve_after_the_others_have_forgotten_them(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=1, apart=2)
         before = await fates(few[0], many[0], many)
@@ -209,10 +209,10 @@ def test_commits_from_before_a_download_serve_after_the_others_have_forgotten_th
             only_downloaded(peer)
         assert await fates(few[0], many[0], many) == before and len(before.lost) == 2
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_a_peer_that_returns_to_a_history_finds_its_contributions_in_it(tell: Tell) -> None:
+def test_a_peer_that_returns_to_a_history_finds_its_contributions_in_it(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=1, apart=2)
         left = await fates(few[0], many[0], many)
@@ -221,20 +221,22 @@ def test_a_peer_that_returns_to_a_history_finds_its_contributions_in_it(tell: Te
         back = await fates(few[0], few[1], [few[1]])
         assert set(back.absorbed) == set(left.lost) and len(back.absorbed) == 2 and back.common == 1
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_contributions_older_than_the_own_commits_stay_behind(tell: Tell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_contributions_older_than_the_own_commits_stay_behind(
+    run_scenario: RunScenario, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def scenario(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=0, apart=3)
         monkeypatch.setattr("swarm.averaging.commits.history.KEPT_COMMITS", 2)
         recent = held(few[0]).ledger.recent()
         assert sorted(recent[key] for key in (await fates(few[0], many[0], many)).lost) == [2, 3]
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_a_round_that_the_others_have_just_forgotten_is_not_offered_again(tell: Tell) -> None:
+def test_a_round_that_the_others_have_just_forgotten_is_not_offered_again(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         away, others = peers[0], peers[1:]
         held(away).ledger.contribute("a" * 64, 1)
@@ -249,10 +251,10 @@ def test_a_round_that_the_others_have_just_forgotten_is_not_offered_again(tell: 
         await away.averager.synchroniser.sync_all()
         assert away.tip == others[0].tip and away.averager.pending() == [0]
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_a_history_is_only_left_after_it_was_saved(tell: Tell) -> None:
+def test_a_history_is_only_left_after_it_was_saved(run_scenario: RunScenario) -> None:
     """The choice between two histories can change while the peer waits for a commit to be applied."""
 
     async def scenario(peers: list[Peer]) -> None:
@@ -262,11 +264,11 @@ def test_a_history_is_only_left_after_it_was_saved(tell: Tell) -> None:
             await few[0].averager.synchroniser._adopt(applier, (held(many[0]).ledger.state, [many[0].id]))
         assert few[0].tip == before
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("silent", [0, 1])
-def test_silent_peer_is_asked_again_later(tell: Tell, silent: int) -> None:
+def test_silent_peer_is_asked_again_later(run_scenario: RunScenario, silent: int) -> None:
     """Found by scripts/faults.py: one lost message, and a peer's progress of a partition was lost."""
 
     async def scenario(peers: list[Peer]) -> None:
@@ -289,10 +291,10 @@ def test_silent_peer_is_asked_again_later(tell: Tell, silent: int) -> None:
         assert few[0].tip == many[0].tip and few[0].averager.pending() == [100 + 2 * 30]
         beating.cancel()
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_silent_peer_does_not_block_a_switch_for_ever(tell: Tell) -> None:
+def test_silent_peer_does_not_block_a_switch_for_ever(run_scenario: RunScenario) -> None:
     """Alive, and never a word of what it knows."""
 
     async def scenario(peers: list[Peer]) -> None:
@@ -313,12 +315,12 @@ def test_silent_peer_does_not_block_a_switch_for_ever(tell: Tell) -> None:
         assert took_s >= UNANSWERED_RETRY_S and few[0].averager.pending() == [0], "what nobody tells counts as common"
         beating.cancel()
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("comes_back", [True, False])
 @pytest.mark.parametrize("run_format", [1])  # in later formats a stranger stops no rounds
-def test_a_newcomer_is_heard_before_those_who_can_tell(tell: Tell, comes_back: bool) -> None:
+def test_a_newcomer_is_heard_before_those_who_can_tell(run_scenario: RunScenario, comes_back: bool) -> None:
     """Found in the lab: a line was mended, TCP took longer for one peer than for another that had just begun, and the
     work of half a minute was gone."""
 
@@ -348,10 +350,10 @@ def test_a_newcomer_is_heard_before_those_who_can_tell(tell: Tell, comes_back: b
         await away.averager._follower.follow_or_exclude(held(away), newcomer.id)
         assert away.tip == newcomer.tip and held(away).ledger.pending_tokens == (2000 + learnt if comes_back else 0)
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_earlier_wait_does_not_shorten_a_new_one(tell: Tell) -> None:
+def test_earlier_wait_does_not_shorten_a_new_one(run_scenario: RunScenario) -> None:
     """Two partitions within a minute: patience begins anew with the second, or what was done since would be lost."""
 
     async def scenario(peers: list[Peer]) -> None:
@@ -368,7 +370,7 @@ def test_earlier_wait_does_not_shorten_a_new_one(tell: Tell) -> None:
         await away.averager._follower.follow_or_exclude(held(away), newcomer.id)
         assert away.tip == before != newcomer.tip and away.tip[2] < newcomer.tip[2]
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize(
@@ -384,16 +386,16 @@ def test_silent_peers_count_only_if_they_may_hold_the_fragment(last_word: dict[s
     assert _may_hold(Status(**{**JOINING, **last_word}), 0) == may_know
 
 
-def test_refusal_counts_as_not_knowing_the_commits(tell: Tell) -> None:
+def test_refusal_counts_as_not_knowing_the_commits(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=0, apart=2)
         refuse(many[0], "commits", PeerRefused("this peer is still joining"))
         assert len((await fates(few[0], many[0], many)).lost) == 2
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_the_commits_of_a_third_history_tell_nothing(tell: Tell) -> None:
+def test_the_commits_of_a_third_history_tell_nothing(run_scenario: RunScenario) -> None:
     """It has a commit of that version, but not the one that led to that tip."""
 
     async def scenario(peers: list[Peer]) -> None:
@@ -406,10 +408,10 @@ def test_the_commits_of_a_third_history_tell_nothing(tell: Tell) -> None:
             only_downloaded(peer)
         assert not (await fates(one[0], three[0], [*two, *three])).lost, "nobody can tell"
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_a_contribution_that_the_others_committed_after_the_cut_is_found(tell: Tell) -> None:
+def test_a_contribution_that_the_others_committed_after_the_cut_is_found(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         away, others = peers[0], peers[1:]
         refuse(away, "commit", PeerGone("cut off"))
@@ -423,10 +425,10 @@ def test_a_contribution_that_the_others_committed_after_the_cut_is_found(tell: T
         assert away.tip == others[0].tip and away.averager.pending() == [0]
         assert held(away).ledger.recent() == {commit.proposal.id: 1}
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_new_history_is_recorded_from_the_fork_on(tell: Tell) -> None:
+def test_new_history_is_recorded_from_the_fork_on(run_scenario: RunScenario) -> None:
     """So it can tell others, and itself the next time."""
 
     async def scenario(peers: list[Peer]) -> None:
@@ -440,10 +442,10 @@ def test_new_history_is_recorded_from_the_fork_on(tell: Tell) -> None:
         assert ours.attests(4, many[0].tip[1]) and ours.attests(2, theirs.since(2, limit=1)[0].proposal.base)
         assert not ours.attests(3, theirs.since(3, limit=1)[0].proposal.base), "it has not had that state itself"
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_a_round_that_ends_meanwhile_has_a_fate_of_its_own(tell: Tell) -> None:
+def test_a_round_that_ends_meanwhile_has_a_fate_of_its_own(run_scenario: RunScenario) -> None:
     """Its contribution would have been neither in the new history nor in the drift."""
 
     async def scenario(peers: list[Peer]) -> None:
@@ -460,11 +462,13 @@ def test_a_round_that_ends_meanwhile_has_a_fate_of_its_own(tell: Tell) -> None:
         assert few[0].tip == many[0].tip and few[0].averager.pending() == [100 + 30 + 40]
         assert await applier.adopt(state, Reconciliation()), "there is nothing to do any more"
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("is_forged", [False, True])
-def test_signatures_count_only_for_a_state_that_their_signers_confirm(tell: Tell, is_forged: bool) -> None:
+def test_signatures_count_only_for_a_state_that_their_signers_confirm(
+    run_scenario: RunScenario, is_forged: bool
+) -> None:
     """One of three signers presents their real commits with a state of its own."""
 
     async def scenario(peers: list[Peer]) -> None:
@@ -485,4 +489,4 @@ def test_signatures_count_only_for_a_state_that_their_signers_confirm(tell: Tell
         beating.cancel()
         assert (away.tip == donor.tip) is not is_forged
 
-    tell(scenario)
+    run_scenario(scenario)

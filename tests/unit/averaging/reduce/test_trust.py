@@ -39,10 +39,10 @@ def judged(reducer: Trust, values: dict[str, torch.Tensor], *, version: int = 2)
 
 def test_means_of_many_are_not_held_to_the_length_of_one() -> None:
     """Noise cancels out in a party, so that whoever comes alone is longer than what six bring."""
-    dice = torch.Generator().manual_seed(0)
-    common = torch.randn(N, generator=dice)
+    rng = torch.Generator().manual_seed(0)
+    common = torch.randn(N, generator=rng)
     peers = {"a": 1, "b": 6, "c": 6, "d": 6, "e": 5}
-    values = {p: 0.3 * common + torch.randn(N, generator=dice) / count**0.5 for p, count in peers.items()}
+    values = {p: 0.3 * common + torch.randn(N, generator=rng) / count**0.5 for p, count in peers.items()}
     tokens = {p: 100 * count for p, count in peers.items()}
     assert trust().judge(values, tokens, {}, peers).kept["a"] > 0.6
     assert trust().judge(values, tokens, {}).kept["a"] < 0.3

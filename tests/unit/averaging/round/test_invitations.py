@@ -12,7 +12,7 @@ from swarm.averaging.commits.messages import Commit
 from swarm.averaging.handlers import COMING_S
 from swarm.averaging.round.deadlines import BELIEVED, MIN_REPLY_S
 from swarm.testing.simulated_swarm import Peer
-from tests.unit.averaging.four_peers import Tell, learn, meet, open_round, opener_of
+from tests.unit.averaging.four_peers import RunScenario, learn, meet, open_round, opener_of
 
 
 async def rounds(peers: list[Peer], count: int, *, pause_s: float = 1.0) -> list[tuple[Commit | None, float]]:
@@ -59,7 +59,7 @@ def slow_down(peer: Peer, seconds: float) -> None:
 
 
 @pytest.mark.parametrize("run_format", [1, 2])  # in format 3 the drift also has what reducers hold back
-def test_a_peer_whose_microbatch_takes_longer_than_ten_rounds_is_in_each(tell: Tell) -> None:
+def test_a_peer_whose_microbatch_takes_longer_than_ten_rounds_is_in_each(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         have_long_microbatches(peers[3], 100.0)
         found = await rounds(peers, 12)
@@ -73,10 +73,10 @@ def test_a_peer_whose_microbatch_takes_longer_than_ten_rounds_is_in_each(tell: T
             0.01, abs=0.005
         )
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_a_peer_with_long_inner_steps_is_in_rounds_though_all_others_are_quick(tell: Tell) -> None:
+def test_a_peer_with_long_inner_steps_is_in_rounds_though_all_others_are_quick(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         assert all(has(commit, peer) for commit, _ in await rounds(peers, 4) for peer in peers)
         slow_down(peers[3], 11.0)
@@ -88,10 +88,10 @@ def test_a_peer_with_long_inner_steps_is_in_rounds_though_all_others_are_quick(t
         total = peers[0].tip[2] + sum(peer.averager.pending()[0] for peer in peers)
         assert total == sum(peer.trained for peer in peers), "I2: what it could not give in time was in a later round"
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_silent_peer_does_not_extend_the_deadline(tell: Tell) -> None:
+def test_silent_peer_does_not_extend_the_deadline(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         await rounds(peers, 4)
 
@@ -103,10 +103,10 @@ def test_silent_peer_does_not_extend_the_deadline(tell: Tell) -> None:
         assert all(commit is not None and not has(commit, peers[3]) for commit, _ in found)
         assert max(seconds for _, seconds in found) < 2 * MIN_REPLY_S + 2
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_broken_promises_extend_the_deadline_only_a_few_times(tell: Tell) -> None:
+def test_broken_promises_extend_the_deadline_only_a_few_times(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         await rounds(peers, 4)
 
@@ -122,7 +122,7 @@ def test_broken_promises_extend_the_deadline_only_a_few_times(tell: Tell) -> Non
         assert seconds[0] < seconds[1] < seconds[2], "waited for, longer each time"
         assert max(seconds[BELIEVED:]) < 2 * MIN_REPLY_S + 2, "and then not any more"
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
 def proposal_id(peers: list[Peer]) -> str:
@@ -131,7 +131,7 @@ def proposal_id(peers: list[Peer]) -> str:
     return attempting[0]
 
 
-def test_quick_members_say_nothing_but_their_answer(tell: Tell) -> None:
+def test_quick_members_say_nothing_but_their_answer(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         heard, peers[0].world.delay_s = [], 0.01  # a late message would make the opener try again
 
@@ -146,4 +146,4 @@ def test_quick_members_say_nothing_but_their_answer(tell: Tell) -> None:
         await rounds(peers, 1)
         assert heard == [peers[2].id]
 
-    tell(scenario)
+    run_scenario(scenario)

@@ -13,7 +13,7 @@ from swarm.averaging.round.member import BUSY_REASON
 from swarm.averaging.round.opener import OPENING_ATTEMPTS
 from swarm.errors import PeerRefused
 from swarm.testing.simulated_swarm import Peer
-from tests.unit.averaging.four_peers import Tell, meet, open_round, opener_of, stay_in_touch
+from tests.unit.averaging.four_peers import RunScenario, meet, open_round, opener_of, stay_in_touch
 
 
 def contributors(commit: Commit) -> dict[str, int]:
@@ -24,7 +24,7 @@ def reducers(commit: Commit) -> set[str]:
     return {commit.proposal.reducer_of(part) for part in commit.proposal.parts}
 
 
-def test_commit_has_all_work_and_reaches_all_peers(tell: Tell) -> None:
+def test_commit_has_all_work_and_reaches_all_peers(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         began = asyncio.get_running_loop().time()
         commit = await open_round(peers)
@@ -36,10 +36,10 @@ def test_commit_has_all_work_and_reaches_all_peers(tell: Tell) -> None:
         assert len({peer.tip for peer in peers}) == 1 and peers[0].tip[::2] == (1, 1000)
         assert all(peer.averager.pending() == [0] for peer in peers)
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_members_learn_from_the_proposal_how_to_reach_each_other(tell: Tell) -> None:
+def test_members_learn_from_the_proposal_how_to_reach_each_other(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         met: dict[str, dict[str, list[str]]] = {peer.id: {} for peer in peers}
         for peer in peers:
@@ -48,27 +48,27 @@ def test_members_learn_from_the_proposal_how_to_reach_each_other(tell: Tell) -> 
         everybody = {peer.id: peer.maddrs(peer.id) for peer in peers}
         assert all(met[peer.id] == everybody for peer in peers[1:]) and met[peers[0].id] == {}
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_lone_peer_commits_by_itself(tell: Tell) -> None:
+def test_lone_peer_commits_by_itself(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         commit = await open_round(peers[:1])
         assert commit is not None and contributors(commit) == {peers[0].id: 100} and peers[0].tip[0] == 1
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_no_commit_is_made_without_work(tell: Tell) -> None:
+def test_no_commit_is_made_without_work(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         assert await open_round(peers) is not None
         await asyncio.sleep(1)
         assert await open_round(peers) is None and {peer.tip[0] for peer in peers} == {1}
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_better_ranked_opener_ends_the_round_without_blame(tell: Tell) -> None:
+def test_better_ranked_opener_ends_the_round_without_blame(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         asked = []
 
@@ -83,10 +83,10 @@ def test_better_ranked_opener_ends_the_round_without_blame(tell: Tell) -> None:
         assert [peer.averager.pending() for peer in peers] == [[100], [200], [300], [400]]
         assert not any(peer.averager._fragments[0].rounds.member.in_round() for peer in peers), "all are free again"
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_a_reducer_that_dies_is_given_nothing_in_the_next_attempt(tell: Tell) -> None:
+def test_a_reducer_that_dies_is_given_nothing_in_the_next_attempt(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         await peers[1].kill()
         commit = await open_round(peers)
@@ -94,10 +94,10 @@ def test_a_reducer_that_dies_is_given_nothing_in_the_next_attempt(tell: Tell) ->
         assert peers[1].id not in contributors(commit) and peers[1].id not in reducers(commit)
         assert contributors(commit) == {peers[0].id: 100, peers[2].id: 300, peers[3].id: 400}
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_member_that_dies_before_sending_is_left_out(tell: Tell) -> None:
+def test_member_that_dies_before_sending_is_left_out(run_scenario: RunScenario) -> None:
     """It has answered the proposal, so the reducers wait for it; the opener asks them for a result without it."""
 
     async def scenario(peers: list[Peer]) -> None:
@@ -121,10 +121,10 @@ def test_member_that_dies_before_sending_is_left_out(tell: Tell) -> None:
         assert len({peer.tip for peer in peers[:3]}) == 1
         assert victim.averager.ledgers()[0].pending_tokens == 400, "what it has learnt is still its own"
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_half_of_the_living_are_not_enough(tell: Tell) -> None:
+def test_half_of_the_living_are_not_enough(run_scenario: RunScenario) -> None:
     """They do not answer, though they are heard: perhaps it is this peer that is cut off."""
 
     async def scenario(peers: list[Peer]) -> None:
@@ -140,7 +140,7 @@ def test_half_of_the_living_are_not_enough(tell: Tell) -> None:
         assert {peer.tip[0] for peer in peers} == {0}
         assert [peer.averager.pending() for peer in peers] == [[100], [200], [300], [400]]
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
 async def keep_meeting(peers: list[Peer]) -> None:
@@ -149,7 +149,7 @@ async def keep_meeting(peers: list[Peer]) -> None:
         await asyncio.sleep(1)
 
 
-def test_one_silent_peer_is_left_out(tell: Tell) -> None:
+def test_one_silent_peer_is_left_out(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         async def never(*_: object) -> Any:
             await asyncio.sleep(10_000)
@@ -160,10 +160,10 @@ def test_one_silent_peer_is_left_out(tell: Tell) -> None:
         beats.cancel()
         assert commit is not None and peers[3].id not in contributors(commit) and len(contributors(commit)) == 3
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_a_member_at_another_version_is_named_and_nothing_is_committed(tell: Tell) -> None:
+def test_a_member_at_another_version_is_named_and_nothing_is_committed(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         assert await open_round(peers[1:]) is not None  # the first one never hears of it
         await asyncio.sleep(1)
@@ -171,10 +171,10 @@ def test_a_member_at_another_version_is_named_and_nothing_is_committed(tell: Tel
         assert set(opener_of(peers[0]).at_other_version) <= {peer.id for peer in peers[1:]}
         assert opener_of(peers[0]).at_other_version and peers[0].tip[0] == 0
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_persistently_refusing_reducers_end_the_round(tell: Tell) -> None:
+def test_persistently_refusing_reducers_end_the_round(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         asked = []
 
@@ -191,11 +191,11 @@ def test_persistently_refusing_reducers_end_the_round(tell: Tell) -> None:
         assert [peer.averager.pending() for peer in peers] == [[100], [200], [300], [400]]
         assert not any(peer.averager._fragments[0].rounds.member.in_round() for peer in peers)
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("answer", [{"tokens": -1}, {"tokens": True}, {"tokens": "9"}, {"tokens": 10**9}, {}])
-def test_malformed_answer_counts_as_a_refusal(tell: Tell, answer: dict[str, Any]) -> None:
+def test_malformed_answer_counts_as_a_refusal(run_scenario: RunScenario, answer: dict[str, Any]) -> None:
     async def scenario(peers: list[Peer]) -> None:
         async def odd(*_: object) -> Any:
             return answer, b""
@@ -204,11 +204,11 @@ def test_malformed_answer_counts_as_a_refusal(tell: Tell, answer: dict[str, Any]
         commit = await open_round(peers, reducers=peers[:3])
         assert commit is not None and peers[3].id not in contributors(commit)
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("asked", [False, True])
-def test_a_reducer_that_signs_nothing_valid_is_given_nothing(tell: Tell, asked: bool) -> None:
+def test_a_reducer_that_signs_nothing_valid_is_given_nothing(run_scenario: RunScenario, asked: bool) -> None:
     """Its result would make a commit that everybody refuses, round after round."""
 
     async def scenario(peers: list[Peer]) -> None:
@@ -233,10 +233,10 @@ def test_a_reducer_that_signs_nothing_valid_is_given_nothing(tell: Tell, asked: 
         await asyncio.sleep(2)
         assert {peer.tip[0] for peer in peers} == {1} and len({peer.tip for peer in peers}) == 1
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_opener_yields_to_another_proposal_at_once(tell: Tell) -> None:
+def test_opener_yields_to_another_proposal_at_once(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         proposal = asyncio.ensure_future(open_round(peers))
         await asyncio.sleep(0.05)
@@ -248,10 +248,10 @@ def test_opener_yields_to_another_proposal_at_once(tell: Tell) -> None:
         assert [peer.averager.pending() for peer in peers] == [[100], [200], [300], [400]]
         assert await open_round(peers) is not None, "and can open the next one"
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_two_openers_at_the_same_moment_make_one_history(tell: Tell) -> None:
+def test_two_openers_at_the_same_moment_make_one_history(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         commits = await asyncio.gather(
             open_round(peers), open_round(peers[::-1]), open_round([peers[1], peers[0], *peers[2:]])
@@ -266,10 +266,10 @@ def test_two_openers_at_the_same_moment_make_one_history(tell: Tell) -> None:
             await asyncio.sleep(2)
         assert {peer.tip[2] for peer in peers} == {1000}
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_round_with_too_few_tokens_is_not_committed(tell: Tell) -> None:
+def test_round_with_too_few_tokens_is_not_committed(run_scenario: RunScenario) -> None:
     """A step of a `sync` run is all of it: what was said before the last commit is not there any more."""
 
     async def scenario(peers: list[Peer]) -> None:
@@ -280,10 +280,10 @@ def test_round_with_too_few_tokens_is_not_committed(tell: Tell) -> None:
         commit = await opener_of(peers[0]).open(names[1:], names, at_least=1000)
         assert commit is not None and commit.tokens == 1000
 
-    tell(scenario)
+    run_scenario(scenario)
 
 
-def test_lost_contribution_fails_a_round_that_needs_all(tell: Tell) -> None:
+def test_lost_contribution_fails_a_round_that_needs_all(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         names = [peer.id for peer in peers]
         pushes = 0
@@ -306,4 +306,4 @@ def test_lost_contribution_fails_a_round_that_needs_all(tell: Tell) -> None:
         commit = await opener_of(peers[0]).open(names[1:], names)
         assert commit is not None and commit.tokens == 600, "without that need the others go on"
 
-    tell(scenario)
+    run_scenario(scenario)

@@ -79,10 +79,10 @@ def test_tight_disks_are_used_as_well_as_can_be(found: tuple[Swarm, list[int]]) 
 
 @settings(max_examples=100, deadline=None)
 @given(swarms(rooms=st.sampled_from([0, AMPLE])), st.randoms(use_true_random=False))
-def test_assignment_does_not_depend_on_the_order_of_peers(found: tuple[Swarm, list[int]], dice: random.Random) -> None:
+def test_assignment_does_not_depend_on_the_order_of_peers(found: tuple[Swarm, list[int]], rng: random.Random) -> None:
     keepers, sizes = found
     shuffled = list(keepers.items())
-    dice.shuffle(shuffled)
+    rng.shuffle(shuffled)
     assert assign(dict(shuffled), sizes) == assign(keepers, sizes)
 
 

@@ -20,14 +20,14 @@ def maddr(host: str, peer_id: str) -> str:
 
 
 def written(home: Home, *meetings: list[list[str]]) -> dict[str, list[str]]:
-    async def story() -> None:
+    async def scenario() -> None:
         book = AddressBook(home, me=PEERS[0])
         for peers in meetings:
             book.remember(peers)
             while book._writing is not None and not book._writing.done():
                 await asyncio.sleep(0.001)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
     return AddressBook(home, me=PEERS[0]).known_peers()
 
 
@@ -53,7 +53,7 @@ def test_present_peer_is_not_evicted_by_newcomers(tmp_path: Path) -> None:
 def test_concurrent_updates_are_saved_and_a_full_disk_is_tolerated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def story(home: Home) -> None:
+    async def scenario(home: Home) -> None:
         book = AddressBook(home, me=PEERS[0])
         for peer_id in PEERS[1:6]:
             book.remember([[maddr("8.8.8.8", peer_id)]])
@@ -61,11 +61,11 @@ def test_concurrent_updates_are_saved_and_a_full_disk_is_tolerated(
         await book._writing
 
     with Home.open(tmp_path) as home:
-        asyncio.run(story(home))
+        asyncio.run(scenario(home))
         assert set(AddressBook(home, me=PEERS[0]).known_peers()) == set(PEERS[1:6])
 
         def full(maddrs: object) -> None:
             raise HomeError("the disk is full")
 
         monkeypatch.setattr(home, "remember", full)
-        asyncio.run(story(home))
+        asyncio.run(scenario(home))

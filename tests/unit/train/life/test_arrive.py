@@ -151,7 +151,7 @@ async def nothing(*_: Any) -> None:
 def test_the_others_are_met_while_they_find_out_whether_this_peer_can_be_dialled(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         others = {"a": holder([0, 1]), "b": holder([1, 2])}
         made, directory = arriving(monkeypatch, others, nothing, answered=("a",))
         began = asyncio.get_running_loop().time()
@@ -162,13 +162,13 @@ def test_the_others_are_met_while_they_find_out_whether_this_peer_can_be_dialled
         assert "as 1 see it" in made.reachability.text
         assert meeting.reachability_s >= 0 and directory.told == ["a", "b"]  # each once: "a" while the DHT was read
 
-    play(story())
+    play(scenario())
 
 
 def test_dead_peers_in_the_dht_delay_joining_only_briefly(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         others = {name: holder([0, 2], [f"/ip4/10.0.0.{number}/tcp/1"]) for number, name in enumerate("abc")}
         made, directory = arriving(monkeypatch, others, nothing, answered=("a",), dead=("b", "c"))
         began = asyncio.get_running_loop().time()
@@ -176,24 +176,24 @@ def test_dead_peers_in_the_dht_delay_joining_only_briefly(
         assert asyncio.get_running_loop().time() - began < arrive.LATE_S + 2 * RTT_S + REACHED_S + 0.01
         assert directory.told == ["a"] and "as 1 see it" in made.reachability.text, "the dead are not asked"
 
-    play(story())
+    play(scenario())
 
 
 def test_pending_request_is_not_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         others = {"a": holder([0, 1]), "b": holder([1, 2])}
         made, directory = arriving(monkeypatch, others, nothing, answered=("a",), dead=("b",))
         await made.meet_peers(RUN, lambda: holder([0, 1]), [])  # type: ignore[arg-type]
         await asyncio.sleep(2 * DIALLED_S)
         assert directory.told.count("b") == 1 and directory.told.count("a") > 2
 
-    play(story())
+    play(scenario())
 
 
 def test_joiner_asks_again_until_it_knows_every_fragment(monkeypatch: pytest.MonkeyPatch) -> None:
     """As where a swarm starts at once: those who are there have no state yet."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         others = {"a": holder([0, 1])}
         made, directory = arriving(monkeypatch, others, nothing, answered=("a",))
         asyncio.get_running_loop().call_later(1.0, lambda: others.update(a=holder([0, 2])))
@@ -201,17 +201,17 @@ def test_joiner_asks_again_until_it_knows_every_fragment(monkeypatch: pytest.Mon
         assert (await made.meet_peers(RUN, lambda: holder([0, 1]), [])).num_others == 1  # type: ignore[arg-type]
         assert 1.0 < asyncio.get_running_loop().time() - began < 2.0 and len(directory.told) > 2
 
-    play(story())
+    play(scenario())
 
 
 def test_joiner_continues_after_a_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         made, _ = arriving(monkeypatch, {"a": holder([0, 1])}, nothing, answered=("a",), in_dht=False)
         began = asyncio.get_running_loop().time()
         assert (await made.meet_peers(RUN, lambda: holder([0, 1]), [])).num_others == 1  # type: ignore[arg-type]
         assert arrive.MEET_S <= asyncio.get_running_loop().time() - began < arrive.MEET_S + 1.0
 
-    play(story())
+    play(scenario())
 
 
 @pytest.mark.parametrize("fails", [False, True])
@@ -224,13 +224,13 @@ def test_joiner_does_not_wait_for_republishing(monkeypatch: pytest.MonkeyPatch, 
         if fails:
             raise OSError("out of reach")
 
-    async def story() -> None:
+    async def scenario() -> None:
         count, took_s = await met(monkeypatch, {"a": holder([0, 1]), "b": holder([1, 2])}, publish)
         assert count == 2 and took_s < 1.0 and not done
         await asyncio.sleep(PUBLISHING_S + 1)
         assert done == [["a", "b"]]
 
-    play(story())
+    play(scenario())
 
 
 def test_lone_peer_publishes_the_run_before_it_starts(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -240,11 +240,11 @@ def test_lone_peer_publishes_the_run_before_it_starts(monkeypatch: pytest.Monkey
         await asyncio.sleep(PUBLISHING_S)
         done.append(others)
 
-    async def story() -> None:
+    async def scenario() -> None:
         count, took_s = await met(monkeypatch, {}, publish)
         assert count == 0 and took_s > PUBLISHING_S and done == [[]]
 
-    play(story())
+    play(scenario())
 
 
 def test_lone_peer_keeps_dialling_its_address_book() -> None:

@@ -21,7 +21,7 @@ def show(peer, recovery, loss, steps=LOSS_WINDOW_STEPS):
 
 @pytest.mark.parametrize("bad_loss", [math.nan, 9.0])
 def test_divergence_warns_then_rolls_back_then_ends_the_peer(tmp_path, bad_loss):
-    async def story(swarm):
+    async def scenario(swarm):
         owner, other = await swarm.begin(2, seconds=25)
         recovery, keeper = Recovery(owner.averager, tmp_path), AmendmentKeeper(tmp_path, owner.averager)
         good, rate = state_of(owner), other.averager.learning_rate()
@@ -51,11 +51,11 @@ def test_divergence_warns_then_rolls_back_then_ends_the_peer(tmp_path, bad_loss)
         assert "two rollbacks" in str(recovery.error)
         assert sum("diverged" in text for text in warnings_of(owner)) == 1
 
-    play_live(story)
+    play_live(scenario)
 
 
 def test_single_bad_steps_are_tolerated_and_the_rate_recovers(tmp_path):
-    async def story(swarm):
+    async def scenario(swarm):
         [peer] = await swarm.begin(1, seconds=8)
         recovery = Recovery(peer.averager, tmp_path)
         show(peer, recovery, 3.0)
@@ -66,13 +66,13 @@ def test_single_bad_steps_are_tolerated_and_the_rate_recovers(tmp_path):
         show(peer, recovery, 3.0, steps=RECOVERED_STEPS)
         assert peer.averager.rate_factor == 1 and warnings_of(peer)[-1] == "training has recovered"
 
-    play_live(story)
+    play_live(scenario)
 
 
 def test_the_owner_loads_the_weights_of_a_rollback_again_if_a_history_still_lacks_it(tmp_path):
     """It frees them some versions after the rollback, and may then move to the other side of a partition."""
 
-    async def story(swarm):
+    async def scenario(swarm):
         [owner] = await swarm.begin(1, seconds=6)
         known, good = owner.averager.context.amendments, state_of(owner)
         owner.rest()
@@ -84,4 +84,4 @@ def test_the_owner_loads_the_weights_of_a_rollback_again_if_a_history_still_lack
             assert known.earlier_states.pop(0).digest == good.digest
             await asyncio.sleep(LOAD_AGAIN_S)
 
-    play_live(story)
+    play_live(scenario)

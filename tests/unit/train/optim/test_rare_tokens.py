@@ -21,10 +21,10 @@ DAMPED = replace(PLAIN, embedding_epsilon=1, embedding_rate=4)
 def fall_of_rare_tokens(train):
     """Eight peers go on from the true logits, of which 990 are so rare that most peers never see them."""
     true = torch.cat([torch.full((10,), 0.09), torch.full((990,), 0.1 / 990)])
-    dice, logits = torch.Generator().manual_seed(0), torch.nn.Parameter(true.log().repeat(8, 1))
+    rng, logits = torch.Generator().manual_seed(0), torch.nn.Parameter(true.log().repeat(8, 1))
     optimizer = FragmentOptimizer([logits], replace(train, weight_decay=0, clip_norm=0), by_token=[True])
     for _ in range(60):
-        seen = torch.multinomial(true.expand(8, -1), 32, replacement=True, generator=dice)
+        seen = torch.multinomial(true.expand(8, -1), 32, replacement=True, generator=rng)
         optimizer.zero_grad()
         (-logits.log_softmax(1).gather(1, seen).mean()).backward()
         optimizer.step(0.01)
@@ -37,8 +37,8 @@ def test_the_average_of_peers_does_not_underrate_rare_tokens():
 
 @pytest.mark.parametrize("bits, halved", [(32, False), (8, False), (32, True)])
 def test_the_step_is_adamw_with_a_share_of_the_clipped_gradient_as_epsilon(bits, halved):
-    dice = torch.Generator().manual_seed(0)
-    lm_head, gradient = torch.nn.Parameter(torch.zeros(100, 100)), torch.randn(100, 100, generator=dice)
+    rng = torch.Generator().manual_seed(0)
+    lm_head, gradient = torch.nn.Parameter(torch.zeros(100, 100)), torch.randn(100, 100, generator=rng)
     if halved:
         split_bf16.split_parameters([lm_head])
     optimizer = FragmentOptimizer([lm_head], DAMPED, bits=bits, by_token=[True])

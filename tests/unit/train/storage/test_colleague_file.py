@@ -9,7 +9,7 @@ from swarm.train.storage.colleague_file import WRITE_PAUSE_S, load_colleagues, s
 
 
 def test_the_first_one_is_saved_at_once_and_the_most_recent_ones_are_kept(tmp_path):
-    async def story(loop):
+    async def scenario(loop):
         colleagues, crowd = Colleagues(), [f"peer{number}" for number in range(MAX_COLLEAGUES)]
         saving = loop.create_task(save_colleagues_forever(tmp_path, colleagues))
         await asyncio.sleep(1)
@@ -23,4 +23,4 @@ def test_the_first_one_is_saved_at_once_and_the_most_recent_ones_are_kept(tmp_pa
         assert load_colleagues(tmp_path) == [*crowd[2:], "a", crowd[0]]
         saving.cancel()
 
-    play(story, random.Random(0))
+    play(scenario, random.Random(0))

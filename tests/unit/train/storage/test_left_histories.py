@@ -58,7 +58,7 @@ def make_peer(folder: Path, *states: GlobalState) -> tuple[Departures, list[Any]
 def test_all_fragments_are_kept_once_and_the_user_learns_how_to_export_them(tmp_path: Path) -> None:
     left = [state(0, 9, ann=900), state(1, 8, ann=800)]
 
-    async def story() -> None:
+    async def scenario() -> None:
         departures, appliers, events = make_peer(tmp_path, *left)
         for applier in appliers:
             new = state(applier.fragment, 30, ann=100, bob=2900)
@@ -69,7 +69,7 @@ def test_all_fragments_are_kept_once_and_the_user_learns_how_to_export_them(tmp_
         kept = checkpoint.load(path, numels={0: 4, 1: 4}, num_fragments=2, num_buffers=0)
         assert [one.digest for one in kept.states] == [one.digest for one in left]
 
-    play(story())
+    play(scenario())
 
 
 def test_a_peer_that_was_only_behind_leaves_nothing() -> None:
@@ -92,17 +92,17 @@ def test_a_full_disk_is_reported_and_does_not_hold_the_peer_back(
     def full(*_: object) -> None:
         raise DiskFull("full", why="no space")
 
-    async def story() -> None:
+    async def scenario() -> None:
         departures, [applier], events = make_peer(tmp_path, state(0, 9, ann=900))
         await departures.before_leaving(applier, state(0, 30, bob=3000), Reconciliation())
         assert "could not be saved: full (no space)" in events[0].text
 
     monkeypatch.setattr(checkpoint, "atomic_write", full)
-    play(story())
+    play(scenario())
 
 
 def test_a_longer_history_that_stays_refused_is_reported_once(tmp_path: Path) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         departures, [applier], events = make_peer(tmp_path, state(0, 9, ann=900))
         found: Any = SimpleNamespace(commits=("a commit",))
         for seconds in range(0, int(3 * APART_S), 5):
@@ -111,4 +111,4 @@ def test_a_longer_history_that_stays_refused_is_reported_once(tmp_path: Path) ->
             await asyncio.sleep(5)
         assert "start again with their join command" in events[0].text
 
-    play(story())
+    play(scenario())
