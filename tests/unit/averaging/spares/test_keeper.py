@@ -27,7 +27,7 @@ from swarm.testing.simulated_swarm import Peer, World, play
 from swarm.train.storage.spare_disk import SpareDisk
 from tests.seeds import seeds, slow
 from tests.unit.averaging.partial import LAYOUTS, alive, check_truth, fragment_of, make_world, tip_in, until
-from tests.unit.averaging.test_holding import add, remove
+from tests.unit.averaging.test_changing_fragments import add, remove
 
 MakeRun = Callable[..., RunConfig]
 STAGES = ((0,), (0,), (1,), (2,), (2,))

@@ -13,7 +13,7 @@ import pytest
 from swarm import peer
 from swarm.testing.forked import Forked
 from tests.swarm.support import QUICK, Swarm, wait_until, write_run
-from tests.swarm.test_at_home import STEP_S, wait_for
+from tests.swarm.test_peer_commands import STEP_S, wait_for
 
 pytestmark = pytest.mark.slow
 

@@ -1,4 +1,4 @@
-"""What a rude other end cannot do to a link: every byte that it sends is bounded or ends it."""
+"""A peer that violates the protocol or its limits cannot exhaust a link: its input is bounded, or closes the link."""
 
 import asyncio
 
