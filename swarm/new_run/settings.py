@@ -78,7 +78,8 @@ FP32_BASE_PARAMETERS = 200_000_000
 BASE_MEMORY_SHARE = 0.5
 """A base is quantised to nf4 if in bfloat16 it would take more than this share of the memory"""
 FRAGMENT_PARAMETERS, FEWEST_FRAGMENTS = 200_000_000, 4
-SHORTEST_ROUND_STEPS, LONGEST_ROUND_STEPS, USUAL_ROUNDS = 2, 20, 200
+SHORTEST_ROUND_STEPS, LONGEST_ROUND_STEPS, USUAL_ROUNDS = 4, 20, 200
+"""Shorter rounds would allow a short run a higher speed-up, which leaves each peer too few steps to learn the task"""
 FULL_ROUND_TOKENS, FEWEST_ROUNDS = 4096, 20
 """A round of all weights costs as much CPU time as training about a thousand tokens. This is therefore its minimum
 length, unless the run would have too few rounds"""

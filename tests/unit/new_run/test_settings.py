@@ -74,8 +74,8 @@ def test_rounds_fit_the_run_and_the_connection():
     lora = replace(full, model=replace(full.model, lora=LoraConfig()))
     rounds = [choose_rounds(run, upload) for run, upload in ((lora, 10**6), (lora, 10**4), (full, 10**7))]
     assert [(one.bits, one.tokens_per_round, one.adaptive) for one in rounds] == [
-        (4, 512, True),
-        (2, 512, True),
+        (4, 1024, True),
+        (2, 1024, True),
         (2, 4096, True),
     ]
     assert rounds[0].max_round_s == 60 < rounds[1].max_round_s
