@@ -243,7 +243,6 @@ class Observer:
                     self._network.endpoint,
                     DownloadTarget(fragment, tip.digest, numel, num_buffers),
                     donors,
-                    maddrs=self._network.directory.maddrs,
                     on_progress=on_progress,
                 )
             except StateError as error:  # the swarm replaced this version before the download: take the next one
@@ -261,7 +260,7 @@ class Observer:
             tips = {peer_id: status.tip(fragment) for peer_id, status in directory.alive().items()}
             return {peer_id: tip for peer_id, tip in tips.items() if tip is not None}
 
-        found = await choose_tip(self._network.endpoint, directory, ask_holders, fragment=fragment)
+        found = await choose_tip(self._network.endpoint, ask_holders, fragment=fragment)
         if found is None:
             raise StateError(
                 f"no peer holds fragment {fragment}",

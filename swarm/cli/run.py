@@ -256,9 +256,7 @@ def _tell_peers(home: Home, config: RunConfig, amendment: Amendment, timeout_s: 
     async def tell(observer: Observer, peer_id: str) -> bool:
         network, header = observer.network, {"amendment": amendment.model_dump()}
         try:
-            answer, _ = await network.endpoint.call(
-                peer_id, "amendment", header, deadline_s=TELL_PEERS_S, maddrs=network.directory.maddrs(peer_id)
-            )
+            answer, _ = await network.endpoint.call(peer_id, "amendment", header, deadline_s=TELL_PEERS_S)
         except NetworkError:
             return False
         return answer.get("amendment") == header["amendment"]

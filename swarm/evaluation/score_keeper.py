@@ -122,13 +122,7 @@ class ScoreKeeper:
             with contextlib.suppress(NetworkError, ValueError):
                 while peer_id in self._partners():
                     header, body = network.run(
-                        network.endpoint.call(
-                            peer_id,
-                            "scorecard",
-                            deadline_s=CALL_S,
-                            max_answer=MAX_SCORECARD_BYTES,
-                            maddrs=network.directory.maddrs(peer_id),
-                        )
+                        network.endpoint.call(peer_id, "scorecard", deadline_s=CALL_S, max_answer=MAX_SCORECARD_BYTES)
                     )
                     if body and (card := Scorecard.model_validate_json(body)).digests == digests:
                         self._keep(card)

@@ -81,12 +81,7 @@ class SharedValidation:
         network = self._network
         header, body = network.run(
             network.endpoint.call(
-                peer_id,
-                "validation",
-                {"held_out": self.held_out},
-                deadline_s=CALL_S,
-                max_answer=MAX_RESULT_BYTES,
-                maddrs=network.directory.maddrs(peer_id),
+                peer_id, "validation", {"held_out": self.held_out}, deadline_s=CALL_S, max_answer=MAX_RESULT_BYTES
             )
         )
         found = SharedResult.model_validate_json(body) if body else None

@@ -58,7 +58,7 @@ class SwarmModel:
         network, (bits, back_bits) = self._network, self._run.wire_bits
         client = InferenceClient(
             network.peer_id,
-            transport.LinkTransport(network.endpoint, network.directory),
+            transport.LinkTransport(network.endpoint),
             Router(clock=asyncio.get_running_loop().time, rng=random.Random()),
             shape=self._shape,
             holders=lambda: transport.stage_peers(network.directory.alive()),

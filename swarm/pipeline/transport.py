@@ -25,10 +25,10 @@ NOTICES = CallRate(2 * MICROBATCHES.per_s, burst=2 * MICROBATCHES.burst)
 
 
 class LinkTransport:
-    """The endpoint, with the addresses that the directory knows, as the `PeerTransport` of the pipeline."""
+    """The endpoint as the `PeerTransport` of the pipeline."""
 
-    def __init__(self, endpoint: Endpoint, directory: PeerDirectory) -> None:
-        self._endpoint, self._directory = endpoint, directory
+    def __init__(self, endpoint: Endpoint) -> None:
+        self._endpoint = endpoint
 
     async def call(
         self,
@@ -41,7 +41,6 @@ class LinkTransport:
         max_answer: int = 0,
         on_header: Callable[[dict[str, Any]], None] = lambda header: None,
     ) -> Answer:
-        maddrs = self._directory.maddrs(peer_id)
         return await self._endpoint.call(
             peer_id,
             method,
@@ -49,7 +48,6 @@ class LinkTransport:
             body,
             deadline_s=deadline_s,
             max_answer=max_answer,
-            maddrs=maddrs,
             steady=True,
             on_header=on_header,
         )
@@ -61,8 +59,7 @@ class LinkTransport:
         return self._endpoint.last_heard(peer_id)
 
     async def notify(self, peer_id: str, method: str, header: dict[str, Any], *, deadline_s: float) -> None:
-        maddrs = self._directory.maddrs(peer_id)
-        await self._endpoint.notify(peer_id, method, header, deadline_s=deadline_s, maddrs=maddrs)
+        await self._endpoint.notify(peer_id, method, header, deadline_s=deadline_s)
 
 
 def register_working_handler(client: DownstreamClient, endpoint: Endpoint) -> None:

@@ -111,9 +111,7 @@ class AmendmentExchange:
         wanted = DownloadTarget(like.fragment, digest, like.weights.numel(), len(like.buffers))
         others = [peer_id for peer_id in dict.fromkeys(donors) if peer_id not in ("", self._context.keypair.peer_id)]
         try:
-            return await download(
-                self._context.endpoint, wanted, others[:MAX_STATE_DONORS], maddrs=self._context.directory.maddrs
-            )
+            return await download(self._context.endpoint, wanted, others[:MAX_STATE_DONORS])
         except StateError as error:
             raise PeerRefused("no peer sent the state for the rollback", why=error.summary) from None
 

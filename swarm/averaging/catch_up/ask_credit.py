@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 from swarm.averaging.catch_up.tips import ASK_S
 from swarm.averaging.commits.network import Directory, Messenger
@@ -22,7 +22,6 @@ async def ask_credit(
     endpoint: Messenger,
     fragment: int,
     peers: Sequence[str],
-    maddrs: Callable[[str], list[str]],
     *,
     digest: str | None = None,
     deadlines_s: Sequence[float] = (ASK_S,),
@@ -35,12 +34,7 @@ async def ask_credit(
         for deadline_s in deadlines_s:
             try:
                 answer, rest = await endpoint.call(
-                    peer_id,
-                    "credit",
-                    header,
-                    deadline_s=deadline_s,
-                    max_answer=credit.MAX_REST_BYTES,
-                    maddrs=maddrs(peer_id),
+                    peer_id, "credit", header, deadline_s=deadline_s, max_answer=credit.MAX_REST_BYTES
                 )
                 return credit.parse_credit(answer.get("credit"), rest)
             except PeerGone:
@@ -72,7 +66,7 @@ class SwarmCredit:
         tips = {peer_id: status.tip(fragment) for peer_id, status in self._directory.alive().items()}
         tokens = {peer_id: tip.tokens for peer_id, tip in tips.items() if tip is not None}
         newest_first = sorted(tokens, key=lambda peer_id: -tokens[peer_id])
-        tables = await ask_credit(self._endpoint, fragment, newest_first, self._directory.maddrs)
+        tables = await ask_credit(self._endpoint, fragment, newest_first)
         if tables:
             self._asked[fragment] = credit.median_credit(tables)
 

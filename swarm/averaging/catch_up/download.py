@@ -142,20 +142,15 @@ async def download(
     wanted: DownloadTarget,
     donors: list[str],
     *,
-    maddrs: Callable[[str], list[str]] = lambda peer_id: [],
     on_progress: Callable[[int, int], None] = lambda done, total: None,
 ) -> GlobalState:
     """Fetch one state from those of `donors` that have it. Raises StateError if they cannot give all of it.
     `on_progress` is called with the number of chunks received and their total."""
-    transfer, witnesses = await _manifest(endpoint, wanted, donors, maddrs)
+    transfer, witnesses = await _manifest(endpoint, wanted, donors)
     credit, _ = await asyncio.gather(
-        ask_credit(endpoint, wanted.fragment, witnesses, maddrs, digest=wanted.digest, deadlines_s=CREDIT_S),
+        ask_credit(endpoint, wanted.fragment, witnesses, digest=wanted.digest, deadlines_s=CREDIT_S),
         asyncio.gather(
-            *(
-                _fetch_from(endpoint, transfer, donor, maddrs, on_progress)
-                for donor in donors
-                for _ in range(CHUNKS_IN_FLIGHT)
-            )
+            *(_fetch_from(endpoint, transfer, donor, on_progress) for donor in donors for _ in range(CHUNKS_IN_FLIGHT))
         ),
     )
     total = num_chunks(wanted.numel, wanted.num_buffers)
@@ -182,29 +177,19 @@ async def download(
     return state
 
 
-async def newest_manifest(
-    endpoint: Messenger,
-    fragment: int,
-    donor: str,
-    *,
-    numel: int,
-    num_buffers: int,
-    maddrs: Callable[[str], list[str]] = lambda peer_id: [],
-) -> Manifest:
+async def newest_manifest(endpoint: Messenger, fragment: int, donor: str, *, numel: int, num_buffers: int) -> Manifest:
     """The state that a donor has now, and keeps for this peer. In a fast swarm, the tip in its last status may be
     replaced already."""
     total = num_chunks(numel, num_buffers)
     header, hashes = await endpoint.call(
-        donor, "state", {"fragment": fragment}, deadline_s=CHUNK_S, max_answer=total * HASH_BYTES, maddrs=maddrs(donor)
+        donor, "state", {"fragment": fragment}, deadline_s=CHUNK_S, max_answer=total * HASH_BYTES
     )
     version, tokens, contributors, control = _check_manifest(header, hashes, total)
     digest = digest_of(fragment, version, tokens, hashes, contributors, control)
     return Manifest(version, tokens, digest, contributors, control)
 
 
-async def _manifest(
-    endpoint: Messenger, wanted: DownloadTarget, donors: list[str], maddrs: Callable[[str], list[str]]
-) -> tuple[_Transfer, list[str]]:
+async def _manifest(endpoint: Messenger, wanted: DownloadTarget, donors: list[str]) -> tuple[_Transfer, list[str]]:
     """The transfer as it begins, with the manifest of the first donor that has the right one, and the donors from that
     one on. Raises StateError."""
     total = num_chunks(wanted.numel, wanted.num_buffers)
@@ -217,7 +202,6 @@ async def _manifest(
                 {"fragment": wanted.fragment, "digest": wanted.digest},
                 deadline_s=CHUNK_S,
                 max_answer=total * HASH_BYTES,
-                maddrs=maddrs(donor),
             )
             version, tokens, contributors, control = _check_manifest(header, hashes, total)
             if digest_of(wanted.fragment, version, tokens, hashes, contributors, control) != wanted.digest:
@@ -253,11 +237,7 @@ def _check_manifest(
 
 
 async def _fetch_from(
-    endpoint: Messenger,
-    transfer: _Transfer,
-    donor: str,
-    maddrs: Callable[[str], list[str]],
-    on_progress: Callable[[int, int], None],
+    endpoint: Messenger, transfer: _Transfer, donor: str, on_progress: Callable[[int, int], None]
 ) -> None:
     """Fetch chunks from the list until it is empty or this donor fails. A chunk that failed goes back to the list."""
     wanted = transfer.wanted
@@ -275,7 +255,6 @@ async def _fetch_from(
                 {"fragment": wanted.fragment, "digest": wanted.digest, "index": index},
                 deadline_s=CHUNK_S,
                 max_answer=chunk_length(wanted.numel, index),
-                maddrs=maddrs(donor),
             )
             _store(transfer, index, data)
             on_progress(transfer.done, total)

@@ -113,7 +113,7 @@ async def _unattested_signers(
     ][:MAX_TIP_QUERIES]
     missing = [peer_id for peer_id in witnesses if peer_id not in donors]
     if 2 * len(missing) >= len(witnesses):
-        knowing = await peers_with_tip(context.endpoint, context.directory, missing, fragment=applier.fragment, tip=tip)
+        knowing = await peers_with_tip(context.endpoint, missing, fragment=applier.fragment, tip=tip)
         missing = [peer_id for peer_id in missing if peer_id not in knowing]
     is_attested = 2 * len(missing) < len(witnesses) if witnesses else any(map(is_known, donors))
     return frozenset() if is_attested else signers
@@ -121,7 +121,7 @@ async def _unattested_signers(
 
 async def _is_known(context: Context, fragment: int, tip: Tip, donors: Sequence[str]) -> bool:
     """Whether the tip is still in the history of one of the peers that named it."""
-    return bool(await peers_with_tip(context.endpoint, context.directory, donors, fragment=fragment, tip=tip))
+    return bool(await peers_with_tip(context.endpoint, donors, fragment=fragment, tip=tip))
 
 
 async def _leading_to(

@@ -192,7 +192,7 @@ class Synchroniser:
                 return None
             wanted = DownloadTarget(shape.fragment, manifest.digest, shape.numel, shape.num_buffers)
             try:
-                state = await download(self._context.endpoint, wanted, donors, maddrs=self._context.directory.maddrs)
+                state = await download(self._context.endpoint, wanted, donors)
                 return state, donors
             except StateError as error:  # the swarm replaced this version during the download: take a newer one
                 log.info("download of fragment %d: %s", shape.fragment, error)
@@ -257,7 +257,7 @@ class Synchroniser:
     ) -> tuple[Manifest, list[str]]:
         """The newest tip of one peer, attested by a second one if there is one, and the peers that know it, that peer
         first. Of peers with the same tip, the one that has `failed` least is asked. Raises StateError."""
-        index, endpoint, directory = shape.fragment, self._context.endpoint, self._context.directory
+        index, endpoint = shape.fragment, self._context.endpoint
         problem = ""
         manifests: dict[str, Manifest] = {}
 
@@ -278,7 +278,7 @@ class Synchroniser:
             source = min(usual, key=lambda peer: (-usual[peer].tokens, usual[peer].digest, failed[peer]))
             try:
                 newest = await newest_manifest(
-                    endpoint, index, source, numel=shape.numel, num_buffers=shape.num_buffers, maddrs=directory.maddrs
+                    endpoint, index, source, numel=shape.numel, num_buffers=shape.num_buffers
                 )
             except NetworkError as error:
                 failed[source] += 1
@@ -287,7 +287,7 @@ class Synchroniser:
             manifests[newest.digest] = newest
             return {peer_id: newest.tip if peer_id == source else None for peer_id in tips}
 
-        found = await choose_tip(endpoint, directory, ask_best_holder, fragment=index, keep=True)
+        found = await choose_tip(endpoint, ask_best_holder, fragment=index, keep=True)
         if found is None:
             raise StateError(f"fragment {index}: no peer answers with its newest version", why=problem)
         if found.num_holders == 1:

@@ -16,7 +16,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 
-from swarm.averaging.commits.network import Directory, Messenger
+from swarm.averaging.commits.network import Messenger
 from swarm.errors import NetworkError
 from swarm.network.wire.records import Status, Tip
 
@@ -44,7 +44,6 @@ def rank_tips(tips: Iterable[Tip]) -> list[Tip]:
 
 async def choose_tip(
     endpoint: Messenger,
-    directory: Directory,
     ask_holders: Callable[[], Awaitable[Mapping[str, Tip | None]]],
     *,
     fragment: int,
@@ -67,7 +66,7 @@ async def choose_tip(
             for attempt in range(2):
                 if attempt:
                     await asyncio.sleep(TIP_RETRY_S)  # the others may be about to apply this version
-                knowing = await peers_with_tip(endpoint, directory, others, fragment=fragment, tip=tip, keep=keep)
+                knowing = await peers_with_tip(endpoint, others, fragment=fragment, tip=tip, keep=keep)
                 found = AttestedTip(tip, naming + knowing, len(holders))
                 if len(found.peers) >= min(2, len(holders)):
                     return found
@@ -79,7 +78,7 @@ async def choose_tip(
 
 
 async def peers_with_tip(
-    endpoint: Messenger, directory: Directory, peers: Iterable[str], *, fragment: int, tip: Tip, keep: bool = False
+    endpoint: Messenger, peers: Iterable[str], *, fragment: int, tip: Tip, keep: bool = False
 ) -> list[str]:
     """Which of these peers have the tip in their history. The first `MAX_TIP_QUERIES` peers are asked, and one that
     does not answer does not count. `keep`: asks them to keep this version, since it is about to be downloaded."""
@@ -87,9 +86,7 @@ async def peers_with_tip(
     async def knows(peer_id: str) -> bool:
         header = {"fragment": fragment, "version": tip.version, "digest": tip.digest, "keep": keep}
         try:
-            answer, _ = await endpoint.call(
-                peer_id, "knows", header, deadline_s=ASK_S, maddrs=directory.maddrs(peer_id)
-            )
+            answer, _ = await endpoint.call(peer_id, "knows", header, deadline_s=ASK_S)
         except NetworkError:
             return False
         return answer.get("known") is True

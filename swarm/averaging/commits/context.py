@@ -120,18 +120,14 @@ class Context:
         self, peer_id: str, method: str, header: dict[str, Any], *, deadline_s: float, max_answer: int = 0
     ) -> tuple[dict[str, Any], bytes]:
         """Ask another peer; returns the header and body of its answer. Raises PeerGone or PeerRefused."""
-        maddrs = self.directory.maddrs(peer_id)
-        return await self.endpoint.call(
-            peer_id, method, header, deadline_s=deadline_s, max_answer=max_answer, maddrs=maddrs
-        )
+        return await self.endpoint.call(peer_id, method, header, deadline_s=deadline_s, max_answer=max_answer)
 
     async def ask(self, peer_id: str, method: str, header: dict[str, Any], *, deadline_s: float) -> dict[str, Any]:
         return (await self.call(peer_id, method, header, deadline_s=deadline_s))[0]
 
     async def notify(self, peer_id: str, method: str, header: dict[str, Any], body: bytes, deadline_s: float) -> None:
         """Send to another peer without an answer; returns once the body is on its way. Raises PeerGone."""
-        maddrs = self.directory.maddrs(peer_id)
-        await self.endpoint.notify(peer_id, method, header, body, deadline_s=deadline_s, maddrs=maddrs)
+        await self.endpoint.notify(peer_id, method, header, body, deadline_s=deadline_s)
 
     async def compute(self, function: Callable[[], T], *, num_values: int) -> T:
         """Do arithmetic on `num_values` values, in another thread where it would delay the event loop."""

@@ -250,7 +250,7 @@ class Endpoint:
 
     async def link_to(self, peer_id: str, *, maddrs: Iterable[str] = ()) -> Link:
         """The link to a peer, which is dialled once even when many callers want it at the same time. Raises PeerGone
-        with the reason."""
+        with the reason. `maddrs` are needed only for a peer that the directory does not know."""
         if link := self._best_link(peer_id):
             return link
         if peer_id not in self._dialling:

@@ -209,8 +209,7 @@ class Handover:
             if (tip := status.tip(wanted.fragment)) is not None
             and wanted.digest in (tip.digest, *_best_digests(self._exchange.offers.get(peer_id)))
         ]
-        network = self._network
-        return network.run(download(network.endpoint, wanted, donors, maddrs=network.directory.maddrs))
+        return self._network.run(download(self._network.endpoint, wanted, donors))
 
     def _record_scores(self, result: RunResult) -> None:
         """Keep the validation record in step with the best checkpoint, which may have been replaced."""

@@ -57,13 +57,7 @@ class ResultExchange:
             return
         try:
             _, body = await self._network.endpoint.call(
-                peer_id,
-                "run_result",
-                {},
-                _encode(own),
-                deadline_s=RESULT_CALL_S,
-                max_answer=MAX_RESULT_BYTES,
-                maddrs=directory.maddrs(peer_id),
+                peer_id, "run_result", {}, _encode(own), deadline_s=RESULT_CALL_S, max_answer=MAX_RESULT_BYTES
             )
             self._note(peer_id, body, told=own)
         except NetworkError as error:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -64,7 +64,6 @@ class Endpoint:
         *,
         deadline_s: float,
         max_answer: int = 0,
-        maddrs: Iterable[str] = (),
     ) -> Answer:
         network = self.network
         link = await network.dial(self, peer_id)
@@ -108,7 +107,6 @@ class Endpoint:
         body: bytes = b"",
         *,
         deadline_s: float,
-        maddrs: Iterable[str] = (),
     ) -> None:
         link = await self.network.dial(self, peer_id)
         other = link.other(self)

@@ -172,7 +172,6 @@ class SeatPeer(Peer):
         *,
         deadline_s: float,
         max_answer: int = 0,
-        maddrs: Iterable[str] = (),
     ) -> Answer:
         delay_s = self._delay_s(_size(header or {}, body))
         await asyncio.sleep(min(delay_s, deadline_s))
@@ -191,7 +190,6 @@ class SeatPeer(Peer):
         body: bytes = b"",
         *,
         deadline_s: float,
-        maddrs: Iterable[str] = (),
     ) -> None:
         await asyncio.sleep(self._delay_s(_size(header or {}, body)))
         await super().notify(peer_id, method, header, body, deadline_s=deadline_s)

@@ -95,7 +95,7 @@ async def start_pipeline_service(
     if isinstance(inner, InnerOptimizer):
         inner.set_next_mode(compute.oom_splitter.next_mode)
     averager.context.watch_writes(compute.before_write)
-    link_calls = transport.LinkTransport(network.endpoint, network.directory)
+    link_calls = transport.LinkTransport(network.endpoint)
     config = held.model.config.get_text_config()
     bits, back_bits = run.wire_bits
     steps = make_steps(run, inner, compute, averager, announce=lambda: network.submit(averager.announce()))

@@ -41,7 +41,7 @@ def make_peer(folder, weights, handlers, name, *, fragments=None, has_model=True
         return await handlers[peer_id](SimpleNamespace(peer_id=name), {}, b"")
 
     endpoint = SimpleNamespace(call=call, register_handler=lambda _, handler, rate: handlers.update({name: handler}))
-    directory = SimpleNamespace(alive=lambda: dict.fromkeys(handlers.keys() - {name}, TRAINER), maddrs=lambda _: [])
+    directory = SimpleNamespace(alive=lambda: dict.fromkeys(handlers.keys() - {name}, TRAINER))
     base = str(folder.parent / "base") if weights.run.model.lora else None
     run_folder = make_home(folder, weights, fragments=fragments)
     plan = planner_of(weights.run, on_gpu=False, main_bytes=10**10, gpu_bytes=0).plan_span((0, fragments or 2), "")

@@ -9,7 +9,7 @@ import asyncio
 import dataclasses
 import hashlib
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -58,7 +58,6 @@ class Wire:
         *,
         deadline_s: float,
         max_answer: int = 0,
-        maddrs: Iterable[str] = (),
     ) -> tuple[dict[str, Any], bytes]:
         assert header is not None and deadline_s > 0
         self.in_flight[peer_id] += method == "chunk"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
 from typing import Any
 
 import pytest
@@ -27,18 +26,15 @@ TIP = Tip(version=3, digest="a" * 64, tokens=700)
 
 
 class Others:
-    """Endpoint and directory; `answers`: what each peer says, or raises."""
+    """An endpoint; `answers`: what each peer says, or raises."""
 
     def __init__(self, answers: dict[str, Any], *, keep: bool) -> None:
         self.answers, self.keep, self.asked = answers, keep, list[str]()
 
-    def maddrs(self, peer_id: str) -> list[str]:
-        return [f"/ip4/192.0.2.1/tcp/1/p2p/{peer_id}"]
-
     async def call(
-        self, peer_id: str, method: str, header: dict[str, Any], *, deadline_s: float, maddrs: Iterable[str]
+        self, peer_id: str, method: str, header: dict[str, Any], *, deadline_s: float
     ) -> tuple[dict[str, Any], bytes]:
-        assert method == "knows" and deadline_s == ASK_S and list(maddrs) == self.maddrs(peer_id)
+        assert method == "knows" and deadline_s == ASK_S
         assert header == {"fragment": 2, "version": 3, "digest": "a" * 64, "keep": self.keep}
         self.asked.append(peer_id)
         answer = self.answers[peer_id]
@@ -50,7 +46,7 @@ class Others:
 def ask(answers: dict[str, Any], *, keep: bool = False) -> tuple[list[str], list[str]]:
     others = Others(answers, keep=keep)
     found = asyncio.run(
-        peers_with_tip(others, others, answers, fragment=2, tip=TIP, keep=keep)  # type: ignore[arg-type]
+        peers_with_tip(others, answers, fragment=2, tip=TIP, keep=keep)  # type: ignore[arg-type]
     )
     return found, others.asked
 
@@ -94,7 +90,7 @@ def choose(holders: dict[str, Tip | None], answers: dict[str, Any]) -> AttestedT
         return holders
 
     others = Others(answers, keep=False)
-    return asyncio.run(choose_tip(others, others, ask_holders, fragment=2))  # type: ignore[arg-type]
+    return asyncio.run(choose_tip(others, ask_holders, fragment=2))  # type: ignore[arg-type]
 
 
 def test_the_best_tip_that_two_holders_know_is_chosen() -> None:

@@ -5,7 +5,7 @@ calls is a loop. Who hears what first, and who misses what, is up to each test.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
 
@@ -112,7 +112,6 @@ class Peer:
         *,
         deadline_s: float,
         max_answer: int = 0,
-        maddrs: Iterable[str] = (),
     ) -> tuple[dict[str, Any], bytes]:
         await asyncio.sleep(0)
         other = self.swarm[peer_id]

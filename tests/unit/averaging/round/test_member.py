@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine
 from typing import Any
 
 import pytest
@@ -76,7 +76,6 @@ class World:
         body: bytes,
         *,
         deadline_s: float,
-        maddrs: Iterable[str],
     ) -> None:
         await asyncio.sleep(0)
         if self.failures:
