@@ -8,7 +8,7 @@ run or some of them, and `add()` and `remove()` change which ones while it runs.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 
 import torch
@@ -17,6 +17,7 @@ from swarm.averaging.catch_up.amendment_exchange import AmendmentExchange
 from swarm.averaging.catch_up.departure import KeepHistory
 from swarm.averaging.catch_up.state_sync import Synchroniser
 from swarm.averaging.catch_up.tips import SwarmTokenCounter
+from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.follow import Follower
@@ -25,12 +26,14 @@ from swarm.averaging.handlers import RequestHandlers
 from swarm.averaging.scheduler import TICK_S, RoundScheduler
 from swarm.averaging.seats.standby import Standby
 from swarm.averaging.spares.keeper import SpareKeeper
+from swarm.averaging.spares.rebuild import Rebuilder
 from swarm.averaging.spares.serving import SpareCopies, Store
 from swarm.averaging.state import finality, outer_step
 from swarm.averaging.state.control import Changes
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
+from swarm.model.specs import FragmentSpec
 from swarm.network.wire.records import Status, Tip
 
 TOKENS_REFRESH_S = 1.0
@@ -48,10 +51,14 @@ class Averager:
         commits: Mapping[int, Sequence[Commit]] = {},
         invalid_starts: Collection[int] = (),
         keep_left_history: KeepHistory | None = None,
+        spare_store: Store | None = None,
+        specs: Sequence[FragmentSpec] = (),
+        blocks_at: Callable[[], str] | None = None,
     ) -> None:
-        """`layouts` and `states` are those of the fragments held, by their index in the run; `parameters` are their
-        working weights, by the names in the layouts. `commits`: what the method of that name returned before a restart.
-        `invalid_starts`: fragments whose state is not the run's, and must be downloaded first."""
+        """`layouts` has all fragments of the run and `states` those held, by index; `parameters` are their working
+        weights, by the names in the layouts. `commits`: what the method of that name returned before a restart.
+        `invalid_starts`: fragments whose state is not the run's, and must be downloaded first. `spare_store` keeps
+        copies of the other fragments. Lost fragments are rebuilt if `specs` and `blocks_at` are given (`Rebuilder`)."""
         self.context = context
         self.leaving = False
         self.is_serving = False
@@ -64,11 +71,13 @@ class Averager:
         """committed and pending tokens of all holders of this peer's fragments, as reported at `_refreshed_at`"""
         self._refreshed_at = float("-inf")
         self._tick_task: asyncio.Task[None] | None = None
-        self.synchroniser = Synchroniser(
-            context, lambda: [fragment.applier for fragment in self._fragments.values()], self._load_spare
+        sync = self.synchroniser = Synchroniser(
+            context, lambda: [fragment.applier for fragment in self._fragments.values()], keep_left_history
         )
-        self.synchroniser.departures.keep = keep_left_history
-        follower = self._follower = Follower(context, self.synchroniser)
+        self._rebuilder = blocks_at and Rebuilder(context, sync, specs, layouts, own=self.states, blocks_at=blocks_at)
+        self.rebuilt: list[int] = []
+        """fragments that were lost, and that this peer has recreated"""
+        follower = self._follower = Follower(context, sync)
         self.standby = Standby(
             context,
             lambda: [fragment.roster_watch for fragment in self._ready()],
@@ -84,9 +93,12 @@ class Averager:
         self.amendment_exchange = AmendmentExchange(context, self._followed_states)
         self.spares: SpareCopies | None = None
         self._spare_keeper: SpareKeeper | None = None
+        if spare_store is not None:
+            self._spare_keeper = SpareKeeper(context, spare_store, layouts, sync, lambda: list(self._fragments))
+            self.spares = self._spare_keeper.copies
         self._keeping_spares: asyncio.Task[None] | None = None
-        for index in sorted(layouts):
-            state, is_valid = states[index], index not in invalid_starts
+        for index, state in sorted(states.items()):
+            is_valid = index not in invalid_starts
             fragment = self._fragments[index] = FragmentAverager(
                 context, index, layouts[index], state, parameters, on_commit=self._on_commit, start_is_valid=is_valid
             )
@@ -100,14 +112,19 @@ class Averager:
             ]
         )
 
-    def keep_spares(self, store: Store, layouts: Mapping[int, FragmentLayout]) -> None:
-        """Keep copies of fragments that this peer does not hold. Call it before `start`. `layouts` has all fragments of
-        the run."""
-        self._spare_keeper = SpareKeeper(self.context, store, layouts, self.synchroniser, lambda: list(self._fragments))
-        self.spares = self._spare_keeper.copies
+    async def sync_all(self) -> int:
+        """Bring every held fragment to the swarm's newest tip; returns how many were downloaded. Raises StateError if a
+        newer tip exists and no peer can give it."""
+        return sum(await asyncio.gather(*(self._sync(fragment.applier) for fragment in self._fragments.values())))
 
-    async def _load_spare(self, index: int, more_than: int) -> GlobalState | None:
-        return await self.spares.load(index, more_than) if self.spares is not None else None
+    async def _sync(self, applier: Applier) -> bool:
+        """Take this peer's own spare copy, rebuild the fragment, or download it. Returns whether it was downloaded."""
+        if self.spares is not None and (own := await self.spares.load(applier.fragment, applier.ledger.state.tokens)):
+            await applier.adopt(own)
+        if self._rebuilder is not None and await self._rebuilder.rebuild(applier):
+            self.rebuilt.append(applier.fragment)
+            return False
+        return await self.synchroniser.sync_fragment(applier)
 
     def start(self) -> None:
         """Begin to open rounds and to take part in others'."""
@@ -268,7 +285,7 @@ class Averager:
         )
         self._handlers.register()
         try:
-            downloaded = await self.synchroniser.sync_fragment(fragment.applier)
+            downloaded = await self._sync(fragment.applier)
         except BaseException:
             fragment.enter(Lifecycle.GONE)
             del self._fragments[index]

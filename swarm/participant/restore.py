@@ -14,7 +14,6 @@ import torch
 
 from swarm.averaging.averager import Averager
 from swarm.averaging.commits.context import Context
-from swarm.averaging.spares.rebuild import Rebuilder
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
@@ -110,35 +109,27 @@ def restore_state(
         nonlocal position
         averager = Averager(
             context,
-            {index: layouts[index] for index in held.states},
+            layouts,
             held.states,
             held.parameters,
             commits=saved.commits if saved is not None else {},
             invalid_starts=[index for index in held.states if not held.valid_starts[index] and index not in states],
             keep_left_history=partial(keep_left_history, folder, run.fragments),
+            spare_store=disk,
+            specs=held.fragments,
+            blocks_at=held.blocks_at,
         )
-        averager.keep_spares(disk, layouts)
         context.colleagues.add(load_colleagues(folder))
         context.spawn(save_colleagues_forever(folder, context.colleagues))
         if paused is not None:  # before the download, which finds out what became of open contributions
             resumed = await asyncio.to_thread(paused.resume_ledgers, averager.ledgers())
             position = resumed or position
-        if held.blocks_at is not None:
-            rebuilder = Rebuilder(
-                context,
-                averager.synchroniser,
-                held.fragments,
-                layouts,
-                own=lambda: {state.fragment: state for state in averager.states()},
-                blocks_at=held.blocks_at,
-            )
-            averager.synchroniser.rebuild_with(rebuilder.rebuild)
-        return averager, await averager.synchroniser.sync_all()
+        return averager, await averager.sync_all()
 
     averager, downloaded = network.run(join())
     versions = ", ".join(str(state.version) for state in averager.states())
     spare = [state.fragment for state in averager.states() if state.digest != held.states[state.fragment].digest]
-    rebuilt = averager.synchroniser.rebuilt
+    rebuilt = averager.rebuilt
     if rebuilt:
         origin = f"rebuilt fragment {', '.join(map(str, rebuilt))} from its neighbours"
     elif downloaded:

@@ -14,7 +14,6 @@ from typing import Any, TypeVar
 
 import torch
 
-from swarm.averaging.spares.serving import Store
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.config import RunConfig
 from swarm.events import Round
@@ -54,10 +53,8 @@ class World(Network):
 
 
 class Peer(peer.Peer):
-    def __init__(
-        self, world: World, key: Keypair, holds: Collection[int] | None = None, *, disk: Store | None = None
-    ) -> None:
-        """`holds`: its fragments, by default all. `disk`: for spare copies of the other fragments."""
+    def __init__(self, world: World, key: Keypair, holds: Collection[int] | None = None, **options: Any) -> None:
+        """`holds`: its fragments, by default all. `options`: further ones of its `Averager`."""
         everything = range(len(world.layouts))
         super().__init__(
             world.around,
@@ -69,11 +66,10 @@ class Peer(peer.Peer):
             every_s=1.0,
             holds=tuple(everything if holds is None else holds),
             newcomer=True,
+            **options,
         )
         for parameter in self.parameters.values():
             parameter.requires_grad_()
-        if disk is not None:
-            self.averager.keep_spares(disk, dict(enumerate(world.layouts)))
         self.world, self.trained, self.ever_held = world, 0, set(self.holds)
         self.trained_in = dict.fromkeys(everything, 0)
         self.untrained: set[int] = set()

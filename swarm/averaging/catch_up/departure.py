@@ -37,10 +37,9 @@ def abandoned_tokens(left: GlobalState, new: GlobalState, found: Reconciliation)
 class Departures:
     """For all fragments of one peer."""
 
-    def __init__(self, context: Context, appliers: Callable[[], Iterable[Applier]]) -> None:
-        self._context, self._appliers = context, appliers
-        self.keep: KeepHistory | None = None
-        """None: this peer has no disk"""
+    def __init__(self, context: Context, appliers: Callable[[], Iterable[Applier]], keep: KeepHistory | None) -> None:
+        """`keep` is None if this peer has no disk."""
+        self._context, self._appliers, self.keep = context, appliers, keep
         self._lock = asyncio.Lock()
         self._kept: dict[int, tuple[int, str]] = {}
         """fragment -> (version, digest) in the copy that was written last"""

@@ -12,7 +12,7 @@ import statistics
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 
-from swarm.averaging.catch_up.departure import Departures
+from swarm.averaging.catch_up.departure import Departures, KeepHistory
 from swarm.averaging.catch_up.download import DownloadTarget, StateShape, download, newest_manifest
 from swarm.averaging.catch_up.reconcile import UNANSWERED_RETRY_S, reconcile_with
 from swarm.averaging.catch_up.tips import ATTEST_S, TIP_RETRY_S, choose_tip
@@ -32,70 +32,37 @@ SWITCHING_S = 5.0
 log = logging.getLogger(__name__)
 
 
-async def _no_copy(fragment: int, more_than: int) -> GlobalState | None:
-    return None
-
-
 async def _accept(manifest: Manifest, donors: list[str]) -> bool:
     return True
-
-
-async def _never_lost(applier: Applier) -> bool:
-    return False
 
 
 class Synchroniser:
     """Brings the fragments of this peer to the newest version that the swarm has."""
 
     def __init__(
-        self,
-        context: Context,
-        appliers: Callable[[], Iterable[Applier]],
-        own_copy: Callable[[int, int], Awaitable[GlobalState | None]] = _no_copy,
+        self, context: Context, appliers: Callable[[], Iterable[Applier]], keep_left_history: KeepHistory | None = None
     ) -> None:
-        """`appliers`: one for each fragment that this peer holds at the time of the call; `own_copy(fragment, tokens)`:
-        the spare copy on this peer's own disk, if it has more tokens than that."""
-        self._context, self._appliers, self._own_copy = context, appliers, own_copy
+        """`appliers`: one for each fragment that this peer holds at the time of the call."""
+        self._context, self._appliers = context, appliers
         self._has_strangers = rules_of(context.run).is_protected and not context.run.is_private
         """False if every peer is believed: in format 1, and where all were invited"""
-        self.departures = Departures(context, appliers)
+        self.departures = Departures(context, appliers, keep_left_history)
         self.attested_by_one = False
         """a state was taken that only one peer attests, because there was no other to ask"""
-        self._rebuild: Callable[[Applier], Awaitable[bool]] = _never_lost
         self._doubted_at: dict[int, float] = {}
         """fragment -> when a comparison with a contributor's history last failed because a peer did not answer"""
         self._moving: set[int] = set()
         """fragments whose preferred history is being downloaded"""
-        self.rebuilt: list[int] = []
-        """fragments that were recreated"""
         self._unanswered: dict[int, tuple[str, float, float]] = {}
         """fragment -> (digest of this peer's version, when a comparison with a better history first and last failed
         because a peer did not answer)"""
         self._listens_until: float | None = None
         """when strangers may be believed; None: there was no need yet"""
 
-    def rebuild_with(self, rebuild: Callable[[Applier], Awaitable[bool]]) -> None:
-        """`rebuild` recreates a fragment if no peer has a copy of it, and returns False if one has. It is set later,
-        since it asks this synchroniser for the other fragments."""
-        self._rebuild = rebuild
-
-    async def sync_all(self) -> int:
-        """Bring every held fragment to the swarm's newest tip; returns how many were downloaded.
-
-        Raises StateError if a newer tip exists and no peer can give it.
-        """
-        return sum(await asyncio.gather(*(self.sync_fragment(applier) for applier in self._appliers())))
-
     async def sync_fragment(self, applier: Applier) -> bool:
         """Download one fragment if others have more tokens of it, or if this peer's start is not the run's. False: that
-        was not necessary, or its own spare copy was enough. Raises StateError."""
+        was not necessary. Raises StateError."""
         index = applier.fragment
-        own = await self._own_copy(index, applier.ledger.state.tokens)
-        if own is not None:
-            await applier.adopt(own)
-        if await self._rebuild(applier):
-            self.rebuilt.append(index)
-            return False
         await self._listen(index)
         newest = max((tip.tokens for tip in self._usual_tips(index, self.tips(index)).values()), default=-1)
         if newest <= applier.ledger.state.tokens and applier.start_is_valid:

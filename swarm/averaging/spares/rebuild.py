@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import torch
 
@@ -49,7 +49,7 @@ class Rebuilder:
         fragments: Sequence[FragmentSpec],
         layouts: Mapping[int, FragmentLayout],
         *,
-        own: Callable[[], Mapping[int, GlobalState]],
+        own: Callable[[], Iterable[GlobalState]],
         blocks_at: Callable[[], str],
     ) -> None:
         """`fragments`, `layouts`: of the whole run; `own`: states of the fragments that this peer has at the time of
@@ -114,9 +114,9 @@ class Rebuilder:
 
     async def _state(self, index: int) -> GlobalState:
         """This peer's own state of a fragment, or a downloaded one."""
-        own = self._own().get(index)
-        if own is not None and own.tokens:
-            return own
+        for own in self._own():
+            if own.fragment == index and own.tokens:
+                return own
         shape = StateShape(index, self._layouts[index].numel, outer_step.num_buffers(self._context.run))
         found = await self._synchroniser.fetch(shape, better_than=None)
         assert found is not None, "without `better_than` any tip is good enough"
@@ -128,7 +128,7 @@ class Rebuilder:
 
     def _tokens(self) -> dict[int, int]:
         """Fragment -> tokens, for the fragments that any peer holds and has trained."""
-        own = {index: state.tokens for index, state in self._own().items()}
+        own = {state.fragment: state.tokens for state in self._own()}
         return {index: tokens for index, tokens in sorted((self._others_tokens() | own).items()) if tokens}
 
 

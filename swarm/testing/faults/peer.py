@@ -107,8 +107,10 @@ class Peer(Endpoint):
         tokens: int,
         every_s: float,
         newcomer: bool = False,
+        **options: Any,
     ) -> None:
-        """Each inner step has `tokens` and takes `every_s`. A `newcomer` waits until another peer answers it."""
+        """Each inner step has `tokens` and takes `every_s`. A `newcomer` waits until another peer answers it.
+        `options`: further ones of its `Averager`."""
         process = around.loop.process(f"{name}.{disk.processes}")
         super().__init__(around.loop, around.network, key.peer_id, process)
         self.around, self.key, self.disk, self.name, self.holds = around, key, disk, name, holds
@@ -131,7 +133,7 @@ class Peer(Endpoint):
         """the last status of peers whose link has ended"""
         self._lost_at: dict[str, float] = {}
         self.register_handler("status", self._on_status)
-        self.process.context.run(self._build, keep)
+        self.process.context.run(self._build, keep, **options)
         around.network.arrives(self)
         around.watch(self)
         self.process.begin(self._live())
@@ -145,7 +147,7 @@ class Peer(Endpoint):
             {slot.name: (torch.rand(slot.shape, generator=generator) + 0.5) * STEP for slot in layout.slots}
         )
 
-    def _build(self, keep: Retention) -> None:
+    def _build(self, keep: Retention, **options: Any) -> None:
         around = self.around
         begins_run = set() if self._newcomer else {self.id}
         self.disk.trusted = self.disk.trusted or frozenset(begins_run | self.disk.known)
@@ -171,11 +173,12 @@ class Peer(Endpoint):
         )
         self.averager = Averager(
             context,
-            layouts,
+            dict(enumerate(around.layouts)),
             states,
             self.parameters,
             commits=self.disk.commits,
             keep_left_history=self.disk.keep_left_history,
+            **options,
         )
         context.colleagues.add(self.disk.colleagues)
         context.colleagues.on_new = lambda: setattr(self.disk, "colleagues", list(context.colleagues))
@@ -203,7 +206,7 @@ class Peer(Endpoint):
             await asyncio.sleep(0.3)
         while True:
             try:
-                await self.averager.synchroniser.sync_all()
+                await self.averager.sync_all()
                 break
             except StateError:
                 await asyncio.sleep(AGAIN_S)  # a person starts it again

@@ -54,7 +54,7 @@ def test_a_contribution_that_nobody_remembers_is_not_offered_again(run_scenario:
             peer.averager._fragments[0].applier.history._commits.pop(1, None)
         late.heard.clear()
         stay_in_touch([first, late])
-        await late.averager.synchroniser.sync_all()
+        await late.averager.sync_all()
         assert late.tip == first.tip and late.averager.pending() == [0]
 
     run_scenario(scenario)

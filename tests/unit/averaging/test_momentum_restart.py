@@ -57,7 +57,7 @@ def test_three_newcomers_restart_the_momentum_for_all(run_scenario: RunScenario,
             peer.start_beating()
         await asyncio.sleep(2)
         for peer in peers[1:]:
-            assert await peer.averager.synchroniser.sync_all() == 1
+            assert await peer.averager.sync_all() == 1
             [state] = peer.averager.states()
             assert [(e.peer_id, e.version, e.trained) for e in state.contributor_history] == [(peers[0].id, 3, 300)]
         assert agree(peers)
@@ -80,7 +80,7 @@ def test_one_newcomer_keeps_the_momentum(run_scenario: RunScenario, steps: list[
         for peer in peers:
             peer.start_beating()
         await asyncio.sleep(2)
-        await peers[1].averager.synchroniser.sync_all()
+        await peers[1].averager.sync_all()
         learn(peers[0], 0.05, 100)  # 200 tokens each
         assert await open_round(peers[:2]) is not None
         await asyncio.sleep(1)

@@ -169,7 +169,7 @@ def test_a_newcomer_takes_over_the_fragments_that_it_holds_and_no_others(
         for peer in peers:
             newcomer.hear(peer.id, peer.status())
         assert newcomer.averager.tips() == [] == newcomer.averager.pending(), "it is joining"
-        assert await newcomer.averager.synchroniser.sync_all() == len(holds)
+        assert await newcomer.averager.sync_all() == len(holds)
         assert {state.fragment for state in newcomer.averager.states()} == set(holds)
         assert all(state.version > 0 for state in newcomer.averager.states())
         newcomer.start()
@@ -195,7 +195,7 @@ def test_a_fragment_with_one_holder_commits_alone_and_goes_on_with_a_second(
         second = Peer(world, keys[3], (2,))
         for peer in peers:
             second.hear(peer.id, peer.status())
-        await second.averager.synchroniser.sync_all()
+        await second.averager.sync_all()
         assert second.averager.synchroniser.attested_by_one, "there is no other to ask"
         second.start()
         await until(lambda: any(event.contributors == 2 for event in second.rounds()))
@@ -218,9 +218,9 @@ def test_fragment_without_holder_is_reported_and_others_continue(make_run: MakeR
             await newcomer.averager.synchroniser.download(fragment_of(newcomer, 2).applier)
         newcomer.averager._fragments[2].applier.start_is_valid = False
         with pytest.raises(StateError, match="no peer holds fragment 2"):
-            await newcomer.averager.synchroniser.sync_all()
+            await newcomer.averager.sync_all()
         newcomer.averager._fragments[2].applier.start_is_valid = True
-        assert await newcomer.averager.synchroniser.sync_all() == 0, "the run's own start will do"
+        assert await newcomer.averager.sync_all() == 0, "the run's own start will do"
 
     play(scenario())
 

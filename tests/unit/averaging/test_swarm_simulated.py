@@ -227,7 +227,7 @@ def test_every_peer_has_credit_for_what_it_has_trained_and_all_agree(
         newcomer = Peer(world, keys[4])
         newcomer.start_beating()
         await asyncio.sleep(10)
-        assert await newcomer.averager.synchroniser.sync_all() == 1
+        assert await newcomer.averager.sync_all() == 1
         for peer in (*alive, newcomer):
             [state] = peer.averager.states()
             assert state.credit == {peer.id: peer.trained for peer in peers}

@@ -248,7 +248,7 @@ def test_a_round_that_the_others_have_just_forgotten_is_not_offered_again(run_sc
         for peer in others:
             del held(peer).applier.history._commits[1], held(peer).applier.history._digests[1]
         meet(peers)
-        await away.averager.synchroniser.sync_all()
+        await away.averager.sync_all()
         assert away.tip == others[0].tip and away.averager.pending() == [0]
 
     run_scenario(scenario)

@@ -498,10 +498,10 @@ def test_download_without_holders_fails(peers: list[Peer]) -> None:
 def test_a_newcomer_joins_only_where_it_has_to(peers: list[Peer]) -> None:
     async def scene() -> None:
         newcomer = peers[3]
-        assert await synchroniser(newcomer).sync_all() == 0, "all are at the start"
+        assert not await synchroniser(newcomer).sync_fragment(newcomer.applier), "all are at the start"
         peers[0].train(10)
         await consider(commit_of(peers[:3], peers[:1]), *peers[:3])
-        assert await synchroniser(newcomer).sync_all() == 1
+        assert await synchroniser(newcomer).sync_fragment(newcomer.applier)
         assert newcomer.tip == peers[0].tip
 
     play(scene())
@@ -511,7 +511,7 @@ def test_a_start_that_is_not_the_runs_is_replaced_even_at_the_same_tokens(peers:
     async def scene() -> None:
         odd = peers[3]
         odd.applier.start_is_valid = False
-        assert await synchroniser(odd).sync_all() == 1
+        assert await synchroniser(odd).sync_fragment(odd.applier)
         assert odd.applier.start_is_valid and odd.tip == peers[0].tip
 
     play(scene())

@@ -49,7 +49,7 @@ def make_disk(folder: Path, room_bytes: int = AMPLE) -> SpareDisk:
 
 
 def make_peer(world: World, key: Keypair, holds: Collection[int], folder: Path, room_bytes: int = AMPLE) -> Peer:
-    return Peer(world, key, holds, disk=make_disk(folder / f"{next(numbers)}", room_bytes))
+    return Peer(world, key, holds, spare_store=make_disk(folder / f"{next(numbers)}", room_bytes))
 
 
 def make_spared(
@@ -181,7 +181,7 @@ def test_when_the_only_holder_dies_the_next_one_goes_on_from_the_newest_copy(
         for peer in alive(world):
             newcomer.hear(peer.id, peer.status())
         newcomer.averager._fragments[1].applier.start_is_valid = True  # it has drawn the run's start
-        assert await newcomer.averager.synchroniser.sync_all() == 1
+        assert await newcomer.averager.sync_all() == 1
         assert tip_in(newcomer, 1) == newest and not newcomer.averager.synchroniser.attested_by_one
         assert f"resumed from a spare copy of version {newest.version}" in warnings(newcomer)
         newcomer.start()

@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarm.averaging.spares import rebuild
-from swarm.averaging.spares.rebuild import Rebuilder, interpolate_blocks, of_block
+from swarm.averaging.spares.rebuild import interpolate_blocks, of_block
 from swarm.averaging.state import policy
 from swarm.averaging.state.layout import FragmentLayout, fragment_layout
 from swarm.config import LoraConfig, RunConfig
@@ -110,20 +110,8 @@ def test_every_value_lies_between_its_neighbours(first: int, length: int, gap: i
 # -- in a swarm -----------------------------------------------------------------------------------------------------
 
 
-def make_peer(world: World, key: Keypair, holds: Collection[int]) -> Peer:
-    peer = Peer(world, key, holds)
-    averager = peer.averager
-    averager.synchroniser.rebuild_with(
-        Rebuilder(
-            averager.context,
-            averager.synchroniser,
-            SPECS,
-            dict(enumerate(LAYOUTS)),
-            own=lambda: {state.fragment: state for state in averager.states()},
-            blocks_at=lambda: "h",
-        ).rebuild
-    )
-    return peer
+def make_peer(world: World, key: Keypair, holds: Collection[int], **options: object) -> Peer:
+    return Peer(world, key, holds, specs=SPECS, blocks_at=lambda: "h", **options)
 
 
 def make_swarm(
@@ -137,8 +125,8 @@ def make_swarm(
     return world, peers
 
 
-def joining(world: World, key: Keypair, holds: Collection[int]) -> Peer:
-    peer = make_peer(world, key, holds)
+def joining(world: World, key: Keypair, holds: Collection[int], **options: object) -> Peer:
+    peer = make_peer(world, key, holds, **options)
     for other in list(world.peers.values()):
         if other is not peer and not other.dead:
             peer.hear(other.id, other.status())
@@ -170,8 +158,8 @@ def test_middle_fragment_is_rebuilt_with_a_warning(make_run: MakeRun, keys: list
         await peers[1].kill()
         await settled(peers)
         newcomer = joining(world, keys[4], (1,))
-        assert await newcomer.averager.synchroniser.sync_all() == 0
-        assert newcomer.averager.synchroniser.rebuilt == [1]
+        assert await newcomer.averager.sync_all() == 0
+        assert newcomer.averager.rebuilt == [1]
         assert "FRAGMENT 1 WAS LOST AND IS REBUILT FROM ITS NEIGHBOURS" in words(newcomer)
         fewest = min(peers[0].tip_of(0)[2], peers[2].tip_of(2)[2])
         version, _, tokens = newcomer.tip_of(1)
@@ -201,7 +189,7 @@ def test_at_the_ends_what_is_in_no_block_starts_again(
         await settled(peers)
         newcomer = joining(world, keys[4], (lost,))
         start = weights(newcomer, lost)
-        await newcomer.averager.synchroniser.sync_all()
+        await newcomer.averager.sync_all()
         made, near = weights(newcomer, lost), weights(peers[1], 1)
         assert torch.equal(made[kept], start[kept])
         for number in range(*SPECS[lost].blocks):
@@ -221,10 +209,10 @@ def test_peers_that_rebuild_at_the_same_moment_end_with_one_history(
         if seed % 2 == 0:
             await settled(peers)  # or the neighbours move on meanwhile, and what is rebuilt differs
         newcomers = [joining(world, key, (1,)) for key in keys[4:6]]
-        first = asyncio.create_task(newcomers[0].averager.synchroniser.sync_all())
+        first = asyncio.create_task(newcomers[0].averager.sync_all())
         await asyncio.sleep(3.0 * (seed % 2))
-        await asyncio.gather(first, newcomers[1].averager.synchroniser.sync_all())
-        assert all(peer.averager.synchroniser.rebuilt == [1] for peer in newcomers)
+        await asyncio.gather(first, newcomers[1].averager.sync_all())
+        assert all(peer.averager.rebuilt == [1] for peer in newcomers)
         if seed % 2 == 0:
             assert len({peer.tip_of(1) for peer in newcomers}) == 1, "the same heads make the same state"
         for peer in newcomers:
@@ -249,13 +237,13 @@ def test_rebuild_waits_for_a_holder_that_returns_in_time(make_run: MakeRun, keys
         newcomer = joining(world, keys[4], (1,))
         world.part([peers[1].id])
         newcomer.heard.pop(peers[1].id, None)
-        task = asyncio.create_task(newcomer.averager.synchroniser.sync_all())
+        task = asyncio.create_task(newcomer.averager.sync_all())
         await asyncio.sleep(rebuild.LOST_AFTER_S / 2)
         assert not task.done()
         world.heal()
         newcomer.hear(peers[1].id, peers[1].status())
         assert await task == 1, "downloaded"
-        assert newcomer.tip_of(1) == peers[1].tip_of(1) and not newcomer.averager.synchroniser.rebuilt
+        assert newcomer.tip_of(1) == peers[1].tip_of(1) and not newcomer.averager.rebuilt
         assert "LOST" not in words(newcomer)
 
     play(scenario())
@@ -271,8 +259,8 @@ def test_the_old_state_wins_when_it_comes_back_with_more_tokens(make_run: MakeRu
         newcomer = joining(world, keys[4], (1,))
         world.part([peers[1].id])
         newcomer.heard.pop(peers[1].id, None)
-        await newcomer.averager.synchroniser.sync_all()
-        assert newcomer.averager.synchroniser.rebuilt == [1]
+        await newcomer.averager.sync_all()
+        assert newcomer.averager.rebuilt == [1]
         newcomer.start()
         await asyncio.sleep(20)
         assert newcomer.tip_of(1)[2] < old[2]
@@ -291,11 +279,11 @@ def test_a_run_that_begins_has_lost_nothing(make_run: MakeRun, keys: list[Keypai
         world, _ = make_swarm(make_run, keys, ((0,), (2,)), seed=7)
         newcomer = joining(world, keys[4], (1,))
         began = asyncio.get_running_loop().time()
-        assert await newcomer.averager.synchroniser.sync_all() == 0
-        assert asyncio.get_running_loop().time() - began < 1.0 and not newcomer.averager.synchroniser.rebuilt
+        assert await newcomer.averager.sync_all() == 0
+        assert asyncio.get_running_loop().time() - began < 1.0 and not newcomer.averager.rebuilt
         newcomer.averager._fragments[1].applier.start_is_valid = False
         with pytest.raises(StateError, match="no peer holds fragment 1"):
-            await newcomer.averager.synchroniser.sync_all()
+            await newcomer.averager.sync_all()
 
     play(scenario())
 
@@ -308,16 +296,17 @@ def test_a_copy_on_anybody_s_disk_is_better_than_a_rebuilt_state(
         await asyncio.sleep(30)
         [state] = peers[1].averager.states()
         await peers[1].kill()
-        keeper = peers[0].averager
         disk = make_disk(tmp_path)
         disk._numels = {index: layout.numel for index, layout in enumerate(LAYOUTS)}
-        keeper.keep_spares(disk, dict(enumerate(LAYOUTS)))
         assert disk.write(state)
+        keeper = joining(world, keys[3], (0,), spare_store=disk)
+        await keeper.averager.sync_all()
+        keeper.start()
         await asyncio.sleep(3)
         newcomer = joining(world, keys[4], (1,))
-        assert await newcomer.averager.synchroniser.sync_all() == 1
+        assert await newcomer.averager.sync_all() == 1
         assert newcomer.tip_of(1) == (state.version, state.digest, state.tokens)
-        assert not newcomer.averager.synchroniser.rebuilt
+        assert not newcomer.averager.rebuilt
 
     play(scenario())
 
@@ -336,7 +325,7 @@ def test_weights_that_the_run_began_with_are_nearer_than_any_neighbour(
         await settled(peers)
         newcomer = joining(world, keys[4], (1,))
         start = weights(newcomer, 1)
-        await newcomer.averager.synchroniser.sync_all()
+        await newcomer.averager.sync_all()
         assert "STARTS AGAIN FROM THE RUN'S OWN WEIGHTS" in words(newcomer)
         assert all(torch.equal(values, start[name]) for name, values in weights(newcomer, 1).items())
         assert newcomer.tip_of(1)[2] > 0

@@ -50,8 +50,7 @@ def make_peer(folder: Path, *states: GlobalState) -> tuple[Departures, list[Any]
     context: Any = SimpleNamespace(
         run=SimpleNamespace(fragments=2), emit=events.append, discards=DiscardReport(events.append)
     )
-    departures = Departures(context, lambda: appliers)
-    departures.keep = partial(keep_left_history, folder, 2)
+    departures = Departures(context, lambda: appliers, partial(keep_left_history, folder, 2))
     return departures, appliers, events
 
 
