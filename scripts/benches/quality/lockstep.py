@@ -239,7 +239,7 @@ def average(
         fine, weighting = layout.fine_in(start, end), trust.judge(values, believed, warm, claimed=counts)
         feedbacks, key = holders[reducer].feedback, (index, start, end)
         feedback = feedbacks.get(key, torch.zeros((end - start) * quantise.BLOCK_VALUES))
-        data, feedbacks[key] = reduce_part(values, believed, feedback, num_fine=fine, bits=bits, weighting=weighting)
+        data, feedbacks[key], _ = reduce_part(values, believed, feedback, num_fine=fine, bits=bits, weighting=weighting)
         sent += len(data) * (len(holders) - 1)
         results.append(compress.decompress_values(data, end - start, fine, bits))
         if rules_of(run).holds_back:

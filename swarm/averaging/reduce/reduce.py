@@ -38,15 +38,6 @@ def combine(
     return total
 
 
-def limit_size(average: torch.Tensor, weighting: RobustWeighting, limit: float) -> RobustWeighting:
-    """Scale `average` down in place if its size is over `limit`. Returns `weighting` with the shares that are kept."""
-    if limit == math.inf or (size := result_size.size_of(average)) <= limit:
-        return weighting
-    share = limit / size if limit / size >= MIN_LIMITED_SHARE else 0.0
-    average.mul_(share)
-    return replace(weighting, kept={peer_id: share * kept for peer_id, kept in weighting.kept.items()})
-
-
 def reduce_part(
     contributions: Mapping[str, torch.Tensor],
     tokens: Mapping[str, int],
@@ -55,14 +46,16 @@ def reduce_part(
     num_fine: int,
     bits: int,
     weighting: RobustWeighting | None = None,
-) -> tuple[bytes, torch.Tensor]:
-    """(result bytes, new feedback). The result is the average plus `feedback`, fp32 [numel]: the quantisation error of
-    this reducer's earlier results. The new feedback replaces the old one only if the result gets into a commit.
-    `weighting`: see `combine`.
-    """
-    return encode_result(combine(contributions, tokens, weighting).add_(feedback), num_fine=num_fine, bits=bits)
-
-
-def encode_result(wanted: torch.Tensor, *, num_fine: int, bits: int) -> tuple[bytes, torch.Tensor]:
-    """(result bytes, what quantising has lost). The second is computed in the memory of `wanted`."""
-    return compress.compress_and_subtract(wanted, num_fine, bits), wanted
+    limit: float = math.inf,
+) -> tuple[bytes, torch.Tensor, RobustWeighting]:
+    """(result bytes, new feedback, `weighting` with the shares that are kept). The result is the average, scaled down
+    to the size `limit`, plus `feedback`, fp32 [numel]: the quantisation error of this reducer's earlier results. The
+    new feedback replaces the old one only if the result gets into a commit. `weighting`: see `combine`."""
+    weighting = weighting or robust.robust_weighting(contributions, tokens, policy.contribution_shares(tokens))
+    average = combine(contributions, tokens, weighting)
+    if limit < math.inf and (size := result_size.size_of(average)) > limit:
+        share = limit / size if limit / size >= MIN_LIMITED_SHARE else 0.0
+        average.mul_(share)
+        weighting = replace(weighting, kept={peer_id: share * kept for peer_id, kept in weighting.kept.items()})
+    data = compress.compress_and_subtract(average.add_(feedback), num_fine, bits)
+    return data, average, weighting

@@ -24,7 +24,7 @@ import torch
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit, Part, RoundProposal, is_signed_push
-from swarm.averaging.reduce.reduce import combine, limit_size
+from swarm.averaging.reduce.reduce import reduce_part
 from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.round.reducer import contributors_of
 from swarm.averaging.round.worksheet import MAX_FEEDBACK_VERSIONS, Worksheet, committed_result
@@ -135,29 +135,31 @@ class PartChecker:
         if _moved_weight(work.believed, before.believed) > MOST_MOVED:
             raise WrongWork("it used the wrong weights for the contributors")
         num_blocks, fine = part.end - part.start, self._applier.layout.fine_in(part.start, part.end)
-        known = before.contributor_history
+        known, bits = before.contributor_history, proposal.bits
         in_order = contributors_of({one.member: one.tokens for one in commit.contributors})
         claimed = {proposal.members[member]: tokens for member, tokens in in_order}
         warm = {} if proposal.crowded else contributor_history.warmth(known, work.believed, self._context.run)
 
         def is_same() -> bool:
             values = {
-                peer_id: compress.decompress_values(sent, num_blocks, fine, proposal.bits)
+                peer_id: compress.decompress_values(sent, num_blocks, fine, bits)
                 for peer_id, sent in work.contributions.items()
             }
             weighting = self._trust.judge(values, work.believed, warm, work.peers, claimed, before.empty_below)
-            wanted = combine(values, work.believed, weighting)
-            kept = limit_size(wanted, weighting, before.size_limit).kept_percent(claimed)
-            if rules_of(self._context.run).holds_back and not _is_same_kept(result.kept, kept):
+            feedback = torch.zeros(num_blocks * BLOCK_VALUES) if work.feedback is None else work.feedback.read()
+            made, left, weighting = reduce_part(
+                values, work.believed, feedback, num_fine=fine, bits=bits, weighting=weighting, limit=before.size_limit
+            )
+            if rules_of(self._context.run).holds_back and not _is_same_kept(
+                result.kept, weighting.kept_percent(claimed)
+            ):
                 return False
-            if work.feedback is not None:
-                wanted.add_(work.feedback.read())
+            again, said = (compress.decompress_values(one, num_blocks, fine, bits) for one in (made, data))
+            wanted = left.add_(again)
             size = float(wanted.norm())
-            again = compress.compress_and_dequantise(wanted, fine, proposal.bits)[1]
-            said = compress.decompress_values(data, num_blocks, fine, proposal.bits)
-            if not _is_close(again, said, size):
-                return False
-            return work.left is None or _is_close(wanted.sub_(said), work.left.read(), size)
+            return _is_close(again, said, size) and (
+                work.left is None or _is_close(wanted.sub_(said), work.left.read(), size)
+            )
 
         if not await self._context.compute(is_same, num_values=num_blocks * BLOCK_VALUES * len(work.believed)):
             raise WrongWork("the recomputed result differs", why=result.hash[:12])

@@ -29,7 +29,7 @@ from swarm.averaging.commits.messages import (
     is_signed_push,
     result_message,
 )
-from swarm.averaging.reduce.reduce import combine, encode_result, limit_size
+from swarm.averaging.reduce.reduce import reduce_part
 from swarm.averaging.reduce.robust import RobustWeighting
 from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.round.worksheet import Feedback, ShownWork, SignedContribution, WorkArchive, Worksheet
@@ -241,9 +241,9 @@ class PartReducer:
                     before, feedback = None, feedback.zero_()
                 fine = self._layout.fine_in(*span)
                 verdict = self.trust.judge(values, tokens, warm, peers, claimed, result_size.empty_below(state))
-                average = combine(values, tokens, verdict)
-                verdict = limit_size(average, verdict, limit)
-                data, left = encode_result(average.add_(feedback), num_fine=fine, bits=proposal.bits)
+                data, left, verdict = reduce_part(
+                    values, tokens, feedback, num_fine=fine, bits=proposal.bits, weighting=verdict, limit=limit
+                )
                 return data, QuantisedVector.of(left) if proposal.bits < 32 else None, verdict
 
             data, left, verdict = await self._context.compute(compute, num_values=num_values * len(values))

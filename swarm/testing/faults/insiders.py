@@ -14,10 +14,11 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 from unittest import mock
 
-import torch
-
+from swarm.averaging.reduce.reduce import reduce_part
 from swarm.averaging.round import reducer
 from swarm.averaging.state.contributor_history import recent_contributors
+from swarm.codec import compress
+from swarm.codec.quantise import BLOCK_VALUES
 from swarm.host.retention import FULL_RETENTION
 from swarm.network.wire.keys import Keypair
 from swarm.testing.faults.harm import Broken
@@ -62,17 +63,23 @@ def insider_key(number: int) -> Keypair:
     return Keypair(b"insider".ljust(31) + bytes([number]))
 
 
+def reduce_wrongly(*arguments: Any, num_fine: int, bits: int, **options: Any) -> Any:
+    """`reduce_part`, with a result that is multiplied after the limit that honest reducers keep to."""
+    data, left, weighting = reduce_part(*arguments, num_fine=num_fine, bits=bits, **options)
+    left.add_(compress.decompress_values(data, len(left) // BLOCK_VALUES, num_fine, bits)).mul_(WRONG_FACTOR)
+    return compress.compress_and_subtract(left, num_fine, bits), left, weighting
+
+
 @contextlib.contextmanager
 def wrong_reducers() -> Iterator[None]:
-    """Within it, insiders can change their results after the limit that honest reducers keep to."""
-    module: Any = reducer
-    encode = module.encode_result
+    """Within it, insiders can change their results."""
+    honest = vars(reducer)["reduce_part"]  # a test may have replaced it
 
-    def encode_as_told(wanted: torch.Tensor, **options: Any) -> Any:
-        return encode(wanted * WRONG_FACTOR if running() in _WRONG_REDUCERS else wanted, **options)
+    def reduce_as_told(*arguments: Any, **options: Any) -> Any:
+        return (reduce_wrongly if running() in _WRONG_REDUCERS else honest)(*arguments, **options)
 
     try:
-        with mock.patch.object(reducer, "encode_result", encode_as_told):
+        with mock.patch.object(reducer, "reduce_part", reduce_as_told):
             yield
     finally:
         _WRONG_REDUCERS.clear()

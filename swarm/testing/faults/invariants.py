@@ -363,7 +363,7 @@ class InvariantChecker:
         for part, result in zip(commit.proposal.parts, commit.results, strict=True):
             span = slice(part.start * BLOCK_VALUES, part.end * BLOCK_VALUES)
             values = {peer_id: offer.contribution.absorbed_values()[span] for peer_id, offer in offers.items()}
-            data, _ = reduce_part(
+            data, _, _ = reduce_part(
                 values,
                 tokens,
                 torch.zeros(span.stop - span.start),

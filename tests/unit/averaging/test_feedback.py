@@ -73,7 +73,7 @@ def test_reducer_feedback_transmits_the_whole_average_eventually(bits: int) -> N
         contributions = {name: contribution(3 * seed + i) for i, name in enumerate("abc")}
         tokens = {"a": 100, "b": 150, "c": 120}
         true += combine(contributions, tokens).double()
-        data, feedback = reduce_part(contributions, tokens, feedback, num_fine=NUM_FINE, bits=bits)
+        data, feedback, _ = reduce_part(contributions, tokens, feedback, num_fine=NUM_FINE, bits=bits)
         told += compress.decompress_values(data, NUM_BLOCKS, NUM_FINE, bits).double()
         assert float((true - told).abs().max()) <= most_left(bits)
     assert torch.allclose(true - told, feedback.double(), atol=1e-9)
@@ -98,7 +98,7 @@ def test_feedback_on_both_sides_loses_nothing(bits: int) -> None:
             sent, _ = compress.compress_and_dequantise(offered, NUM_FINE, bits)
             received[name] = compress.decompress_values(sent, NUM_BLOCKS, NUM_FINE, bits)
             sender[name] = offered - received[name]
-        data, reducer = reduce_part(received, tokens, reducer, num_fine=NUM_FINE, bits=bits)
+        data, reducer, _ = reduce_part(received, tokens, reducer, num_fine=NUM_FINE, bits=bits)
         told += compress.decompress_values(data, NUM_BLOCKS, NUM_FINE, bits).double()
     assert float((true - told).norm() / true.norm()) < (2e-2 if bits == 2 else 3e-3)
     left = reducer.double() + sum(values.double() for values in sender.values()) / 3
@@ -107,7 +107,7 @@ def test_feedback_on_both_sides_loses_nothing(bits: int) -> None:
 
 def test_fp32_needs_no_feedback() -> None:
     values = {"a": contribution(0), "b": contribution(1)}
-    data, left = reduce_part(
+    data, left, _ = reduce_part(
         values, {"a": 1, "b": 3}, torch.zeros(NUM_BLOCKS * BLOCK_VALUES), num_fine=NUM_FINE, bits=32
     )
     assert torch.count_nonzero(left) == 0
@@ -143,7 +143,7 @@ def test_two_bits_both_ways_with_feedback_as_it_is_kept() -> None:
             received[name] = compress.decompress_values(data, NUM_BLOCKS, NUM_FINE, 2)
             sender[name] = QuantisedVector.of(offered - said)
         true += combine(values, tokens).double()
-        data, left = reduce_part(received, tokens, reducer.read(), num_fine=NUM_FINE, bits=2)
+        data, left, _ = reduce_part(received, tokens, reducer.read(), num_fine=NUM_FINE, bits=2)
         reducer = QuantisedVector.of(left)
         told += compress.decompress_values(data, NUM_BLOCKS, NUM_FINE, 2).double()
         each = true.view(NUM_BLOCKS, BLOCK_VALUES).norm(dim=1) / (seed + 1)

@@ -10,23 +10,24 @@ import torch
 from swarm.averaging.round import reducer
 from swarm.averaging.state import contributor_history, result_size, standing
 from swarm.events import Round
+from swarm.testing.faults.insiders import reduce_wrongly
 from tests.unit.averaging.live_swarm import ROUND_TOKENS, applier_of, play_live, state_of, warnings_of
 
 
 def make_wrong(peer, monkeypatch):
     """As a reducer this peer multiplies its results by 1e20, after the limit that honest reducers keep to."""
-    part_reducer, encode = peer.averager._fragments[0].rounds.member.reducer, reducer.encode_result
+    part_reducer, reduce_part = peer.averager._fragments[0].rounds.member.reducer, reducer.reduce_part
     judge, is_its_turn = part_reducer.trust.judge, []
 
     def noted(*arguments):
         is_its_turn.append(True)
         return judge(*arguments)
 
-    def wrong(wanted, **options):
-        return encode(wanted * 1e20 if is_its_turn and is_its_turn.pop() else wanted, **options)
+    def wrong(*arguments, **options):
+        return (reduce_wrongly if is_its_turn and is_its_turn.pop() else reduce_part)(*arguments, **options)
 
     part_reducer.trust.judge = noted
-    monkeypatch.setattr(reducer, "encode_result", wrong)
+    monkeypatch.setattr(reducer, "reduce_part", wrong)
 
 
 def reducers_since(peer, version):

@@ -162,7 +162,7 @@ def commit_of(members: list[Peer], contributors: list[Peer], *, nonce: int = 0, 
         received[peer.id], tokens[peer.id] = compress.decompress_values(data, *shape, bits), offer.tokens
         decode_sent = partial(compress.decompress_values, data, *shape, bits)
         peer.ledger.mark_sent(proposal.id, decode_sent, QuantisedVector.of(offer.with_feedback() - received[peer.id]))
-    data, _ = reduce_part(received, tokens, torch.zeros(layout.numel), num_fine=layout.num_fine_blocks, bits=bits)
+    data, _, _ = reduce_part(received, tokens, torch.zeros(layout.numel), num_fine=layout.num_fine_blocks, bits=bits)
     in_order = sorted(contributors, key=members.index)
     listed = [Contributor(member=members.index(peer), tokens=tokens[peer.id]) for peer in in_order]
     digest = opener.context.results.put(data)

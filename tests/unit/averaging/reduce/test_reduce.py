@@ -26,7 +26,7 @@ def test_the_mean_is_weighted_by_tokens() -> None:
     mean = combine(values, {"a": 20, "b": 30, "c": 50})
     exact = sum(share * values[name].double() for name, share in (("a", 0.2), ("b", 0.3), ("c", 0.5)))
     assert torch.allclose(mean.double(), exact, atol=1e-6)
-    data, left = reduce_part(values, {"a": 20, "b": 30, "c": 50}, torch.zeros(N), num_fine=0, bits=32)
+    data, left, _ = reduce_part(values, {"a": 20, "b": 30, "c": 50}, torch.zeros(N), num_fine=0, bits=32)
     assert torch.equal(compress.decompress_values(data, 2, 0, 32), mean) and torch.count_nonzero(left) == 0
 
 
@@ -61,7 +61,7 @@ def test_a_verdict_is_what_counts_and_the_centre_makes_up_for_what_is_cut_off() 
     verdict = RobustWeighting({"a": 0.5, "b": 0.25, "c": 0.0}, {"a": 1.0, "b": 0.5, "c": 0.0}, centre.clone(), 0.125)
     mean = combine(values, tokens, verdict)
     assert torch.allclose(mean, 0.5 * values["a"] + 0.25 * values["b"] + 0.125 * centre, atol=1e-6)
-    data, left = reduce_part(
+    data, left, _ = reduce_part(
         values,
         tokens,
         vector(4),
@@ -93,5 +93,5 @@ def test_trusted_run_takes_the_plain_mean() -> None:
 
 def test_zero_contributions_give_zero() -> None:
     values = {name: torch.zeros(N) for name in "abcd"}
-    data, left = reduce_part(values, dict.fromkeys(values, 3), torch.zeros(N), num_fine=1, bits=4)
+    data, left, _ = reduce_part(values, dict.fromkeys(values, 3), torch.zeros(N), num_fine=1, bits=4)
     assert torch.count_nonzero(compress.decompress_values(data, 2, 1, 4)) == torch.count_nonzero(left) == 0

@@ -106,13 +106,13 @@ def test_what_the_losing_side_committed_is_forgotten(monkeypatch: pytest.MonkeyP
 
 
 def test_results_of_other_contributions(monkeypatch: pytest.MonkeyPatch) -> None:
-    combine = reducer.combine
+    reduce_part = reducer.reduce_part
 
     def without_one(values: dict[str, torch.Tensor], *more: Any, **named: Any) -> Any:
         first = next(iter(values))
-        return combine({**values, first: torch.zeros_like(values[first])}, *more, **named)
+        return reduce_part({**values, first: torch.zeros_like(values[first])}, *more, **named)
 
-    monkeypatch.setattr(reducer, "combine", without_one)
+    monkeypatch.setattr(reducer, "reduce_part", without_one)
     assert "not the average" in outcome_of(Schedule(**{**vars(CALM), "bits": 32})).problem
 
 
