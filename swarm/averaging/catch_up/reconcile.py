@@ -24,7 +24,6 @@ from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import Reconciliation
 from swarm.averaging.commits.messages import Commit
-from swarm.averaging.state.staleness import STALE_VERSIONS
 from swarm.errors import BadMessage, NetworkError, PeerRefused, StateError
 from swarm.network.wire.records import Status, Tip
 
@@ -40,11 +39,7 @@ async def reconcile_with(
     after a while, silence is taken for an answer."""
     outstanding, recent = applier.ledger.outstanding(), applier.ledger.recent()
     needed = [version for version in {*outstanding.values(), *recent.values()} if version <= tip.version]
-    oldest = min(needed, default=tip.version + 1)
-    if applier.voters.has_votes:  # who counts is decided at the newest common version
-        oldest = min(oldest, tip.version - history.KEPT_COMMITS)
-    elif applier.ledger.pending_tokens:  # the drift is kept only if the common version is known and recent
-        oldest = min(oldest, tip.version - STALE_VERSIONS)
+    oldest = min([*needed, tip.version - applier.voters.compared_versions(has_drift=applier.ledger.pending_tokens > 0)])
     commits: dict[int, Commit] = {}
     if not (applier.ledger.state.tokens or applier.ledger.pending_tokens) and applier.voters.is_newcomer:
         waited_s = UNANSWERED_RETRY_S  # this peer has nothing to lose, so silent peers must not delay its join
@@ -100,9 +95,9 @@ async def _unattested_signers(
     def is_known(peer_id: str) -> bool:
         return peer_id in applier.known or peer_id in context.colleagues
 
-    if not applier.voters.has_votes or any(map(context.run.trusts, donors)):
+    signers = applier.voters.voting(filter(is_known, {peer_id for commit in commits for peer_id in commit.signers}))
+    if not signers or any(map(context.run.trusts, donors)):
         return frozenset()
-    signers = frozenset(filter(is_known, {peer_id for commit in commits for peer_id in commit.signers}))
     witnesses = [
         peer_id
         for peer_id, status in context.directory.alive().items()

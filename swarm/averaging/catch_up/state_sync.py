@@ -83,8 +83,7 @@ class Synchroniser:
             return True
 
         shape = StateShape(applier.fragment, applier.layout.numel, len(applier.ledger.state.buffers))
-        tokens_decide = applier.start_is_valid and not applier.voters.has_votes
-        better_than = applier.ledger.state if tokens_decide else None
+        better_than = applier.voters.must_outrank(applier.ledger.state) if applier.start_is_valid else None
         try:
             found = await self.fetch(shape, better_than=better_than, before=is_preferred, source=source)
             await self._adopt(applier, found)
@@ -126,8 +125,7 @@ class Synchroniser:
         except StateError:
             now = asyncio.get_running_loop().time()
             self._unanswered[applier.fragment] = here, first, now
-            is_stranger = not any(applier.history.has_contributor(peer_id) for peer_id in donors)
-            if not is_stranger or not applier.voters.has_votes:
+            if not applier.voters.is_stranger(is_known=any(map(applier.history.has_contributor, donors))):
                 self._doubted_at[applier.fragment] = now  # a stranger's claim stops no rounds
             raise
 

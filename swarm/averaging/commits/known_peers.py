@@ -21,7 +21,7 @@ class KnownPeers:
 
     def is_stranger(self, peer_id: str) -> bool:
         """Whether the run is protected and that peer is not known to have contributed."""
-        return self._voters.has_votes and peer_id not in self
+        return self._voters.is_stranger(is_known=peer_id in self)
 
     def proven(self, peers: list[str]) -> list[str]:
         """Those of `peers` that may reduce parts in the next round of any opener (`standing.proven`)."""

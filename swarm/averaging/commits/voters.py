@@ -24,9 +24,9 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
-from swarm.averaging.commits import long_forks
+from swarm.averaging.commits import history, long_forks
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.fork_choice import Branch, ForkView, votes_of, weigh
 from swarm.averaging.commits.history import CommitHistory, Reconciliation
@@ -47,8 +47,6 @@ REFUSAL_S = 10.0
 
 class Voters:
     """Counts the votes on one fragment's commits and histories. Times are those of the event loop."""
-
-    has_votes = True
 
     def __init__(self, context: Context, fragment: int, *, is_new_run: bool) -> None:
         """`is_new_run`: this peer begins with the run's start, so it has missed nothing."""
@@ -91,6 +89,10 @@ class Voters:
         or the peer that begins the run. Empty: it knows none of them, and all count alike."""
         return standing.vote_weights(self._context.run, contributions) or dict.fromkeys(self._context.trusted, 1.0)
 
+    def is_stranger(self, *, is_known: bool) -> bool:
+        """Whether a peer's claims and delays count for less than those of a known contributor."""
+        return not is_known
+
     # -- one commit -------------------------------------------------------------------------------------------------
 
     def committee(self, state: GlobalState, holders: Iterable[str]) -> list[str]:
@@ -101,6 +103,10 @@ class Voters:
         return policy.select_members(
             voters, fragment=self._fragment, version=state.version + 1, most=policy.known_places()
         )
+
+    def stops_round(self, members: Collection[str], silent: Collection[str]) -> bool:
+        """Whether an opener gives up because these live members do not answer. With votes, `accept` decides later."""
+        return False
 
     def accept(self, state: GlobalState, supporters: Collection[str], *, is_half_enough: bool = False) -> bool:
         """Whether a version that leads on from `state`, where this peer is, has enough supporters."""
@@ -146,6 +152,18 @@ class Voters:
         """Whether this peer, which is at `state`, may have to move to `tip`. `was_refused`: a moment ago."""
         return not was_refused and (not own.includes(tip.version, tip.digest) or self.is_outvoted_at(own, state, tip))
 
+    def must_outrank(self, state: GlobalState) -> GlobalState | None:
+        """The state that another history must outrank to be compared at all. With votes, a shorter one can win."""
+        return None
+
+    def compared_versions(self, *, has_drift: bool) -> int:
+        """How far back a comparison looks for the common version, whose voters decide."""
+        return history.KEPT_COMMITS
+
+    def voting(self, signers: Iterable[str]) -> frozenset[str]:
+        """Those of another history's signers that count as votes."""
+        return frozenset(signers)
+
     def view_of(self, own: CommitHistory, state: GlobalState, other: Manifest, found: Reconciliation) -> ForkView:
         """What this peer, which is at `state`, sees of the history that leads to `other`. `found`: how they are
         related."""
@@ -174,7 +192,7 @@ class Voters:
             sides=self._sides(own, state, other, found),
             weights=self._weights(voters),
             remembers_voters=bool(voters) or not common,
-            has_votes=self.has_votes and not (self.is_newcomer or is_rebuilt),
+            has_votes=not (self.is_newcomer or is_rebuilt),
             is_invite_only=run.is_private,
             is_owner_there=run.access is not None and run.access.owner in there,
             has_older_peers=not rules_of(run).has_final_versions
@@ -279,10 +297,14 @@ class Format1Voters(Voters):
     """Peers of format 1 do not vote, and all must decide alike. So in a run that admits them, every correctly signed
     commit counts, and the history with more tokens wins."""
 
-    has_votes = False
+    def is_stranger(self, *, is_known: bool) -> bool:
+        return False
 
     def committee(self, state: GlobalState, holders: Iterable[str]) -> list[str]:
         return []
+
+    def stops_round(self, members: Collection[str], silent: Collection[str]) -> bool:
+        return len(silent) >= len({*members} - {*silent})  # they may be in a round of their own
 
     def accept(self, state: GlobalState, supporters: Collection[str], *, is_half_enough: bool = False) -> bool:
         return True
@@ -292,6 +314,18 @@ class Format1Voters(Voters):
 
     def is_news(self, own: CommitHistory, state: GlobalState, tip: Tip, *, was_refused: bool) -> bool:
         return tip.digest != state.digest and tip.tokens >= state.tokens
+
+    def must_outrank(self, state: GlobalState) -> GlobalState | None:
+        return state
+
+    def compared_versions(self, *, has_drift: bool) -> int:
+        return staleness.STALE_VERSIONS if has_drift else -1  # a drift is kept only after a recent common version
+
+    def voting(self, signers: Iterable[str]) -> frozenset[str]:
+        return frozenset()
+
+    def view_of(self, own: CommitHistory, state: GlobalState, other: Manifest, found: Reconciliation) -> ForkView:
+        return replace(super().view_of(own, state, other, found), has_votes=False)
 
 
 def make_voters(context: Context, fragment: int, *, is_new_run: bool) -> Voters:

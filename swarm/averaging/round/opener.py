@@ -135,9 +135,8 @@ class Opener:
         replies = await self.invitations.send(proposal, self._member.take_part)
         self.at_other_version, failed = replies.at_other_version, replies.failed
         silent = replies.silent & set(self._context.directory.alive())
-        is_half_silent = len(silent) >= len(set(proposal.members) - silent)
-        if replies.busy or (is_half_silent and not self._applier.voters.has_votes):
-            return None, set()  # half of the live peers do not answer: they may be in a round of their own
+        if replies.busy or self._applier.voters.stops_round(proposal.members, silent):
+            return None, set()
         contributors = contributors_of(replies.tokens)
         if _tokens(contributors) < self._at_least:
             return None, set()  # it went into a commit after they had told of it

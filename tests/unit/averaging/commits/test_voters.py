@@ -172,7 +172,7 @@ def test_format_1_decides_by_tokens_alone() -> None:
     here = voters({ANN: status(formats=(1, 1)), BOB: status()}, lowest_format=1)
     more, fewer = (Tip(version=9, digest=THERE, tokens=tokens) for tokens in (1001, 999))
     mine = state(me=100, ann=100)
-    assert not here.has_votes
+    assert here.must_outrank(mine) is mine and here.stops_round([ME, ANN], [ANN])
     assert prefers_history(here, CommitHistory(), mine, more, Reconciliation())
     assert not prefers_history(here, CommitHistory(), mine, fewer, Reconciliation())
 
