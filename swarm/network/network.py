@@ -17,7 +17,7 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from swarm.config import RunConfig
 from swarm.errors import NetworkError, PeerGone
@@ -46,26 +46,19 @@ from swarm.network.wire.maddr import forwarders_in, host_and_port, is_forwarded,
 from swarm.network.wire.records import Status
 
 T = TypeVar("T")
+P = TypeVar("P", bound="_Part")
 
 WATCH_S = 0.5
 REQUESTS_SHARE = 1 / 8
 """share of the memory that may hold the bodies of incoming requests"""
 STEP_S = 5.0
 """timeout for each component to start or stop"""
-_PARTS = (
-    "directory",
-    "notices",
-    "forwarded_links",
-    "forwarder",
-    "hole_puncher",
-    "rendezvous_puncher",
-    "endpoint",
-    "rendezvous",
-    "dht",
-)
-"""the components of `Network`, in the order in which they stop"""
 
 log = logging.getLogger(__name__)
+
+
+class _Part(Protocol):
+    async def stop(self) -> None: ...
 
 
 class Network:
@@ -98,7 +91,8 @@ class Network:
         """links are accepted before the run is known, and so before these two exist"""
         self.maddrs: list[str] = []
         self._listen: list[str] = []
-        self._other_endpoints: list[Endpoint] = []
+        self._parts: list[_Part] = []
+        """what has been created so far; they stop in the reverse order"""
         self._mapping: PortMapping | None = None
         self._daemon: Daemon | None = None
         self._watcher: asyncio.Task[None] | None = None
@@ -132,7 +126,6 @@ class Network:
         initial_peers: list[str],
         observe: bool = False,
         join_timeout_s: float = 4.0,
-        ask_initial_peers: bool = True,
         introduce: bool = True,
         rendezvous: Sequence[str] = (),
         connect: Callable[[], Awaitable[list[str]]] | None = None,
@@ -140,41 +133,38 @@ class Network:
         """Start the daemon and join the DHT; returns the peer ids that answered.
 
         Raises NetworkError (cannot listen) or JoinError (nobody answers, clock off, identity in use).
-        `ask_initial_peers` False: try them once, and start without them if none answers, as after a restart of the
-        whole swarm from its checkpoints. `introduce`: help peers behind routers to connect with each other, and forward
-        their links. `rendezvous`: addresses of rendezvous peers, besides those that `initial_peers` lead through.
+        `introduce`: help peers behind routers to connect with each other, and forward their links.
+        `rendezvous`: addresses of rendezvous peers, besides those that `initial_peers` lead through.
         `connect`: links to the initial peers by rules of its own, and returns the ids of those that answered.
         """
         daemon = await self._start_daemon(folder, listen, announce, accept_incoming=not observe)
-        self.endpoint = self._make_endpoint(daemon, PROTOCOL, self.membership, self._find_maddrs)
+        # first, so that it stops after the links that it forwards
         outside = self._make_endpoint(daemon, RENDEZVOUS_PROTOCOL, Membership(), _as_given)
+        self.rendezvous = self._own(RendezvousLinks(outside, [*rendezvous, *located_forwarders(initial_peers)]))
+        self.endpoint = self._own(self._make_endpoint(daemon, PROTOCOL, self.membership, self._find_maddrs))
         outside.share_upload_limit(self.endpoint)
-        self.rendezvous = RendezvousLinks(outside, [*rendezvous, *located_forwarders(initial_peers)])
-        self.forwarded_links = ForwardedLinks(
-            self.endpoint,
-            self.rendezvous,
-            TlsIdentity(self.keypair, daemon.folder),
-            find_forwarders=self._find_forwarders,
+        identity = TlsIdentity(self.keypair, daemon.folder)
+        self.forwarded_links = self._own(
+            ForwardedLinks(self.endpoint, self.rendezvous, identity, find_forwarders=self._find_forwarders)
         )
         visible = await self._serve(daemon, capacity=RUN_PEER_CAPACITY if introduce else 0, observe=observe)
         listening = [address for address in map(host_and_port, visible) if address is not None]
         inside = min(listening, key=lambda address: ":" in address[0], default=None)  # IPv6 addresses change every day
-        self.hole_puncher = HolePuncher(self.endpoint, inside=inside, willing=introduce)
-        self.rendezvous_puncher = HolePuncher(outside, inside=inside, willing=False)
+        self.hole_puncher = self._own(HolePuncher(self.endpoint, inside=inside, willing=introduce))
+        self.rendezvous_puncher = self._own(HolePuncher(outside, inside=inside, willing=False))
         if not observe:
             self.rendezvous.stay_linked()
         answered: list[str] = []
         if connect is not None:
             answered = await connect()
-        elif initial_peers and ask_initial_peers:
-            answered = await join.connect(self.endpoint, initial_peers, deadline_s=join_timeout_s)
         elif initial_peers:
-            answered = await join.try_once(self.endpoint, initial_peers)
+            answered = await join.connect(self.endpoint, initial_peers, deadline_s=join_timeout_s)
         direct = [peer_id for peer_id in answered if self.endpoint.direct_link(peer_id)]
         known = [maddr for maddr in initial_peers if maddr.rsplit("/", 1)[-1] in direct and not is_forwarded(maddr)]
         self.dht = await Dht.start(
             daemon, self.keypair, initial_peers=known, observe=observe, clock=self.clock, membership=self.membership
         )
+        self._own(self.dht)
         self.dht.depth_hint = lambda: statistics.median_high(self.endpoint.hints_heard("depth") or [0])
         self.maddrs = with_usable_addresses(visible, self._listen)
         return answered
@@ -191,26 +181,25 @@ class Network:
         """In place of `start`: connect the peers of any run, and join none (nat/rendezvous.py). `mailbox_owners`: see
         `MailboxServer`. Raises NetworkError."""
         daemon = await self._start_daemon(folder, listen, announce, share_contacts=False)
-        self.endpoint = self._make_endpoint(daemon, RENDEZVOUS_PROTOCOL, Membership(), _as_given)
+        self.endpoint = self._own(self._make_endpoint(daemon, RENDEZVOUS_PROTOCOL, Membership(), _as_given))
         serve_pings(self.endpoint)
         if mailbox is not None:
             self.mailbox = MailboxServer(self.endpoint, mailbox, owners=mailbox_owners)
         await self.add_endpoint(GROUP_PROTOCOL, Board().serve)
-        self.hole_puncher = HolePuncher(self.endpoint, inside=None, willing=True)
+        self.hole_puncher = self._own(HolePuncher(self.endpoint, inside=None, willing=True))
         self.maddrs = with_usable_addresses(await self._serve(daemon, capacity=RENDEZVOUS_CAPACITY), self._listen)
 
     async def add_endpoint(self, protocol: str, register: Callable[[Endpoint], None]) -> Endpoint:
         """Serve another protocol outside the run, with the handlers that `register` adds. Raises NetworkError."""
         assert self._daemon is not None
-        endpoint = self._make_endpoint(self._daemon, protocol, Membership(), _as_given)
+        endpoint = self._own(self._make_endpoint(self._daemon, protocol, Membership(), _as_given))
         register(endpoint)
-        try:
-            await asyncio.wait_for(endpoint.start(), STEP_S)
-        except Exception as error:
-            why = str(error) or type(error).__name__
-            raise NetworkError("libp2p's daemon stopped answering", why=why, do="try again") from error
-        self._other_endpoints.append(endpoint)
+        await _ask_daemon(endpoint.start())
         return endpoint
+
+    def _own(self, part: P) -> P:
+        self._parts.append(part)
+        return part
 
     async def _start_daemon(self, folder: Path, listen: list[str], announce: list[str], **options: bool) -> Daemon:
         self._daemon = await Daemon.start(self.keypair, folder=folder, listen=listen, announce=announce, **options)
@@ -240,15 +229,11 @@ class Network:
     async def _serve(self, daemon: Daemon, *, capacity: int, observe: bool = False) -> list[str]:
         """Begin to accept links, and to forward up to `capacity` of them. Returns the addresses that libp2p names."""
         reachability.serve(self.endpoint)
-        self.forwarder = Forwarder(self.endpoint, capacity=capacity)
-        try:
-            if capacity and not observe:
-                await asyncio.wait_for(self.forwarder.start(), STEP_S)
-            await asyncio.wait_for(self.endpoint.start(), STEP_S)
-            return [] if observe else await asyncio.wait_for(daemon.addresses(), STEP_S)
-        except Exception as error:  # it answered a moment ago, so it must have died since
-            why = str(error) or type(error).__name__
-            raise NetworkError("libp2p's daemon stopped answering", why=why, do="try again") from error
+        self.forwarder = self._own(Forwarder(self.endpoint, capacity=capacity))
+        if capacity and not observe:
+            await _ask_daemon(self.forwarder.start())
+        await _ask_daemon(self.endpoint.start())
+        return [] if observe else await _ask_daemon(daemon.addresses())
 
     async def _watch(self, daemon: Daemon) -> None:
         while daemon.is_alive():
@@ -261,7 +246,7 @@ class Network:
         for link in self.endpoint.links_to_end():
             link.close(NOT_ADMITTED)
         if self.membership.owner is not None:
-            self.notices, self.has_notices = RemovalNotices(self.endpoint, forget=self._forget), True
+            self.notices, self.has_notices = self._own(RemovalNotices(self.endpoint, forget=self._forget)), True
 
     def _forget(self, peer_id: str) -> None:
         if self.has_directory:
@@ -278,7 +263,7 @@ class Network:
             is_guest=self.endpoint.is_guest,
         )
         self.has_directory = True
-        self.directory.start()
+        self._own(self.directory).start()
 
     def _takes_part(self, peer_id: str) -> bool:
         """Whether that peer is known to take part in the run."""
@@ -351,11 +336,8 @@ class Network:
         if self._watcher is not None:
             self._watcher.cancel()
         await self._cancel_all()  # a start() that is under way ends its daemon itself
-        for endpoint in self._other_endpoints:
-            await _bounded(endpoint.stop())
-        for name in _PARTS:
-            if hasattr(self, name):
-                await _bounded(getattr(self, name).stop())
+        for part in reversed(self._parts):
+            await _bounded(part.stop())
         if self._daemon is not None:
             await _bounded(self._daemon.stop(), 3 * STEP_S)
         await self._cancel_all()
@@ -371,6 +353,14 @@ class Network:
 
 async def _as_given(peer_id: str, maddrs: list[str]) -> list[str]:
     return maddrs
+
+
+async def _ask_daemon(request: Coroutine[Any, Any, T]) -> T:
+    try:
+        return await asyncio.wait_for(request, STEP_S)
+    except Exception as error:  # it answered a moment ago, so it must have died since
+        why = str(error) or type(error).__name__
+        raise NetworkError("libp2p's daemon stopped answering", why=why, do="try again") from error
 
 
 async def _bounded(step: Coroutine[Any, Any, None], limit_s: float = STEP_S) -> None:

@@ -50,14 +50,11 @@ def test_a_peer_that_was_dialled_in_vain_can_still_be_introduced(nets, introduce
     one.directory = SimpleNamespace(reach="punched", reach_of=lambda peer_id: "punched", addresses_to_dial=dialled)
     one.has_directory = True
     one.hole_puncher = one.rendezvous_puncher = SimpleNamespace(request_introduction=introduce)
-    try:
-        if introduced:
-            assert one.run(one._find_maddrs("x", [])) == [place]
-        else:
-            with pytest.raises(PeerGone):
-                one.run(one._find_maddrs("x", []))
-    finally:
-        del one.directory, one.hole_puncher, one.rendezvous_puncher
+    if introduced:
+        assert one.run(one._find_maddrs("x", [])) == [place]
+    else:
+        with pytest.raises(PeerGone):
+            one.run(one._find_maddrs("x", []))
 
 
 def test_hole_punched_connection_is_passed_to_the_daemon(nets):

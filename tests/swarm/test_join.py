@@ -142,8 +142,10 @@ def test_the_second_address_of_one_peer_is_tried_too(nets):
     assert find(joiner) == RUN
 
 
-def test_a_swarm_that_comes_back_goes_on_alone_when_nobody_answers(nets):
-    one = nets.start("one", initial_peers=[DEAD], ask_initial_peers=False)
+def test_a_swarm_that_comes_back_goes_on_alone_when_nobody_answers(nets, tmp_path):
+    one = nets.make("one")
+    options = {"folder": tmp_path, "listen": ["/ip4/127.0.0.1/tcp/0"], "announce": [], "initial_peers": [DEAD]}
+    assert one.run(one.start(**options, connect=lambda: join.try_once(one.endpoint, [DEAD]))) == []
     assert one.run(one.dht.publish(KEY, "alone", ttl_s=60))
     assert one.run(one.dht.entries(KEY)) == {one.peer_id: "alone"}
 
