@@ -26,6 +26,8 @@ class SwarmError(Exception):
     """Base class of user-facing errors. It says `what` happened, `why`, and what to `do`."""
 
     exit_code = 1
+    peers_have_left = False
+    """a join has failed, and the peers on which it depended are gone"""
 
     def __init__(self, what: str, *, why: str = "", do: str = "") -> None:
         super().__init__(what)

@@ -1,11 +1,10 @@
 """A member of a swarm, whatever it trains: it joins, reports its status, writes checkpoints and leaves.
 
-    enter            start networking, find the run, and meet its peers
-    restore          bring the working weights to the swarm's newest state
+    Node(...)        choose the run, meet its peers, and bring the working weights to the swarm's newest state
     start_averaging  answer other peers, and take part in rounds
     leave            the last contribution goes into a round, others get what they lack, a checkpoint is written
 
-Subclasses add the training. Failures raise SwarmError, and `close` releases everything from any state.
+Subclasses add the model and the training. Failures raise SwarmError, and `close` releases everything from any state.
 """
 
 from __future__ import annotations
@@ -17,6 +16,7 @@ import math
 import statistics
 import threading
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from enum import Enum, auto
 from pathlib import Path
@@ -26,8 +26,8 @@ from swarm.averaging.averager import Averager
 from swarm.averaging.catch_up.tips import attested_tokens
 from swarm.averaging.commits.context import Context
 from swarm.averaging.state.credit import Credit
-from swarm.config import SPOKEN_FORMATS, PeerConfig, RunConfig
-from swarm.errors import NetworkError
+from swarm.config import SPOKEN_FORMATS, PeerConfig
+from swarm.errors import NetworkError, SwarmError
 from swarm.events import Activity, Bus, Check, Warning
 from swarm.host.device import available_bytes
 from swarm.host.home import Home
@@ -40,7 +40,7 @@ from swarm.participant import leave
 from swarm.participant.access_file import save_changes
 from swarm.participant.alone import AloneWarning
 from swarm.participant.amendment_keeper import AmendmentKeeper
-from swarm.participant.arrive import SwarmEntry, enter_swarm
+from swarm.participant.arrive import enter_swarm
 from swarm.participant.contributor_book import ContributorBook
 from swarm.participant.join_command import JoinCommand
 from swarm.participant.report import ProgressReporter, outdated_model_warning
@@ -69,8 +69,12 @@ class PeerPhase(Enum):
     """training has ended; the remaining drift goes into a last round"""
 
 
-class Node:
-    def __init__(self, config: PeerConfig, home: Home, bus: Bus) -> None:
+class Node(ABC):
+    def __init__(
+        self, config: PeerConfig, home: Home, bus: Bus, *, on_run: Callable[[Path], None], waits: bool = False
+    ) -> None:
+        """Join, or raise and leave nothing behind. `on_run` gets the run's folder as soon as the run is known. `waits`:
+        a newcomer waits for its initial peers without a timeout."""
         self.config, self.home, self.bus = config, home, bus
         self.keypair = Keypair(home.key_bytes())
         memory_bytes = min(available_bytes(), config.max_memory or math.inf)
@@ -84,43 +88,48 @@ class Node:
         """Statuses of this peer and all other live peers, at most a second old"""
         self.blocks: list[tuple[int, int]] = []
         """[first, end) of each fragment, if the model is made of blocks"""
-        self._entry: SwarmEntry | None = None
-        self._contributors: ContributorBook | None = None
         self._join_command: JoinCommand | None = None
         self._amendments: AmendmentKeeper | None = None
         self._paused: PausedState | None = None
         self._saving, self._alone, self._reporter = Autosave(bus.emit), AloneWarning(bus.emit), ProgressReporter()
         self._closing = threading.Lock()
-
-    @property
-    def entry(self) -> SwarmEntry:
-        assert self._entry is not None, "the peer has not entered a swarm"
-        return self._entry
-
-    @property
-    def run(self) -> RunConfig:
-        return self.entry.run
-
-    @property
-    def is_deserted(self) -> bool:
-        """Whether this peer depends on others for its start, and all of them have left."""
-        return self._entry is not None and self._entry.connection.is_deserted
+        try:
+            choice, began = self._choose_run(), time.monotonic()
+            self.entry = enter_swarm(self.config, home, self.network, choice, waits=waits, emit=bus.emit)
+        except BaseException:
+            self.network.stop()
+            raise
+        self.run = self.entry.run
+        try:
+            on_run(self.entry.folder)
+            self._meet_peers(began)
+            self._contributors = ContributorBook(self.entry.folder, self.network, self.run.fragments)
+            self._load(choice)
+        except BaseException as error:
+            if isinstance(error, SwarmError):
+                error.peers_have_left = self.entry.connection.is_deserted
+            self.close()
+            raise
+        self.network.submit(self._background())
 
     # -- join -------------------------------------------------------------------------------------------------------
 
-    def enter(self, choice: RunChoice, *, on_run: Callable[[Path], None], waits: bool, began: float) -> None:
-        """`on_run` gets the run's folder as soon as the run is known. `waits`: a newcomer waits for its initial peers
-        without a timeout. `began`: monotonic time at which the join began."""
-        network, max_upload = self.network, self.config.max_upload
-        entry = self._entry = enter_swarm(self.config, self.home, network, choice, waits=waits, emit=self.bus.emit)
-        on_run(entry.folder)
+    @abstractmethod
+    def _choose_run(self) -> RunChoice:
+        """Called before networking starts."""
+
+    @abstractmethod
+    def _load(self, choice: RunChoice) -> None:
+        """Build the working weights, and `restore` them."""
+
+    def _meet_peers(self, began: float) -> None:
+        network, entry, max_upload = self.network, self.entry, self.config.max_upload
         entry.connection.open_port(lambda text: self.bus.emit(Check("router", text, 0.0)))
         meeting = network.run(entry.connection.meet_peers(entry.run, self.status, entry.trusted))
         others = f"{meeting.num_others} other peer{'' if meeting.num_others == 1 else 's'}"
         limit = f"; sends {format_bytes(max_upload)}/s at most" if max_upload else ""
         self._check("network", f"run {self.run.run_id}, {others}{limit}", began)
         self._check("reachable", meeting.reachability.text, time.monotonic() - meeting.reachability_s)
-        self._contributors = ContributorBook(entry.folder, network, entry.run.fragments)
 
     def restore(self, weights: LocalWeights, *, spare_disk: int | None, retention: Retention) -> dict[str, Any]:
         """Bring `weights` to the swarm's newest state. Returns the saved position in the training data."""
@@ -228,7 +237,7 @@ class Node:
 
     def contributors(self) -> tuple[Credit, Mapping[str, str]]:
         """Who has trained how much of the model, and the names that they chose, by peer id. Any thread may call it."""
-        return self._contributors.poll(self.averager, self.alive_statuses) if self._contributors else ({}, {})
+        return self._contributors.poll(self.averager, self.alive_statuses)
 
     def diagnostics(self) -> dict[str, Any]:
         """Diagnostics for the user's commands that are not in any event. Any thread may call it."""
@@ -243,7 +252,6 @@ class Node:
 
     async def _background(self) -> None:
         """Progress once a second, and a checkpoint once a minute."""
-        assert self._contributors is not None
         self.network.submit(self._stay_findable())
         while True:
             await asyncio.sleep(PROGRESS_S)
@@ -287,8 +295,7 @@ class Node:
 
     def write_checkpoint(self) -> str | None:
         """Save the global state as it is now. Returns the reason if that fails, as on a full disk."""
-        if self._contributors is not None:
-            self._contributors.save(self.averager, self.alive_statuses)
+        self._contributors.save(self.averager, self.alive_statuses)
         if self.averager is None or not self._writes_checkpoints():
             return None
         folder = self.entry.folder / "checkpoints"
@@ -338,8 +345,7 @@ class Node:
                     self._paused.save(averager.ledgers(), self.trainer.fragment_optimizers(), self._data_position())
                 self.averager = None
             self.network.stop()
-            if self._entry is not None:
-                save_changes(self._entry.folder, self.network.membership)
+            save_changes(self.entry.folder, self.network.membership)
 
     def _stop_training(self) -> None:
         """When it returns, no more steps are taken."""

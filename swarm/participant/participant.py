@@ -1,6 +1,6 @@
 """A peer that trains a language model: a `Node` with a part of the model, a text and a training thread.
 
-join    choose a run, enter the swarm, build this peer's part of the model, and restore its state
+create  choose a run, enter the swarm, build this peer's part of the model, and restore its state
 start   take part in rounds, and train until told to leave or the run is complete
 retire  after a complete run, agree on its result with the other peers and serve it from disk (result/)
 """
@@ -58,10 +58,11 @@ class Participant(Node):
         home: Home,
         bus: Bus,
         *,
+        on_run: Callable[[Path], None] = lambda folder: None,
+        waits: bool = False,
         on_step: Callable[[float, int], None] = lambda loss, tokens: None,
     ) -> None:
-        """`on_step(loss, tokens)` is called on the training thread, after each step on this peer's own text."""
-        super().__init__(config, home, bus)
+        """Join as a `Node`. `on_step(loss, tokens)` is called on the training thread after each step on its text."""
         self.plan: HoldingPlan | None = None
         """which fragments it will hold; None at a rendezvous peer"""
         self.tensors: HeldTensors = lambda index: {}
@@ -78,6 +79,7 @@ class Participant(Node):
         self._moving: concurrent.futures.Future[None] | None = None
         self._recovery: Recovery | None = None
         self._on_step, self._all_threads = on_step, torch.get_num_threads()
+        super().__init__(config, home, bus, on_run=on_run, waits=waits)
 
     @property
     def handover(self) -> Handover | None:
@@ -90,28 +92,28 @@ class Participant(Node):
 
     # -- join -------------------------------------------------------------------------------------------------------
 
-    def join(self, *, on_run: Callable[[Path], None] = lambda folder: None, waits: bool = False) -> None:
-        """Connect to the swarm and obtain its state; see `Node.enter`. Raises SwarmError; then call `close`."""
-        choose_device, last_run = functools.cache(self._choose_device), self.home.last_run_id
+    def _choose_run(self) -> RunChoice:
+        last_run = self.home.last_run_id
         may_be_complete = last_run is not None and (self.home.run_folder(last_run) / RESULT_FILE).is_file()
-        device = choose_device() if self.config.new_swarm or not may_be_complete else CPU  # a GPU stays untouched
-        config, began = self.config, time.monotonic()
-        choice = choose_run(config, self.home, device, peer_id=self.network.peer_id, emit=self.bus.emit)
+        device = self._device if self.config.new_swarm or not may_be_complete else CPU  # a GPU stays untouched
+        choice = choose_run(self.config, self.home, device, peer_id=self.network.peer_id, emit=self.bus.emit)
         if choice.run is not None:  # before any other peer can connect
             for check in sharing_checks(choice.run, self.home.run_folder(choice.run.run_id)):
                 self.bus.emit(check)
-        self.plan = choice.plan if config.role == "trainer" else None
-        self.enter(choice, on_run=on_run, waits=waits, began=began)
-        if config.role == "trainer":
+        self.plan = choice.plan if self.config.role == "trainer" else None
+        return choice
+
+    def _load(self, choice: RunChoice) -> None:
+        if self.config.role == "trainer":
             if self.run.loop is not None:
                 raise own_loop_error(self.run.run_id)
             self.retirement = Retirement(self)
             self.retirement.resume()
-            if self.handover is None or config.stay:  # newcomers need the base model and the text from a peer
-                self._load_model(choice, choose_device())
-        self.network.submit(self._background())
+            if self.handover is None or self.config.stay:  # newcomers need the base model and the text from a peer
+                self._load_model(choice, self._device)
 
-    def _choose_device(self) -> torch.device:
+    @functools.cached_property
+    def _device(self) -> torch.device:
         began = time.monotonic()
         device, reason, self.config = choose_checked_device(self.config, self.home.path, self.bus.emit)
         self._check("device", f"{device}: {reason}", began)

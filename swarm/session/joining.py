@@ -36,7 +36,7 @@ def watch_first_contact(config: PeerConfig, bus: Bus) -> AbstractContextManager[
 
 
 def join_swarm(config: PeerConfig, home: Home, bus: Bus, *, on_run: Callable[[Path], None]) -> Participant:
-    """A peer that has joined, which the caller must close. `on_run`: see `Participant.join`. Raises SwarmError."""
+    """A peer that has joined, which the caller must close. `on_run`: see `Node`. Raises SwarmError."""
     from swarm.network.access.membership import run_of_ticket  # these import hivemind and torch
     from swarm.participant.participant import Participant
 
@@ -44,15 +44,12 @@ def join_swarm(config: PeerConfig, home: Home, bus: Bus, *, on_run: Callable[[Pa
         keep_invitation(config, home, run_of_ticket((config.ticket or "").strip().lower()) or config.run_id)
     waits, once_per_run = waits_for_peers(config), functools.cache(on_run)
     while True:
-        peer = Participant(config, home, bus)
         try:
-            peer.join(on_run=once_per_run, waits=waits)
-        except BaseException as error:
-            is_deserted = peer.is_deserted
-            peer.close()
+            peer = Participant(config, home, bus, on_run=once_per_run, waits=waits)
+        except SwarmError as error:
             if isinstance(error, NotAdmitted) and config.initial_peers:
                 forget_invitation(home)
-            if not is_deserted or not isinstance(error, SwarmError) or isinstance(error, HomeError | NotAdmitted):
+            if not error.peers_have_left or isinstance(error, HomeError | NotAdmitted):
                 raise
             if not waits:
                 error.do = "the other peers have left: ask one of them to start theirs, then repeat this command"

@@ -17,7 +17,7 @@ def test_a_peer_of_format_3_ends_with_the_same_weights_as_one_of_today(tmp_path)
     run = write_run(tmp_path, format=3, train={"total_tokens": TOTAL_TOKENS, "warmup_tokens": 0})
     with LocalSwarm(tmp_path, folder=checkout("39046dd", folder)) as swarm, peers_in_process() as make:
         new = make(tmp_path / "new", new_swarm=True, run=str(run))
-        new.participant.join()
+        new.join()
         new.participant.start_averaging()
         old = swarm.start_peer("--initial-peers", *new.maddrs, "--data", str(tmp_path))
         swarm.wait_for(lambda: "ready" in old.newest, timeout_s=PATIENCE_S, what="the released peer")

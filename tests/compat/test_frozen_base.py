@@ -25,7 +25,7 @@ def test_a_base_goes_from_the_release_to_this_version_and_back(second_release, t
         first = swarm.start_peer("--new-swarm", "--run", str(run_file))
         swarm.wait_for(lambda: "ready" in first.newest, timeout_s=PATIENCE_S, what="the released peer")
         new = make(tmp_path / "new", initial_peers=first.last("ready", "maddrs"))
-        new.participant.join()
+        new.join()
         new.participant.start_averaging()
         assert new.participant.tensors(0)["model.embed_tokens.weight"].dtype == torch.bfloat16
         swarm.finish()

@@ -51,7 +51,7 @@ def joined(released, run_file, tmp_path_factory) -> Meeting:
         old = swarm.start_peer("--new-swarm", "--run", str(run_file))
         swarm.wait_for(lambda: "ready" in old.newest, timeout_s=PATIENCE_S, what="the released peer")
         new = make(folder / "new", initial_peers=old.last("ready", "maddrs"))
-        new.participant.join()
+        new.join()
         new.participant.start()
         swarm.wait_for(
             lambda: {fragment for fragment, _ in shared_rounds(events)} == {0, 1},
@@ -74,7 +74,7 @@ def started(released, run_file, tmp_path_factory) -> Meeting:
         peers_in_process() as make,
     ):
         new = make(folder / "new", new_swarm=True, run=str(folder / "run.yaml"))
-        new.participant.join()
+        new.join()
         new.participant.start_averaging()
         old = swarm.start_peer("--initial-peers", *new.maddrs, "--fragments", "0:1")
         swarm.wait_for(lambda: "ready" in old.newest, timeout_s=PATIENCE_S, what="the released peer")
@@ -141,7 +141,7 @@ def test_two_of_each_train_together_and_the_new_ones_go_on_in_the_new_format(rel
         old.start_peer(*join)
         today.start_peer(*join, *ALL_FILES)
         here = make(tmp_path / "here", initial_peers=join[1:])
-        here.participant.join()
+        here.join()
         here.participant.start()
 
         def rounds_of_four() -> int:
@@ -198,12 +198,12 @@ def test_a_released_home_folder_is_resumed(started, tmp_path):
     with peers_in_process() as make:
         unsure = make(home)
         with pytest.raises(ConfigError, match="which of yours it may read") as caught:  # it reads files of this machine
-            unsure.participant.join()
+            unsure.join()
         assert "whether you started this run yourself is not known" in caught.value.why
         unsure.close()
         peer: InProcessPeer = make(home, data="/")
         known = set(peer.home.address_book)
-        peer.participant.join()
+        peer.join()
         others = next(event for event in started.events if event["event"] == "ready")["maddrs"]
         assert known & set(others), "the address book"
         assert peer.tips()[0] == (version, digest), "the checkpoint"

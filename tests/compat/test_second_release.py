@@ -30,11 +30,11 @@ def train_together(release: Path, folder: Path, *, released_starts: bool) -> Mee
             old = swarm.start_peer("--new-swarm", "--run", run_file)
             swarm.wait_for(lambda: "ready" in old.newest, timeout_s=PATIENCE_S, what="the released peer")
             new = make(folder / "new", initial_peers=old.last("ready", "maddrs"))
-            new.participant.join()
+            new.join()
             new.participant.start()
         else:
             new = make(folder / "new", new_swarm=True, run=run_file)
-            new.participant.join()
+            new.join()
             new.participant.start_averaging()
             old = swarm.start_peer("--initial-peers", *new.maddrs, *ALL_FILES)
             swarm.wait_for(lambda: "ready" in old.newest, timeout_s=PATIENCE_S, what="the released peer")
@@ -81,7 +81,7 @@ def test_a_home_folder_goes_to_this_version_and_back(second_release, joined, tmp
     home = Path(shutil.copytree(joined.home, tmp_path / "home"))
     with peers_in_process() as make:
         peer = make(home)
-        peer.participant.join()
+        peer.join()
         assert peer.tips() == [joined.peer.tips[fragment] for fragment in (0, 1)], "the checkpoint"
         assert joined.peer.last("ready", "peer_id") in peer.participant.averager.states()[0].credit, "the credit"
         peer.participant.start()

@@ -81,7 +81,7 @@ def train_alone(folder, device, *, lora, is_streamed=False):
     """Start, train, validate, leave, score, and resume. Returns the first peer's events."""
     with peers_in_process() as make:
         peer = make(folder / "home", new_swarm=True, run=run_file(folder, lora=lora), device=device)
-        peer.participant.join()
+        peer.join()
         for name, tensor in peer.participant.tensors(0).items():
             assert tensor.device.type == ("cpu" if is_streamed and is_frozen_matrix_name(name) else device)
         peer.participant.start()
@@ -94,7 +94,7 @@ def train_alone(folder, device, *, lora, is_streamed=False):
         tips = peer.tips()
         peer.close()
         again = make(folder / "home", device=device)
-        again.participant.join()
+        again.join()
         assert again.tips() == tips
         again.participant.start()
         wait_for_rounds(again, 1)
@@ -106,10 +106,10 @@ def train_alone(folder, device, *, lora, is_streamed=False):
 def train_in_stages(folder, first_device, second_device):
     with peers_in_process() as make:
         first = make(folder / "first", new_swarm=True, run=run_file(folder), device=first_device, fragments="0:1")
-        first.participant.join()
+        first.join()
         first.participant.start_averaging()
         second = make(folder / "second", initial_peers=first.maddrs, device=second_device, fragments="1:2")
-        second.participant.join()
+        second.join()
         second.participant.start()
         first.participant.start_training()
         for peer in (first, second):

@@ -126,14 +126,18 @@ class InProcessPeer:
         self, home: Path, *, on_step: Callable[[float, int], None] = lambda loss, tokens: None, **config: object
     ) -> None:
         self.events: list[Event] = []
-        bus = Bus()
-        bus.listen(self.events.append)
+        self.bus, self._on_step = Bus(), on_step
+        self.bus.listen(self.events.append)
         mine = {"home": str(home), "listen": ["/ip4/127.0.0.1/tcp/0"], "device": "cpu", "threads": 1}
         if config.get("initial_peers"):  # it may read the run's text, unless the test says otherwise
             mine["data"] = "/"
         self.config = PeerConfig(**{**mine, **config})  # type: ignore[arg-type]
         self.home = Home.open(home)
-        self.participant = Participant(self.config, self.home, bus, on_step=on_step)
+        self._closing = contextlib.ExitStack()
+
+    def join(self) -> None:
+        self.participant = Participant(self.config, self.home, self.bus, on_step=self._on_step)
+        self._closing.callback(self.participant.close)
 
     @property
     def maddrs(self) -> list[str]:
@@ -144,7 +148,7 @@ class InProcessPeer:
         return [(state.version, state.digest) for state in self.participant.averager.states()]
 
     def close(self) -> None:
-        self.participant.close()
+        self._closing.close()
         self.home.close()
 
 

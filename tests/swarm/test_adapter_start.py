@@ -32,10 +32,10 @@ def test_a_friend_trains_on_from_the_adapted_model(folder):
         shutil.rmtree(folder / name)
     with peers_in_process() as make:
         first = make(folder / "first", new_swarm=True, run=file)
-        first.participant.join()
+        first.join()
         first.participant.start_averaging()
         friend = make(folder / "friend", initial_peers=first.maddrs)
-        friend.participant.join()
+        friend.join()
         base = friend.participant.entry.base_folder
         assert base.startswith(str(folder / "friend"))
         logits = build_held_model(friend.participant.run, weights_from=base).model(torch.tensor([IDS])).logits

@@ -27,7 +27,7 @@ def readers_of_new_text(monkeypatch):
 
 
 def started(peer):
-    peer.participant.join()
+    peer.join()
     peer.participant.start()
     return peer
 
@@ -53,7 +53,7 @@ def test_added_text_reaches_a_friend_one_that_was_away_and_a_newcomer(tmp_path, 
         file = write_run(tmp_path, format=3, share_text=True, averaging=QUICK)
         owner = started(make(tmp_path / "owner", new_swarm=True, run=str(file)))
         away = make(tmp_path / "away", initial_peers=owner.maddrs, data=None)
-        away.participant.join()
+        away.join()
         away.close()
         friend = started(make(tmp_path / "friend", initial_peers=owner.maddrs, data=None))
         assert swarm_run(["add-text", write_new_text(tmp_path), "--home", str(tmp_path / "owner")]) == 0
@@ -82,7 +82,7 @@ def test_added_text_continues_a_complete_run_and_is_in_the_model_card(tmp_path, 
         first_tokens = train_to_the_end(started(make(home, new_swarm=True, run=str(file))))
         assert swarm_run(["add-text", write_new_text(tmp_path), "--home", str(home)]) == 0
         again = make(home)
-        again.participant.join()
+        again.join()
         assert not again.participant.is_complete()
         again.participant.start()
         assert train_to_the_end(again) > first_tokens + 5_000 and readers_of_new_text

@@ -33,7 +33,7 @@ def start(make, folder, name, lora=None):
     (folder / "model" / "preprocessor_config.json").write_text(json.dumps({"do_resize": True}))
     run = write_run(folder, model={"config": None, "source": str(folder / "model"), "lora": lora}, format=3)
     first = make(folder / "first", new_swarm=True, run=str(run))
-    first.participant.join()
+    first.join()
     first.participant.start_averaging()
     return first
 
@@ -45,7 +45,7 @@ def test_the_export_of_a_friend_has_every_tensor_of_the_folder(make, folder, nam
     wanted = stored_tensors(folder / "model")
     shutil.rmtree(folder / "model")
     friend = make(folder / "friend", initial_peers=first.maddrs)
-    friend.participant.join()
+    friend.join()
     friend.participant.start_averaging()
     friend.participant.write_checkpoint()
     first.close()
@@ -62,6 +62,6 @@ def test_other_extras_are_not_kept(make, folder):
     file.write_bytes(file.read_bytes()[:-4] + bytes(4))
     friend = make(folder / "friend", initial_peers=first.maddrs)
     with pytest.raises(ConfigError, match="does not have the buffers"):
-        friend.participant.join()
+        friend.join()
     assert any("does not match" in event.text for event in friend.events if isinstance(event, Check))
     assert not list((folder / "friend").rglob(f"{EXTRAS_FILE}*"))

@@ -35,7 +35,7 @@ def test_a_friend_never_asks_the_hub(folder, monkeypatch, lora):
         with Home.open(folder / "first") as home:
             file = write_run_file(config, home, print).run
         first = make(folder / "first", new_swarm=True, run=file)
-        first.participant.join()
+        first.join()
         first.participant.start_averaging()
 
         monkeypatch.delenv("HF_TOKEN")
@@ -44,7 +44,7 @@ def test_a_friend_never_asks_the_hub(folder, monkeypatch, lora):
         hub.asked.clear()
         words = invite_line(first.participant.home, first.participant.run, until=time.time() + 600).command.split()
         friend = make(folder / "friend", initial_peers=first.maddrs, ticket=words[words.index("--ticket") + 1])
-        friend.participant.join()
+        friend.join()
         friend.participant.start()
         wait_until(lambda: friend.participant.trainer.tokens > 0, timeout_s=60, what="a step")
         friend.close()

@@ -30,7 +30,7 @@ def owner(make, tmp_path_factory):
     folder = tmp_path_factory.mktemp("run")
     file = write_run(folder, format=3, access={"join": "invite"})
     peer = make(folder / "owner", new_swarm=True, run=str(file), name="owner")
-    peer.participant.join()
+    peer.join()
     peer.participant.start()
     return peer
 
@@ -45,7 +45,7 @@ def test_invite_join_remove(make, owner, tmp_path, capsys, monkeypatch):
     line = printed(capsys, invite, "--home", owner.home.path)
     config = join.join_config([line.strip()])
     friend = make(tmp_path / "friend", initial_peers=config.initial_peers, ticket=config.ticket, name="friend")
-    friend.participant.join()
+    friend.join()
     friend.participant.start()
     assert friend.participant.run == owner.participant.run and friend.participant.leave_reason() is None
     wait_until(lambda: "friend" in names(owner), timeout_s=OUT_S, what="the friend")
@@ -68,7 +68,7 @@ def test_invite_join_remove(make, owner, tmp_path, capsys, monkeypatch):
     friend.close()
     again = make(friend.home.path)  # without a flag: the home folder knows the run, the ticket, and the removal
     with pytest.raises(NotAdmitted, match="may not take part"):
-        again.participant.join()
+        again.join()
 
 
 def names(peer):

@@ -47,11 +47,11 @@ def test_three_peers_join_a_swarm_at_the_same_moment(tmp_path: Path) -> None:
     run = write_run(tmp_path, averaging=QUICK)
     with peers_in_process() as make:
         first = make(tmp_path / "first", new_swarm=True, run=str(run))
-        first.participant.join()
+        first.join()
         first.participant.start()
         for time in range(TIMES):
             joiners = [make(tmp_path / f"{time}-{n}", initial_peers=first.maddrs) for n in range(JOINERS)]
-            at_once([peer.participant.join for peer in joiners])
+            at_once([peer.join for peer in joiners])
             assert {peer.participant.run.run_id for peer in joiners} == {first.participant.run.run_id}
             everybody = [first, *joiners]
             for peer in joiners:
@@ -80,7 +80,7 @@ def test_the_first_peer_may_start_at_that_moment_too(tmp_path: Path) -> None:
         joiners = [make(tmp_path / f"{n}", initial_peers=[f"{place}/p2p/{peer_id}"]) for n in range(JOINERS)]
 
         def live(peer: InProcessPeer) -> None:
-            peer.participant.join()
+            peer.join()
             peer.participant.start()
 
         everybody = [*joiners, first]
@@ -95,12 +95,12 @@ def test_a_new_swarm_in_an_old_home_starts_alone(tmp_path: Path) -> None:
     run = write_run(tmp_path, averaging=QUICK)
     with peers_in_process() as make:
         old = make(tmp_path / "old", new_swarm=True, run=str(run))
-        old.participant.join()
+        old.join()
         new = make(tmp_path / "new", new_swarm=True, run=str(write_run(tmp_path, name="other")))
         new.home.remember(old.maddrs)
-        new.participant.join()
+        new.join()
         new.participant.start_averaging()
         assert not new.participant.network.endpoint.linked_peers()
         joiner = make(tmp_path / "joiner", initial_peers=new.maddrs)
-        joiner.participant.join()
+        joiner.join()
         assert joiner.participant.run.run_id == new.participant.run.run_id != old.participant.run.run_id

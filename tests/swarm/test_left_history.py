@@ -15,7 +15,7 @@ def test_a_left_history_exports_the_weights_that_it_had(tmp_path: Path) -> None:
     home = tmp_path / "home"
     with peers_in_process() as make:
         peer = make(home, new_swarm=True, run=str(write_run(tmp_path, averaging=QUICK)))
-        peer.participant.join()
+        peer.join()
         peer.participant.start()
         wait_until(lambda: all(version for version, _ in peer.tips()), timeout_s=60, what="a round of each fragment")
         peer.participant.leave()

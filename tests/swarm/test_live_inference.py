@@ -69,7 +69,7 @@ def swarm(make: Any, folder: Path, stages: list[str], *, bits: int) -> list[InPr
     for number, stage in enumerate(stages):
         start: dict[str, object] = {"initial_peers": peers[0].maddrs} if peers else {"new_swarm": True, "run": str(run)}
         peers.append(make(folder / str(number), fragments=stage, **start))
-        peers[-1].participant.join()
+        peers[-1].join()
         peers[-1].participant.start()
     wait_until(
         lambda: peers[0].participant.swarm_tokens() > 3_000,

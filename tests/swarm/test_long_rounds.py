@@ -34,9 +34,9 @@ def test_peers_agree_and_the_exported_model_has_learned(tmp_path: Path) -> None:
     run = write_run(tmp_path, averaging=AVERAGING, train={"total_tokens": 40_000, "warmup_tokens": 1_000})
     with peers_in_process() as make:
         first = make(tmp_path / "first", new_swarm=True, run=str(run))
-        first.participant.join()
+        first.join()
         peers = [first, make(tmp_path / "second", initial_peers=first.maddrs)]
-        peers[1].participant.join()
+        peers[1].join()
         for peer in peers:
             peer.participant.start_averaging()
         wait_until(

@@ -19,12 +19,12 @@ def test_upload_limited_peer_joins_rounds_within_its_limit(tmp_path: Path) -> No
     run = write_run(tmp_path, averaging={"tokens_per_round": 4_000, "bits": 32})
     with peers_in_process() as make:
         thrifty = make(tmp_path / "thrifty", new_swarm=True, run=str(run), max_upload=RATE)
-        thrifty.participant.join()
+        thrifty.join()
         endpoint = thrifty.participant.network.endpoint
         thrifty.participant.start()
         began, before = time.monotonic(), endpoint.bytes_sent
         other = make(tmp_path / "other", initial_peers=thrifty.maddrs)
-        other.participant.join()  # all of its state comes from there
+        other.join()  # all of its state comes from there
         other.participant.start()
 
         def shared() -> set[tuple[int, int]]:

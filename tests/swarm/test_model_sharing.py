@@ -28,7 +28,7 @@ def start(make, folder, *, base="nf4", format=2):
     changes["model"]["lora"]["base"] = base
     run = write_run(folder, **changes, tokenizer=str(folder / "model"), format=format)
     first = make(folder / "first", new_swarm=True, run=str(run))
-    first.participant.join()
+    first.join()
     first.participant.start_averaging()
     return first
 
@@ -41,7 +41,7 @@ def test_a_friend_needs_no_copy_of_the_model_and_passes_it_on(make, folder, base
     wanted = build_held_model(run, weights_from=str(folder / "model"))
     shutil.rmtree(folder / "model")
     friend = make(folder / "friend", initial_peers=first.maddrs)
-    friend.participant.join()
+    friend.join()
     got = build_held_model(run, weights_from=friend.participant.entry.base_folder)
     assert torch.equal(got.model(input_ids=ids).logits, wanted.model(input_ids=ids).logits)
     assert [state.digest for state in got.states.values()] == run.initial_digests
@@ -54,7 +54,7 @@ def test_a_friend_needs_no_copy_of_the_model_and_passes_it_on(make, folder, base
 
 def test_a_peer_with_a_part_gets_only_that(make, folder):
     friend = make(folder / "friend", initial_peers=start(make, folder).maddrs, fragments="1:2")
-    friend.participant.join()
+    friend.join()
     assert [file.name for file in (folder / "friend").rglob("base-*")] == ["base-001.safetensors"]
 
 
@@ -64,7 +64,7 @@ def test_another_base_is_not_kept(make, folder):
         tensor.data.view(-1)[0] += 1
     friend = make(folder / "friend", initial_peers=first.maddrs)
     with pytest.raises(ConfigError, match="frozen base"):
-        friend.participant.join()
+        friend.join()
     assert sum("does not match" in event.text for event in friend.events if isinstance(event, Check)) == 1
     assert not list((folder / "friend").rglob("base-*"))
 

@@ -44,11 +44,11 @@ def test_a_friend_without_the_text_hears_it_before_the_state_is_downloaded(tmp_p
     (tmp_path / "empty").mkdir()
     with peers_in_process() as make:
         starter = make(tmp_path / "starter", new_swarm=True, run=str(write_run(tmp_path)))
-        starter.participant.join()
+        starter.join()
         starter.participant.start()
         friend = make(tmp_path / "friend", initial_peers=starter.maddrs, data=str(tmp_path / "empty"))
         with pytest.raises(ConfigError, match="no file matches") as caught:
-            friend.participant.join()
+            friend.join()
         assert "--data FOLDER" in caught.value.do
         assert "state" not in [event.as_json().get("name") for event in friend.events]
         friend.close()
@@ -63,9 +63,9 @@ def test_run_from_options_has_an_owner_and_needs_no_ticket(tmp_path: Path) -> No
         file = write_run_file(asked, home, lambda event: None).run
     with peers_in_process() as make:
         starter = make(tmp_path / "starter", new_swarm=True, run=file)
-        starter.participant.join()
+        starter.join()
         starter.participant.start()
         friend = make(tmp_path / "friend", initial_peers=starter.maddrs)
-        friend.participant.join()
+        friend.join()
         assert friend.participant.run.access == AccessConfig(owner=starter.participant.network.peer_id, join="open")
         friend.close()

@@ -49,13 +49,13 @@ def test_a_run_from_elsewhere_reads_only_the_folder_that_its_newcomer_names(
     with peers_in_process() as make:
         run = write_run(tmp_path, data={"files": ["~/**/*.txt"]})
         stranger = make(tmp_path / "stranger", new_swarm=True, run=str(run))
-        stranger.participant.join()
+        stranger.join()
         stranger.participant.start()
         assert {*opened} == {"other/books.txt"}, "who starts a run has chosen its files"
         monkeypatch.setenv("HOME", str(tmp_path / "me"))
         newcomer = make(tmp_path / "home", initial_peers=stranger.maddrs, fragments="0:1", data=None)
         with pytest.raises(ConfigError, match="which of yours it may read") as caught:
-            newcomer.participant.join()
+            newcomer.join()
         assert "~/**/*.txt" in caught.value.why and "--data FOLDER" in caught.value.do
         assert {*opened} == {"other/books.txt"} and not received, "nothing is read"
         newcomer.close()
@@ -63,7 +63,7 @@ def test_a_run_from_elsewhere_reads_only_the_folder_that_its_newcomer_names(
         newcomer = make(
             tmp_path / "home", initial_peers=stranger.maddrs, fragments="0:1", data=str(tmp_path / "me" / "recipes")
         )
-        newcomer.participant.join()
+        newcomer.join()
         newcomer.participant.start()
         said = [event.as_json()["text"] for event in newcomer.events if event.as_json().get("name") == "text"]
         assert said == ["1 file in ~/recipes, 4.9 kB; peers that hold later parts of the model can read them"]

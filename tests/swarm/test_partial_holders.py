@@ -32,10 +32,10 @@ def halves(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[InProcessP
     folder = tmp_path_factory.mktemp("halves")
     with peers_in_process() as make:
         peers = [make(folder / "0", new_swarm=True, run=str(write_run(folder, averaging=QUICK)))]
-        peers[0].participant.join()
+        peers[0].join()
         peers[0].participant.start()
         peers.append(make(folder / "1", initial_peers=peers[0].maddrs))
-        peers[1].participant.join()
+        peers[1].join()
         peers[1].participant.start()
         wait_until(
             lambda: all(
@@ -121,7 +121,7 @@ def test_partial_checkpoint_cannot_be_exported(
 def test_a_whole_newcomer_takes_each_fragment_from_its_holder(halves: list[InProcessPeer], tmp_path: Path) -> None:
     with peers_in_process() as make:
         newcomer = make(tmp_path / "new", initial_peers=halves[0].maddrs)
-        newcomer.participant.join()
+        newcomer.join()
         assert newcomer.tips() == [(s.version, s.digest) for peer in halves for s in averager(peer).states()]
         [state] = [e for e in newcomer.events if e.kind == "check" and e.name == "state"]  # type: ignore[attr-defined]
         assert "downloaded 2 fragments from others (no second peer could confirm it)" in state.text  # type: ignore[attr-defined]

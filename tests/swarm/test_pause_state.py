@@ -21,20 +21,20 @@ def test_training_that_no_round_took_is_committed_once_after_a_restart(
         with monkeypatch.context() as patch:  # as if a round took longer than a peer waits when it leaves
             patch.setattr(RoundScheduler, "_maybe_open", lambda *_: None)
             patch.setattr(leave, "FINAL_ROUND_S", 0.1)
+            first.join()
             before = first.participant
-            before.join()
             before.start()
             wait_until(lambda: before.trainer.tokens > 0, timeout_s=60, what="a step")
             before.leave()
             trained, position = before.trainer.tokens, before._text.position()
             drifts = [ledger.unfinished().drift for ledger in before.averager.ledgers().values()]
-            steps = before._optimizers.by_fragment()[0].steps
+            steps = before.trainer.fragment_optimizers()[0].steps
             first.close()
         assert any("kept for its next start" in event.text for event in first.events if event.kind == "warning")
 
         second = make(tmp_path / "home")
+        second.join()
         after = second.participant
-        after.join()
         assert after._text.position() == position
         for ledger, drift in zip(after.averager.ledgers().values(), drifts, strict=True):
             assert ledger.pending_tokens == trained
@@ -44,5 +44,5 @@ def test_training_that_no_round_took_is_committed_once_after_a_restart(
         after.leave()
         total = trained + after.trainer.tokens
         assert [state.tokens for state in after.averager.states()] == [total, total]
-        assert after._optimizers.by_fragment()[0].steps == steps * total // trained
+        assert after.trainer.fragment_optimizers()[0].steps == steps * total // trained
         assert not [event for event in second.events if event.kind == "warning"]

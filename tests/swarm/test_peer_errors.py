@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import os
 import re
@@ -20,6 +21,7 @@ from swarm.errors import JoinError
 from swarm.events import Bus
 from swarm.host.home import Home
 from swarm.network.discovery import join
+from swarm.participant import node
 from swarm.participant.participant import Participant
 from swarm.session.peer_options import EXAMPLE_PEER
 from tests.swarm.network_support import DEAD, Nets
@@ -36,7 +38,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[InProcessPeer]
     folder = tmp_path_factory.mktemp("running")
     with peers_in_process() as make:
         first = make(folder / "first", new_swarm=True, run=str(write_run(folder)))
-        first.participant.join()
+        first.join()
         first.participant.start_averaging()
         yield first
 
@@ -196,16 +198,13 @@ def test_a_damaged_run_file_in_the_home_folder(run_peer: RunPeer, running: InPro
 
 
 @pytest.mark.parametrize("off_s", [10, -10])
-def test_a_clock_that_is_10_s_off(running: InProcessPeer, tmp_path: Path, off_s: int) -> None:
+def test_a_clock_that_is_10_s_off(
+    running: InProcessPeer, tmp_path: Path, off_s: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     config = PeerConfig(home=str(tmp_path), initial_peers=running.maddrs, listen=[LOOPBACK], device="cpu")
-    with Home.open(tmp_path) as home:
-        participant = Participant(config, home, Bus())
-        participant.network.clock = lambda: time.time() + off_s
-        try:
-            with pytest.raises(JoinError, match="clock is 10 s") as caught:
-                participant.join()
-        finally:
-            participant.close()
+    monkeypatch.setattr(node, "Network", functools.partial(node.Network, clock=lambda: time.time() + off_s))
+    with Home.open(tmp_path) as home, pytest.raises(JoinError, match="clock is 10 s") as caught:
+        Participant(config, home, Bus())
     assert "timedatectl" in caught.value.do
 
 
@@ -216,7 +215,7 @@ def test_a_copied_home_is_refused_while_the_original_runs(
     """Through the original, through another peer, and with no arguments."""
     with peers_in_process() as make:
         other = make(tmp_path / "other", initial_peers=running.maddrs)
-        other.participant.join()
+        other.join()
         other.participant.start_averaging()
         wait_until(
             lambda: bool(other.participant.network.peer_id in running.participant.network.directory.alive()),
@@ -252,7 +251,7 @@ def test_a_changed_run_config_under_the_same_name_misleads_nobody(
     evil.run(evil.dht.publish(join.RUNS_KEY, run.run_id, ttl_s=60))
     with peers_in_process() as make:
         joiner = make(tmp_path / "joiner", initial_peers=evil.maddrs, join_timeout_s=20.0)
-        joiner.participant.join()
+        joiner.join()
         joiner.participant.start_averaging()
         assert canonical_json(joiner.participant.run) == canonical_json(run)
         saved = joiner.home.path / "runs" / run.run_id / "run.json"

@@ -69,12 +69,12 @@ def test_two_stages_learn_from_shared_pairs(tmp_path):
         first = make(
             tmp_path / "first", new_swarm=True, run=file, fragments="0:1", on_step=lambda loss, _: losses.append(loss)
         )
-        first.participant.join()
+        first.join()
         first.participant.start()
         last = make(
             tmp_path / "last", initial_peers=first.maddrs, fragments="1:2", data=None, base=str(tmp_path / "model")
         )
-        last.participant.join()
+        last.join()
         last.participant.start()
         wait_until(lambda: bool(losses) and losses[-1] < 0.6, timeout_s=WAIT_S, what="a lower loss")
     assert losses[0] == pytest.approx(0.6931, abs=1e-4)
@@ -84,14 +84,14 @@ def test_a_friend_names_the_reward_file_and_loses_nothing_when_it_fails(tmp_path
     with peers_in_process() as make:
         file = run_file_of(tmp_path, reward=reward, epochs=1000)
         first = make(tmp_path / "first", new_swarm=True, run=file, reward=reward)
-        first.participant.join()
+        first.join()
         first.participant.start_averaging()
         stranger = make(tmp_path / "stranger", initial_peers=first.maddrs, data=None)
         with pytest.raises(ConfigError, match="needs your copy of its reward function"):
-            stranger.participant.join()
+            stranger.join()
         stranger.close()
         friend = make(tmp_path / "friend", initial_peers=first.maddrs, data=None, reward=reward)
-        friend.participant.join()
+        friend.join()
         friend.participant.start()
         wait_until(
             lambda: any(isinstance(one, Progress) and one.answer_tokens for one in friend.events),

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.ci
 
 
 def started(peer, *, trains=True):
-    peer.participant.join()
+    peer.join()
     peer.participant.start() if trains else peer.participant.start_averaging()
     return peer
 
@@ -74,7 +74,7 @@ def test_the_first_commands_resume_through_any_known_peer(tmp_path, access, caps
         tokens = bob.participant.swarm_tokens()
 
         owner = make(tmp_path / "owner", **start)
-        owner.participant.join()
+        owner.join()
         assert owner.participant.swarm_tokens() >= tokens, "it has the newest model before it trains"
         owner.close()
         bob.close()

@@ -28,7 +28,7 @@ def test_trainers_meet_at_a_rendezvous_peer_that_never_contributes(tmp_path: Pat
 
         def start(name: str, **config: object) -> InProcessPeer:
             peer = make(tmp_path / name, **config)
-            peer.participant.join()
+            peer.join()
             peer.participant.start()
             return peer
 

@@ -23,7 +23,7 @@ Make = Callable[..., InProcessPeer]
 
 
 def live(peer: InProcessPeer) -> None:
-    peer.participant.join()
+    peer.join()
     peer.participant.start()
 
 
@@ -149,7 +149,7 @@ def test_a_damaged_newest_checkpoint_costs_its_rounds_and_no_more(tmp_path: Path
         file.write_bytes(data)
 
         peer = make(tmp_path / "0", listen=[])
-        peer.participant.join()
+        peer.join()
         assert peer.participant.averager is not None
         found = [state.version for state in peer.participant.averager.states()]
         assert all(old <= now for old, now in zip(older, found, strict=True)) and found[1] < newest[1]
@@ -218,7 +218,7 @@ def test_a_donor_is_killed_in_the_middle_of_a_download(
         kill_when_chunks_arrive(victim, monkeypatch)
         maddrs = [maddr for peer in swarm.peers for maddr in peer.last("ready", "maddrs")]
         joiner = make(tmp_path / "joiner", initial_peers=maddrs)
-        joiner.participant.join()
+        joiner.join()
         assert victim.process.wait(10) == -signal.SIGKILL
         assert "downloaded 2 fragments from others" in texts(joiner, "check", "state")[0]
         name = victim.last("ready", "peer_id")[-6:]

@@ -59,10 +59,10 @@ def pair(tmp_path_factory):
     run = write_run(folder, averaging={"tokens_per_round": 2_000})
     with peers_in_process() as make:
         first = make(homes[0], new_swarm=True, run=str(run), name="first\x1b[2J")
-        first.participant.join()
+        first.join()
         first.participant.start()
         second = make(homes[1], initial_peers=first.maddrs, name="second")
-        second.participant.join()
+        second.join()
         second.participant.start()
         wait_until(
             lambda: min(version for version, _ in first.tips()) >= 2 and second.participant.trainer.tokens > 0,

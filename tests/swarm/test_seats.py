@@ -27,11 +27,11 @@ def test_peers_without_a_seat_say_so_do_not_train_and_take_over_a_free_seat(tmp_
     with peers_in_process() as make:
         file = write_run(tmp_path, format=3, averaging={"seats": 2, "min_round_s": 2.0})
         owner = make(tmp_path / "owner", new_swarm=True, run=str(file), no_validation=True)
-        owner.participant.join()
+        owner.join()
         owner.participant.start_averaging()
         peers = [owner, *(make(tmp_path / f"friend-{number}", initial_peers=owner.maddrs) for number in range(4))]
         for peer in peers[1:]:
-            peer.participant.join()
+            peer.join()
             peer.participant.start_averaging()
         for peer in peers:
             peer.participant.start_training()

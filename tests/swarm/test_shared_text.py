@@ -32,14 +32,14 @@ def make(monkeypatch):
 
 def start(make, folder, **changes):
     first = make(folder / "first", new_swarm=True, run=str(write_run(folder, format=3, share_text=True, **changes)))
-    first.participant.join()
+    first.join()
     first.participant.start_averaging()
     return first
 
 
 def join(make, home, through, **config):
     friend = make(home, initial_peers=through.maddrs, **{"data": None, **config})
-    friend.participant.join()
+    friend.join()
     return friend
 
 
@@ -139,7 +139,7 @@ def test_a_wrong_chunk_is_refused_and_fetched_from_another_peer(make, tmp_path):
 
     misled = make(tmp_path / "friend", initial_peers=first.maddrs, data=None, join_timeout_s=5.0)
     with pytest.raises(JoinError, match="no peer has sent the shared text") as caught:
-        misled.participant.join()
+        misled.join()
     assert "does not match its digest" in caught.value.why and chunks_of(misled).num_present == 0
     assert len([text for text in said(misled, Warning) if "not asked again" in text]) == 1
     misled.close()
@@ -256,14 +256,14 @@ def test_a_later_stage_beside_whole_models_says_that_it_has_no_work(make, tmp_pa
 @pytest.mark.slow
 def test_without_sharing_a_friends_text_is_checked_before_any_download_and_a_tiny_one_is_warned_of(make, tmp_path):
     first = make(tmp_path / "first", new_swarm=True, run=str(write_run(tmp_path, format=3)))
-    first.participant.join()
+    first.join()
     first.participant.start_averaging()
     (mine := tmp_path / "mine").mkdir()
     (mine / "a.txt").write_bytes(b"\xff\xd8\xff\0" * 99)
     for data, words in (None, "--share-text"), (str(mine), "needs text files"):
         friend = make(tmp_path / "friend", initial_peers=first.maddrs, data=data)
         with pytest.raises(ConfigError, match=words):
-            friend.participant.join()
+            friend.join()
         assert not said(friend, Check, "memory") and not said(friend, Check, "state")
         friend.close()
     assert not {"text_manifest", "text_chunk"} & first.participant.network.endpoint._methods.keys()

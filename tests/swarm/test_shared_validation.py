@@ -32,10 +32,10 @@ def test_a_friend_measures_only_what_the_owner_does_not(tmp_path, monkeypatch, c
     with peers_in_process() as make, contextlib.ExitStack() as stack:
         is_silent = case == "owner does not validate"
         owner = make(tmp_path / "owner", new_swarm=True, run=str(file), no_validation=is_silent)
-        owner.participant.join()
+        owner.join()
         owner.participant.start_averaging()
         friend = make(tmp_path / "friend", initial_peers=owner.maddrs)
-        friend.participant.join()
+        friend.join()
         friend.participant.start_averaging()
         validators = [stack.enter_context(contextlib.closing(Validator(owner.participant)))]
         wait_until(lambda: sets or is_silent, timeout_s=60, what="the owner's held-out text")

@@ -12,10 +12,10 @@ def test_the_owner_rolls_back_and_later_stops_the_run_while_its_peer_is_off(tmp_
     with peers_in_process() as make:
         file = write_run(tmp_path, format=None, averaging=QUICK)
         owner = make(tmp_path / "owner", new_swarm=True, run=str(file))
-        owner.participant.join()
+        owner.join()
         owner.participant.start()
         friend = make(tmp_path / "friend", initial_peers=owner.maddrs)
-        friend.participant.join()
+        friend.join()
         friend.participant.start()
         run, home, averager = owner.participant.run, ["--home", str(tmp_path / "owner")], friend.participant.averager
         assert run.format == 4 and kept_versions(owner.participant.entry.folder, run)[0].version == 0

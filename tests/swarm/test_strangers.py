@@ -33,7 +33,7 @@ def test_an_observer_may_ask_for_a_loss_and_not_for_training(tmp_path: Path) -> 
     run = write_run(tmp_path)
     with peers_in_process() as make:
         peer = make(tmp_path / "peer", new_swarm=True, run=str(run))
-        peer.participant.join()
+        peer.join()
         peer.participant.start()
         trainer = peer.participant.trainer
         with Observer(peer.maddrs) as observer:
@@ -105,14 +105,14 @@ def test_a_friend_joins_among_idle_keys(tmp_path: Path, count: int) -> None:
     run = write_run(tmp_path, format=2)
     with peers_in_process() as make:
         first = make(tmp_path / "first", new_swarm=True, run=str(run))
-        first.participant.join()
+        first.join()
         first.participant.start()
         wait_until(lambda: min(version for version, _ in first.tips()) > 0, timeout_s=60, what="the first rounds")
         network = first.participant.network
         idle = IdleKeys(network, network.directory._my_status(), count)
         assert len(network.directory.alive()) == count
         friend, began = make(tmp_path / "friend", initial_peers=first.maddrs), time.monotonic()
-        friend.participant.join()
+        friend.join()
         friend.participant.start()
         wait_until(
             lambda: min(version for version, _ in friend.tips()) > 0,

@@ -78,7 +78,7 @@ def train_together(folder: Path, run_file: Path, stages: list[str]) -> Together:
         for number, stage in enumerate(stages):
             way_in = {"initial_peers": peers[0].maddrs} if peers else {"new_swarm": True, "run": str(run_file)}
             peers.append(make(folder / f"peer-{number}", on_step=recorder(number), fragments=stage, **way_in))
-            peers[-1].participant.join()
+            peers[-1].join()
             if draws(stage):
                 losses[peers[-1].participant.network.peer_id] = found[number]
         for peer in peers:

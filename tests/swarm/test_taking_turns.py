@@ -88,7 +88,7 @@ class Friends:
 
     def join(self, name, **config):
         peer = self._make(self._folder / name, name=name, **config)
-        peer.participant.join()
+        peer.join()
         return peer
 
     def invitation(self):

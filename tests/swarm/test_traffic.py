@@ -64,10 +64,10 @@ def test_four_peers_agree_and_send_no_more_than_the_codec_says(tmp_path: Path) -
     )
     with peers_in_process() as make:
         peers = [make(tmp_path / "peer-0", new_swarm=True, run=str(run))]
-        peers[0].participant.join()
+        peers[0].join()
         for number in range(1, PEERS):
             peers.append(make(tmp_path / f"peer-{number}", initial_peers=peers[0].maddrs))
-            peers[-1].participant.join()
+            peers[-1].join()
         for peer in peers:
             peer.participant.start()
 

@@ -184,7 +184,6 @@ def train(job: Job, *, may_stream: bool = True) -> dict[str, Any]:
             Participant(dataclasses.replace(config, no_validation=True), home, Bus(), on_step=on_step)
         ) as peer,
     ):
-        peer.join()
         peer.start()
         while peer.trainer.error is None:
             time.sleep(0.2)

@@ -34,27 +34,36 @@ class LoopNode(Node):
     """the averager, also after `close`"""
 
     def __init__(
-        self, config: PeerConfig, home: Home, bus: Bus, tensors: SharedTensors, optimizer: torch.optim.Optimizer
+        self,
+        config: PeerConfig,
+        home: Home,
+        bus: Bus,
+        tensors: SharedTensors,
+        draft: RunConfig,
+        *,
+        on_run: Callable[[Path], None],
     ) -> None:
-        super().__init__(config, home, bus)
+        """Start, resume or join a run, and load its newest weights. `draft`: the settings of a new run."""
         self.meter = TrainingMeter()
-        self._tensors, self._optimizer = tensors, optimizer
+        self._tensors, self._optimizer, self._draft = tensors, tensors.optimizer, draft
+        self._starts = tensors.initial_states()
         self._was_written, self._discards = False, 0
         self._steps_since_restart: int | None = None
         """None while the optimizer's state fits the weights"""
+        super().__init__(config, home, bus, on_run=on_run)
 
-    def join(self, draft: RunConfig, *, on_run: Callable[[Path], None]) -> None:
-        """Start, resume or join a run, and load its newest weights. Raises SwarmError; then call `close`."""
-        began, tensors, states = time.monotonic(), self._tensors, self._tensors.initial_states()
+    def _choose_run(self) -> RunChoice:
         if self.config.initial_peers or self.config.run_id:
-            run = resumed_run(self.config, self.home)
-        else:
-            run = stored_or_new_run(draft, states, self.home, self.network.peer_id)
-            is_owner = run.access is not None and run.access.owner == self.network.peer_id
-            self.config = dataclasses.replace(self.config, new_swarm=is_owner)
-        self.enter(RunChoice(run, None), on_run=on_run, waits=False, began=began)
+            return RunChoice(resumed_run(self.config, self.home), None)
+        run = stored_or_new_run(self._draft, self._starts, self.home, self.network.peer_id)
+        is_owner = run.access is not None and run.access.owner == self.network.peer_id
+        self.config = dataclasses.replace(self.config, new_swarm=is_owner)
+        return RunChoice(run, None)
+
+    def _load(self, choice: RunChoice) -> None:
+        tensors, states = self._tensors, self._starts
         check_same_model(self.run, tensors.config)
-        own_rate, rate = draft.train.learning_rate, self.run.train.learning_rate
+        own_rate, rate = self._draft.train.learning_rate, self.run.train.learning_rate
         if not 1 / MAX_RATE_RATIO <= own_rate / rate <= MAX_RATE_RATIO:
             self.bus.emit(Warning(f"the learning rate is {own_rate:g} here and {rate:g} in the run; use the same one"))
         valid = {
@@ -71,7 +80,6 @@ class LoopNode(Node):
         if self.swarm_tokens() and not self._optimizer.state:
             self._steps_since_restart = 0
         self.start_averaging()
-        self.network.submit(self._background())
 
     @contextlib.contextmanager
     def stepping(self) -> Iterator[None]:

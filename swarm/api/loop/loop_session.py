@@ -25,7 +25,7 @@ from swarm.api.loop.loop_run import draft_run, peak_rate
 from swarm.api.loop.messages import Messages
 from swarm.api.loop.schedule import SwarmSchedule
 from swarm.api.loop.shared_tensors import SharedTensors
-from swarm.config import PeerConfig
+from swarm.config import PeerConfig, RunConfig
 from swarm.errors import ConfigError, HomeError, did_you_mean
 from swarm.events import TOLD_TO_STOP, Bus, Left, Warning
 from swarm.host.home import Home
@@ -91,8 +91,7 @@ class LoopSession:
         if earlier := _OPEN.get(self._key):  # as when a notebook's cell runs again
             earlier.close()
         try:
-            self.node = self._open(config, optimizer)
-            self.node.join(draft, on_run=self._keep_journal)
+            self.node = self._open(config, draft)
             self._dashboard.watch(self.node)
             self.seed = self._own_seed()
             if self.node.is_complete():
@@ -102,7 +101,7 @@ class LoopSession:
             self.close()
             raise
 
-    def _open(self, config: PeerConfig, optimizer: torch.optim.Optimizer) -> LoopNode:
+    def _open(self, config: PeerConfig, draft: RunConfig) -> LoopNode:
         home = self._stack.enter_context(Home.open(config.home))
         _OPEN[self._key] = self
         self._stack.callback(_OPEN.pop, self._key)
@@ -112,12 +111,10 @@ class LoopSession:
             self._stack.callback(ControlSocket(home.path, self._handle_command).close)
         except HomeError as error:
             home.notes.append(error.summary)
-        node = self._stack.enter_context(
-            contextlib.closing(LoopNode(config, home, self._bus, self._tensors, optimizer))
-        )
         for note in home.notes:
             self._bus.emit(Warning(note))
-        return node
+        node = LoopNode(config, home, self._bus, self._tensors, draft, on_run=self._keep_journal)
+        return self._stack.enter_context(contextlib.closing(node))
 
     def _keep_journal(self, folder: Path) -> None:
         journal = Journal(folder, warn=lambda text: self._bus.emit(Warning(text)))

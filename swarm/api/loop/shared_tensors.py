@@ -31,6 +31,7 @@ class SharedTensors:
         """Raises ConfigError if this model cannot be averaged."""
         self._model = model = _unwrapped(model)
         _check_model(model, optimizer)
+        self.optimizer = optimizer
         trained = {name: one for name, one in model.named_parameters() if one.requires_grad and one.numel()}
         buffers = _shared_buffers(model)
         self._mirrors = {

@@ -60,10 +60,10 @@ def test_a_fragment_is_loaded_while_the_peer_trains(folder, meter):
     """A newcomer with a part of the model starts with one fragment."""
     with peers_in_process() as make, meter.measure() as used:
         first = make(folder / "first", new_swarm=True, run=run_file(folder, layers=3))
-        first.participant.join()
+        first.join()
         first.participant.start_averaging()
         second = make(folder / "second", initial_peers=first.maddrs, device="mps", fragments="1:3")
-        second.participant.join()
+        second.join()
         assert len(second.tips()) == 1
         second.participant.start()
         wait_until(lambda: len(second.tips()) == 2 or used.wrong_threads, timeout_s=100, what="the other fragment")
