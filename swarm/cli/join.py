@@ -17,11 +17,12 @@ import shlex
 import sys
 from collections.abc import Sequence
 
-from swarm import peer
 from swarm.cli.follow import add_follow_options, follow_group, is_for_group
 from swarm.config import PeerConfig
+from swarm.host.pasted import note_altered_line
 from swarm.host.program import confirm, guarded, print_stderr
 from swarm.session.peer_options import parse_peer_config
+from swarm.session.peer_session import launch
 from swarm.session.spoken_code import add_wormhole_option, is_spoken_code, receive_by_code
 from swarm.session.verbs import line_arguments, split_operands, verb_parser
 
@@ -40,7 +41,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _join(arguments: Sequence[str]) -> int:
     invitation, options, follows = _read(arguments)
     if not follows and not is_for_group(invitation):
-        return peer.launch(parse_peer_config([*invitation, *options], os.environ, command="join"))
+        return launch(parse_peer_config([*invitation, *options], os.environ, command="join"))
     if not follows and sys.stdin.isatty() and sys.stderr.isatty():
         print_stderr(_FOLLOWING)
         follows = confirm("Follow this owner?")
@@ -58,7 +59,7 @@ def join_config(arguments: Sequence[str]) -> PeerConfig:
 def _read(arguments: Sequence[str]) -> tuple[list[str], list[str], bool]:
     """The invitation as options of `swarm peer`, the user's own options, and whether --follow was given."""
     words = list(arguments)
-    peer.note_altered_line(words)
+    note_altered_line(words)
     for program in _PROGRAMS:  # a whole command was pasted after `swarm join`
         words = words[len(program) :] if words[: len(program)] == program else words
     operands, options = split_operands(words, make_parser())

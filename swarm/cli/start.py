@@ -18,7 +18,6 @@ import textwrap
 from collections.abc import Sequence
 from pathlib import Path
 
-from swarm import peer
 from swarm.config import PeerConfig
 from swarm.errors import ConfigError
 from swarm.host.program import confirm, guarded, print_stderr
@@ -27,6 +26,7 @@ from swarm.new_run.early_checks import check_early
 from swarm.new_run.moved_text import run_of_moved_text
 from swarm.new_run.run_files import list_run_files, options_of
 from swarm.session.peer_options import parse_peer_config
+from swarm.session.peer_session import launch
 from swarm.session.verbs import split_operands, verb_parser
 
 _SHOWN = (
@@ -57,7 +57,7 @@ _OPPOSITES = {
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    return guarded(lambda: peer.launch(start_config(sys.argv[1:] if argv is None else argv)))
+    return guarded(lambda: launch(start_config(sys.argv[1:] if argv is None else argv)))
 
 
 def start_config(arguments: Sequence[str]) -> PeerConfig:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Iterable
 
 from swarm.units import maddr_problem
@@ -38,3 +39,8 @@ def plain_addresses(words: Iterable[str]) -> list[str]:
         else:
             found.append(piece)
     return [maddr.rstrip(".") for maddr in found]
+
+
+def note_altered_line(arguments: list[str]) -> None:
+    if plain_arguments(arguments) != arguments:
+        print("note: a chat program has changed this line; long dashes are read as --", file=sys.stderr, flush=True)

@@ -1,4 +1,5 @@
-"""A peer's process: the terminal output, the web page and the control socket around the `Participant` that trains.
+"""A peer's process: `launch` sets it up, and `PeerSession` puts the terminal output, the web page and the control
+socket around the `Participant` that trains.
 
 These are available within a second and during a pause, so nothing here imports torch until training starts.
 """
@@ -6,36 +7,44 @@ These are available within a second and during a pause, so nothing here imports 
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import os
+import signal
 import sys
 import time
+import traceback
 from collections.abc import Callable
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from swarm.config import PeerConfig
-from swarm.errors import HomeError
-from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Left, Warning
+from swarm.errors import HomeError, SwarmError
+from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Failed, Left, Warning
 from swarm.host.home import Home
+from swarm.host.program import quiet_libraries
 from swarm.host.saved_run import saved_run
 from swarm.network.nat.first_contact import lacks_network
+from swarm.new_run.early_checks import check_early
 from swarm.new_run.from_model import write_run_file
+from swarm.new_run.moved_text import run_of_moved_text
+from swarm.session import every_gpu, peer_options, restart
 from swarm.session.control_socket import ControlSocket
 from swarm.session.joining import join_swarm, watch_first_contact
 from swarm.session.kept_invitation import with_kept_invitation
 from swarm.session.mdns_choice import with_mdns_choice
-from swarm.session.peer_signals import Interrupted, Stop
+from swarm.session.peer_signals import STOPS, Interrupted, Stop
+from swarm.session.rendezvous_session import is_rendezvous_without_run, serve_as_rendezvous
 from swarm.session.restart import FOLLOWING_VARIABLE, PAUSED, STOPPED_BY_USER, load_libraries
 from swarm.session.run_ending import RunEnding
 from swarm.session.steering import Steering
 from swarm.session.taking_turns import deposit_work, reason_to_rejoin
 from swarm.ui.console import ViewThread, make_ui
 from swarm.ui.dashboard import Dashboard
-from swarm.ui.journal import Journal
+from swarm.ui.journal import Journal, json_line
 from swarm.ui.log_file import LogFile
 from swarm.ui.page import Page, page_key
-from swarm.ui.trackers import TrackerView, open_tracker
+from swarm.ui.trackers import TrackerView, check_trackers, open_tracker
 
 if TYPE_CHECKING:
     from swarm.evaluation.score_keeper import ScoreKeeper
@@ -48,6 +57,77 @@ ECHO_S = 1.0
 this time is ignored"""
 TRACKER_CLOSE_S = 60.0
 """time for a tracker to upload its last metrics"""
+
+
+def launch(config: PeerConfig) -> int:
+    """What `swarm start`, `join` and `peer` do with their options. Returns the exit code. Raises SwarmError."""
+    if run_id := run_of_moved_text(config):
+        print(f"note: there is no {config.data}; {run_id} resumes with its own copy of the text", file=sys.stderr)
+        config = dataclasses.replace(restart.resume_config(config), run_id=run_id)
+    if warning := check_early(config):
+        print(warning, file=sys.stderr, flush=True)
+    check_trackers(config.report_to)
+    quiet_libraries(config.verbose)
+    if (parent := os.environ.get(restart.PARENT_VARIABLE, "")).isdecimal():
+        restart.end_with(int(parent))
+    if config.check:
+        return show_preview(dataclasses.replace(config, device="cuda") if config.device == "all" else config)
+    if config.device == "all":
+        return every_gpu.run_on_each(config, every_gpu.gpu_devices())
+    if config.restart:
+        return restart.supervise(config, run_and_report)
+    code = run_and_report(config)
+    return _replace_process(config) if code == PAUSED else code
+
+
+def _replace_process(config: PeerConfig) -> NoReturn:
+    """Replace this process by one that waits for the end of the pause. Nothing else frees the memory of torch and the
+    GPU's driver."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, STOPS)  # until the new program can answer them
+    command = peer_options.peer_command(restart.resume_config(config))
+    os.execve(command[0], command, peer_options.without_settings(os.environ))
+
+
+def show_preview(config: PeerConfig) -> int:
+    """Print what a new run would do. Raises SwarmError for one that could not start."""
+    print("checking the model and the text ...", file=sys.stderr, flush=True)
+    from swarm.new_run.preview import preview_run  # imports torch
+
+    for line in preview_run(config):
+        print(line, flush=True)
+    return 0
+
+
+def run_and_report(config: PeerConfig, on_ready: Callable[[], object] = lambda: None) -> int:
+    """The same as `run`, but prints errors and returns the exit code."""
+    try:
+        return run(config, on_ready)
+    except SwarmError as error:
+        return _report(error, config)
+    except Exception as error:
+        do = "run again with -v, and report what it shows; the same command resumes"
+        return _report(SwarmError(f"unexpected error: {type(error).__name__}: {error}", do=do), config)
+
+
+def _report(error: SwarmError, config: PeerConfig) -> int:
+    if config.verbose:
+        traceback.print_exc()
+    print(error, file=sys.stderr)
+    if config.ui == "json":
+        kind = next(cls.__name__ for cls in type(error).__mro__ if cls.__module__ == SwarmError.__module__)
+        with contextlib.suppress(OSError):  # the reader may have gone
+            print(json_line(Failed(kind, error.what, error.why, error.do)), end="", flush=True)
+    return error.exit_code
+
+
+def run(config: PeerConfig, on_ready: Callable[[], object] = lambda: None) -> int:
+    """Run a peer until it is done or told to stop; returns the exit code. `on_ready` is called once it takes part in
+    the swarm. The code is `PAUSED` if it has left for a pause, whose end the next call waits for. Raises
+    SwarmError."""
+    if is_rendezvous_without_run(config):
+        return serve_as_rendezvous(config, on_ready)
+    with PeerSession(config) as session:
+        return session.take_part(on_ready)
 
 
 class PeerSession:
