@@ -15,6 +15,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from transformers import TrainerControl, TrainerState, TrainingArguments
 
 from swarm.api.loop.loop_session import LoopSession, peer_config
+from swarm.api.optimizer import Optimizer
 from swarm.errors import ConfigError
 from swarm.events import Warning
 
@@ -52,13 +53,8 @@ class TrainerCallback(transformers.TrainerCallback):
     ) -> None:
         optimizer, scheduler = parts["optimizer"], getattr(parts["lr_scheduler"], "scheduler", parts["lr_scheduler"])
         counts_steps = isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau)
-        session = self._session = LoopSession(
-            parts["model"],
-            optimizer,
-            steps=state.max_steps,
-            scheduler=scheduler if counts_steps else None,
-            **self._options,
-        )
+        options = {"steps": state.max_steps, "scheduler": scheduler if counts_steps else None, **self._options}
+        session = self._session = Optimizer(parts["model"], optimizer, **options)._session
         # in place of two callbacks around the step, between which an exception would leave the weights locked
         step = getattr(optimizer.step, "local_step", optimizer.step)  # an earlier train() may have wrapped it
         optimizer.step = update_wrapper(partial(session.step, step), step)  # with the scheduler's mark on it

@@ -8,7 +8,9 @@ from typing import Any
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 
-from swarm.api.loop.loop_session import LoopSession
+from swarm.api.loop.loop_run import draft_run
+from swarm.api.loop.loop_session import LoopSession, peer_config
+from swarm.api.loop.shared_tensors import SharedTensors
 
 
 class Optimizer(torch.optim.Optimizer):
@@ -56,18 +58,9 @@ class Optimizer(torch.optim.Optimizer):
     ) -> None:
         # the base class is not initialized, since parameter groups, state and hooks are the wrapped optimizer's
         self.optimizer: torch.optim.Optimizer = optimizer.optimizer if isinstance(optimizer, Optimizer) else optimizer
-        self._session = LoopSession(
-            model,
-            self.optimizer,
-            steps=steps,
-            scheduler=scheduler,
-            join=join,
-            run_name=run_name,
-            private=private,
-            steps_per_round=steps_per_round,
-            progress=progress,
-            **options,
-        )
+        config, tensors = peer_config(join, options), SharedTensors(model, self.optimizer)
+        draft = draft_run(tensors, name=run_name, steps=steps, round_steps=steps_per_round, private=private)
+        self._session = LoopSession(config, tensors, draft, scheduler, progress=progress)
 
     def step(  # type: ignore[override]
         self, closure: Callable[[], Any] | None = None, *, loss: torch.Tensor | float | None = None

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 
 import torch
 
+from swarm.api.loop.shared_tensors import SharedTensors
 from swarm.averaging.state.global_state import GlobalState
 from swarm.config import SPOKEN_FORMATS, AccessConfig, AveragingConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.config.loop import LoopConfig
@@ -33,25 +34,19 @@ def usual_round_steps(steps: int) -> int:
 
 
 def draft_run(
-    loop: LoopConfig,
-    *,
-    name: str | None,
-    fragments: int,
-    rate: float,
-    steps: int,
-    round_steps: int | None,
-    private: bool,
+    tensors: SharedTensors, *, name: str | None, steps: int, round_steps: int | None, private: bool
 ) -> RunConfig:
     """The settings of a script's run, without what is particular to one start. Raises ConfigError."""
     for key, value in (("steps", steps), ("steps_per_round", 1 if round_steps is None else round_steps)):
         if type(value) is not int or value < 1:
             raise ConfigError(f"{key} must be a positive integer", why=f"got {value!r}")
+    loop, rate = tensors.config, peak_rate(tensors.optimizer)
     class_name = re.sub("[^a-z0-9]", "", loop.model.split()[0].lower())[:40] or "model"
     return RunConfig(
         name=class_name if name is None else name,
         model=ModelConfig(),
         loop=loop,
-        fragments=fragments,
+        fragments=len(tensors.fragments),
         format=SPOKEN_FORMATS[1],
         access=AccessConfig(join="invite" if private else "open"),
         # a constant rate, since the schedule is the script's

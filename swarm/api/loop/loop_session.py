@@ -21,7 +21,6 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from swarm.api.keywords import in_python_terms, keyword_arguments
 from swarm.api.loop.loop_node import POLL_S, LoopNode
-from swarm.api.loop.loop_run import draft_run, peak_rate
 from swarm.api.loop.messages import Messages
 from swarm.api.loop.schedule import SwarmSchedule
 from swarm.api.loop.shared_tensors import SharedTensors
@@ -56,32 +55,19 @@ _OPEN: dict[tuple[int, Path], LoopSession] = {}
 
 
 class LoopSession:
-    """One script's part in one run. The arguments are those of `swarm.Optimizer`."""
+    """One script's part in one run."""
 
     def __init__(
         self,
-        model: torch.nn.Module,
-        optimizer: torch.optim.Optimizer,
+        config: PeerConfig,
+        tensors: SharedTensors,
+        draft: RunConfig,
+        scheduler: LRScheduler | None,
         *,
-        steps: int,
-        scheduler: LRScheduler | None = None,
-        join: str | None = None,
-        run_name: str | None = None,
-        private: bool = True,
-        steps_per_round: int | None = None,
-        progress: bool = True,
-        **options: Any,
+        progress: bool,
     ) -> None:
-        config, self._tensors = peer_config(join, options), SharedTensors(model, optimizer)
-        draft = draft_run(
-            self._tensors.config,
-            name=run_name,
-            fragments=len(self._tensors.fragments),
-            rate=peak_rate(optimizer),
-            steps=steps,
-            round_steps=steps_per_round,
-            private=private,
-        )
+        """`draft`: the settings of the run that this script would start."""
+        self._tensors, steps = tensors, draft.train.total_tokens
         self.schedule = None if scheduler is None else SwarmSchedule(scheduler)
         self.is_finished, self._closing = False, threading.RLock()
         self._steps, self._is_asked_to_stop, self._polled_at = steps, False, -math.inf

@@ -31,9 +31,7 @@ def shared(model):
 
 
 def run_of(model):
-    tensors = shared(model)
-    settings = {"name": None, "rate": 0.1, "steps": 1000, "round_steps": None, "private": True}
-    return draft_run(tensors.config, fragments=len(tensors.fragments), **settings)
+    return draft_run(shared(model), name=None, steps=1000, round_steps=None, private=True)
 
 
 @pytest.mark.parametrize("layout", [torch.contiguous_format, torch.channels_last])
