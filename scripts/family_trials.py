@@ -17,12 +17,12 @@ from transformers import AutoModelForCausalLM, AutoModelForImageTextToText
 from swarm.averaging.state.global_state import initial_state
 from swarm.config import LoraConfig, ModelConfig, RunConfig, SourceConfig
 from swarm.data.files.local_files import LocalFiles
+from swarm.host.saved_run import RECEIVED_FOLDER
 from swarm.inference.global_weights import GlobalWeights
 from swarm.inference.run_export import export_adapter, export_run
 from swarm.model.architecture import architecture
 from swarm.model.compute.segment_attention import model_inputs
 from swarm.model.model_builder import embed_local_config
-from swarm.model.received_base import RECEIVED_FOLDER
 from swarm.model.support.extras import is_multimodal, persistent_buffers
 from swarm.train.holding.held_model import HeldModel, build_held_model
 from swarm.train.holding.model_details import with_model_details

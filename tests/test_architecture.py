@@ -5,8 +5,11 @@ import collections
 import configparser
 import functools
 import re
+import subprocess
 import sys
 from pathlib import Path
+
+import pytest
 
 ROOT = Path(__file__).parent.parent
 PACKAGE = {path: path.read_text(encoding="utf-8") for path in sorted((ROOT / "swarm").rglob("*.py"))}
@@ -143,6 +146,25 @@ def test_averaging_imports_no_transformers_even_indirectly():
                     chains[target] = f"{chains[path]} -> {name_of(target)}"
                     waiting.append(target)
     assert ROOT / "swarm/model/specs.py" in chains and wrong == set()
+
+
+PLAIN_LOOP = """
+import sys, torch, swarm
+model = torch.nn.Linear(4, 4)
+options = {"home": sys.argv[1], "listen": ["/ip4/127.0.0.1/tcp/0"], "mdns": "off"}
+with swarm.Optimizer(model, torch.optim.SGD(model.parameters(), 0.1), steps=8, **options) as optimizer:
+    optimizer.invite()
+    while not optimizer.is_finished:
+        model(torch.ones(4)).sum().backward()
+        optimizer.step()
+print(optimizer.position, sorted({"transformers", "peft", "datasets"} & set(sys.modules)))
+"""
+
+
+@pytest.mark.ci
+def test_a_plain_loop_completes_a_run_without_importing_transformers(tmp_path):
+    done = subprocess.run([sys.executable, "-c", PLAIN_LOOP, tmp_path], capture_output=True, text=True, cwd=ROOT)
+    assert done.stdout == "8 []\n", done.stderr
 
 
 def test_the_lowest_layer_uses_the_standard_library_and_yaml_only():

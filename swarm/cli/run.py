@@ -128,7 +128,7 @@ def _add_text(
     """Read the files of `add-text` and print what will happen. Returns the text and the run's new length, or None with
     --check. `tokens`: the run's progress."""
     from swarm.averaging.state.control import AddedText
-    from swarm.participant.run_choice import resolve_base_folder
+    from swarm.participant.run_folder import resolve_base_folder
     from swarm.participant.text.text_addition import TextAddition
     from swarm.participant.text.text_origin import describe_readers, describe_shared_files
 

@@ -229,6 +229,15 @@ class RunConfig:
         """Whether peers need an invitation."""
         return self.access is not None and self.access.join == "invite"
 
+    @property
+    def shares_base(self) -> bool:
+        """Whether peers send each other the frozen base."""
+        return self.lowest_format >= 2 and bool(self.base_digests)
+
+    @property
+    def shares_tokenizer(self) -> bool:
+        return bool(self.tokenizer_digest) and is_path(self.tokenizer)
+
     def trusts(self, peer_id: str) -> bool:
         """Whether that peer's contributions count in full even if they differ from the others'. From format 3 on this
         holds for the owner, and for all peers of a run that needs an invitation."""

@@ -34,7 +34,7 @@ from swarm.host.malloc import trim_heaps
 from swarm.host.memory import MemoryPlan
 from swarm.participant.participant import Participant
 from swarm.participant.result.own_result import is_best_rolled_back
-from swarm.participant.run_choice import noted_folder
+from swarm.participant.run_folder import noted_folder
 from swarm.train.loop.stage import StageTrainer
 from swarm.train.loop.trainer import lower_thread_priority
 from swarm.train.storage.checkpoint import BEST_FOLDER, Checkpoint, load_newest, write_checkpoint

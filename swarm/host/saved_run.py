@@ -10,6 +10,9 @@ from swarm.config import RunConfig, canonical_json, run_from_json
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.home import Home, atomic_write
 
+RECEIVED_FOLDER = "received-from-peers"
+"""name of a subfolder of the run's folder; the name distinguishes it from an ordinary model folder"""
+
 
 def save_run(run: RunConfig, home: Home) -> Path:
     """Keep the run in the home folder, so that a start without arguments resumes it. Returns the run's folder."""

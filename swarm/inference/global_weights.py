@@ -28,9 +28,10 @@ from swarm.model.received_base import is_received
 from swarm.model.skeleton import build_skeleton
 from swarm.model.stage import Stage
 from swarm.observer import Observer
-from swarm.participant import report, run_choice
+from swarm.participant import report
 from swarm.participant.contributor_book import read_names
 from swarm.participant.result.own_result import is_best_the_result
+from swarm.participant.run_folder import allow_local_copy, check_has_base, noted_files, resolve_base_folder
 from swarm.train.holding import held_model
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.held_model import CPU, HeldModel
@@ -189,7 +190,7 @@ def fetch_model(observer: Observer, base: str | None, *, with_base: bool, say: S
     temporary = tempfile.mkdtemp(prefix="swarm-")
     atexit.register(shutil.rmtree, temporary, ignore_errors=True)
     run = observer.run
-    folder = run_choice.resolve_base_folder(run, Path(temporary), base)
+    folder = resolve_base_folder(run, Path(temporary), base)
     if folder is not None and is_received(folder):
         receiver = ModelReceiver(run, observer.network, Path(folder), say=say)
         observer.network.run(receiver.fetch(range(run.fragments if with_base else 0)))
@@ -238,10 +239,10 @@ def _unloaded(run: RunConfig, base: str | None, *, with_base: bool) -> HeldModel
 def _saved(
     run: RunConfig, run_folder: Path, which: Which | Path, *, base: str | None, with_base: bool, say: Say
 ) -> GlobalWeights:
-    run_choice.check_has_base(run, base)
+    check_has_base(run, base)
     if base is not None:
-        run_choice.allow_local_copy(run, base)
-    base = base or run_choice.resolve_base_folder(run, run_folder, None)
+        allow_local_copy(run, base)
+    base = base or resolve_base_folder(run, run_folder, None)
     held = _unloaded(run, base, with_base=with_base)
     numels = {index: layout.numel for index, layout in held.layouts.items()}
     num_buffers = outer_step.num_buffers(run)
@@ -285,7 +286,7 @@ def _saved(
         saved.states,
         journal_names(run_folder / JOURNAL_FILE),
         read_names(run_folder),
-        run_choice.noted_files(run, run_folder) or LocalFiles(),
+        noted_files(run, run_folder) or LocalFiles(),
         base,
         is_best,
         BaseCache(run_folder.parent.parent, writable=False, say=say),

@@ -11,13 +11,11 @@ from pathlib import Path
 import torch
 
 from swarm.config import RunConfig
+from swarm.host.saved_run import RECEIVED_FOLDER
 from swarm.model.fragments import block_of_each, fragments_of
 from swarm.model.lora import frozen_tensors
 from swarm.model.skeleton import build_skeleton
 from swarm.model.support.extras import persistent_buffers
-
-RECEIVED_FOLDER = "received-from-peers"
-"""name of a subfolder of the run's folder; the name distinguishes it from an ordinary model folder"""
 
 
 def is_received(folder: str | None) -> bool:

@@ -37,7 +37,7 @@ from swarm.participant.mailbox.run_key import can_use_mailbox
 from swarm.participant.mailbox.run_mailbox import RunMailbox
 from swarm.participant.nearby import NearbyPeers
 from swarm.participant.own_forwarders import OwnForwarders, named_rendezvous, save_rendezvous
-from swarm.participant.run_choice import (
+from swarm.participant.run_folder import (
     RunChoice,
     choose_files,
     needs_model_from_peers,
@@ -45,9 +45,8 @@ from swarm.participant.run_choice import (
     run_joined_before,
     trusted_peers,
 )
-from swarm.participant.text.shared_text import FEWEST_TEXT_BYTES
 from swarm.train.storage.checkpoint import all_checkpoints
-from swarm.train.storage.spare_disk import spare_budget_bytes
+from swarm.train.storage.spare_disk import text_budget_bytes
 
 MEET_S = 5.0
 """how long a newcomer waits until it knows a holder of every fragment"""
@@ -257,7 +256,7 @@ class SwarmConnection:
         is_collected = await mailbox.collect(
             run,
             with_files=is_usable and not is_online,
-            text_bytes=max(FEWEST_TEXT_BYTES, spare_budget_bytes(config.spare_disk, folder)),
+            text_bytes=text_budget_bytes(config.spare_disk, folder),
         )
         self._needs_peers = self._needs_peers and not is_collected
         if self._needs_peers and not self._answered:

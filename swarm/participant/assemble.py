@@ -20,7 +20,7 @@ from swarm.participant.first_part import first_part, plan_part
 from swarm.participant.mover import Mover, MoverContext
 from swarm.participant.node import Node
 from swarm.participant.report import no_work_warning
-from swarm.participant.run_choice import RunChoice
+from swarm.participant.run_folder import RunChoice
 from swarm.participant.text.text_found import check_text_found
 from swarm.participant.text.training_text import LazyText
 from swarm.train.holding.base_cache import BaseCache

@@ -18,7 +18,7 @@ from swarm.network.network import Network
 from swarm.network.wire.maddr import join_command, who_can_join
 from swarm.participant.arrive import SwarmEntry
 from swarm.participant.inviting import may_invite
-from swarm.participant.run_choice import join_command_note
+from swarm.participant.run_folder import join_command_note
 
 
 class JoinCommand:

@@ -45,7 +45,7 @@ from swarm.participant.contributor_book import ContributorBook
 from swarm.participant.join_command import JoinCommand
 from swarm.participant.report import ProgressReporter, outdated_model_warning
 from swarm.participant.restore import LocalWeights, restore_state
-from swarm.participant.run_choice import RunChoice, noted_folder
+from swarm.participant.run_folder import RunChoice, noted_folder
 from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.meter import TrainingMeter
 from swarm.train.storage.autosave import Autosave

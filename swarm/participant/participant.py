@@ -36,7 +36,8 @@ from swarm.participant.recovery import Recovery
 from swarm.participant.restore import LocalWeights
 from swarm.participant.result.handover import Handover
 from swarm.participant.result.retirement import Retirement
-from swarm.participant.run_choice import RunChoice, choose_run
+from swarm.participant.run_choice import choose_run
+from swarm.participant.run_folder import RunChoice
 from swarm.participant.text.shared_text import SharedText
 from swarm.participant.text.text_origin import sharing_checks
 from swarm.participant.text.training_text import LazyText

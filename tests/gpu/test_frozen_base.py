@@ -16,7 +16,7 @@ from swarm.model import frozen_matrix
 from swarm.model.base import nf4_kernel, tables
 from swarm.model.frozen_matrix import Matrix, freeze_matrix
 from swarm.model.lora import frozen_tensors, is_adapted
-from swarm.participant import run_choice
+from swarm.participant.run_folder import resolve_base_folder
 from swarm.train.holding import base_cache, base_loader
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.held_model import build_held_model
@@ -33,7 +33,7 @@ GPU = torch.device("cuda")
 def places(tmp_path_factory):
     folder = tmp_path_factory.mktemp("places")
     found = make_weights(folder / "run", **adapted(folder / "base"))
-    run_choice.resolve_base_folder(found.run, make_home(folder / "home", found), str(folder / "base"))
+    resolve_base_folder(found.run, make_home(folder / "home", found), str(folder / "base"))
     run_export.export_run(found, folder / "export")
     make_home(folder / "full", make_weights(folder / "full-run"))
     return folder

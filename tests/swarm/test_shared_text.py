@@ -171,7 +171,7 @@ def test_a_restart_fetches_only_what_is_missing_or_damaged(make, tmp_path):
 def test_a_peer_with_little_disk_reads_all_of_the_text_in_turn(make, tmp_path, monkeypatch):
     monkeypatch.setattr(chunk_writer, "PIECE_CHARS", 2_000)
     monkeypatch.setattr(chunk_writer, "TEXT_CHUNK_BYTES", 10_000)
-    monkeypatch.setattr(shared_text, "FEWEST_TEXT_BYTES", 0)
+    monkeypatch.setattr("swarm.train.storage.spare_disk.FEWEST_TEXT_BYTES", 0)
     first = start(make, tmp_path)
     friend = join(make, tmp_path / "friend", first, spare_disk=4_000)
     train(friend)

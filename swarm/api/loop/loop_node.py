@@ -20,7 +20,7 @@ from swarm.host.retention import FULL_RETENTION
 from swarm.participant.leave import FINAL_ROUND_S
 from swarm.participant.node import Node
 from swarm.participant.restore import LocalWeights
-from swarm.participant.run_choice import RunChoice, resumed_run
+from swarm.participant.run_folder import RunChoice, resumed_run
 from swarm.train.loop.meter import TrainingMeter
 from swarm.train.optim.adamw import ramp
 

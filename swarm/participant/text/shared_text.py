@@ -28,15 +28,13 @@ from swarm.participant.text.text_exchange import FETCH_POLL_S, TextFetcher, Text
 from swarm.participant.text.text_found import own_shards
 from swarm.participant.text.text_origin import is_text_origin
 from swarm.participant.text.training_text import open_shared_stream
-from swarm.train.storage.spare_disk import spare_budget_bytes
+from swarm.train.storage.spare_disk import text_budget_bytes
 from swarm.units import format_bytes
 
 OWN_TEXT_FOLDER, OWN_TEXT_NOTE = "own-text", "made-from.json"
 """in a run's folder: the chunks of the text that this peer adds, which no other peer is sent; and in that folder"""
 EARLY_TEXT_BYTES = 4_000_000
 """are fetched while the peer joins. The rest waits until it trains, so that the model comes first"""
-FEWEST_TEXT_BYTES = 20_000_000
-"""may be kept whatever the disk limit is, since a peer cannot train without text"""
 STALLED_TEXT_S, TEXT_STATUS_S = 60.0, 0.2
 TEXT_TOPIC = "shared text"
 MISSING_S, RETRY_S = 60.0, 10.0
@@ -59,7 +57,7 @@ class SharedText:
         self._run, self._folder, self._files, self._network, self._emit = run, folder, files, network, emit
         self._config, self._is_origin = config, is_text_origin(folder)
         self._store = ChunkStore.open(files.folder, run.text_digest)
-        budget = max(FEWEST_TEXT_BYTES, spare_budget_bytes(config.spare_disk, folder))
+        budget = text_budget_bytes(config.spare_disk, folder)
         self._max_bytes = math.inf if self._is_origin else budget
         self._fetcher = TextFetcher(network, warn=self._warn)
         self._fetching: concurrent.futures.Future[None] | None = None

@@ -24,15 +24,15 @@ import torch
 from pydantic import Field
 from safetensors import SafetensorError, safe_open
 
-from swarm.averaging.state.rules import rules_of
 from swarm.codec.transfer import current_stream, new_stream, on_stream
 from swarm.config import RunConfig
 from swarm.data.text.tokenizer_files import TOKENIZER_FILES, files_digest, read_tokenizer_files, tokenizer_folder
 from swarm.errors import BadMessage, ConfigError, HomeError, NetworkError, PeerRefused
 from swarm.host.device import is_single_threaded
 from swarm.host.home import atomic_write
+from swarm.host.saved_run import RECEIVED_FOLDER
 from swarm.model.lora import base_digest
-from swarm.model.received_base import RECEIVED_FOLDER, base_file, base_layouts, wire_dtype
+from swarm.model.received_base import base_file, base_layouts, wire_dtype
 from swarm.model.support.extras import EXTRAS_FILE, extras_digest, pack_extras
 from swarm.network.network import Network
 from swarm.network.transport.endpoint import Endpoint
@@ -44,7 +44,7 @@ from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.fragment_tensors import split_fragments
 from swarm.train.holding.held_model import HeldModel
 from swarm.train.storage.state_file import write_tensors
-from swarm.units import format_bytes, is_path
+from swarm.units import format_bytes
 
 SHARED_CHUNK_BYTES, CHUNKS_AT_ONCE, SHARED_CHUNK_S = 2**18, 4, 30.0
 EXTRAS_CHUNK_BYTES = SHARED_CHUNK_BYTES
@@ -74,14 +74,6 @@ def tensors_of(held: HeldModel) -> HeldTensors:
     return lambda index: tensors.get(index, {})
 
 
-def shares_base(run: RunConfig) -> bool:
-    return rules_of(run).is_protected and bool(run.base_digests)
-
-
-def shares_tokenizer(run: RunConfig) -> bool:
-    return bool(run.tokenizer_digest) and is_path(run.tokenizer)
-
-
 class ModelSender:
     """Answers newcomers, on the network's event loop."""
 
@@ -98,8 +90,8 @@ class ModelSender:
         """`base`: the folder where this machine has the run's model."""
         self._run, self._endpoint, self._tensors, self._base, self._cache = run, endpoint, tensors, base, cache
         self._reader = BaseReader(self._file_of)
-        self._layouts = base_layouts(run) if shares_base(run) else []
-        folder = tokenizer_folder(run, base) if shares_tokenizer(run) else None
+        self._layouts = base_layouts(run) if run.shares_base else []
+        folder = tokenizer_folder(run, base) if run.shares_tokenizer else None
         self._files = {} if folder is None else read_tokenizer_files(str(folder))
         endpoint.register_handler("base", self._on_base, rate=SHARED_CHUNKS)
         endpoint.register_handler("tokenizer", self._on_tokenizer, rate=SHARED_CHUNKS)
@@ -154,13 +146,13 @@ class ModelReceiver:
 
     def __init__(self, run: RunConfig, network: Network, folder: Path, *, say: Callable[[str], None]) -> None:
         self._run, self._network, self._folder, self._say = run, network, folder, say
-        self._layouts = base_layouts(run) if shares_base(run) else []
+        self._layouts = base_layouts(run) if run.shares_base else []
         self._liars: set[str] = set()
 
     async def fetch(self, fragments: Iterable[int]) -> None:
         """Get the tokenizer, and the base of these fragments. Raises HomeError on a full disk."""
         alive = self._network.directory.alive
-        if shares_tokenizer(self._run) and not await asyncio.to_thread(tokenizer_folder, self._run, str(self._folder)):
+        if self._run.shares_tokenizer and not await asyncio.to_thread(tokenizer_folder, self._run, str(self._folder)):
             holders = [peer_id for peer_id, status in alive().items() if status.held()]
             await self._from_any(holders, "the tokenizer", self._fetch_tokenizer)
         if self._run.extras_digest and not (self._folder / EXTRAS_FILE).is_file():

@@ -20,6 +20,8 @@ from swarm.network.wire.records import Tip
 from swarm.train.storage import state_file
 from swarm.units import format_bytes
 
+FEWEST_TEXT_BYTES = 20_000_000
+"""may be kept whatever the disk limit is, since a peer cannot train without text"""
 DEFAULT_SHARE = 0.1
 """Share of the free disk space"""
 DEFAULT_MOST_BYTES = 20 * 10**9
@@ -31,6 +33,10 @@ log = logging.getLogger(__name__)
 def spare_budget_bytes(asked: int | None, folder: Path) -> int:
     """Bytes of disk for spare copies: as many as were `asked` for, or else a modest share of what is free."""
     return asked if asked is not None else min(DEFAULT_MOST_BYTES, int(DEFAULT_SHARE * state_file.free_bytes(folder)))
+
+
+def text_budget_bytes(asked: int | None, folder: Path) -> int:
+    return max(FEWEST_TEXT_BYTES, spare_budget_bytes(asked, folder))
 
 
 class SpareDisk:

@@ -17,7 +17,7 @@ from swarm.inference import global_weights
 from swarm.inference.global_weights import GlobalWeights
 from swarm.inference.opened_model import open_model
 from swarm.model.lora import LoraLinear, is_adapted
-from swarm.participant import run_choice
+from swarm.participant.run_folder import resolve_base_folder
 from tests.unit.inference.support import adapted, make_home, make_weights
 
 IDS = torch.tensor([[84, 104, 101, 32]])
@@ -38,7 +38,7 @@ def weights(base: Path, tmp_path_factory: pytest.TempPathFactory) -> GlobalWeigh
 def home(weights: GlobalWeights, base: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Of a peer that was started with --base."""
     folder = tmp_path_factory.mktemp("home")
-    run_choice.resolve_base_folder(weights.run, make_home(folder, weights), str(base))
+    resolve_base_folder(weights.run, make_home(folder, weights), str(base))
     return folder
 
 

@@ -9,7 +9,6 @@ from swarm.host.home import Home
 from swarm.new_run.early_checks import check_early
 from swarm.new_run.from_model import write_run_file
 from swarm.participant.run_choice import complete_run, draft_run
-from swarm.train.holding.model_sharing import shares_base, shares_tokenizer
 from tests.unit.inference.export.chat_models import chat_model
 from tests.unit.inference.test_peft_folders import IDS, peft_adapter
 
@@ -24,7 +23,7 @@ def test_a_run_starts_from_the_adapted_model_and_another_adapter_starts_another_
         file = write_run_file(config, home, print).run
         run, held = complete_run(draft_run(file))
         torch.testing.assert_close(held.model(torch.tensor([IDS])).logits[0, -1], expected, atol=1e-4, rtol=1e-4)
-        assert shares_base(run) and shares_tokenizer(run), "friends need no copy of the adapter"
+        assert run.shares_base and run.shares_tokenizer, "friends need no copy of the adapter"
         assert write_run_file(config, home, print).run == file
         peft_adapter(tmp_path / "adapter", tmp_path / "base")
         assert load_run(write_run_file(config, home, print).run).model.source != load_run(file).model.source

@@ -15,8 +15,8 @@ from swarm.host.gated_models import access_note
 from swarm.host.home import Home
 from swarm.new_run.from_model import run_from_model, write_run_file
 from swarm.new_run.shared_model import shared_model_folder
-from swarm.participant.run_choice import complete_run, draft_run, needs_model_from_peers
-from swarm.train.holding.model_sharing import shares_base, shares_tokenizer
+from swarm.participant.run_choice import complete_run, draft_run
+from swarm.participant.run_folder import needs_model_from_peers
 from tests.hub_support import small_hub
 from tests.unit.inference.support import adapted
 
@@ -49,7 +49,7 @@ def test_friends_get_the_model_from_peers_only_if_the_owner_asks_for_it(asked, h
         hub.asked.clear()
         assert write_run_file(shared, home, print).run == file
     run, _ = complete_run(draft_run(file))
-    assert shares_base(run) and shares_tokenizer(run) and needs_model_from_peers(run, None)
+    assert run.shares_base and run.shares_tokenizer and needs_model_from_peers(run, None)
     assert not access_note(run) and not hub.asked
 
 

@@ -12,7 +12,8 @@ from swarm.errors import ConfigError
 from swarm.host import gated_models
 from swarm.host.home import Home
 from swarm.participant.inviting import invitation_notes
-from swarm.participant.run_choice import choose_run, resolve_base_folder
+from swarm.participant.run_choice import choose_run
+from swarm.participant.run_folder import resolve_base_folder
 from swarm.train.holding.held_model import build_held_model
 from tests.hub_support import small_hub
 from tests.unit.inference.support import adapted

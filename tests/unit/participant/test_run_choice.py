@@ -15,7 +15,8 @@ from swarm.host.home import Home
 from swarm.host.presets import run_file
 from swarm.host.saved_run import save_run
 from swarm.network.wire.maddr import peer_id_of
-from swarm.participant.run_choice import as_started_here, choose_files, choose_run, trusted_peers
+from swarm.participant.run_choice import as_started_here, choose_run
+from swarm.participant.run_folder import choose_files, trusted_peers
 
 STARTS, RESUMES = PeerConfig(new_swarm=True), PeerConfig()
 JOINS = PeerConfig(initial_peers=["/ip4/127.0.0.1/tcp/1/p2p/12D3KooWDpJ7As7BWAwRMfu1VU2WCqNjvq387JEYKDBj4kx6nXTN"])

@@ -29,8 +29,8 @@ from swarm.model.lora import frozen_tensors, merge_adapters
 from swarm.model.model_builder import build_model
 from swarm.model.stage_builder import join_stages
 from swarm.network.wire.keys import Keypair
-from swarm.participant import run_choice
 from swarm.participant.run_choice import complete_run, draft_run
+from swarm.participant.run_folder import resolve_base_folder
 from swarm.pipeline.compute import StageCompute
 from swarm.testing.simulated_swarm import Peer, World, play
 from swarm.train.holding import fragment_tensors, held_model
@@ -261,11 +261,11 @@ def test_a_start_names_base_and_adapters(tmp_path: Path) -> None:
 
 def test_base_folder_is_remembered(tmp_path: Path) -> None:
     run, plain = run_with(), dataclasses.replace(run_with(), model=ModelConfig(config=GPTJ))
-    assert run_choice.resolve_base_folder(run, tmp_path, None) is None
-    assert run_choice.resolve_base_folder(run, tmp_path, str(tmp_path)) == str(tmp_path)
-    assert run_choice.resolve_base_folder(run, tmp_path, None) == str(tmp_path)
+    assert resolve_base_folder(run, tmp_path, None) is None
+    assert resolve_base_folder(run, tmp_path, str(tmp_path)) == str(tmp_path)
+    assert resolve_base_folder(run, tmp_path, None) == str(tmp_path)
     with pytest.raises(ConfigError, match="--base does not apply to this run"):
-        run_choice.resolve_base_folder(plain, tmp_path, str(tmp_path))
+        resolve_base_folder(plain, tmp_path, str(tmp_path))
 
 
 def test_pieces_carry_their_own_part_of_the_base() -> None:

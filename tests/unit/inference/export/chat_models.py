@@ -5,7 +5,7 @@ import json
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
-from swarm.participant.run_choice import DATA_FILE, STARTED_HERE
+from swarm.participant.run_folder import DATA_FILE, STARTED_HERE
 from tests.unit.data.chat_support import letter_tokenizer
 from tests.unit.inference.support import make_home, make_weights
 

@@ -18,7 +18,7 @@ from swarm.inference.current_model import load_current_model
 from swarm.inference.merged_weights import plain_weights
 from swarm.inference.opened_model import open_model
 from swarm.model.lora import is_adapted
-from swarm.participant import run_choice
+from swarm.participant.run_folder import resolve_base_folder
 from tests.unit.inference.support import make_home, make_weights
 from tests.unit.model.parts_support import trained
 
@@ -38,7 +38,7 @@ def logits(folder):
     """Of the model that was trained, whose checkpoint is in the folder's `home`."""
     model = {"config": None, "source": str(folder / "base"), "lora": {"rank": 2}}
     found = make_weights(folder / "run", model=model, fragments=4)
-    run_choice.resolve_base_folder(found.run, make_home(folder / "home", found), str(folder / "base"))
+    resolve_base_folder(found.run, make_home(folder / "home", found), str(folder / "base"))
     return found.load().model.eval()(input_ids=IDS).logits.detach()
 
 

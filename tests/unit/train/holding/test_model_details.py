@@ -17,10 +17,9 @@ from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError
 from swarm.events import Warning
 from swarm.host.home import Home
-from swarm.host.saved_run import save_run
+from swarm.host.saved_run import RECEIVED_FOLDER, save_run
 from swarm.model.architecture import architecture
 from swarm.model.model_builder import embed_local_config
-from swarm.model.received_base import RECEIVED_FOLDER
 from swarm.network.wire.keys import Keypair
 from swarm.participant.run_choice import choose_run, complete_run, draft_run
 from swarm.train.holding.held_model import build_held_model
