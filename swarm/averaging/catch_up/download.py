@@ -21,7 +21,6 @@ import torch
 from swarm.averaging.catch_up.ask_credit import ask_credit
 from swarm.averaging.commits.network import Messenger
 from swarm.averaging.state import contributor_history
-from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.averaging.state.control import NO_CONTROL, ControlState
 from swarm.averaging.state.credit import Credit, agreed_credit
 from swarm.averaging.state.global_state import HASH_BYTES, GlobalState, Manifest, chunk_length, digest_of, num_chunks
@@ -126,15 +125,12 @@ class _Transfer:
     """A download under way. `todo`: indices of the chunks that have not been requested, the next one last."""
 
     wanted: DownloadTarget
-    version: int
-    tokens: int
+    manifest: Manifest
     hashes: bytes
     tensors: list[torch.Tensor]
     todo: list[int]
     done: int = 0
     in_flight: int = 0
-    contributor_history: ContributorHistory = ()
-    control: ControlState = NO_CONTROL
 
 
 async def download(
@@ -161,16 +157,11 @@ async def download(
             do="retrying with a newer version",
         )
     weights, *buffers = transfer.tensors
-    history = transfer.contributor_history
+    manifest = transfer.manifest
+    history, tokens = manifest.contributor_history, manifest.tokens
+    agreed = agreed_credit(credit, history, tokens)
     state = GlobalState(
-        wanted.fragment,
-        transfer.version,
-        transfer.tokens,
-        weights,
-        tuple(buffers),
-        history,
-        agreed_credit(credit, history, transfer.tokens),
-        transfer.control,
+        wanted.fragment, manifest.version, tokens, weights, tuple(buffers), history, agreed, manifest.control
     )
     if await asyncio.to_thread(lambda: state.digest) != wanted.digest:
         raise StateError(f"fragment {wanted.fragment}: the downloaded state does not match its digest")
@@ -180,13 +171,7 @@ async def download(
 async def newest_manifest(endpoint: Messenger, fragment: int, donor: str, *, numel: int, num_buffers: int) -> Manifest:
     """The state that a donor has now, and keeps for this peer. In a fast swarm, the tip in its last status may be
     replaced already."""
-    total = num_chunks(numel, num_buffers)
-    header, hashes = await endpoint.call(
-        donor, "state", {"fragment": fragment}, deadline_s=CHUNK_S, max_answer=total * HASH_BYTES
-    )
-    version, tokens, contributors, control = _check_manifest(header, hashes, total)
-    digest = digest_of(fragment, version, tokens, hashes, contributors, control)
-    return Manifest(version, tokens, digest, contributors, control)
+    return (await _ask_manifest(endpoint, donor, fragment, num_chunks(numel, num_buffers)))[0]
 
 
 async def _manifest(endpoint: Messenger, wanted: DownloadTarget, donors: list[str]) -> tuple[_Transfer, list[str]]:
@@ -196,44 +181,33 @@ async def _manifest(endpoint: Messenger, wanted: DownloadTarget, donors: list[st
     problem: Exception | None = None
     for number, donor in enumerate(donors):
         try:
-            header, hashes = await endpoint.call(
-                donor,
-                "state",
-                {"fragment": wanted.fragment, "digest": wanted.digest},
-                deadline_s=CHUNK_S,
-                max_answer=total * HASH_BYTES,
-            )
-            version, tokens, contributors, control = _check_manifest(header, hashes, total)
-            if digest_of(wanted.fragment, version, tokens, hashes, contributors, control) != wanted.digest:
+            manifest, hashes = await _ask_manifest(endpoint, donor, wanted.fragment, total, digest=wanted.digest)
+            if manifest.digest != wanted.digest:
                 raise BadMessage("a manifest that does not match the digest")
             tensors = [torch.empty(wanted.numel) for _ in range(1 + wanted.num_buffers)]
-            return _Transfer(
-                wanted,
-                version,
-                tokens,
-                hashes,
-                tensors,
-                list(range(total))[::-1],
-                contributor_history=contributors,
-                control=control,
-            ), donors[number:]
+            return _Transfer(wanted, manifest, hashes, tensors, list(range(total))[::-1]), donors[number:]
         except NetworkError as error:
             log.info("no manifest from %s: %s", donor[-6:], error)
             problem = error
     raise StateError(f"fragment {wanted.fragment}: no peer sent the manifest of {wanted.digest[:12]}", why=str(problem))
 
 
-def _check_manifest(
-    header: dict[str, Any], hashes: bytes, total: int
-) -> tuple[int, int, ContributorHistory, ControlState]:
-    """(version, tokens, contributor history, control). Raises BadMessage."""
+async def _ask_manifest(
+    endpoint: Messenger, donor: str, fragment: int, total: int, **which: str
+) -> tuple[Manifest, bytes]:
+    """The manifest of a donor's newest state, or of the one with a `digest`, and the hashes of its `total` chunks.
+    Raises NetworkError."""
+    asked = {"fragment": fragment, **which}
+    header, hashes = await endpoint.call(donor, "state", asked, deadline_s=CHUNK_S, max_answer=total * HASH_BYTES)
     version, tokens = header.get("version"), header.get("tokens")
     if not (type(version) is int and type(tokens) is int and version >= 0 and tokens >= 0):  # True is an int too
         raise BadMessage("a manifest without version and tokens")
     if len(hashes) != total * HASH_BYTES or version > MAX_VERSION or tokens > MAX_TOKENS:
         raise BadMessage("a manifest that does not fit the run config")
     control = records.parse(ControlState, header.get("course", {}))
-    return version, tokens, contributor_history.from_json(header.get("roll", [])), control
+    contributors = contributor_history.from_json(header.get("roll", []))
+    digest = digest_of(fragment, version, tokens, hashes, contributors, control)
+    return Manifest(version, tokens, digest, contributors, control), hashes
 
 
 async def _fetch_from(

@@ -298,8 +298,7 @@ def test_chunks_written_one_by_one_make_the_state() -> None:
     state = state_of()
     transfer = module._Transfer(
         wanted_of(state),
-        7,
-        700,
+        module.Manifest.of(state),
         state.chunk_hashes,
         [torch.full((NUMEL,), float("nan")) for _ in range(2)],
         list(range(state.num_chunks)),
