@@ -96,17 +96,15 @@ class RoundScheduler:
 
     def on_status(self, peer_id: str, status: Status) -> None:
         """Handle a status from another peer."""
-        if len(status.tips) == len(status.pending) == self._context.run.fragments:
-            for fragment in list(self._fragments.values()):
-                self._heard(fragment, peer_id, status)
+        for fragment in list(self._fragments.values()):
+            self._heard(fragment, peer_id, status)
 
     def begin(self, fragment: FragmentAverager) -> None:
         """Start taking part in the rounds of a fragment."""
         fragment.applier.voters.is_newcomer = False
         self._schedule(fragment).last_commit_at = asyncio.get_running_loop().time()
         for peer_id, status in self._context.directory.alive().items():
-            if len(status.tips) == len(status.pending) == self._context.run.fragments:
-                self._heard(fragment, peer_id, status)
+            self._heard(fragment, peer_id, status)
 
     def on_commit(self, fragment: FragmentAverager, commit: Commit) -> None:
         now = asyncio.get_running_loop().time()
@@ -179,6 +177,8 @@ class RoundScheduler:
         return schedule
 
     def _heard(self, fragment: FragmentAverager, peer_id: str, status: Status) -> None:
+        if not len(status.tips) == len(status.pending) == self._context.run.fragments:
+            return
         tip, progress = status.tips[fragment.index], self._schedule(fragment).progress
         if tip is None:
             progress.forget(peer_id)

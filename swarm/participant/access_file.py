@@ -73,7 +73,7 @@ def guest_ticket(home_folder: Path, run_id: str | None, key: str) -> str:
     with contextlib.suppress(SwarmError):
         home = Home.open(home_folder, exclusive=False)
         run, keypair = saved_run(home, run_id), Keypair(home.key_bytes())
-        if run.access is not None and run.access.join == "invite":
+        if run.is_private:
             own = own_ticket(run, home, keypair.peer_id)
             return encode(own.grant(keypair, "guest", key, date=time.time() + GUEST_S))
     return ""

@@ -22,7 +22,7 @@ from swarm.units import DURATIONS
 def may_invite(run: RunConfig, home: Home, peer_id: str) -> bool:
     """Whether the run is open, or this peer is its owner or a delegate."""
     with contextlib.suppress(SwarmError):
-        return run.access is None or run.access.join == "open" or "member" not in own_ticket(run, home, peer_id).chain
+        return not run.is_private or "member" not in own_ticket(run, home, peer_id).chain
     return False
 
 

@@ -24,7 +24,7 @@ _NO_KEY = bytes(RUN_KEY_BYTES)
 
 def can_use_mailbox(run: RunConfig) -> bool:
     """In an open run anybody could replace the state that the others continue from."""
-    return run.access is not None and run.access.join == "invite" and run.format >= FIRST_MAILBOX_FORMAT
+    return run.is_private and run.format >= FIRST_MAILBOX_FORMAT
 
 
 def load_run_key(folder: Path, keypair: Keypair, *, owner: str | None) -> bytes | None:

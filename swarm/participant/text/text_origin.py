@@ -98,6 +98,5 @@ def describe_shared_files(names: Sequence[str], num_bytes: int | None = None) ->
 
 
 def describe_readers(run: RunConfig) -> str:
-    is_private = run.access is not None and run.access.join == "invite"
-    who = "everyone that you invite" if is_private else "ANYONE who has the address of a peer"
+    who = "everyone that you invite" if run.is_private else "ANYONE who has the address of a peer"
     return f"{who} can read this text, and keeps a copy"
