@@ -2,7 +2,7 @@
 """Makes the pictures of the manual in docs/images/. Needs matplotlib, and Chromium and playwright for the page.
 
 scripts/docs_images.py round                the messages of one round
-scripts/docs_images.py speed-up             score against time, from the table in docs/benchmarks.md
+scripts/docs_images.py speed-up RESULT      score against time, from the JSON file of `scripts/bench.py speed-up`
 scripts/docs_images.py page --data DATA     the page of a real peer, during a fine-tune on banking77 with a friend
 """
 
@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import argparse
 import io
-import math
+import itertools
+import json
 import shutil
 import sys
 import tempfile
@@ -19,9 +20,6 @@ from pathlib import Path
 from typing import Any
 
 IMAGES = Path(__file__).resolve().parents[1] / "docs" / "images"
-BENCHMARKS = IMAGES.parent / "benchmarks.md"
-TEST_ROWS = 1000
-"""behind each score of the speed-up"""
 MODEL = "EleutherAI/pythia-14m"
 PAGE_ROWS, PAGE_AT_SHARE, PAGE_TIMEOUT_S = 1000, 0.6, 600.0
 BLUE, ORANGE, GRAY = "#1f6fb2", "#c8580a", "#555555"
@@ -55,29 +53,23 @@ def draw_round() -> bytes:
     return _png(axes)
 
 
-def speed_up_rows() -> list[dict[str, str]]:
-    """The rows of the first table in the section on the speed-up, by column title."""
-    section = BENCHMARKS.read_text().split("## Speed-up with friends")[1]
-    table = next(block for block in section.split("\n\n") if block.startswith("|"))
-    titles, _, *rows = ([cell.strip() for cell in line.strip("|").split("|")] for line in table.splitlines())
-    return [dict(zip(titles, row, strict=True)) for row in rows]
+def draw_speed_up(result: Path) -> bytes:
+    """Draws the baseline, and two sizes of swarm on up to three connections. Each curve is the mean of its seeds."""
+    from benches.tuning.speed_up import mean_curve
 
-
-def draw_speed_up() -> bytes:
-    axes = _axes(height=3.2)
-    for row in speed_up_rows():
-        peers, right, time = row["peers"], float(row["% right"]), 100 / float(row["at the end"])
-        error = math.sqrt(right * (100 - right) / TEST_ROWS)
-        color = BLUE if peers.isdigit() else GRAY
-        axes.errorbar(time, right, error, marker="o", color=color, elinewidth=0.8)
-        if peers.isdigit():
-            label = "1 peer" if peers == "1" else f"{peers} peers"
-            axes.text(time, right + error + 0.3, label, color=color, ha="center", fontsize=9)
-        else:
-            axes.text(time, right - error - 0.3, peers, color=color, ha="center", va="top", fontsize=9)
-            axes.axhline(right, color=GRAY, linestyle="--", linewidth=0.8)
-    axes.set(xlabel="Time to the end of the run, in % of one process (simulated clock)", xlim=(0, 110))
-    axes.set(ylabel="Final % right, with standard error", ylim=(68, 80))
+    axes, curves = _axes(height=3.4), json.loads(result.read_text())["result"]["curves"]
+    colors, styles = iter((GRAY, BLUE, ORANGE)), {}
+    for name, seeds in curves.items():
+        peers, _, line = name.partition(", ")
+        if peers not in styles:
+            styles[peers] = zip(itertools.repeat(next(colors)), ("-", "--", ":"))
+        (color, style), curve = next(styles[peers]), mean_curve(seeds)
+        label = f"{peers} peers, {line}".replace("of 1 steps", "of 1 step") if line else "One tuned process"
+        seconds, scores = ([point[key] for point in curve] for key in ("seconds", "right"))
+        axes.plot(seconds, scores, style, color=color, marker="o", markersize=3, label=label)
+    axes.set(xlabel="Seconds on the simulated clock; each curve shows the second half of its run", xlim=0)
+    axes.set(ylabel="% right on 1,000 test rows")
+    axes.figure.legend(loc="outside right center", frameon=False, fontsize=9)
     axes.spines[["top", "right"]].set_visible(False)
     return _png(axes)
 
@@ -153,7 +145,9 @@ def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     pictures = parser.add_subparsers(dest="picture", required=True)
     pictures.add_parser("round").set_defaults(make=lambda options: draw_round())
-    pictures.add_parser("speed-up").set_defaults(make=lambda options: draw_speed_up())
+    speed_up = pictures.add_parser("speed-up")
+    speed_up.add_argument("result", type=Path, help="written by the command in docs/benchmarks.md")
+    speed_up.set_defaults(make=lambda options: draw_speed_up(options.result))
     page = pictures.add_parser("page")
     page.add_argument("--data", type=Path, required=True, help="folder with the public data sets (docs/benchmarks.md)")
     page.set_defaults(make=lambda options: photograph_page(options.data))
