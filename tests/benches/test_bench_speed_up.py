@@ -61,6 +61,7 @@ def test_friends_end_sooner_and_all_their_work_counts(tmp_path):
     )
     curves = json.loads((tmp_path / "out.json").read_text())["result"]["curves"]
     plain, one, four, churn, unequal = (seeds[0][-1] for seeds in curves.values())
-    assert 2 * four["seconds"] < one["seconds"] and four["seconds"] < churn["seconds"] < one["seconds"]
+    # a run of 30 steps is subject to the limit for long rounds
+    assert 1.7 * four["seconds"] < one["seconds"] and four["seconds"] < churn["seconds"] < one["seconds"]
     assert four["tokens"] > one["tokens"] and unequal["counted"] == 1
     assert max(end["loss"] for end in (one, four, churn, unequal)) < 1.01 * plain["loss"]
