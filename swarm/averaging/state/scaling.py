@@ -44,7 +44,7 @@ class Limits(NamedTuple):
 FORMAT_3_LIMITS = Limits(critical_peers=9.0, round_share=math.inf)
 FULL_LIMITS = Limits(critical_peers=9.0, round_share=0.3)
 LORA_LIMITS = Limits(critical_peers=24.0, round_share=0.1)
-"""adapters have a higher learning rate, so their gradients are noisier, and long rounds overshoot sooner"""
+"""adapters tolerate a higher speed-up than all weights in short rounds, and overshoot sooner in long ones"""
 INNER_SHARE = 0.25
 """share of the additional step length that comes from a higher inner learning rate; the outer step adds the rest"""
 WHITENING_PARALLELISM = 1.5
