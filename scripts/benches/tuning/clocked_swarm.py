@@ -59,6 +59,12 @@ class _Member:
     """of its contributions that counted"""
 
 
+def replica_of(held: HeldModel) -> HeldModel:
+    """A copy without global states, which shares the frozen tensors."""
+    tensors = itertools.chain(held.model.parameters(), held.model.buffers())
+    return copy.deepcopy(held, {id(one): one for one in tensors if not one.requires_grad} | {id(held.states): {}})
+
+
 class ClockedSwarm:
     def __init__(
         self,
@@ -110,8 +116,7 @@ class ClockedSwarm:
         self._after(TICK_S, self._tick)
 
     def _join(self, name: str, plan: PeerPlan) -> None:
-        frozen = {id(tensor): tensor for tensor in self._start.model.parameters() if not tensor.requires_grad}
-        held = copy.deepcopy(self._start, frozen | {id(self._start.states): {}})
+        held = replica_of(self._start)
         load_states(held, self.states.values())
         parameters = dict(held.model.named_parameters())
         ledgers = [Ledger(state, Drift(held.layouts[index], parameters)) for index, state in self.states.items()]

@@ -11,7 +11,6 @@ curves are averaged over the seeds, and the time at which each reaches the targe
 from __future__ import annotations
 
 import argparse
-import copy
 import itertools
 import statistics
 import tempfile
@@ -29,7 +28,7 @@ from benches.kept import Kept
 from benches.public_tasks import TASKS, Task, task_folder
 from benches.quality.lockstep import inner_optimizer
 from benches.tuning import real_swarm
-from benches.tuning.clocked_swarm import ClockedSwarm, Line, PeerPlan
+from benches.tuning.clocked_swarm import ClockedSwarm, Line, PeerPlan, replica_of
 from swarm.averaging.state import outer_step
 from swarm.config import AccessConfig, AveragingConfig, RunConfig, canonical_json
 from swarm.data.shared.chunk_store import ChunkStore
@@ -129,7 +128,7 @@ class Trial:
         return curve
 
     def swarm(self, plans: Sequence[PeerPlan], line: Line) -> Curve:
-        swarm, scored, curve = ClockedSwarm(self._held, self._rows, plans, line), copy.deepcopy(self._held), []
+        swarm, scored, curve = ClockedSwarm(self._held, self._rows, plans, line), replica_of(self._held), []
         for share in SCORED_AT:
             swarm.run_until(share)
             load_states(scored, swarm.states.values())
