@@ -33,11 +33,14 @@ from swarm.evaluation.questions import (
 )
 from swarm.evaluation.validation_set import validation_batches
 from swarm.inference.generation import InferenceModel, PromptFormat, ids_to_text, text_to_ids
+from swarm.inference.local_model import LocalModel
 from swarm.train.storage.scorecard import MAX_SAMPLES
 
 FREE_ANSWERS, FREE_ANSWER_TOKENS = 16, 128
 """Answers that cannot be right or wrong are only shown and checked for degeneration, so a few short ones suffice"""
 OPENING_TOKENS, CONTINUATION_TOKENS = 24, 40
+LOSS_BATCH_TOKENS = 256
+"""A pass over one short row is bound by reading the weights. A batch of this size needs less memory than a step"""
 
 
 class Outcome(BaseModel):
@@ -193,10 +196,13 @@ def take_exam(
     on_progress: Callable[[int, int], None] = lambda done, total: None,
 ) -> Outcome:
     """`between` is called before each forward pass, and may raise to abort. Raises SwarmError."""
-    rows, asked, losses = exam.loss_rows, exam.asked, list[float]()
-    for row in rows:
+    rows, asked, losses = exam.loss_rows, exam.asked, dict[int, float]()
+    for indices in _loss_batches(rows, first=len(exam.windows) if isinstance(model, LocalModel) else len(rows)):
         between()
-        losses.append(model.loss(row)[0])
+        if len(indices) > 1 and isinstance(model, LocalModel):
+            losses.update(zip(indices, model.row_losses([rows[index] for index in indices]), strict=True))
+        else:
+            losses[indices[0]] = model.loss(rows[indices[0]])[0]
         on_progress(len(losses), len(rows) + len(asked))
     answers = generate_answers(
         model,
@@ -208,11 +214,22 @@ def take_exam(
     )
     return Outcome(
         exam=exam.digest,
-        losses=losses,
+        losses=[losses[index] for index in range(len(rows))],
         replies=[one.reply or one.text for one in answers],
         are_cut=[one.is_cut for one in answers],
         rewards=[score_answer(*both, reward) for both in zip(asked, answers, strict=True)] if exam.is_scored else [],
     )
+
+
+def _loss_batches(rows: Sequence[Batch], *, first: int) -> list[list[int]]:
+    """Indices of rows for each forward pass. From the index `first` on, rows of similar length share a pass."""
+    batches = [[index] for index in range(first)]
+    waiting = sorted(range(first, len(rows)), key=lambda index: -rows[index].numel())
+    while waiting:
+        count = max(1, LOSS_BATCH_TOKENS // rows[waiting[0]].numel())
+        batches.append(waiting[:count])
+        del waiting[:count]
+    return batches
 
 
 def read_outcome(path: Path, exam: Exam) -> Outcome | None:

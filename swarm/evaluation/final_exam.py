@@ -70,7 +70,7 @@ class FinalExam:
         self._baseline, self._deadline = peer.entry.folder / BASELINE_FILE, math.inf
 
     def keep_baseline(self, model: CausalModel, between: Callable[[], None]) -> None:
-        """Store the outcome of the untrained `model`, since training overwrites its weights. Raises SwarmError."""
+        """Store the outcome of the untrained `model`. Raises SwarmError."""
         if read_outcome(self._baseline, self._exam) is None:
             atomic_write(self._baseline, self._take(model, between).model_dump_json().encode())
 
@@ -92,7 +92,7 @@ class FinalExam:
         if is_held and (has_adapters or before is not None or not stored.fits(free_bytes)):
             model = model_with_states(peer, states)
             after = self._take(model, self._check_time)
-            if has_adapters:
+            if has_adapters and before is None:
                 with contextlib.suppress(OutOfTime), adapters_off(model):
                     before = self._take(model, self._check_time)
         else:

@@ -217,7 +217,7 @@ class Validator:
                 measured = snapshot.digests if may_write else []
                 self._busy_s += time.monotonic() - began
                 pause_s = max(SHORTEST_PAUSE_S, (time.monotonic() - began) / EXTRA_TIME_SHARE)
-                if self._is_starter and not snapshot.tokens and peer.run.model.lora is None:
+                if self._is_starter and not snapshot.tokens:
                     self._keep_baseline(snapshot)
             del snapshot
             trim_heaps()
@@ -250,7 +250,7 @@ class Validator:
         return self._compute(functools.partial(self._measure_now, held_out, snapshot, with_samples=with_samples))
 
     def _keep_baseline(self, snapshot: _Snapshot) -> None:
-        """For the scorecard. A run with adapters needs none, since it keeps its original."""
+        """Measure the original for the scorecard now, so that nobody has to wait for it after the last round."""
         with contextlib.suppress(SwarmError):
             exam = FinalExam(self._peer)
             self._compute(lambda: exam.keep_baseline(model_with_states(self._peer, snapshot.states), self._between))

@@ -15,11 +15,12 @@ from typing import Any
 import torch
 from transformers import PreTrainedModel
 
-from swarm.data.base.batch import Batch
+from swarm.data.base.batch import Batch, padded_batch
 from swarm.host.device import is_out_of_memory
 from swarm.model.chunked_loss import LARGE_VOCABULARY
 from swarm.model.compute.segment_attention import model_inputs
 from swarm.model.loss import held_out_loss, mean_loss
+from swarm.model.objectives.training_loss import predictions_of
 from swarm.model.support.unpacking import unpack_when_needed
 
 SEQUENCES_AT_ONCE, LOGITS_AT_ONCE = 8, 2**26
@@ -68,6 +69,12 @@ class LocalModel:
             done += len(waiting.pop(0))
             on_progress(done, len(batch))
         return mean_loss(parts), batch.num_targets
+
+    @torch.no_grad()
+    def row_losses(self, rows: Sequence[Batch]) -> list[float]:
+        """The mean loss of each single-sequence batch, from one forward pass. Each must have targets."""
+        log_probs = predictions_of(self._model, padded_batch(rows)).log_probs().cpu()
+        return [-float(part.mean()) for part in torch.split(log_probs, [row.num_targets for row in rows])]
 
     @torch.no_grad()
     def next_logits(self, ids: Sequence[int], *, prefix: int = 0) -> torch.Tensor:

@@ -19,6 +19,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 import torch
+from torch.nn.utils.rnn import pad_sequence
 
 Segment = tuple[int, int]
 """(prefix, length) in tokens, -length <= prefix <= length, length >= 1; or a fork. See `is_valid_row`"""
@@ -82,6 +83,17 @@ class Batch:
             self.weights and self.weights[rows],
             self.records and self.records[rows],
         )
+
+
+def padded_batch(rows: Sequence[Batch]) -> Batch:
+    """The tokens and segments of single-sequence batches as one batch, padded on the right."""
+    tokens = pad_sequence([row.tokens[0] for row in rows], batch_first=True)
+
+    def segments_of(row: Batch) -> tuple[Segment, ...]:
+        own, padding = row.segments[0] if row.segments else ((0, row.numel()),), tokens.shape[1] - row.numel()
+        return (*own, (padding, padding)) if padding else own
+
+    return Batch(tokens, tuple(map(segments_of, rows)))
 
 
 def is_valid_row(row: Sequence[Segment], length: int) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import math
 import random
@@ -88,6 +89,15 @@ def test_a_model_that_is_loaded_a_fragment_at_a_time_has_the_same_losses():
         assert take_exam(exam, LocalModel(model), FORMAT).losses == pytest.approx(whole[0].losses, abs=1e-4)
     card = compare(*(Taken(exam, one) for one in in_parts))
     assert [score.name for score in card.scores] == ["pairs ranked right", "loss"] and not card.samples
+
+
+def test_short_rows_share_forward_passes_and_keep_their_own_losses():
+    model, exam = LocalModel(trained_model(run_of("dpo")).model), exam_of(pairs(12))
+    exam = dataclasses.replace(exam, questions=[dataclasses.replace(one, max_tokens=1) for one in exam.questions])
+    done = []
+    outcome = take_exam(exam, model, FORMAT, on_progress=lambda rows, _: done.append(rows))
+    assert outcome.losses == pytest.approx([model.loss(row)[0] for row in exam.loss_rows], abs=1e-4)
+    assert done.index(24) == 1, "24 rows take two passes"
 
 
 def test_a_dpo_result_has_a_real_baseline_and_a_warning_if_its_answers_degenerate():

@@ -75,8 +75,7 @@ def finish(keeper, weights, owner="Ada"):
 def test_the_scores_are_the_same_from_memory_from_disk_and_from_the_owner(tmp_path, has_adapters):
     weights, live = make_weights(tmp_path, **(adapted(tmp_path / "base") if has_adapters else {})), {}
     owner = make_peer(tmp_path / "ada", weights, live, "Ada")
-    if not has_adapters:
-        FinalExam(owner).keep_baseline(model_with_states(owner, list(weights.held.states.values())), lambda: None)
+    FinalExam(owner).keep_baseline(model_with_states(owner, list(weights.held.states.values())), lambda: None)
     card = finish(ScoreKeeper(owner), weights)
     (loss,) = card.scores
     assert loss.before != loss.after and len(card.samples) == 3 and read_scorecard(owner.entry.folder) == card
