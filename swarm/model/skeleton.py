@@ -16,6 +16,7 @@ from transformers import AutoModelForCausalLM, PreTrainedConfig, PreTrainedModel
 from swarm.config import RunConfig
 from swarm.model.architecture import INVALID, architecture, invalid_config_error
 from swarm.model.compute.gelu import use_fast_gelu
+from swarm.model.compute.rms_norm import use_fast_rms_norm
 from swarm.model.lora import adapt
 from swarm.model.support.balancing import record_routers
 from swarm.model.support.unpacking import unpack_when_needed
@@ -54,6 +55,7 @@ def ready_to_train(model: PreTrainedModel) -> None:
     """Set fp32, train mode, no cache, the faster GELU, and what the family needs for packed rows and balanced
     experts."""
     use_fast_gelu(model)
+    use_fast_rms_norm(model)
     unpack_when_needed(model)
     record_routers(model)
     nn.Module.to(model, dtype=torch.float32)

@@ -16,7 +16,7 @@ import torch
 
 PANEL_BYTES = 4
 """for each weight"""
-NARROWEST = 256
+NARROWEST = 192
 """BLAS is as fast for a matrix with fewer rows or columns"""
 TOLERANCE = 2.0**-25
 """float16 rounds bfloat16 values below 2^-17 by at most this much, which is as little as fp32 rounds a sum"""

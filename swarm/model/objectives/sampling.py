@@ -48,9 +48,11 @@ def sample_answers(
         logits = decoder.read_prompts(prompts)
         for length in range(1, max_tokens + 1):
             between()
-            log_probs = logits[:, :num_tokens].float().log_softmax(1)[[row for row, _ in live]]
+            log_probs = logits[:, :num_tokens].float().log_softmax(1)
+            if len(live) > len(log_probs):  # otherwise the answers have one row each, in order
+                log_probs = log_probs[[row for row, _ in live]]
             if generator is None:
-                chosen = log_probs.argmax(1, keepdim=True)
+                chosen = _argmax(log_probs)
             else:  # a diverged model is detected through `nats`
                 chosen = torch.multinomial(log_probs.exp().nan_to_num(1.0), 1, generator=generator)
             drawn = zip(live, chosen[:, 0].tolist(), log_probs.gather(1, chosen)[:, 0].tolist(), strict=True)
@@ -65,6 +67,11 @@ def sample_answers(
                 break
             logits = decoder.extend([row for row, _ in rows], [[token] for _, token in rows])
     return groups
+
+
+def _argmax(scores: torch.Tensor) -> torch.Tensor:
+    """[rows, 1]. On a CPU, NumPy's argmax is vectorized and torch's is not."""
+    return torch.from_numpy(scores.numpy().argmax(1))[:, None] if scores.is_cpu else scores.argmax(1, keepdim=True)
 
 
 def cache_values(config: Any) -> int:

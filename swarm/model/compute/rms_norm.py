@@ -1,0 +1,43 @@
+"""Llama's RMSNorm with a frozen weight as a single autograd node, for training adapters on a CPU.
+
+torch has no fused kernel for it there, and autograd makes many more passes over the activations.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+import torch
+from torch import nn
+
+EQUIVALENT_NORMS = frozenset({"LlamaRMSNorm", "MistralRMSNorm", "Qwen2RMSNorm", "Qwen3RMSNorm", "SmolLM3RMSNorm"})
+
+
+def use_fast_rms_norm(model: nn.Module) -> None:
+    for module in model.modules():
+        if type(module).__name__ in EQUIVALENT_NORMS:
+            module.forward = functools.partial(_forward, module)
+
+
+def _forward(norm: Any, values: torch.Tensor) -> Any:
+    is_cpu_fp32 = values.is_cpu and values.dtype == norm.weight.dtype == torch.float32
+    if not (is_cpu_fp32 and values.requires_grad) or norm.weight.requires_grad or torch.compiler.is_compiling():
+        return type(norm).forward(norm, values)
+    return _RmsNorm.apply(values, norm.weight, norm.variance_epsilon)  # type: ignore[no-untyped-call]
+
+
+class _RmsNorm(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, values: torch.Tensor, weight: torch.Tensor, epsilon: float) -> torch.Tensor:
+        outputs = values.square()
+        scale = outputs.mean(-1, keepdim=True).add_(epsilon).rsqrt_()
+        ctx.save_for_backward(values, weight, scale)
+        return torch.mul(values, scale, out=outputs).mul_(weight)
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
+        values, weight, scale = ctx.saved_tensors
+        weighted = gradients[0] * weight
+        along = (weighted * values).mean(-1, keepdim=True).mul_(scale.square())
+        return weighted.addcmul_(values, along, value=-1).mul_(scale), None, None
