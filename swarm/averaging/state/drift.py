@@ -79,7 +79,12 @@ class Drift:
         if self._owed is None:
             return
         self._before_write()
+        parameters = [self._parameters[slot.name] for slot in self._layout.slots]
         with torch.no_grad():  # what bfloat16 rounds off is drift, and goes into the next round
+            if parameters and all(map(split_bf16.is_cpu_fp32, parameters)):  # in place, so it cannot run out of memory
+                torch._foreach_add_([*parameters], [values for _, values in self._layout.views(self._owed)])
+                self._owed = None
+                return
             for name, values in self._layout.views(self._owed):
                 parameter = self._parameters[name]
                 for start, end in split_bf16.value_ranges(parameter):

@@ -55,6 +55,9 @@ class FragmentLayout:
         sources = [split_bf16.flat_alias(tensors[slot.name], slot.numel) for slot in self.slots]
         with reading_stream(sources[0].device if sources else flat.device):
             for slot, source in zip(self.slots, sources, strict=True):
+                if split_bf16.is_cpu_fp32(source):
+                    flat[slot.start : slot.start + slot.numel] = source
+                    continue
                 for start, end in split_bf16.value_ranges(source):
                     to_host(split_bf16.read_fp32(source, start, end), flat[slot.start + start : slot.start + end])
         return flat

@@ -44,6 +44,11 @@ def low_bits_of(parameter: torch.Tensor) -> torch.Tensor | None:
     return rest
 
 
+def is_cpu_fp32(parameter: torch.Tensor) -> bool:
+    """Whether rounds can read and write the parameter directly, without a conversion or a transfer."""
+    return parameter.is_cpu and parameter.dtype == torch.float32
+
+
 def read_fp32(parameter: torch.Tensor, start: int, end: int) -> torch.Tensor:
     """The values [start, end) of the flattened parameter, in fp32 on its device. For plain fp32 this is a view."""
     flat, rest = parameter.detach().view(-1)[start:end], low_bits_of(parameter)

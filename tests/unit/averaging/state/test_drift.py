@@ -84,6 +84,7 @@ def test_write_is_retried_after_running_out_of_memory(layout: FragmentLayout, mo
     written: list[torch.Tensor] = []
     add = split_bf16.add_fp32
     monkeypatch.setattr(split_bf16, "VALUES_AT_ONCE", 3)  # so memory runs out in the middle of a tensor
+    monkeypatch.setattr(split_bf16, "is_cpu_fp32", lambda parameter: False)  # as on a GPU
 
     def full(parameter: torch.nn.Parameter, change: torch.Tensor, start: int) -> None:
         if written:
