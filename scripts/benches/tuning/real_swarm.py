@@ -50,7 +50,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     group.add_argument(
         "--real", type=float, metavar="TOKENS_PER_S", help="time README's commands with real peers of this speed"
     )
-    group.add_argument("--test-rows", type=int, help="score only this many rows")
 
 
 class Trial:

@@ -37,8 +37,10 @@ from swarm.data.stream.shared_stream import SharedStream, TextRows
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.host.malloc import keep_freed_memory
 from swarm.model.architecture import architecture
+from swarm.model.base.cpu_panels import has_panel_kernel
 from swarm.new_run.chosen_text import choose_text
 from swarm.new_run.settings import choose_settings
+from swarm.train.holding.base_placement import add_base_panels
 from swarm.train.holding.held_model import HeldModel, build_held_model, load_states
 
 NAME = "speed-up"
@@ -89,6 +91,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="instead of 20 Mbit/s, connections on which a round of all fragments takes this many steps to upload",
     )
     parser.add_argument("--rows", type=int, help="train on only this many rows, for a short run")
+    parser.add_argument("--test-rows", type=int, help="score only this many rows")
     parser.add_argument("--open", action="store_true", help="without --private, and the owner is not a peer")
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--set", nargs="+", default=[], metavar="KEY=VALUE", help="settings of the swarms")
@@ -109,6 +112,8 @@ class Trial:
         self._run, self._task = run, task
         vocabulary = architecture(run).get_text_config().vocab_size
         self._tokenizer, self._held = load_tokenizer(run, rows=vocabulary), build_held_model(run)
+        if run.model.lora is not None and has_panel_kernel():
+            add_base_panels(self._held.model)
         chunks = Path(tempfile.mkdtemp(dir=folder))
         store = ChunkStore.open(chunks, write_shared_text(run, chunks))
         self._rows = TextRows(run, store, self._tokenizer, vocabulary=vocabulary)
@@ -164,7 +169,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
     task = TASKS[options.task](task_folder(options.data, options.task))
     if options.quick:
         task = replace(task, train=task.train[:100], test=task.test[:20])
-    task = replace(task, train=task.train[: options.rows])
+    task = replace(task, train=task.train[: options.rows], test=task.test[: options.test_rows])
     kept, seeds = Kept(options.out.with_suffix("")), range(1 if options.quick else options.seeds)
     tokens_per_s = TOKENS_PER_S[options.device]
     with common.workspace() as folder:
@@ -174,7 +179,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
 
         def curve_of(run: RunConfig, seed: int, what: str, train: Callable[[Trial], Curve]) -> Curve:
             run = replace(run, seed=seed)
-            key = f"{options.task} {what} {canonical_json(run).decode().replace(str(folder), '')}"
+            key = f"{options.task} {len(task.test)} {what} {canonical_json(run).decode().replace(str(folder), '')}"
             if (found := kept.figures(key)) is None:
                 kept.keep(key, found := {"curve": train(Trial(run, task, folder))})
             print(f"  seed {seed}  {what}, rate {run.train.learning_rate}: {found['curve'][-1]}", flush=True)
