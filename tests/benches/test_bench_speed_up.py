@@ -36,7 +36,6 @@ def test_friends_end_sooner_and_all_their_work_counts(tmp_path):
     adapted(tmp_path / "model")
     (tmp_path / "banking77").mkdir()
     for name in ("train.csv", "test.csv"):
-        # long enough that the limit for long rounds leaves four peers most of their gain
         question = "Please tell me whether the number {} is even or odd"
         rows = "".join(f"{question.format(number)},{'is_odd' if number % 2 else 'is_even'}\n" for number in range(100))
         (tmp_path / "banking77" / name).write_text(f"text,category\n{rows}")
@@ -63,6 +62,7 @@ def test_friends_end_sooner_and_all_their_work_counts(tmp_path):
     )
     curves = json.loads((tmp_path / "out.json").read_text())["result"]["curves"]
     plain, one, four, churn, unequal = (seeds[0][-1] for seeds in curves.values())
-    assert 2 * four["seconds"] < one["seconds"] and four["seconds"] < churn["seconds"] < one["seconds"]
+    assert one["seconds"] / four["seconds"] == pytest.approx(1.56, rel=0.05), "the limit for a run of 156 steps"
+    assert four["seconds"] < churn["seconds"] < one["seconds"]
     assert four["tokens"] > one["tokens"] and unequal["counted"] == 1
     assert max(end["loss"] for end in (one, four, churn, unequal)) < 1.01 * plain["loss"]

@@ -10,7 +10,6 @@ one that the swarm attests.
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import logging
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -23,7 +22,15 @@ from swarm.averaging.commits.network import Messenger
 from swarm.averaging.state import contributor_history
 from swarm.averaging.state.control import NO_CONTROL, ControlState
 from swarm.averaging.state.credit import Credit, agreed_credit
-from swarm.averaging.state.global_state import HASH_BYTES, GlobalState, Manifest, chunk_length, digest_of, num_chunks
+from swarm.averaging.state.global_state import (
+    HASH_BYTES,
+    GlobalState,
+    Manifest,
+    chunk_length,
+    digest_of,
+    hash_chunk,
+    num_chunks,
+)
 from swarm.errors import BadMessage, NetworkError, PeerRefused, StateError
 from swarm.network.wire import records
 from swarm.network.wire.records import MAX_TOKENS
@@ -242,7 +249,10 @@ async def _fetch_from(
 
 def _store(transfer: _Transfer, index: int, data: bytes) -> None:
     expected = transfer.hashes[index * HASH_BYTES : (index + 1) * HASH_BYTES]
-    if len(data) != chunk_length(transfer.wanted.numel, index) or hashlib.sha256(data).digest() != expected:
+    if (
+        len(data) != chunk_length(transfer.wanted.numel, index)
+        or hash_chunk(data, transfer.manifest.control) != expected
+    ):
         raise BadMessage(f"chunk {index} does not match its hash, or the run config's shape")
     state = GlobalState(0, 0, 0, transfer.tensors[0], tuple(transfer.tensors[1:]))
     state.chunk(index)[:] = data

@@ -210,8 +210,8 @@ class Applier:
             raise
 
     def _progress_of(self, commit: Commit, base: GlobalState) -> int:
-        counted = commit.counted_tokens(self.run_at(base), base)
-        return sum(outer_step.progress_of_commit(self.context.run, counted).values())
+        run = self.run_at(base)
+        return sum(outer_step.progress_of_commit(run, commit.counted_tokens(run, base)).values())
 
     def _may_replace(self, other: Commit, base: GlobalState) -> bool:
         """Whether the `other` commit that follows `base` may be better than this peer's newest one. As in

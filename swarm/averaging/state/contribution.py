@@ -16,7 +16,7 @@ import torch
 
 from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.averaging.state.layout import FragmentLayout
-from swarm.averaging.state.whitening import is_whitened, whitened
+from swarm.averaging.state.whitening import is_whitened, whitened_for
 from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
 from swarm.config import RunConfig
 
@@ -82,7 +82,7 @@ class OfferedContribution(Contribution):
         """The values, whitened if the run says so, plus the error feedback: a new tensor, fp32 [numel]. It needs no
         lock, so training continues meanwhile."""
         whitens = is_whitened(run, self.base_tokens, self.base_history)
-        values = whitened(layout, self.values) if whitens else self.values.clone()
+        values = whitened_for(run, layout, self.values) if whitens else self.values.clone()
         return self._add_feedback(values, run.averaging.error_feedback)
 
     def with_feedback(self, share: float = 1.0) -> torch.Tensor:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from typing import Annotated
+from typing import Annotated, Literal
 
 from pydantic import Field
 
@@ -128,6 +128,8 @@ class ControlState(Strict):
     """oldest first"""
     roster: Roster | None = None
     """None: every holder trains"""
+    chunk_hash: Literal["sha256", "blake3"] = "sha256"
+    """of the chunks of the state (global_state.py)"""
 
     @property
     def changes(self) -> Changes:

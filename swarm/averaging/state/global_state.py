@@ -1,7 +1,7 @@
 """A fragment's global state at one version: weights and outer optimizer buffers, their digest, and the hashed chunks in
 which other peers download them.
 
-    digest = SHA-256(fragment | version | tokens | SHA-256 of each chunk of (weights, buffers...) | history | control)
+    digest = SHA-256(fragment | version | tokens | hash of each chunk of (weights, buffers...) | history | control)
 
 where the history (contributor_history.py) and the control state (control.py) may be empty. A state never changes: an
 outer step makes a new one. So a peer that serves an old version to others only has to keep a reference to it.
@@ -16,6 +16,7 @@ from functools import cached_property
 from typing import Protocol
 
 import torch
+from blake3 import blake3
 
 from swarm.averaging.state.contributor_history import ContributorHistory, canonical_history
 from swarm.averaging.state.control import NO_CONTROL, ControlState
@@ -44,7 +45,7 @@ class GlobalState:
 
     @cached_property
     def chunk_hashes(self) -> bytes:
-        return b"".join(hashlib.sha256(self.chunk(index)).digest() for index in range(self.num_chunks))
+        return b"".join(hash_chunk(self.chunk(index), self.control) for index in range(self.num_chunks))
 
     @cached_property
     def digest(self) -> str:
@@ -103,6 +104,11 @@ def outranks(tokens: int, digest: str, state: Ranked) -> bool:
 def initial_state(fragment: int, weights: torch.Tensor, num_buffers: int) -> GlobalState:
     """Version 0: before the first round."""
     return GlobalState(fragment, 0, 0, weights, tuple(torch.zeros_like(weights) for _ in range(num_buffers)))
+
+
+def hash_chunk(data: bytes | memoryview, control: ControlState) -> bytes:
+    """The state names its hash function, so a stored one can be verified without its run config."""
+    return blake3(data).digest() if control.chunk_hash == "blake3" else hashlib.sha256(data).digest()
 
 
 def digest_of(

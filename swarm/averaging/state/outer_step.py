@@ -139,10 +139,12 @@ def advance(
         state.contributor_history, history, version=version, limit=run.averaging.momentum_restart
     )
     step = OuterStep(run, version, state.tokens, tokens, restart=shock, adaptive_rate=rate)
-    weights, buffers = apply(step, state.weights, list(state.buffers), average, decay)
     control = state.control
     if rules_of(run).bounds_results and contributions:
         control = control.model_copy(update={"result_size": result_size.usual_size(control.result_size, average)})
+    if rules_of(run).hashes_with_blake3:
+        control = control.model_copy(update={"chunk_hash": "blake3"})
+    weights, buffers = apply(step, state.weights, list(state.buffers), average, decay)
     return GlobalState(
         state.fragment,
         version,
@@ -158,8 +160,9 @@ def advance(
 def apply(
     step: OuterStep, weights: Tensor, buffers: list[Tensor], average: Tensor, decay: Tensor
 ) -> tuple[Tensor, list[Tensor]]:
-    """(weights, buffers) after the step, as new tensors; all fp32 [numel]. `average`: the averaged pseudo-gradient, or
-    the gradient in `sync` runs; `decay`: 1 where weight decay applies, else 0."""
+    """(weights, buffers) after the step; all fp32 [numel]. `average`: the averaged pseudo-gradient, or the gradient in
+    `sync` runs; `decay`: 1 where weight decay applies, else 0. The result may overwrite `average`, but no other
+    argument."""
     return outer_optimizer(step.run).apply(step, weights, buffers, average, decay)
 
 
@@ -182,8 +185,7 @@ class OuterSgd:
         self, step: OuterStep, weights: Tensor, buffers: list[Tensor], average: Tensor, decay: Tensor
     ) -> tuple[Tensor, list[Tensor]]:
         if step.run.averaging.adaptive:
-            change = torch.mul(average, step.adaptive_rate)
-            return torch.sub(weights, change, out=change), []
+            return torch.sub(weights, average.mul_(step.adaptive_rate), out=average), []
         # the outer learning rate of a run that whitens is too high for its last rounds, which are not whitened
         if step.is_last or (step.run.averaging.whiten and is_last_round(step.run, step.tokens_before)):
             return weights - average, [torch.zeros_like(buffer) for buffer in buffers]

@@ -28,7 +28,11 @@ class FormatRules:
     has_final_versions: bool = False
     """no commit follows the one that ends the run, unless the owner continues it (finality.py)"""
     limits_long_rounds: bool = False
-    """the speed-up of an adaptive run shrinks with the length of its rounds (scaling.py)"""
+    """the speed-up of an adaptive run shrinks if its rounds are long or it has few steps (scaling.py)"""
+    bounds_whitening: bool = False
+    """an adaptive run whitens narrow groups of columns, and less the shorter the run is (whitening.py)"""
+    hashes_with_blake3: bool = False
+    """the chunks of a state that a commit has made are hashed with BLAKE3 instead of SHA-256 (global_state.py)"""
 
 
 FORMAT_RULES = {
@@ -45,7 +49,9 @@ FORMAT_RULES = {
         has_seats=True,
     ),
 }
-FORMAT_RULES[4] = replace(FORMAT_RULES[3], has_final_versions=True, limits_long_rounds=True)
+FORMAT_RULES[4] = replace(
+    FORMAT_RULES[3], has_final_versions=True, limits_long_rounds=True, bounds_whitening=True, hashes_with_blake3=True
+)
 _SYNC_RULES = {
     number: FormatRules(
         signs_work=rules.signs_work,

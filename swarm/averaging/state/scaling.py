@@ -12,8 +12,9 @@ with more tokens.
 
 The longer a round is, the more of the error each peer removes by itself, and the later the average arrives, since the
 next round is trained while this one travels. A multiple of the average then overshoots in most directions. So from
-format 4 on, the speed-up of a commit times the share of the run that it covers is at most `Limits.round_share`. On slow
-lines and in short runs, both learning rates and the progress thus shrink together, down to those of one peer.
+format 4 on, the speed-up of a commit times the share of the run that it covers is at most `Limits.round_share`. A task
+also needs some number of sequential steps that no batch size replaces, `Limits.min_steps`. On slow lines and in short
+runs, both learning rates and the progress thus shrink together, down to those of one peer.
 
 Results that enter the state use only the basic operations of IEEE 754, which give the same bits everywhere (I1).
 The constants were chosen with `scripts/bench.py speed-up`.
@@ -35,15 +36,17 @@ class Limits(NamedTuple):
     """critical batch size, in batches of one peer: the speed-up approaches this value plus one"""
     round_share: float
     """a round that covers this share of the run gains nothing from several peers"""
+    min_steps: int
+    """the speed-up leaves the fastest peer at least this many steps"""
 
     def speed_up(self, peers: float) -> float:
         """Progress of a swarm with parallelism `peers` and short rounds, as a multiple of that of its fastest peer."""
         return (self.critical_peers + 1) * peers / (self.critical_peers + peers)
 
 
-FORMAT_3_LIMITS = Limits(critical_peers=9.0, round_share=math.inf)
-FULL_LIMITS = Limits(critical_peers=9.0, round_share=0.3)
-LORA_LIMITS = Limits(critical_peers=24.0, round_share=0.1)
+FORMAT_3_LIMITS = Limits(critical_peers=9.0, round_share=math.inf, min_steps=0)
+FULL_LIMITS = Limits(critical_peers=9.0, round_share=0.3, min_steps=100)
+LORA_LIMITS = Limits(critical_peers=24.0, round_share=0.1, min_steps=100)
 """adapters tolerate a higher speed-up than all weights in short rounds, and overshoot sooner in long ones"""
 INNER_SHARE = 0.25
 """share of the additional step length that comes from a higher inner learning rate; the outer step adds the rest"""
@@ -78,13 +81,24 @@ def limits_of(run: RunConfig) -> Limits:
 def speed_up_of(run: RunConfig, tokens: Collection[float]) -> float:
     """The speed-up of a commit whose contributions have these token counts. It advances the run by this multiple of
     the largest one, which is why the limit has a square root."""
-    return min(limits_of(run).speed_up(parallelism(tokens)), math.sqrt(_allowed_speed_up(run, max(tokens, default=0))))
+    return min(_short_round_speed_up(run, tokens), math.sqrt(_allowed_speed_up(run, max(tokens, default=0))))
 
 
 def last_speed_up(run: RunConfig, history: ContributorHistory) -> float:
     """The speed-up of the newest commit, from the progress that it made."""
     last = last_contributions(history).values()
-    return min(limits_of(run).speed_up(parallelism(last)), _allowed_speed_up(run, sum(last)))
+    return min(_short_round_speed_up(run, last), _allowed_speed_up(run, sum(last)))
+
+
+def max_speed_up(run: RunConfig) -> float:
+    """The limit that the number of steps in the run sets, for any peers and connections."""
+    train, min_steps = run.train, limits_of(run).min_steps
+    steps = train.total_tokens / (train.sequence_length * train.batch_sequences)
+    return max(1.0, steps / min_steps) if min_steps else math.inf
+
+
+def _short_round_speed_up(run: RunConfig, tokens: Collection[float]) -> float:
+    return min(limits_of(run).speed_up(parallelism(tokens)), max_speed_up(run))
 
 
 def _allowed_speed_up(run: RunConfig, progress: float) -> float:

@@ -5,29 +5,36 @@ longer outer step overshoots. In all other directions it is as far behind one pr
 Whitening moves length from the first kind to the second, so the outer step can be longer. Muon does the same to the
 gradient of each step (train/optim/muon.py); this costs two matrix products in a round.
 
+In a short run, however, the dominant directions are far from their minimum, and shrinking them leaves the model
+undertrained. So in an adaptive run of format 4, a singular value changes by at most the speed-up that the run's length
+allows. A run that is too short for any speed-up takes the plain average.
+
 Each peer whitens its own contribution before it is quantised, so the result need not have the same bits everywhere.
 """
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections import defaultdict
+from collections.abc import Iterable
 
 import torch
+from torch import Tensor
 
 from swarm.averaging.state import scaling
 from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.policy import is_last_round
+from swarm.averaging.state.rules import rules_of
 from swarm.config import RunConfig
 
-WHITENED_COLUMNS = 512
-"""the most columns that are whitened together, so that the time per value does not grow with the model's width"""
-ROWS_AT_ONCE, GRAM_STRIP = 2048, 96
-SMALL_VALUES, STACKED_MATRICES = 2**16, 32
-"""matrices up to this size, such as adapters, are whitened in stacks, since calls would take longer than arithmetic"""
-SPARSE_ASPECT, SAMPLED_ROWS = 8, 61
-"""in a matrix with this many rows for each column, every 61st row is read to see whether most are zero"""
+WHITENED_COLUMNS, NARROW_COLUMNS = 512, 48
+"""the most columns that are whitened together; the time per value grows with this number"""
+GRAM_VALUES = 2**15
+"""small Gram matrices are decomposed in stacks of this size, since calls would take longer than the arithmetic"""
+SMALL_VALUES, SPARSE_ASPECT, SAMPLED_ROWS = 2**16, 8, 61
+"""in a larger matrix with this many rows for each column, every 61st row is read to see whether most are zero"""
 DAMPING = 0.01
 """added to each squared singular value, as a share of their mean: directions in which nothing was learnt stay small"""
 
@@ -39,74 +46,73 @@ def is_whitened(run: RunConfig, tokens: int, history: ContributorHistory) -> boo
     return run.averaging.whiten and not is_last_round(run, tokens)  # which is a plain average
 
 
-def whitened(layout: FragmentLayout, values: torch.Tensor) -> torch.Tensor:
-    """A copy of `values`, fp32 [numel], in which the matrices are whitened."""
-    result, small = values.clone(), defaultdict[torch.Size, list[torch.Tensor]](list)
+def whitened_for(run: RunConfig, layout: FragmentLayout, values: Tensor) -> Tensor:
+    """`whitened` by the rules of this run."""
+    if not (run.averaging.adaptive and rules_of(run).bounds_whitening):
+        return whitened(layout, values)
+    return whitened(layout, values, columns=NARROW_COLUMNS, bound=scaling.max_speed_up(run))
+
+
+def whitened(
+    layout: FragmentLayout, values: Tensor, *, columns: int = WHITENED_COLUMNS, bound: float = math.inf
+) -> Tensor:
+    """A copy of `values`, fp32 [numel], in which the matrices are whitened in groups of at most `columns`. No singular
+    value grows or shrinks by more than the factor `bound`."""
+    result, dense = values.clone(), []
     for (_, source), (_, target) in zip(layout.views(values), layout.views(result), strict=True):
         if source.dim() != 2:
             continue
-        if source.numel() <= SMALL_VALUES:
-            small[source.shape].append(target)
-        # in an embedding, only the rows of tokens that were trained on have changed
-        elif source.shape[0] > SPARSE_ASPECT * source.shape[1] and (rows := _changed_rows(source)) is not None:
-            changed = source[rows][None]
-            target[rows] = _whiten_columns(changed, out=changed.clone())[0]
+        if (rows := _changed_rows(source)) is None:
+            dense.append((source, target) if source.shape[0] >= source.shape[1] else (source.T, target.T))
         else:
-            _whiten_columns(_tall(source[None]), out=_tall(target[None]))
-    for matrices in small.values():
-        for start in range(0, len(matrices), STACKED_MATRICES):
-            targets = matrices[start : start + STACKED_MATRICES]
-            stack = torch.stack(targets)
-            _whiten_columns(_tall(stack), out=_tall(out := stack.clone()))
-            torch._foreach_copy_(targets, out.unbind())
+            _whiten([(source[rows], changed := source[rows])], columns, bound)
+            target[rows] = changed
+    _whiten(dense, columns, bound)
     return result
 
 
-def _tall(stack: torch.Tensor) -> torch.Tensor:
-    return stack if stack.shape[1] >= stack.shape[2] else stack.mT
-
-
-def _changed_rows(matrix: torch.Tensor) -> torch.Tensor | None:
-    """The indices of the rows that are not zero, or None if most rows are not."""
+def _changed_rows(matrix: Tensor) -> Tensor | None:
+    """The indices of the non-zero rows of an embedding in which few tokens were trained; otherwise None."""
+    if matrix.numel() <= SMALL_VALUES or matrix.shape[0] <= SPARSE_ASPECT * matrix.shape[1]:
+        return None
     if matrix[::SAMPLED_ROWS].any(dim=1).float().mean() > 0.5:
         return None
     return ((matrix.amax(dim=1) != 0) | (matrix.amin(dim=1) != 0)).nonzero()[:, 0]
 
 
-def _whiten_columns(stack: torch.Tensor, *, out: torch.Tensor) -> torch.Tensor:
-    """Whitens groups of columns of [matrices, rows, columns]. `out` must be a copy of `stack`: groups that cannot be
+def _whiten(matrices: Iterable[tuple[Tensor, Tensor]], columns: int, bound: float) -> None:
+    """Whiten the columns of each (source, target). A target must be a copy of its source, since groups that cannot be
     whitened are not written."""
-    groups = math.ceil(stack.shape[2] / WHITENED_COLUMNS)
-    for columns, target in zip(stack.tensor_split(groups, dim=2), out.tensor_split(groups, dim=2), strict=True):
-        grams = _lower_grams(columns)
-        means = grams.diagonal(dim1=1, dim2=2).mean(1)[:, None, None]
-        # otherwise nothing was learnt, or the codec will refuse it
-        is_usable = ((means > torch.finfo(means.dtype).tiny) & means.isfinite()).flatten()
-        transforms = _transforms((grams / means)[is_usable])
-        for index, transform in zip(is_usable.nonzero().flatten().tolist(), transforms, strict=True):
-            torch.mm(columns[index], transform, out=target[index])
-    return out
+    by_width = defaultdict[int, list[tuple[Tensor, Tensor]]](list)
+    for source, target in matrices:
+        count = math.ceil(source.shape[1] / columns)
+        for group in zip(source.tensor_split(count, dim=1), target.tensor_split(count, dim=1), strict=True):
+            by_width[group[0].shape[1]].append(group)
+    for width, groups in by_width.items():
+        count = math.ceil(GRAM_VALUES / width**2)
+        for start in range(0, len(groups), count):
+            _whiten_groups(groups[start : start + count], bound)
 
 
-def _transforms(grams: torch.Tensor) -> torch.Tensor:
+def _whiten_groups(groups: list[tuple[Tensor, Tensor]], bound: float) -> None:
+    grams = torch.stack([torch.mm(source.T, source) for source, _ in groups])
+    means = grams.diagonal(dim1=1, dim2=2).mean(1)[:, None, None]
+    # otherwise nothing was learnt, or the codec will refuse it
+    is_usable = ((means > torch.finfo(means.dtype).tiny) & means.isfinite()).flatten()
+    transforms = _transforms((grams / means)[is_usable], bound)
+    for (source, target), transform in zip(itertools.compress(groups, is_usable.tolist()), transforms, strict=True):
+        torch.mm(source, transform, out=target)
+
+
+def _transforms(grams: Tensor, bound: float) -> Tensor:
     """The square matrices that whiten columns from the right. Their `grams` have a mean of 1 on the diagonal."""
     grams.diagonal(dim1=1, dim2=2).add_(DAMPING)  # before the decomposition, which converges badly at a low rank
     try:
         damped, directions = torch.linalg.eigh(grams)
     except torch.linalg.LinAlgError:  # type: ignore[attr-defined]
         damped, directions = (part.float() for part in torch.linalg.eigh(grams.double()))
-    squares, factors = damped.clamp_(min=DAMPING) - DAMPING, damped.rsqrt()
+    # squares that rounding has made slightly negative stay so, which keeps their sum unbiased
+    squares, factors = damped.clamp_(min=DAMPING / 2) - DAMPING, damped.rsqrt()
     factors *= (squares.sum(1, keepdim=True) / (squares * factors**2).sum(1, keepdim=True)).sqrt()
-    transforms: torch.Tensor = (directions * factors[:, None]) @ directions.mT
+    transforms: Tensor = (directions * factors.clamp_(1 / bound, bound)[:, None]) @ directions.mT
     return transforms
-
-
-def _lower_grams(columns: torch.Tensor) -> torch.Tensor:
-    """`columns.mT @ columns`, with zeros in most places above the diagonal, which `eigh` does not read."""
-    count, _, width = columns.shape
-    grams = columns.new_zeros(count, width, width)
-    for rows in torch.split(columns, ROWS_AT_ONCE, dim=1):
-        for start in range(0, width, GRAM_STRIP):
-            end = start + GRAM_STRIP
-            grams[:, start:end, :end].baddbmm_(rows[..., start:end].mT, rows[..., :end])
-    return grams

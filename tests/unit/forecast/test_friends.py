@@ -9,7 +9,7 @@ from swarm.config import AveragingConfig, LoraConfig, ModelConfig, TrainConfig
 from swarm.forecast.friends import describe_gain, times_sooner
 
 RUN = SimpleNamespace(
-    train=TrainConfig(total_tokens=200_000),
+    train=TrainConfig(total_tokens=200_000, sequence_length=250, batch_sequences=1),
     averaging=AveragingConfig(adaptive=True, tokens_per_round=1000),
     model=ModelConfig(source="a/b", lora=LoraConfig()),
     lowest_format=4,
@@ -26,3 +26,10 @@ def test_a_run_that_gains_nothing_says_so():
     slow, fast = (describe_gain(RUN, COSTS, tokens_per_s=rate, upload_bytes_per_s=1.25e6) for rate in (100, 50_000))
     assert "1.9 times sooner with one and 3.5 with three, at 10 Mbit/s" in slow
     assert fast.startswith("would not end this run sooner")
+
+
+def test_a_run_of_few_steps_gains_nothing_on_any_connection():
+    run = SimpleNamespace(
+        **vars(RUN) | {"train": TrainConfig(total_tokens=25_000, sequence_length=250, batch_sequences=1)}
+    )
+    assert "too short to divide" in describe_gain(run, COSTS, tokens_per_s=10, upload_bytes_per_s=1e9)

@@ -19,6 +19,7 @@ from swarm.averaging.catch_up import download as module
 from swarm.averaging.catch_up.download import ASKED_S, LEASE_S, MAX_LEASES, Donor, DownloadTarget, download
 from swarm.averaging.state import contributor_history
 from swarm.averaging.state.contributor_history import Entry
+from swarm.averaging.state.control import ControlState
 from swarm.averaging.state.global_state import STATE_CHUNK_BYTES, GlobalState
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused, StateError
 from swarm.network.wire.keys import Keypair
@@ -115,6 +116,12 @@ def dying_after(chunks: int) -> Fault:
 
 def lying(method: str, header: dict[str, Any], answer: Answer) -> Answer:
     return (answer[0], bytes([answer[1][0] ^ 1]) + answer[1][1:]) if method == "chunk" else answer
+
+
+def test_chunks_are_checked_with_the_hash_that_the_state_names() -> None:
+    state = dataclasses.replace(state_of(), control=ControlState(chunk_hash="blake3"))
+    wire = Wire({name: donor_of(state) for name in "ab"}, {"a": lying})
+    assert same_bits(fetch(wire, wanted_of(state), ["a", "b"]), state) and wire.chunks["a"]
 
 
 @pytest.mark.parametrize("names", ["a", "ab", "abcde"])

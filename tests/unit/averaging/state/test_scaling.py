@@ -1,16 +1,21 @@
 """How an adaptive run follows its contributors."""
 
 import dataclasses
+import hashlib
 
 import pytest
 import torch
+from blake3 import blake3
 
 from swarm.averaging.state import outer_step, policy, scaling
+from swarm.averaging.state.contribution import OfferedContribution
 from swarm.averaging.state.contributor_history import updated_history
 from swarm.averaging.state.global_state import initial_state
+from swarm.averaging.state.layout import fragment_layout
 from swarm.averaging.state.whitening import is_whitened
 from swarm.config import LoraConfig
 from swarm.errors import ConfigError
+from swarm.model.fragments import FragmentSpec, TensorSpec
 
 
 @pytest.fixture
@@ -21,6 +26,11 @@ def run(make_run):
 
 def equal(peers, tokens=1000):
     return {f"peer-{number}": tokens for number in range(peers)}
+
+
+def with_steps(run, steps):
+    train = dataclasses.replace(run.train, sequence_length=50, batch_sequences=2, total_tokens=100 * steps)
+    return dataclasses.replace(run, train=train)
 
 
 def advance(run, state, contributions):
@@ -75,7 +85,7 @@ def test_the_step_of_a_swarm_grows_as_its_progress_does(run, peers):
 )
 def test_long_rounds_shrink_progress_and_both_rates_together(run, lora, tokens, speed_up):
     model = dataclasses.replace(run.model, source="a/b", config=None, lora=LoraConfig() if lora else None)
-    damped = dataclasses.replace(run, format=4, model=model)
+    damped = with_steps(dataclasses.replace(run, format=4, model=model), 2000)
     first = advance(damped, initial_state(0, torch.zeros(4), 0), equal(4, tokens))
     second = advance(damped, first, equal(4, tokens))
     inner = scaling.inner_rate_scale(damped, first.contributor_history)
@@ -83,6 +93,35 @@ def test_long_rounds_shrink_progress_and_both_rates_together(run, lora, tokens, 
     assert [inner * outer, first.tokens / tokens] == pytest.approx([speed_up] * 2, rel=0.01)
     assert 1 <= inner <= outer
     assert scaling.speed_up_of(run, [tokens] * 4) == 40 / 13, "a run of format 3 keeps its rules"
+
+
+@pytest.mark.parametrize("steps, speed_up", [(30, 1), (100, 1), (115, 1.15), (250, 2.5), (800, 40 / 13)])
+def test_a_short_run_leaves_each_peer_enough_steps(run, steps, speed_up):
+    short = with_steps(dataclasses.replace(run, format=4), steps)
+    state = advance(short, initial_state(0, torch.zeros(4), 0), equal(4, 400))
+    rates = scaling.last_speed_up(short, state.contributor_history)
+    assert [state.tokens / 400, rates] == pytest.approx([speed_up] * 2, rel=0.01)
+    assert scaling.speed_up_of(with_steps(run, steps), [400] * 4) == 40 / 13, "format 3 has no limit"
+
+
+@pytest.mark.parametrize(
+    "number, steps, factors", [(4, 80, (1, 1)), (4, 200, (0.5, 2)), (4, 800, (0.277, 2.675)), (3, 80, (0.277, 2.675))]
+)
+def test_a_short_run_is_whitened_less(run, number, steps, factors):
+    run = with_steps(dataclasses.replace(run, format=number), steps)
+    layout = fragment_layout(FragmentSpec(0, (0, 1), (TensorSpec("w", (16, 16), False),)))
+    singular, history = torch.tensor([10.0] + [1.0] * 15), updated_history((), 1, equal(4))
+    sent = OfferedContribution("id", 2, 1000, "base", 0, singular.diag().flatten(), None, history).to_encode(
+        run, layout
+    )
+    assert (sent.view(16, 16).diagonal() / singular)[:2].tolist() == pytest.approx(factors, rel=0.01)
+
+
+@pytest.mark.parametrize("number, hash_of", [(3, hashlib.sha256), (4, blake3)])
+def test_the_format_decides_how_a_new_state_is_hashed(run, number, hash_of):
+    state = advance(dataclasses.replace(run, format=number), initial_state(0, torch.zeros(4), 0), equal(2))
+    assert state.chunk_hashes == hash_of(state.weights.numpy().tobytes()).digest()
+    assert (b"chunk_hash" in state.control.canonical()) == (number == 4)
 
 
 def test_a_peer_that_is_left_alone_returns_to_plain_steps(run):

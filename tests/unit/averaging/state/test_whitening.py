@@ -19,9 +19,9 @@ def layout_of(tensor):
     return fragment_layout(FragmentSpec(0, (0, 1), (TensorSpec("w", tuple(tensor.shape), False),)))
 
 
-def whitened(tensor):
+def whitened(tensor, **options):
     layout = layout_of(tensor)
-    return dict(layout.views(whitening.whitened(layout, layout.flatten({"w": tensor}))))["w"]
+    return dict(layout.views(whitening.whitened(layout, layout.flatten({"w": tensor}), **options)))["w"]
 
 
 def drawn(*shape):
@@ -40,21 +40,21 @@ def test_singular_values_become_even_and_their_vectors_and_the_norm_stay(shape, 
     torch.testing.assert_close(result.norm(), singular.norm(), atol=1e-3, rtol=0)
 
 
-def test_a_large_matrix_is_whitened_in_groups_of_columns(monkeypatch):
-    monkeypatch.setattr(whitening, "WHITENED_COLUMNS", 8)
-    matrix = drawn(40, 14)
-    torch.testing.assert_close(whitened(matrix), torch.cat([whitened(half) for half in matrix.chunk(2, 1)], 1))
+def test_a_large_matrix_is_whitened_in_groups_of_columns():
+    matrix = drawn(40, 15)
+    torch.testing.assert_close(
+        whitened(matrix, columns=8), torch.cat([whitened(half) for half in matrix.chunk(2, 1)], 1)
+    )
 
 
 def test_small_matrices_of_one_shape_are_whitened_together_as_they_are_alone(monkeypatch):
-    monkeypatch.setattr(whitening, "STACKED_MATRICES", 3)
+    monkeypatch.setattr(whitening, "GRAM_VALUES", 3 * 8 * 8)
     scales = [1.0, 0.0, 1e-4, math.nan, 5.0]
     tensors = {f"wide{number}": scale * drawn(8, 40).roll(number) for number, scale in enumerate(scales)}
     tensors |= {"tall": drawn(40, 8), "vector": drawn(8)}
     specs = tuple(TensorSpec(name, tuple(tensor.shape), False) for name, tensor in tensors.items())
     layout = fragment_layout(FragmentSpec(0, (0, 1), specs))
     together = dict(layout.views(whitening.whitened(layout, layout.flatten(tensors))))
-    monkeypatch.setattr(whitening, "SMALL_VALUES", 0)
     torch.testing.assert_close(together, {name: whitened(one) for name, one in tensors.items()}, equal_nan=True)
 
 

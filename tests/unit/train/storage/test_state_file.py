@@ -16,6 +16,7 @@ from safetensors.torch import load_file, save_file
 
 from swarm.averaging.state import contributor_history
 from swarm.averaging.state.contributor_history import MAX_ENTRIES, Entry
+from swarm.averaging.state.control import ControlState
 from swarm.averaging.state.credit import MAX_LISTED, OTHERS
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import HomeError, StateError
@@ -53,6 +54,12 @@ def test_a_state_comes_back_bit_for_bit(tmp_path: Path, num_buffers: int) -> Non
     pairs = zip([again.weights, *again.buffers], [state.weights, *state.buffers], strict=True)
     assert all(torch.equal(one, other) for one, other in pairs)
     assert path.stat().st_size <= state_file.file_bytes(NUMEL, num_buffers)
+
+
+def test_a_state_is_verified_with_the_hash_that_it_names(tmp_path: Path) -> None:
+    state = dataclasses.replace(some_state(), control=ControlState(chunk_hash="blake3"))
+    state_file.write_state(tmp_path / "state", state)
+    assert read(tmp_path / "state", state).chunk_hashes == state.chunk_hashes != some_state().chunk_hashes
 
 
 def test_contributor_history_round_trips_and_is_verified(tmp_path: Path) -> None:
