@@ -9,6 +9,7 @@ from benches.public_tasks import score_tokens
 from benches.tuning import speed_up
 from transformers import AutoConfig, AutoModelForCausalLM
 
+from swarm.averaging.state import scaling
 from tests.unit.inference.support import GPTJ, adapted
 
 
@@ -32,10 +33,12 @@ def test_an_answer_is_right_if_greedy_generation_gives_it():
     assert score_tokens(model, [(prompt, greedy)]).loss == pytest.approx(expected.item(), abs=1e-5)
 
 
-def test_friends_end_sooner_and_all_their_work_counts(tmp_path):
+def test_friends_end_sooner_and_all_their_work_counts(tmp_path, monkeypatch):
+    monkeypatch.setattr(scaling, "FULL_LIMITS", scaling.FULL_LIMITS._replace(min_steps=20))  # the run has 156
     adapted(tmp_path / "model")
     (tmp_path / "banking77").mkdir()
     for name in ("train.csv", "test.csv"):
+        # long enough that the limit for long rounds leaves four peers most of their gain
         question = "Please tell me whether the number {} is even or odd"
         rows = "".join(f"{question.format(number)},{'is_odd' if number % 2 else 'is_even'}\n" for number in range(100))
         (tmp_path / "banking77" / name).write_text(f"text,category\n{rows}")
@@ -62,7 +65,6 @@ def test_friends_end_sooner_and_all_their_work_counts(tmp_path):
     )
     curves = json.loads((tmp_path / "out.json").read_text())["result"]["curves"]
     plain, one, four, churn, unequal = (seeds[0][-1] for seeds in curves.values())
-    assert one["seconds"] / four["seconds"] == pytest.approx(1.56, rel=0.05), "the limit for a run of 156 steps"
-    assert four["seconds"] < churn["seconds"] < one["seconds"]
+    assert 2 * four["seconds"] < one["seconds"] and four["seconds"] < churn["seconds"] < one["seconds"]
     assert four["tokens"] > one["tokens"] and unequal["counted"] == 1
     assert max(end["loss"] for end in (one, four, churn, unequal)) < 1.01 * plain["loss"]

@@ -45,8 +45,8 @@ class Limits(NamedTuple):
 
 
 FORMAT_3_LIMITS = Limits(critical_peers=9.0, round_share=math.inf, min_steps=0)
-FULL_LIMITS = Limits(critical_peers=9.0, round_share=0.3, min_steps=100)
-LORA_LIMITS = Limits(critical_peers=24.0, round_share=0.1, min_steps=100)
+FULL_LIMITS = Limits(critical_peers=9.0, round_share=0.3, min_steps=180)
+LORA_LIMITS = Limits(critical_peers=24.0, round_share=0.1, min_steps=180)
 """adapters tolerate a higher speed-up than all weights in short rounds, and overshoot sooner in long ones"""
 INNER_SHARE = 0.25
 """share of the additional step length that comes from a higher inner learning rate; the outer step adds the rest"""

@@ -95,7 +95,7 @@ def test_long_rounds_shrink_progress_and_both_rates_together(run, lora, tokens, 
     assert scaling.speed_up_of(run, [tokens] * 4) == 40 / 13, "a run of format 3 keeps its rules"
 
 
-@pytest.mark.parametrize("steps, speed_up", [(30, 1), (100, 1), (115, 1.15), (250, 2.5), (800, 40 / 13)])
+@pytest.mark.parametrize("steps, speed_up", [(30, 1), (115, 1), (180, 1), (270, 1.5), (800, 40 / 13)])
 def test_a_short_run_leaves_each_peer_enough_steps(run, steps, speed_up):
     short = with_steps(dataclasses.replace(run, format=4), steps)
     state = advance(short, initial_state(0, torch.zeros(4), 0), equal(4, 400))
@@ -105,7 +105,7 @@ def test_a_short_run_leaves_each_peer_enough_steps(run, steps, speed_up):
 
 
 @pytest.mark.parametrize(
-    "number, steps, factors", [(4, 80, (1, 1)), (4, 200, (0.5, 2)), (4, 800, (0.277, 2.675)), (3, 80, (0.277, 2.675))]
+    "number, steps, factors", [(4, 80, (1, 1)), (4, 360, (0.5, 2)), (4, 800, (0.277, 2.675)), (3, 80, (0.277, 2.675))]
 )
 def test_a_short_run_is_whitened_less(run, number, steps, factors):
     run = with_steps(dataclasses.replace(run, format=number), steps)
