@@ -75,6 +75,15 @@ def test_callback_runs_before_weights_are_written(layout: FragmentLayout) -> Non
     assert sync == [1]
 
 
+def test_a_parameter_may_have_more_dimensions_than_its_slot(layout: FragmentLayout) -> None:
+    """The layout of a user's own loop has convolutions as matrices."""
+    parameters = {name: torch.nn.Parameter(values.clone()[..., None]) for name, values in layout.views(draw(0))}
+    drift = Drift(layout, parameters)
+    drift.move(draw(0), draw(3))
+    drift.write_pending_updates()
+    assert torch.allclose(layout.flatten(parameters), draw(3), atol=1e-6)
+
+
 def test_write_is_retried_after_running_out_of_memory(layout: FragmentLayout, monkeypatch: pytest.MonkeyPatch) -> None:
     """It was lost, while the books said otherwise: the next round then took back what the others had learnt."""
     state = initial_state(0, draw(0), 1)
