@@ -12,7 +12,7 @@ from swarm.testing.faults.loop import StepLoop
 from swarm.testing.simulated_swarm import Peer, World, play
 
 ARITHMETIC = [
-    (contribution, "whitened"),
+    (contribution, "whitened_for"),
     (compress, "compress_and_subtract"),
     (compress, "decompress_values"),
     (quantise, "quantise_values"),
