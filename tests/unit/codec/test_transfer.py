@@ -50,6 +50,7 @@ def calls(monkeypatch):
 
     monkeypatch.setattr(transfer, "PINNED_BYTES", 3000)
     monkeypatch.setattr(transfer, "_has_streams", lambda device: True)
+    monkeypatch.setattr("swarm.model.compute.split_bf16.is_cpu_fp32", lambda parameter: False)
     monkeypatch.setattr(transfer, "_stream", lambda device, direction: Stream(direction))
     monkeypatch.setattr(transfer, "_pinned_like", pinned_like)
     monkeypatch.setattr(torch.cpu, "current_stream", current_stream)
