@@ -220,7 +220,7 @@ def make_trainer(folder, *, step_s=0.0, fails_at=None, **options):
     model = transformers.AutoModelForCausalLM.from_config(transformers.AutoConfig.for_model(**GPTJ))
     settings = transformers.TrainingArguments(
         folder / "out",
-        max_steps=100,
+        max_steps=400,
         per_device_train_batch_size=2,
         learning_rate=1e-3,
         disable_tqdm=True,
@@ -231,16 +231,16 @@ def make_trainer(folder, *, step_s=0.0, fails_at=None, **options):
 
 
 def test_two_trainers_read_different_batches_and_save_the_same_model(folder):
-    owner, callback = make_trainer(folder / "a", step_s=0.15)
+    owner, callback = make_trainer(folder / "a", step_s=0.05)
     with ThreadPoolExecutor() as pool:
         training = pool.submit(owner.train)
         wait_until(lambda: bool(owner.train_dataset.seen) or training.done(), timeout_s=60, what="the first step")
-        friend, other = make_trainer(folder / "b", step_s=0.15, join=callback.invite(), join_timeout_s=20)
+        friend, other = make_trainer(folder / "b", step_s=0.05, join=callback.invite(), join_timeout_s=20)
         friend.train()
         training.result()
     assert callback.digest == other.digest and torch.equal(values(owner.model), values(friend.model))
     assert owner.train_dataset.seen[:8] != friend.train_dataset.seen[:8]
-    assert owner.state.global_step < 100 and friend.lr_scheduler.get_last_lr()[0] < 1e-4
+    assert owner.state.global_step < 400 and friend.lr_scheduler.get_last_lr()[0] < 1e-4
     saved = [folder / f"{name}/out/checkpoint-{one.state.global_step}" for name, one in [("a", owner), ("b", friend)]]
     assert len({(path / "model.safetensors").read_bytes() for path in saved}) == 1
 
