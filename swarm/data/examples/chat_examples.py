@@ -15,7 +15,7 @@ import numpy as np
 from jinja2 import TemplateError
 from transformers import PreTrainedTokenizerBase
 
-from swarm.data.base.sample import TrainingExample
+from swarm.data.base.sample import Ids, TrainingExample
 from swarm.data.examples.few_shot import SampleGroup
 from swarm.data.examples.objectives import AnswersObjective
 from swarm.data.text.chat_rows import is_learnt
@@ -27,6 +27,8 @@ from swarm.errors import ConfigError, one_line
 
 OMISSION = " [...] "
 MIN_MESSAGE_TOKENS = 32
+TOKENIZER_BATCH = 64
+"""Training waits for the rows of each epoch, and a call of the tokenizer costs more than encoding a short row"""
 _DIVIDED, _PROMPT_CUT, _ANSWER_CUT, _DROPPED = (
     "divided between turns", "without the middle of a prompt", "without the end of an answer",
     "with an answer left out, because its prompt alone fills a row",
@@ -61,11 +63,10 @@ class ChatExamples:
         refusals: list[TemplateError] = []
         cuts: Counter[str] = Counter()
         num_long = num_made = 0
-        for group in groups:
-            chat, cut = json.loads(group.samples[-1].text), set[str]()
-            chat = chat if self._is_legacy else self._rendered.restore(chat)
+        for chat, ids in self._read(groups):
+            cut = set[str]()
             try:
-                examples = self._of_completion(chat, rng, cut) if "completion" in chat else self._of_chat(chat, cut)
+                examples = self._of_completion(chat, *ids, rng, cut) if ids else self._of_chat(chat, cut)
             except TemplateError as error:
                 refusals.append(error)
                 continue
@@ -93,9 +94,20 @@ class ChatExamples:
             self._warned.add(kind or text)
             self._warn(text)
 
-    def _of_completion(self, chat: dict[str, str], rng: np.random.RandomState, cut: set[str]) -> list[TrainingExample]:
-        (prompt,) = tokenise_texts([chat["prompt"]], self._tokenizer, is_legacy=self._is_legacy)
-        (answer,) = tokenise_answers([(chat["prompt"], chat["completion"])], self._tokenizer)
+    def _read(self, groups: Sequence[SampleGroup]) -> Iterator[tuple[dict[str, Any], tuple[Ids, Ids] | None]]:
+        """Each chat, with the token ids of its prompt and completion if it has that form."""
+        for start in range(0, len(groups), TOKENIZER_BATCH):
+            chats = [json.loads(group.samples[-1].text) for group in groups[start : start + TOKENIZER_BATCH]]
+            chats = chats if self._is_legacy else [self._rendered.restore(chat) for chat in chats]
+            pairs = [(chat["prompt"], chat["completion"]) for chat in chats if "completion" in chat]
+            prompts = tokenise_texts([prompt for prompt, _ in pairs], self._tokenizer, is_legacy=self._is_legacy)
+            ids = zip(prompts, tokenise_answers(pairs, self._tokenizer), strict=True)
+            for chat in chats:
+                yield chat, next(ids) if "completion" in chat else None
+
+    def _of_completion(
+        self, chat: dict[str, str], prompt: Ids, answer: Ids, rng: np.random.RandomState, cut: set[str]
+    ) -> list[TrainingExample]:
         is_given = bool(chat["prompt"]) and not self._train_on_inputs
         kept = max(self._length // 2, self._length - 1 - len(answer))
         if is_given and len(prompt) > kept:

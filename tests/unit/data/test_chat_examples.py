@@ -92,3 +92,17 @@ def test_all_turns_are_learnt_by_choice() -> None:
     maker = ChatExamples(letter_tokenizer(), length=200, end=0, train_on_inputs=True)
     for example in maker.make(groups, np.random.RandomState(0)):
         assert to_batch(pack_rows([example], length=200, pad=0)).num_targets == len(example.tokens) - 1
+
+
+def test_mixed_chats_and_completions_have_the_same_tokens_together_as_one_by_one():
+    tokenizer = letter_tokenizer(adds_start=True)
+    chats = [
+        {"prompt": "q" * (n % 5), "completion": f" {n}"}
+        if n % 3
+        else {"messages": [{"role": "user", "content": "q"}, {"role": "assistant", "content": str(n)}]}
+        for n in range(150)
+    ]
+    separate = [one for chat in chats for one in examples_of(tokenizer, chat)]
+    assert len(separate) == 150
+    for found, wanted in zip(examples_of(tokenizer, *chats), separate, strict=True):
+        assert found.tokens.tolist() == wanted.tokens.tolist() and found[1:] == wanted[1:]
