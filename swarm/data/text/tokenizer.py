@@ -7,6 +7,8 @@ per byte. It is made from parts of the `tokenizers` library, so an exported mode
 
 from __future__ import annotations
 
+import copy
+import functools
 import json
 from collections.abc import Sequence
 from pathlib import Path
@@ -20,7 +22,7 @@ from swarm.config.data import CHAT_FORMATS
 from swarm.data.base.sample import Ids
 from swarm.data.text.chat_template import plain_template
 from swarm.data.text.chat_tokens import EncodedText, encode_continuation
-from swarm.data.text.tokenizer_files import has_tokenizer_of, tokenizer_folder
+from swarm.data.text.tokenizer_files import files_digest, has_tokenizer_of, read_tokenizer_files, tokenizer_folder
 from swarm.errors import ConfigError, one_line
 from swarm.host.gated_models import local_copy_or
 from swarm.host.hub_answer import HubAnswer, find_hub_answer
@@ -36,7 +38,8 @@ def load_tokenizer(run: RunConfig, *, rows: int | None = None, base: str | None 
     """Load `run.tokenizer`: "bytes", a folder, or a hub id at `tokenizer_revision`. It has an end-of-text token.
 
     `rows`: size of the model's embedding. `base`: the local folder of the run's frozen model, whose tokenizer is used
-    if the run names a folder that exists only on the starter's machine.
+    if the run names a folder that exists only on the starter's machine. Results may share their vocabulary, so add
+    tokens only to a deep copy.
 
     Raises ConfigError if the folder or hub id does not exist, has no tokenizer, has no end-of-text token, or has more
     tokens than `rows`; NetworkError if the hub is unreachable."""
@@ -91,10 +94,9 @@ def tokenizer_source(run: RunConfig, base: str | None) -> str:
 def _load(run: RunConfig, base: str | None) -> PreTrainedTokenizerBase:
     source = tokenizer_source(run, base)
     try:
-        # trust_remote_code=False also keeps transformers from asking on the terminal whether to run remote code
-        tokenizer = AutoTokenizer.from_pretrained(
-            source, revision=run.tokenizer_revision or None, trust_remote_code=False
-        )
+        if not (files := read_tokenizer_files(source, run.tokenizer_revision)):
+            _parse.cache_clear()  # they have yet to be downloaded
+        tokenizer = _parse(source, run.tokenizer_revision, files_digest(files))
     except (OSError, ValueError, KeyError, TypeError, ImportError) as error:
         do = 'check `tokenizer` in the run config: "bytes", a folder with tokenizer.json, or a hub id (internet)'
         answer = find_hub_answer(error) or HubAnswer(one_line(error), do, may_pass=False)
@@ -105,8 +107,9 @@ def _load(run: RunConfig, base: str | None) -> PreTrainedTokenizerBase:
             why="it separates the documents, which are joined end to end",
             do="set eos_token in its tokenizer_config.json, or use another tokenizer",
         )
-    words = tokenizer.get_vocab().keys() - {*tokenizer.all_special_tokens}
-    if not words or not tokenizer.encode(PROBE, add_special_tokens=False):
+    special = {*tokenizer.all_special_tokens}
+    has_words = len(tokenizer) > len(special) or tokenizer.get_vocab().keys() - special
+    if not has_words or not tokenizer.encode(PROBE, add_special_tokens=False):
         raise ConfigError(
             f"the tokenizer {run.tokenizer!r} returns no tokens",
             why="its files are missing, or the hub did not send them",
@@ -120,7 +123,16 @@ def _load(run: RunConfig, base: str | None) -> PreTrainedTokenizerBase:
             if is_path(source)
             else "it has changed on the hub: export the model at a peer that still has it, and start a new run",
         )
-    return tokenizer
+    # chats override `split_special_tokens`, which changes the backend for all threads that share it
+    return copy.deepcopy(tokenizer) if tokenizer.split_special_tokens else copy.copy(tokenizer)
+
+
+@functools.lru_cache(maxsize=1)
+def _parse(source: str, revision: str, digest: str) -> object:
+    """Parsing a vocabulary takes up to seconds, and training, validation and the scorecard each need it. The `digest`
+    of the files is only a part of the cache's key."""
+    # trust_remote_code=False also keeps transformers from asking on the terminal whether to run remote code
+    return AutoTokenizer.from_pretrained(source, revision=revision or None, trust_remote_code=False)
 
 
 def byte_tokenizer() -> PreTrainedTokenizerFast:

@@ -149,6 +149,32 @@ def test_a_marker_that_the_model_has_no_row_for_is_text(tmp_path: Path) -> None:
         load_tokenizer(chats, rows=rows)
 
 
+def test_a_vocabulary_is_parsed_again_only_when_its_files_change(tmp_path):
+    saved, run = letter_tokenizer(), run_with(str(tmp_path))
+    saved.save_pretrained(tmp_path)
+    assert load_tokenizer(run).backend_tokenizer is load_tokenizer(run).backend_tokenizer
+    saved.add_tokens(["<|tool|>"])
+    saved.save_pretrained(tmp_path)
+    assert load_tokenizer(run).encode("<|tool|>") == [len(saved) - 1]
+
+
+def test_adapting_a_loaded_tokenizer_does_not_change_later_ones(tmp_path):
+    saved, run = letter_tokenizer(None), run_with(str(tmp_path))
+    saved.add_tokens(["<|tool|>"])
+    saved.save_pretrained(tmp_path)
+    load_tokenizer(run, rows=len(saved) - 1).chat_template = "changed"
+    later = load_tokenizer(run)
+    assert later.chat_template is None and later.encode("<|tool|>") == [len(saved) - 1]
+
+
+def test_tokenizers_that_split_special_tokens_do_not_share_a_backend(tmp_path):
+    byte_tokenizer().save_pretrained(tmp_path)
+    first, second = (load_tokenizer(run_with(str(tmp_path))) for _ in range(2))
+    assert first.backend_tokenizer is not second.backend_tokenizer
+    assert first("<eos>", split_special_tokens=False)["input_ids"] == [EOS_ID]
+    assert second.encode("<eos>") == list(b"<eos>")
+
+
 def test_home_folder_is_expanded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     small_tokenizer("</s>").save_pretrained(tmp_path / "tok")
