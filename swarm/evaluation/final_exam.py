@@ -14,6 +14,7 @@ from swarm.averaging.state.layout import fragment_layout
 from swarm.data.rewards.reward import Reward
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError, SwarmError
+from swarm.evaluation.answer_cache import cached_answers
 from swarm.evaluation.comparison import Taken, compare
 from swarm.evaluation.exam import Outcome, answer_limit, held_out_windows, make_exam, read_outcome, take_exam
 from swarm.evaluation.post_training_sets import prompts_to_measure
@@ -91,7 +92,8 @@ class FinalExam:
         free_bytes = min(available_bytes(), (peer.config.max_memory or math.inf) - used_bytes)
         if is_held and (has_adapters or before is not None or not stored.fits(free_bytes)):
             model = model_with_states(peer, states)
-            after = self._take(model, self._check_time)
+            with cached_answers(peer.entry.folder, (state.digest for state in states)):
+                after = self._take(model, self._check_time)
             if has_adapters and before is None:
                 with contextlib.suppress(OutOfTime), adapters_off(model):
                     before = self._take(model, self._check_time)

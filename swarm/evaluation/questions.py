@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
@@ -20,6 +20,7 @@ from swarm.data.rewards.rollouts import PROMPT_END_TOKENS, decode_reply
 from swarm.data.stream.held_out_data import held_out_chats, held_out_questions
 from swarm.data.text.chat_template import plain_template
 from swarm.data.text.tokenizer import start_ids
+from swarm.evaluation.answer_cache import active_cache
 from swarm.host.device import is_out_of_memory
 from swarm.inference.generation import (
     InferenceModel,
@@ -69,6 +70,11 @@ class Question:
     def ends_with_line(self) -> bool:
         """Models that were shown several tasks in a row continue with the next one."""
         return "task" in self.row and "\n" not in self.reference
+
+    @property
+    def key(self) -> Hashable:
+        """Questions with equal keys get the same greedy answer from a model."""
+        return self.prompt, self.max_tokens, self.ends_with_line
 
 
 class Answer(NamedTuple):
@@ -166,13 +172,15 @@ def generate_answers(
     length = context_length(model, prompt_format)
     fitted = [_fit(question, length) for question in questions]
     prompt_format = replace(prompt_format, sequence_length=length + len(prompt_format.leading_ids))
-    answers: dict[int, Answer] = {}
-    for indices in _batches(fitted, length, BATCH_ROWS if _can_batch(model, prompt_format) else 1):
-        batch = [fitted[index] for index in indices]
-        for index, ids in zip(indices, _generate(model, tokenizer, prompt_format, batch, between), strict=True):
-            answers[index] = _decode(tokenizer, fitted[index], ids[: fitted[index].max_tokens])
-        on_progress(len(answers))
-    return [answers[index] for index in range(len(questions))]
+    cache = active_cache()
+    missing = [question for question in fitted if question.key not in cache]
+    done = len(fitted) - len(missing)
+    for indices in _batches(missing, length, BATCH_ROWS if _can_batch(model, prompt_format) else 1):
+        batch = [missing[index] for index in indices]
+        for question, ids in zip(batch, _generate(model, tokenizer, prompt_format, batch, between), strict=True):
+            cache[question.key] = ids[: question.max_tokens]
+        on_progress(done := done + len(batch))
+    return [_decode(tokenizer, question, cache[question.key]) for question in fitted]
 
 
 def _fit(question: Question, length: int) -> Question:

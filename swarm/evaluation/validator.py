@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import functools
 import logging
 import math
 import threading
@@ -24,6 +23,7 @@ from typing import NamedTuple, TypeVar
 from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
 from swarm.errors import HomeError, SwarmError, one_line
+from swarm.evaluation.answer_cache import cached_answers
 from swarm.evaluation.final_exam import FinalExam, model_with_states
 from swarm.evaluation.post_training_sets import HeldOutSet, validation_set_of
 from swarm.evaluation.shared_validation import SharedResult, SharedValidation
@@ -247,15 +247,18 @@ class Validator:
         )
 
     def _measure(self, held_out: HeldOutSet, snapshot: _Snapshot, *, with_samples: bool) -> Validation:
-        return self._compute(functools.partial(self._measure_now, held_out, snapshot, with_samples=with_samples))
+        return self._compute(snapshot, lambda: self._measure_now(held_out, snapshot, with_samples=with_samples))
 
     def _keep_baseline(self, snapshot: _Snapshot) -> None:
         """Measure the original for the scorecard now, so that nobody has to wait for it after the last round."""
         with contextlib.suppress(SwarmError):
             exam = FinalExam(self._peer)
-            self._compute(lambda: exam.keep_baseline(model_with_states(self._peer, snapshot.states), self._between))
+            self._compute(
+                snapshot, lambda: exam.keep_baseline(model_with_states(self._peer, snapshot.states), self._between)
+            )
 
-    def _compute(self, function: Callable[[], T]) -> T:
+    def _compute(self, snapshot: _Snapshot, function: Callable[[], T]) -> T:
+        function = cached_answers(self._peer.entry.folder, snapshot.digests)(function)
         if self._on_gpu and self._peer.trainer is not None:
             return self._peer.trainer.boundary.submit(function).result()
         return function()

@@ -11,9 +11,10 @@ import pytest
 from swarm.config import PeerConfig
 from swarm.data.files.local_files import LocalFiles
 from swarm.errors import PeerRefused
-from swarm.evaluation import score_keeper, stage_validator
+from swarm.evaluation import questions, score_keeper, stage_validator
 from swarm.evaluation.final_exam import FinalExam, model_with_states
 from swarm.evaluation.score_keeper import ScoreKeeper
+from swarm.evaluation.validator import Validator
 from swarm.events import Bus, Validation
 from swarm.host.home import Home
 from swarm.network.wire.records import Tip
@@ -22,7 +23,7 @@ from swarm.train.holding.model_sharing import tensors_of
 from swarm.train.holding.planner import planner_of
 from swarm.train.storage.scorecard import read_scorecard
 from swarm.ui.ending import ending_of
-from tests.unit.inference.support import adapted, make_home, make_weights
+from tests.unit.inference.support import adapted, make_home, make_weights, moved
 from tests.unit.post_training.support import write_rows
 
 TRAINER = SimpleNamespace(role="trainer", is_dormant=False, formats=(1, 4))
@@ -113,6 +114,29 @@ def test_runs_with_preferences_and_rewards_are_measured_against_their_base(tmp_p
     card = FinalExam(peer).measure(weights.states)
     assert [score.name for score in card.scores] == names and None not in [score.before for score in card.scores]
     assert {sample.expected for sample in card.samples} == {"yes"}
+
+
+@pytest.mark.ci
+def test_the_scorecard_reuses_the_validations_answers_for_the_same_weights_only(tmp_path, monkeypatch):
+    rows = write_rows(tmp_path / "rows.jsonl", [{"prompt": f"Is {n} fine?", "completion": " yes"} for n in range(30)])
+    sources = {"rows": {"format": "chat", "files": [str(rows)], "held_out_percent": 20}}
+    weights = make_weights(
+        tmp_path, **adapted(tmp_path / "base"), data=None, train={"sequence_length": 64}, sources=sources
+    )
+    peer, asked, generate = make_peer(tmp_path / "ada", weights, {}, "Ada"), [], questions._generate
+    peer.averager = SimpleNamespace(states=lambda: weights.states)
+    with contextlib.closing(Validator(peer)) as validator:
+        validator.finish()
+    monkeypatch.setattr(questions, "_generate", lambda *args: asked.extend(args[3]) or generate(*args))
+
+    def measure(peer, states):
+        asked.clear()
+        return FinalExam(peer).measure(states), len(asked)
+
+    card, of_original = measure(peer, weights.states)
+    assert of_original > 0
+    assert measure(make_peer(tmp_path / "bo", weights, {}, "Bo"), weights.states) == (card, 2 * of_original)
+    assert measure(peer, [moved(state, tokens=9) for state in weights.states])[1] == 2 * of_original
 
 
 def test_a_peer_that_cannot_measure_says_why_and_names_the_contributors(tmp_path):
