@@ -26,6 +26,12 @@ USUAL_FINE_BITS = {1: 3.0, 2: 3.0, 3: 3.0, 4: 5.5, 8: 5.5}
 """the same for a value in a fine block"""
 
 
+def compress_values(values: torch.Tensor, num_fine: int, bits: int) -> bytes:
+    """The bytes to send for fp32 `values` [num_blocks * 256]."""
+    data = quantise.quantise_values(values, num_fine, bits)
+    return data if bits == 32 else _compress(data, num_fine, values.numel() // BLOCK_VALUES)
+
+
 def compress_and_dequantise(values: torch.Tensor, num_fine: int, bits: int) -> tuple[bytes, torch.Tensor]:
     """(bytes to send, values fp32 [num_blocks * 256] that the receiver will decode)"""
     data, decoded = quantise.quantise_and_dequantise(values, num_fine, bits)
@@ -38,11 +44,14 @@ def compress_and_subtract(values: torch.Tensor, num_fine: int, bits: int) -> byt
     return data if bits == 32 else _compress(data, num_fine, values.numel() // BLOCK_VALUES)
 
 
-def decompress_values(data: bytes, num_blocks: int, num_fine: int, bits: int) -> torch.Tensor:
-    """fp32 [num_blocks * 256]. Raises BadMessage if `data` does not hold that many blocks or has impossible values."""
+def decompress_values(
+    data: bytes, num_blocks: int, num_fine: int, bits: int, *, out: torch.Tensor | None = None
+) -> torch.Tensor:
+    """fp32 [num_blocks * 256], in `out` if it is given. Raises BadMessage if `data` does not hold that many blocks or
+    has impossible values."""
     if bits < 32:
         data = _decompress(data, num_blocks, quantise.encoded_bytes(num_fine, num_blocks - num_fine, bits))
-    return quantise.dequantise_values(data, num_blocks, num_fine, bits)
+    return quantise.dequantise_values(data, num_blocks, num_fine, bits, out=out)
 
 
 def max_size(num_fine: int, num_coarse: int, bits: int) -> int:
@@ -62,8 +71,8 @@ def _compress(data: bytes, num_fine: int, num_blocks: int) -> bytes:
     fine = quantise.UNIT_BYTES + num_blocks * quantise.SCALE_BYTES
     coarse = fine + num_fine * BLOCK_VALUES
     compressor = zstandard.ZstdCompressor(level=1).compressobj(size=len(data))
-    compressed = []
-    for section in (_split_scale_bytes(data[:fine], num_blocks), data[fine:coarse], data[coarse:]):
+    compressed, view = [], memoryview(data)
+    for section in (_split_scale_bytes(data[:fine], num_blocks), view[fine:coarse], view[coarse:]):
         if section:
             compressed += [compressor.compress(section), compressor.flush(zstandard.COMPRESSOBJ_FLUSH_BLOCK)]
     return b"".join([*compressed, compressor.flush()])
@@ -78,7 +87,7 @@ def _decompress(data: bytes, num_blocks: int, size: int) -> bytes:
     except zstandard.ZstdError as error:
         raise BadMessage("an encoded part that cannot be unpacked", why=str(error)) from error
     header = quantise.UNIT_BYTES + num_blocks * quantise.SCALE_BYTES
-    return _join_scale_bytes(raw[:header], num_blocks) + raw[header:]
+    return _join_scale_bytes(raw[:header], num_blocks) + memoryview(raw)[header:]
 
 
 def _split_scale_bytes(header: bytes, num_blocks: int) -> bytes:

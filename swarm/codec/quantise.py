@@ -120,11 +120,17 @@ def quantise_and_subtract(values: torch.Tensor, num_fine: int, bits: int) -> byt
 
 
 def dequantise_values(
-    data: bytes, num_blocks: int, num_fine: int, bits: int, *, device: torch.device = CPU_DEVICE
+    data: bytes,
+    num_blocks: int,
+    num_fine: int,
+    bits: int,
+    *,
+    device: torch.device = CPU_DEVICE,
+    out: torch.Tensor | None = None,
 ) -> torch.Tensor:
-    """The fp32 values [num_blocks * 256] of an encoded part, decoded on `device`. Raises BadMessage if the size is
-    wrong, if a scale is not finite or larger than the unit, or if an fp32 value is not finite or too large. So all
-    values are bounded."""
+    """The fp32 values [num_blocks * 256] of an encoded part, decoded on `device`, and into `out` if it is given. Raises
+    BadMessage if the size is wrong, if a scale is not finite or larger than the unit, or if an fp32 value is not finite
+    or too large. So all values are bounded."""
     wanted = encoded_bytes(num_fine, num_blocks - num_fine, bits)
     if len(data) != wanted:
         raise BadMessage("an encoded part has the wrong size", why=f"{len(data)} bytes, expected {wanted}")
@@ -134,8 +140,8 @@ def dequantise_values(
         values = torch.frombuffer(bytearray(data), dtype=torch.float32)
         if not max(float(values.max()), -float(values.min())) < MAX_MAGNITUDE:  # true for NaN too
             raise BadMessage("an encoded part with values that are not finite")
-        return to_device(values, device)
-    values = torch.empty(num_blocks, BLOCK_VALUES, device=device)
+        return to_device(values, device) if out is None else out.copy_(values)
+    values = torch.empty(num_blocks, BLOCK_VALUES, device=device) if out is None else out.view(-1, BLOCK_VALUES)
     for span, packed, scales, width in _encoded_strides(data, num_blocks, num_fine, bits, device):
         unpack_ints(packed, width, values[span])
         values[span].mul_(scales)

@@ -85,6 +85,9 @@ FULL_ROUND_TOKENS, FEWEST_ROUNDS = 4096, 20
 length, unless the run would have too few rounds"""
 FULL_BITS, LORA_BITS, LONGEST_UPLOAD_S = 2, (4, 2), 60
 """Adapters use the highest of these precisions at which a peer can upload its share within this time"""
+FEEDBACK_BITS = (1, 2, 3)
+"""With more bits, rounding adds about 1 % to the variance of a contribution, which is not worth the time that error
+feedback takes"""
 UPLOAD_SHARE = 0.2
 """Maximum share of the time for which timer-triggered rounds may saturate a connection"""
 
@@ -180,7 +183,8 @@ def choose_settings(
     rate = float(f"{rate * RATE_FACTORS.get(objective, 1):.2g}")
     run = replace(run, train=replace(train, learning_rate=learning_rate or rate))
     run = with_settings(run, given, without=("averaging",))
-    return with_settings(replace(run, averaging=choose_rounds(run, expected.upload_bytes_per_s)), given), size
+    averaging = choose_rounds(run, expected.upload_bytes_per_s, chosen_bits=given.get("averaging.bits"))
+    return with_settings(replace(run, averaging=averaging), given), size
 
 
 def choose_rate(*, layers: int, width: int, lora: bool) -> float:
@@ -244,7 +248,7 @@ def _train_config(length: int, sequences: int, total: int) -> TrainConfig:
     )
 
 
-def choose_rounds(run: RunConfig, upload_bytes_per_s: int) -> AveragingConfig:
+def choose_rounds(run: RunConfig, upload_bytes_per_s: int, *, chosen_bits: int | None = None) -> AveragingConfig:
     """Choose the averaging settings. On a slow connection, rounds get longer automatically."""
     train = run.train
     step = train.sequence_length * train.batch_sequences
@@ -257,6 +261,7 @@ def choose_rounds(run: RunConfig, upload_bytes_per_s: int) -> AveragingConfig:
             tokens_per_round=tokens // step * step,
             bits=bits,
             last_bits=bits,
+            error_feedback=float((chosen_bits or bits) in FEEDBACK_BITS),
             warm_steps=0,
             fine_embeddings=run.model.lora is not None,
         )

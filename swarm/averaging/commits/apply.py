@@ -24,7 +24,7 @@ from swarm.averaging.commits.own_share import OwnShare
 from swarm.averaging.commits.result_fetcher import OversizedResult, ResultFetcher, check_sizes
 from swarm.averaging.commits.stale_work import DriftAge
 from swarm.averaging.commits.voters import Candidate, make_voters
-from swarm.averaging.state import finality, outer_step
+from swarm.averaging.state import finality, outer_step, result_size
 from swarm.averaging.state.contribution import KeptShares
 from swarm.averaging.state.control import NO_CHANGES
 from swarm.averaging.state.global_state import GlobalState, Manifest, outranks
@@ -251,8 +251,9 @@ class Applier:
         self, state: GlobalState, commit: Commit, average: torch.Tensor, earlier: GlobalState | None = None
     ) -> GlobalState:
         run = self.run_at(state)
-        check_sizes(run, state, commit, average)
-        new = outer_step.advance(run, state, commit.counted_tokens(run, state), average, self._decay)
+        peaks = result_size.block_peaks(average)
+        check_sizes(run, state, commit, peaks)
+        new = outer_step.advance(run, state, commit.counted_tokens(run, state), average, self._decay, peaks=peaks)
         if (roster := commit.roster_after(run, state.control.roster)) is not new.control.roster:
             new = replace(new, control=new.control.model_copy(update={"roster": roster}))
         if commit.proposal.amendment is not None:

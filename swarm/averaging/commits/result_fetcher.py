@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 
 import torch
 
-from swarm.averaging.commits.context import Context, ignore_exception
+from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit, Part, RoundProposal
 from swarm.averaging.state import result_size
 from swarm.averaging.state.global_state import GlobalState
@@ -29,20 +30,17 @@ PUSH_CHECK_S = 0.5
 class ResultFetcher:
     def __init__(self, context: Context, layout: FragmentLayout, gets_results_pushed: Callable[[str], bool]) -> None:
         self._context, self._layout, self._gets_results_pushed = context, layout, gets_results_pushed
-        self._prepared: dict[int, tuple[str, asyncio.Task[torch.Tensor]]] = {}
-        """part -> (hash of its newest result, the task that decodes it)"""
+        self._held: dict[int, tuple[str, bytes]] = {}
+        """part -> (hash, bytes) of its newest result"""
 
-    def prepare(self, proposal: RoundProposal, index: int, data: bytes, result_hash: str) -> None:
-        """Decode a result while the others are still on their way. The next commit drops what it does not name."""
-        known = self._prepared.get(index)
-        if known is None or known[0] != result_hash:
-            decoding = self._context.spawn(self._decode(proposal, proposal.parts[index], data))
-            decoding.add_done_callback(ignore_exception)
-            self._prepared[index] = result_hash, decoding
+    def hold(self, index: int, data: bytes, result_hash: str) -> None:
+        """Keep the result of a part until the next commit. A small `ResultStore` has no room for a whole round."""
+        self._held[index] = result_hash, data
 
     async def gather(self, commit: Commit, source: str) -> torch.Tensor:
         """The average of all parts, fp32 [numel], from the bytes that the reducers have signed for."""
         proposal, me = commit.proposal, self._context.keypair.peer_id
+        held = dict(self._held.values())
         if self._gets_results_pushed(proposal.id):
             # reducers send them to all members at once: what is still missing after that was lost on its way
             size = sum(self.part_bytes(proposal, part) for part in proposal.parts)
@@ -51,32 +49,34 @@ class ResultFetcher:
                 *(
                     self._await_pushed(result.hash, proposal.reducer_of(part), limit_s)
                     for part, result in zip(proposal.parts, commit.results, strict=True)
+                    if result.hash not in held
                 )
             )
+            held.update(self._held.values())
 
-        async def values(index: int, part: Part, result_hash: str) -> torch.Tensor:
-            known = self._prepared.get(index)
-            if known is not None and known[0] == result_hash:
-                return await known[1]
+        async def data_of(index: int, part: Part, result_hash: str) -> bytes:
+            if result_hash in held:
+                return held[result_hash]
             holders, relay = sources_of_part(commit, index, me=me, source=source)
-            data = await self._fetch(result_hash, holders, self.part_bytes(proposal, part), relay=relay)
-            return await self._decode(proposal, part, data)
+            return await self._fetch(result_hash, holders, self.part_bytes(proposal, part), relay=relay)
 
-        decoded = await asyncio.gather(
+        encoded = await asyncio.gather(
             *(
-                values(index, part, result.hash)
+                data_of(index, part, result.hash)
                 for index, (part, result) in enumerate(zip(proposal.parts, commit.results, strict=True))
             )
         )
-        self._prepared.clear()
-        return await self._context.compute(lambda: torch.cat(decoded), num_values=self._layout.numel)
+        self._held.clear()
+        return await self._context.compute(partial(self._decode, proposal, encoded), num_values=self._layout.numel)
 
-    async def _decode(self, proposal: RoundProposal, part: Part, data: bytes) -> torch.Tensor:
-        num_blocks, fine = part.end - part.start, self._layout.fine_in(part.start, part.end)
-        return await self._context.compute(
-            lambda: compress.decompress_values(data, num_blocks, fine, proposal.bits),
-            num_values=num_blocks * BLOCK_VALUES,
-        )
+    def _decode(self, proposal: RoundProposal, encoded: Sequence[bytes]) -> torch.Tensor:
+        """The parts of a valid proposal cover the fragment, so every value is written."""
+        average = torch.empty(self._layout.numel)
+        for part, data in zip(proposal.parts, encoded, strict=True):
+            out = average[part.start * BLOCK_VALUES : part.end * BLOCK_VALUES]
+            fine = self._layout.fine_in(part.start, part.end)
+            compress.decompress_values(data, part.end - part.start, fine, proposal.bits, out=out)
+        return average
 
     async def _await_pushed(self, result_hash: str, reducer: str, limit_s: float) -> None:
         """Wait for a result that its reducer pushes, instead of fetching it as well."""
@@ -146,15 +146,15 @@ class OversizedResult(BadMessage):
         self.reducers = reducers
 
 
-def check_sizes(run: RunConfig, base: GlobalState, commit: Commit, average: torch.Tensor) -> None:
-    """Raises OversizedResult. `average`: the commit's results, fp32 [numel]."""
+def check_sizes(run: RunConfig, base: GlobalState, commit: Commit, peaks: torch.Tensor) -> None:
+    """Raises OversizedResult. `peaks`: `result_size.block_peaks` of the commit's results."""
     proposal, tokens = commit.proposal, [contributor.tokens for contributor in commit.contributors]
     limit = result_size.TOLERATED * result_size.size_limit(run, base, tokens)
     if limit < math.inf and (
         reducers := {
             proposal.reducer_of(part)
             for part in proposal.parts
-            if result_size.size_of(average[part.start * BLOCK_VALUES : part.end * BLOCK_VALUES]) > limit
+            if result_size.size_of_peaks(peaks[part.start : part.end]) > limit
         }
     ):
         raise OversizedResult(reducers)

@@ -49,6 +49,8 @@ NORM_LIMIT = 1.5
 GROWTH_LIMIT = 3.0
 """a contribution of more tokens may be longer by the root of their ratio, up to this factor (9 times the tokens). There
 is a limit since peers report their own tokens"""
+MAX_PAIRWISE = 4
+"""up to this many contributions, a dot product for each pair is faster than one matrix product"""
 STRIDE_VALUES, MIN_STRIDE = 1 << 18, 4096
 """values of all rows that are processed together: a megabyte, which fits into the cache; and the
 fewest values of one row, so that calls do not cost more than arithmetic"""
@@ -198,9 +200,18 @@ def _products(contributions: Mapping[str, torch.Tensor]) -> dict[str, dict[str, 
     names, numel = sorted(contributions), next(iter(contributions.values())).numel()
     total = torch.zeros(len(names), len(names), dtype=torch.float64)
     for span in cache_strides(numel, len(names)):
-        rows = torch.stack([contributions[peer_id][span] for peer_id in names])
-        total += rows @ rows.t()
+        total += _gram([contributions[peer_id][span] for peer_id in names])
     return {peer_id: dict(zip(names, row, strict=True)) for peer_id, row in zip(names, total.tolist(), strict=True)}
+
+
+def _gram(rows: Sequence[torch.Tensor]) -> torch.Tensor:
+    if len(rows) > MAX_PAIRWISE:
+        matrix = torch.stack([*rows])
+        return matrix @ matrix.T
+    dots = {(i, j): rows[i].dot(rows[j]) for i in range(len(rows)) for j in range(i + 1)}
+    return torch.stack([dots[max(i, j), min(i, j)] for i in range(len(rows)) for j in range(len(rows))]).view(
+        len(rows), -1
+    )
 
 
 def _square(values: torch.Tensor) -> float:

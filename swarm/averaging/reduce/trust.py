@@ -105,6 +105,11 @@ def _gap(past: _Past, version: int) -> int:
     return min(max(version - past.last, 1), MAX_GAP)
 
 
+def _exceeds(values: torch.Tensor, limit: float) -> bool:
+    """Whether any magnitude is over the limit. Real work shows it within the first values."""
+    return any(float(part.abs().max()) > limit for part in (values[: robust.MIN_STRIDE], values))
+
+
 class Trust:
     """Weights the contributions to one fragment, at one of its reducers."""
 
@@ -155,9 +160,7 @@ class Trust:
         with_work = {
             p: claimed[p]
             for p, values in contributions.items()
-            if not self._requires_standing
-            or self._trusts(p)
-            or max(float(values.max()), -float(values.min())) > empty_below * claimed[p] ** 0.5
+            if not self._requires_standing or self._trusts(p) or _exceeds(values, empty_below * claimed[p] ** 0.5)
         }
         major = self._compared(with_work)
         if len(major) == len(contributions):

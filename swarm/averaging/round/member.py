@@ -334,13 +334,9 @@ class Member:
             done = await self._context.compute(partial(self._encode, proposal, wave, offered), num_values=size)
             encoded.update(done)
             if wave is waves[-1]:  # once all of it is sent, it may be in a commit at any moment
-                error = (
-                    None
-                    if proposal.bits >= 32
-                    else await self._context.compute(
-                        partial(QuantisedVector.of, offered), num_values=self._layout.numel
-                    )
-                )
+                error, size = None, self._layout.numel
+                if self._keeps_error(proposal):
+                    error = await self._context.compute(partial(QuantisedVector.of, offered), num_values=size)
                 self._applier.ledger.mark_sent(proposal.id, partial(self._decode, proposal, encoded), error)
             if self._current is current:  # another round may have come first
                 self._push_all(current, proposal, contribution.tokens, done)
@@ -358,14 +354,18 @@ class Member:
         return ledger.contribute(proposal.id, proposal.version, max_tokens=limit, check=check)
 
     def _encode(self, proposal: RoundProposal, wave: list[int], offered: torch.Tensor) -> dict[int, bytes]:
-        """Encode these parts of `offered`, fp32 [numel], and replace them by their quantisation error."""
+        """Encode these parts of `offered`, fp32 [numel], and replace them by their quantisation error if it is kept."""
+        encode = compress.compress_and_subtract if self._keeps_error(proposal) else compress.compress_values
         encoded = {}
         for index in wave:
             part = proposal.parts[index]
             span = slice(part.start * BLOCK_VALUES, part.end * BLOCK_VALUES)
             fine = self._layout.fine_in(part.start, part.end)
-            encoded[index] = compress.compress_and_subtract(offered[span], fine, proposal.bits)
+            encoded[index] = encode(offered[span], fine, proposal.bits)
         return encoded
+
+    def _keeps_error(self, proposal: RoundProposal) -> bool:
+        return proposal.bits < 32 and self._context.run.averaging.error_feedback > 0
 
     def _decode(self, proposal: RoundProposal, encoded: dict[int, bytes]) -> torch.Tensor:
         return torch.cat(
@@ -431,7 +431,7 @@ class Member:
             return
         data = self._context.results.get(result.hash)
         if data is not None and self._is_current(proposal.id):
-            self._applier.results.prepare(proposal, part, data, result.hash)
+            self._applier.results.hold(part, data, result.hash)
         self._on_result(proposal, part, contributors, result)
 
     def on_commit(self, commit: Commit) -> None:

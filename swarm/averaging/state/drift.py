@@ -82,8 +82,7 @@ class Drift:
         parameters = [self._parameters[slot.name] for slot in self._layout.slots]
         with torch.no_grad():  # what bfloat16 rounds off is drift, and goes into the next round
             if parameters and all(map(split_bf16.is_cpu_fp32, parameters)):  # in place, so it cannot run out of memory
-                changes = [values.view_as(self._parameters[name]) for name, values in self._layout.views(self._owed)]
-                torch._foreach_add_([*parameters], changes)
+                torch._foreach_add_([*parameters], self._layout.views_like(self._owed, parameters))
                 self._owed = None
                 return
             for name, values in self._layout.views(self._owed):

@@ -7,7 +7,7 @@ consists of consecutive blocks. All peers derive the same layout from the run co
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 import torch
@@ -52,12 +52,15 @@ class FragmentLayout:
     def flatten(self, tensors: Mapping[str, torch.Tensor], out: torch.Tensor | None = None) -> torch.Tensor:
         """Copy named tensors of one device into a flat fp32 CPU vector [numel]: `out`, or a new one of zeros."""
         flat = torch.zeros(self.numel, dtype=torch.float32) if out is None else out
+        sources = [tensors[slot.name] for slot in self.slots]
+        if all(map(split_bf16.is_cpu_fp32, sources)):
+            with torch.no_grad():
+                for target, source in zip(self.views_like(flat, sources), sources, strict=True):
+                    target.copy_(source)
+            return flat
         sources = [split_bf16.flat_alias(tensors[slot.name], slot.numel) for slot in self.slots]
-        with reading_stream(sources[0].device if sources else flat.device):
+        with reading_stream(sources[0].device):
             for slot, source in zip(self.slots, sources, strict=True):
-                if split_bf16.is_cpu_fp32(source):
-                    flat[slot.start : slot.start + slot.numel] = source
-                    continue
                 for start, end in split_bf16.value_ranges(source):
                     to_host(split_bf16.read_fp32(source, start, end), flat[slot.start + start : slot.start + end])
         return flat
@@ -72,8 +75,21 @@ class FragmentLayout:
 
     def views(self, flat: torch.Tensor) -> Iterable[tuple[str, torch.Tensor]]:
         """Each tensor's view into a flat vector [numel]."""
-        for slot in self.slots:
-            yield slot.name, flat[slot.start : slot.start + slot.numel].view(slot.shape)
+        return ((slot.name, part.view(slot.shape)) for slot, part in zip(self.slots, self._split(flat), strict=True))
+
+    def views_like(self, flat: torch.Tensor, tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
+        """The same views in the shapes of `tensors`, one for each slot. A slot lays out a convolution as a matrix."""
+        return [part.view_as(tensor) for part, tensor in zip(self._split(flat), tensors, strict=True)]
+
+    def gaps(self, flat: torch.Tensor) -> list[torch.Tensor]:
+        """Views of the padding in a flat vector."""
+        ends = [0, *(slot.start + slot.numel for slot in self.slots)]
+        starts = [*(slot.start for slot in self.slots), self.numel]
+        return [flat[end:start] for end, start in zip(ends, starts, strict=True) if end < start]
+
+    def _split(self, flat: torch.Tensor) -> Sequence[torch.Tensor]:
+        """One call for all slots, since adapters have hundreds of small ones."""
+        return flat.tensor_split([at for slot in self.slots for at in (slot.start, slot.start + slot.numel)])[1::2]
 
 
 def fragment_layout(fragment: FragmentSpec) -> FragmentLayout:

@@ -126,9 +126,16 @@ def learning_rate(run: RunConfig, swarm_tokens: int) -> float:
 
 
 def advance(
-    run: RunConfig, state: GlobalState, contributions: Mapping[str, int], average: Tensor, decay: Tensor
+    run: RunConfig,
+    state: GlobalState,
+    contributions: Mapping[str, int],
+    average: Tensor,
+    decay: Tensor,
+    *,
+    peaks: Tensor | None = None,
 ) -> GlobalState:
-    """The next version. `contributions`: peer id -> tokens that count; `average`, `decay`: see `apply`."""
+    """The next version. `contributions`: peer id -> tokens that count; `average`, `decay`: see `apply`; `peaks`:
+    `result_size.block_peaks(average)`, if the caller has them already."""
     rate = scaling.outer_rate(run, state.contributor_history, contributions.values())
     if run.is_buffer_fragment(state.fragment):  # the plain mean, since each peer's statistics are a whole estimate
         rate = scaling.parallelism(contributions.values()) / max(1, len(contributions))
@@ -141,7 +148,8 @@ def advance(
     step = OuterStep(run, version, state.tokens, tokens, restart=shock, adaptive_rate=rate)
     control = state.control
     if rules_of(run).bounds_results and contributions:
-        control = control.model_copy(update={"result_size": result_size.usual_size(control.result_size, average)})
+        peaks = result_size.block_peaks(average) if peaks is None else peaks
+        control = control.model_copy(update={"result_size": result_size.usual_size(control.result_size, peaks)})
     if rules_of(run).hashes_with_blake3:
         control = control.model_copy(update={"chunk_hash": "blake3"})
     weights, buffers = apply(step, state.weights, list(state.buffers), average, decay)

@@ -20,7 +20,7 @@ import torch
 from swarm.averaging.state import scaling
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.rules import rules_of
-from swarm.codec.quantise import BLOCK_VALUES
+from swarm.codec.quantise import BLOCK_VALUES, STRIDE_BLOCKS
 from swarm.config import RunConfig
 
 RESULT_GROWTH = 8.0
@@ -40,14 +40,18 @@ TOLERATED = 2.0
 
 def size_of(values: torch.Tensor) -> float:
     """The root mean square of the largest magnitude in each block of `values`, fp32 [numel]."""
-    peaks = _block_peaks(values).double()
+    return size_of_peaks(block_peaks(values))
+
+
+def size_of_peaks(peaks: torch.Tensor) -> float:
+    """`size_of` the values that have these `block_peaks`."""
+    peaks = peaks.double()
     return math.sqrt(math.fsum((peaks * peaks).tolist()) / len(peaks))
 
 
-def usual_size(before: float, average: torch.Tensor) -> float:
-    """The usual size after a commit with this average. It is the median over the blocks that have changed, so reducers
-    of less than half of them cannot raise it."""
-    peaks = _block_peaks(average)
+def usual_size(before: float, peaks: torch.Tensor) -> float:
+    """The usual size after a commit whose average has these `block_peaks`. It is the median over the blocks that have
+    changed, so reducers of less than half of them cannot raise it."""
     changed = peaks[peaks > 0]
     return max(SIZE_DECAY * before, float(changed.median()) if len(changed) else 0.0)
 
@@ -70,6 +74,9 @@ def empty_below(state: GlobalState) -> float:
     return state.control.result_size / math.sqrt(tokens) / EMPTY_RATIO
 
 
-def _block_peaks(values: torch.Tensor) -> torch.Tensor:
-    blocks = values.view(-1, math.gcd(values.numel(), BLOCK_VALUES))
-    return torch.maximum(blocks.amax(dim=1), blocks.amin(dim=1).neg_())
+def block_peaks(values: torch.Tensor) -> torch.Tensor:
+    """The largest magnitude in each block of `values`, fp32 [numel]. Each stride is read again from the cache."""
+    strides = values.view(-1, math.gcd(values.numel(), BLOCK_VALUES)).tensor_split(
+        math.ceil(values.numel() / (STRIDE_BLOCKS * BLOCK_VALUES))
+    )
+    return torch.cat([torch.maximum(blocks.amax(dim=1), blocks.amin(dim=1).neg_()) for blocks in strides])

@@ -14,7 +14,6 @@ Each peer whitens its own contribution before it is quantised, so the result nee
 
 from __future__ import annotations
 
-import itertools
 import math
 from collections import defaultdict
 from collections.abc import Iterable
@@ -58,15 +57,17 @@ def whitened(
 ) -> Tensor:
     """A copy of `values`, fp32 [numel], in which the matrices are whitened in groups of at most `columns`. No singular
     value grows or shrinks by more than the factor `bound`."""
-    result, dense = values.clone(), []
+    result, dense = torch.empty_like(values), []
+    for gap in layout.gaps(result):
+        gap.zero_()
     for (_, source), (_, target) in zip(layout.views(values), layout.views(result), strict=True):
         if source.dim() != 2:
-            continue
-        if (rows := _changed_rows(source)) is None:
+            target.copy_(source)
+        elif (rows := _changed_rows(source)) is None:
             dense.append((source, target) if source.shape[0] >= source.shape[1] else (source.T, target.T))
         else:
-            _whiten([(source[rows], changed := source[rows])], columns, bound)
-            target[rows] = changed
+            _whiten([(source[rows], changed := torch.empty(len(rows), source.shape[1]))], columns, bound)
+            target.zero_()[rows] = changed
     _whiten(dense, columns, bound)
     return result
 
@@ -81,12 +82,12 @@ def _changed_rows(matrix: Tensor) -> Tensor | None:
 
 
 def _whiten(matrices: Iterable[tuple[Tensor, Tensor]], columns: int, bound: float) -> None:
-    """Whiten the columns of each (source, target). A target must be a copy of its source, since groups that cannot be
-    whitened are not written."""
+    """Write the whitened columns of each source to its target."""
     by_width = defaultdict[int, list[tuple[Tensor, Tensor]]](list)
     for source, target in matrices:
         count = math.ceil(source.shape[1] / columns)
-        for group in zip(source.tensor_split(count, dim=1), target.tensor_split(count, dim=1), strict=True):
+        sources, targets = (one.tensor_split(count, dim=1) if count > 1 else [one] for one in (source, target))
+        for group in zip(sources, targets, strict=True):
             by_width[group[0].shape[1]].append(group)
     for width, groups in by_width.items():
         count = math.ceil(GRAM_VALUES / width**2)
@@ -99,9 +100,12 @@ def _whiten_groups(groups: list[tuple[Tensor, Tensor]], bound: float) -> None:
     means = grams.diagonal(dim1=1, dim2=2).mean(1)[:, None, None]
     # otherwise nothing was learnt, or the codec will refuse it
     is_usable = ((means > torch.finfo(means.dtype).tiny) & means.isfinite()).flatten()
-    transforms = _transforms((grams / means)[is_usable], bound)
-    for (source, target), transform in zip(itertools.compress(groups, is_usable.tolist()), transforms, strict=True):
-        torch.mm(source, transform, out=target)
+    transforms = iter(_transforms((grams / means)[is_usable], bound))
+    for (source, target), usable in zip(groups, is_usable.tolist(), strict=True):
+        if usable:
+            torch.mm(source, next(transforms), out=target)
+        else:
+            target.copy_(source)
 
 
 def _transforms(grams: Tensor, bound: float) -> Tensor:

@@ -133,9 +133,9 @@ def test_an_honest_average_over_the_limit_is_applied_over_several_rounds():
 def test_sizes_do_not_depend_on_the_order_of_the_blocks_and_a_minority_cannot_raise_them():
     blocks = torch.randn(1000, result_size.BLOCK_VALUES, generator=torch.Generator().manual_seed(0))
     assert result_size.size_of(blocks.view(-1)) == result_size.size_of(blocks.flip(0).reshape(-1))
-    usual = result_size.usual_size(0.0, blocks.view(-1))
+    usual = result_size.usual_size(0.0, result_size.block_peaks(blocks.view(-1)))
     blocks[:400] *= 1e29
-    assert result_size.usual_size(0.0, blocks.view(-1)) < 1.3 * usual
+    assert result_size.usual_size(0.0, result_size.block_peaks(blocks.view(-1))) < 1.3 * usual
     assert 1e28 < result_size.size_of(blocks.view(-1)) < math.inf
 
 

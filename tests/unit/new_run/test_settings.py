@@ -78,6 +78,7 @@ def test_rounds_fit_the_run_and_the_connection():
         (2, 1024, True),
         (2, 4096, True),
     ]
+    assert [one.error_feedback for one in (*rounds, choose_rounds(lora, 10**6, chosen_bits=2))] == [0, 1, 1, 1]
     assert rounds[0].max_round_s == 60 < rounds[1].max_round_s
     long = replace(lora, train=choose_steps(30_000_000, most=1024))
     assert choose_rounds(long, 10**6).tokens_per_round == 20 * 8192

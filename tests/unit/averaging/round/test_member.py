@@ -159,6 +159,20 @@ def play(
     return run
 
 
+@pytest.mark.parametrize("share", [0.0, 1.0])
+def test_the_quantisation_error_is_kept_only_for_error_feedback(make_run, layout, keys, share) -> None:
+    async def scenario() -> None:
+        world = World(make_run(bits=BITS, tokens_per_round=1000, error_feedback=share), layout, keys)
+        world.learn(0.25, tokens=100)
+        proposal = world.proposal()
+        await world.member.take_part(proposal)
+        sent = world.ledger._contributions[proposal.id]
+        assert (sent.quantisation_error is not None) == bool(share)
+        assert torch.allclose(sent.decode_sent(), sent.values, atol=0.02)
+
+    asyncio.run(scenario())
+
+
 def test_drift_is_sent_to_the_reducers_in_parts(play: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         world.learn(0.25, tokens=100)
@@ -449,7 +463,7 @@ def test_a_round_ends_with_its_opener_or_its_time(play: Callable[[Scenario], Non
     play(scenario)
 
 
-def test_a_result_is_kept_decoded_and_told(play: Callable[[Scenario], None]) -> None:
+def test_a_result_is_kept_and_reported(play: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         world.learn(0.25, tokens=100)
         proposal = world.proposal()
@@ -461,9 +475,8 @@ def test_a_result_is_kept_decoded_and_told(play: Callable[[Scenario], None]) -> 
         assert [(index, contributors) for index, contributors, _ in world.results] == [
             (index, ((proposal.members.index(world.ids[0]), 100),)) for index in (0, 1)
         ]
-        await asyncio.sleep(0)
-        values = [await world.applier.results._prepared[index][1] for index in (0, 1)]
-        assert torch.allclose(torch.cat(values), torch.full((world.layout.numel,), 0.5), atol=1e-3)
+        values = world.applier.results._decode(proposal, [world.applier.results._held[index][1] for index in (0, 1)])
+        assert torch.allclose(values, torch.full((world.layout.numel,), 0.5), atol=1e-3)
 
     play(scenario)
 
@@ -477,13 +490,12 @@ def test_a_newer_result_of_a_part_takes_the_place_of_the_older(play: Callable[[S
         for value in (0.5, 0.25, 0.125):
             header, data = world.result(proposal, 0, value=value)
             world.member.receive_result(header, data, sender=world.ids[1])
-        assert list(world.applier.results._prepared) == [0]
-        assert torch.allclose(await world.applier.results._prepared[0][1], torch.tensor(0.125), atol=1e-3)
+        assert world.applier.results._held == {0: (header["hash"], data)}
 
     play(scenario)
 
 
-def test_results_of_rounds_that_it_is_not_in_are_not_decoded(play: Callable[[Scenario], None]) -> None:
+def test_results_of_rounds_that_it_is_not_in_are_not_held(play: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         proposal = world.proposal()
         header, data = world.result(proposal, 0)
@@ -492,7 +504,7 @@ def test_results_of_rounds_that_it_is_not_in_are_not_decoded(play: Callable[[Sce
         await world.member.take_part(proposal)
         await world.member.take_part(world.proposal(nonce=1))
         world.member.receive_result(header, data, sender=world.ids[1])
-        assert len(world.results) == 1 and not world.applier.results._prepared
+        assert len(world.results) == 1 and not world.applier.results._held
 
     play(scenario)
 
@@ -522,7 +534,7 @@ def test_malformed_result_changes_nothing(play: Callable[[Scenario], None]) -> N
             world.member.receive_result(header, data, sender=world.ids[2])
         with pytest.raises(BadMessage, match="too long"):
             world.member.receive_result(header, data + bytes(999), sender=world.ids[1])
-        assert not world.results and not world.applier.results._prepared
+        assert not world.results and not world.applier.results._held
         world.member.receive_result(header, data, sender=world.ids[1])
         assert len(world.results) == 1
 
