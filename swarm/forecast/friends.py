@@ -28,9 +28,8 @@ def times_sooner(run: RunConfig, costs: Costs, *, peers: int, tokens_per_s: floa
 
 def describe_gain(run: RunConfig, costs: Costs, *, tokens_per_s: float, upload_bytes_per_s: float) -> str:
     """What one friend and three friends would gain, for a person."""
-    if scaling.max_speed_up(run) < LEAST_GAIN:
-        steps = scaling.limits_of(run).min_steps
-        return f"would not end this run sooner: it is too short to divide, since each peer needs {steps} steps"
+    if scaling.limits_of(run).speed_up(4) < LEAST_GAIN:
+        return "would not end this run sooner: it has too few steps to divide among peers"
     two, four = (
         times_sooner(run, costs, peers=peers, tokens_per_s=tokens_per_s, upload_bytes_per_s=upload_bytes_per_s)
         for peers in (2, 4)

@@ -34,7 +34,7 @@ def test_an_answer_is_right_if_greedy_generation_gives_it():
 
 
 def test_friends_end_sooner_and_all_their_work_counts(tmp_path, monkeypatch):
-    monkeypatch.setattr(scaling, "FULL_LIMITS", scaling.FULL_LIMITS._replace(min_steps=20))  # the run has 156
+    monkeypatch.setattr(scaling, "LONG_RUN_STEPS", 150)  # the run has 156
     adapted(tmp_path / "model")
     (tmp_path / "banking77").mkdir()
     for name in ("train.csv", "test.csv"):

@@ -27,7 +27,7 @@ class FormatRules:
     """only a bounded number of peers train a fragment at a time (roster.py)"""
     has_final_versions: bool = False
     """no commit follows the one that ends the run, unless the owner continues it (finality.py)"""
-    limits_long_rounds: bool = False
+    limits_speed_up: bool = False
     """the speed-up of an adaptive run shrinks if its rounds are long or it has few steps (scaling.py)"""
     bounds_whitening: bool = False
     """an adaptive run whitens narrow groups of columns, and less the shorter the run is (whitening.py)"""
@@ -50,7 +50,7 @@ FORMAT_RULES = {
     ),
 }
 FORMAT_RULES[4] = replace(
-    FORMAT_RULES[3], has_final_versions=True, limits_long_rounds=True, bounds_whitening=True, hashes_with_blake3=True
+    FORMAT_RULES[3], has_final_versions=True, limits_speed_up=True, bounds_whitening=True, hashes_with_blake3=True
 )
 _SYNC_RULES = {
     number: FormatRules(

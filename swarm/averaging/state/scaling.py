@@ -12,9 +12,13 @@ with more tokens.
 
 The longer a round is, the more of the error each peer removes by itself, and the later the average arrives, since the
 next round is trained while this one travels. A multiple of the average then overshoots in most directions. So from
-format 4 on, the speed-up of a commit times the share of the run that it covers is at most `Limits.round_share`. A task
-also needs some number of sequential steps that no batch size replaces, `Limits.min_steps`. On slow lines and in short
-runs, both learning rates and the progress thus shrink together, down to those of one peer.
+format 4 on, the speed-up of a commit times the share of the run that it covers is at most `Limits.round_share`. On slow
+lines both learning rates and the progress thus shrink together, down to those of one peer.
+
+A short run differs in three ways, all of which follow from its `length_share`. Its critical batch size is small, since
+a task needs some number of sequential steps that no batch size replaces. Its dominant directions are still far from
+their minimum, so whitening, which shrinks them, would leave the model undertrained. And it gains more from a higher
+inner learning rate than from a longer outer step.
 
 Results that enter the state use only the basic operations of IEEE 754, which give the same bits everywhere (I1).
 The constants were chosen with `scripts/bench.py speed-up`.
@@ -36,20 +40,21 @@ class Limits(NamedTuple):
     """critical batch size, in batches of one peer: the speed-up approaches this value plus one"""
     round_share: float
     """a round that covers this share of the run gains nothing from several peers"""
-    min_steps: int
-    """the speed-up leaves the fastest peer at least this many steps"""
 
     def speed_up(self, peers: float) -> float:
         """Progress of a swarm with parallelism `peers` and short rounds, as a multiple of that of its fastest peer."""
         return (self.critical_peers + 1) * peers / (self.critical_peers + peers)
 
 
-FORMAT_3_LIMITS = Limits(critical_peers=9.0, round_share=math.inf, min_steps=0)
-FULL_LIMITS = Limits(critical_peers=9.0, round_share=0.3, min_steps=180)
-LORA_LIMITS = Limits(critical_peers=24.0, round_share=0.1, min_steps=180)
+FORMAT_3_LIMITS = Limits(critical_peers=9.0, round_share=math.inf)
+FULL_LIMITS = Limits(critical_peers=9.0, round_share=0.3)
+LORA_LIMITS = Limits(critical_peers=24.0, round_share=0.1)
 """adapters tolerate a higher speed-up than all weights in short rounds, and overshoot sooner in long ones"""
+LONG_RUN_STEPS = 800
+"""a run with fewer steps is short"""
 INNER_SHARE = 0.25
-"""share of the additional step length that comes from a higher inner learning rate; the outer step adds the rest"""
+"""share of the additional step length that comes from a higher inner learning rate in a long run; the outer step adds
+the rest"""
 WHITENING_PARALLELISM = 1.5
 """contributions are whitened from this parallelism on. A single peer learns less with whitening"""
 LONE_ROUNDS = 20
@@ -72,10 +77,20 @@ def last_parallelism(history: ContributorHistory) -> float:
     return parallelism(last_contributions(history).values())
 
 
+def length_share(run: RunConfig) -> float:
+    """The steps of the run as a share of `LONG_RUN_STEPS`, at most 1. Format 3 treats every run as long."""
+    train = run.train
+    steps = train.total_tokens / (train.sequence_length * train.batch_sequences)
+    return min(1.0, steps / LONG_RUN_STEPS) if rules_of(run).limits_speed_up else 1.0
+
+
 def limits_of(run: RunConfig) -> Limits:
-    if not rules_of(run).limits_long_rounds:
+    """The cube is a fit to the speed-ups at which short runs end at the score of one peer."""
+    if not rules_of(run).limits_speed_up:
         return FORMAT_3_LIMITS
-    return FULL_LIMITS if run.model.lora is None else LORA_LIMITS
+    limits, share = FULL_LIMITS if run.model.lora is None else LORA_LIMITS, length_share(run)
+    short = LORA_LIMITS.critical_peers * share * share * share
+    return limits._replace(critical_peers=min(limits.critical_peers, short))
 
 
 def speed_up_of(run: RunConfig, tokens: Collection[float]) -> float:
@@ -90,15 +105,8 @@ def last_speed_up(run: RunConfig, history: ContributorHistory) -> float:
     return min(_short_round_speed_up(run, last), _allowed_speed_up(run, sum(last)))
 
 
-def max_speed_up(run: RunConfig) -> float:
-    """The limit that the number of steps in the run sets, for any peers and connections."""
-    train, min_steps = run.train, limits_of(run).min_steps
-    steps = train.total_tokens / (train.sequence_length * train.batch_sequences)
-    return max(1.0, steps / min_steps) if min_steps else math.inf
-
-
 def _short_round_speed_up(run: RunConfig, tokens: Collection[float]) -> float:
-    return min(limits_of(run).speed_up(parallelism(tokens)), max_speed_up(run))
+    return limits_of(run).speed_up(parallelism(tokens))
 
 
 def _allowed_speed_up(run: RunConfig, progress: float) -> float:
@@ -133,7 +141,8 @@ def progress_per_token(run: RunConfig, history: ContributorHistory, peer_id: str
 
 def inner_rate_scale(run: RunConfig, history: ContributorHistory) -> float:
     """Factor on the learning rate of the inner steps that follow the newest commit."""
-    return 1 + INNER_SHARE * (last_speed_up(run, history) - 1)
+    share = 1 - (1 - INNER_SHARE) * length_share(run)
+    return 1 + share * (last_speed_up(run, history) - 1)
 
 
 def outer_rate(run: RunConfig, history: ContributorHistory, tokens: Collection[float]) -> float:
@@ -145,6 +154,12 @@ def outer_rate(run: RunConfig, history: ContributorHistory, tokens: Collection[f
 
 def whitens(history: ContributorHistory) -> bool:
     return last_parallelism(history) >= WHITENING_PARALLELISM
+
+
+def whitening_bound(run: RunConfig) -> float:
+    """The largest factor by which whitening changes a singular value: about 1 in a very short run."""
+    share = length_share(run)
+    return 1 / (1 - share * share) if share < 1 else math.inf
 
 
 def is_round_due(run: RunConfig, pending: Collection[float], *, fragment: int, version: int, tokens: int) -> bool:

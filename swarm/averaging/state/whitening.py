@@ -5,9 +5,7 @@ longer outer step overshoots. In all other directions it is as far behind one pr
 Whitening moves length from the first kind to the second, so the outer step can be longer. Muon does the same to the
 gradient of each step (train/optim/muon.py); this costs two matrix products in a round.
 
-In a short run, however, the dominant directions are far from their minimum, and shrinking them leaves the model
-undertrained. So in an adaptive run of format 4, a singular value changes by at most the speed-up that the run's length
-allows. A run that is too short for any speed-up takes the plain average.
+A short adaptive run whitens less (scaling.py).
 
 Each peer whitens its own contribution before it is quantised, so the result need not have the same bits everywhere.
 """
@@ -49,7 +47,7 @@ def whitened_for(run: RunConfig, layout: FragmentLayout, values: Tensor) -> Tens
     """`whitened` by the rules of this run."""
     if not (run.averaging.adaptive and rules_of(run).bounds_whitening):
         return whitened(layout, values)
-    return whitened(layout, values, columns=NARROW_COLUMNS, bound=scaling.max_speed_up(run))
+    return whitened(layout, values, columns=NARROW_COLUMNS, bound=scaling.whitening_bound(run))
 
 
 def whitened(

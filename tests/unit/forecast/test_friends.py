@@ -32,4 +32,4 @@ def test_a_run_of_few_steps_gains_nothing_on_any_connection():
     run = SimpleNamespace(
         **vars(RUN) | {"train": TrainConfig(total_tokens=25_000, sequence_length=250, batch_sequences=1)}
     )
-    assert "too short to divide" in describe_gain(run, COSTS, tokens_per_s=10, upload_bytes_per_s=1e9)
+    assert "too few steps to divide" in describe_gain(run, COSTS, tokens_per_s=10, upload_bytes_per_s=1e9)

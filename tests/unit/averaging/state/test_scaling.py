@@ -95,17 +95,37 @@ def test_long_rounds_shrink_progress_and_both_rates_together(run, lora, tokens, 
     assert scaling.speed_up_of(run, [tokens] * 4) == 40 / 13, "a run of format 3 keeps its rules"
 
 
-@pytest.mark.parametrize("steps, speed_up", [(30, 1), (115, 1), (180, 1), (270, 1.5), (800, 40 / 13)])
-def test_a_short_run_leaves_each_peer_enough_steps(run, steps, speed_up):
+@pytest.mark.parametrize(
+    "steps, peers, speed_up, inner",
+    [
+        (30, 4, 1, 1),
+        (115, 4, 1.05, 1.05),
+        (273, 2, 1.32, 1.24),
+        (273, 4, 1.58, 1.43),
+        (273, 48, 1.92, 1.68),
+        (400, 4, 16 / 7, 1.8),
+        (800, 4, 40 / 13, 1.52),
+        (8000, 4, 40 / 13, 1.52),
+    ],
+)
+def test_a_short_run_gains_less_and_mostly_through_the_inner_rate(run, steps, peers, speed_up, inner):
     short = with_steps(dataclasses.replace(run, format=4), steps)
-    state = advance(short, initial_state(0, torch.zeros(4), 0), equal(4, 400))
-    rates = scaling.last_speed_up(short, state.contributor_history)
-    assert [state.tokens / 400, rates] == pytest.approx([speed_up] * 2, rel=0.01)
-    assert scaling.speed_up_of(with_steps(run, steps), [400] * 4) == 40 / 13, "format 3 has no limit"
+    first = advance(short, initial_state(0, torch.zeros(4), 0), equal(peers, 400))
+    outer = float(first.weights[0] - advance(short, first, equal(peers, 400)).weights[0])
+    found = scaling.inner_rate_scale(short, first.contributor_history)
+    assert [first.tokens / 400, found * outer, found] == pytest.approx([speed_up, speed_up, inner], rel=0.01)
+
+
+def test_a_short_run_of_format_3_keeps_its_rules(run):
+    short = with_steps(run, 30)
+    state = advance(short, initial_state(0, torch.zeros(4), 0), equal(4, 1300))
+    assert state.tokens == 4000
+    assert scaling.inner_rate_scale(short, state.contributor_history) == 1 + 0.25 * (40 / 13 - 1)
 
 
 @pytest.mark.parametrize(
-    "number, steps, factors", [(4, 80, (1, 1)), (4, 360, (0.5, 2)), (4, 800, (0.277, 2.675)), (3, 80, (0.277, 2.675))]
+    "number, steps, factors",
+    [(4, 80, (0.99, 1.01)), (4, 400, (0.75, 4 / 3)), (4, 800, (0.277, 2.675)), (3, 80, (0.277, 2.675))],
 )
 def test_a_short_run_is_whitened_less(run, number, steps, factors):
     run = with_steps(dataclasses.replace(run, format=number), steps)
