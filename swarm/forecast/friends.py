@@ -10,6 +10,8 @@ from swarm.forecast.topology import LineTopology, parse_line
 
 LEAST_GAIN = 1.1
 """A smaller speed-up is within the error of the forecast"""
+RISKY_PASSES = 2.0
+"""Peers that read the text this many times as often as one peer would may memorize it"""
 
 
 def times_sooner(run: RunConfig, costs: Costs, *, peers: int, tokens_per_s: float, upload_bytes_per_s: float) -> float:
@@ -27,16 +29,19 @@ def times_sooner(run: RunConfig, costs: Costs, *, peers: int, tokens_per_s: floa
 
 
 def describe_gain(run: RunConfig, costs: Costs, *, tokens_per_s: float, upload_bytes_per_s: float) -> str:
-    """What one friend and three friends would gain, for a person."""
-    if scaling.limits_of(run).speed_up(4) < LEAST_GAIN:
-        return "would not end this run sooner: it has too few steps to divide among peers"
+    """What one friend and three friends would gain, and what they risk, for a person."""
     two, four = (
         times_sooner(run, costs, peers=peers, tokens_per_s=tokens_per_s, upload_bytes_per_s=upload_bytes_per_s)
         for peers in (2, 4)
     )
     line = f"at {8 * upload_bytes_per_s / 1e6:.3g} Mbit/s of upload (--expected-upload)"
-    if max(two, four) < LEAST_GAIN:
-        return f"would not end this run sooner {line}: it is too short for the time that a round takes"
-    return (
-        f"with machines like this one, training ends {two:.1f} times sooner with one and {four:.1f} with three, {line}"
-    )
+    if scaling.limits_of(run).speed_up(4) < LEAST_GAIN:
+        gain = "would not end this run sooner: it has too few steps to divide among peers"
+    elif max(two, four) < LEAST_GAIN:
+        gain = f"would not end this run sooner {line}: it is too short for the time that a round takes"
+    else:
+        gain = f"with machines like this one, training ends {two:.1f} times sooner with one and {four:.1f} with three"
+        gain += f", {line}"
+    if (passes := 4 / max(1.0, four)) < RISKY_PASSES:
+        return gain
+    return f"{gain}. With three, the text is read {passes:.1f} times as often as alone, which can overfit a small one"
