@@ -85,11 +85,11 @@ def length_share(run: RunConfig) -> float:
 
 
 def limits_of(run: RunConfig) -> Limits:
-    """The cube is a fit to the speed-ups at which short runs end at the score of one peer."""
+    """The square is a fit to the speed-ups at which short runs end at the score of one peer."""
     if not rules_of(run).limits_speed_up:
         return FORMAT_3_LIMITS
     limits, share = FULL_LIMITS if run.model.lora is None else LORA_LIMITS, length_share(run)
-    short = LORA_LIMITS.critical_peers * share * share * share
+    short = LORA_LIMITS.critical_peers * share * share
     return limits._replace(critical_peers=min(limits.critical_peers, short))
 
 

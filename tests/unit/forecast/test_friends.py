@@ -30,12 +30,12 @@ def test_a_run_that_gains_nothing_says_so():
 
 def test_a_run_of_few_steps_gains_nothing_on_any_connection():
     run = SimpleNamespace(
-        **vars(RUN) | {"train": TrainConfig(total_tokens=25_000, sequence_length=250, batch_sequences=1)}
+        **vars(RUN) | {"train": TrainConfig(total_tokens=10_000, sequence_length=250, batch_sequences=1)}
     )
     assert "too few steps to divide" in describe_gain(run, COSTS, tokens_per_s=10, upload_bytes_per_s=1e9)
 
 
-@pytest.mark.parametrize("steps, warning", [(172, "read 3.4 times as often"), (800, None)])
+@pytest.mark.parametrize("steps, warning", [(172, "read 2.4 times as often"), (800, None)])
 def test_a_run_whose_text_friends_would_read_much_more_often_warns_of_overfitting(steps, warning):
     run = SimpleNamespace(
         **vars(RUN) | {"train": TrainConfig(total_tokens=250 * steps, sequence_length=250, batch_sequences=1)}
