@@ -44,4 +44,4 @@ def describe_gain(run: RunConfig, costs: Costs, *, tokens_per_s: float, upload_b
         gain += f", {line}"
     if (passes := 4 / max(1.0, four)) < RISKY_PASSES:
         return gain
-    return f"{gain}. With three, the text is read {passes:.1f} times as often as alone, which can overfit a small one"
+    return f"{gain}. With three, the text is read {passes:.1f} times as often as alone, which can cause overfitting"
