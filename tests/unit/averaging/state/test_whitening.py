@@ -138,3 +138,11 @@ def test_only_whitened_rounds_take_the_long_outer_step(make_run, tokens, length)
     step = outer_step.OuterStep(run, 9, tokens, tokens + 20)
     weights, _ = outer_step.apply(step, torch.zeros(1), [], -torch.ones(1), torch.zeros(0))
     assert float(weights) == length
+
+
+def test_no_uninitialized_memory_is_sent(monkeypatch):
+    specs = (TensorSpec("bias", (10,), True), TensorSpec("zeros", (7, 5), False), TensorSpec("matrix", (9, 4), False))
+    layout = fragment_layout(FragmentSpec(0, (0, 1), specs))
+    values = layout.flatten({"bias": torch.ones(10), "zeros": torch.zeros(7, 5), "matrix": torch.eye(9, 4)})
+    monkeypatch.setattr(torch, "empty_like", lambda tensor: torch.full_like(tensor, torch.nan))
+    torch.testing.assert_close(whitening.whitened(layout, values), values)
