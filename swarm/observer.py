@@ -34,6 +34,7 @@ from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.maddr import peer_id_of
 from swarm.network.wire.records import Status, Tip
+from swarm.network.wire.timeouts import wait_for
 from swarm.participant.access_file import guest_ticket
 
 FORGET_S = 60.0
@@ -198,7 +199,7 @@ class Observer:
         directory, loop = self._network.directory, asyncio.get_running_loop()
         deadline = loop.time() + wait_s
         with contextlib.suppress(asyncio.TimeoutError):  # the initial peers are known even without the DHT
-            await asyncio.wait_for(directory.refresh(), wait_s)
+            await wait_for(directory.refresh(), wait_s)
         asked: set[str] = set()
         while loop.time() < deadline:
             new = set(directory.known()) - asked  # answers bring the addresses of others

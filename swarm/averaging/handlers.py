@@ -26,6 +26,7 @@ from swarm.network.transport.link import Link
 from swarm.network.wire import records
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.records import Contact
+from swarm.network.wire.timeouts import wait_for
 
 CATCH_UP_S = 5.0
 """time for an invited peer to catch up before the round proceeds without it"""
@@ -146,9 +147,7 @@ class RequestHandlers:
             await directory.exchange_status(opener)
         if fragment.ledger.state.version < proposal.version - 1:
             with contextlib.suppress(asyncio.TimeoutError, NetworkError):
-                await asyncio.wait_for(
-                    replay_commits(fragment.applier, link.peer_id), min(CATCH_UP_S, proposal.push_s / 2)
-                )
+                await wait_for(replay_commits(fragment.applier, link.peer_id), min(CATCH_UP_S, proposal.push_s / 2))
         state = fragment.ledger.state
         before = proposal.version - 1
         if state.version > before or (state.version == before and state.digest != proposal.base):

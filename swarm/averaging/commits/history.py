@@ -17,6 +17,7 @@ from swarm.averaging.state.contributor_history import PRESENT_VERSIONS
 from swarm.config import SPOKEN_FORMATS
 from swarm.errors import BadMessage, PeerRefused
 from swarm.network.wire import records
+from swarm.network.wire.timeouts import wait_for
 
 KEPT_BYTES = 512 * 1024 * 1024
 KEPT_COMMITS = 256
@@ -58,7 +59,7 @@ class ResultStore:
         waiting = self._awaited.setdefault(key, [])
         waiting.append(arrived)
         try:
-            await asyncio.wait_for(arrived, timeout_s)
+            await wait_for(arrived, timeout_s)
         except asyncio.TimeoutError:
             return False
         finally:

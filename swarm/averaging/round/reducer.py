@@ -40,6 +40,7 @@ from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
 from swarm.errors import BadMessage, NetworkError, PeerRefused
 from swarm.network.wire import records
+from swarm.network.wire.timeouts import wait_for
 
 PROPOSAL_KNOWN_S = 10.0
 """how long a contribution waits for its proposal, since the reducer may have to catch up first"""
@@ -342,7 +343,7 @@ class PartReducer:
                 await self._changed.wait_for(condition)
 
         try:
-            await asyncio.wait_for(waiting(), limit_s)
+            await wait_for(waiting(), limit_s)
         except asyncio.TimeoutError:
             return False
         return True

@@ -39,6 +39,7 @@ from swarm.averaging.round.results import ResultCollector
 from swarm.averaging.state import policy
 from swarm.codec import compress
 from swarm.errors import NetworkError
+from swarm.network.wire.timeouts import wait_for
 
 SUBGROUP_ATTEMPTS = 2
 STEPS = 4
@@ -91,7 +92,7 @@ class SubgroupLeader:
             self._subgroup = subgroup
             self.result_collector.begin(subgroup)
             with contextlib.suppress(asyncio.TimeoutError):
-                average = await asyncio.wait_for(self._attempt(subgroup, join, failed), deadline - loop.time())
+                average = await wait_for(self._attempt(subgroup, join, failed), deadline - loop.time())
                 if average is not None:
                     return average
             self.give_up()

@@ -29,6 +29,7 @@ from swarm.inference.model_placement import explained_memory_errors
 from swarm.inference.opened_model import OpenedModel
 from swarm.inference.serving.completion import ServedAnswer
 from swarm.inference.serving.schemas import ChatRequest, CompletionRequest, RequestError, parse_request
+from swarm.network.wire.timeouts import wait_for
 from swarm.units import format_bytes
 
 MAX_REQUEST_BYTES = 4_000_000
@@ -115,7 +116,7 @@ class _Api:
         try:
             while not await request.is_disconnected():
                 with contextlib.suppress(asyncio.TimeoutError):
-                    if (piece := await asyncio.wait_for(pieces.get(), DISCONNECT_CHECK_S)) is None:
+                    if (piece := await wait_for(pieces.get(), DISCONNECT_CHECK_S)) is None:
                         job.result()
                         return
                     if piece:

@@ -31,6 +31,7 @@ from swarm.network.transport.tls import TlsIdentity, TlsStream
 from swarm.network.wire.background_tasks import BackgroundTasks
 from swarm.network.wire.maddr import through
 from swarm.network.wire.records import parse
+from swarm.network.wire.timeouts import wait_for
 
 HEAD_START_S = 1.5
 """A direct dial has this long before a forwarder that the peer has named is asked, too. Routers drop unwanted packets
@@ -80,7 +81,7 @@ class ForwardedLinks:
         linked = [*self._rendezvous.linked(), *self._endpoint.linked_forwarders()]
         for forwarder in [one for one in dict.fromkeys([*named, *linked]) if one != peer_id][:MAX_FORWARDERS_TRIED]:
             try:
-                return await asyncio.wait_for(self._dial_through(forwarder, peer_id), FORWARDED_DIAL_S)
+                return await wait_for(self._dial_through(forwarder, peer_id), FORWARDED_DIAL_S)
             except (PeerGone, asyncio.TimeoutError) as error:
                 reason = error.summary if isinstance(error, PeerGone) else "no answer in time"
                 problems.append(f"{FORWARDING_FAILED} {forwarder[-6:]} failed: {' '.join(reason.split())}")
@@ -116,7 +117,7 @@ class ForwardedLinks:
     async def _accept(self, forwarder: str, offer: ForwardOffer) -> None:
         try:
             attaching = self._attach(forwarder, offer.token, offer.peer_id, is_server=True)
-            stream = await asyncio.wait_for(attaching, ATTACH_S)
+            stream = await wait_for(attaching, ATTACH_S)
             if link := self._endpoint.accept(offer.peer_id, stream, stream, through(forwarder, offer.peer_id)):
                 await self._go_direct(link)
         except asyncio.TimeoutError:
@@ -138,7 +139,7 @@ class ForwardedLinks:
         slowness = 1.5 if self._endpoint.peer_id > link.peer_id else 1.0
         for pause_s in itertools.chain(GO_DIRECT_S, itertools.repeat(GO_DIRECT_S[-1])):
             with contextlib.suppress(asyncio.TimeoutError):
-                await asyncio.wait_for(link.closed.wait(), slowness * pause_s)
+                await wait_for(link.closed.wait(), slowness * pause_s)
                 return
             if link.greeted and self._endpoint.direct_link(link.peer_id) is None:
                 with contextlib.suppress(NetworkError):

@@ -10,6 +10,7 @@ from hivemind.p2p import P2P, PeerID
 from swarm.errors import PeerGone
 from swarm.network.transport.hivemind_patches import closed_on_failure
 from swarm.network.wire.maddr import is_forwarded, without_peer_id
+from swarm.network.wire.timeouts import wait_for
 
 DIAL_S = 10.0
 BLIND_S = 3.0
@@ -30,12 +31,12 @@ async def open_stream(
         if places := [place for place in direct if place is not None]:
             try:
                 with closed_on_failure():
-                    await asyncio.wait_for(p2p._client.connect(target, places[:MAX_ADDRESSES_DIALLED]), DIAL_S)
+                    await wait_for(p2p._client.connect(target, places[:MAX_ADDRESSES_DIALLED]), DIAL_S)
             except Exception as error:  # its routing table may still know a better address
                 why = failure_reason(error)
         with closed_on_failure():
             opening = p2p.call_binary_stream_handler(target, protocol)
-            info, reader, writer = await asyncio.wait_for(opening, DIAL_S if places else BLIND_S)
+            info, reader, writer = await wait_for(opening, DIAL_S if places else BLIND_S)
         return reader, writer, str(info.addr)
     except Exception as error:  # hivemind and its libraries raise many kinds, also for an invalid peer id
         raise PeerGone(f"cannot reach {peer_id[:80]}", why=why or failure_reason(error)) from None
@@ -44,7 +45,7 @@ async def open_stream(
 async def disconnect(p2p: P2P, peer_id: str) -> None:
     """Close all connections to a peer, so that the next stream needs a new one."""
     with contextlib.suppress(Exception), closed_on_failure():  # the daemon's end is reported elsewhere
-        await asyncio.wait_for(p2p._client.disconnect(PeerID.from_base58(peer_id)), BLIND_S)
+        await wait_for(p2p._client.disconnect(PeerID.from_base58(peer_id)), BLIND_S)
 
 
 def failure_reason(error: Exception) -> str:

@@ -27,6 +27,7 @@ from swarm.network.transport.throttle import Throttle
 from swarm.network.wire import frames
 from swarm.network.wire.call_rates import CallRates
 from swarm.network.wire.maddr import is_forwarded
+from swarm.network.wire.timeouts import wait_for
 
 log = logging.getLogger(__name__)
 
@@ -123,7 +124,7 @@ class Link:
         try:
             envelope = frames.pack_json({"m": method, "h": header or {}, "n": len(body)})
             self._outbox.send(frames.REQUEST, call, envelope, body, steady=steady)
-            return await asyncio.wait_for(waiting.future, deadline_s)
+            return await wait_for(waiting.future, deadline_s)
         except asyncio.TimeoutError:
             raise PeerGone(f"{method}: no answer from {self.peer_id[-6:]} within {deadline_s:.1f} s") from None
         finally:
@@ -147,7 +148,7 @@ class Link:
             return
         self._leaving.add(leaving)
         try:
-            await asyncio.wait_for(leaving, deadline_s)
+            await wait_for(leaving, deadline_s)
         except asyncio.TimeoutError:
             raise PeerGone(f"{method}: {self.peer_id[-6:]} did not take it within {deadline_s:.1f} s") from None
         finally:
@@ -203,7 +204,7 @@ class Link:
                 self._writer.write(data)
                 self.bytes_sent += len(data)
                 if self._writer.transport.get_write_buffer_size():  # otherwise it went straight into the socket
-                    await asyncio.wait_for(self._writer.drain(), STALL_S)
+                    await wait_for(self._writer.drain(), STALL_S)
         except asyncio.TimeoutError:
             self.close(f"it took no bytes for {STALL_S:.0f} s")
         except OSError:

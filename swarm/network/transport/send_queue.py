@@ -14,6 +14,7 @@ from swarm.network.transport.bandwidth import BandwidthEstimator
 from swarm.network.transport.pacing import STEADY_BYTES, Pacing
 from swarm.network.transport.throttle import Throttle
 from swarm.network.wire import frames
+from swarm.network.wire.timeouts import wait_for
 
 STALL_S = 20.0
 """a peer that accepts no bytes for this long is gone"""
@@ -116,7 +117,7 @@ class SendQueue:
                 await self._wake.wait()
             elif self._bodies:
                 left_s = self.pacing.progress_at + STALL_S - now
-                await asyncio.wait_for(self._wake.wait(), max(left_s, 0.01))
+                await wait_for(self._wake.wait(), max(left_s, 0.01))
             else:
                 await self._wake.wait()
 

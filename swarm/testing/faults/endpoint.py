@@ -12,6 +12,7 @@ from swarm.config import SPOKEN_FORMATS
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
 from swarm.network.transport.incoming_requests import Handler
 from swarm.network.wire.call_rates import CallRate
+from swarm.network.wire.timeouts import wait_for
 from swarm.testing.faults.loop import Process, StepLoop
 from swarm.testing.faults.network import Link, Network
 
@@ -91,7 +92,7 @@ class Endpoint:
             partial(other.process.post, other.serve, self.id, waiting, method, dict(header or {}), body, answer),
         )
         try:
-            return await asyncio.wait_for(waiting, deadline_s)
+            return await wait_for(waiting, deadline_s)
         except asyncio.TimeoutError:
             raise PeerGone(f"{method}: no answer within {deadline_s:.1f} s") from None
         finally:

@@ -1,0 +1,19 @@
+"""The timeout that all coroutines of the package use. A lint rule in pyproject.toml bans those of asyncio.
+
+Before Python 3.12, `asyncio.wait_for` loses a cancellation that arrives together with the result, so a cancelled loop
+runs forever. On Python 3.10, anyio and async-timeout lose one that arrives together with the timeout.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from typing import TypeVar, cast
+
+import wait_for2
+
+T = TypeVar("T")
+
+
+async def wait_for(awaitable: Awaitable[T], timeout_s: float | None) -> T:
+    """Like `asyncio.wait_for` of Python 3.12: raises `asyncio.TimeoutError`, and never loses a cancellation."""
+    return cast(T, await wait_for2.wait_for(awaitable, timeout_s))
