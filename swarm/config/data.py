@@ -14,6 +14,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
+from swarm.config.objectives import OBJECTIVE_SPECS, ObjectiveSpec
 from swarm.config.reader import need
 
 
@@ -45,11 +46,9 @@ FORMATS = {
 function that reads them to `JSON_READERS` in data/files/task_files.py. Name the format in `SourceConfig.format` below,
 which the manual shows."""
 CHAT_FORMATS = ("chat", "pairs", "prompts")
-POST_TRAINING_FORMATS = {"dpo": "pairs", "grpo": "prompts"}
-"""objective -> the format of its sources"""
-CAUSAL_OBJECTIVES = ("causal", "answers", *POST_TRAINING_FORMATS)
-OBJECTIVES = ("causal", "answers", "prefix", "ul2", "ul2r")
-"""The objectives whose loss is the cross-entropy"""
+POST_TRAINING_FORMATS = {name: spec.row_format for name, spec in OBJECTIVE_SPECS.items() if spec.row_format}
+CAUSAL_OBJECTIVES = tuple(name for name, spec in OBJECTIVE_SPECS.items() if not spec.has_prefix)
+OBJECTIVES = tuple(name for name, spec in OBJECTIVE_SPECS.items() if spec.is_supervised)
 MAX_SHOTS, MAX_GROUP_SIZE = 64, 256
 BUILTIN_REWARDS = ("exact", "number", "regex", "json")
 COPYING_REWARDS = ("exact", "json")
@@ -196,6 +195,10 @@ class PhaseConfig:
     max_answer_tokens: int = 256
     """With `grpo`: length at which a sampled answer is cut off"""
 
+    @property
+    def spec(self) -> ObjectiveSpec:
+        return OBJECTIVE_SPECS[self.objective.partition(":")[0]]
+
 
 def check_data(data: DataConfig) -> None:
     """Raises ConfigError that names the key."""
@@ -236,9 +239,8 @@ def check_phases(phases: list[PhaseConfig], sources: dict[str, SourceConfig], *,
     for number, phase in enumerate(phases):
         at = f"phases[{number}]"
         name = phase.objective.partition(":")[0]
-        is_known = name in OBJECTIVES or phase.objective in POST_TRAINING_FORMATS
-        known = one_of([*OBJECTIVES, *POST_TRAINING_FORMATS])
-        need(is_known, f"{at}.objective must be {known}", f"got {phase.objective[:60]!r}")
+        is_known = name in OBJECTIVE_SPECS and (name == phase.objective or phase.spec.is_supervised)
+        need(is_known, f"{at}.objective must be {one_of(OBJECTIVE_SPECS)}", f"got {phase.objective[:60]!r}")
         unknown = [key for key in phase.mixture if key not in sources]
         there = f"sources are: {', '.join(sources)}" if sources else "the run has `data`, which is the only source"
         need(not unknown, f"{at}.mixture names no source: {', '.join(map(repr, unknown))[:200]}", there)
@@ -249,7 +251,7 @@ def check_phases(phases: list[PhaseConfig], sources: dict[str, SourceConfig], *,
         need(last or phase.tokens is not None, f"{at}.tokens is missing", "only the last phase may leave it out")
         chats = [key for key in phase.mixture or sources if sources[key].format in CHAT_FORMATS]
         why = f"{', '.join(chats)} holds chats, whose prompts a model reads in one direction: use answers"
-        need(not chats or name in CAUSAL_OBJECTIVES, f"{at}.objective cannot be {name}", why)
+        need(not (chats and phase.spec.has_prefix), f"{at}.objective cannot be {name}", why)
         _check_objective(phase, at, sources, is_alone=len(phases) == 1)
     counts = [phase.tokens for phase in phases if phase.tokens is not None]
     if len(counts) < len(phases):
@@ -266,12 +268,11 @@ def check_phases(phases: list[PhaseConfig], sources: dict[str, SourceConfig], *,
 
 
 def _check_objective(phase: PhaseConfig, at: str, sources: dict[str, SourceConfig], *, is_alone: bool) -> None:
-    own_keys = {"dpo": ["beta"], "grpo": ["reward", "reward_digest", "group_size", "max_answer_tokens"]}
-    for objective, keys in own_keys.items():
-        for key in keys:
-            is_default = getattr(phase, key) == getattr(PhaseConfig, key)
-            need(is_default or phase.objective == objective, f"{at}.{key} is only for the objective {objective}")
-    wanted = POST_TRAINING_FORMATS.get(phase.objective)
+    for key, value in vars(phase).items():
+        users = [name for name, spec in OBJECTIVE_SPECS.items() if key in spec.keys]
+        if users and phase.objective not in users:
+            need(value == getattr(PhaseConfig, key), f"{at}.{key} is only for the objective {one_of(users)}")
+    wanted = phase.spec.row_format
     if wanted is None:
         return
     need(is_alone, f"{at}.objective {phase.objective} must be the only phase", "start it from an exported model")
@@ -280,7 +281,7 @@ def _check_objective(phase: PhaseConfig, at: str, sources: dict[str, SourceConfi
     need(0 < phase.beta <= 100, f"{at}.beta must be over 0 and at most 100")
     need(2 <= phase.group_size <= MAX_GROUP_SIZE, f"{at}.group_size must be 2 to {MAX_GROUP_SIZE}")
     need(phase.max_answer_tokens > 0, f"{at}.max_answer_tokens must be over 0")
-    if phase.objective == "grpo":
+    if phase.spec.samples_answers:
         # friends are told to type this name, so it must mean nothing to a shell
         is_file = re.fullmatch(r"\w[\w.-]{0,99}\.py:[A-Za-z_]\w{0,99}", phase.reward) is not None
         why = f"got {phase.reward[:60]!r}; a file's name has no folder, and only letters, digits, _, - and ."
@@ -290,11 +291,11 @@ def _check_objective(phase: PhaseConfig, at: str, sources: dict[str, SourceConfi
 
 
 def check_post_training(phases: list[PhaseConfig], *, has_adapters: bool, sequence_length: int) -> None:
-    """What `dpo` and `grpo` need of the rest of a run config. Raises ConfigError that names the key."""
+    """What the objectives need of the rest of a run config. Raises ConfigError that names the key."""
     for phase in phases:
         why = "its reference model is the base with the adapters off"
-        need(phase.objective != "dpo" or has_adapters, "the objective dpo needs model.lora", why)
-        fits = phase.objective != "grpo" or phase.max_answer_tokens < sequence_length
+        need(has_adapters or not phase.spec.needs_reference, f"the objective {phase.objective} needs model.lora", why)
+        fits = not phase.spec.samples_answers or phase.max_answer_tokens < sequence_length
         need(fits, "max_answer_tokens must be less than train.sequence_length", "a row holds a prompt and an answer")
 
 

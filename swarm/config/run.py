@@ -34,6 +34,7 @@ from swarm.config.data import (
 )
 from swarm.config.loop import LoopConfig
 from swarm.config.lora import LoraConfig
+from swarm.config.objectives import ObjectiveSpec
 from swarm.config.peer import MAX_FRAGMENTS
 from swarm.config.reader import dataclass_from_dict, has_text_keys, load_yaml, need, short_repr
 from swarm.errors import ConfigError
@@ -270,6 +271,11 @@ class RunConfig:
             dataclasses.replace(phase, mixture={name: share / sum(of.values()) for name, share in of.items()})
             for phase, of in zip(phases, mixtures, strict=True)
         ]
+
+    @property
+    def objective(self) -> ObjectiveSpec:
+        """The objective of the last phase. Only supervised runs have more than one phase."""
+        return (self.phases or [PhaseConfig()])[-1].spec
 
     def phase_at(self, swarm_tokens: int) -> int:
         """Number of the phase that the swarm is in, from 0; after the end of the run, the last."""

@@ -152,7 +152,7 @@ def held_out_windows(
 
 def answer_limit(run: RunConfig | None) -> int | None:
     """A run with rewards has its own limit on the length of an answer."""
-    return run.phases[0].max_answer_tokens if run and run.all_phases()[0].objective == "grpo" else None
+    return run.phases[0].max_answer_tokens if run and run.objective.samples_answers else None
 
 
 def _fits(question: Question, length: int) -> bool:

@@ -13,7 +13,6 @@ import torch
 from transformers import PreTrainedTokenizerBase
 
 from swarm.config import RunConfig
-from swarm.config.data import POST_TRAINING_FORMATS
 from swarm.data.base.batch import Batch
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.stream import held_out_data as held_out_data
@@ -78,8 +77,8 @@ def make_held_out_batches(
     `objectives`: default: those of the run's phases; `files`: those of this machine that may be read (default: all).
     Raises ConfigError if the text is not on this machine."""
     if run.is_mixture or objectives:
-        own = (phase.objective for phase in run.all_phases())
-        wanted = objectives or list(dict.fromkeys("answers" if name in POST_TRAINING_FORMATS else name for name in own))
+        own = (phase.objective if phase.spec.is_supervised else "answers" for phase in run.all_phases())
+        wanted = objectives or list(dict.fromkeys(own))
         return {
             (source, objective): batch
             for objective in wanted

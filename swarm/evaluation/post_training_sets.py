@@ -11,7 +11,6 @@ from collections.abc import Callable
 from pathlib import Path
 
 import torch
-from torch.nn import functional
 from transformers import PreTrainedModel
 
 from swarm.config import RunConfig
@@ -24,7 +23,7 @@ from swarm.errors import ConfigError
 from swarm.evaluation.validation_set import NUM_PROMPTS, RUN_SHARE, SHOWN_PROMPT_CHARS, ValidationSet, without_padding
 from swarm.events import Validation
 from swarm.model.architecture import architecture
-from swarm.model.objectives.training_loss import DpoLoss, predictions_of
+from swarm.model.objectives.training_loss import PairLoss, loss_of, predictions_of
 
 FEWEST_PAIR_ROWS, MOST_PAIR_ROWS = 16, 64
 FEWEST_PROMPTS, MOST_PROMPTS, PROMPT_SHARE = 32, 256, 0.05
@@ -33,7 +32,7 @@ SHOWN_ANSWER_CHARS = 1_000
 
 
 class PairValidationSet(ValidationSet):
-    """Measures DPO's loss, and how many pairs the model ranks right. Its samples are those of chats."""
+    """Measures the run's loss, and how many pairs the model ranks right. Its samples are those of chats."""
 
     def __init__(self, run: RunConfig, *, files: LocalFiles, base: str | None, cache: Path | None) -> None:
         super().__init__(run, files=files, base=base, cache=cache)
@@ -47,7 +46,9 @@ class PairValidationSet(ValidationSet):
             sequences=min(MOST_PAIR_ROWS, max(FEWEST_PAIR_ROWS, rows)),
         )
         self._pairs = [without_padding(row) for batch in batches.values() for row in batch.split(1)]
-        self._loss, self._references = DpoLoss(run.phases[0].beta), dict[int, torch.Tensor]()
+        loss = loss_of(run)
+        assert isinstance(loss, PairLoss)
+        self._loss, self._references = loss, dict[int, torch.Tensor]()
         self.digest = hashlib.sha256(b"".join(row.tokens.numpy().tobytes() for row in self._pairs)).hexdigest()[:32]
 
     @torch.no_grad()
@@ -56,7 +57,7 @@ class PairValidationSet(ValidationSet):
         margins = torch.cat([self._margins(model, index, between) for index in range(len(self._pairs))])
         return Validation(
             swarm_tokens,
-            round(float(-functional.logsigmoid(margins).mean()), 4),
+            round(float(self._loss.pair_losses(margins).mean()), 4),
             int((margins > 0).sum()),
             len(margins),
             targets=len(margins),
@@ -140,5 +141,5 @@ def validation_set_of(
     """Raises SwarmError if this machine has no held-out text."""
     if reward is not None:
         return RewardValidationSet(run, reward, files=files, base=base, cache=cache)
-    kind = PairValidationSet if run.all_phases()[0].objective == "dpo" else ValidationSet
+    kind = PairValidationSet if run.objective.compares_pairs else ValidationSet
     return kind(run, files=files, base=base, cache=cache)

@@ -20,7 +20,6 @@ from torch.nn import functional
 from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
 from swarm.config import RunConfig
-from swarm.config.data import CAUSAL_OBJECTIVES
 from swarm.data.base.batch import Batch
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.stream.concatenated_stream import held_out_windows
@@ -90,7 +89,7 @@ class ValidationSet:
         """results with the same digest are comparable"""
 
     def _short_questions(self, run: RunConfig, *, files: LocalFiles, cache: Path | None) -> list[Question]:
-        if run.all_phases()[0].objective == "dpo":
+        if run.objective.compares_pairs:
             return []
         rows = held_out_examples(run, most=MOST_QUESTIONS, files=files, cache=cache)
         questions = []
@@ -181,7 +180,7 @@ def validation_batches(
             cache=cache,
             files=files,
             sequences=sequences,
-            objective="answers" if run.all_phases()[-1].objective in CAUSAL_OBJECTIVES else "prefix",
+            objective="prefix" if run.objective.has_prefix else "answers",
         )
     length = run.train.sequence_length
     max_chars = CHARS_READ_PER_TOKEN * sequences * length

@@ -39,7 +39,7 @@ def exported_tokenizer(
     tokenizer = load_tokenizer(run, base=base)
     if isinstance(tokenizer.chat_template, str):  # Llama 3.2 writes the date into each prompt, and training fixes it
         tokenizer.chat_template = with_fixed_date(tokenizer.chat_template)
-    uses_ul2 = any(phase.objective.startswith("ul2") for phase in run.all_phases())
+    uses_ul2 = any(phase.spec.has_sentinels for phase in run.all_phases())
     return with_names(tokenizer, special_tokens_of(tokenizer, rows).names) if uses_ul2 else tokenizer
 
 

@@ -12,7 +12,7 @@ from typing import Any
 from transformers import PreTrainedTokenizerBase
 
 from swarm.config import RunConfig
-from swarm.config.data import CAUSAL_OBJECTIVES, CHAT_FORMATS
+from swarm.config.data import CHAT_FORMATS, PhaseConfig
 from swarm.data.text.chat_template import ChatTemplate
 from swarm.data.text.special_tokens import SpecialTokens
 from swarm.data.text.stop_tokens import stop_ids
@@ -34,7 +34,7 @@ def make_prompt_format(
     """`objective`: the last phase's, as the run config names it; `vocabulary`: rows of the model's embedding;
     `is_chat`: whether the model was trained on chats."""
     end: Any = tokenizer.eos_token_id
-    kind = objective.partition(":")[0]
+    spec = PhaseConfig(objective=objective).spec
     special = special_tokens_of(tokenizer, vocabulary)
     taken, num_tokens = {*special.modes, *special.sentinels}, min(len(tokenizer), vocabulary)
     while num_tokens - 1 in taken:  # some tokenizers name these tokens, but they decode to nothing
@@ -43,8 +43,8 @@ def make_prompt_format(
         sequence_length=sequence_length,
         end=end,
         num_tokens=num_tokens,
-        has_bidirectional_prompt=kind not in CAUSAL_OBJECTIVES,
-        leading_ids=special.modes[:1] if kind in ("ul2", "ul2r") else (),
+        has_bidirectional_prompt=spec.has_prefix,
+        leading_ids=special.modes[:1] if spec.has_sentinels else (),
         end_of_turn=ChatTemplate(tokenizer).end_of_turn() if tokenizer.chat_template else None,
         is_chat=is_chat and bool(tokenizer.chat_template),
         system_prompt=system_prompt,

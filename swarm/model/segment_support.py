@@ -20,7 +20,6 @@ FAMILIES = Path(__file__).with_name("families.json")
 """Written by scripts/families.py, which tries every family."""
 ATTENTION = {"full_attention", "sliding_attention", "chunked_attention"}
 """Layer types that obey a mask. Others (convolutions, state-space layers) carry a state along the row."""
-PREFIX_OBJECTIVES = ("prefix", "ul2", "ul2r")
 
 
 def longest_packed_row(config: PreTrainedConfig) -> int | None:
@@ -35,7 +34,7 @@ def longest_packed_row(config: PreTrainedConfig) -> int | None:
 
 def check_objectives(run: RunConfig, config: PreTrainedConfig) -> None:
     """Raises ConfigError if a phase of the run needs prefixes, and a model of this config cannot compute them."""
-    if any(phase.objective in PREFIX_OBJECTIVES for phase in run.phases):
+    if any(phase.spec.has_prefix for phase in run.phases):
         check_segments(config, sequence_length=run.train.sequence_length)
 
 

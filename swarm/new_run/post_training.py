@@ -30,8 +30,6 @@ from swarm.data.text.tokenizer import tokenise_texts
 from swarm.errors import ConfigError
 from swarm.model.compute.segment_attention import IGNORED, targets_of
 
-RATE_FACTORS = {"dpo": 0.1, "grpo": 0.25}
-"""on the learning rate of supervised training"""
 WANTED_STEPS, MOST_PASSES = 200, 3.0
 """one pass over the data, or more until the run has this many steps"""
 PAIRS_PER_STEP, PROMPTS_PER_STEP, PROMPTS_MEASURED = 3, 4, 2_000

@@ -114,7 +114,7 @@ def _text(run: RunConfig, files: LocalFiles, config: PeerConfig) -> Iterator[str
         warnings += [] if any(map(has_signal, groups)) else [f"in these samples {NO_SIGNAL_WARNING}"]
         samples = format_groups(groups, tokenizer, width=PREVIEW_WIDTH)
     else:
-        show = format_pairs if run.all_phases()[0].objective == "dpo" else format_samples
+        show = format_pairs if run.objective.compares_pairs else format_samples
         samples = show(batch, tokenizer, width=PREVIEW_WIDTH)
     for warning in dict.fromkeys(warnings):
         if not any(other.endswith(f": {warning}") for other in warnings):  # the stream repeats it with its source

@@ -39,7 +39,6 @@ from swarm.new_run.overrides import with_settings
 from swarm.new_run.post_training import (
     PAIRS_PER_STEP,
     PROMPTS_PER_STEP,
-    RATE_FACTORS,
     choose_passes,
     with_enough_held_out,
     with_objective,
@@ -153,6 +152,8 @@ def choose_settings(
     if not run.phases and any(one.format not in ("text", "chat") for one in run.sources.values()):
         run = replace(run, phases=[PhaseConfig(objective="answers")])  # as for chats, which need no objective
     run = with_settings(run, given, without=("train", "averaging", "phases"))
+    if "phases.objective" in given:  # the defaults below depend on it
+        run = with_settings(run, {"phases.objective": given["phases.objective"]})
     config = architecture(run)
     text_config = config.get_text_config()
     tokenizer = load_tokenizer(run, rows=text_config.vocab_size)
@@ -165,22 +166,22 @@ def choose_settings(
         model=replace(run.model, lora=LoraConfig(base=base) if lora else None),
         fragments=choose_fragments(text_config.num_hidden_layers, parameters),
     )
-    run, objective = with_settings(run, given, without=("train", "averaging", "phases")), run.all_phases()[0].objective
+    run = with_settings(run, given, without=("train", "averaging", "phases"))
 
     def longest_row(needed: float) -> int:
-        sampled = PROMPTS_PER_STEP * PhaseConfig.group_size if objective == "grpo" else 0
+        sampled = PROMPTS_PER_STEP * PhaseConfig.group_size if run.objective.samples_answers else 0
         memory = memory_bytes or int(ROW_MEMORY_SHARE * _memory_bytes())
         chosen: int | None = given.get("train.sequence_length")
         return chosen or row_limit(run, config, needed, memory_bytes=memory, sampled_at_once=sampled)
 
     run = run if source is None else with_prompt_rows(run, tokenizer, source, longest_row=longest_row)
     size = measure_text(run, tokenizer, LocalFiles())
-    run = with_enough_held_out(run, size.documents) if objective in RATE_FACTORS else run
+    run = run if run.objective.is_supervised else with_enough_held_out(run, size.documents)
     has_examples = any(one.format != "text" for one in run.sources.values())
     most = longest_row(ESTIMATE_MARGIN * size.usual_longest if has_examples else 0)
     train = _steps_for(run, size, most=most, epochs=epochs, given=given)
     rate = choose_rate(layers=text_config.num_hidden_layers, width=text_config.hidden_size, lora=lora)
-    rate = float(f"{rate * RATE_FACTORS.get(objective, 1):.2g}")
+    rate = float(f"{rate * run.objective.rate_factor:.2g}")
     run = replace(run, train=replace(train, learning_rate=learning_rate or rate))
     run = with_settings(run, given, without=("averaging",))
     averaging = choose_rounds(run, expected.upload_bytes_per_s, chosen_bits=given.get("averaging.bits"))
@@ -213,11 +214,10 @@ def _steps_for(
 ) -> TrainConfig:
     if "train.total_tokens" in given:
         epochs = given["train.total_tokens"] / max(1, size.tokens)
-    objective = run.all_phases()[0].objective
-    if objective == "grpo":  # the length of its rows is chosen already
+    if run.objective.samples_answers:  # the length of its rows is chosen already
         length, epochs = run.train.sequence_length, epochs or choose_passes(size.documents / PROMPTS_PER_STEP)
         return _train_config(length, PROMPTS_PER_STEP, rounded(max(epochs * size.tokens, PROMPTS_PER_STEP * length)))
-    if objective == "dpo":
+    if run.objective.compares_pairs:
         epochs = epochs or choose_passes(size.documents / PAIRS_PER_STEP)
     # rows are never shortened below the longest chat, which thus pins a length that the user has chosen
     longest = most if "train.sequence_length" in given else size.longest if run.sources else 0

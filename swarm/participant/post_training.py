@@ -25,18 +25,13 @@ REWARD_NOTE = "reward.txt"
 
 def describe_objective(run: RunConfig) -> str:
     """Empty for a supervised run."""
-    phase = run.all_phases()[0]
-    return {
-        "dpo": "trains on preferences (DPO): chosen answers become more likely than rejected ones",
-        "grpo": f"trains on the reward {phase.reward} (GRPO): {phase.group_size} sampled answers per prompt, of up to "
-        f"{phase.max_answer_tokens} tokens",
-    }.get(phase.objective, "")
+    return run.objective.summary.format_map(vars(run.all_phases()[0]))
 
 
 def find_reward(run: RunConfig, option: str | None) -> RewardSource | None:
     """The reward of a run; None if it has none. `option`: the value of --reward. Raises ConfigError."""
     phase = run.all_phases()[0]
-    if phase.objective == "grpo":
+    if phase.spec.samples_answers:
         return reward_source(phase, option)
     if option is not None:
         raise ConfigError("--reward does not apply to this run", why="its objective is not grpo", do="leave it out")

@@ -9,6 +9,7 @@ import numpy as np
 from transformers import PreTrainedTokenizerBase
 
 from swarm.config.data import CHAT_FORMATS
+from swarm.config.objectives import OBJECTIVE_SPECS
 from swarm.data.base.sample import Objective, TrainingExample
 from swarm.data.examples.chat_examples import ChatExamples
 from swarm.data.examples.few_shot import SampleGroup, render_prompt_and_answer
@@ -75,9 +76,10 @@ def make_example_maker(
 ) -> ExampleMaker:
     """`length` is the row length; `is_legacy`: that of the source. Raises ConfigError if the length or the vocabulary
     does not suit the objective."""
-    if objective == "dpo":
+    spec = OBJECTIVE_SPECS.get(objective)
+    if spec and spec.compares_pairs:
         return PairRows(tokenizer, length=length, end=special.end, warn=warn, is_legacy=is_legacy)
-    if objective == "grpo":
+    if spec and spec.samples_answers:
         return PromptRows(length=length, end=special.end)
     learnt = make_objective(objective, sequence_length=length, special=special)
     if format_name in CHAT_FORMATS:

@@ -55,7 +55,7 @@ def measure_text(run: RunConfig, tokenizer: PreTrainedTokenizerBase, files: Loca
                     sample_chars += len(part) * len(measured) // max(1, len(written))
                     sample_tokens += len(tokenise_texts([measured], tokenizer)[0]) + 1  # and the end of the text
     documents = len(lengths)
-    if run.all_phases()[0].objective == "grpo":  # each prompt counts as one row
+    if run.objective.samples_answers:  # each prompt counts as one row
         return TextSize(documents, documents * run.train.sequence_length, run.train.sequence_length)
     tokens_per_char = sample_tokens / max(1, sample_chars)
     chars = sum(lengths), max(lengths, default=0), np.quantile(needs or [0], USUAL_SHARE, method="higher")

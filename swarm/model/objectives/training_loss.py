@@ -1,7 +1,7 @@
 """Training losses, as functions of the log-probabilities of a batch's targets.
 
 Whole models (train/optim/inner.py) and pipeline stages (pipeline/compute.py) call the same `TrainingLoss`. To add
-one, write a class with its interface and return it from `loss_of`.
+one, write a dataclass with its interface and name it in config/objectives.py. Its fields are keys of the phase.
 
 Each segment of a row that has targets is an *answer* (data/base/batch.py). Batches are split only between rows, so
 answers that a loss compares with each other are packed into one row.
@@ -9,9 +9,10 @@ answers that a loss compares with each other are packed into one row.
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from typing import Any, Protocol
 
 import torch
@@ -69,6 +70,7 @@ class TrainingLoss(Protocol):
         """The mean loss of a batch whose `count` is not 0."""
 
 
+@dataclass(frozen=True)
 class CrossEntropyLoss:
     """Mean negative log-likelihood of the targets, in nats per token."""
 
@@ -85,8 +87,8 @@ class CrossEntropyLoss:
 
 
 @dataclass(frozen=True)
-class DpoLoss:
-    """Direct preference optimization (https://arxiv.org/abs/2305.18290). Answers alternate: chosen, rejected."""
+class PairLoss(ABC):
+    """A loss on the margins of preference pairs. Answers alternate: chosen, rejected."""
 
     beta: float
     has_reference = True
@@ -98,7 +100,11 @@ class DpoLoss:
         return sum(map(len, batch.answer_lengths)) // 2
 
     def __call__(self, predictions: Predictions, batch: LossBatch) -> torch.Tensor:
-        return -functional.logsigmoid(self.margins(predictions, batch)).mean()
+        return self.pair_losses(self.margins(predictions, batch)).mean()
+
+    @abstractmethod
+    def pair_losses(self, margins: torch.Tensor) -> torch.Tensor:
+        """The loss of each pair, in training and in validation."""
 
     def margins(self, predictions: Predictions, batch: LossBatch) -> torch.Tensor:
         """For each pair, the implicit reward of the chosen answer minus that of the rejected one."""
@@ -109,6 +115,14 @@ class DpoLoss:
         return self.beta * (log_ratios[0::2] - log_ratios[1::2])
 
 
+class DpoLoss(PairLoss):
+    """Direct preference optimization (https://arxiv.org/abs/2305.18290)."""
+
+    def pair_losses(self, margins: torch.Tensor) -> torch.Tensor:
+        return -functional.logsigmoid(margins)
+
+
+@dataclass(frozen=True)
 class PolicyGradientLoss:
     """GRPO (https://arxiv.org/abs/2402.03300) with one update per batch of samples, so that nothing needs clipping.
 
@@ -136,9 +150,9 @@ CROSS_ENTROPY = CrossEntropyLoss()
 
 
 def loss_of(run: RunConfig) -> TrainingLoss:
-    phase = run.all_phases()[0]  # dpo and grpo are the only phase of their runs
-    losses: dict[str, TrainingLoss] = {"dpo": DpoLoss(phase.beta), "grpo": PolicyGradientLoss()}
-    return losses.get(phase.objective, CROSS_ENTROPY)
+    kind, phase = globals()[run.objective.loss], run.all_phases()[-1]
+    loss: TrainingLoss = kind(**{field.name: getattr(phase, field.name) for field in fields(kind)})
+    return loss
 
 
 def prepare_for_loss(model: Any, loss: TrainingLoss) -> None:
@@ -147,7 +161,7 @@ def prepare_for_loss(model: Any, loss: TrainingLoss) -> None:
     Raises ConfigError for a model that cannot compute several answers after one prompt."""
     if isinstance(loss, CrossEntropyLoss):
         return
-    is_unpacked = isinstance(loss, DpoLoss) and longest_packed_row(model.config) == 0  # and nothing is sampled
+    is_unpacked = isinstance(loss, PairLoss) and longest_packed_row(model.config) == 0  # and nothing is sampled
     if not takes_positions(model) and not is_unpacked:
         raise ConfigError(
             f"model_type {model.config.model_type!r} cannot learn from preferences or rewards",

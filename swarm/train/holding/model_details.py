@@ -200,7 +200,7 @@ def _tokens_to_train(run: RunConfig, folder: str | None, files: LocalFiles, say:
     used = _used_tokens(run, tokenizer, added, files)
     checkpoint = SafetensorsCheckpoint(source, revision=None if folder else run.model.revision)
     found = untrained_tokens(checkpoint, whole, used)
-    if any(phase.objective in ("ul2", "ul2r") for phase in run.phases):  # these tokens are unused by definition
+    if any(phase.spec.has_sentinels for phase in run.phases):  # these tokens are unused by definition
         special = SpecialTokens.of(tokenizer, rows)
         found = list(dict.fromkeys([*found, *special.modes, *special.sentinels]))
     if found:

@@ -23,7 +23,6 @@ import torch
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.policy import max_bits
 from swarm.config import PeerConfig, RunConfig
-from swarm.config.data import OBJECTIVES
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.device import GPU_RESERVE, available_bytes, free_device_bytes, has_own_memory
 from swarm.host.memory import BlockBytes, MemoryPlan, StageSize, Workload, check_fits, plan_memory, sampling_bytes
@@ -116,7 +115,7 @@ def plan_holding(
     base = replace(base, spares=config.spare_disk != 0, validates=not config.no_validation, is_needed=has_stages)
     modes = MemoryModeSelector(base, config, device=device)
     everything = (0, run.fragments)
-    if run.all_phases()[0].objective == "grpo":
+    if run.objective.samples_answers:
         return _plan_for_sampling(modes, everything, asked=config.fragment_span)
     if config.fragment_span is not None:
         plan = modes.best(config.fragment_span, "as set with --fragments")
@@ -397,7 +396,7 @@ def planner_of(run: RunConfig, *, on_gpu: bool, main_bytes: int, gpu_bytes: int)
     text_config, fragments = whole.config.get_text_config(), fragments_of(run, whole)
     hidden = ([tensor.shape for tensor in fragment.tensors if tensor.is_hidden_matrix] for fragment in fragments)
     phase = run.all_phases()[0]
-    sampled_tokens = phase.group_size * run.train.sequence_length if phase.objective == "grpo" else 0
+    sampled_tokens = phase.group_size * run.train.sequence_length if phase.spec.samples_answers else 0
     work = Workload(
         hidden_size=text_config.hidden_size,
         num_heads=getattr(text_config, "num_attention_heads", 0),
@@ -423,7 +422,7 @@ def planner_of(run: RunConfig, *, on_gpu: bool, main_bytes: int, gpu_bytes: int)
 
 
 def _needs_square_masks(run: RunConfig, skeleton: Any) -> bool:
-    has_forks = any(phase.objective not in OBJECTIVES for phase in run.all_phases())
+    has_forks = not run.objective.is_supervised
     window = longest_packed_row(skeleton.config)
     return has_forks or not avoids_square_masks(skeleton) or (window is not None and window < run.train.sequence_length)
 
