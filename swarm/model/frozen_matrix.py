@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import numpy as np
+import numpy.typing as npt
 import torch
 from torch.nn import functional
 
@@ -34,6 +35,8 @@ WEIGHTS_AT_ONCE = 2**18
 """weights that are encoded at a time, so that they stay in the CPU's cache: a multiple of `WEIGHTS_PER_SCALE`"""
 LARGE_MATRIX_WEIGHTS, CONVERTED_WEIGHTS = 2**25, 2**22
 """a matrix with at least the first number of weights, such as an LM head, is cast in slices of the second size"""
+CPU_SLICE_ROWS, CPU_SLICE_WEIGHTS = 512, 2**20
+"""minimum size of the slices that a CPU converts and multiplies while they are in its cache"""
 FUSED_ROWS = 64
 """with up to this many rows of inputs, as when answers are sampled, decoding a matrix takes longer than the product"""
 NF4 = (
@@ -89,11 +92,7 @@ def values_of(matrix: Matrix, dtype: torch.dtype) -> torch.Tensor:
         return matrix.values.to(dtype)
     numel = matrix.shape[0] * matrix.shape[1]
     found = torch.empty(2 * len(matrix.values), dtype=dtype, device=matrix.values.device)
-    pairs = _pairs(found.device)
-    for start, end in value_ranges(found):
-        levels = pairs.index_select(0, matrix.values[start // 2 : end // 2].to(torch.int32)).view(torch.float32)
-        scales = matrix.scales[start // WEIGHTS_PER_SCALE : end // WEIGHTS_PER_SCALE, None]
-        torch.mul(levels.view(-1, WEIGHTS_PER_SCALE), scales, out=found[start:end].view(-1, WEIGHTS_PER_SCALE))
+    _decode(matrix, 0, found)
     return found[:numel].view(matrix.shape)
 
 
@@ -137,7 +136,10 @@ def input_gradient(gradient: torch.Tensor, matrix: Matrix) -> torch.Tensor:
         return gradient @ values_of(matrix, gradient.dtype)
     total = gradient.new_zeros(*gradient.shape[:-1], matrix.shape[1], dtype=torch.float32)
     for rows, values in _row_slices(matrix, gradient.dtype):
-        total += gradient[..., rows] @ values
+        if gradient.dtype == torch.float32 and gradient.dim() == 2:
+            total.addmm_(gradient[:, rows], values)
+        else:
+            total += gradient[..., rows] @ values
     return total.to(gradient.dtype)
 
 
@@ -209,17 +211,55 @@ def _fused_product(inputs: torch.Tensor, matrix: Matrix) -> torch.Tensor:
 
 def _is_sliced(matrix: Matrix, dtype: torch.dtype) -> bool:
     is_large = matrix.scales is None and matrix.values.numel() >= LARGE_MATRIX_WEIGHTS
-    return (is_large and matrix.values.dtype != dtype) or bool(streamed_slices(matrix.values))
+    is_converted = matrix.values.dtype != dtype and (is_large or _has_cpu_slices(matrix, dtype))
+    return is_converted or bool(streamed_slices(matrix.values))
+
+
+def _has_cpu_slices(matrix: Matrix, dtype: torch.dtype) -> bool:
+    is_large = matrix.shape[0] * matrix.shape[1] > CPU_SLICE_WEIGHTS
+    return is_large and matrix.values.is_cpu and dtype == torch.float32 and not torch.compiler.is_compiling()
 
 
 def _row_slices(matrix: Matrix, dtype: torch.dtype) -> Iterator[tuple[slice, torch.Tensor]]:
-    """(rows, their values in this type). Those of a streamed matrix are valid until the next are taken."""
+    """(rows, their values in this type). The values are valid until the next slice is taken."""
     start, fetchers = 0, streamed_slices(matrix.values)
+    if not fetchers and _has_cpu_slices(matrix, dtype):
+        yield from _cpu_slices(matrix)
+        return
     for stored in (fetch()[0] for fetch in fetchers) if fetchers else [matrix.values]:
         step = len(stored) if stored.dtype == dtype else max(1, CONVERTED_WEIGHTS // matrix.shape[1])
         for values in torch.split(stored, step):
             yield slice(start, start + len(values)), values.to(dtype)
             start += len(values)
+
+
+def _cpu_slices(matrix: Matrix) -> Iterator[tuple[slice, torch.Tensor]]:
+    """Slices in fp32 that share one buffer. Each begins at a scale, since its rows are a multiple of 64."""
+    rows, columns = matrix.shape
+    step = CPU_SLICE_ROWS * max(1, CPU_SLICE_WEIGHTS // (CPU_SLICE_ROWS * columns))
+    buffer = torch.empty(step, columns, dtype=torch.float32)
+    for start in range(0, rows, step):
+        span, values = slice(start, start + step), buffer[: rows - start]
+        if matrix.scales is None:
+            values.copy_(matrix.values[span])
+        else:
+            _decode(matrix, start * columns, buffer.view(-1)[: 2 * len(matrix.values) - start * columns])
+        yield span, values
+
+
+def _decode(matrix: Matrix, offset: int, out: torch.Tensor) -> None:
+    """Fill the flat tensor `out` with the NF4 matrix's values from `offset` on."""
+    assert matrix.scales is not None
+    uses_numpy = out.is_cpu and out.dtype == torch.float32 and not torch.compiler.is_compiling()
+    codes, scales = matrix.values[offset // 2 :], matrix.scales[offset // WEIGHTS_PER_SCALE :]
+    for start, end in value_ranges(out):
+        part, levels = codes[start // 2 : end // 2], out[start:end]
+        if uses_numpy:  # several times faster than index_select; "clip" writes to `out` without a temporary copy
+            _quadruples().take(part.numpy().view("<u2"), axis=0, out=levels.numpy().reshape(-1, 4), mode="clip")
+        else:
+            levels = _pairs(out.device).index_select(0, part.to(torch.int32)).view(torch.float32)
+        factors = scales[start // WEIGHTS_PER_SCALE : end // WEIGHTS_PER_SCALE, None]
+        torch.mul(levels.view(-1, WEIGHTS_PER_SCALE), factors, out=out[start:end].view(-1, WEIGHTS_PER_SCALE))
 
 
 def _encode(flat: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
@@ -241,3 +281,9 @@ def _pairs(device: torch.device) -> torch.Tensor:
     """The two values that each byte stands for, in fp32, as one int64 [256], since those are looked up faster."""
     levels = torch.tensor(NF4, device=device)
     return torch.stack([levels.repeat(16), levels.repeat_interleave(16)], dim=1).view(torch.int64).view(-1)
+
+
+@functools.cache
+def _quadruples() -> npt.NDArray[np.float32]:
+    """The four values that each pair of bytes stands for: [65536, 4]."""
+    return np.array(NF4, dtype=np.float32).take(np.arange(2**16)[:, None] >> np.arange(0, 16, 4) & 15)

@@ -1,6 +1,6 @@
 """Frozen matrices in the layout of the CPU's matrix kernel, for a peer that has memory to spare.
 
-BLAS rearranges a matrix into panels in every product, and a bfloat16 matrix must be converted before that. With the few
+BLAS rearranges a matrix into panels in every product, and a compact matrix must be converted before that. With the few
 hundred tokens of a step on a CPU, that is a fifth of the product's time. FBGEMM, which is part of torch on x86, keeps
 the panels in float16 and computes in fp32. A frozen matrix needs two sets of them, one for each pass.
 
@@ -37,9 +37,8 @@ class Panels(NamedTuple):
         return _multiply(gradient, self.transposed)
 
 
-def gains_from_panels(values: torch.Tensor) -> bool:
-    """It depends only on the shape and type, so `values` can be on the meta device."""
-    return values.dim() == 2 and values.is_floating_point() and min(values.shape) >= NARROWEST
+def gains_from_panels(shape: tuple[int, int]) -> bool:
+    return min(shape) >= NARROWEST
 
 
 def add_panels(values: torch.Tensor, rows: int | None = None) -> None:
@@ -47,6 +46,13 @@ def add_panels(values: torch.Tensor, rows: int | None = None) -> None:
     parts = values.detach().split(rows or len(values))  # type: ignore[no-untyped-call]
     if all(float(part.half().float().sub_(part).abs_().max()) <= TOLERANCE for part in parts):
         vars(values)["panels"] = [_panels(part) for part in parts]
+
+
+def add_decoded_panels(codes: torch.Tensor, decoded: torch.Tensor) -> None:
+    """Make panels of a quantized matrix. Its values are rounded to float16, as on a GPU that computes in that type,
+    which changes them by less than a hundredth of the quantization error."""
+    if float(decoded.abs().max()) <= torch.finfo(torch.float16).max:
+        vars(codes)["panels"] = [_panels(decoded.half())]
 
 
 def panels_of(values: torch.Tensor) -> list[Panels]:

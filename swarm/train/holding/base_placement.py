@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -10,12 +11,13 @@ from typing import Any
 import torch
 
 from swarm.host.memory import StreamedBytes
-from swarm.model.adapters.linear import FrozenLayer
+from swarm.model.adapters.linear import FrozenLayer, LoraLinear
 from swarm.model.base import cpu_panels, streaming
 from swarm.model.base.tables import compact_weights
 from swarm.model.chunked_loss import has_chunked_loss
 from swarm.model.compute.sliced_head import SLICE_ROWS, is_frozen_head
 from swarm.model.fragments import find_blocks
+from swarm.model.frozen_matrix import Matrix, plain_matrix, values_of
 from swarm.model.lora import frozen_tensors, is_adapted
 from swarm.model.model_builder import CausalModel
 
@@ -36,7 +38,7 @@ class BaseSizes:
             return cls()
         lm_head = _compact_lm_head(skeleton)
         return cls(
-            cpu_panels.PANEL_BYTES * sum(values.numel() for values, _ in _for_panels(skeleton)),
+            cpu_panels.PANEL_BYTES * sum(math.prod(matrix.shape) for matrix, _ in _for_panels(skeleton)),
             tuple(
                 tuple(one.nbytes for layer in block for one in layer if one is not None) for block in _stored(skeleton)
             ),
@@ -56,8 +58,11 @@ class BaseSizes:
 
 
 def add_base_panels(model: CausalModel) -> None:
-    for values, rows in _for_panels(model):
-        cpu_panels.add_panels(values, rows)
+    for matrix, rows in _for_panels(model):
+        if matrix.scales is None:
+            cpu_panels.add_panels(matrix.values, rows)
+        else:
+            cpu_panels.add_decoded_panels(matrix.values, values_of(matrix, torch.float32))
 
 
 def streamed_names(skeleton: CausalModel, layers: int) -> set[str]:
@@ -91,10 +96,11 @@ def _stored(model: CausalModel) -> list[list[streaming.Stored]]:
     ]
 
 
-def _for_panels(model: Any) -> Iterator[tuple[torch.Tensor, int | None]]:
+def _for_panels(model: Any) -> Iterator[tuple[Matrix, int | None]]:
     """(matrix, rows of the slices in which it is multiplied)"""
-    matrices = (values for block in _stored(model) for values, _ in block)
-    yield from ((values, None) for values in matrices if cpu_panels.gains_from_panels(values))
+    for layer in model.get_submodule(find_blocks(model)[0]).modules():
+        if isinstance(layer, LoraLinear) and cpu_panels.gains_from_panels(layer.matrix.shape):
+            yield layer.matrix, None
     lm_head = model.get_output_embeddings()
-    if has_chunked_loss(model) and is_frozen_head(lm_head) and cpu_panels.gains_from_panels(lm_head.weight):
-        yield lm_head.weight, SLICE_ROWS
+    if has_chunked_loss(model) and is_frozen_head(lm_head) and cpu_panels.gains_from_panels(lm_head.weight.shape):
+        yield plain_matrix(lm_head.weight), SLICE_ROWS

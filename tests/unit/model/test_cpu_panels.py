@@ -78,3 +78,11 @@ def test_panels_accept_inputs_of_any_shape(shape):
     cpu_panels.add_panels(values)
     found = frozen_matrix.product(inputs, frozen_matrix.plain_matrix(values))
     torch.testing.assert_close(found, inputs @ values.float().T, atol=1e-4, rtol=1e-4)
+
+
+def test_panels_of_an_nf4_matrix_add_little_to_its_quantization_error():
+    weight, inputs = 0.02 * torch.randn(256, 320), torch.randn(8, 320)
+    matrix = frozen_matrix.freeze_matrix(weight, "nf4")
+    exact = frozen_matrix.product(inputs, matrix)
+    cpu_panels.add_decoded_panels(matrix.values, frozen_matrix.values_of(matrix, torch.float32))
+    assert 0 < (frozen_matrix.product(inputs, matrix) - exact).norm() < (inputs @ weight.T - exact).norm() / 100

@@ -127,3 +127,14 @@ def test_shapes_on_the_meta_device_are_those_of_real_ones() -> None:
         real, meta = (freeze_matrix(torch.zeros(7, 33, device=device), kind) for device in ("cpu", "meta"))
         assert isinstance(meta, Matrix) and meta.shape == real.shape and meta.num_bytes == real.num_bytes
         assert meta.values.is_meta and meta.values.shape == real.values.shape
+
+
+@pytest.mark.parametrize("kind", ["nf4", "bf16"])
+@pytest.mark.parametrize("shape", [(1101, 1001), (1024, 2048), (70, 20001)])
+def test_sliced_products_on_a_cpu_equal_those_of_the_whole_matrix(kind, shape):
+    matrix = frozen_matrix.freeze_matrix(0.02 * torch.randn(shape), kind)
+    inputs, gradient, bias = torch.randn(2, 3, shape[1]), torch.randn(5, shape[0]), torch.randn(shape[0])
+    values = frozen_matrix.values_of(matrix, torch.float64).float()
+    assert torch.equal(values, frozen_matrix.values_of(matrix, torch.float32))
+    found = frozen_matrix.product(inputs, matrix, bias), frozen_matrix.input_gradient(gradient, matrix)
+    torch.testing.assert_close(found, (inputs @ values.T + bias, gradient @ values), atol=1e-4, rtol=1e-4)
