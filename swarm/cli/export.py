@@ -52,8 +52,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     options = parser.parse_args(argv)
     if options.out is None and (options.evaluate or not wants_gguf(options)):
         parser.error("--evaluate needs FOLDER" if options.evaluate else "give FOLDER, --ollama NAME or --gguf")
-    if options.converter is not None and not wants_gguf(options):
-        parser.error("--converter is for --gguf and --ollama")
+    for name in ("converter", "quantize"):
+        if getattr(options, name) is not None and not wants_gguf(options):
+            parser.error(f"--{name} is for --gguf and --ollama")
     return guarded(lambda: run(options))
 
 
@@ -99,14 +100,14 @@ def run(options: argparse.Namespace) -> int:
             which=chosen_checkpoint(options),
         )
     if targets is not None:
-        targets.prepare(found)
+        targets.prepare(found, _torch_dtype(dtype))
     result = write(found, options.out, max_shard_bytes=options.max_shard_size, adapter=options.adapter, dtype=dtype)
     if not options.json:
         which = " (the best checkpoint)" if found.is_best else ""
         what = f"{result['tokens']:,} tokens{which}"
         print(f"{result['run_id']}: {what}" + (f", written to {result['folder']}" if result["folder"] else ""))
     if targets is not None:
-        result |= targets.write(_torch_dtype(dtype))
+        result |= targets.write()
     if options.evaluate:
         result |= evaluate_export(found.run, options.out, options.prompt, found.files)
         if not options.json:

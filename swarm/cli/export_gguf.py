@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -29,6 +30,13 @@ def add_gguf_options(parser: argparse.ArgumentParser) -> None:
         help="write a GGUF file for llama.cpp and LM Studio (named after FOLDER, or after the run)",
     )
     parser.add_argument("--ollama", metavar="NAME", help="create this model in Ollama, which must be running")
+    parser.add_argument(
+        "--quantize",
+        type=int,
+        choices=(4, 8),
+        metavar="BITS",
+        help="for --gguf and --ollama: 4 (Q4_K_M) or 8 (Q8_0) bits per weight; --gguf then needs llama.cpp",
+    )
     parser.add_argument(
         "--converter",
         type=Path,
@@ -57,10 +65,10 @@ class GgufTargets:
 
         if options.adapter:
             raise ConfigError("--gguf and --ollama are for a whole model", do="leave out --adapter")
-        self._options = options
+        self._options, self._bits = options, getattr(options, "quantize", None)
         self._ollama = None if options.ollama is None else OllamaModel(options.ollama)
 
-    def prepare(self, found: GlobalWeights) -> None:
+    def prepare(self, found: GlobalWeights, dtype: torch.dtype | None) -> None:
         from swarm.inference.runtimes.gguf_export import GgufExport, check_gguf_replaceable
 
         options, self._found, self._file = self._options, found, None
@@ -74,12 +82,25 @@ class GgufTargets:
                     do=f"for the GGUF file alone: swarm export --gguf {self._file.name}",
                 )
             check_gguf_replaceable(self._file)
-        self._export = GgufExport(found, converter=options.converter, say=print_stderr)
+        # not the system's temporary folder, which is often in main memory
+        home = options.home.expanduser()
+        scratch = Path(os.environ.get("TMPDIR") or (home if os.access(home / "runs", os.W_OK) else Path.cwd()))
+        self._export = GgufExport(
+            found,
+            self._file,
+            scratch=scratch,
+            dtype=dtype,
+            bits=self._bits,
+            converter=options.converter,
+            say=print_stderr,
+        )
+        self._export.check_space(self._ollama)
 
-    def write(self, dtype: torch.dtype | None) -> dict[str, Any]:
+    def write(self) -> dict[str, Any]:
         """Returns the fields for --json."""
         result: dict[str, Any] = {}
-        with self._export.written(self._file, dtype=dtype) as file:
+        self._export.check_space(self._ollama)  # again, since FOLDER may have been written meanwhile
+        with self._export.written() as file:
             if self._file is not None:
                 result["gguf"] = str(file)
                 self._show(f"GGUF written to {file}")
@@ -92,12 +113,12 @@ class GgufTargets:
     def _compare(self) -> dict[str, list[dict[str, str]]]:
         from swarm.inference.opened_model import open_weights
         from swarm.inference.runtimes.comparison import COMPARED_TOKENS, compare_answers, own_answer, probe_prompts
-        from swarm.inference.runtimes.llama_server import find_llama_server, running_llama_server
+        from swarm.inference.runtimes.llama_server import find_llama_program, running_llama_server
 
         file, count, compared = self._file, self._options.compare, {}
         if file is not None and count:
             try:
-                find_llama_server()
+                find_llama_program()
             except SwarmError as error:
                 print_stderr(f"warning: the file's answers are not checked, because {error}")
                 file = None
@@ -112,11 +133,11 @@ class GgufTargets:
         if file is not None:
             with running_llama_server(file) as server:
                 compared["llama.cpp"] = compare_answers(prompts, ours, server.ask)
-            self._show("\n".join(comparison_lines("llama.cpp", compared["llama.cpp"])))
+            self._show("\n".join(comparison_lines("llama.cpp", compared["llama.cpp"], self._bits)))
         if self._ollama is not None:
             compared["Ollama"] = compare_answers(prompts, ours, self._ollama.ask)
             self._ollama.unload()
-            self._show("\n".join(comparison_lines("Ollama", compared["Ollama"])))
+            self._show("\n".join(comparison_lines("Ollama", compared["Ollama"], self._bits)))
         return {program: [vars(answer) for answer in answers] for program, answers in compared.items()}
 
     def _show(self, text: str) -> None:
@@ -124,14 +145,17 @@ class GgufTargets:
             print(text, flush=True)
 
 
-def comparison_lines(program: str, answers: Sequence[ComparedAnswer]) -> list[str]:
-    """The count of equal answers, and the first three differences."""
+def comparison_lines(program: str, answers: Sequence[ComparedAnswer], bits: int | None = None) -> list[str]:
+    """The count of equal answers, and the first three differences. `bits`: the value of --quantize."""
     different = [answer for answer in answers if not answer.is_same]
     lines = [f"{program} gives the same answer as swarm to {len(answers) - len(different)} of {len(answers)} prompts"]
     for answer in different[:3]:
         for label, text in (("prompt", answer.prompt), ("swarm", answer.ours), (program, answer.theirs)):
             lines.append(f"  {label + ':':<11}{printable(' '.join(text.split()), max_chars=200)}")
-    if 2 * len(different) > len(answers):
+    if different and bits:
+        closer = "with --quantize 8" if bits < 8 else "without --quantize"
+        lines.append(f"Quantization changes answers, above all those of small models. They stay closer {closer}.")
+    elif 2 * len(different) > len(answers):
         lines.append(f"warning: {program} may not run this model correctly. Try --dtype fp32, or use swarm serve")
     elif different:
         lines.append("Rounding can decide between two tokens that are about equally likely.")

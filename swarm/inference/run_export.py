@@ -20,6 +20,7 @@ from swarm.inference.prompt_format import prompt_format_of_run
 from swarm.inference.system_prompt import system_prompt_of, with_default_system
 from swarm.model.architecture import architecture
 from swarm.model.export import export_settings, model_card
+from swarm.model.export.disk_space import check_disk_space
 from swarm.model.export.hf_folder import MAX_SHARD_BYTES, RUN_FILE, export, new_folder
 from swarm.model.export.peft_adapter import adapter_files
 from swarm.model.fragments import embedding_rows
@@ -45,6 +46,7 @@ def export_run(
     it cannot be written."""
     run, weights = found.run, plain_weights(found, with_adapters=with_adapters)
     dtype = dtype or default_dtype(found, weights.num_parameters)
+    check_disk_space((out, weights.num_parameters * dtype.itemsize))
     model, tokenizer, extras = weights.model, load_tokenizer(run, base=found.base), open_extras(run, found.base)
     limits = limits_elsewhere(run, model, is_tied=weights.is_tied)
     if extras.warning:

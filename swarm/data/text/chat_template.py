@@ -70,10 +70,15 @@ class ChatTemplate:
         ]
         return self._joined(blocks, messages, tools) or blocks
 
-    def question_ids(self, messages: list[Message]) -> list[int]:
-        """Token ids of the chat up to where the assistant begins to speak. Raises the errors of `write`."""
-        fitted, _ = fit_chat(self.tokens.escape(messages), None, self._traits, self._note)
-        return self.tokens.encode(self._traits.render(fitted, is_question=True)).ids
+    def question_text(self, messages: list[Message], tools: Any = None, **options: Any) -> str:
+        """The chat up to where the assistant begins to speak, for `tokens.encode`. `options`: variables of the
+        template, such as `enable_thinking`. Raises the errors of `write`."""
+        fitted, tools = fit_chat(self.tokens.escape(messages), self.tokens.escape(tools), self._traits, self._note)
+        return self._traits.render(fitted, tools, is_question=True, **options)
+
+    def question_ids(self, messages: list[Message], tools: Any = None, **options: Any) -> list[int]:
+        """The token ids of `question_text`."""
+        return self.tokens.encode(self.question_text(messages, tools, **options)).ids
 
     def end_of_turn(self) -> int | None:
         """The special token that ends what the assistant says; None if the template has none there, or takes no plain

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TypeAlias
@@ -83,5 +84,6 @@ def _question(messages: list[Message]) -> list[Message]:
 
 
 def _trimmed(answer: str) -> str:
-    """Programs differ in the spaces around an answer, and in what they do with a last incomplete character."""
-    return answer.rstrip("\ufffd").strip()
+    """Programs differ in the spaces around an answer, in a last incomplete character, and in whether a thought keeps
+    its tags. The thought itself is compared, since it may be all that fits into the compared tokens."""
+    return re.sub(r"\s*</?think>\s*", "\n", answer).strip().rstrip("\ufffd").strip()

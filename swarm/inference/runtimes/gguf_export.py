@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import tempfile
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,11 +14,15 @@ from swarm.inference.exported_tokenizer import exported_tokenizer
 from swarm.inference.global_weights import GlobalWeights, Say
 from swarm.inference.prompt_format import prompt_format_of_run
 from swarm.inference.run_export import export_run
+from swarm.inference.runtimes.llama_server import find_llama_program
 from swarm.inference.runtimes.ollama_model import OllamaModel
 from swarm.inference.runtimes.ollama_template import go_template
+from swarm.inference.runtimes.quantization import QUANTIZATIONS, QUANTIZER_PROGRAM, quantize_gguf
 from swarm.model.architecture import architecture
+from swarm.model.export.disk_space import check_disk_space
 from swarm.model.export.gguf_file import find_converter, write_gguf
 from swarm.model.export.hf_folder import scratch_folder
+from swarm.model.skeleton import skeleton_from_config
 
 
 def check_gguf_replaceable(file: Path) -> None:
@@ -31,8 +35,28 @@ def check_gguf_replaceable(file: Path) -> None:
 
 
 class GgufExport:
-    def __init__(self, found: GlobalWeights, *, converter: Path | None = None, say: Say) -> None:
-        """`converter`: the value of --converter. Raises ConfigError if the model cannot be converted."""
+    def __init__(
+        self,
+        found: GlobalWeights,
+        file: Path | None,
+        *,
+        scratch: Path,
+        dtype: torch.dtype | None = None,
+        bits: int | None = None,
+        converter: Path | None = None,
+        say: Say,
+    ) -> None:
+        """Without `file`, a temporary one is written in the folder `scratch`. The default `dtype` is fp16, which keeps
+        three more bits of the training's small changes than bf16. `bits`, `converter`: the values of --quantize and
+        --converter. Raises ConfigError if the model cannot be converted."""
+        self._file, self._place, self._dtype = file, file or scratch / "swarm.gguf", dtype or torch.float16
+        self._quantization = None if bits is None else QUANTIZATIONS[bits]
+        if bits and file is not None:
+            find_llama_program(QUANTIZER_PROGRAM)
+        # llama.cpp is preferred, because Ollama keeps the unquantized file until it is restarted
+        self._left_to_ollama = None if shutil.which(QUANTIZER_PROGRAM) else self._quantization
+        if self._left_to_ollama and dtype == torch.bfloat16:
+            raise ConfigError("Ollama quantizes only fp16 and fp32", do="use one of these, or install llama.cpp")
         config = architecture(found.run)
         rows = config.get_text_config().vocab_size
         self._found, self._say = found, say
@@ -44,18 +68,32 @@ class GgufExport:
         if config.model_type.startswith("gemma") and found.run.model.lora is None:
             say("warning: llama.cpp and Ollama may ignore the trained LM head of a Gemma model")
 
-    @contextlib.contextmanager
-    def written(self, file: Path | None, *, dtype: torch.dtype | None = None) -> Iterator[Path]:
-        """Yields the GGUF file, which is temporary without `file`. Raises SwarmError.
+    def check_space(self, ollama: OllamaModel | None) -> None:
+        """Raises DiskFull if the conversion or Ollama would run out of disk space."""
+        count = skeleton_from_config(architecture(self._found.run)).model.num_parameters()
+        plain = count * self._dtype.itemsize
+        final = count * self._quantization.bytes_per_weight if self._quantization else plain
+        elsewhere = "set TMPDIR to a folder" if self._file is None else "write the file"
+        check_disk_space((self._place, 2 * plain), do=f"free some space, or {elsewhere} on another disk")
+        if ollama is not None and (store := ollama.models_folder()) is not None:
+            # Ollama quantizes into a temporary file, which it then copies
+            sent, added = (plain, 2 * final) if self._left_to_ollama else (final, 0)
+            check_disk_space((self._place, sent), (store, sent + added), do="free some space, as with ollama rm")
 
-        The default `dtype` is fp16, which keeps three more bits of the training's small changes than bf16."""
-        dtype, place = dtype or torch.float16, file or Path(tempfile.gettempdir(), "swarm.gguf")
+    @contextlib.contextmanager
+    def written(self) -> Iterator[Path]:
+        """Yields the GGUF file. Raises SwarmError."""
+        file, place, dtype = self._file, self._place, self._dtype
+        self._say("converting the model to GGUF")
         with contextlib.ExitStack() as stack:
             try:
                 made = stack.enter_context(scratch_folder(place)) / "model.gguf"
                 with scratch_folder(made) as folder:
                     export_run(self._found, folder, dtype=dtype, say=self._say)
                     write_gguf(folder, made, name=self._found.run.name, dtype=dtype, converter=self._converter)
+                if self._quantization and not self._left_to_ollama:
+                    self._say(f"quantizing to {self._quantization.name} with llama.cpp")
+                    quantize_gguf(made, self._quantization)
                 made = made if file is None else made.replace(file)
             except OSError as error:
                 raise HomeError(
@@ -72,4 +110,6 @@ class GgufExport:
             self._say("warning: in Ollama, the chat template is only approximate for chats with several turns")
         ids = dict.fromkeys(token for token in (self._format.end, self._format.end_of_turn) if token is not None)
         stops = [str(self._tokenizer.convert_ids_to_tokens(token)) for token in ids]
-        model.create(file, template=template, system=self._format.system_prompt, stops=stops)
+        quantize = self._left_to_ollama.name if self._left_to_ollama else None
+        self._say("copying the model to Ollama" + (f", which quantizes it to {quantize}" if quantize else ""))
+        model.create(file, template=template, system=self._format.system_prompt, stops=stops, quantize=quantize)

@@ -60,7 +60,7 @@ class LlamaServer:
             raise SwarmError("llama.cpp does not answer", why=why, do="update llama.cpp") from None
 
 
-def find_llama_server(program: str = SERVER_PROGRAM) -> str:
+def find_llama_program(program: str = SERVER_PROGRAM) -> str:
     """Raises ConfigError."""
     if found := shutil.which(program):
         return found
@@ -78,7 +78,7 @@ def running_llama_server(file: Path, program: str = SERVER_PROGRAM) -> Iterator[
         port = free.getsockname()[1]
     server, deadline = LlamaServer(f"http://127.0.0.1:{port}"), time.monotonic() + SERVER_TIMEOUT_S
     command = [
-        find_llama_server(program),
+        find_llama_program(program),
         "-m",
         str(file),
         "--host",

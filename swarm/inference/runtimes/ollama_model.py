@@ -15,12 +15,15 @@ from pathlib import Path
 import httpx
 import ollama
 
+from swarm.data.text.template_fitting import think_block
 from swarm.errors import ConfigError, SwarmError, one_line
 from swarm.inference.runtimes.comparison import ProbePrompt
 
 _PART = r"\w[\w.-]{0,79}"
 _NAME = re.compile(rf"(?:{_PART}/){{0,2}}{_PART}(?::{_PART})?", re.ASCII)
 _TIMEOUT = httpx.Timeout(1800, connect=10)
+_MODELS_FOLDERS = ("/usr/share/ollama", "~/.ollama/models")
+"""of the Linux service, and of the app"""
 
 
 class OllamaModel:
@@ -41,13 +44,26 @@ class OllamaModel:
             names = {str(model.model).lower() for model in self._client.list().models}
         self.exists = bool({name.lower(), f"{name.lower()}:latest"} & names)
 
-    def create(self, file: Path, *, template: str, system: str, stops: Sequence[str]) -> None:
+    def models_folder(self) -> Path | None:
+        """Where Ollama stores models; None if it runs on another machine or in an unknown folder."""
+        folders = map(os.path.expanduser, (os.environ.get("OLLAMA_MODELS", ""), *_MODELS_FOLDERS))
+        is_local = self._client._client.base_url.host in ("127.0.0.1", "localhost", "0.0.0.0", "::1")
+        return next((Path(folder) for folder in folders if is_local and os.path.isdir(folder)), None)
+
+    def create(self, file: Path, *, template: str, system: str, stops: Sequence[str], quantize: str | None) -> None:
         """Create or replace the model. Ollama keeps its own copy of the GGUF `file`."""
         # Ollama's default penalty of 1.1 changes answers that repeat a token of the prompt
         parameters = {"stop": list(stops), "repeat_penalty": 1.0}
         with _explained(f"create {self.name}"):
             files = {"model.gguf": self._client.create_blob(file)}
-            self._client.create(self.name, files=files, template=template, system=system or None, parameters=parameters)
+            self._client.create(
+                self.name,
+                files=files,
+                template=template,
+                system=system or None,
+                parameters=parameters,
+                quantize=quantize,
+            )
 
     def ask(self, prompt: ProbePrompt, max_tokens: int) -> str:
         """The greedy answer, with the model's stored template and parameters."""
@@ -55,7 +71,8 @@ class OllamaModel:
         with _explained(f"run {self.name}"):
             if isinstance(prompt, str):
                 return self._client.generate(self.name, prompt, raw=True, options=options).response or ""
-            return self._client.chat(self.name, prompt, options=options).message.content or ""
+            message = self._client.chat(self.name, prompt, options=options).message
+        return (think_block(message.thinking) if message.thinking else "") + (message.content or "")
 
     def unload(self) -> None:
         """Free the memory that Ollama would keep for some minutes."""
@@ -71,6 +88,13 @@ def _explained(action: str) -> Iterator[None]:
         why = f"nothing answers at {os.environ.get('OLLAMA_HOST') or '127.0.0.1:11434'} (OLLAMA_HOST)"
         if shutil.which("ollama"):
             raise ConfigError("Ollama is not running", why=why, do="start its app, or run: ollama serve") from None
+        if shutil.which("ollama.exe"):
+            raise ConfigError(
+                "Ollama for Windows cannot be reached from WSL2",
+                why=f"{why}, and by default WSL2 has a network of its own",
+                do="start Ollama, set networkingMode=mirrored in .wslconfig, and run wsl --shutdown. Or install Ollama"
+                " inside WSL2",
+            ) from None
         raise ConfigError(
             "Ollama is not installed",
             why=f"there is no program ollama, and {why}",

@@ -2,6 +2,7 @@
 scripts/check_exports.py uses the real programs."""
 
 import json
+import shutil
 import socket
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -13,7 +14,7 @@ from transformers import AutoModelForCausalLM
 
 from swarm.cli import export
 from swarm.inference.opened_model import open_model
-from swarm.inference.runtimes.comparison import own_answer
+from swarm.inference.runtimes.comparison import compare_answers, own_answer
 from swarm.inference.runtimes.ollama_template import go_template
 from swarm.model.export import hf_folder
 from swarm.model.export.gguf_file import write_gguf
@@ -127,6 +128,7 @@ def test_mistakes_are_explained_before_anything_is_written(command, tmp_path, mo
             (command("out", "--ollama", "my model"), "not a name for a local Ollama model"),
             (command("out", "--gguf", "notes"), "not a GGUF file: not overwritten"),
             (command("out", "--gguf", "out/model.gguf"), "not outside FOLDER"),
+            (command("out", "--gguf", "--quantize", 4), "there is no program llama-quantize"),
             (command("out", "--gguf", "--adapter"), "leave out --adapter"),
             (command("out", "--gguf", "--converter", "nowhere"), "there is no nowhere"),
             (command("out", "--gguf", home=other), "then add --converter llama.cpp"),
@@ -141,3 +143,54 @@ def test_the_converter_is_called_and_its_error_is_passed_on(command, tmp_path):
     script.write_text("raise NotImplementedError('unknown family')")
     code, said = command("--gguf", "--converter", tmp_path)
     assert code == 1 and "unknown family" in said and "model.safetensors" in (tmp_path / "tiny.gguf").read_text()
+
+
+def install(tmp_path, name, script):
+    (program := tmp_path / "bin" / name).parent.mkdir(exist_ok=True)
+    program.write_text(f"#!/bin/sh\n{script}\n")
+    program.chmod(0o755)
+
+
+def test_llama_cpp_quantizes_if_it_is_installed_and_otherwise_ollama(command, ollama, home, tmp_path, monkeypatch):
+    monkeypatch.delenv("TMPDIR", raising=False)
+    assert "closer with --quantize 8" in command("--ollama", "mine", "--quantize", 4, "--compare", 2)[1]
+    assert json.loads(ollama["create"])["quantize"] == "Q4_K_M"
+    install(tmp_path, "llama-quantize", 'echo "GGUF $3 $1" > "$2"')
+    assert command("--ollama", "mine", "--quantize", 8, "--compare", 0)[0] == 0
+    assert ollama["blobs"].decode().startswith(f"GGUF Q8_0 {home}/") and not list(home.glob(".*scratch*"))
+    assert "quantize" not in json.loads(ollama["create"])
+    install(tmp_path, "llama-quantize", "echo unknown tensor >&2; exit 1")
+    code, said = command("--gguf", "--quantize", 4)
+    assert code == 1 and "unknown tensor" in said and not list(tmp_path.glob("*gguf*"))
+
+
+@pytest.mark.parametrize(
+    ("words", "free"), [(["out"], 100_000), (["--gguf"], 100_000), (["--ollama", "mine", "--quantize", 8], 180_000)]
+)
+def test_a_full_disk_is_reported_before_anything_is_written(command, ollama, tmp_path, monkeypatch, words, free):
+    """The model takes 71 kB in fp16."""
+    usage = shutil.disk_usage(tmp_path)._replace(free=free)
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: usage)
+    monkeypatch.setenv("OLLAMA_MODELS", str(tmp_path))
+    code, said = command(*words)
+    assert code and "not enough space" in said and "converting" not in said and not list(tmp_path.iterdir())
+
+
+def test_ollama_for_windows_is_recognized_from_wsl(command, tmp_path, monkeypatch):
+    install(tmp_path, "ollama.exe", "")
+    with socket.socket() as silent:
+        silent.bind(("127.0.0.1", 0))
+        monkeypatch.setenv("OLLAMA_HOST", f"127.0.0.1:{silent.getsockname()[1]}")
+        assert "networkingMode=mirrored" in command("--ollama", "mine")[1]
+
+
+@pytest.mark.parametrize(
+    ("ours", "theirs", "is_same"),
+    [
+        ("<think>\n\n</think>\n\nYes", "Yes", True),
+        ("<think>\nLet me", "<think>\nLet me\n</think>\n\n", True),
+        ("<think>\nLet me", "<think>\nFirst\n</think>\n\n", False),
+    ],
+)
+def test_thoughts_are_compared_without_their_tags(ours, theirs, is_same):
+    assert compare_answers(["Is it?"], [ours], lambda *_: theirs)[0].is_same == is_same
