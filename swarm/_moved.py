@@ -89,6 +89,7 @@ _RENAMED = {
     "participant.own_status": "participant.node",
     "pipeline.finished": "pipeline.admission",
     "plan_report": "forecast.report",
+    "session.option_table": "config.peer",
     "testing.faults.books": "testing.faults.invariants",
     "testing.faults.story": "testing.faults.scenario",
     "train.life.address_book": "participant.arrive",
@@ -106,9 +107,9 @@ _REMOVED_PACKAGES = ("swarm.averaging.sync", "swarm.control", "swarm.train.life"
 _ATTRIBUTES = {  # module: {old name: new name, preceded by its module if that is another one}
     "cli": {
         "EXAMPLE_PEER": "session.option_checks.EXAMPLE_PEER",
-        "MIN_MEMORY_BYTES": "session.option_checks.MIN_MEMORY_BYTES",
-        "MIN_UPLOAD_BYTES": "session.option_checks.MIN_UPLOAD_BYTES_PER_S",
-        "RUN_ID_PATTERN": "session.option_checks.RUN_ID_PATTERN",
+        "MIN_MEMORY_BYTES": "config.peer.MIN_MEMORY_BYTES",
+        "MIN_UPLOAD_BYTES": "config.peer.MIN_UPLOAD_BYTES_PER_S",
+        "RUN_ID_PATTERN": "config.peer.RUN_ID_PATTERN",
         "make_parser": "session.peer_options.make_parser",
         "parse": "session.peer_options.parse_peer_config",
     },
@@ -140,9 +141,9 @@ _ATTRIBUTES = {  # module: {old name: new name, preceded by its module if that i
     "forecast.report": {"lines": "format_plan"},
     "host.installation": {"NEED_EXTRAS": "_retired.NEED_EXTRAS"},
     "session.peer_options": {
-        "MIN_MEMORY_BYTES": "session.option_checks.MIN_MEMORY_BYTES",
-        "MIN_UPLOAD_BYTES_PER_S": "session.option_checks.MIN_UPLOAD_BYTES_PER_S",
-        "RUN_ID_PATTERN": "session.option_checks.RUN_ID_PATTERN",
+        "MIN_MEMORY_BYTES": "config.peer.MIN_MEMORY_BYTES",
+        "MIN_UPLOAD_BYTES_PER_S": "config.peer.MIN_UPLOAD_BYTES_PER_S",
+        "RUN_ID_PATTERN": "config.peer.RUN_ID_PATTERN",
     },
     "session.restart": {
         "ALIVE_S": "SUPERVISOR_POLL_S",

@@ -13,12 +13,13 @@ from collections.abc import Mapping
 from typing import Any
 
 from swarm.config import LoraConfig
+from swarm.config.peer import OPTIONS
 from swarm.errors import ConfigError, did_you_mean
-from swarm.session.option_table import PEER_FIELDS
 from swarm.session.run_settings import RUN_KEYS
 
 _COMMAND_ONLY = ("check", "ui", "print_config", "help", "version")
-_KEYWORDS = (*PEER_FIELDS, "config", "lr", "lora_rank")
+_ALIASES = [one.alias[2:].replace("-", "_") for one in OPTIONS.values() if one.alias.startswith("--")]
+_KEYWORDS = (*OPTIONS, "config", *_ALIASES)
 _PEFT_NAMES = {"r": "rank", "lora_alpha": "alpha", "target_modules": "targets"}
 _PEFT_METADATA = (
     "task_type",

@@ -21,11 +21,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from swarm.config import PeerConfig
+from swarm.config.peer import OPTIONS
 from swarm.errors import BadMessage, ConfigError
 from swarm.host.home import Home
 from swarm.host.program import guarded
 from swarm.network.transport.without_torch import skip_hivemind_init
-from swarm.session.option_table import PEER_FIELDS
 from swarm.session.peer_options import parse_peer_config
 from swarm.session.verbs import line_arguments, split_operands, verb_parser
 from swarm.units import parse_bytes
@@ -91,13 +91,13 @@ def prepare(invitation: list[str], options: list[str], *, once: bool = False) ->
             raise ConfigError(f"{home.path} follows nobody", do="swarm follow WORD, with an invitation to a group")
         consent = Consent() if own.reset else following.consent
         flags = {word.partition("=")[0][2:].replace("-", "_") for word in words if word.startswith("--")}
-        given = {key: getattr(config, key) for key in flags.intersection(PEER_FIELDS).difference(_NOT_REMEMBERED)}
+        given = {key: getattr(config, key) for key in flags.intersection(OPTIONS).difference(_NOT_REMEMBERED)}
         changes = {key: value for key in Consent.model_fields if (value := getattr(own, key, None)) is not None}
         consent = consent.model_copy(update=changes | {"options": consent.options | given})
         following = following.model_copy(update={"consent": consent})
         if not once:
             save_following(home.path, following)
-    remembered = {key: value for key, value in consent.options.items() if key in PEER_FIELDS}
+    remembered = {key: value for key, value in consent.options.items() if key in OPTIONS}
     return dataclasses.replace(config, **remembered), following
 
 

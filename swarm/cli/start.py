@@ -19,6 +19,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from swarm.config import PeerConfig
+from swarm.config.peer import MODEL_OPTIONS
 from swarm.errors import ConfigError
 from swarm.host.program import confirm, guarded, print_stderr
 from swarm.new_run.chosen_text import choose_text
@@ -29,26 +30,8 @@ from swarm.session.peer_options import parse_peer_config
 from swarm.session.peer_session import launch
 from swarm.session.verbs import split_operands, verb_parser
 
-_SHOWN = (
-    "check",
-    "new_data",
-    "epochs",
-    "learning_rate",
-    "rank",
-    "sequence_length",
-    "batch_size",
-    "seed",
-    "set",
-    "eval_data",
-    "text_field",
-    "prompt_field",
-    "column",
-    "system_prompt",
-    "reward",
-    "home",
-    "share_text",
-    "share_model",
-)
+_RARE = ("lora", "chat", "expected_peers", "expected_upload")
+_SHOWN = ("check", *(key for key in MODEL_OPTIONS if key not in _RARE), "share_text", "reward", "home")
 _OPPOSITES = {
     "--no-share-text": ("--share-text", "keep the text on this machine, without asking; friends bring their own"),
     "--full": ("--lora", "train all weights instead of LoRA adapters"),

@@ -1,182 +1,228 @@
-"""The settings of one peer. `swarm/session/peer_options.py` reads them from flags, variables and a file."""
+"""The options of a peer. Each is declared once, as a field of `PeerConfig`.
+
+Its flag, variable, key in a config file, help, checks and Python keyword follow from that declaration.
+"""
 
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
+
+from swarm.config.data import BUILTIN_REWARDS, COLUMN_PARTS, REWARD_CHOICES, REWARD_FILE
+from swarm.config.hours import parse_hours
+from swarm.config.option import Group, Value, choice, count, declared_options, matching, option, positive
+from swarm.units import format_bytes, parse_bytes, parse_count, parse_rate
 
 MAX_FRAGMENTS = 256
-MODEL_OPTIONS = (
-    "lora",
-    "chat",
-    "learning_rate",
-    "epochs",
-    "text_field",
-    "prompt_field",
-    "expected_peers",
-    "expected_upload",
-    "rank",
-    "sequence_length",
-    "batch_size",
-    "seed",
-    "set",
-    "new_data",
-    "eval_data",
-    "column",
-    "system_prompt",
-    "share_model",
-)
-"""Options that only have a meaning together with `model`."""
-SHARING_OPTIONS = ("private", "share_text", "all_files")
-"""Options that say who can join a new run, and which files they may get to see."""
 TRACKERS = ("tensorboard", "wandb")
 """Values of `report_to`, which are also the names of their packages."""
+RUN_ID_PATTERN = r"[a-z0-9][a-z0-9-]{0,39}-[0-9a-f]{12}"
+MIN_MEMORY_BYTES = 750_000_000
+"""the size of the program itself; see host/memory.py"""
+MIN_UPLOAD_BYTES_PER_S = 50_000
+"""a newcomer requests four chunks of 256 KiB at a time, each with a timeout of 30 s (averaging/catch_up/download.py)"""
+
+RUN = Group("start or join a run (default: resume the run in the home folder)")
+NEW_RUN = Group("a new run from --model and --data")
+MODEL = Group(NEW_RUN.title, needs="model")
+SHARING = Group(NEW_RUN.title, needs="new_swarm")
+MACHINE = Group("this machine")
+LIMITS = Group("limits (swarm limits changes them while the peer runs)")
+OUTPUT = Group("output")
+
+_FOLDER = Value("FOLDER", str, "a folder", str.strip)
+_FIELD = Value("NAME", str, "the name of a column or key", bool)
+_NAME = Value("TEXT", str, "1 to 40 visible characters", lambda name: 0 < len(name) <= 40 and name.isprintable())
+_HOURS = Value("HOURS", str, "hours of the day, such as 22:00-07:00", lambda text: parse_hours(text or "0-24"))
+_PAGE = Value(
+    "PORT",
+    str,
+    "on, off, auto, or a port from 1 to 65535",
+    lambda text: text.lower() == "off" or PeerConfig(page=text).page_port != 0,
+)
+_MAILBOX = Value("SIZE", parse_bytes, "1 MB or more", lambda size: not 0 < size < 10**6, do="write it as 10GB")
+_RUN_ID = matching("ID", RUN_ID_PATTERN, "an id such as demo-0123456789ab", do="swarm runs lists the ids")
+_PEER_ID = matching("ID", "12D3KooW[1-9A-HJ-NP-Za-km-z]{44}", "peer ids", do="use what follows /p2p/ in an address")
+_REWARD = matching("REWARD", "|".join([*BUILTIN_REWARDS, REWARD_FILE.pattern]), REWARD_CHOICES)
+_DEVICE = matching(
+    "DEVICE", "all|auto|cpu|mps|(cuda|xpu)(:[0-9]{1,3})?", "auto, cpu, cuda, cuda:N, xpu, xpu:N or mps, or all"
+)
+_COLUMN = matching(
+    "PART=NAME",
+    f"(?s)({'|'.join(COLUMN_PARTS)})=.*",
+    "PART=NAME, such as answer=meta.result",
+    do=f"the parts are {', '.join(COLUMN_PARTS)}",
+)
+_FRAGMENTS = Value(
+    "A:B",
+    must_be="auto or A:B",
+    is_valid=lambda text: text == "auto" or PeerConfig(fragments=text).fragment_span,
+    why="the number of fragments is decided by the swarm; you choose which of them to hold",
+    do="--fragments 0:2 holds the first two",
+)
+_MEMORY = Value(
+    "SIZE",
+    parse_bytes,
+    must_be=f"{format_bytes(MIN_MEMORY_BYTES)} or more",
+    is_valid=lambda size: size >= MIN_MEMORY_BYTES,
+    why="the program itself needs that",
+)
+_UPLOAD = Value(
+    "RATE",
+    parse_rate,
+    must_be=f"{format_bytes(MIN_UPLOAD_BYTES_PER_S)} a second or more",
+    is_valid=lambda rate: rate >= MIN_UPLOAD_BYTES_PER_S,
+    why="with less, downloads of the model from this peer would time out",
+    do="write it as 10mbit or 1MB, or leave it out",
+)
 
 
 @dataclass(frozen=True)
 class PeerConfig:
-    """The settings of one peer, which other peers need not share."""
+    """The settings of one peer, which other peers need not share. Add fields at the end: their order is public."""
 
-    initial_peers: list[str] = field(default_factory=list)
-    """Addresses (multiaddresses) of peers to join through"""
-    new_swarm: bool = False
-    """Start a new swarm instead of joining one"""
-    run: str | None = None
-    """File with the run config; only with `new_swarm`"""
-    model: str | None = None
-    """Folder or hub id of a model to train in a new run, for which a run config is written"""
-    lora: bool = False
-    """Train adapters instead of all weights; only with `model`"""
-    chat: bool = False
-    """The text is conversations, of which only the answers are learnt; only with `model`"""
-    check: bool = False
-    """Show what a new run would read and need, and start nothing"""
-    ticket: str | None = None
-    """Invitation to a run that only invited people can enter"""
-    run_id: str | None = None
-    """Run to join, if several share one DHT"""
-    home: str = "~/.swarm"
-    """Folder for checkpoints and this peer's identity"""
-    name: str | None = None
-    """Name that others see. Default: the last one that was given, or two words made from the peer id"""
-    role: str = "trainer"
-    """`trainer`, or `rendezvous`: a peer that connects others and trains nothing"""
-    device: str = "auto"
-    """`auto`, `cpu`, `cuda[:N]` (NVIDIA and AMD), `xpu[:N]` (Intel), `mps`, or `all` for one peer on each NVIDIA GPU"""
-    threads: int = 0
-    """CPU threads for training. 0: torch decides"""
-    fragments: str = "auto"
-    """Fragments of the model to hold: `auto`, or `A:B` for those from A to before B"""
-    weights: str = "auto"
-    """Precision that this peer computes with: `auto`, `fp32` or `bf16`. Global weights are fp32 at all peers"""
-    optimizer_bits: str = "auto"
-    """Bits per value of AdamW's two moments, which no other peer sees: `auto`, `32` or `8`"""
-    max_memory: int | None = None
-    """Limit in bytes for main memory, and separately for GPU memory. Default: what is free"""
-    max_upload: int | None = None
-    """Upload limit in bytes per second, for all links together. Default: none"""
-    base: str | None = None
-    """Folder with the frozen base of a run with adapters, or `swarm` to get it from other peers. Default: the hub, or
-    other peers if it is not there"""
-    data: str | None = None
-    """Folder whose text files the run may read. Default: all that it names, if it was started here, or else none. With
-    `model`: the file, folder or pattern that the new run trains on"""
-    spare_disk: int | None = None
-    """Bytes on disk for spare copies of fragments that others hold, and for shared text, of which 20 MB are always
-    allowed. 0: no copies. Default: a tenth of the free space, at most 20 GB"""
-    listen: list[str] = field(default_factory=list)
-    """Multiaddresses to listen on. Default: a free TCP port on every interface, the same after a restart"""
-    announce: list[str] = field(default_factory=list)
-    """Multiaddresses to advertise, if they differ from `listen` (port forwarding)"""
-    no_introductions: bool = False
-    """Do not introduce peers behind routers to each other, and do not forward their links"""
-    until_tokens: int | None = None
-    """Leave cleanly once the swarm has trained this many tokens"""
-    hours: str | None = None
-    """Hours to take part, such as 22:00-07:00 by this machine's clock. Default: always"""
-    restart: bool = False
-    """Start again after any end that neither the user nor the end of the run has caused"""
-    ui: str = "auto"
-    """`auto` (live on a terminal, otherwise plain), `plain`, `live` or `json`"""
-    page: str = "auto"
-    """Port of the web page for browsers on this machine. `on`: a free one; `off`: no page; `auto`: on, except with `ui:
-    json`"""
-    join_timeout_s: float = 60.0
-    """Timeout for joining, in seconds"""
-    verbose: bool = False
-    """Show every round, and the traceback of an error"""
-    no_validation: bool = False
-    """Do not measure the model on held-out text, and keep no best checkpoint"""
-    on_battery: str = "train"
-    """`train` or `pause` while the machine is not plugged in"""
-    on_busy_gpu: str = "train"
-    """`train` or `pause` while another program uses the GPU"""
-    max_temperature: int | None = None
-    """Degrees Celsius of the processor or GPU above which the peer pauses"""
-    open_port: bool = False
-    """Ask the router to forward the port while the peer runs (UPnP)"""
-    phone: bool = False
-    """Show the page in the home network, too, to browsers that have its secret link"""
-    stay: bool = False
-    """Stay when the run is complete, so that others can fetch this peer's part of the model"""
-    compile: bool = False
-    """Compile the blocks of the model with torch.compile"""
-    expected_peers: int | None = None
-    """Has no effect on new runs. It selects among runs that were started with it; only with `model`"""
-    expected_upload: int | None = None
-    """Bytes per second of the slowest upload among a new run's peers; only with `model`. Default: 10 Mbit/s"""
-    private: bool = False
-    """Only invited people can join the new run"""
-    share_text: bool = False
-    """Send the new run's text to all peers that join"""
-    learning_rate: float | None = None
-    """Peak learning rate of the new run; only with `model`. Default: chosen for the model"""
-    epochs: float | None = None
-    """Passes of the whole swarm over the text; only with `model`. Default: chosen for the text"""
-    text_field: str | None = None
-    """Column or key that holds the text, or the answer; only with `model`"""
-    prompt_field: str | None = None
-    """Column or key that holds the prompt; only with `model`"""
-    all_files: bool = False
-    """The new run also reads what folders leave out: credentials, ignored files, dependencies and outside links"""
-    report_to: list[str] = field(default_factory=list)
-    """Experiment trackers that receive this peer's metrics: `tensorboard`, `wandb`"""
-    rendezvous: list[str] = field(default_factory=list)
-    """Addresses of rendezvous peers through which others reach this one. Default: those in the join command"""
-    reward: str | None = None
-    """A built-in reward for a new run, or `FILE.py:FUNCTION`, which each peer of such a run names itself"""
-    rank: int | None = None
-    """Rank of the new run's adapters; only with `model` and `lora`"""
-    sequence_length: int | None = None
-    """Tokens per sequence; only with `model`. Default: chosen for the text"""
-    batch_size: int | None = None
-    """Sequences in one inner step of one peer; only with `model`. Default: chosen for the text"""
-    seed: int | None = None
-    """Seed of the new run; only with `model`"""
-    set: list[str] = field(default_factory=list)
-    """`KEY=VALUE` for other keys of the new run's config; only with `model`"""
-    new_data: bool = False
-    """Start a new run if the data has changed since the same command started one; only with `model`"""
-    eval_data: str | None = None
-    """File, folder or pattern on which the new run is validated; only with `model`. Default: a part of `data`"""
-    column: list[str] = field(default_factory=list)
-    """`PART=NAME`: the column that holds a part of each row; only with `model`"""
-    system_prompt: str | None = None
-    """System message for the rows that have none; only with `model`"""
-    wait_for_owner: str = "auto"
-    """Whether a complete peer serves the result until the owner has it: `yes`, `no`, or `auto`, on a terminal"""
-    mailbox: int | None = None
-    """Bytes on disk in which a rendezvous peer keeps the encrypted state of private runs. Default: it keeps nothing"""
-    mailbox_owners: list[str] = field(default_factory=list)
-    """Ids of the peers whose runs the mailbox keeps. Default: anybody's"""
-    max_gpu_memory: int | None = None
-    """Limit in bytes for GPU memory. Default: `max_memory`"""
-    no_group: bool = False
-    """Do not announce this run to the owner's group; the run's folder remembers it"""
-    mdns: str = "auto"
-    """Find peers in the local network by multicast DNS: `on`, `off` or `auto`"""
-    share_model: bool = False
-    """Send the hub model of the new run to all invited peers; only with `model` and `private`"""
+    initial_peers: list[str] = option([], RUN, Value("MADDR"))
+    """join a run through these peers; they send the model and the settings"""
+    new_swarm: bool = option(False, RUN)
+    """start a new run that others can join"""
+    run: str | None = option(None, RUN, Value("FILE"))
+    """config of the new run: a YAML file, or a preset such as gpt-jt (default: demo)"""
+    model: str | None = option(None, RUN, Value("MODEL"))
+    """instead of --run: folder or hub id of a model to fine-tune on --data"""
+    lora: bool = option(False, MODEL)
+    """train LoRA adapters instead of all weights: less memory and traffic"""
+    chat: bool = option(False, MODEL)
+    """the text is conversations, and only the answers are trained on (default: detected)"""
+    check: bool = option(False, RUN)
+    """show a new run's data, settings, memory and time, then exit"""
+    ticket: str | None = option(None, RUN, Value("WORD"))
+    """your invitation, for runs that need one; the home folder remembers it"""
+    run_id: str | None = option(None, RUN, _RUN_ID)
+    """the run to join or resume, if there are several"""
+    home: str = option("~/.swarm", MACHINE, _FOLDER)
+    """folder for this peer's identity, checkpoints and known addresses"""
+    name: str | None = option(None, MACHINE, _NAME)
+    """name shown to other peers; it is remembered (default: two words made from the peer id)"""
+    role: str = option("trainer", MACHINE, choice("ROLE", "trainer", "rendezvous"))
+    """trainer, or rendezvous: connects other peers, trains nothing, and needs no run"""
+    device: str = option("auto", MACHINE, _DEVICE)
+    """auto, cpu, cuda[:N] (also AMD), xpu[:N], mps, or all: one peer for each NVIDIA GPU"""
+    threads: int = option(0, LIMITS, count(0, 4096))
+    """CPU threads for training; 0: torch decides"""
+    fragments: str = option("auto", MACHINE, _FRAGMENTS)
+    """fragments of the model to hold: A to B - 1, counted from 0, or auto"""
+    weights: str = option("auto", MACHINE, choice("KIND", "auto", "fp32", "bf16"))
+    """precision of the weights: fp32, bf16, or auto for the fastest that fits"""
+    optimizer_bits: str = option("auto", MACHINE, choice("BITS", "auto", "32", "8"))
+    """precision of AdamW's moments: 32, 8, or auto for 32 if that fits"""
+    max_memory: int | None = option(None, MACHINE, _MEMORY)
+    """limit for main memory, and for GPU memory, such as 6GB (default: what is free)"""
+    max_upload: int | None = option(None, LIMITS, _UPLOAD)
+    """upload limit per second, such as 1MB or 8mbit"""
+    base: str | None = option(None, MACHINE, Value("DIR"))
+    """local copy of a LoRA run's base model, or swarm to download it from peers"""
+    data: str | None = option(None, MACHINE, _FOLDER)
+    """the only folder where a run that you join may read text files; peers with later parts of the model can read them,
+    too. With --model: the file, folder or pattern to train on"""
+    spare_disk: int | None = option(None, MACHINE, Value("SIZE", parse_bytes))
+    """disk limit for spare copies of fragments and for shared text (20MB of text are always allowed); 0: no copies
+    (default: a tenth of what is free, 20GB at most)"""
+    listen: list[str] = option([], MACHINE, Value("MADDR"))
+    """addresses to listen on (default: a free TCP port, kept for the next start)"""
+    announce: list[str] = option([], MACHINE, Value("MADDR"))
+    """addresses to advertise, if they differ from --listen, as with port forwarding"""
+    no_introductions: bool = option(False, MACHINE)
+    """do not introduce peers behind routers to each other, or forward their links"""
+    until_tokens: int | None = option(None, RUN, Value("N", parse_count, "over 0", lambda tokens: tokens > 0))
+    """leave cleanly once the swarm has trained N tokens (such as 20M)"""
+    hours: str | None = option(None, LIMITS, _HOURS)
+    """hours in which to train, such as 22:00-07:00; the peer pauses otherwise"""
+    restart: bool = option(False, RUN)
+    """restart the peer automatically after a crash"""
+    ui: str = option("auto", OUTPUT, choice("KIND", "auto", "plain", "live", "json"))
+    """output format: plain, live, json, or auto, which is live on a terminal"""
+    page: str = option("auto", OUTPUT, _PAGE)
+    """local web page: on, off, a port, or auto, which is on except with --ui json"""
+    join_timeout_s: float = option(60.0, RUN, positive("SECONDS", 86_400))
+    """timeout for joining"""
+    verbose: bool = option(False, OUTPUT, alias="-v")
+    """show every round, and the traceback of an error"""
+    no_validation: bool = option(False, OUTPUT)
+    """skip validation, and with it the samples and the best checkpoint"""
+    on_battery: str = option("train", LIMITS, choice("ACTION", "train", "pause"))
+    """train or pause while this machine is not plugged in"""
+    on_busy_gpu: str = option("train", LIMITS, choice("ACTION", "train", "pause"))
+    """train or pause while another program uses the NVIDIA GPU"""
+    max_temperature: int | None = option(None, LIMITS, count(40, 120))
+    """pause while the CPU or GPU is above this temperature, in degrees Celsius"""
+    open_port: bool = option(False, MACHINE)
+    """ask your router to forward the port while this peer runs (UPnP)"""
+    phone: bool = option(False, OUTPUT)
+    """also serve the page to your home network, under a secret link"""
+    stay: bool = option(False, RUN)
+    """when the run is complete, stay until Ctrl+C, so that others can fetch your part of the model"""
+    compile: bool = option(False, MACHINE)
+    """use torch.compile, mainly for GPUs; the first step is slow, and needs a C++ compiler"""
+    expected_peers: int | None = option(None, MODEL, count(1, 10_000))
+    """has no effect on new runs: training adapts to the number of peers"""
+    expected_upload: int | None = option(None, MODEL, _UPLOAD)
+    """upload speed of the slowest peer (default: 10mbit)"""
+    private: bool = option(False, SHARING)
+    """only people that you invite can join (default: anyone who has a peer's address)"""
+    share_text: bool = option(False, SHARING)
+    """send the text to everyone who joins, so that they need none of their own"""
+    learning_rate: float | None = option(None, MODEL, positive("RATE", 1), sets="train.learning_rate", alias="--lr")
+    """peak learning rate, such as 2e-4 (default: chosen for the model)"""
+    epochs: float | None = option(None, MODEL, positive("N", 1000))
+    """passes over the text for a peer alone, such as 3 or 0.5 (default: chosen for the text)"""
+    text_field: str | None = option(None, MODEL, _FIELD)
+    """column or key that holds the text; with --prompt-field, the answer"""
+    prompt_field: str | None = option(None, MODEL, _FIELD)
+    """column or key that holds the prompt, which is excluded from the loss"""
+    all_files: bool = option(False, SHARING)
+    """also read credentials, files in .gitignore, dependencies, and symlinks that lead outside"""
+    report_to: list[str] = option([], OUTPUT, matching("NAME", "|".join(TRACKERS), " or ".join(TRACKERS)))
+    """also write loss and speed to tensorboard (in the run's folder) or wandb"""
+    rendezvous: list[str] = option([], MACHINE, Value("MADDR"))
+    """a rendezvous peer through which friends reach you if your router blocks connections"""
+    reward: str | None = option(None, NEW_RUN, _REWARD)
+    """learn from rewards of sampled answers (GRPO): exact, number, regex, json, or FILE.py:FUNCTION. Peers that join
+    name their own copy of the file"""
+    rank: int | None = option(None, MODEL, count(1, 1024, int), sets="model.lora.rank", alias="--lora-rank")
+    """rank of the LoRA adapters; their alpha is twice that (default: 16)"""
+    sequence_length: int | None = option(None, MODEL, count(8, 2**20), sets="train.sequence_length")
+    """tokens that the model sees at once (default: chosen for the text)"""
+    batch_size: int | None = option(None, MODEL, count(1, 2**16), sets="train.batch_sequences")
+    """sequences in one step of one peer (default: chosen for the text)"""
+    seed: int | None = option(None, MODEL, count(0, 2**31 - 1, int), sets="seed")
+    """seed of the adapters and of the order of the text (default: 0)"""
+    set: list[str] = option([], MODEL, Value("KEY=VALUE"))
+    """any other key of the run file, such as train.weight_decay=0.1; can be repeated"""
+    new_data: bool = option(False, MODEL)
+    """if the data has changed, start again from the original model; the earlier run is kept"""
+    eval_data: str | None = option(None, MODEL, Value("FILE"))
+    """file, folder or pattern to validate on (default: a held-out part of --data)"""
+    column: list[str] = option([], MODEL, _COLUMN)
+    """column of a part of each row, such as system=meta.rules or rejected=worse. The parts: messages, system, prompt,
+    context, choices, history, tools, reasoning, answer, chosen, rejected, label"""
+    system_prompt: str | None = option(None, MODEL, Value("TEXT"))
+    """system message for the rows that have none"""
+    wait_for_owner: str = option("auto", RUN, choice("WHEN", "auto", "yes", "no"))
+    """serve the finished model until the owner has it: yes, no, or auto, which is yes on a terminal"""
+    mailbox: int | None = option(None, MACHINE, _MAILBOX)
+    """with --role rendezvous: keep the encrypted state and text of private runs in this much disk, so that friends can
+    take turns"""
+    mailbox_owners: list[str] = option([], MACHINE, _PEER_ID)
+    """keep only the runs of these peers in the mailbox (default: anybody's)"""
+    max_gpu_memory: int | None = option(None, MACHINE, Value("SIZE", parse_bytes, "more than 0", bool))
+    """another limit for GPU memory (default: --max-memory)"""
+    no_group: bool = option(False, RUN)
+    """do not announce this run to the members of your group; it is remembered for the run"""
+    mdns: str = option("auto", MACHINE, choice("WHEN", "auto", "on", "off"))
+    """find peers in your local network by multicast DNS: on, off, or auto, which is on in a terminal and in a service,
+    except in a container"""
+    share_model: bool = option(False, MODEL)
+    """send a gated model to the friends you invite, if its licence allows that"""
 
     def without_model(self) -> PeerConfig:
         """Without the options that a new run file is made from."""
@@ -206,3 +252,8 @@ class PeerConfig:
         if not start < end <= MAX_FRAGMENTS:
             raise ValueError(f"there are no fragments from {start} to before {end}")
         return start, end
+
+
+OPTIONS = declared_options(PeerConfig)
+MODEL_OPTIONS = tuple(key for key, one in OPTIONS.items() if one.group == MODEL)
+SHARING_OPTIONS = tuple(key for key, one in OPTIONS.items() if one.group == SHARING)

@@ -11,16 +11,11 @@ import yaml
 
 from swarm.config import PeerConfig, RunConfig, run_from_dict
 from swarm.config.data import PhaseConfig, SourceConfig
+from swarm.config.peer import OPTIONS
 from swarm.config.reader import Yaml, convert, short_repr
 from swarm.errors import ConfigError, did_you_mean
 
-OPTION_KEYS = {
-    "rank": "model.lora.rank",
-    "sequence_length": "train.sequence_length",
-    "batch_size": "train.batch_sequences",
-    "seed": "seed",
-    "learning_rate": "train.learning_rate",
-}
+OPTION_KEYS = {name: option.sets for name, option in OPTIONS.items() if option.sets}
 """Options of a peer, and the keys of the run config that they set"""
 ALPHA_PER_RANK = 2
 _SET_BY_OPTION = {

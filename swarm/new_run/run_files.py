@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from swarm.config import PeerConfig, RunConfig, load_run
+from swarm.config.peer import NEW_RUN, OPTIONS
 from swarm.config.reader import dataclass_from_dict
 from swarm.data.rewards.reward import RewardSource
 from swarm.errors import ConfigError
@@ -32,35 +33,18 @@ RUN_FILES = "run-files"
 """Folder in the home folder."""
 _WHITENED_FROM_PEERS, _EMBEDDINGS_FROM_PEERS = 4, 8
 """Values of `--expected-peers` from which files without stored inputs have these settings."""
+_NEW_RUN_OPTIONS = [key for key, option in OPTIONS.items() if option.group.title == NEW_RUN.title]
+_DECIDING = ["model", "data", *(key for key in _NEW_RUN_OPTIONS if key not in ("new_data", "expected_peers"))]
+_RECOGNIZED = "model data lora chat private share_text all_files learning_rate text_field prompt_field expected_upload"
+"""The only options with which a command can match a file without stored inputs"""
 
 
 @dataclass(frozen=True)
-class RunOptions:
-    """The options of a command that decide which run it starts."""
+class RunOptions(PeerConfig):
+    """The options of a command that decide which run it starts. All others have their defaults."""
 
-    model: str
-    data: str
-    lora: bool = False
-    chat: bool = False
-    private: bool = False
-    share_text: bool = False
-    all_files: bool = False
-    learning_rate: float | None = None
-    epochs: float | None = None
-    text_field: str | None = None
-    prompt_field: str | None = None
-    expected_upload: int | None = None
-    reward: str | None = None
-    """Includes the digest of the reward file, so that a changed file starts a new run"""
-    rank: int | None = None
-    sequence_length: int | None = None
-    batch_size: int | None = None
-    seed: int | None = None
-    set: list[str] = dataclasses.field(default_factory=list, hash=False)
-    eval_data: str | None = None
-    column: list[str] = dataclasses.field(default_factory=list, hash=False)
-    system_prompt: str | None = None
-    share_model: bool = False
+    model: str = ""
+    data: str = ""
 
     def differences(self, other: RunOptions) -> list[str]:
         """The flags whose values differ."""
@@ -103,12 +87,12 @@ class RunFile:
 def options_of(config: PeerConfig, text: ChosenText) -> RunOptions:
     assert config.model is not None, "only for commands with --model"
     folder = Path(config.model).expanduser()  # with its whole path, so that the file means the same from everywhere
-    values = {field.name: getattr(config, field.name) for field in dataclasses.fields(RunOptions)}
+    values = {key: getattr(config, key) for key in _DECIDING}
     values["set"] = sorted(config.set)
     model = with_tilde(str(folder.absolute())) if folder.is_dir() else config.model
     if digest := adapter_digest(folder):  # another adapter in the same folder starts another run
         model = f"{model} {digest}"
-    if config.reward is not None:
+    if config.reward is not None:  # a changed reward file starts another run
         reward = RewardSource.read(config.reward)
         values["reward"] = f"{reward.name} {reward.digest}".strip()
     if config.eval_data is not None:
@@ -147,8 +131,9 @@ def add_run_file(
     path = next(path for path in paths if not path.exists())
     written = content(path).encode()
     inputs = StoredInputs(options, text.num_bytes, "" if is_edited else _digest(written), _stamp(text, options))
+    document = vars(inputs) | {"options": {key: getattr(options, key) for key in _DECIDING}}
     # the inputs first: without their run file they are ignored, so a crash between the two writes does no harm
-    atomic_write(_inputs_path(path), json.dumps(dataclasses.asdict(inputs), indent=1).encode())
+    atomic_write(_inputs_path(path), json.dumps(document, indent=1).encode())
     atomic_write(path, written)
     return RunFile(path, inputs)
 
@@ -199,12 +184,8 @@ def _describes(run: RunConfig, options: RunOptions) -> bool:
         and (is_private(run) or not options.private)
         and (run.share_text or not options.share_text)
         and all(source.all_files == options.all_files for source in sources.values())
-        and not options.share_model
         and options.learning_rate in (None, run.train.learning_rate)
-        and options.epochs is None
-        and options.reward is None
-        and not (options.set or options.eval_data or options.column or options.system_prompt)
-        and (options.rank, options.sequence_length, options.batch_size, options.seed) == (None,) * 4
+        and all(getattr(options, key) == OPTIONS[key].default for key in _DECIDING if key not in _RECOGNIZED.split())
         and all(options.text_field in (None, source.text_field) for source in sources.values())
         and all(options.prompt_field in (None, source.prompt_field) for source in sources.values())
     )

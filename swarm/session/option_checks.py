@@ -2,31 +2,22 @@
 
 from __future__ import annotations
 
-import re
 from typing import NamedTuple
 
 from swarm.config import PeerConfig
-from swarm.config.data import BUILTIN_REWARDS, COLUMN_PARTS, REWARD_CHOICES, REWARD_FILE
-from swarm.config.hours import parse_hours
-from swarm.config.peer import MODEL_OPTIONS, SHARING_OPTIONS, TRACKERS
+from swarm.config.peer import MODEL_OPTIONS, OPTIONS, SHARING_OPTIONS
 from swarm.errors import ConfigError
 from swarm.new_run.overrides import given_settings
-from swarm.session.option_table import OPTION_CHOICES, PEER_LISTS
 from swarm.session.run_settings import ALL_RUN_KEYS, decided_by_the_swarm
-from swarm.units import format_bytes, maddr_problem, printable
+from swarm.units import format_bytes, maddr_problem, parse_bytes, parse_rate, printable
 
-RUN_ID_PATTERN = r"[a-z0-9][a-z0-9-]{0,39}-[0-9a-f]{12}"
 EXAMPLE_PEER = "/p2p/12D3KooWDpJ7As7BWAwRMfu1VU2WCqNjvq387JEYKDBj4kx6nXTN"
-MIN_MEMORY_BYTES = 750_000_000
-"""the size of the program itself; see host/memory.py"""
-MIN_UPLOAD_BYTES_PER_S = 50_000
-"""a newcomer requests four chunks of 256 KiB at a time, each with a timeout of 30 s (averaging/catch_up/download.py)"""
-_RANGES = {"rank": (1, 1024), "sequence_length": (8, 2**20), "batch_size": (1, 2**16), "seed": (0, 2**31 - 1)}
+PEER_LISTS = ("initial_peers", "rendezvous")
 
 
 def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
     """Raises ConfigError, whose message names the option and where its value came from."""
-    for check in (_check_start_or_join, _check_new_run, _check_machine, _check_network):
+    for check in (_check_start_or_join, _check_values, _check_new_run, _check_network):
         check(config, _Requirement(config, sources))
 
 
@@ -85,8 +76,6 @@ def _check_new_run(config: PeerConfig, need: _Requirement) -> None:
         if key == "new_data" and config.run:
             do = "to start again on other text, change the name in the run file"
         need(False, key, "is only for --model", why=why, do=do)
-    for key, (least, most) in _RANGES.items():
-        need(getattr(config, key) is None or least <= getattr(config, key) <= most, key, f"must be {least} to {most:,}")
     given_settings(config)
     for key in SHARING_OPTIONS:
         need(
@@ -103,13 +92,6 @@ def _check_new_run(config: PeerConfig, need: _Requirement) -> None:
         why="anyone with the address of a peer would receive the model",
         do="use swarm start without --open, or swarm peer with --private",
     )
-    need(config.learning_rate is None or 0 < config.learning_rate <= 1, "learning_rate", "must be over 0 and at most 1")
-    need(config.epochs is None or 0 < config.epochs <= 1000, "epochs", "must be over 0 and at most 1000")
-    for key in ("text_field", "prompt_field"):
-        need(getattr(config, key) != "", key, "must be the name of a column or key")
-    for part, equals, _ in (named_column.partition("=") for named_column in config.column):
-        why = f"got {part!r}; the parts are {', '.join(COLUMN_PARTS)}"
-        need(bool(equals) and part in COLUMN_PARTS, "column", "must be PART=NAME, such as answer=meta.result", why=why)
     need(
         config.prompt_field is None or config.prompt_field != config.text_field,
         "prompt_field",
@@ -123,59 +105,24 @@ def _check_new_run(config: PeerConfig, need: _Requirement) -> None:
         why="it previews a run before it starts",
         do="add --new-swarm, and --run FILE or --model and --data",
     )
-    if config.reward is not None and config.reward not in BUILTIN_REWARDS:
-        need(REWARD_FILE.fullmatch(config.reward) is not None, "reward", f"must be {REWARD_CHOICES}")
 
 
-def _check_machine(config: PeerConfig, need: _Requirement) -> None:
-    for key, known in OPTION_CHOICES.items():
-        need(getattr(config, key) in known, key, f"must be one of {', '.join(known)}")
-    need(set(config.report_to) <= set(TRACKERS), "report_to", f"must be {' or '.join(TRACKERS)}")
-    known_device = re.fullmatch(r"all|auto|cpu|mps|(cuda|xpu)(:[0-9]{1,3})?", config.device)
-    need(known_device is not None, "device", "must be auto, cpu, cuda, cuda:N, xpu, xpu:N or mps, or all")
-    need(config.until_tokens is None or config.until_tokens > 0, "until_tokens", "must be over 0")
-    need(0 <= config.threads <= 4096, "threads", "must be 0 (torch decides) to 4096")
-    try:
-        _ = config.fragment_span
-    except ValueError as error:
-        need(
-            False, "fragments", "must be auto or A:B", do="--fragments 0:2 holds the first two",
-            why=f"{error}; the number of fragments is decided by the swarm; you choose which of them to hold",
-        )  # fmt: skip
-    try:
-        _ = parse_hours(config.hours or "0-24")
-    except ValueError as error:
-        need(False, "hours", "must be hours of the day", why=str(error), do="--hours 22:00-07:00, or 0-7,12:30-14")
-    try:
-        _ = config.page_port
-    except ValueError as error:
-        need(False, "page", "must be on, off, auto, or a port from 1 to 65535", why=str(error))
-    enough = config.max_memory is None or config.max_memory >= MIN_MEMORY_BYTES
-    got = "" if config.max_memory is None else f"got {format_bytes(config.max_memory)}; the program itself needs that"
-    need(config.max_gpu_memory != 0, "max_gpu_memory", "must be more than 0")
-    need(enough, "max_memory", f"must be {format_bytes(MIN_MEMORY_BYTES)} or more", why=got)
-    for key, do in (("max_upload", "leave it out for no limit"), ("expected_upload", "write it as 10mbit or 1MB")):
-        need(
-            getattr(config, key) is None or getattr(config, key) >= MIN_UPLOAD_BYTES_PER_S,
-            key,
-            f"must be {format_bytes(MIN_UPLOAD_BYTES_PER_S)} a second or more",
-            why="with less, downloads of the model from this peer would time out",
-            do=do,
-        )
-    need(config.expected_peers is None or 0 < config.expected_peers <= 10_000, "expected_peers", "must be 1 to 10000")
-    need(0 < config.join_timeout_s <= 86_400, "join_timeout_s", "must be over 0 and at most 86400 seconds")
-    hottest = config.max_temperature
-    need(hottest is None or 40 <= hottest <= 120, "max_temperature", "must be 40 to 120 degrees Celsius")
-    need(not config.phone or config.page_port != 0, "phone", "needs the page", why="it is off", do="add --page on")
-    need(config.home.strip() != "", "home", "must be a folder")
-    need(config.data is None or config.data.strip() != "", "data", "must be a folder")
-    name = config.name
-    need(name is None or (0 < len(name) <= 40 and name.isprintable()), "name", "must be 1 to 40 visible characters")
-    known_run_id = config.run_id is None or re.fullmatch(RUN_ID_PATTERN, config.run_id)
-    need(bool(known_run_id), "run_id", "must look like demo-0123456789ab", do="swarm runs lists the ids")
+def _check_values(config: PeerConfig, need: _Requirement) -> None:
+    for key, option in OPTIONS.items():
+        given, kind = getattr(config, key), option.value
+        if given is None:
+            continue
+        for value in given if isinstance(given, list) else [given]:
+            reason = f"got {format_bytes(value) if kind.read in (parse_bytes, parse_rate) else repr(value)}"
+            try:
+                is_valid = bool(kind.is_valid(value))
+            except ValueError as error:
+                is_valid, reason = False, str(error)
+            need(is_valid, key, f"must be {kind.must_be}", why="; ".join(filter(None, [reason, kind.why])), do=kind.do)
 
 
 def _check_network(config: PeerConfig, need: _Requirement) -> None:
+    need(not config.phone or config.page_port != 0, "phone", "needs the page", why="it is off", do="add --page on")
     has_no_run = config.role == "rendezvous" and not (config.new_swarm or config.initial_peers or config.run_id)
     need(
         not config.mailbox or has_no_run,
@@ -184,14 +131,7 @@ def _check_network(config: PeerConfig, need: _Requirement) -> None:
         why="the peers of a run use the mailbox of their rendezvous peer by themselves",
         do="run swarm peer --role rendezvous --mailbox 10GB on a machine that stays on, and name it with --rendezvous",
     )
-    need(not config.mailbox or config.mailbox >= 10**6, "mailbox", "must be 1 MB or more", do="write it as 10GB")
     need(bool(config.mailbox or not config.mailbox_owners), "mailbox_owners", "needs --mailbox", do="give it a size")
-    need(
-        all(re.fullmatch("12D3KooW[1-9A-HJ-NP-Za-km-z]{44}", one) for one in config.mailbox_owners),
-        "mailbox_owners",
-        "must be peer ids",
-        do="the id of a peer is the last part of its address, after /p2p/",
-    )
     for maddr in config.rendezvous:
         need(
             "/p2p-circuit" not in maddr,

@@ -1,6 +1,6 @@
 """The command line of `python -m swarm.peer`: flag > SWARM_* environment > --config file > default.
 
-Names, types and defaults come from `PeerConfig`, help from option_table.py, and checks from option_checks.py. Every
+The options are declared in config/peer.py, and option_checks.py refuses those that exclude each other. Every
 mistake is a `ConfigError` that says what to do. Nothing heavy is imported: `--help` must not wait for torch.
 """
 
@@ -19,16 +19,17 @@ from typing import Any, NoReturn
 import configargparse
 
 from swarm.config import PeerConfig
+from swarm.config.peer import LIMITS, OPTIONS
 from swarm.config.reader import BoundedYaml, load_yaml
 from swarm.errors import ConfigError, did_you_mean
 from swarm.host.pasted import plain_addresses, plain_arguments, plain_word
 from swarm.host.program import command_name, typos
 from swarm.session.option_checks import EXAMPLE_PEER as EXAMPLE_PEER
-from swarm.session.option_checks import check_peer_options
-from swarm.session.option_table import LIMITS_HELP as LIMITS_HELP
-from swarm.session.option_table import OPTION_ALIASES, OPTION_HELP, OPTION_READERS, PEER_FIELDS, PEER_LISTS
+from swarm.session.option_checks import PEER_LISTS, check_peer_options
 from swarm.session.run_settings import RUN_KEYS, decided_by_the_swarm, refuse_run_settings
 from swarm.version import VERSION
+
+LIMITS_HELP = {key: (one.value.metavar, one.help) for key, one in OPTIONS.items() if one.group == LIMITS}
 
 
 def parse_peer_config(argv: Sequence[str], environ: Mapping[str, str], *, command: str = "peer") -> PeerConfig:
@@ -41,8 +42,8 @@ def parse_peer_config(argv: Sequence[str], environ: Mapping[str, str], *, comman
     parser.prog = command_name(command)
     given = parser.parse_args(arguments, env_vars=_settings_in(environ))
     sources = _sources(parser, arguments)
-    values = {key: getattr(given, key) for key in PEER_FIELDS}
-    for key in filter(_is_list, PEER_FIELDS.keys() - {"set"}):  # the value of a setting may have commas
+    values = {key: getattr(given, key) for key in OPTIONS}
+    for key in filter(_is_list, OPTIONS.keys() - {"set"}):  # the value of a setting may have commas
         values[key] = [part.strip() for item in values[key] for part in item.split(",") if part.strip()]
     for key in PEER_LISTS:
         values[key] = plain_addresses(values[key])
@@ -86,10 +87,10 @@ def make_parser() -> configargparse.ArgumentParser:
         add_config_file_help=False,
         add_env_var_help=False,
     )
-    for title, options in OPTION_HELP.items():
-        group = parser.add_argument_group(title)
-        for key, (metavar, text) in options.items():
-            add_option(group, key, metavar, text)
+    titles = dict.fromkeys(option.group.title for option in OPTIONS.values())
+    groups = {title: parser.add_argument_group(title) for title in titles}
+    for key, option in OPTIONS.items():
+        add_option(groups[option.group.title], key)
     files = parser.add_argument_group("files")
     files.add_argument("--config", metavar="FILE", is_config_file_arg=True, help="YAML file with options as above")
     files.add_argument("--print-config", action="store_true", help="print each value and its source, then exit")
@@ -97,12 +98,12 @@ def make_parser() -> configargparse.ArgumentParser:
     return parser
 
 
-def add_option(group: Any, key: str, metavar: str, text: str, *, is_shown: bool = True) -> None:
-    field = PEER_FIELDS[key]
+def add_option(group: Any, key: str, *, is_shown: bool = True) -> None:
+    field = OPTIONS[key]
     default = f" (default: {field.default})" if type(field.default) in (str, int, float) else ""
-    text = text + default if is_shown else argparse.SUPPRESS
-    names = sorted([f"--{key.replace('_', '-')}", *OPTION_ALIASES.get(key, [])], key=lambda name: name.startswith("--"))
-    variable = f"SWARM_{key.upper()}"
+    text = field.help + default if is_shown else argparse.SUPPRESS
+    names = sorted([f"--{key.replace('_', '-')}", *field.alias.split()], key=lambda name: name.startswith("--"))
+    variable, metavar = f"SWARM_{key.upper()}", field.value.metavar
     if field.default is False:
         group.add_argument(*names, env_var=variable, action="store_true", help=text)
     elif _is_list(key):
@@ -110,14 +111,14 @@ def add_option(group: Any, key: str, metavar: str, text: str, *, is_shown: bool 
         action, nargs = ("append", None) if key == "set" else ("extend", "+")
         group.add_argument(*names, env_var=variable, action=action, nargs=nargs, default=[], metavar=metavar, help=text)
     else:
-        read = _reader(key) if key in OPTION_READERS else str
+        read = _reader(key)
         group.add_argument(*names, env_var=variable, type=read, default=field.default, metavar=metavar, help=text)
 
 
 def _reader(key: str) -> Callable[[str], Any]:
     def read(text: str) -> Any:
         try:
-            return OPTION_READERS[key](text)
+            return OPTIONS[key].value.read(text)
         except ValueError as error:
             raise argparse.ArgumentTypeError(str(error)) from None
 
@@ -176,11 +177,11 @@ def _known(key: str, value: Any, *, origin: str) -> bool:
         for inner, asked in value.items():
             if (full := f"{name}.{inner}".replace("-", "_")) in RUN_KEYS:
                 raise decided_by_the_swarm(full, asked, origin=origin)
-    if name in PEER_FIELDS:
+    if name in OPTIONS:
         return True
     if name in RUN_KEYS:
         raise decided_by_the_swarm(name, value, origin=origin)
-    known = [field.replace("_", "-") for field in PEER_FIELDS]
+    known = [field.replace("_", "-") for field in OPTIONS]
     do = " ".join(filter(None, [did_you_mean(key, known), f"known here: {', '.join(known)}"]))
     raise ConfigError(f"{origin}: unknown key {key!r}", why="it is not an option of swarm peer", do=do)
 
@@ -203,7 +204,7 @@ def dashed(argument: str) -> str:
 
 def _settings_in(environ: Mapping[str, str]) -> dict[str, str]:
     """The SWARM_* variables that are options. Lists get the brackets that ConfigArgParse expects."""
-    found = {f"SWARM_{key.upper()}": key for key in PEER_FIELDS}
+    found = {f"SWARM_{key.upper()}": key for key in OPTIONS}
     return {
         variable: f"[{value}]" if _is_list(key) else value
         for variable, key in found.items()
@@ -212,12 +213,12 @@ def _settings_in(environ: Mapping[str, str]) -> dict[str, str]:
 
 
 def _is_list(key: str) -> bool:
-    return PEER_FIELDS[key].default_factory is list
+    return isinstance(OPTIONS[key].default, list)
 
 
 def _sources(parser: configargparse.ArgumentParser, arguments: list[str]) -> dict[str, str]:
     """Where each value comes from, in words."""
-    sources = dict.fromkeys(PEER_FIELDS, "default")
+    sources = dict.fromkeys(OPTIONS, "default")
     given = {argument.partition("=")[0] for argument in arguments}
     for action in parser._actions:
         if given.intersection(action.option_strings):

@@ -7,8 +7,9 @@ import typing
 from typing import Any
 
 from swarm.config import RunConfig
+from swarm.config.peer import OPTIONS
 from swarm.errors import ConfigError
-from swarm.session.option_table import PEER_FIELDS
+from swarm.new_run.overrides import OPTION_KEYS
 
 
 def _run_keys(cls: Any, at: str = "") -> dict[str, str]:
@@ -23,9 +24,9 @@ def _run_keys(cls: Any, at: str = "") -> dict[str, str]:
 
 
 ALL_RUN_KEYS = _run_keys(RunConfig) | {
+    **OPTION_KEYS,
     "epochs": "train.total_tokens",
     "prompt_field": "sources.NAME.prompt_field",
-    "batch_size": "train.batch_sequences",
     "eval_data": "data.eval_files",
     "column": "sources.NAME.columns",
     "system_prompt": "sources.NAME.system_prompt",
@@ -37,7 +38,7 @@ ALL_RUN_KEYS = _run_keys(RunConfig) | {
     "target_modules": "model.lora.targets",
     "warmup_steps": "train.warmup_tokens",
 }
-RUN_KEYS = {key: full for key, full in ALL_RUN_KEYS.items() if key not in (*PEER_FIELDS, "config", "help")}
+RUN_KEYS = {key: full for key, full in ALL_RUN_KEYS.items() if key not in (*OPTIONS, "config", "help")}
 
 
 def decided_by_the_swarm(name: str, asked: Any, *, origin: str, is_starting: bool = False) -> ConfigError:

@@ -7,10 +7,10 @@ import itertools
 import shlex
 from collections.abc import Collection, Sequence
 
+from swarm.config.peer import OPTIONS
 from swarm.errors import ConfigError
 from swarm.host.pasted import plain_arguments, plain_word
 from swarm.host.program import CommandParser
-from swarm.session.option_table import OPTION_HELP
 from swarm.session.peer_options import add_option, dashed
 
 _LINE_OPTIONS = ("--initial-peers", "--ticket", "--run-id", "--name")
@@ -21,9 +21,8 @@ def verb_parser(command: str, description: str | None, shown: Collection[str]) -
     """A parser with all options of `swarm peer`. Its help lists those that are `shown`."""
     parser = CommandParser(command, description)
     parser.epilog = "All other options of swarm peer work here too."
-    options = {key: entry for group in OPTION_HELP.values() for key, entry in group.items()}
-    for key in [*shown, *(key for key in options if key not in shown)]:
-        add_option(parser, key, *options[key], is_shown=key in shown)
+    for key in dict.fromkeys([*shown, *OPTIONS]):
+        add_option(parser, key, is_shown=key in shown)
     parser.add_argument("--config", help=argparse.SUPPRESS)
     return parser
 

@@ -5,6 +5,7 @@ import re
 import shutil
 import subprocess
 import sys
+import textwrap
 from pathlib import Path
 
 import pytest
@@ -73,3 +74,38 @@ def test_ipo_takes_two_files_and_is_trained_validated_and_scored(package, tmp_pa
     run_file.write_text(yaml.safe_dump(run))
     refused = python(package, "-m", "swarm", "peer", "--new-swarm", "--run", run_file, "--home", "other", "--check")
     assert "the objective ipo needs model.lora" in refused.stderr
+
+
+USES_OF_CLIP = """
+import pytest, swarm
+from swarm.cli import start
+from swarm.config import load_run
+from swarm.errors import ConfigError
+from swarm.host.home import Home
+from swarm.new_run.from_model import write_run_file
+from swarm.session.peer_options import make_parser, parse_peer_config, peer_command
+
+for parser in (make_parser(), start.make_parser()):
+    assert "--clip NORM largest norm of a gradient" in " ".join(parser.format_help().split())
+new = "--new-swarm --model model --data rows.jsonl --lora".split()
+config = parse_peer_config([*new, "--clip", "3"], {})
+assert config == parse_peer_config(new, {"SWARM_CLIP": "3"}) == parse_peer_config(peer_command(config)[3:], {})
+with pytest.raises(ConfigError, match="^clip must be over 0 and at most 100"):
+    swarm.start("model", "rows.jsonl", clip=101)
+with pytest.raises(ConfigError, match="decided by the swarm .train.clip_norm"):
+    parse_peer_config(["--clip", "3"], {})
+with Home.open("home") as home:
+    files = [write_run_file(parse_peer_config([*new, "--clip", norm], {}), home, print).run for norm in "343"]
+assert [load_run(file).train.clip_norm for file in files] == [3, 4, 3] and files[0] == files[2]
+"""
+
+
+@pytest.mark.ci
+def test_an_option_takes_one_declaration(package, tmp_path):
+    (declaration,) = recipe("An option")
+    file, after_fields = package / "config/peer.py", "    def without_model"
+    file.write_text(file.read_text().replace(after_fields, textwrap.indent(declaration, "    ") + after_fields))
+    save_model(tmp_path / "model")
+    write_rows(tmp_path / "rows.jsonl", [{"text": f"Line {number}."} for number in range(200)])
+    done = python(package, "-c", USES_OF_CLIP)
+    assert done.returncode == 0, done.stderr

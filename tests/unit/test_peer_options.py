@@ -11,9 +11,10 @@ import pytest
 import yaml
 
 from swarm.config import PeerConfig, RunConfig
+from swarm.config.data import COLUMN_PARTS
+from swarm.config.peer import OPTIONS
 from swarm.errors import ConfigError
 from swarm.session import peer_options
-from swarm.session.option_table import OPTION_HELP, PEER_FIELDS
 from swarm.session.peer_options import EXAMPLE_PEER, parse_peer_config
 from swarm.session.run_settings import RUN_KEYS
 
@@ -42,8 +43,8 @@ def test_no_options_give_the_default_config():
     assert parse_peer_config([], {}) == PeerConfig()
 
 
-def test_every_field_is_an_option_with_help_and_the_table_names_no_other():
-    assert sorted(key for options in OPTION_HELP.values() for key in options) == sorted(PEER_FIELDS)
+def test_every_field_is_an_option_with_help():
+    assert ", ".join(COLUMN_PARTS) in OPTIONS["column"].help
     help_text = peer_options.make_parser().format_help()
     for field in dataclasses.fields(PeerConfig):
         assert f"--{field.name.replace('_', '-')}" in help_text
@@ -257,7 +258,7 @@ def test_a_file_in_another_encoding_is_a_stated_error(tmp_path):
         (["--name", "a\x1b[2J"], "--name must be 1 to 40 visible characters"),
         (["--name", "x" * 41], "--name must be 1 to 40 visible characters"),
         (["--home", " "], "--home must be a folder"),
-        (["--run-id", "../../etc"], "--run-id must look like"),
+        (["--run-id", "../../etc"], "--run-id must be an id such as"),
         (["--listen", "31337"], "--listen has a bad address"),
         (["--announce", "/ip4/300.0.0.1/tcp/1"], "not an ip4 address"),
         (["--thread", "2"], "unrecognized arguments: --thread"),
@@ -333,7 +334,7 @@ def test_every_run_setting_is_known_by_its_full_and_its_short_name():
     for full in ("averaging.tokens_per_round", "train.betas", "data.held_out_percent", "model.revision"):
         assert RUN_KEYS[full] == full
         assert full.split(".")[1] in RUN_KEYS
-    assert not RUN_KEYS.keys() & PEER_FIELDS.keys()
+    assert not RUN_KEYS.keys() & OPTIONS.keys()
 
 
 def printed(capsys, argv, environ=None):
