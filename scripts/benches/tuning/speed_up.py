@@ -67,6 +67,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--task", default="banking77", choices=list(TASKS))
     parser.add_argument("--model", default=MODEL, help=f"folder or hub id ({MODEL})")
     parser.add_argument("--lora", action="store_true", help="train adapters instead of all weights")
+    parser.add_argument("--rank", type=int, help="of the adapters; their alpha stays the default")
     parser.add_argument(
         "--swarms",
         nargs="*",
@@ -175,7 +176,8 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
     with common.workspace() as folder:
         task.write(folder / "text.jsonl")
         text = choose_text(str(folder / "text.jsonl"))
-        chosen, _ = choose_settings(text, options.model, lora=options.lora, chat=False)
+        given = {"model.lora.rank": options.rank} if options.rank else {}
+        chosen, _ = choose_settings(text, options.model, lora=options.lora, chat=False, given=given)
 
         def curve_of(run: RunConfig, seed: int, what: str, train: Callable[[Trial], Curve]) -> Curve:
             run = replace(run, seed=seed)
