@@ -78,6 +78,15 @@ def read_in_background(read: Callable[[torch.Tensor], T], values: torch.Tensor) 
     return _worker.submit(run)
 
 
+def staging_buffer(length: int, dtype: torch.dtype) -> torch.Tensor:
+    """An empty tensor in pinned memory. If the system refuses, as WSL2 does beyond a limit, it is in pageable memory,
+    from which copies are slower."""
+    try:
+        return torch.empty(length, dtype=dtype, device="cpu", pin_memory=True)
+    except RuntimeError:
+        return torch.empty(length, dtype=dtype, device="cpu")
+
+
 def current_stream(device: torch.device) -> torch.Stream:
     stream: torch.Stream = torch.get_device_module(device).current_stream(device)
     return stream
@@ -116,7 +125,7 @@ def _stream(device: torch.device, direction: Literal["to device", "to host"]) ->
 
 
 def _pinned_like(values: torch.Tensor) -> torch.Tensor:
-    return torch.empty(values.shape, dtype=values.dtype, device="cpu", pin_memory=True)
+    return staging_buffer(values.numel(), values.dtype).view(values.shape)
 
 
 def _pieces(source: torch.Tensor, target: torch.Tensor) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
