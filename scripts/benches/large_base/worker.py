@@ -18,7 +18,7 @@ import psutil
 import torch
 import yaml
 
-from benches.large_base.bench import UNLIMITED_BYTES
+from benches.large_base.bench import MODELS, UNLIMITED_BYTES
 from swarm import chat, export
 from swarm.config import PeerConfig, RunConfig, load_run
 from swarm.data.text.tokenizer import byte_tokenizer
@@ -35,20 +35,15 @@ from swarm.testing.gpu.meter import meter
 from swarm.train.holding import planner
 from swarm.train.holding.base_cache import BaseCache
 
-BLOCKS, BATCH_SEQUENCES, ANSWER_TOKENS = 32, 8, 4
-LLAMA_3_8B = {
-    "model_type": "llama",
-    "hidden_size": 4096,
-    "intermediate_size": 14336,
-    "num_attention_heads": 32,
+BATCH_SEQUENCES, ANSWER_TOKENS = 8, 4
+COMMON = {
     "num_key_value_heads": 8,
-    "vocab_size": 128256,
     "max_position_embeddings": 8192,
     "tie_word_embeddings": False,
     "bos_token_id": 256,
     "eos_token_id": 256,
 }
-QUICK = {"hidden_size": 256, "intermediate_size": 512, "vocab_size": 2**17}
+QUICK = {"hidden_size": 256, "intermediate_size": 512, "num_attention_heads": 32, "vocab_size": 2**17}
 GPU = torch.device("cuda")
 
 
@@ -59,14 +54,19 @@ class _Done(Exception):
 @dataclasses.dataclass
 class Job:
     folder: Path
+    model: str
     blocks: int
     tokens: int
     is_quick: bool
     gpu_limit_bytes: int
     main_limit_bytes: int
 
+    @property
+    def all_blocks(self) -> int:
+        return MODELS[self.model]["num_hidden_layers"]
+
     def config(self, blocks: int) -> dict[str, Any]:
-        return {**LLAMA_3_8B, **(QUICK if self.is_quick else {}), "num_hidden_layers": blocks}
+        return {**COMMON, **MODELS[self.model], **(QUICK if self.is_quick else {}), "num_hidden_layers": blocks}
 
     def run_file(self, model: dict[str, Any], *, blocks: int, sequences: int) -> Path:
         file = self.folder / f"run-{blocks}x{sequences}.yaml"
@@ -87,7 +87,9 @@ class Job:
         return str(self.run_file({"source": str(self.folder / "model")}, blocks=self.blocks, sequences=1))
 
     def full_run(self) -> RunConfig:
-        return load_run(self.run_file({"config": self.config(BLOCKS)}, blocks=BLOCKS, sequences=BATCH_SEQUENCES))
+        return load_run(
+            self.run_file({"config": self.config(self.all_blocks)}, blocks=self.all_blocks, sequences=BATCH_SEQUENCES)
+        )
 
     def missing_bytes(self, wanted: Callable[[torch.Tensor], bool]) -> int:
         """Of the wanted tensors in the blocks that are not real."""
@@ -159,7 +161,7 @@ def train(job: Job, *, may_stream: bool = True) -> dict[str, Any]:
         listen=["/ip4/127.0.0.1/tcp/0"],
     )
     full = planner.plan_holding(job.full_run(), config, device=GPU, statuses={}, peer_id="nobody")
-    if full.fragment_span != (0, BLOCKS):
+    if full.fragment_span != (0, job.all_blocks):
         raise SwarmError("the whole model does not fit by the plan", why=full.description)
     mode, losses = full.planner.memory_mode, []
     if not may_stream:
@@ -167,7 +169,7 @@ def train(job: Job, *, may_stream: bool = True) -> dict[str, Any]:
         mode = dataclasses.replace(mode, streamed_layers=0)
         full = dataclasses.replace(full, planner=dataclasses.replace(full.planner, memory_mode=mode))
     elif mode.streamed_layers:
-        mode = dataclasses.replace(mode, streamed_layers=job.blocks + (mode.streamed_layers > BLOCKS))
+        mode = dataclasses.replace(mode, streamed_layers=job.blocks + (mode.streamed_layers > job.all_blocks))
 
     def on_step(loss: float, tokens: int) -> None:
         losses.append(loss)
@@ -202,12 +204,12 @@ def train(job: Job, *, may_stream: bool = True) -> dict[str, Any]:
 
 def answer(job: Job) -> dict[str, Any]:
     """A prompt and an answer that fill the run's sequence length."""
-    prompt, config = "x" * (job.tokens - ANSWER_TOKENS), job.config(BLOCKS)
+    prompt, config = "x" * (job.tokens - ANSWER_TOKENS), job.config(job.all_blocks)
     with measured() as row:
         arguments = ["--device", "cuda", "--prompt", prompt, "--max-tokens", str(ANSWER_TOKENS), "--json"]
         assert chat.main([str(job.folder / "home"), *arguments]) == 0
     width = config["hidden_size"] // config["num_attention_heads"] * config["num_key_value_heads"]
-    keys_and_values = (BLOCKS - job.blocks) * job.tokens * 2 * width * torch.bfloat16.itemsize
+    keys_and_values = (job.all_blocks - job.blocks) * job.tokens * 2 * width * torch.bfloat16.itemsize
     more = job.missing_bytes(lambda _: True) + keys_and_values
     return row | {"more_gpu_bytes": more, "more_main_bytes": job.missing_state_bytes()}
 
