@@ -9,26 +9,23 @@ from __future__ import annotations
 
 import json
 import os
+import re
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
-import huggingface_hub.utils
 import torch
 from huggingface_hub import cached_assets_path, hf_hub_download, hf_hub_url, try_to_load_from_cache
 from safetensors import safe_open
 from safetensors.torch import load
 
-from swarm.errors import one_line
-
-_http: Any = huggingface_hub.utils  # it exports its functions in a way that type checkers do not see
+from swarm.model.hub_download import Download, download_all, request_range, stream_range
+from swarm.units import format_layers
 
 WHOLE_BYTES = 500_000_000
 """Smaller files are downloaded whole, into the cache that all programs share."""
-REQUEST_BYTES = 64_000_000
-"""Size of one request, which bounds the cost of a lost connection."""
 MAX_TENSOR_TABLE_BYTES = 100_000_000
 """The limit of the safetensors format."""
-TIMEOUT_S = 60.0
 HEADER, TENSOR = "header.json", "tensor"
 
 
@@ -47,20 +44,23 @@ class HubFile:
     def keys(self) -> list[str]:
         return list(self._header["tensors"])
 
-    def get_tensor(self, name: str) -> torch.Tensor:
-        """Raises OSError if the hub cannot be reached."""
-        entry = self._header["tensors"][name]
+    def download(self, names: Collection[str]) -> None:
+        """Fetch those of these tensors that are not cached. Raises SwarmError."""
+        layers = {int(match[1]) for name in names if (match := re.search(r"\.(\d+)\.", name))}
+        downloads = [self._download_of(name) for name in self.keys() if name in names]
+        download_all(f"{format_layers(layers) if layers else 'a part'} of the model", downloads)
+
+    def _download_of(self, name: str) -> Download:
+        entry, begin = self._header["tensors"][name], self._header["begin"]
         start, end = entry["data_offsets"]
         path = self._folder / f"{start}-{end}.safetensors"
-        if not path.is_file():
-            alone = json.dumps({TENSOR: {**entry, "data_offsets": [0, end - start]}}).encode()
-            fresh = path.with_suffix(f".{os.getpid()}")
-            with fresh.open("wb") as file:
-                file.write(len(alone).to_bytes(8, "little") + alone)
-                for at in range(start, end, REQUEST_BYTES):
-                    offset = self._header["begin"]
-                    file.write(_fetch(self._url, offset + at, offset + min(at + REQUEST_BYTES, end)))
-            fresh.replace(path)
+        prefix = _single_header(entry, end - start)
+        return Download(self._url, begin + start, begin + end, path, path.with_suffix(".lock"), prefix)
+
+    def get_tensor(self, name: str) -> torch.Tensor:
+        """Raises SwarmError if it cannot be downloaded."""
+        self.download([name])
+        path = self._download_of(name).path
         with safe_open(path, framework="pt", device="cpu", backend="pread") as file:
             tensor: torch.Tensor = file.get_tensor(TENSOR)
         return tensor
@@ -87,9 +87,8 @@ class _Rows:
         first, last, _ = rows.indices(count)
         at, row_bytes = self._begin + start, (end - start) // count
         content = _fetch(self._url, at + first * row_bytes, at + last * row_bytes)
-        entry = {**self._entry, "shape": [last - first, *rest], "data_offsets": [0, len(content)]}
-        header = json.dumps({TENSOR: entry}).encode()
-        return load(len(header).to_bytes(8, "little") + header + content)[TENSOR]
+        entry = {**self._entry, "shape": [last - first, *rest]}
+        return load(_single_header(entry, len(content)) + content)[TENSOR]
 
 
 def open_large(source: str, name: str, *, revision: str | None = None) -> HubFile | None:
@@ -125,27 +124,16 @@ def _read_header(url: str) -> dict[str, Any]:
 
 def _size(url: str) -> int | None:
     """Bytes in the file; None if the server does not send ranges."""
-    try:
-        headers = _headers(0, 8)
-        with _http.http_stream_backoff("GET", url, headers=headers, timeout=TIMEOUT_S, max_retries=1) as response:
-            _http.hf_raise_for_status(response)
-            total = response.headers.get("Content-Range", "").rpartition("/")[2]
-            return int(total) if response.status_code == 206 and total.isdigit() else None
-    except Exception as error:  # which classes a lost connection raises depends on the version of the library
-        raise OSError(one_line(error)) from None
+    with request_range(url, 0, 8, retries=1) as response:
+        total = response.headers.get("Content-Range", "").rpartition("/")[2]
+        return int(total) if response.status_code == 206 and total.isdigit() else None
 
 
 def _fetch(url: str, start: int, end: int) -> bytes:
-    try:
-        response = _http.http_backoff("GET", url, headers=_headers(start, end), timeout=TIMEOUT_S)
-        _http.hf_raise_for_status(response)
-        content = bytes(response.content)
-    except Exception as error:
-        raise OSError(one_line(error)) from None
-    if len(content) != end - start:
-        raise OSError(f"the hub sent {len(content):,} bytes instead of {end - start:,}")
-    return content
+    return b"".join(stream_range(url, start, end))
 
 
-def _headers(start: int, end: int) -> dict[str, str]:
-    return {**_http.build_hf_headers(), "Range": f"bytes={start}-{end - 1}"}
+def _single_header(entry: dict[str, Any], num_bytes: int) -> bytes:
+    """The start of a safetensors file that has only this tensor."""
+    header = json.dumps({TENSOR: {**entry, "data_offsets": [0, num_bytes]}}).encode()
+    return len(header).to_bytes(8, "little") + header

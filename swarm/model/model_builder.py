@@ -33,6 +33,7 @@ from swarm.model.architecture import (
     read_config,
     weights_mismatch_error,
 )
+from swarm.model.safetensors_reader import download_weights
 from swarm.model.skeleton import allocate, named_tensors, never_set, ready_to_train, skeleton_from_config, untie
 from swarm.model.weight_init import init_weights
 
@@ -117,6 +118,7 @@ def _load(source: str, config: PreTrainedConfig, *, revision: str | None) -> Pre
     path = str(Path(source).expanduser()) if folder else source
     if folder:
         match_folder(source, config)
+    download_weights(source, revision=revision)
     try:
         model, info = _auto.from_pretrained(
             path,

@@ -13,7 +13,7 @@ import copy
 import json
 import re
 from collections.abc import Collection, Iterable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -28,7 +28,8 @@ from transformers.core_model_loading import WeightConverter, WeightRenaming, dot
 from swarm.errors import ConfigError, SwarmError, one_line
 from swarm.host.hub_answer import HubAnswer, find_hub_answer
 from swarm.model.architecture import hub_error, is_folder, weights_mismatch_error
-from swarm.model.hub_tensors import open_large
+from swarm.model.hub_download import prefetch_files
+from swarm.model.hub_tensors import HubFile, open_large
 
 ONE, INDEX = "model.safetensors", "model.safetensors.index.json"
 CONVERT = (
@@ -54,6 +55,23 @@ def check_has_safetensors(source: str, *, revision: str | None) -> None:
         why=f"it has neither {ONE} nor {INDEX}, and peers that hold a part of the model need safetensors",
         do=CONVERT,
     )
+
+
+def download_weights(source: str, *, revision: str | None = None) -> None:
+    """Call it before `from_pretrained`, whose own download is silent and cannot be resumed. Does nothing for a folder,
+    or for a model without safetensors. Raises SwarmError."""
+    if is_folder(source):
+        return
+    with suppress(OSError, ValueError):  # `from_pretrained` reports these
+        prefetch_files(source, [ONE], revision=revision)
+        try:
+            hf_hub_download(source, ONE, revision=revision)
+        except EntryNotFoundError:
+            index = _read_index(Path(hf_hub_download(source, INDEX, revision=revision)))
+            shards = sorted(set(index.values()))
+            prefetch_files(source, shards, revision=revision)
+            for name in shards:
+                hf_hub_download(source, name, revision=revision)
 
 
 class SafetensorsCheckpoint:
@@ -90,12 +108,15 @@ class SafetensorsCheckpoint:
         return stack.enter_context(opened)
 
     def download(self) -> None:
-        """For a peer that will read all tensors: fetch whole files, which is faster, can be resumed, and fills the
-        cache that other programs use. Files that were already fetched in parts are skipped. Raises SwarmError."""
-        for name in sorted(set(self.file_of.values())) if self._folder is None else ():
-            large = open_large(self.source, name, revision=self._revision)
-            if large is not None and not large.is_mostly_cached():
-                self._find(name)
+        """For a peer that will read all tensors: fetch whole files, which is faster and fills the cache that other
+        programs use. Files that were already fetched in parts are skipped. Raises SwarmError."""
+        if self._folder is not None:
+            return
+        large = {name: open_large(self.source, name, revision=self._revision) for name in set(self.file_of.values())}
+        names = sorted(name for name, file in large.items() if file is not None and not file.is_mostly_cached())
+        prefetch_files(self.source, names, revision=self._revision)
+        for name in names:
+            self._find(name)
 
     def _opened(self, name: str) -> Any:
         """The opened file, or None if it does not exist."""
@@ -114,6 +135,8 @@ class SafetensorsCheckpoint:
         if self._folder is not None:
             return self._folder / name if (self._folder / name).is_file() else None
         try:
+            if name != INDEX:
+                prefetch_files(self.source, [name], revision=self._revision)
             return Path(hf_hub_download(self.source, name, revision=self._revision))
         except EntryNotFoundError as error:
             if isinstance(error, LocalEntryNotFoundError):  # not in the cache, and the hub is unreachable
@@ -160,6 +183,7 @@ def read_tensors(
     may_miss = [re.compile(pattern) for pattern in whole._keys_to_ignore_on_load_missing or ()]
     found: dict[str, torch.Tensor] = {}
     wrong = []
+    wanted = {key for name in names if name in part_of for key, _ in part_of[name].keys}
     with ExitStack() as stack:
         files: dict[str, Any] = {}
         for name in sorted(set(names) & stored.keys(), key=dot_natural_key):
@@ -170,6 +194,8 @@ def read_tensors(
                 part = part_of[at]
                 for file in {checkpoint.file_of[key] for key, _ in part.keys} - files.keys():
                     files[file] = checkpoint.open(file, stack)
+                    if isinstance(files[file], HubFile):
+                        files[file].download(wanted)
                 is_kept = keep_dtype and part.converter is None and isinstance(stored[name], torch.nn.Parameter)
                 values = _values(part, at, files, checkpoint, whole, keep_dtype=is_kept)
                 found |= {key: tensor for key, tensor in values.items() if key in names and key != at}

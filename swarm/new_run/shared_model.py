@@ -18,7 +18,7 @@ from swarm.data.text.tokenizer_files import TOKENIZER_FILES
 from swarm.errors import ConfigError
 from swarm.model.architecture import hub_error, is_folder
 from swarm.model.export.hf_folder import MARKER, new_folder
-from swarm.model.safetensors_reader import INDEX, ONE, SafetensorsCheckpoint
+from swarm.model.safetensors_reader import INDEX, ONE, SafetensorsCheckpoint, download_weights
 from swarm.model.support.extras import PROCESSOR_FILES
 from swarm.new_run.chosen_text import with_tilde
 from swarm.new_run.from_adapter import MERGED_MODELS
@@ -35,6 +35,7 @@ def shared_model_folder(source: str, revision: str | None, home: Path, say: Call
     folder = home.expanduser().absolute() / MERGED_MODELS / f"hub-{commit[:12]}" / source.rpartition("/")[2]
     say(f"everyone you invite receives a copy of {source}: check that its licence allows that")
     if not (folder / MARKER).is_file():
+        download_weights(source, revision=commit)
         weights = sorted(set(SafetensorsCheckpoint(source, revision=commit).file_of.values()))
         names = [*TOKENIZER_FILES, *PROCESSOR_FILES, *([] if weights == [ONE] else [INDEX]), *weights]
         files = {name: path for name in names if (path := _download(source, name, commit)) is not None}

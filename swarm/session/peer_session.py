@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from swarm.config import PeerConfig
 from swarm.errors import HomeError, SwarmError
 from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Failed, Left, Warning
+from swarm.host.download_progress import redirect_download_progress
 from swarm.host.home import Home
 from swarm.host.program import quiet_libraries
 from swarm.host.saved_run import saved_run
@@ -172,6 +173,7 @@ class PeerSession:
         screen = self._stack.enter_context(closing(make_ui(config.ui, sys.stdout, verbose=config.verbose)))
         for listener in (screen, self._log.show, self._dashboard):
             bus.listen(listener)
+        self._stack.enter_context(redirect_download_progress(self._show_download))
         try:
             self._stack.enter_context(closing(ControlSocket(home.path, self._handle_command)))
         except HomeError as error:
@@ -185,6 +187,12 @@ class PeerSession:
                 bus.emit(Check("phone", page.phone_url() or "this machine has no local network address", 0.0))
         for note in home.notes:
             bus.emit(Warning(note))
+
+    def _show_download(self, text: str) -> None:
+        if self._peer is None:
+            self._bus.emit(Activity("waiting", f"for the download of {text}") if text else Activity("starting"))
+        elif text:  # a peer that has joined keeps training while it downloads further layers
+            self._bus.emit(Check("download", text, 0.0))
 
     def _handle_command(self, request: dict[str, Any]) -> dict[str, Any]:
         """Execute a command of the user, on any thread, and return the status. Raises SwarmError."""

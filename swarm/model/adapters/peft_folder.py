@@ -27,6 +27,7 @@ from swarm.config import DataConfig, ModelConfig, RunConfig
 from swarm.errors import ConfigError, SwarmError, one_line
 from swarm.model.architecture import architecture, hub_error
 from swarm.model.export.peft_adapter import CONFIG_FILE, WEIGHTS_FILE
+from swarm.model.safetensors_reader import download_weights
 from swarm.model.support.extras import composite_prefixes
 from swarm.units import is_path
 
@@ -56,6 +57,7 @@ class PeftAdapter:
                 shapes = {name: tensors.get_slice(name).get_shape() for name in list(tensors.keys())}
             is_composite = any(prefix in name for prefix in composite_prefixes(config).values() for name in shapes)
             auto: Any = AutoModelForImageTextToText if is_composite else AutoModelForCausalLM
+            download_weights(self.base, revision=self.revision)
             base = auto.from_pretrained(
                 self.base, revision=self.revision, trust_remote_code=False, use_safetensors=True
             )

@@ -1,25 +1,34 @@
-"""A hub on loopback, and a newcomer who holds one block of four: it downloads that block's bytes, and only once."""
+"""Downloads from a hub on loopback: a peer fetches only what it holds, and only once, also over a bad connection."""
 
 from __future__ import annotations
 
 import dataclasses
 import hashlib
 import re
+import shutil
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from types import SimpleNamespace
 
 import huggingface_hub.constants
 import pytest
 import torch
 
 from swarm.config import LoraConfig
-from swarm.errors import ConfigError
+from swarm.errors import ConfigError, DiskFull, NetworkError
+from swarm.host import download_progress
 from swarm.model import hub_tensors
 from swarm.model.hub_tensors import open_large
 from swarm.model.model_builder import build_model
-from swarm.model.safetensors_reader import ONE, SafetensorsCheckpoint, check_has_safetensors, read_stored
+from swarm.model.safetensors_reader import (
+    ONE,
+    SafetensorsCheckpoint,
+    check_has_safetensors,
+    download_weights,
+    read_stored,
+)
 from swarm.model.stage_builder import build_stage
 from swarm.train.holding.held_model import build_held_model
 from tests.unit.model.parts_support import assert_part_of, run_with, trained
@@ -33,6 +42,8 @@ class Hub(ThreadingHTTPServer):
     def __init__(self, folder: Path) -> None:
         super().__init__(("127.0.0.1", 0), Page)
         self.folder, self.ranges, self.sends_ranges = folder, list[int](), True
+        self.remaining_bytes = self.bytes_per_connection = 10**9
+        """connections break beyond these"""
 
 
 class Page(BaseHTTPRequestHandler):
@@ -45,7 +56,9 @@ class Page(BaseHTTPRequestHandler):
         self.send_header("X-Repo-Commit", COMMIT)
         if not path.is_file():
             self.send_header("X-Error-Code", "EntryNotFound")
-        self.send_header("ETag", hashlib.sha1(content).hexdigest())
+        self.send_header("ETag", hashlib.sha256(content).hexdigest())
+        if path.suffix == ".safetensors":
+            self.send_header("Location", f"/storage/{path.name}")
         self.send_header("Content-Length", str(len(content)))
         self.end_headers()
 
@@ -58,12 +71,14 @@ class Page(BaseHTTPRequestHandler):
             self.wfile.write(content)
             return
         part = content[int(wanted[1]) : int(wanted[2]) + 1]
-        self.server.ranges.append(len(part))
+        sent = part[: min(self.server.remaining_bytes, self.server.bytes_per_connection)]
+        self.server.remaining_bytes -= len(sent)
+        self.server.ranges.append(len(sent))
         self.send_response(206)
         self.send_header("Content-Range", f"bytes {wanted[1]}-{wanted[2]}/{len(content)}")
         self.send_header("Content-Length", str(len(part)))
         self.end_headers()
-        self.wfile.write(part)
+        self.wfile.write(sent)
 
     def log_message(self, *_: object) -> None:
         pass
@@ -73,7 +88,7 @@ class Page(BaseHTTPRequestHandler):
 def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
     trained("llama").save_pretrained(tmp_path / "original")
     server = Hub(tmp_path / "original")
-    thread = threading.Thread(target=server.serve_forever, daemon=True)
+    thread = threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True)
     thread.start()
     address = f"http://127.0.0.1:{server.server_port}"
     monkeypatch.setattr(huggingface_hub.constants, "ENDPOINT", address)
@@ -82,8 +97,8 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
     )
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
     monkeypatch.setattr("huggingface_hub.utils._cache_assets.HF_ASSETS_CACHE", str(tmp_path / "assets"))
+    monkeypatch.setattr("transformers.utils.hub._hf_api", None, raising=False)  # keeps its first address
     monkeypatch.setattr(hub_tensors, "WHOLE_BYTES", 1000)
-    monkeypatch.setattr(hub_tensors, "REQUEST_BYTES", 700)
     yield server
     server.shutdown()
     thread.join()
@@ -98,7 +113,6 @@ def test_a_newcomer_downloads_the_blocks_that_it_holds(hub: Hub, tmp_path: Path)
     held = sum(4 * parameter.numel() for _, parameter in stage.held())
     header = int.from_bytes((hub.folder / ONE).read_bytes()[:8], "little")
     assert sum(hub.ranges) == held + header + 8 + 8, "the size, the header and its length, and what it holds"
-    assert max(hub.ranges[3:]) <= 700, "in small requests"
     hub.ranges.clear()
     assert_part_of(build_stage(run, (1, 2)), whole)
     assert hub.ranges == [], "a restart downloads nothing"
@@ -118,7 +132,7 @@ def test_a_lost_connection_says_so(hub: Hub, monkeypatch: pytest.MonkeyPatch) ->
     file = open_large("somebody/something", ONE)
     assert file is not None and "model.norm.weight" in list(file.keys())
     (hub.folder / ONE).write_bytes((hub.folder / ONE).read_bytes()[:2000])
-    with pytest.raises(OSError, match="the hub sent"):
+    with pytest.raises(NetworkError, match="the hub sent"):
         file.get_tensor("model.norm.weight")
 
 
@@ -146,5 +160,74 @@ def test_a_peer_with_the_whole_model_fills_the_common_cache(hub: Hub, tmp_path: 
         build_held_model(run, part=part)
     hub.ranges.clear()
     build_held_model(run)
-    assert len(hub.ranges) <= 3, "only the header is read in ranges"
+    assert len(hub.ranges) == (0 if has_parts else 4), "three requests for the header, and one for the file"
     assert bool(list((tmp_path / "cache").rglob(ONE))) != has_parts, "what it has in parts is not downloaded again"
+
+
+@pytest.mark.parametrize("kind", ["all weights", "shards", "adapters", "tensors", "small file"])
+def test_a_download_that_is_cut_at_90_percent_resumes(hub: Hub, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
+    run, whole = run_with(source="somebody/something"), build_model(run_with(source=hub.folder))
+    if kind == "shards":
+        (hub.folder / ONE).unlink()
+        whole.save_pretrained(hub.folder, max_shard_size="30KB")
+    if kind == "adapters":
+        run = dataclasses.replace(run, model=dataclasses.replace(run.model, lora=LoraConfig(base="fp32")))
+        open_large("somebody/something", ONE)  # the header is a large share of so small a file
+    if kind == "small file":
+        monkeypatch.setattr(hub_tensors, "WHOLE_BYTES", 10**9)
+
+    def load():
+        return (build_stage(run, (0, 4)) if kind in ("tensors", "small file") else build_held_model(run)).model
+
+    size = sum(file.stat().st_size for file in hub.folder.glob("*.safetensors"))
+    hub.remaining_bytes = size * 9 // 10
+    with pytest.raises(NetworkError, match="resumes the download"):
+        load()
+    hub.remaining_bytes, hub.ranges, tokens = size, [], torch.arange(8)[None]
+    torch.testing.assert_close(load()(input_ids=tokens).logits, whole(input_ids=tokens).logits)
+    assert sum(hub.ranges) / size == pytest.approx(0.1, abs=0.001)
+
+
+def cut_download(hub: Hub, tmp_path: Path) -> Path:
+    hub.remaining_bytes = 5000
+    with pytest.raises(NetworkError):
+        download_weights("somebody/something")
+    hub.remaining_bytes = 10**9
+    return next((tmp_path / "cache").rglob("*.incomplete"))
+
+
+@pytest.mark.parametrize("sends_ranges", [True, False])
+def test_a_download_completes_over_breaking_connections_or_without_ranges(
+    hub: Hub, tmp_path: Path, sends_ranges: bool
+) -> None:
+    cut_download(hub, tmp_path)
+    hub.bytes_per_connection, hub.sends_ranges = 7000, sends_ranges
+    download_weights("somebody/something")
+    assert next((tmp_path / "cache").rglob(ONE)).read_bytes() == (hub.folder / ONE).read_bytes()
+    assert not huggingface_hub.scan_cache_dir(tmp_path / "cache").warnings
+
+
+@pytest.mark.parametrize("size", [5000, 10**6])
+def test_a_damaged_partial_file_never_enters_the_cache(hub: Hub, tmp_path: Path, size: int) -> None:
+    partial = cut_download(hub, tmp_path)
+    partial.write_bytes(bytes(size))
+    with pytest.raises(NetworkError, match="damaged"):
+        download_weights("somebody/something")
+    assert not list(partial.parent.iterdir())
+
+
+def test_the_disk_is_checked_before_a_download(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=1000))
+    with pytest.raises(DiskFull, match="HF_HOME"):
+        download_weights("somebody/something")
+    assert not hub.ranges
+
+
+def test_a_stalled_download_reports_what_it_has(hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    cut_download(hub, tmp_path)
+    reports, has_reported, answer = [], threading.Event(), Page.do_GET
+    monkeypatch.setattr(download_progress, "FIRST_REPORT_S", 0.0)
+    monkeypatch.setattr(Page, "do_GET", lambda page: has_reported.wait(60) and answer(page))
+    with download_progress.redirect_download_progress(lambda text: reports.append(text) or has_reported.set()):
+        download_weights("somebody/something")
+    assert re.fullmatch(r"somebody/something: 5(\.0+)? kB of [\d.]+ kB", reports[0]) and reports[-1] == ""

@@ -1,0 +1,147 @@
+"""Resumable downloads from the hub. huggingface_hub itself discards a partial file when its process ends.
+
+A whole file is stored as a blob of the hub's cache (https://huggingface.co/docs/huggingface_hub/guides/manage-cache),
+where the library and other programs find it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import re
+import shutil
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import huggingface_hub.utils
+from filelock import FileLock
+from huggingface_hub import constants, get_hf_file_metadata, hf_hub_url, try_to_load_from_cache
+from huggingface_hub.file_download import repo_folder_name
+
+from swarm.errors import DiskFull, NetworkError, one_line
+from swarm.host.download_progress import download_progress
+from swarm.host.hub_answer import HubAnswer, find_hub_answer
+from swarm.units import format_bytes
+
+_http: Any = huggingface_hub.utils  # it exports its functions in a way that type checkers do not see
+
+TIMEOUT_S = 60.0
+
+
+@dataclass(frozen=True)
+class Download:
+    """A local file that consists of `prefix` and the bytes [start, end) of `url`."""
+
+    url: str
+    start: int
+    end: int
+    path: Path
+    lock: Path
+    prefix: bytes = b""
+    sha256: str | None = None
+
+    @property
+    def partial(self) -> Path:
+        return self.path.with_suffix(".swarm.incomplete")
+
+    def received_bytes(self) -> int:
+        for file in (self.partial, self.path):
+            with contextlib.suppress(FileNotFoundError):
+                return max(0, file.stat().st_size - len(self.prefix))
+        return 0
+
+    def complete(self) -> None:
+        with FileLock(self.lock):
+            if self.path.is_file():
+                return
+            received = self.received_bytes()
+            with self.partial.open("ab" if received else "wb") as file:
+                file.write(b"" if received else self.prefix)
+                file.writelines(stream_range(self.url, self.start + received, self.end))
+            if self.received_bytes() != self.end - self.start or (self.sha256 and self.sha256 != _sha256(self.partial)):
+                self.partial.unlink()
+                raise NetworkError(f"the download of {self.url} is damaged", do="run the command again to repeat it")
+            self.partial.replace(self.path)
+
+
+def download_all(what: str, downloads: Sequence[Download]) -> None:
+    """Complete the downloads, and report their progress. Raises SwarmError."""
+    if all(one.path.is_file() for one in downloads):
+        return
+
+    def received_bytes() -> int:
+        return sum(one.received_bytes() for one in downloads)
+
+    total, folder = sum(one.end - one.start for one in downloads), downloads[0].path.parent
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        if (needed := total - received_bytes()) > (free := shutil.disk_usage(folder).free):
+            why = f"it needs {format_bytes(needed)} in {folder}, where {format_bytes(free)} are free"
+            raise DiskFull(f"cannot download {what}", why=why, do="free some space, or set HF_HOME to another disk")
+        with download_progress(what, total, received_bytes):
+            for one in downloads:
+                one.complete()
+    except OSError as error:
+        answer = find_hub_answer(error) or HubAnswer(one_line(error), f"check the connection and {folder}", True)
+        answer = answer._replace(do=f"{answer.do}. The same command resumes the download")
+        raise answer.error(f"cannot download {what}") from None
+
+
+def prefetch_files(source: str, names: Iterable[str], *, revision: str | None) -> None:
+    """Download these files of a model, so that `hf_hub_download` only has to link them. Files that the hub does not
+    describe are left to that function, which explains the reason. Raises SwarmError."""
+    cache, repository = Path(constants.HF_HUB_CACHE), repo_folder_name(repo_id=source, repo_type="model")
+    downloads = []
+    with contextlib.suppress(Exception):  # which classes a lost connection raises depends on the library's version
+        for name in names:
+            if try_to_load_from_cache(source, name, revision=revision) is not None:
+                continue
+            url = hf_hub_url(source, name, revision=revision)
+            found = get_hf_file_metadata(url)
+            if found.size and found.etag and re.fullmatch("[0-9a-f]+", found.etag):
+                # only the ETag of a file in Xet or LFS storage is known to be its SHA-256
+                is_hash = len(found.etag) == 64 and (found.xet_file_data is not None or found.location != url)
+                url = hf_hub_url(source, name, revision=found.commit_hash)
+                blob = cache / repository / "blobs" / found.etag
+                lock = cache / ".locks" / repository / f"{found.etag}.lock"
+                downloads.append(Download(url, 0, found.size, blob, lock, sha256=found.etag if is_hash else None))
+    download_all(source, downloads)
+
+
+def stream_range(url: str, start: int, end: int) -> Iterator[bytes]:
+    """The bytes [start, end) of a file. It reconnects for as long as each connection delivers some. Raises OSError."""
+    while (first := start) < end:
+        try:
+            with request_range(url, start, end) as response:
+                position = start if response.status_code == 206 else 0  # a mirror may ignore the range
+                for chunk in response.iter_bytes():
+                    wanted = chunk[start - position : end - position] if position < end else b""
+                    position, start = position + len(chunk), start + len(wanted)
+                    yield wanted
+        except OSError:
+            if start == first:
+                raise
+        if start == first:
+            raise OSError(f"the hub sent {end - start:,} bytes too few")
+
+
+@contextlib.contextmanager
+def request_range(url: str, start: int, end: int, *, retries: int = 5) -> Iterator[Any]:
+    """The streamed response to a range request. Raises OSError."""
+    try:
+        headers = {**_http.build_hf_headers(), "Range": f"bytes={start}-{end - 1}", "Accept-Encoding": "identity"}
+        with _http.http_stream_backoff("GET", url, headers=headers, timeout=TIMEOUT_S, max_retries=retries) as response:
+            _http.hf_raise_for_status(response)
+            yield response
+    except Exception as error:
+        raise OSError(one_line(error)) from error
+
+
+def _sha256(path: Path) -> str:
+    digest = hashlib.sha256()
+    with path.open("rb") as file:
+        while chunk := file.read(2**20):
+            digest.update(chunk)
+    return digest.hexdigest()
