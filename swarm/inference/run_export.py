@@ -3,16 +3,19 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 import torch
 from transformers import PreTrainedTokenizerBase
 
 from swarm.averaging.state.credit import mean_credit
-from swarm.config import RunConfig, canonical_json
+from swarm.config import RunConfig, canonical_json, run_from_json
 from swarm.data.text.tokenizer import BYTES, load_tokenizer
+from swarm.errors import ConfigError
 from swarm.inference import exported_tokenizer
 from swarm.inference.global_weights import GlobalWeights, Say
 from swarm.inference.merged_weights import default_dtype, plain_weights
@@ -23,6 +26,7 @@ from swarm.model.export import export_settings, model_card
 from swarm.model.export.disk_space import check_disk_space
 from swarm.model.export.hf_folder import MAX_SHARD_BYTES, RUN_FILE, export, new_folder
 from swarm.model.export.peft_adapter import adapter_files
+from swarm.model.export.replaced_exports import keep_replaced
 from swarm.model.fragments import embedding_rows
 from swarm.model.model_builder import CausalModel
 from swarm.model.received_base import is_received
@@ -71,6 +75,7 @@ def export_run(
         max_shard_bytes=max_shard_bytes or MAX_SHARD_BYTES,
         generation=generation,
         extras=extras,
+        before_replacing=partial(_keep_earlier_export, say=say),
         more_files={
             **exported_tokenizer.vocabulary_files(run, found.base),
             RUN_FILE: canonical_json(run),
@@ -98,11 +103,19 @@ def export_adapter(found: GlobalWeights, out: Path, *, say: Say = lambda text: N
         RUN_FILE: canonical_json(run),
         model_card.FILE: model_card.render_model_card(facts).encode(),
     }
-    with new_folder(out) as folder:
+    with new_folder(out, partial(_keep_earlier_export, say=say)) as folder:
         tokenizer.save_pretrained(folder)
         export_settings.for_use(folder, tokenizer, {})
         for name, content in files.items():
             (folder / name).write_bytes(content)
+
+
+def _keep_earlier_export(folder: Path, *, say: Say) -> None:
+    if any(folder.glob("*.safetensors")):
+        run_id = "unknown-run"
+        with contextlib.suppress(OSError, ConfigError):
+            run_id = run_from_json((folder / RUN_FILE).read_bytes()).run_id
+        keep_replaced(folder, run_id, say)
 
 
 def model_card_facts(

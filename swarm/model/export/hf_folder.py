@@ -11,7 +11,7 @@ import copy
 import os
 import re
 import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -41,6 +41,7 @@ def export(
     generation: Mapping[str, Any] = {},
     more_files: Mapping[str, bytes] = {},
     extras: Extras = NO_EXTRAS,
+    before_replacing: Callable[[Path], None] = lambda folder: None,
 ) -> None:
     """Write config.json, the weights, generation_config.json and the tokenizer's files to `folder`.
 
@@ -48,11 +49,11 @@ def export(
     fp32, `AutoModelForCausalLM.from_pretrained(folder)` then gives bit-identical logits. The model must not be trained
     during the export. `generation`: settings of the model that this one was trained from, as in its
     generation_config.json. `more_files`: name -> content, such as the model card. `extras`: the towers and processor
-    files of a multimodal checkpoint.
+    files of a multimodal checkpoint. `before_replacing`: see `new_folder`.
     Raises ConfigError if `folder` holds anything but an earlier export, HomeError if it cannot be written.
     """
     weights = model if isinstance(model, PlainWeights) else PlainWeights.of(model)
-    with new_folder(folder) as fresh:
+    with new_folder(folder, before_replacing) as fresh:
         weights.write(fresh, dtype=dtype, max_shard_bytes=max_shard_bytes, extras=extras)
         tokenizer.save_pretrained(fresh)
         export_settings.for_use(fresh, tokenizer, generation)
@@ -61,8 +62,9 @@ def export(
 
 
 @contextlib.contextmanager
-def new_folder(folder: Path) -> Iterator[Path]:
-    """Yields a temporary folder for an export, which replaces `folder` if the block succeeds.
+def new_folder(folder: Path, before_replacing: Callable[[Path], None] = lambda folder: None) -> Iterator[Path]:
+    """Yields a temporary folder for an export, which replaces `folder` if the block succeeds. Just before that,
+    `before_replacing(folder)` may move the earlier export away.
 
     Raises ConfigError if `folder` holds anything but an earlier export, HomeError if it cannot be written."""
     folder = folder.expanduser().resolve()
@@ -77,6 +79,7 @@ def new_folder(folder: Path) -> Iterator[Path]:
         for name in names:  # safetensors makes its files private, whatever the umask
             if (fresh / name).is_file():
                 shutil.copymode(fresh / MARKER, fresh / name)
+        before_replacing(folder)
         if folder.exists():
             _remove(old)
             folder.rename(old)
