@@ -13,7 +13,6 @@ import argparse
 import asyncio
 import contextlib
 import json
-import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
@@ -27,7 +26,6 @@ from swarm.session.control_socket import NotRunning, ask_peer
 from swarm.units import printable
 
 if TYPE_CHECKING:
-    from swarm.network.group.board import Roll
     from swarm.network.wire.keys import Keypair
     from swarm.session.group.owned_group import OwnedGroup
 
@@ -51,9 +49,11 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _list(options: argparse.Namespace, home: Home, group: OwnedGroup, keypair: Keypair) -> int:
+    skip_hivemind_init()
     from swarm.session.group.owned_group import refusal_of
+    from swarm.session.group.owner_boards import call_boards
 
-    rolls = asyncio.run(_ask_boards(home, group, keypair))
+    rolls = asyncio.run(call_boards(home))
     roster, removed, online = group.roster(), group.removed(), {member for roll in rolls for member in roll.online}
     cards = dict(roster.cards)
     for card in (card for roll in rolls for card in roll.cards):
@@ -72,24 +72,6 @@ def _list(options: argparse.Namespace, home: Home, group: OwnedGroup, keypair: K
     if not rolls:
         print_stderr("note: neither your peer nor a rendezvous peer answers, so who is online is unknown")
     return 0
-
-
-async def _ask_boards(home: Home, group: OwnedGroup, keypair: Keypair) -> list[Roll]:
-    skip_hivemind_init()
-    from swarm.network.access.tickets import GUEST_S, Ticket, encode
-    from swarm.network.group.board_client import by_peer, outgoing_endpoint, post_letters
-    from swarm.network.group.letters import GROUP_ID
-
-    boards = by_peer(group.rendezvous())
-    with contextlib.suppress(NotRunning):
-        ask_peer(home.path, "status")
-        boards |= by_peer(maddr for maddr in home.join_maddrs if maddr.endswith(f"/{keypair.peer_id}"))
-    async with outgoing_endpoint(group.folder) as endpoint:
-        root = Ticket(run_id=GROUP_ID, owner=keypair.peer_id)
-        ticket = encode(root.grant(keypair, "guest", endpoint.peer_id, date=time.time() + GUEST_S))
-        calls = (post_letters(endpoint, maddrs, ticket=ticket) for maddrs in boards.values())
-        answers = await asyncio.gather(*calls, return_exceptions=True)
-    return [answer for answer in answers if not isinstance(answer, BaseException)]
 
 
 def _remove(options: argparse.Namespace, home: Home, group: OwnedGroup, keypair: Keypair) -> int:

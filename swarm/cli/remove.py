@@ -11,21 +11,20 @@ contributed stays in the model. Only the owner of a run can do this, and only fo
 from __future__ import annotations
 
 import argparse
-import contextlib
 import re
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from swarm.errors import ConfigError, HomeError, NobodyAnswers, did_you_mean
-from swarm.host.home import Home, HomeInUse
+from swarm.errors import ConfigError, HomeError, SwarmError, did_you_mean
+from swarm.host.home import Home
 from swarm.host.program import CommandParser, add_join_timeout, guarded, start
 
 if TYPE_CHECKING:
     from swarm.config import RunConfig
     from swarm.network.access.membership import Membership
     from swarm.network.wire.keys import Keypair
-    from swarm.observer import Seen
+    from swarm.observer import Observer, Seen
 
 MAX_PEERS_SHOWN = 10
 
@@ -40,41 +39,55 @@ def run(options: argparse.Namespace) -> int:
     from swarm.host.saved_run import saved_run
     from swarm.network.access.membership import Membership
     from swarm.network.wire.keys import Keypair, friendly_name
-    from swarm.observer import Observer
     from swarm.participant.access_file import load_access
     from swarm.participant.contributor_book import read_names
-    from swarm.participant.mailbox.owner_changes import deposit_changes
+    from swarm.session.run_survey import survey_run
 
     home = Home.open(options.home, exclusive=False)
     config, keypair = saved_run(home, options.run_id), Keypair(home.key_bytes())
     check_owner(config, keypair.peer_id)
-    memory, addresses = load_access(home.run_folder(config.run_id)), [*home.join_maddrs, *home.address_book]
-    # a peer that has chosen no name is shown under one that is made from its id
-    names = {peer_id: friendly_name(peer_id) for peer_id in memory.met} | read_names(home.run_folder(config.run_id))
-    try:
-        if not addresses:
-            raise NobodyAnswers("this peer has met nobody")
-        with Observer(
-            addresses, run_id=config.run_id, home=options.home, join_timeout_s=options.join_timeout_s
-        ) as observer:
-            observer.ask_everybody()
-            key, members = find_peer(options.peer, observer.seen(), names), observer.network.membership
-            check_other(key, keypair)
-            members.enter(config, memory)
-            told = observer.network.run(observer.network.notices.remove(keypair, key))
-        print(f"{key} is removed; notified {told} peer{'' if told == 1 else 's'}, which will notify the others")
-    except NobodyAnswers:
-        key, members = find_peer(options.peer, (), names), Membership()
+    folder = home.run_folder(config.run_id)
+    with survey_run(home, config, timeout_s=options.join_timeout_s) as survey:
+        memory, observer = load_access(folder), survey.observer
+        if survey.mailbox is not None:  # it knows the invitation of a friend who has only taken turns
+            memory = survey.mailbox.network.membership.memory
+        # a peer that has chosen no name is shown under one that is made from its id
+        names = {peer_id: friendly_name(peer_id) for peer_id in memory.met} | read_names(folder)
+        key = find_peer(options.peer, observer.seen() if observer else (), names)
         check_other(key, keypair)
+        members = observer.network.membership if observer else Membership()
         members.enter(config, memory)
-        members.remove(keypair, key)
-        print(f"{key} is removed, but no peer of the run answers now: your peer notifies them when it runs")
+        if observer is None:
+            members.remove(keypair, key)
+            print(f"{key} is removed, but no peer of the run answers now: your peer notifies them when it runs")
+        else:
+            if config.is_private and not survey.is_running:
+                _fetch_last_copy(observer, key, home)
+            told = observer.network.run(observer.network.notices.remove(keypair, key))
+            print(f"{key} is removed; notified {told} peer{'' if told == 1 else 's'}, which will notify the others")
+        if not (survey.is_running and observer):  # otherwise the owner's peer has received the notice
+            keep(home, config, members)
+        if survey.mailbox is not None:
+            survey.mailbox.network.membership.take(members.signed_notice)
+            survey.mailbox.deposit_changes(print)
     if invitation := members.open_invitation_of(key):
         print(f"Its invitation is for a crowd and stays valid.\nswarm remove {invitation}")
         print("withdraws it, and also removes all who came with it and whom your peer has not met.")
-    keep(home, config, members)
-    deposit_changes(home.path, config, print)
     return 0
+
+
+def _fetch_last_copy(observer: Observer, member: str, home: Home) -> None:
+    """Get the model from a member that trains alone, since its work is out of reach once it is removed."""
+    from swarm.participant.result.delivery import fetch_further_state
+
+    network, folder = observer.network, home.run_folder(observer.run.run_id)
+    if [peer_id for peer_id, status in network.directory.alive().items() if status.held()] == [member]:
+        fetch = fetch_further_state(network.endpoint, member, observer.run, folder, ticket=network.membership.ticket)
+        try:
+            if model := network.run(fetch):
+                print(f"Received {model}. To discard that work: swarm run rollback", file=sys.stderr)
+        except SwarmError as error:
+            print(f"warning: only that peer has its newest work: {error.summary}", file=sys.stderr)
 
 
 def check_owner(config: RunConfig, peer_id: str) -> None:
@@ -110,13 +123,12 @@ def check_other(key: str, keypair: Keypair) -> None:
 
 
 def keep(home: Home, config: RunConfig, members: Membership) -> None:
-    """Save the notice for the next start of a stopped peer. A running peer has received the notice."""
+    """Save the notice for the next start of this run."""
     from swarm.participant.access_file import save_access
 
     try:
-        with contextlib.suppress(HomeInUse), home.open(home.path) as own:
-            memory = members.memory.model_copy(update={"ticket": ""})  # the owner needs none
-            save_access(own.run_folder(config.run_id), memory)
+        memory = members.memory.model_copy(update={"ticket": ""})  # the owner needs none
+        save_access(home.run_folder(config.run_id), memory)
     except HomeError as error:
         print(error, file=sys.stderr)
 

@@ -7,6 +7,7 @@
     swarm run rollback                    lists the versions that you have kept
     swarm run rollback --to 120
 
+The command first asks the mailbox and the live peers how far they are. Only a rollback discards their work.
 A change is signed with your key, and takes effect with the next round. Peers that are offline receive it when they
 return. The model card of an export lists all changes.
 """
@@ -15,16 +16,15 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import contextlib
 import functools
 import sys
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
-from swarm.errors import ConfigError, NetworkError, SwarmError
-from swarm.host.home import Home, HomeInUse
+from swarm.errors import ConfigError, NetworkError
+from swarm.host.home import Home
 from swarm.host.program import CommandParser, add_join_timeout, guarded
 from swarm.units import format_count, parse_count, parse_number
 
@@ -32,16 +32,12 @@ if TYPE_CHECKING:
     from swarm.averaging.state.control import AddedText, Amendment, Changes
     from swarm.config import RunConfig
     from swarm.data.sources.added_text import NewText
+    from swarm.observer import Observer
+    from swarm.session.run_survey import RunSurvey
     from swarm.train.storage.amendment_file import KeptVersion
 
 MAX_AMENDED_TOKENS = 10**15
 TELL_PEERS_S = 10.0
-
-
-class _Told(NamedTuple):
-    peers: int
-    tokens: int
-    """the run's progress at those peers"""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -64,18 +60,28 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
-    from swarm.averaging.state.control import NO_CHANGES  # imported here, because --help must not wait for torch
-    from swarm.host.home import Home
-    from swarm.host.saved_run import saved_run
+    from swarm.host.saved_run import saved_run  # imported here, because --help must not wait for torch
     from swarm.network.wire.keys import Keypair
-    from swarm.participant.mailbox.owner_changes import deposit_changes
-    from swarm.train.storage.amendment_file import kept_versions, load_amendment, next_amendment, save_amendment
-    from swarm.train.storage.result_file import save_stopped_tokens
+    from swarm.session.run_survey import RunSurvey, is_running, survey_run
 
     home = Home.open(options.home, exclusive=False)
-    config, keypair = saved_run(home, options.run_id), Keypair(home.key_bytes())
-    _check_may_amend(config, keypair.peer_id)
-    folder, rollback = home.run_folder(config.run_id), None
+    config = saved_run(home, options.run_id)
+    _check_may_amend(config, Keypair(home.key_bytes()).peer_id)
+    if is_running(home, config):  # that peer follows the others and the mailbox
+        return _amend(options, home, config, RunSurvey(is_running=True))
+    with survey_run(home, config, timeout_s=options.join_timeout_s, collects=not options.check) as survey:
+        return _amend(options, home, config, survey)
+
+
+def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: RunSurvey) -> int:
+    from swarm.averaging.state.control import NO_CHANGES
+    from swarm.network.wire.keys import Keypair
+    from swarm.participant.mailbox.snapshot_files import keep_checkpoint
+    from swarm.train.storage.amendment_file import kept_versions, load_amendment, next_amendment, save_amendment
+    from swarm.train.storage.left_histories import export_command
+    from swarm.train.storage.result_file import save_stopped_tokens
+
+    folder, keypair, rollback = home.run_folder(config.run_id), Keypair(home.key_bytes()), None
     if options.action == "rollback":
         kept = kept_versions(folder, config)
         _check_may_roll_back(config, kept)
@@ -87,7 +93,7 @@ def run(options: argparse.Namespace) -> int:
     added_text, total_tokens = None, options.total_tokens
     if options.action == "add-text":
         changes = before.changes if before else NO_CHANGES
-        tokens = _progress(home, config, changes, options.join_timeout_s) if config.text_digest else 0
+        tokens = _progress(folder, config, survey)
         if (added := _add_text(options, config, folder, changes, tokens=tokens)) is None:
             print("Nothing was changed; without --check the text is added")
             return 0
@@ -105,20 +111,25 @@ def run(options: argparse.Namespace) -> int:
         added_text=added_text,
     )
     amendment.changes.applied_to(config)  # raises ConfigError if the length does not fit the run's phases
+    replaced = keep_checkpoint(folder, kept[-1].path) if rollback is not None else None
     save_amendment(folder, amendment)
     print(f"{config.run_id}: {amendment.changes.describe(before.changes if before else NO_CHANGES)}")
-    if _is_running(home):
+    if replaced is not None:
+        print(f"The model after {kept[-1].tokens:,} tokens is kept: {export_command(replaced)}")
+    resume = "swarm peer" + ("" if config.run_id == home.last_run_id else f" --run-id {config.run_id}")
+    if survey.is_running:
         print("Your peer notifies the others; it takes effect with the next round")
     elif added_text is not None:
-        print("It takes effect when you start your peer: swarm peer. If the run has ended, friends start theirs again")
-    elif rollback is None and (told := _tell_peers(home, config, amendment, options.join_timeout_s)):
-        print(f"Notified {told.peers} peer{'s' * (told.peers != 1)}; the change takes effect with the next round")
+        print(f"It takes effect when you start your peer: {resume}. If the run has ended, friends start theirs again")
+    elif rollback is None and survey.observer and (told := _tell_peers(survey.observer, amendment)):
+        print(f"Notified {told} peer{'s' * (told != 1)}; the change takes effect with the next round")
         if amendment.changes.is_stopped:
-            save_stopped_tokens(folder, told.tokens)
-            print(f"They have trained about {told.tokens:,} tokens. To fetch that model, run: swarm peer")
+            save_stopped_tokens(folder, survey.live_tokens)
+            print(f"They have trained about {survey.live_tokens:,} tokens. To fetch that model, run: {resume}")
     else:
-        print("It takes effect when you start your peer: swarm peer")
-    deposit_changes(home.path, config, print)
+        print(f"It takes effect when you start your peer: {resume}")
+    if survey.mailbox is not None:
+        survey.mailbox.deposit_changes(print)
     return 0
 
 
@@ -217,64 +228,32 @@ def _table(kept: Sequence[KeptVersion]) -> str:
     return "\n".join([f"version  {'tokens':>15}  written", *rows])
 
 
-def _is_running(home: Home) -> bool:
-    try:
-        with home.open(home.path):
-            return False
-    except HomeInUse:
-        return True
-
-
-def _progress(home: Home, config: RunConfig, changes: Changes, timeout_s: float) -> int:
-    """The tokens trained so far. The swarm is asked if it may have continued without the owner's peer."""
-    from swarm.averaging.catch_up.tips import attested_tokens
-    from swarm.observer import Observer
+def _progress(folder: Path, config: RunConfig, survey: RunSurvey) -> int:
+    """The tokens of the furthest known copy."""
     from swarm.train.storage.amendment_file import kept_versions
     from swarm.ui.journal import last_progress
 
-    folder, addresses = home.run_folder(config.run_id), [*home.join_maddrs, *home.address_book]
-    known = [kept.tokens for kept in kept_versions(folder, config)]
+    known = [survey.live_tokens, survey.mailbox_tokens, *(kept.tokens for kept in kept_versions(folder, config))]
     if (progress := last_progress(folder)) is not None:
         known.append(progress.swarm_tokens)
-    has_ended = changes.is_stopped or max(known, default=0) >= (changes.total_tokens or config.train.total_tokens)
-    if addresses and not has_ended and not _is_running(home):
-        print("asking other peers for the run's progress ...", file=sys.stderr, flush=True)
-        with (
-            contextlib.suppress(SwarmError),  # no peer answers, so none has continued
-            Observer(addresses, run_id=config.run_id, home=home.path, join_timeout_s=timeout_s) as observer,
-        ):
-            observer.ask_everybody()
-            known.append(min(attested_tokens(observer.network.directory.alive().values()).values(), default=0))
-    return max(known, default=0)
+    return max(known)
 
 
-def _tell_peers(home: Home, config: RunConfig, amendment: Amendment, timeout_s: float) -> _Told | None:
-    """Send the amendment to all live peers. None if no peer has received it."""
-    from swarm.averaging.catch_up.tips import attested_tokens
-    from swarm.observer import Observer
+def _tell_peers(observer: Observer, amendment: Amendment) -> int:
+    """Send the amendment to all live peers, and return how many have received it."""
+    network, header = observer.network, {"amendment": amendment.model_dump()}
 
-    async def tell(observer: Observer, peer_id: str) -> bool:
-        network, header = observer.network, {"amendment": amendment.model_dump()}
+    async def tell(peer_id: str) -> bool:
         try:
             answer, _ = await network.endpoint.call(peer_id, "amendment", header, deadline_s=TELL_PEERS_S)
         except NetworkError:
             return False
         return answer.get("amendment") == header["amendment"]
 
-    async def tell_all(observer: Observer) -> _Told | None:
-        alive = observer.network.directory.alive()
-        tokens = min(attested_tokens(alive.values()).values(), default=0)
-        peers = sum(await asyncio.gather(*(tell(observer, peer_id) for peer_id in alive)))
-        return _Told(peers, tokens) if peers else None
+    async def tell_all() -> int:
+        return sum(await asyncio.gather(*map(tell, network.directory.alive())))
 
-    if not (addresses := [*home.join_maddrs, *home.address_book]):
-        return None
-    try:
-        with Observer(addresses, run_id=config.run_id, home=home.path, join_timeout_s=timeout_s) as observer:
-            observer.ask_everybody()
-            return observer.network.run(tell_all(observer))
-    except SwarmError:  # no peer of the run answers; the amendment is on disk
-        return None
+    return network.run(tell_all())
 
 
 def _in_range(parse: Callable[[str], Any], most: float) -> Callable[[str], Any]:

@@ -4,6 +4,7 @@
     swarm runs delete chats-68be        the start of an id is enough
 
 Below each run are the settings in which it differs from the others. Other commands take an id as --run-id.
+Deleting a run that you own also withdraws it from your group and from its mailbox.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import json
 import os
 import shutil
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -23,8 +24,8 @@ from swarm.config import RunConfig
 from swarm.config.describe import DERIVED_KEYS, differing_settings, format_setting, model_name
 from swarm.errors import ConfigError, HomeError, SwarmError, one_line
 from swarm.host.home import Home
-from swarm.host.program import CommandParser, confirm, guarded
-from swarm.host.saved_run import saved_runs
+from swarm.host.program import CommandParser, confirm, guarded, print_stderr
+from swarm.host.saved_run import saved_run, saved_runs
 from swarm.session.control_socket import NotRunning, ask_peer
 from swarm.train.storage.validation_record import read_validations
 from swarm.ui.journal import json_safe
@@ -32,6 +33,7 @@ from swarm.ui.status import fold_fields, score_fields
 from swarm.ui.stored_run import stored_progress
 from swarm.units import format_bytes, printable
 
+_ASK_PEERS_S = 3.0
 _MAX_SETTINGS_SHOWN = 6
 _FIRST_SETTINGS = (
     "files",
@@ -79,13 +81,16 @@ def list_runs(home: Path) -> list[dict[str, Any]]:
 def delete_run(home: Path, run_id: str, *, is_confirmed: bool) -> int:
     size = format_bytes(_run_bytes(home, run_id))
     _refuse_if_running(home, run_id)
-    if not is_confirmed:
-        if not sys.stdin.isatty():
-            raise ConfigError(f"{run_id} was not deleted", why="there is no terminal to ask on", do="add --yes")
-        print(f"This deletes the checkpoints of {run_id} ({size}).\nExports and your own files stay.", file=sys.stderr)
-        if not confirm("Delete it?"):
-            print("nothing was deleted")
-            return 1
+    if not (is_confirmed or sys.stdin.isatty()):
+        raise ConfigError(f"{run_id} was not deleted", why="there is no terminal to ask on", do="add --yes")
+
+    def agrees(copies: str) -> bool:
+        print_stderr(f"This deletes the checkpoints of {run_id} ({size}).\nExports and your own files stay.{copies}")
+        return is_confirmed or confirm("Delete it?")
+
+    if not _withdraw(Home.open(home, exclusive=False), run_id, agrees):
+        print("nothing was deleted")
+        return 1
     with contextlib.ExitStack() as stack:
         try:
             locked = stack.enter_context(Home.open(home))  # so that no peer starts meanwhile
@@ -105,9 +110,32 @@ def delete_run(home: Path, run_id: str, *, is_confirmed: bool) -> int:
     return 0
 
 
+def _withdraw(home: Home, run_id: str, agrees: Callable[[str], bool]) -> bool:
+    """Return whether the user `agrees`, given a note about other copies. If so, a run of theirs is withdrawn."""
+    from swarm.network.wire.keys import Keypair  # imported here, because a list must not wait for torch
+    from swarm.session.group.owner_boards import withdraw_from_group
+    from swarm.session.run_survey import survey_run
+    from swarm.train.storage.result_file import load_result
+
+    try:
+        run, me = saved_run(home, run_id), Keypair(home.key_bytes()).peer_id
+        if run.access is None or run.access.owner != me:
+            result = load_result(home.run_folder(run_id), run) if run.access else None
+            return agrees(" Its owner may lack this finished model." if result and not result.signature else "")
+        with survey_run(home, run, timeout_s=_ASK_PEERS_S, collects=False) as survey:
+            if not agrees(" Friends keep their copies; one in a mailbox is deleted."):
+                return False
+            if survey.mailbox is not None:
+                survey.mailbox.withdraw(print_stderr)
+            withdraw_from_group(home, run_id, print_stderr)
+            return True
+    except SwarmError as error:  # a damaged run or a full disk must not prevent the deletion
+        return agrees(f" A group or a mailbox may keep offering the run: {error.summary}")
+
+
 def _refuse_if_running(home: Path, run_id: str) -> None:
-    """A peer that is still starting has not said yet which run it takes."""
-    if (status := _peer_status(home)) and status.get("run_id", "") in (run_id, ""):
+    """A peer that is still starting has not said yet which run it takes. A waiting follower reports no run id."""
+    if _peer_status(home).get("run_id") in (run_id, ""):
         raise SwarmError(f"{run_id} was not deleted", why="a peer is using it", do="stop it first: swarm stop")
 
 

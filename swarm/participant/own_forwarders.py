@@ -71,6 +71,12 @@ def named_rendezvous(config: PeerConfig, home: Home, run: RunConfig | None) -> l
     return [*config.rendezvous, *(maddr for maddr in saved if not maddr_problem(maddr, needs_peer_id=True))]
 
 
+def is_group_rendezvous(home: Home, maddrs: Sequence[str]) -> bool:
+    """Whether the home folder's group already waits at one of these addresses, which therefore is no mistake."""
+    file = home.path / "group" / RENDEZVOUS_FILE
+    return file.is_file() and not set(maddrs).isdisjoint(file.read_text(encoding="utf-8", errors="replace").split())
+
+
 def save_rendezvous(folder: Path, maddrs: Sequence[str]) -> None:
     """`folder`: of the run. Raises HomeError."""
     if maddrs:

@@ -135,8 +135,14 @@ class RunEnding:
         return f"{self._name(handover.owner)} to fetch the finished model"
 
     def _notes(self, handover: Handover, *, waits: bool) -> list[str]:
-        """What the summary says about people who lack the result."""
+        """What the summary says about people who lack the result, or may have a further one."""
+        from swarm.session.run_survey import absent_members  # imports torch
+
         if not handover.owner_lacks_result:
+            is_open = handover.is_owner and handover.may_be_overtaken
+            if is_open and (absent := absent_members(self._peer.home, self._peer.run, handover.heard_peers)):
+                fetch = f"To get their model, run `{self._command()} --stay` while their peer is running."
+                return [f"{absent} may have trained further.", fetch]
             return []
         if handover.is_owner:
             return [f"A part of the model is with a friend who is offline. Run `{self._command()}` at the same time."]

@@ -138,7 +138,8 @@ class MailboxStore:
         # by the clock, so that no number is used again after a box has been deleted
         generation = max(after + 1, int(self._clock() * 1000))
         content = _HEAD.pack(generation, len(pieces)) + bytes.fromhex("".join(pieces)) + index
-        self._make_room(name, _counted(len(content)))
+        if pieces or len(content) > BLOCK_BYTES * len(head.pieces):  # a full mailbox must let a box be emptied
+            self._make_room(name, _counted(len(content)))
         atomic_write(self._folder / name / "head", content)
         self.end_upload(name, peer_id)
         return True

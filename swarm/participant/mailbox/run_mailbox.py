@@ -16,8 +16,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
-from swarm.averaging.state.control import NO_CHANGES, Amendment
-from swarm.averaging.state.finality import total_tokens
+from swarm.averaging.state.control import Amendment
 from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig, canonical_json
 from swarm.data.shared.chunk_store import CHUNK_ENDING, ChunkStore
@@ -29,10 +28,10 @@ from swarm.participant.mailbox import snapshot_files
 from swarm.participant.mailbox.run_box import RunBox, too_large_for_mailbox
 from swarm.participant.mailbox.run_key import can_use_mailbox, load_run_key
 from swarm.participant.mailbox.snapshot import MAX_SNAPSHOT_FILES, RunCipher, RunSnapshot, SnapshotFile, StateProgress
-from swarm.participant.mailbox.snapshot_files import STATE_GROUPS, CheckpointSummary, newest_checkpoint
+from swarm.participant.mailbox.snapshot_files import STATE_GROUPS, is_final, newest_checkpoint
 from swarm.participant.text.text_origin import TEXT_FOLDER
 from swarm.train.storage.amendment_file import load_amendment, save_amendment
-from swarm.train.storage.result_file import load_result
+from swarm.train.storage.left_histories import export_command
 from swarm.train.storage.state_file import free_bytes
 from swarm.units import format_bytes, format_count, printable
 
@@ -68,7 +67,8 @@ class RunMailbox:
 
     @property
     def snapshot(self) -> RunSnapshot | None:
-        return self._box.snapshot if self._box is not None else None
+        snapshot = self._box.snapshot if self._box is not None else None
+        return None if snapshot is None or snapshot.is_withdrawn else snapshot
 
     @property
     def run(self) -> RunConfig | None:
@@ -117,6 +117,21 @@ class RunMailbox:
         """Deposit the newest checkpoint now. Returns whether the mailbox has it."""
         return await self._exchange(run, is_last=True)
 
+    async def withdraw(self, run: RunConfig) -> bool:
+        """Replace the content by the note that the run is deleted. Returns whether the mailbox has done so."""
+        ticket, config = self._network.membership.ticket, canonical_json(run).decode()
+        note = RunSnapshot(ticket=ticket, config=config, is_withdrawn=True, progress=StateProgress(), files={})
+        with self._reporting("keeps the run for up to 30 days after its last use", risk="members can still get it"):
+            for _ in range(COMMIT_TRIES):
+                await self._look()
+                if self._box is None:
+                    return False
+                await self._box.upload({}, {})
+                if await self._box.commit(note):
+                    return True
+            raise SwarmError("other peers keep replacing its content")
+        return False
+
     def is_ahead_of(self, states: Sequence[GlobalState]) -> bool:
         """Whether only the mailbox has a newer state than these of the whole model, as after this machine has slept.
         The peer then has to join again. Any thread may call it."""
@@ -147,6 +162,8 @@ class RunMailbox:
         finally:
             if notice != network.membership.signed_notice and network.has_notices:
                 network.notices.pass_on()
+        if box.snapshot is not None and box.snapshot.is_withdrawn and network.peer_id != network.membership.owner:
+            raise SwarmError("the owner has deleted this run")
         self.is_reachable = True
         if box.generation != generation and not is_first:
             self._changed_at = time.monotonic()
@@ -200,7 +217,7 @@ class RunMailbox:
 
     async def _collect_state(self, run: RunConfig, snapshot: RunSnapshot) -> None:
         own = await asyncio.to_thread(newest_checkpoint, self._folder, run)
-        if own is not None and (not snapshot.progress.is_ahead_of(own.progress) or self._is_final(run, own)):
+        if own is not None and (not snapshot.progress.is_ahead_of(own.progress) or is_final(self._folder, run, own)):
             return
         files = {name: file for name, file in snapshot.files.items() if name.partition("/")[0] in STATE_GROUPS}
         size, tokens = format_bytes(sum(file.size for file in files.values())), format_count(snapshot.progress.tokens)
@@ -208,22 +225,13 @@ class RunMailbox:
         with self._stage() as stage:
             await self._download({stage / name: file for name, file in files.items()})
             lost, left = await asyncio.to_thread(snapshot_files.install_state, self._folder, run, stage)
-        if lost:
+        if left is not None:
             self._emit(
                 Warning(
                     f"{format_count(lost)} tokens of this peer's checkpoint are discarded: they did not reach the "
-                    f"mailbox before another peer continued without them. That model is kept in {left}"
+                    f"mailbox before another peer continued without them. That model is kept: {export_command(left)}"
                 )
             )
-
-    def _is_final(self, run: RunConfig, own: CheckpointSummary) -> bool:
-        """A complete model changes only if its owner says so."""
-        if (result := load_result(self._folder, run)) is not None and result.signature:
-            return True
-        amendment = load_amendment(self._folder)
-        changes = amendment.changes if amendment is not None else NO_CHANGES
-        is_long_enough = own.least_tokens >= total_tokens(run, changes)
-        return own.is_whole and is_long_enough and own.progress.rollback >= changes.rollback_number
 
     async def _download(self, files: Mapping[Path, SnapshotFile]) -> None:
         assert self._box is not None
@@ -293,7 +301,7 @@ class RunMailbox:
             shutil.rmtree(stage, ignore_errors=True)
 
     @contextlib.contextmanager
-    def _reporting(self, what: str) -> Iterator[None]:
+    def _reporting(self, what: str, risk: str = "taking turns can lose work") -> Iterator[None]:
         """Turn a failure into a warning. A rendezvous peer that has never answered may have no mailbox; the
         `reachable` line reports that one."""
         try:
@@ -302,7 +310,7 @@ class RunMailbox:
             self._changed_at = time.monotonic()  # an attempt reads the whole checkpoint, so the next one waits
             if (self._folder / MAILBOX_MARKER).exists():
                 why = printable(" ".join((error.summary if isinstance(error, SwarmError) else str(error)).split()))
-                self._report(f"the mailbox {what}, so taking turns can lose work: {why}")
+                self._report(f"the mailbox {what}, so {risk}: {why}")
 
     def _report(self, problem: str) -> None:
         if problem != self.problem:

@@ -60,6 +60,8 @@ class RunSnapshot(Strict):
     """of the member who has signed it"""
     config: Annotated[str, Field(max_length=16_000)]
     amendment: Amendment | None = None
+    is_withdrawn: bool = False
+    """the owner has deleted the run, so members deposit nothing more"""
     progress: StateProgress
     files: Annotated[
         dict[Annotated[str, Field(pattern=SNAPSHOT_FILE_NAME)], SnapshotFile], Field(max_length=MAX_SNAPSHOT_FILES)

@@ -19,7 +19,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from swarm.averaging.state.control import ControlState
+from swarm.averaging.state.control import NO_CHANGES, ControlState
+from swarm.averaging.state.finality import total_tokens
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, StateError
 from swarm.host.home import atomic_write, sync_folder
@@ -27,9 +28,10 @@ from swarm.network.wire import records
 from swarm.participant.mailbox.snapshot import SNAPSHOT_FILE_NAME, StateProgress
 from swarm.participant.text.text_origin import TEXT_FOLDER
 from swarm.train.storage import state_file
+from swarm.train.storage.amendment_file import load_amendment
 from swarm.train.storage.checkpoint import BEST_FOLDER, MANIFEST, MAX_MANIFEST_BYTES, all_checkpoints
 from swarm.train.storage.left_histories import LEFT_FOLDER
-from swarm.train.storage.result_file import RESULT_FILE
+from swarm.train.storage.result_file import RESULT_FILE, load_result
 from swarm.train.storage.validation_record import VALIDATION_FILE
 
 STATE_GROUPS = ("checkpoint", "best", "notes")
@@ -69,6 +71,22 @@ def newest_checkpoint(folder: Path, run: RunConfig) -> CheckpointSummary | None:
     return next(filter(None, found), None)
 
 
+def is_final(folder: Path, run: RunConfig, own: CheckpointSummary) -> bool:
+    """Whether the newest checkpoint has the run's full length. Such a model changes only if its owner says so."""
+    result, amendment = load_result(folder, run), load_amendment(folder)
+    changes = amendment.changes if amendment is not None else NO_CHANGES
+    is_decided = own.is_whole or (result is not None and bool(result.signature))
+    is_long_enough = own.least_tokens >= total_tokens(run, changes)
+    return is_decided and is_long_enough and own.progress.rollback >= changes.rollback_number
+
+
+def keep_checkpoint(folder: Path, path: Path) -> Path:
+    """Add the checkpoint at `path` to the left histories in a run's `folder`, and return its place there."""
+    shutil.rmtree(copy := folder / ".left.tmp", ignore_errors=True)
+    _link_folder(path, copy)
+    return _add_numbered(copy, folder / LEFT_FOLDER)
+
+
 def text_files(folder: Path) -> dict[str, Path]:
     found = {f"text/{path.name}": path for path in (folder / TEXT_FOLDER).glob("*")}
     return {name: path for name, path in found.items() if re.fullmatch(SNAPSHOT_FILE_NAME, name)}
@@ -95,10 +113,7 @@ def install_state(folder: Path, run: RunConfig, stage: Path) -> tuple[int, Path 
     position = continued_position(own.manifest.get("stream") if own else None, theirs.manifest.get("stream"))
     atomic_write(theirs.path / MANIFEST, json.dumps({**theirs.manifest, "stream": position}, indent=1).encode())
     lost = sum(max(0, count - theirs.credit.get(one, 0)) for one, count in own.credit.items()) if own else 0
-    left = None
-    if own is not None and lost:
-        _link_folder(own.path, stage / "left")
-        left = _add_numbered(stage / "left", folder / LEFT_FOLDER)
+    left = keep_checkpoint(folder, own.path) if own is not None and lost else None
     (folder / RESULT_FILE).unlink(missing_ok=True)  # this peer's proposal, for the weights that are replaced
     if (record := stage / "notes" / VALIDATION_FILE).is_file():
         older = all_checkpoints(folder / BEST_FOLDER)

@@ -21,8 +21,16 @@ from swarm.network.wire.records import Status, Tip
 from swarm.participant.result.result_exchange import ResultExchange, exchanges_results
 from swarm.participant.result.result_server import ResultServer
 from swarm.participant.result.stored_weights import FINAL_FOLDER, StoredWeights
-from swarm.train.storage.checkpoint import BEST_FOLDER, Checkpoint
-from swarm.train.storage.result_file import RunResult, is_preferred, load_result, load_stopped_tokens, save_result
+from swarm.train.storage.checkpoint import BEST_FOLDER, Checkpoint, all_checkpoints
+from swarm.train.storage.left_histories import export_command
+from swarm.train.storage.result_file import (
+    RunResult,
+    is_preferred,
+    load_result,
+    load_stopped_tokens,
+    overtakes,
+    save_result,
+)
 from swarm.train.storage.spare_disk import spare_budget_bytes
 from swarm.train.storage.validation_record import read_validations, write_validations
 
@@ -120,6 +128,15 @@ class Handover:
         return stopped_at if stopped_at > self.result.tokens else 0
 
     @property
+    def may_be_overtaken(self) -> bool:
+        """Whether the run was stopped early, so that a friend's further work would replace this result."""
+        return self._run.is_private and not self._has_full_length(self.result)
+
+    @property
+    def heard_peers(self) -> list[str]:
+        return list(self._exchange.offers)
+
+    @property
     def is_obsolete(self) -> bool:
         """Whether the owner has changed the run, so that it may continue."""
         return self.server.changes().number > self.result.amendment
@@ -144,10 +161,18 @@ class Handover:
             is_trusted = self._run.trusts(peer_id)
             if self.is_owner and offer.final != own.final and self._has_full_length(own):
                 continue  # both sides of a split have completed the run, and the owner's model does not change
-            if is_preferred(offer, found[0], is_trusted=is_trusted):
+            if self._replaces(offer, found[0], sender=peer_id, receiver=self._network.peer_id):
                 scores = {} if is_trusted else {"final_score": None, "best_score": None}  # they are not signed
                 found.insert(0, offer.model_copy(update=scores))
         return found
+
+    def _replaces(self, offer: RunResult, own: RunResult, *, sender: str, receiver: str) -> bool:
+        """Whether `receiver` gives up its `own` result for the `offer` of `sender`."""
+        trusts, total_tokens = self._run.trusts, self.server.total_tokens()
+        if trusts(receiver) and overtakes(own, offer, total_tokens=total_tokens):
+            return False
+        is_further = trusts(sender) and overtakes(offer, own, total_tokens=total_tokens)
+        return is_further or is_preferred(offer, own, is_trusted=trusts(sender))
 
     def _reported_tip(self, index: int, partners: dict[str, Status]) -> Tip | None:
         """The final tip of a fragment according to the complete peers that have it. Trusted peers decide if there are
@@ -177,6 +202,7 @@ class Handover:
             return True
         known = [index for index, tip in enumerate(result.final) if tip is not None]
         wanted = known if self._wants_all else self.server.held()
+        previous = [] if self.missing_fragments else all_checkpoints(self._folder / FINAL_FOLDER)
         try:
             self._weights.store(FINAL_FOLDER, result.final, wanted, self._download)
             if result.best and len(wanted) == self._run.fragments:
@@ -195,7 +221,10 @@ class Handover:
             which = "the best checkpoint" if result.best else "the model"
             tokens = min(tip.tokens for tip in result.best) if result.best else result.tokens
             whose = "the owner's" if result.signature else "another peer's"
-            self._emit(Check("result", f"took {whose} result: {which} after {tokens:,} tokens", 0.0))
+            text = f"took {whose} result: {which} after {tokens:,} tokens"
+            if previous and result.final != before.final:
+                text += f". The one after {before.tokens:,} tokens is kept: {export_command(previous[-1])}"
+            self._emit(Check("result", text, 0.0))
         return True
 
     def _stored(self, result: RunResult) -> tuple[Checkpoint, list[GlobalState]]:
@@ -246,8 +275,8 @@ class Handover:
             return is_decided and has_weights
         return not (
             any(offer.final[index] is None for index in self.server.held())
-            or is_preferred(offer, own, is_trusted=self._run.trusts(peer_id))
-            or is_preferred(own, offer, is_trusted=self._run.trusts(self._network.peer_id))
+            or self._replaces(offer, own, sender=peer_id, receiver=self._network.peer_id)
+            or self._replaces(own, offer, sender=self._network.peer_id, receiver=peer_id)
         )
 
     def _has_final_states(self, status: Status) -> bool:

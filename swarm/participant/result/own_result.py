@@ -11,7 +11,7 @@ from swarm.config import RunConfig
 from swarm.errors import StateError
 from swarm.network.wire.records import Tip
 from swarm.train.storage import checkpoint, state_file
-from swarm.train.storage.result_file import RunResult
+from swarm.train.storage.result_file import RunResult, load_result
 from swarm.train.storage.validation_record import ValidationRecord, read_validations
 
 RECENT_SHARE = 0.85
@@ -21,6 +21,10 @@ RECENT_SHARE = 0.85
 def propose_result(run: RunConfig, folder: Path, states: Sequence[GlobalState], *, amendment: int) -> RunResult:
     """`states`: the final ones that this peer holds; `folder`: of the run."""
     held = {state.fragment: Tip(version=state.version, digest=state.digest, tokens=state.tokens) for state in states}
+    earlier = load_result(folder, run, even_obsolete=True)
+    if earlier is not None and held and held.items() <= dict(enumerate(earlier.final)).items():
+        # after a late stop, a stage must not combine its finished part with older ones of the owner
+        held = {index: tip for index, tip in enumerate(earlier.final) if tip is not None}
     rollback = min((state.control.changes.rollback_number for state in states), default=0)
     result = RunResult(amendment=amendment, rollback=rollback, final=[held.get(i) for i in range(run.fragments)])
     record = read_validations(folder)

@@ -27,6 +27,7 @@ from swarm.participant.access_file import save_changes
 from swarm.participant.invitation import invite_line
 from swarm.participant.inviting import needs_own_text
 from swarm.participant.participant import Participant
+from swarm.participant.result.delivery import DeliveryServer, collect_earlier_runs
 from swarm.session.group.owned_group import OwnedGroup, read_stored, refusal_of
 from swarm.units import DURATIONS, printable
 
@@ -40,11 +41,17 @@ class _RunTickets(Strict):
     by_member: dict[PeerIdText, str] = {}
 
 
+def invited_members(folder: Path) -> dict[str, str]:
+    """Member -> its invitation to the run with this folder. Raises HomeError."""
+    return (read_stored(folder / RUN_TICKETS_FILE, _RunTickets, do="delete it") or _RunTickets()).by_member
+
+
 @contextlib.contextmanager
 def announcing(peer: Participant, config: PeerConfig, emit: Callable[[Event], None]) -> Iterator[None]:
-    """Announce the peer's run to its group, if the peer owns the run."""
+    """Announce the peer's run to its group and collect earlier results, or deliver them if another peer owns it."""
     run, network, marker = peer.run, peer.network, peer.entry.folder / NO_GROUP_FILE
     if run.access is None or run.access.owner != network.peer_id:
+        DeliveryServer(network.endpoint, peer.home, peer.write_checkpoint)
         yield
         return
     if config.no_group:
@@ -53,9 +60,11 @@ def announcing(peer: Participant, config: PeerConfig, emit: Callable[[Event], No
         network, peer.home, run, peer.entry.connection.join_maddrs, emit, is_offered=not marker.exists()
     )
     task = network.submit(announcer.run_forever())
+    collecting = network.submit(collect_earlier_runs(network, peer.home, run, emit, OwnedGroup(peer.home.path).removed))
     try:
         yield
     finally:
+        collecting.cancel()
         task.cancel()
         with contextlib.suppress(Exception):  # a late member then finds that the run has ended
             network.run(announcer.close(is_complete=peer.is_complete()), timeout_s=LAST_POST_S)
@@ -180,12 +189,11 @@ class Announcer:
         drafts |= dict(list(refused.items())[len(drafts) - MAX_CARDS :])
         if drafts == self._drafts and roster == stored:
             return
-        number = max(roster.number + 1, time.time_ns() // 10**6)
-        self._group.save_roster(roster.model_copy(update={"number": number}))
+        self._group.save_roster(roster := roster.with_new_letters(self._run.run_id))
         self._drafts, self._sealed = drafts, {}
         for member, draft in drafts.items():
             with contextlib.suppress(BadMessage):
-                letter = draft.model_copy(update={"number": number})
+                letter = draft.model_copy(update={"number": roster.number})
                 self._sealed[member] = seal_letter(letter, self._network.keypair, cards[member]).hex()
         self._board.post(self._network.peer_id, "", self._sealed)
 
@@ -193,7 +201,7 @@ class Announcer:
         """Member -> its invitation to this run, which is created for those of `members` that have none. They are
         stored, so that a removal can withdraw them."""
         file = self._folder / RUN_TICKETS_FILE
-        tickets = (read_stored(file, _RunTickets, do="delete it") or _RunTickets()).by_member
+        tickets = invited_members(self._folder)
         if new := [member for member in members if member not in tickets]:
             lines = [invite_line(self._home, self._run, until=time.time() + RUN_TICKET_S) for _ in new]
             tickets = tickets | {one: invitation_in(line.command).ticket for one, line in zip(new, lines, strict=True)}

@@ -182,7 +182,8 @@ class Follower:
             while peer.poll() is None and not (self._stop.asked or reason):
                 now = time.monotonic()
                 offered_at = now if _run_of(self._following.letter) else offered_at
-                is_closed = not _run_of(self._following.letter) and not self._refusal
+                newest = self._following.letter
+                is_closed = newest is not None and newest.run_id == run_id and not newest.invitation
                 if self._is_superseded(run_id) and (not is_closed or now - offered_at > FINISH_S):
                     break
                 if now - checked_at > CHECK_LIMITS_S:

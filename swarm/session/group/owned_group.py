@@ -1,6 +1,7 @@
 """The group of a home folder's owner, stored in `group/`.
 
-Commands write `removed.txt` while the peer runs, and only the peer writes `members.json`, so neither needs a lock.
+Commands write `removed.txt` while the peer runs, and `members.json` only while it announces no run, so neither needs a
+lock.
 """
 
 from __future__ import annotations
@@ -31,6 +32,11 @@ class Roster(Strict):
     """of everyone who was ever admitted"""
     number: Serial = 0
     """of the newest letters"""
+    run_id: str = ""
+    """that they name; empty if an earlier release has written them"""
+
+    def with_new_letters(self, run_id: str) -> Roster:
+        return self.model_copy(update={"number": max(self.number + 1, time.time_ns() // 10**6), "run_id": run_id})
 
 
 def read_stored(file: Path, model: type[Stored], *, do: str) -> Stored | None:

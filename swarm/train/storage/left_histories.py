@@ -7,6 +7,7 @@ Three are kept: the newest, and the two older ones with the most tokens that the
 
 from __future__ import annotations
 
+import shlex
 import shutil
 from collections.abc import Sequence
 from pathlib import Path
@@ -30,6 +31,11 @@ def keep_left_history(run_folder: Path, num_fragments: int, states: Sequence[Glo
     for old in older[: 1 - KEPT_HISTORIES]:
         shutil.rmtree(old, ignore_errors=True)
     return path
+
+
+def export_command(path: Path) -> str:
+    """The command that recovers the model in the checkpoint at `path`."""
+    return f"swarm export FOLDER --home {shlex.quote(str(path))}"
 
 
 def _abandoned_tokens(path: Path) -> int:

@@ -1,7 +1,8 @@
 """The result of a complete run: which weights every peer exports, and how peers choose between two proposals.
 
 Each complete peer proposes the result that it has. The owner signs one once it has the weights on disk, and that one is
-final until the owner changes the run.
+final until the owner changes the run. The exception is a run that was stopped early: a friend who was away may have
+trained further, and that work is not given up for an older copy.
 """
 
 from __future__ import annotations
@@ -93,6 +94,12 @@ def is_preferred(offer: RunResult, own: RunResult, *, is_trusted: bool) -> bool:
     return offer.final_score.held_out == own.final_score.held_out and _rank(offer) > _rank(own)
 
 
+def overtakes(further: RunResult, signed: RunResult, *, total_tokens: int) -> bool:
+    """Whether `signed` is the result of an early stop, and `further` has more training than the owner knew of."""
+    is_comparable = further.is_whole and further.amendment == signed.amendment and further.rollback >= signed.rollback
+    return bool(signed.signature) and is_comparable and signed.tokens < min(further.tokens, total_tokens)
+
+
 def _rank(result: RunResult) -> tuple[bool, float, list[str]]:
     score = result.best_score
     if score is None:
@@ -100,11 +107,11 @@ def _rank(result: RunResult) -> tuple[bool, float, list[str]]:
     return True, -score.loss if score.reward is None else score.reward, result.weights[1]
 
 
-def load_result(folder: Path, run: RunConfig) -> RunResult | None:
+def load_result(folder: Path, run: RunConfig, *, even_obsolete: bool = False) -> RunResult | None:
     """The result in a run's folder. None if there is none, or if the owner has changed the run since."""
     with contextlib.suppress(OSError, BadMessage):
         result = parse_result((folder / RESULT_FILE).read_bytes(), run)
-        return result if result.amendment >= _amendment_number(folder) else None
+        return result if even_obsolete or result.amendment >= _amendment_number(folder) else None
     return None
 
 

@@ -1,6 +1,7 @@
 """`swarm run` in a home folder whose peer is stopped, and has met nobody."""
 
 import dataclasses
+import json
 
 import pytest
 import torch
@@ -52,6 +53,16 @@ def test_rollback_lists_the_kept_versions_and_names_one_by_its_digest(tmp_path, 
     assert main(command) == 0 and "7,000" in capsys.readouterr().out and load_amendment(folder) is None
     assert main([*command, "--to", "5"]) != 0 and "has 3, 7" in capsys.readouterr().err
     assert main([*command, "--to", "3"]) == 0 and load_amendment(folder).rollback_digests == [states[0].digest]
+    [kept] = folder.glob("left-histories/*")
+    assert f"after 7,000 tokens is kept: swarm export FOLDER --home {kept}" in capsys.readouterr().out
+    assert states[1].digest in (kept / "manifest.json").read_text()
+
+
+def test_a_command_names_the_friends_who_may_be_further(tmp_path, capsys):
+    _, folder = make_home(tmp_path)
+    (folder / "names.json").write_text(json.dumps({Keypair(bytes(32)).peer_id: "ada"}))
+    assert main(["stop", "--home", str(tmp_path)]) == 0
+    assert "ada did not answer, and may be further" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

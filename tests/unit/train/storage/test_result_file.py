@@ -15,6 +15,7 @@ from swarm.train.storage.result_file import (
     is_preferred,
     load_result,
     load_stopped_tokens,
+    overtakes,
     parse_result,
     save_result,
     save_stopped_tokens,
@@ -57,6 +58,14 @@ WORST_FIRST = [
 def test_trusted_peers_converge_on_one_result():
     for (first, own), (second, offer) in itertools.product(enumerate(WORST_FIRST), repeat=2):
         assert is_preferred(offer, own, is_trusted=True) == (second > first), (first, second)
+
+
+def test_further_work_overtakes_only_an_early_stop_and_undoes_no_rollback():
+    stopped = result(10).signed_by(OWNER, RUN)
+    assert overtakes(result(100), stopped, total_tokens=100)
+    assert not overtakes(result(10), stopped, total_tokens=100)
+    assert not overtakes(result(100), stopped, total_tokens=10)
+    assert not overtakes(result(100), result(10, rollback=7).signed_by(OWNER, RUN), total_tokens=100)
 
 
 def test_strangers_can_pass_on_only_the_result_that_the_owner_signed():

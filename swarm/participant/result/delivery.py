@@ -1,0 +1,178 @@
+"""Delivers a member's newest checkpoint of a private run to that run's owner, whichever run the two are in now.
+
+    stored_state   {ticket}                  ->  the member's own ticket, its progress, and the sizes of its files
+    stored_piece   {ticket, name, offset}    ->  up to 1 MiB of one file
+
+The ticket, which is the owner's or its guest's, selects the run. The files are those of a deposit in a mailbox.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import shutil
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Annotated, Any
+
+from pydantic import Field
+
+from swarm.config import RunConfig
+from swarm.errors import BadMessage, DiskFull, HomeError, PeerRefused, SwarmError, one_line
+from swarm.events import Check, Event, Warning
+from swarm.host.home import Home
+from swarm.host.saved_run import saved_run, saved_runs
+from swarm.network.access.membership import Membership
+from swarm.network.access.tickets import MAX_WORD_CHARACTERS, Ticket, decode, encode
+from swarm.network.mailbox.server import PIECE_CALLS
+from swarm.network.mailbox.store import MAX_INDEX_BYTES, PIECE_BYTES
+from swarm.network.network import Network
+from swarm.network.transport.endpoint import Endpoint
+from swarm.network.transport.incoming_requests import Answer
+from swarm.network.transport.link import Link
+from swarm.network.wire.frames import parse_json
+from swarm.network.wire.records import Strict, parse
+from swarm.participant.access_file import load_access
+from swarm.participant.mailbox import snapshot_files
+from swarm.participant.mailbox.snapshot import SNAPSHOT_FILE_NAME, StateProgress
+from swarm.train.storage.left_histories import export_command
+from swarm.train.storage.state_file import free_bytes
+from swarm.units import format_bytes, printable
+
+DELIVERY_FOLDER = "delivery"
+DELIVERY_CALL_S, DELIVERY_POLL_S, ASK_AGAIN_S = 120.0, 1.0, 600.0
+
+_FileName = Annotated[str, Field(pattern=SNAPSHOT_FILE_NAME)]
+_Size = Annotated[int, Field(ge=0, lt=2**53)]
+
+log = logging.getLogger(__name__)
+
+
+class _Request(Strict):
+    ticket: Annotated[str, Field(max_length=MAX_WORD_CHARACTERS)]
+    name: _FileName = "checkpoint/manifest.json"
+    offset: _Size = 0
+
+
+class _StoredState(Strict):
+    ticket: Annotated[str, Field(max_length=MAX_WORD_CHARACTERS)]
+    progress: StateProgress
+    sizes: dict[_FileName, _Size]
+
+
+class DeliveryServer:
+    """The member's side. `write_checkpoint` saves the run that the peer is training."""
+
+    def __init__(self, endpoint: Endpoint, home: Home, write_checkpoint: Callable[[], object]) -> None:
+        self._home, self._write_checkpoint = home, write_checkpoint
+        endpoint.register_handler("stored_state", self._on_state, rate=PIECE_CALLS)
+        endpoint.register_handler("stored_piece", self._on_piece, rate=PIECE_CALLS, steady=True)
+
+    async def _on_state(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
+        return {}, await asyncio.to_thread(self._stage, link.peer_id, parse(_Request, header))
+
+    async def _on_piece(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
+        return {}, await asyncio.to_thread(self._read, link.peer_id, parse(_Request, header))
+
+    def _stage(self, caller: str, request: _Request) -> bytes:
+        with self._run_of(caller, request) as (run, folder):
+            if run.run_id == self._home.last_run_id:
+                self._write_checkpoint()
+            newest = snapshot_files.newest_checkpoint(folder, run)
+            if newest is None or not newest.is_whole:
+                return b""
+            paths = snapshot_files.stage_state(folder, run, newest, _empty_stage(folder))
+            sizes = {name: path.stat().st_size for name, path in paths.items()}
+            state = _StoredState(ticket=load_access(folder).ticket, progress=newest.progress, sizes=sizes)
+            return state.model_dump_json().encode()
+
+    def _read(self, caller: str, request: _Request) -> bytes:
+        with self._run_of(caller, request) as (_, folder), open(folder / DELIVERY_FOLDER / request.name, "rb") as file:
+            file.seek(request.offset)
+            return file.read(PIECE_BYTES)
+
+    @contextlib.contextmanager
+    def _run_of(self, caller: str, request: _Request) -> Iterator[tuple[RunConfig, Path]]:
+        """All failures get one answer, which reveals neither local paths nor the runs of other owners."""
+        with contextlib.suppress(SwarmError, OSError):
+            ticket = decode(request.ticket)[0]
+            ticket.check_dates(time.time())
+            run = saved_run(self._home, ticket.run_id)
+            if ticket.holder == caller and ticket.chain in ((), ("guest",)) and _is_private_run_of(ticket.owner, run):
+                yield run, self._home.run_folder(run.run_id)
+                return
+        raise PeerRefused("this peer has no such run of yours")
+
+
+async def fetch_further_state(endpoint: Endpoint, member: str, run: RunConfig, folder: Path, *, ticket: str) -> str:
+    """Install the member's checkpoint in the run's `folder` if it is further. Returns a description of it for the user,
+    which is empty otherwise. Raises SwarmError."""
+
+    async def call(method: str, **header: Any) -> bytes:
+        await asyncio.sleep(1 / PIECE_CALLS.per_s)
+        header["ticket"] = ticket
+        return (await endpoint.call(member, method, header, deadline_s=DELIVERY_CALL_S, max_answer=MAX_INDEX_BYTES))[1]
+
+    own = await asyncio.to_thread(snapshot_files.newest_checkpoint, folder, run)
+    if (own is not None and snapshot_files.is_final(folder, run, own)) or not (answer := await call("stored_state")):
+        return ""
+    offer, members = parse(_StoredState, parse_json(answer)), Membership()
+    members.enter(run, load_access(folder))
+    if members.admit(member, offer.ticket) or not offer.progress.is_ahead_of(own.progress if own else None):
+        return ""
+    try:
+        stage = _empty_stage(folder)
+        if (total := sum(offer.sizes.values())) > free_bytes(folder):
+            raise DiskFull(f"the disk has no room for {format_bytes(total)}")
+        for name, size in offer.sizes.items():
+            (stage / name).parent.mkdir(exist_ok=True)
+            with open(stage / name, "wb") as file:
+                for offset in range(0, size, PIECE_BYTES):
+                    piece = await call("stored_piece", name=name, offset=offset)
+                    if len(piece) != min(PIECE_BYTES, size - offset):
+                        raise BadMessage("a file does not have its announced size")
+                    await asyncio.to_thread(file.write, piece)
+        _, left = await asyncio.to_thread(snapshot_files.install_state, folder, run, stage)
+    except OSError as error:
+        raise HomeError(f"cannot write to {folder}", why=one_line(error)) from None
+    finally:
+        shutil.rmtree(folder / DELIVERY_FOLDER, ignore_errors=True)
+    kept = f". Your previous one is kept: {export_command(left)}" if left else ""
+    return f"the model of {run.run_id} after {offer.progress.tokens:,} tokens{kept}"
+
+
+async def collect_earlier_runs(
+    network: Network, home: Home, current: RunConfig, emit: Callable[[Event], None], banned: Callable[[], list[str]]
+) -> None:
+    """Ask each peer of the `current` run for this owner's other runs, until cancelled. `banned()`: ids not to ask."""
+    stored, ask_at = await asyncio.to_thread(saved_runs, home.path), dict[str, float]()
+    earlier = [run for run in stored if run.run_id != current.run_id and _is_private_run_of(network.peer_id, run)]
+    while earlier:
+        for member, status in network.directory.alive().items():
+            has_joined = bool(status.serving) or status.leaving
+            if not has_joined or time.monotonic() < ask_at.get(member, 0.0) or member in banned():
+                continue
+            ask_at[member], name = time.monotonic() + ASK_AGAIN_S, printable(status.name)
+            for run in (one for one in earlier if home.run_folder(one.run_id, make=False).is_dir()):
+                folder = home.run_folder(run.run_id, make=False)
+                ticket = encode(Ticket(run_id=run.run_id, owner=network.peer_id))
+                try:
+                    if model := await fetch_further_state(network.endpoint, member, run, folder, ticket=ticket):
+                        emit(Check("result", f"{name} has delivered {model}", 0.0))
+                except PeerRefused as error:  # it was not in that run, or has an earlier release
+                    log.debug("%s does not deliver %s: %s", name, run.run_id, error)
+                except SwarmError as error:
+                    emit(Warning(f"cannot get {name}'s copy of {run.run_id}, which may be further: {error.summary}"))
+        await asyncio.sleep(DELIVERY_POLL_S)
+
+
+def _is_private_run_of(owner: str, run: RunConfig) -> bool:
+    return run.is_private and run.access is not None and run.access.owner == owner
+
+
+def _empty_stage(folder: Path) -> Path:
+    shutil.rmtree(folder / DELIVERY_FOLDER, ignore_errors=True)
+    (folder / DELIVERY_FOLDER).mkdir(mode=0o700)
+    return folder / DELIVERY_FOLDER
