@@ -18,7 +18,6 @@ import sys
 from collections.abc import Sequence
 
 from swarm.cli.follow import add_follow_options, follow_group, is_for_group
-from swarm.config import PeerConfig
 from swarm.host.pasted import note_altered_line
 from swarm.host.program import confirm, guarded, print_stderr
 from swarm.session.peer_options import parse_peer_config
@@ -48,12 +47,6 @@ def _join(arguments: Sequence[str]) -> int:
     if not follows:
         print_stderr("note: taking part in the group's current or next run only; --follow takes part in all")
     return follow_group(invitation, options, once=not follows)
-
-
-def join_config(arguments: Sequence[str]) -> PeerConfig:
-    """The config of the equivalent `swarm peer` command. Raises ConfigError."""
-    invitation, options, _ = _read(arguments)
-    return parse_peer_config([*invitation, *options], os.environ, command="join")
 
 
 def _read(arguments: Sequence[str]) -> tuple[list[str], list[str], bool]:

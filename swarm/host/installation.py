@@ -42,6 +42,7 @@ def install_command(package: str) -> str:
 def as_invitation(join: str) -> str:
     """A join command as people get it. After an installation with uv or pipx, `python` cannot import this package.
     Events keep the form with `python -m`, because programs take it apart."""
+    join = join.replace("python -m swarm.peer --new-swarm --rendezvous", "swarm start MODEL DATA --rendezvous", 1)
     return join.replace("python -m swarm.peer --initial-peers", "swarm join --initial-peers", 1)
 
 

@@ -14,13 +14,12 @@ from typing import TYPE_CHECKING, Any
 
 from swarm.config import PeerConfig
 from swarm.errors import ConfigError, HomeError, NetworkError
-from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Event, Left, NewAddress, Ready, Warning
+from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Event, Left, NewAddress, Ready
 from swarm.host.home import Home
-from swarm.session.control_socket import ControlSocket
 from swarm.session.peer_signals import Interrupted, Stop
+from swarm.session.process_shell import open_log_and_socket
 from swarm.session.steering import Steering
 from swarm.ui.console import make_ui
-from swarm.ui.log_file import LogFile
 from swarm.ui.status import activity_line
 from swarm.units import format_bytes
 
@@ -55,16 +54,10 @@ def serve_as_rendezvous(config: PeerConfig, on_ready: Callable[[], object]) -> i
     with Home.open(config.home) as home, contextlib.ExitStack() as stack:
         steering = stack.enter_context(contextlib.closing(Steering(config, home.path)))
         steering.start()
-        bus.listen(stack.enter_context(contextlib.closing(LogFile(home.path))).show)
         screen = make_ui("json" if config.ui == "json" else "plain", sys.stdout, verbose=config.verbose)
         bus.listen(stack.enter_context(contextlib.closing(screen)))
         session = _RendezvousSession(home, steering, stop, bus.emit)
-        try:
-            stack.enter_context(contextlib.closing(ControlSocket(home.path, session.handle_command)))
-        except HomeError as error:
-            home.notes.append(error.summary)
-        for note in home.notes:
-            bus.emit(Warning(note))
+        open_log_and_socket(stack, home, bus, session.handle_command)
         with contextlib.suppress(Interrupted):
             session.run(on_ready)
         bus.emit(Left(TOLD_TO_STOP))
@@ -155,8 +148,7 @@ class _RendezvousSession:
                 peer_id=network.peer_id,
                 maddrs=network.maddrs,
                 join=shlex.join(["python", "-m", "swarm.peer", "--new-swarm", "--rendezvous", *maddrs]),
-                to_add="It starts a run through this peer. They add --model MODEL --data FILE to train on their own "
-                "text.",
+                to_add="It starts a run through this peer, on a model and data of their choice.",
                 note=""
                 if is_public
                 else "This machine has no public address. If it has one outside, as cloud machines "

@@ -8,13 +8,14 @@ from pathlib import Path
 
 import pytest
 import torch
+from benches.documents import load_documents, tokenise_documents
 from experiments.stages import pipeline_loss
 from experiments.stages.lockchain import FP32, LockChain, schedule_of
 
 from swarm.averaging.state.outer_step import learning_rate
 from swarm.config import RunConfig, load_run
 from swarm.data.base.batch import Batch
-from swarm.data.stream.concatenated_stream import ConcatenatedStream, load_documents, tokenise_documents
+from swarm.data.stream.concatenated_stream import ConcatenatedStream
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.pipeline import microbatch_codec
 from swarm.train.holding.held_model import build_held_model

@@ -6,11 +6,12 @@ import dataclasses
 from pathlib import Path
 
 import torch
+from benches.documents import load_documents, tokenise_documents
 from experiments.quality import loss
 
 from swarm.config import RunConfig, load_run
 from swarm.data.base.batch import Batch
-from swarm.data.stream.concatenated_stream import held_out_windows, load_documents, tokenise_documents
+from swarm.data.stream.concatenated_stream import held_out_windows
 from swarm.data.text.tokenizer import load_tokenizer
 from tests.swarm.support import write_run
 

@@ -224,7 +224,7 @@ def test_peers_come_back_when_the_rendezvous_peer_does(nets, monkeypatch):
 def test_an_address_given_to_the_wrong_option_is_explained(nets, monkeypatch):
     monkeypatch.setattr(join, "FIRST_TRY_S", 2.0)
     public, in_run = start_rendezvous(nets), nets.start("in run")
-    with pytest.raises(NobodyAnswers, match="--new-swarm --rendezvous"):
+    with pytest.raises(NobodyAnswers, match="swarm start MODEL DATA --rendezvous"):
         nets.start("one", initial_peers=public.maddrs)
     with pytest.raises(NobodyAnswers, match="give its address to --initial-peers"):
         hidden(nets, "two", in_run)

@@ -7,12 +7,13 @@ import time
 import pytest
 from hivemind.p2p import PeerID
 
-from swarm.cli import invite, join, monitor, remove
+from swarm.cli import invite, monitor, remove
 from swarm.errors import NetworkError, NotAdmitted
 from swarm.network.transport import endpoint as endpoints
 from swarm.network.transport.link import Link
 from swarm.network.wire.call_rates import CallRates
 from swarm.network.wire.maddr import without_peer_id
+from tests.join_support import join_config
 from tests.swarm.network_support import Nets, key, until
 from tests.swarm.support import peers_in_process, wait_until, write_run
 
@@ -43,7 +44,7 @@ def printed(capsys, command, *arguments):
 @pytest.mark.ci
 def test_invite_join_remove(make, owner, tmp_path, capsys, monkeypatch):
     line = printed(capsys, invite, "--home", owner.home.path)
-    config = join.join_config([line.strip()])
+    config = join_config([line.strip()])
     friend = make(tmp_path / "friend", initial_peers=config.initial_peers, ticket=config.ticket, name="friend")
     friend.join()
     friend.participant.start()

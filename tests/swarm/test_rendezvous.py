@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from swarm.cli import finish, limits, pause, resume, status
+from swarm.host.installation import as_invitation
 from swarm.units import format_bytes
 from tests.swarm.support import QUICK, InProcessPeer, Swarm, peers_in_process, wait_until, write_run
 
@@ -72,6 +73,7 @@ def test_a_rendezvous_peer_without_a_run_takes_commands(tmp_path: Path, capsys: 
 
         wait_for("serving")
         assert peer.last("ready", "join").split()[3:] == ["--new-swarm", "--rendezvous", *peer.last("ready", "maddrs")]
+        assert as_invitation(peer.last("ready", "join")).startswith("swarm start MODEL DATA --rendezvous /ip4/")
         assert status.main(home) == limits.main([*home, "--max-upload", "1MB"]) == pause.main(home) == 0
         out = capsys.readouterr().out
         assert "serving 0 peers, and forwarding 0 links" in out and f"{format_bytes(10**6)}/s" in out

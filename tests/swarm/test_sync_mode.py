@@ -8,11 +8,12 @@ from pathlib import Path
 
 import pytest
 import torch
+from benches.documents import load_documents, tokenise_documents
 
 from swarm.averaging.state.outer_step import learning_rate
 from swarm.config import RunConfig
 from swarm.data.base.batch import Batch
-from swarm.data.stream.concatenated_stream import ConcatenatedStream, load_documents, tokenise_documents
+from swarm.data.stream.concatenated_stream import ConcatenatedStream
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.model.compute.segment_attention import model_inputs, targets_of
 from swarm.model.model_builder import build_model

@@ -11,7 +11,6 @@ import pytest
 from base58 import b58decode, b58encode
 
 from swarm.cli import invite
-from swarm.cli.join import join_config
 from swarm.errors import ConfigError
 from swarm.network.access import invitation_word
 from swarm.network.access.invitation_word import Invitation, decode_invitation, encode_invitation, shortened
@@ -19,6 +18,7 @@ from swarm.network.access.tickets import Ticket, decode, encode
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.maddr import through
 from swarm.session.verbs import line_arguments
+from tests.join_support import join_config
 from tests.swarm.support import wait_until
 from tests.unit.test_invite import ADDRESS, make_home
 
@@ -139,7 +139,7 @@ def test_a_spoken_code_passes_the_invitation_once(tmp_path):
             return probe.connect_ex(("127.0.0.1", port)) == 0
 
     def receive(code):
-        program = "import sys; from swarm.cli.join import join_config; print(join_config(sys.argv[1:]).ticket)"
+        program = "import sys; from tests.join_support import join_config; print(join_config(sys.argv[1:]).ticket)"
         with python("-c", program, code, "--wormhole", server) as friend:
             return friend.communicate(timeout=120)
 

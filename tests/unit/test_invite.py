@@ -11,7 +11,6 @@ import time
 import pytest
 
 from swarm.cli import identity, invite
-from swarm.cli.join import join_config
 from swarm.config import AccessConfig, DataConfig, PeerConfig
 from swarm.errors import ConfigError
 from swarm.host.home import Home
@@ -22,6 +21,7 @@ from swarm.network.wire.maddr import through, who_can_join
 from swarm.participant.access_file import accept_ticket, own_ticket, save_ticket
 from swarm.participant.inviting import may_invite
 from swarm.participant.run_choice import with_owner
+from tests.join_support import join_config
 from tests.swarm.network_support import RUN, key
 
 ADDRESS = f"/ip4/192.168.1.7/tcp/31337/p2p/{key('owner').peer_id}"

@@ -19,14 +19,10 @@ from typing import Any
 import torch
 
 from benches import table as tables
+from benches.documents import load_documents, tokenise_documents
 from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.data.base.batch import Batch
-from swarm.data.stream.concatenated_stream import (
-    ConcatenatedStream,
-    held_out_windows,
-    load_documents,
-    tokenise_documents,
-)
+from swarm.data.stream.concatenated_stream import ConcatenatedStream, held_out_windows
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.host.retention import FULL_RETENTION
 from swarm.model.loss import held_out_loss

@@ -10,15 +10,11 @@ from pathlib import Path
 import torch
 from safetensors.torch import load_file, save_file
 
+from benches.documents import load_documents, tokenise_documents
 from benches.systems.system import THREADS
 from swarm.averaging.state.outer_step import learning_rate
 from swarm.config import RunConfig, load_run
-from swarm.data.stream.concatenated_stream import (
-    ConcatenatedStream,
-    held_out_windows,
-    load_documents,
-    tokenise_documents,
-)
+from swarm.data.stream.concatenated_stream import ConcatenatedStream, held_out_windows
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.host.malloc import keep_freed_memory
 from swarm.model.loss import held_out_loss

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from benches import options as common
 from benches import table as tables
+from benches.documents import load_documents, tokenise_documents
 from benches.quality.lockstep import Peer, Simulation, average
 
 from swarm.averaging.state.contribution import OfferedContribution
@@ -23,7 +24,7 @@ from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
 from swarm.config import RunConfig
 from swarm.data.base.batch import Batch
-from swarm.data.stream.concatenated_stream import held_out_windows, load_documents, tokenise_documents
+from swarm.data.stream.concatenated_stream import held_out_windows
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import PeerRefused
 from swarm.model.loss import held_out_loss

@@ -17,11 +17,12 @@ from typing import Any
 import torch
 from benches import options as common
 from benches import table as tables
+from benches.documents import load_documents, tokenise_documents
 from benches.quality.lockstep import CPU
 
 from experiments.stages.lockchain import FP32, LockChain, Weights, schedule_of
 from swarm.config import RunConfig
-from swarm.data.stream.concatenated_stream import held_out_windows, load_documents, tokenise_documents
+from swarm.data.stream.concatenated_stream import held_out_windows
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.model.loss import held_out_loss
 from swarm.train.holding.held_model import build_held_model

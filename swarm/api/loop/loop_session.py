@@ -25,14 +25,14 @@ from swarm.api.loop.messages import Messages
 from swarm.api.loop.schedule import SwarmSchedule
 from swarm.api.loop.shared_tensors import SharedTensors
 from swarm.config import PeerConfig, RunConfig
-from swarm.errors import ConfigError, HomeError, did_you_mean
+from swarm.errors import ConfigError, did_you_mean
 from swarm.events import TOLD_TO_STOP, Bus, Left, Warning
 from swarm.host.home import Home
 from swarm.network.access.invitation_word import shortened
 from swarm.participant.invitation import invite_line
-from swarm.session.control_socket import ControlSocket
 from swarm.session.mdns_choice import with_mdns_choice
 from swarm.session.peer_options import parse_peer_config
+from swarm.session.process_shell import open_log_and_socket
 from swarm.session.taking_turns import deposit_work
 from swarm.session.verbs import line_arguments
 from swarm.ui.dashboard import Dashboard
@@ -93,12 +93,7 @@ class LoopSession:
         self._stack.callback(_OPEN.pop, self._key)
         self._bus.listen(self._messages)
         self._bus.listen(self._dashboard)
-        try:
-            self._stack.callback(ControlSocket(home.path, self._handle_command).close)
-        except HomeError as error:
-            home.notes.append(error.summary)
-        for note in home.notes:
-            self._bus.emit(Warning(note))
+        open_log_and_socket(self._stack, home, self._bus, self._handle_command)
         node = LoopNode(config, home, self._bus, self._tensors, draft, on_run=self._keep_journal)
         return self._stack.enter_context(contextlib.closing(node))
 

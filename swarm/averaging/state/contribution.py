@@ -83,14 +83,7 @@ class OfferedContribution(Contribution):
         lock, so training continues meanwhile."""
         whitens = is_whitened(run, self.base_tokens, self.base_history)
         values = whitened_for(run, layout, self.values) if whitens else self.values.clone()
-        return self._add_feedback(values, run.averaging.error_feedback)
-
-    def with_feedback(self, share: float = 1.0) -> torch.Tensor:
-        """The values plus this share of the last quantisation error, as a new tensor."""
-        return self._add_feedback(self.values.clone(), share)
-
-    def _add_feedback(self, values: torch.Tensor, share: float) -> torch.Tensor:
-        return values if self.feedback is None else self.feedback.add_to(values, share)
+        return values if self.feedback is None else self.feedback.add_to(values, run.averaging.error_feedback)
 
     def all_values(self) -> torch.Tensor:
         return self.values

@@ -7,18 +7,17 @@ text in independent orders without coordination.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, wait
 from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 import numpy as np
 import torch
 from transformers import PreTrainedTokenizerBase
 
-from swarm.config import DataConfig, RunConfig
-from swarm.config.data import LegacyConcatenatedSource
+from swarm.config import RunConfig
 from swarm.data.base.batch import Batch
 from swarm.data.base.sample import Ids
 from swarm.data.base.seeded_rng import seeded_rng, shuffled_numbers
@@ -30,9 +29,6 @@ from swarm.data.sources.held_out_split import SplitSample
 from swarm.data.stream.row_source import SampleSource
 from swarm.data.text.tokenizer import has_end, is_byte_tokenizer, start_ids, tokenise_texts
 from swarm.errors import ConfigError, NetworkError, StateError
-
-if TYPE_CHECKING:
-    from datasets import Dataset
 
 TEXTS_AT_ONCE, CHARS_AT_ONCE = 1_000, 2**21
 PART_CHARS = 2**19
@@ -65,11 +61,6 @@ class TokenFile:
         first, end, _ = part.indices(len(self))
         size = self._dtype.itemsize
         return torch.frombuffer(bytearray(self._file.read(first * size, end * size)), dtype=self._dtype)
-
-
-def tokenise_documents(documents: Iterable[Mapping[str, str]], tokenizer: PreTrainedTokenizerBase) -> torch.Tensor:
-    """All of `documents` as one tensor of token ids [tokens], the end-of-text token after each; uint16 or int32."""
-    return join_tokens(tokenise_parts(((row["text"], True) for row in documents), tokenizer))
 
 
 def join_tokens(blocks: Iterable[Ids]) -> torch.Tensor:
@@ -302,32 +293,6 @@ def read_split(samples: SampleSource) -> Iterator[SplitSample]:
     raise ConfigError(
         "the data is too short for a held-out split", why="no document has two characters", do="use more text"
     )
-
-
-def load_documents(
-    data: DataConfig | None, *, cache: Path | None = None, files: LocalFiles | None = None
-) -> tuple[Dataset, Dataset]:
-    """(train, held_out) in memory, with the columns `name` and `text`. Documents are held out by their names, as in
-    runs before format 4. Raises the errors of `read_split`."""
-    from datasets import Dataset, Features, Value
-
-    if data is None:
-        raise ConfigError("this run has `sources` instead of `data`", do="use a run with `data` here")
-    sides: tuple[list[list[str]], list[list[str]]] = ([], [])
-    samples = SampleSource("data", LegacyConcatenatedSource(**vars(data)), cache=cache, files=files)
-    for sample, is_held_out, is_first in read_split(samples):
-        if is_first:
-            sides[is_held_out].append([sample.name])
-        sides[is_held_out][-1].append(sample.text)
-    # large_string: a column of more than 2 GB does not fit Arrow's 32-bit offsets
-    features = Features({"name": Value("string"), "text": Value("large_string")})
-    train, held_out = (
-        Dataset.from_dict(
-            {"name": [name for name, *_ in side], "text": ["".join(parts) for _, *parts in side]}, features=features
-        )
-        for side in sides
-    )
-    return train, held_out
 
 
 @contextlib.contextmanager

@@ -95,7 +95,7 @@ async def connect(endpoint: Endpoint, maddrs: list[str], *, deadline_s: float) -
                 "the peer at this address is in no run",
                 why=_HAS_NO_RUN,
                 do="join with the whole line that a peer of the run prints, or start a run through it: "
-                "--new-swarm --rendezvous ADDRESS",
+                "swarm start MODEL DATA --rendezvous ADDRESS",
             )
         if loop.time() + RETRY_S > deadline:
             lines = [f"{maddr}: {reasons.get(maddr, 'no answer')}" for maddr in dict.fromkeys(maddrs)]

@@ -28,7 +28,6 @@ from swarm.network.group.letters import Letter, write_card
 from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.keys import Keypair, friendly_name
 from swarm.session import restart
-from swarm.session.control_socket import ControlSocket
 from swarm.session.group.following import (
     Following,
     describe_consent,
@@ -41,9 +40,9 @@ from swarm.session.group.letter_poller import LetterPoller
 from swarm.session.mdns_choice import with_mdns_choice
 from swarm.session.peer_options import peer_command
 from swarm.session.peer_signals import Stop
+from swarm.session.process_shell import open_log_and_socket
 from swarm.session.steering import Steering
 from swarm.ui.console import make_ui
-from swarm.ui.log_file import LogFile
 from swarm.ui.status import activity_line
 
 WORK_FOLDER = "following"
@@ -122,12 +121,10 @@ class Follower:
     async def _wait_for_run(self) -> Letter | None:
         """The letter for a run to take part in now; None after a stop request."""
         closing = contextlib.closing
-        with Home.open(self._home), contextlib.ExitStack() as stack:
+        with Home.open(self._home) as home, contextlib.ExitStack() as stack:
             self._steering = stack.enter_context(closing(Steering(self._config, self._home)))
             self._steering.start()
-            log = stack.enter_context(closing(LogFile(self._home)))
-            with contextlib.suppress(HomeError):  # the peer reports it
-                stack.enter_context(closing(ControlSocket(self._home, self._handle_command)))
+            log = open_log_and_socket(stack, home, Bus(), self._handle_command)  # the peer shows the warnings
             while not self._stop.asked:
                 if self._polling.done():
                     self._polling.result()

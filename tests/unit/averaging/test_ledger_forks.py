@@ -15,6 +15,7 @@ from swarm.codec import quantise
 from swarm.codec.quantise import QuantisedVector
 from swarm.host.retention import MAX_OWN_CONTRIBUTIONS
 from swarm.model.fragments import FragmentSpec, TensorSpec
+from tests.unit.averaging.feedback import with_feedback
 
 LAYOUT = fragment_layout(FragmentSpec(0, (0, 1), (TensorSpec("w", (20, 30), False), TensorSpec("b", (30,), True))))
 BITS = 4
@@ -44,10 +45,10 @@ class Peer:
     def commit(self, key: str) -> torch.Tensor:
         """A round of which this peer's contribution is a part; returns what it told the others."""
         contribution = self.ledger.contribute(key, self.ledger.state.version + 1)
-        data = quantise.quantise_values(contribution.with_feedback(), LAYOUT.num_fine_blocks, BITS)
+        data = quantise.quantise_values(with_feedback(contribution), LAYOUT.num_fine_blocks, BITS)
         said = quantise.dequantise_values(data, LAYOUT.num_blocks, LAYOUT.num_fine_blocks, BITS)
         decode_sent = partial(quantise.dequantise_values, data, LAYOUT.num_blocks, LAYOUT.num_fine_blocks, BITS)
-        self.ledger.mark_sent(key, decode_sent, QuantisedVector.of(contribution.with_feedback() - said))
+        self.ledger.mark_sent(key, decode_sent, QuantisedVector.of(with_feedback(contribution) - said))
         self.ledger.apply(self.state(self.ledger.state.weights - said, contribution.tokens), key, included=True)
         return said.double()
 
@@ -58,7 +59,7 @@ class Peer:
     def offers(self) -> torch.Tensor:
         probe = self.ledger.contribute("probe", self.ledger.state.version + 1)
         self.ledger.withdraw("probe")
-        return probe.with_feedback().double()
+        return with_feedback(probe).double()
 
 
 def other_weights() -> torch.Tensor:
@@ -106,7 +107,7 @@ def test_contribution_committed_by_the_other_side_is_not_offered_twice() -> None
     peer = Peer()
     peer.train(100)
     first = peer.ledger.contribute("theirs", 1)
-    data = quantise.quantise_values(first.with_feedback(), LAYOUT.num_fine_blocks, BITS)
+    data = quantise.quantise_values(with_feedback(first), LAYOUT.num_fine_blocks, BITS)
     said = quantise.dequantise_values(data, LAYOUT.num_blocks, LAYOUT.num_fine_blocks, BITS)
     peer.ledger.mark_sent("theirs", lambda: said, None)
     peer.train(30)
@@ -144,7 +145,7 @@ def test_commit_that_rejoins_a_history_can_be_undone() -> None:
     peer = Peer()
     peer.train(100)
     first = peer.ledger.contribute("theirs", 2)
-    data = quantise.quantise_values(first.with_feedback(), LAYOUT.num_fine_blocks, BITS)
+    data = quantise.quantise_values(with_feedback(first), LAYOUT.num_fine_blocks, BITS)
     said = quantise.dequantise_values(data, LAYOUT.num_blocks, LAYOUT.num_fine_blocks, BITS)
     peer.ledger.mark_sent("theirs", lambda: said, None)
     peer.ledger.adopt(peer.state(other_weights(), 10_000), absorbed=[], lost=[])

@@ -20,6 +20,7 @@ from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
 from swarm.config import RunConfig
 from tests.seeds import slow
+from tests.unit.averaging.feedback import with_feedback
 
 
 class Peer:
@@ -64,7 +65,7 @@ def round_of(run: RunConfig, peers: list[Peer], contributors: list[Peer], propos
         received = {}
         for name, contribution in offered.items():
             data = compress.compress_and_dequantise(
-                contribution.with_feedback()[start * BLOCK_VALUES : end * BLOCK_VALUES], fine, bits
+                with_feedback(contribution)[start * BLOCK_VALUES : end * BLOCK_VALUES], fine, bits
             )[0]
             received[name] = compress.decompress_values(data, end - start, fine, bits)
             said[name].append(received[name])
@@ -78,7 +79,7 @@ def round_of(run: RunConfig, peers: list[Peer], contributors: list[Peer], propos
         spans.append((start, end, fine))
     for peer in contributors:
         sent = torch.cat(said[peer.name])
-        peer.ledger.mark_sent(proposal, sent.clone, QuantisedVector.of(offered[peer.name].with_feedback() - sent))
+        peer.ledger.mark_sent(proposal, sent.clone, QuantisedVector.of(with_feedback(offered[peer.name]) - sent))
     tokens = sum(contribution.tokens for contribution in offered.values())
     for peer in peers:  # everyone on their own, from the same bytes
         average = torch.cat(
@@ -164,7 +165,7 @@ def test_quantization_in_both_directions_loses_no_update(
     wanted = start + sum(peer.learnt for peer in peers) / 4
     owed = torch.zeros(peers[0].layout.numel, dtype=torch.float64)
     for peer in peers:
-        owed += peer.ledger.contribute("probe", 99).with_feedback().double() / 4
+        owed += with_feedback(peer.ledger.contribute("probe", 99)).double() / 4
         for (first, end), values in peer.feedback.items():
             owed[first * BLOCK_VALUES : end * BLOCK_VALUES] += values.double()
     assert torch.allclose(reached - owed, wanted, atol=1e-5)

@@ -6,11 +6,12 @@ import json
 
 import pytest
 import torch
+from benches.documents import tokenise_documents
 from datasets import Dataset
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 
-from swarm.data.stream.concatenated_stream import ConcatenatedStream, held_out_windows, tokenise_documents
+from swarm.data.stream.concatenated_stream import ConcatenatedStream, held_out_windows
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError, StateError
 

@@ -13,6 +13,7 @@ import datasets
 import pyarrow
 import pyarrow.parquet
 import pytest
+from benches.documents import load_documents
 
 from swarm.config import DataConfig, SourceConfig
 from swarm.data.base.sample import Sample
@@ -21,7 +22,6 @@ from swarm.data.files.stdlib import standard_library
 from swarm.data.sources import held_out_split
 from swarm.data.sources.held_out_split import HeldOutRule, is_held_out, split_samples
 from swarm.data.sources.shards import find_shards
-from swarm.data.stream.concatenated_stream import load_documents
 from swarm.errors import ConfigError
 
 

@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from benches.documents import load_documents
 
 from swarm.config import RunConfig, run_from_dict
 from swarm.data.files.local_files import FilesBelow, LocalFiles
 from swarm.data.sources.shards import find_shards
-from swarm.data.stream.concatenated_stream import load_documents
 from swarm.errors import ConfigError
 
 MODEL = {"config": {"model_type": "gptj"}}

@@ -11,6 +11,7 @@ from typing import Any
 
 import datasets
 import pytest
+from benches.documents import load_documents, tokenise_documents
 
 from swarm.config import DataConfig, SourceConfig
 from swarm.data.base.sample import Sample
@@ -22,13 +23,7 @@ from swarm.data.files.text_documents import split_text
 from swarm.data.sources import file_samples
 from swarm.data.sources.shards import find_shards
 from swarm.data.stream import concatenated_stream, row_source
-from swarm.data.stream.concatenated_stream import (
-    ConcatenatedStream,
-    PartialTokenStream,
-    load_documents,
-    open_data,
-    tokenise_documents,
-)
+from swarm.data.stream.concatenated_stream import ConcatenatedStream, PartialTokenStream, open_data
 from swarm.data.stream.row_source import SampleSource
 from swarm.data.stream.sample_reader import (
     ChunkCursor,

@@ -8,10 +8,11 @@ import json
 import datasets
 import pytest
 import torch
+from benches.documents import load_documents, tokenise_documents
 
 from swarm.config import DataConfig
 from swarm.config.data import LegacySource
-from swarm.data.stream.concatenated_stream import ConcatenatedStream, load_documents, tokenise_documents
+from swarm.data.stream.concatenated_stream import ConcatenatedStream
 from swarm.data.stream.row_source import SampleSource
 from swarm.data.text.tokenizer import byte_tokenizer
 

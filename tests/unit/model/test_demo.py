@@ -4,13 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from benches.documents import load_documents, tokenise_documents
+
 from swarm.config import canonical_json, load_run
-from swarm.data.stream.concatenated_stream import (
-    ConcatenatedStream,
-    held_out_windows,
-    load_documents,
-    tokenise_documents,
-)
+from swarm.data.stream.concatenated_stream import ConcatenatedStream, held_out_windows
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.model.fragments import cut
 from swarm.model.loss import held_out_loss, sample_text

@@ -41,6 +41,7 @@ from swarm.events import Event, Round
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status, Tip
 from swarm.train.loop.boundary import Boundary
+from tests.unit.averaging.feedback import with_feedback
 
 
 class Peer:
@@ -158,10 +159,10 @@ def commit_of(members: list[Peer], contributors: list[Peer], *, nonce: int = 0, 
     for peer in contributors:
         assert peer.tip == contributors[0].tip
         offer = peer.ledger.contribute(proposal.id, proposal.version)
-        data = compress.compress_and_dequantise(offer.with_feedback(), layout.num_fine_blocks, bits)[0]
+        data = compress.compress_and_dequantise(with_feedback(offer), layout.num_fine_blocks, bits)[0]
         received[peer.id], tokens[peer.id] = compress.decompress_values(data, *shape, bits), offer.tokens
         decode_sent = partial(compress.decompress_values, data, *shape, bits)
-        peer.ledger.mark_sent(proposal.id, decode_sent, QuantisedVector.of(offer.with_feedback() - received[peer.id]))
+        peer.ledger.mark_sent(proposal.id, decode_sent, QuantisedVector.of(with_feedback(offer) - received[peer.id]))
     data, _, _ = reduce_part(received, tokens, torch.zeros(layout.numel), num_fine=layout.num_fine_blocks, bits=bits)
     in_order = sorted(contributors, key=members.index)
     listed = [Contributor(member=members.index(peer), tokens=tokens[peer.id]) for peer in in_order]

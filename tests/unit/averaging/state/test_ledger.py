@@ -24,6 +24,7 @@ from swarm.codec import quantise
 from swarm.codec.quantise import QuantisedVector
 from swarm.host.retention import MAX_OWN_CONTRIBUTIONS, MINIMAL_RETENTION
 from swarm.model.fragments import FragmentSpec, TensorSpec
+from tests.unit.averaging.feedback import with_feedback
 
 LAYOUT = fragment_layout(
     FragmentSpec(
@@ -127,9 +128,9 @@ class OnePeer(RuleBasedStateMachine):
             self.train(tokens)
         key = f"opening-{next(self.ids)}"
         contribution = self.ledger.contribute(key, self.ledger.state.version + 1)
-        data = quantise.quantise_values(contribution.with_feedback(), 1, self.bits)
+        data = quantise.quantise_values(with_feedback(contribution), 1, self.bits)
         said = quantise.dequantise_values(data, 3, 1, self.bits)
-        self.ledger.mark_sent(key, lambda: said, QuantisedVector.of(contribution.with_feedback() - said))
+        self.ledger.mark_sent(key, lambda: said, QuantisedVector.of(with_feedback(contribution) - said))
         sent = self.ledger._contributions[key]
         self.offers[key] = Offer(key, sent, self.ledger.state.digest, said.double(), self.keys())
 
@@ -286,7 +287,7 @@ class OnePeer(RuleBasedStateMachine):
             working = LAYOUT.flatten(self.parameters).double()
             assert torch.allclose(working, self.ledger.state.weights.double() - drift, atol=TOLERANCE)
         heard = sum(offer.said for offer in absorbed)
-        assert torch.allclose(probe.with_feedback().double(), self.learnt - heard, atol=TOLERANCE), (
+        assert torch.allclose(with_feedback(probe).double(), self.learnt - heard, atol=TOLERANCE), (
             "what was learnt is what others have heard plus what is still to be said: feedback is charged once"
         )
 
@@ -308,7 +309,7 @@ class OneSyncPeer(OnePeer):
     def values_balance(self, probe: OfferedContribution, absorbed: list[Offer]) -> None:
         left = self.learnt - sum(o.contribution.absorbed_values().double() * o.contribution.tokens for o in absorbed)
         assert torch.allclose(probe.values.double() * probe.tokens, left, atol=1e-3, rtol=1e-4)
-        assert torch.equal(probe.values, probe.with_feedback())
+        assert torch.equal(probe.values, with_feedback(probe))
         assert torch.equal(LAYOUT.flatten(self.parameters), self.ledger.state.weights)
 
 
@@ -404,8 +405,8 @@ def test_failed_proposals_keep_only_the_sent_bytes(
     ledger.trained(10)
     first = ledger.contribute("first", 1)
     unsent = ledger.contribute("unsent", 1)
-    said = first.with_feedback() * 0.9
-    ledger.mark_sent("first", lambda: said, QuantisedVector.of(first.with_feedback() - said))
+    said = with_feedback(first) * 0.9
+    ledger.mark_sent("first", lambda: said, QuantisedVector.of(with_feedback(first) - said))
     for proposal_id in ("first", "unsent", "unheard of"):
         ledger.set_aside(proposal_id)
     assert isinstance(ledger._contributions["first"], SetAsideContribution)
@@ -463,16 +464,16 @@ def test_with_little_memory_nothing_of_the_last_version_is_kept(layout: Fragment
     ledger.trained(4)
     contribution = ledger.contribute("a", 1)
     used = (draw(0) != 0).float()
-    said = contribution.with_feedback() + 0.001 * used
-    ledger.mark_sent("a", lambda: said, QuantisedVector.of(contribution.with_feedback() - said))
+    said = with_feedback(contribution) + 0.001 * used
+    ledger.mark_sent("a", lambda: said, QuantisedVector.of(with_feedback(contribution) - said))
     ledger.apply(replace(state, version=1, weights=draw(0) + 0.005 * used), "a", included=True)
     assert ledger.previous is None and not ledger._contributions
     assert ledger.pending_tokens == 0 and ledger.recent() == {"a": 1}
     drift = ledger.contribute("probe", 2)
-    assert drift.values.abs().max() < 1e-5 and (drift.with_feedback() + 0.001 * used).abs().max() < 1e-5
+    assert drift.values.abs().max() < 1e-5 and (with_feedback(drift) + 0.001 * used).abs().max() < 1e-5
     ledger.withdraw("probe")
     # the swarm goes on from a history without it: what was sent is back in the drift, and so is what was not said
     ledger.adopt(replace(state, version=2, weights=draw(5)), absorbed=[], lost=["a"])
     again = ledger.contribute("b", 3)
     assert ledger.pending_tokens == 4
-    assert (again.with_feedback() + 0.01 * used).abs().max() < 2e-5
+    assert (with_feedback(again) + 0.01 * used).abs().max() < 2e-5
