@@ -97,7 +97,7 @@ class Costs:
 
 def fewest_machines(planner: MemoryPlanner, machine: MachineMemory) -> FewestMachines:
     """Greedy, from the first fragment on: each peer holds the longest stage that fits, which gives the fewest peers.
-    Assumes that the machines support bfloat16 and bitsandbytes. `planner`: what `planner_of` returns for the run; its
+    Assumes that machines have bitsandbytes, and GPUs bfloat16. `planner`: what `planner_of` returns for the run; its
     machine does not matter."""
     on_gpu = machine.gpu_bytes > 0
     selector = MemoryModeSelector(

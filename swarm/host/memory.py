@@ -211,8 +211,6 @@ class MemoryItem:
     what: str
     num_bytes: int
     on_gpu: bool
-    shared: bool = False
-    """whether the size is independent of the number of fragments"""
 
 
 @dataclass(frozen=True)
@@ -232,6 +230,9 @@ class MemoryPlan:
     @property
     def fits(self) -> bool:
         return self.main_bytes <= self.main_limit_bytes and self.gpu_bytes <= self.gpu_limit_bytes
+
+    def free_bytes(self, *, on_gpu: bool) -> int:
+        return self.gpu_limit_bytes - self.gpu_bytes if on_gpu else self.main_limit_bytes - self.main_bytes
 
     @property
     def summary(self) -> str:
@@ -260,7 +261,7 @@ def plan_memory(size: StageSize, work: Workload, *, main_limit_bytes: int, gpu_l
     loaded = ("program", "frozen base", "frozen base, streamed")
     unused = sum(row.num_bytes for row in rows if not row.on_gpu and row.what not in loaded)
     loading = size.loading_bytes + LOADER_BYTES if size.loading_bytes else 0
-    rows.append(MemoryItem("extra while loading the base", max(0, loading - unused), False, shared=True))
+    rows.append(MemoryItem("extra while loading the base", max(0, loading - unused), False))
     return MemoryPlan(tuple(row for row in rows if row.num_bytes), main_limit_bytes, gpu_limit_bytes)
 
 
@@ -284,23 +285,23 @@ def _training(size: StageSize, work: Workload) -> list[MemoryItem]:
     base_bytes = size.base_bytes - (size.tied_bytes if work.batch_sequences else 0) - work.streamed.moved
     kind = ", bfloat16 and 8 further bits" if work.splits_weights else ""
     return [
-        MemoryItem("program", program_bytes, False, shared=True),
+        MemoryItem("program", program_bytes, False),
         MemoryItem(
             f"weights ({format_count(n)} parameters{kind})",
             n * (BF16_BYTES + EXTRA_BITS_BYTES if work.splits_weights else FP32_BYTES), gpu),
         MemoryItem("weights in 16 bits", casts * n * BF16_BYTES, gpu),
         MemoryItem("frozen base", base_bytes + size.base_values * work.value_bytes, gpu),
         MemoryItem("frozen base, streamed", work.streamed.pinned, False),
-        MemoryItem("two streamed layers", work.streamed.slots, gpu, shared=True),
+        MemoryItem("two streamed layers", work.streamed.slots, gpu),
         MemoryItem("frozen base, arranged for the CPU", work.panel_bytes, False),
         MemoryItem("gradients", n * value if work.batch_sequences else 0, gpu),
         MemoryItem("AdamW, 8-bit" if eight else "AdamW", moments, gpu),
         MemoryItem("activations" + (f" of {many}" if not work.batch_sequences else ""), activations(size, work), gpu),
         # answers are sampled while there are no activations
         MemoryItem("key-value cache beyond that", max(0, work.cache_bytes - activations(size, work)), gpu),
-        MemoryItem("temporary tensors", temporaries(size, work), gpu, shared=True),
-        MemoryItem("allocator cache", heap if work.keeps_heap else 0, False, shared=True),
-        MemoryItem("attention masks", _masks(work), gpu, shared=True),
+        MemoryItem("temporary tensors", temporaries(size, work), gpu),
+        MemoryItem("allocator cache", heap if work.keeps_heap else 0, False),
+        MemoryItem("attention masks", _masks(work), gpu),
         MemoryItem(f"{k} unconfirmed gradients", k * n * value, gpu),
         MemoryItem("accumulated gradients", sums, gpu),
         MemoryItem("weights of microbatches in flight", old * value, gpu),
@@ -328,12 +329,12 @@ def _averaging(size: StageSize, work: Workload) -> list[MemoryItem]:
         MemoryItem("gradients waiting for a round", 2 * n * FP32_BYTES if work.is_sync else 0, False),
         # those in this peer's history, and those that may be in the history of a swarm that was cut off
         MemoryItem("own contributions", math.ceil(2 * own * work.averaging_bits / 8), False),
-        MemoryItem("round results", keep.results_bytes, False, shared=True),
+        MemoryItem("round results", keep.results_bytes, False),
         MemoryItem(f"{rounds} {'round' if rounds == 1 else 'rounds'} in progress",
-            rounds * largest * (ROUND_BYTES + FP32_BYTES * work.buffers), False, shared=True),
-        MemoryItem("a checkpoint being written", 2 * largest * state, False, shared=True),
+            rounds * largest * (ROUND_BYTES + FP32_BYTES * work.buffers), False),
+        MemoryItem("a checkpoint being written", 2 * largest * state, False),
         MemoryItem(
-            "a spare copy being updated", work.spare_values * (2 * state + SPARE_BYTES), False, shared=True
+            "a spare copy being updated", work.spare_values * (2 * state + SPARE_BYTES), False
         ),
     ]  # fmt: skip
 
@@ -419,7 +420,7 @@ def _masks(work: Workload) -> int:
 
 def sampling_bytes(plan: MemoryPlan, *, on_gpu: bool) -> int:
     """The memory for a key-value cache: what the plan leaves free, and what only a backward pass needs."""
-    free = plan.gpu_limit_bytes - plan.gpu_bytes if on_gpu else plan.main_limit_bytes - plan.main_bytes
+    free = plan.free_bytes(on_gpu=on_gpu)
     return free + sum(row.num_bytes for row in plan.rows if row.what.startswith(("activations", "key-value cache")))
 
 

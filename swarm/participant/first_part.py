@@ -16,14 +16,26 @@ from swarm.placement.placement_snapshot import NO_STAGE, PlacedPeer
 from swarm.placement.stage_transition import next_fragment
 from swarm.train.holding import peer_snapshot
 from swarm.train.holding.planner import HoldingPlan, plan_holding
+from swarm.train.storage.checkpoint import newest_span
 
 
 def plan_part(
-    run: RunConfig, config: PeerConfig, device: torch.device, *, statuses: Mapping[str, Status], peer_id: str
+    run: RunConfig,
+    config: PeerConfig,
+    device: torch.device,
+    *,
+    statuses: Mapping[str, Status],
+    peer_id: str,
+    folder: Path | None = None,
+    may_read_text: bool = True,
 ) -> HoldingPlan:
     """Plan which fragments this peer holds, and prepare the process for as little or as much memory as that leaves.
-    `statuses`: of the other peers that are alive. Raises SwarmError where not even one fragment fits."""
-    plan = plan_holding(run, config, device=device, statuses=statuses, peer_id=peer_id)
+    `statuses`: of the other peers that are alive. `folder`: of the run, if the peer may have taken part in it before.
+    Raises DoesNotFit."""
+    previous = NO_STAGE if folder is None else newest_span(folder / "checkpoints")
+    plan = plan_holding(
+        run, config, device=device, statuses=statuses, peer_id=peer_id, previous=previous, may_read_text=may_read_text
+    )
     limit_device_memory(device, config.max_gpu_memory or config.max_memory)
     if plan.planner.memory_mode.retention.name == MINIMAL_RETENTION.name:
         return_freed_memory()
@@ -47,6 +59,6 @@ def first_part(
     ):
         return plan.fragment_span
     snapshot = peer_snapshot.snapshot_of_peers(run, statuses, plan.planner.fragments())
-    first = next_fragment(snapshot, PlacedPeer(peer_id, NO_STAGE, plan.fragment_span, 0, 1.0), set())
+    first = next_fragment(snapshot, PlacedPeer(peer_id, NO_STAGE, plan.fragment_span, {}, 1.0), set())
     assert first is not None
     return first, first + 1

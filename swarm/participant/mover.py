@@ -98,6 +98,7 @@ class Mover:
         self._has_declined = False
 
     async def run_forever(self) -> None:
+        await asyncio.to_thread(lambda: self._context.planner.stage_speeds)  # takes seconds for a large model
         while True:
             try:
                 await self._step()
@@ -133,6 +134,10 @@ class Mover:
 
     # ---------------------------------------------------------------------------------------------------------------
 
+    @property
+    def _planner(self) -> MemoryPlanner:
+        return self._context.planner.for_stage(self.target)
+
     async def _step(self) -> None:
         snapshot, me = self._snapshot_and_self()
         if self._fragments.keys() != set(range(*self.target)) or self.serving != self.target:
@@ -153,7 +158,7 @@ class Mover:
         self._snapshot = peer_snapshot.snapshot_of_peers(context.run, statuses, fragments, like=self._snapshot)
         speed = context.serving.chain.stage_runner.speed or peer_snapshot.median_speed(context.run, statuses)
         return self._snapshot, PlacedPeer(
-            self._me, self.serving, self.target, context.planner.room_bytes(), speed, first_allowed=self._first_allowed
+            self._me, self.serving, self.target, context.planner.stage_speeds, speed, first_allowed=self._first_allowed
         )
 
     def _decide(self, snapshot: PlacementSnapshot, me: PlacedPeer) -> None:
@@ -172,23 +177,12 @@ class Mover:
         self._placement = decision.memory
         claim = decision.claim if decision.act is PlacementAction.CLAIM else None
         if decision.act is PlacementAction.GO and decision.claim is not None:
-            self.target = self._shrink_to_fit(decision.claim.stage, snapshot, me)
+            self.target = decision.claim.stage
             why = "some of them have no other holder" if decision.claim.heals else "this makes the swarm faster"
             self._context.emit(Check("moving", f"fragments {_name(self.serving)} to {_name(self.target)}: {why}", 0.0))
         if claim != self.claim or decision.act is PlacementAction.GO:
             self.claim = claim
             self._exchange_statuses()
-
-    def _shrink_to_fit(self, stage: StageSpan, snapshot: PlacementSnapshot, me: PlacedPeer) -> StageSpan:
-        """Placement only compares the sizes of fragments. Where its stage does not fit into memory, leave out fragments
-        at either end, those first that other peers serve most."""
-        rates, (first, end) = snapshot.served_rates(me), stage
-        while end - first > 1 and not self._context.planner.max_in_flight(range(first, end)):
-            if rates[first] > rates[end - 1]:
-                first += 1
-            else:
-                end -= 1
-        return first, end
 
     async def _move_one_fragment(self, snapshot: PlacementSnapshot, me: PlacedPeer) -> None:
         """Load one fragment of the target, or, when all are here, drop an old one."""
@@ -200,11 +194,11 @@ class Mover:
         old = self._fragments.keys() - set(range(*self.target))
         if index is None and old:
             await self._drop(self._most_replaceable(old, snapshot, me))
-            self._context.trainer.limit_in_flight(self._context.planner.max_in_flight(self._fragments.keys()))
+            self._context.trainer.limit_in_flight(self._planner.max_in_flight(self._fragments.keys()))
 
     async def _make_room(self, index: int, snapshot: PlacementSnapshot, me: PlacedPeer) -> None:
         """Make room for one more fragment: with fewer microbatches at the same time, or else by dropping old ones."""
-        planner = self._context.planner
+        planner = self._planner
         while not planner.max_in_flight({*self._fragments, index}):
             old = self._fragments.keys() - set(range(*self.target))
             if not old:
@@ -265,7 +259,7 @@ class Mover:
         stream = await context.load_stream() if begins else None  # before serving, since opening it can fail
         fragments = [self._fragments[index] for index in range(*stage)]
         joined = await asyncio.to_thread(join_fragments, context.run, fragments)
-        context.planner.memory_mode.prepare_blocks(joined.model)
+        self._planner.memory_mode.prepare_blocks(joined.model)
         await context.averager.context.at_boundary(lambda: context.serving.compute.replace_stage(joined))
         self._announce_serving(stage)
         if stream is not None:

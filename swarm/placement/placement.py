@@ -1,8 +1,8 @@
 """Decides which fragments a peer holds, and when it moves to others. Every peer runs this rule for itself.
 
-There is no coordinator: each peer decides from the statuses of all. A newcomer takes the stage that raises the swarm's
-`placement_value` (throughput.py) most. Later a peer moves when another stage would gain enough to pay
-for the download, and then one peer at a time:
+There is no coordinator: each peer decides from the statuses of all. A newcomer fills gaps (coverage.py), or else takes
+the stage that raises the swarm's `placement_value` (throughput.py) most. Later a peer extends its stage if it is faster
+than its neighbors, and moves when another stage would gain enough to pay for the download. One peer moves at a time:
 
 - A move must be the best one in two decisions in a row. The figures are noisy, and needless moves cost downloads
   (Petals reloads the very same blocks, its issue 389).
@@ -21,20 +21,23 @@ All functions are pure: a snapshot, the peer's own place and state, and the time
 from __future__ import annotations
 
 import hashlib
+import math
 from dataclasses import dataclass, replace
 from enum import Enum
 
 import numpy as np
 
+from swarm.placement.coverage import best_covering, equal_share, gaps_after, peers_needed
 from swarm.placement.placement_snapshot import (
     NO_STAGE,
     Claim,
     PlacedPeer,
     PlacementSnapshot,
     StageSpan,
-    stages_that_fit,
+    contains,
+    longest_stages,
 )
-from swarm.placement.throughput import Bools, Floats, Ints, masks_of
+from swarm.placement.throughput import Bools, Floats, Ints
 
 DECISION_INTERVAL_S = 60.0
 """how often a peer considers moving, in swarms of up to `SMALL_SWARM_PEERS`"""
@@ -55,6 +58,8 @@ MIN_GAIN = 1.0
 """A move must gain the swarm at least this many times the speed of the peer that moves. That is not much: in an
 unbalanced swarm one more peer at the bottleneck lets many others work. Lower limits (0.3 and 0.6) give up to twice as
 many moves and no more speed"""
+MIN_EXTENSION_SPEEDUP, EXTENSION_TOLERANCE = 1.25, 0.95
+"""A stage is extended if that speeds up the swarm by the first factor, and only until it has this share of the best"""
 LOAD_GAIN_PER_S = 0.5 / 1800
 """additional gain that a move needs per second of loading, in the unit of `MIN_GAIN`"""
 
@@ -89,12 +94,15 @@ class Decision:
     """the claim to publish; None: withdraw it"""
 
 
-def choose_stage(snapshot: PlacementSnapshot, me: PlacedPeer) -> StageSpan:
-    """The stage for a newcomer: of those that fill its memory, the one that raises the swarm's value most. Ties are
-    broken by the hash of its peer id. `me`: its memory and speed; its present stage does not matter. Raises ConfigError
-    if no fragment fits."""
-    options = stages_that_fit(me.room_bytes, snapshot.fragments)
-    return _stage(options, _best(snapshot.placement_values(me, options), options, me.peer_id))
+def choose_stage(snapshot: PlacementSnapshot, me: PlacedPeer, *, previous: StageSpan = NO_STAGE) -> StageSpan:
+    """The stage for a newcomer, which can hold at least one fragment. Ties are broken by the hash of its peer id.
+    `previous`: its stage before a restart. It keeps that if it fills a gap, since no other peer may have its state."""
+    gaps = snapshot.gaps(me)
+    if previous in me.stages and gaps[slice(*previous)].any():
+        return previous
+    options = np.array(best_covering(gaps, _allowed(me) or longest_stages(me.stages)))
+    longest = _stage(options, _best(snapshot.placement_values(me, options), options, me.peer_id))
+    return equal_share(longest, gaps, me.stages, snapshot.fragments)
 
 
 def decide(
@@ -108,7 +116,7 @@ def decide(
     if gaps.any():
         claim = _healing(snapshot, me, gaps)
     elif memory.claim is not None and not memory.claim.heals:
-        claim = _gainful(snapshot, me, load_s=load_s)
+        claim = _extension(snapshot, me) or _gainful(snapshot, me, load_s=load_s)
         if claim is not None and claim.stage != memory.claim.stage:
             claim = None
     else:
@@ -117,7 +125,7 @@ def decide(
         memory = replace(memory, looked_at_s=now_s, claim=None)
         if now_s - memory.moved_at_s < REST_S:
             return Decision(PlacementAction.STAY, memory)
-        claim = _gainful(snapshot, me, load_s=load_s)
+        claim = _extension(snapshot, me) or _gainful(snapshot, me, load_s=load_s)
         wanted = claim.stage if claim is not None else None
         if wanted is None or wanted != memory.wanted:
             return Decision(PlacementAction.STAY, replace(memory, wanted=wanted))
@@ -153,20 +161,50 @@ def decision_interval_s(num_peers: int) -> float:
 
 
 def _healing(snapshot: PlacementSnapshot, me: PlacedPeer, gaps: Bools) -> Claim | None:
-    """The stage that leaves the fewest fragments without a holder, if these are fewer than now. Fragments that only
-    this peer holds become gaps when it moves."""
-    options, worths, before = _prospects(snapshot, me)
+    """The stage that fills the gaps best, and keeps all fragments that only this peer holds."""
     uncovered = gaps | snapshot.gaps(replace(me, serving=NO_STAGE, target=NO_STAGE))
-    left = _left(uncovered, options)
-    if left.min() >= _left(uncovered, np.array([me.target]))[0]:
+    only_here = uncovered & ~gaps
+    keeping = [stage for stage in _allowed(me) if not gaps_after(only_here, stage).any()]
+    # a peer that cannot reach a gap still extends its stage, so that its neighbor can move toward the gap
+    stages = best_covering(gaps, (stage for stage in keeping if gaps[slice(*stage)].any()))
+    stages = stages or [stage for stage in keeping if contains(stage, me.target) and stage != me.target]
+    if not stages:
         return None
-    best = _best(np.where(left == left.min(), worths, -1.0), options, me.peer_id)
-    return Claim(_stage(options, best), float(worths[best] / before), heals=True)
+    options, worths, before = _prospects(snapshot, me, stages)
+    best = _best(worths, options, me.peer_id)
+    stage = _stage(options, best)
+    if only_here.any() and not gaps_after(gaps, stage).any():
+        first, end = equal_share(stage, uncovered, me.stages, snapshot.fragments)
+        stage = max(stage[0], min(first, me.target[0])), min(stage[1], max(end, me.target[1]))
+    elif only_here.any() and _expects_more_peers(snapshot, me):
+        return None
+    return Claim(stage, float(worths[best] / before), heals=True)
+
+
+def _expects_more_peers(snapshot: PlacementSnapshot, me: PlacedPeer) -> bool:
+    """Whether the swarm has fewer holders than the model would need if all were like this peer."""
+    holders = {peer.peer_id for peer in snapshot.peers if peer.target != NO_STAGE} | {me.peer_id}
+    return len(holders) < peers_needed(np.ones(len(snapshot.fragments), dtype=bool), me.stages) < math.inf
+
+
+def _extension(snapshot: PlacementSnapshot, me: PlacedPeer) -> Claim | None:
+    """The shortest stage around the present one with which this peer relieves slower neighbors."""
+    if me.target not in me.stages:
+        return None
+    first_allowed = min(me.first_allowed, me.target[0])
+    stages = [stage for stage in me.stages if contains(stage, me.target) and stage[0] >= first_allowed]
+    stages.sort(key=lambda stage: stage[1] - stage[0])
+    speeds = np.array([me.speed * me.stages[stage] / me.stages[me.target] for stage in stages])
+    rates = snapshot.throughputs(me, np.array(stages), speeds)
+    if rates.max() <= MIN_EXTENSION_SPEEDUP * rates[0]:
+        return None
+    best = int(np.argmax(rates >= EXTENSION_TOLERANCE * rates.max()))
+    return Claim(stages[best], float(rates[best] - rates[0]) * sum(snapshot.fragments.work) / me.speed)
 
 
 def _gainful(snapshot: PlacementSnapshot, me: PlacedPeer, *, load_s: float) -> Claim | None:
     """The stage with the largest gain after the cost of loading it, if that is enough."""
-    options, worths, before = _prospects(snapshot, me)
+    options, worths, before = _prospects(snapshot, me, _allowed(me) or [me.target])
     overlap = np.minimum(options[:, 1], me.target[1]) - np.maximum(options[:, 0], me.target[0])
     missing = options[:, 1] - options[:, 0] - np.maximum(overlap, 0)
     gains = (worths - before) * sum(snapshot.fragments.work) / me.speed - LOAD_GAIN_PER_S * load_s * missing
@@ -176,19 +214,16 @@ def _gainful(snapshot: PlacementSnapshot, me: PlacedPeer, *, load_s: float) -> C
     return Claim(_stage(options, best), float(gains[best]))
 
 
-def _prospects(snapshot: PlacementSnapshot, me: PlacedPeer) -> tuple[Ints, Floats, float]:
-    """(stages that fill the peer's memory and that it may hold, the swarm's value with each, its value now)"""
-    options = stages_that_fit(me.room_bytes, snapshot.fragments)
-    allowed = options[options[:, 0] >= me.first_allowed]
-    options = allowed if len(allowed) else np.array([me.target], dtype=np.int64)  # it stays
-    worths = snapshot.placement_values(me, np.concatenate([options, np.array([me.target], dtype=np.int64)]))
-    return options, worths[:-1], float(worths[-1])
+def _allowed(me: PlacedPeer) -> list[StageSpan]:
+    """The stages that fill the peer's memory and that it may move to."""
+    return longest_stages({stage for stage in me.stages if stage[0] >= me.first_allowed})
 
 
-def _left(uncovered: Bools, options: Ints) -> Ints:
-    """(K,) how many of the uncovered fragments each option leaves."""
-    left: Ints = uncovered.sum() - (masks_of(options[:, 0], options[:, 1], len(uncovered)) @ uncovered).astype(np.int64)
-    return left
+def _prospects(snapshot: PlacementSnapshot, me: PlacedPeer, stages: list[StageSpan]) -> tuple[Ints, Floats, float]:
+    """(the stages as an array, the swarm's value with each, its value now)"""
+    options = np.array([*stages, me.target], dtype=np.int64)
+    worths = snapshot.placement_values(me, options)
+    return options[:-1], worths[:-1], float(worths[-1])
 
 
 def _best(values: Floats, options: Ints, peer_id: str) -> int:

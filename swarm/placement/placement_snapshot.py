@@ -8,14 +8,12 @@ that lies can make the swarm slower, but not train it wrongly.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 import numpy as np
 
-from swarm.errors import ConfigError
 from swarm.placement.throughput import Bools, Floats, Ints, fair_rates, masks_of, placement_value, stages_of
-from swarm.units import format_bytes
 
 SWEEPS = 8
 """Iterations of `fair_rates` for each candidate, which start with the prices of the swarm as it is. The lowest rate is
@@ -32,16 +30,14 @@ NO_STAGE: StageSpan = (0, 0)
 
 @dataclass(frozen=True)
 class FragmentCosts:
-    """The memory and compute cost of each fragment, which all peers of a run know."""
+    """The compute cost of each fragment, which all peers of a run know."""
 
-    sizes_bytes: tuple[int, ...]
-    """memory that each fragment takes: weights, gradients, optimizer, global state"""
     work: tuple[float, ...]
     """computing work of a microbatch in each fragment, in any unit that peers' speeds share"""
 
     def __post_init__(self) -> None:
-        if not 1 <= len(self.work) == len(self.sizes_bytes) or min(self.sizes_bytes) <= 0 or min(self.work) <= 0:
-            raise ValueError("sizes and work must be positive, one of each a fragment")
+        if min(self.work, default=0) <= 0:
+            raise ValueError("the work of each fragment must be positive")
 
     def __len__(self) -> int:
         return len(self.work)
@@ -68,7 +64,8 @@ class PlacedPeer:
     """the fragments that microbatches can use now; `NO_STAGE` while it joins"""
     target: StageSpan
     """the stage that it serves or is loading"""
-    room_bytes: int
+    stages: Mapping[StageSpan, float]
+    """every stage that fits its memory, with its relative speed there. Only the peer itself knows them"""
     speed: float
     """measured, in work per second"""
     claim: Claim | None = None
@@ -98,6 +95,11 @@ class PlacementSnapshot:
         """(K,) value of the swarm with this peer at each of `options` (K, 2), and the others at their targets or, with
         `serving`, at the stages that they serve now. An option may be empty."""
         return self._places.worths(me, options, serving=serving)
+
+    def throughputs(self, me: PlacedPeer, options: Ints, speeds: Floats) -> Floats:
+        """(K,) rate of the slowest fragment with this peer at each of `options` (K, 2), where it has `speeds` (K,)."""
+        slowest: Floats = self._places.rates(me, options, speeds[:, None], sweeps=FIRST_SWEEPS)[0].min(axis=1)
+        return slowest
 
     def gaps(self, me: PlacedPeer) -> Bools:
         """(F,) which fragments no peer, `me` included, serves or is loading."""
@@ -149,23 +151,23 @@ class _Places:
     def worths(self, me: PlacedPeer, options: Ints, *, serving: bool) -> Floats:
         asked = (me.peer_id, me.speed, serving, options.tobytes())
         if asked not in self._known:
-            others, num_fragments = self.others(me), len(self.work)
-            first, end = (self.serving if serving else self.target)[others].T
-            stages = stages_of(first, end, self.speed[others], num_fragments=num_fragments)
-            own = masks_of(options[:, 0], options[:, 1], num_fragments)
-            if set(end[(first == 0) & (end > 0)].tolist()) == {num_fragments}:
-                own[options[:, 0] > 0] = 0  # peers with the whole model send no microbatches to later stages
-            rates, largest, _ = fair_rates(
-                stages,
-                self.work,
-                own=own,
-                own_speed=me.speed,
-                prices=self._prices_of(serving),
-                sweeps=SWEEPS,
-            )
-            scale = (stages.speed.sum() + me.speed) / self.work.sum()
+            rates, largest, _ = self.rates(me, options, me.speed, sweeps=SWEEPS, serving=serving)
+            first, end = (self.serving if serving else self.target).T
+            scale = (self.speed[self.others(me) & (end > first)].sum() + me.speed) / self.work.sum()
             self._known[asked] = placement_value(rates, largest, self.work, scale=float(scale))
         return self._known[asked]
+
+    def rates(
+        self, me: PlacedPeer, options: Ints, speed: float | Floats, *, sweeps: int, serving: bool = False
+    ) -> tuple[Floats, Floats, Floats]:
+        """`fair_rates` with this peer at each of the options."""
+        others, num_fragments = self.others(me), len(self.work)
+        first, end = (self.serving if serving else self.target)[others].T
+        stages = stages_of(first, end, self.speed[others], num_fragments=num_fragments)
+        own = masks_of(options[:, 0], options[:, 1], num_fragments)
+        if set(end[(first == 0) & (end > 0)].tolist()) == {num_fragments}:
+            own[options[:, 0] > 0] = 0  # peers with the whole model send no microbatches to later stages
+        return fair_rates(stages, self.work, own=own, own_speed=speed, prices=self._prices_of(serving), sweeps=sweeps)
 
     def _prices_of(self, serving: bool) -> Floats:
         if serving not in self._prices:
@@ -179,23 +181,13 @@ class _Places:
         return self._prices[serving]
 
 
-def stages_that_fit(room_bytes: int, fragments: FragmentCosts) -> Ints:
-    """(K, 2): the longest stages that fit into a peer's memory, none inside another. Raises ConfigError if not even
-    one fragment fits."""
-    sums = np.concatenate([[0], np.cumsum(fragments.sizes_bytes)])
-    ends = np.searchsorted(sums, sums[:-1] + room_bytes, side="right") - 1
-    found: list[StageSpan] = []
-    for first, end in enumerate(ends.tolist()):
-        if end > max(first, found[-1][1] if found else 0):
-            found.append((first, end))
-    if not found:
-        least = min(fragments.sizes_bytes)
-        raise ConfigError(
-            f"this peer has room for {format_bytes(room_bytes)} of the model and can hold no part of it",
-            why=f"the smallest fragment takes {format_bytes(least)}",
-            do="give it more memory, or join a run whose model is cut into more fragments",
-        )
-    return np.array(found, dtype=np.int64)
+def longest_stages(stages: Collection[StageSpan]) -> list[StageSpan]:
+    """The stages that cannot be extended by a fragment at either end, in order."""
+    return sorted((a, b) for a, b in stages if (a - 1, b) not in stages and (a, b + 1) not in stages)
+
+
+def contains(outer: StageSpan, inner: StageSpan) -> bool:
+    return outer[0] <= inner[0] and inner[1] <= outer[1]
 
 
 def _is_sound(holder: PlacedPeer, num_fragments: int) -> bool:

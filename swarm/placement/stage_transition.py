@@ -13,7 +13,14 @@ from collections.abc import Collection, Set
 
 import numpy as np
 
-from swarm.placement.placement_snapshot import NO_STAGE, FragmentCosts, PlacedPeer, PlacementSnapshot, StageSpan
+from swarm.placement.placement_snapshot import (
+    NO_STAGE,
+    PlacedPeer,
+    PlacementSnapshot,
+    StageSpan,
+    contains,
+    longest_stages,
+)
 
 
 def next_fragment(snapshot: PlacementSnapshot, me: PlacedPeer, have: Set[int]) -> int | None:
@@ -36,8 +43,8 @@ def stage_to_serve(snapshot: PlacementSnapshot, me: PlacedPeer, have: Collection
     """The stage to serve now: the target once it is complete, before that the most valuable one that `have` allows."""
     if all(fragment in have for fragment in range(*me.target)):
         return me.target
-    options = servable_stages(have, me.room_bytes, snapshot.fragments)
-    wider = [option for option in options if option[0] <= me.serving[0] and me.serving[1] <= option[1]]
+    options = longest_stages({stage for stage in me.stages if all(index in have for index in range(*stage))})
+    wider = [option for option in options if contains(option, me.serving)]
     if len(options) == 1 and (wider or me.serving == NO_STAGE):
         return options[0]
     worths = snapshot.placement_values(me, np.array(options, dtype=np.int64).reshape(-1, 2), serving=True).tolist()
@@ -47,16 +54,3 @@ def stage_to_serve(snapshot: PlacementSnapshot, me: PlacedPeer, have: Collection
         return round(worths[index], 9), min(end, me.target[1]) - max(first, me.target[0])
 
     return options[max(range(len(options)), key=value)] if options else NO_STAGE
-
-
-def servable_stages(have: Collection[int], room_bytes: int, fragments: FragmentCosts) -> list[StageSpan]:
-    """The longest runs of consecutive fragments in `have` that fit into `room_bytes`, none inside another."""
-    found: list[StageSpan] = []
-    for first in sorted(have):
-        end, size = first, 0
-        while end in have and size + fragments.sizes_bytes[end] <= room_bytes:
-            size += fragments.sizes_bytes[end]
-            end += 1
-        if end > max(first, found[-1][1] if found else 0):
-            found.append((first, end))
-    return found

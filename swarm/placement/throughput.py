@@ -65,7 +65,7 @@ def masks_of(firsts: Ints, ends: Ints, num_fragments: int) -> Floats:
 
 
 def fair_rates(
-    stages: Stages, work: Floats, *, own: Floats, own_speed: float, prices: Floats, sweeps: int
+    stages: Stages, work: Floats, *, own: Floats, own_speed: float | Floats, prices: Floats, sweeps: int
 ) -> tuple[Floats, Floats, Floats]:
     """The rate of each fragment when one more peer takes each of K stages. Returns three arrays (K, F): the rates, the
     part of the largest holder in them, and the prices.

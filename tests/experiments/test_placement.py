@@ -15,14 +15,15 @@ from experiments.stages.placement_rules import RULES, FixedStages, Ours, Petals
 from experiments.stages.placement_swarm import CLASSES, Swarm, Trace, figures
 
 from swarm.placement.placement_snapshot import NO_STAGE, FragmentCosts, PlacedPeer, PlacementSnapshot, StageSpan
+from swarm.testing.placement import stages_within
 
 SHORT = Trace(12, 3600.0, hours=0.5, warm_hours=0.25)
-EIGHT = FragmentCosts((1,) * 8, (1.0,) * 8)
-THIRTY_TWO = FragmentCosts((1,) * 32, (1.0,) * 32)
+EIGHT = FragmentCosts((1.0,) * 8)
+THIRTY_TWO = FragmentCosts((1.0,) * 32)
 
 
 def holder(name: str, stage: StageSpan, *, speed: float = 1.0, room: int | None = None) -> PlacedPeer:
-    return PlacedPeer(name, stage, stage, room or stage[1] - stage[0], speed)
+    return PlacedPeer(name, stage, stage, stages_within(room or stage[1] - stage[0], (1,) * max(8, stage[1])), speed)
 
 
 # ---- figures ----
@@ -66,9 +67,10 @@ def test_peers_stay_within_their_room_and_serve_what_they_have(name: str) -> Non
     swarm.run()
     assert len(swarm.peers) == SHORT.num_peers
     for peer in swarm.peers.values():
-        assert peer.serving[1] - peer.serving[0] <= peer.room and peer.target[1] - peer.target[0] <= peer.room
+        longest = max(end - first for first, end in peer.stages)
+        assert peer.serving[1] - peer.serving[0] <= longest and peer.target[1] - peer.target[0] <= longest
         assert set(range(*peer.serving)) <= peer.have
-        assert any(peer.room == room and 0.7 * speed <= peer.speed <= 1.3 * speed for room, speed in CLASSES)
+        assert any(longest == room and 0.7 * speed <= peer.speed <= 1.3 * speed for room, speed in CLASSES)
 
 
 def test_petals_peers_serve_only_complete_stages() -> None:
@@ -106,7 +108,7 @@ def test_noise_of_measured_speeds_moves_nobody() -> None:
 
 def test_petals_newcomer_takes_the_poorest_window() -> None:
     known = PlacementSnapshot([holder("a", (0, 4), speed=4), holder("b", (4, 6), speed=9)], EIGHT)
-    assert Petals().join(known, PlacedPeer("new", NO_STAGE, NO_STAGE, 2, 1.0)) == (6, 8)
+    assert Petals().join(known, PlacedPeer("new", NO_STAGE, NO_STAGE, stages_within(2, (1,) * 8), 1.0)) == (6, 8)
 
 
 def test_petals_peer_moves_when_that_would_help_much_and_not_when_it_serves_alone() -> None:
@@ -122,8 +124,8 @@ def test_petals_peer_moves_when_that_would_help_much_and_not_when_it_serves_alon
 def test_swarm_newcomer_takes_a_whole_stage_or_none() -> None:
     rule = FixedStages()
     known = PlacementSnapshot([holder(str(i), (4 * i, 4 * i + 4)) for i in range(8) if i != 5], THIRTY_TWO)
-    assert rule.join(known, PlacedPeer("new", NO_STAGE, NO_STAGE, 16, 1.0)) == (20, 24)
-    assert rule.join(known, PlacedPeer("laptop", NO_STAGE, NO_STAGE, 2, 1.0)) == NO_STAGE
+    assert rule.join(known, PlacedPeer("new", NO_STAGE, NO_STAGE, stages_within(16, (1,) * 32), 1.0)) == (20, 24)
+    assert rule.join(known, PlacedPeer("laptop", NO_STAGE, NO_STAGE, stages_within(2, (1,) * 8), 1.0)) == NO_STAGE
 
 
 def test_swarm_moves_the_slowest_of_the_richest_stage_to_the_poorest() -> None:

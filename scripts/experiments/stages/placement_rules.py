@@ -21,7 +21,6 @@ from swarm.placement.placement_snapshot import (
     PlacedPeer,
     PlacementSnapshot,
     StageSpan,
-    stages_that_fit,
 )
 
 HEARTBEAT_S = 5.0
@@ -121,7 +120,7 @@ class Petals:
 
     def join(self, snapshot: PlacementSnapshot, me: PlacedPeer) -> StageSpan:
         totals = _totals(snapshot.peers, len(snapshot.fragments))
-        return _poorest(totals, _longest(snapshot, me))
+        return _poorest(totals, _longest(me))
 
     def step(
         self,
@@ -160,7 +159,7 @@ class FixedStages:
 
     def join(self, snapshot: PlacementSnapshot, me: PlacedPeer) -> StageSpan:
         length = len(snapshot.fragments) // SWARM_STAGES
-        if me.room_bytes < sum(snapshot.fragments.sizes_bytes[:length]):
+        if (0, length) not in me.stages:
             return NO_STAGE  # a stage does not fit: shut out
         poorest = int(self._totals(snapshot, length).argmin())
         return poorest * length, (poorest + 1) * length
@@ -204,10 +203,9 @@ RULES: dict[str, Rule] = {
 }
 
 
-def _longest(snapshot: PlacementSnapshot, me: PlacedPeer) -> int:
+def _longest(me: PlacedPeer) -> int:
     """Petals' number of blocks: as many as fit; its blocks are equal."""
-    first, end = stages_that_fit(me.room_bytes, snapshot.fragments)[0]
-    return int(end - first)
+    return max(end - first for first, end in me.stages)
 
 
 def _petals_speed(holder: PlacedPeer) -> float:

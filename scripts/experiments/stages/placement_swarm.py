@@ -19,6 +19,7 @@ from experiments.stages.placement_rules import Rule
 from swarm.placement.placement_snapshot import NO_STAGE, Claim, FragmentCosts, PlacedPeer, PlacementSnapshot, StageSpan
 from swarm.placement.stage_transition import next_fragment, stage_to_serve
 from swarm.placement.throughput import stages_of
+from swarm.testing.placement import stages_within
 
 CLASSES = ((2, 1.0),) * 3 + ((4, 4.0),) * 4 + ((8, 8.0),) * 2 + ((16, 16.0),)
 """(fragments that fit, speed): three of ten peers are laptops, one is a workstation"""
@@ -53,7 +54,7 @@ class Trace:
 @dataclass
 class Peer:
     peer_id: str
-    room: int
+    stages: dict[StageSpan, float]
     speed: float
     load_s: float
     serving: StageSpan = NO_STAGE
@@ -67,7 +68,7 @@ class Peer:
     asked: tuple[Any, ...] = ()
 
     def entry(self) -> PlacedPeer:
-        return PlacedPeer(self.peer_id, self.serving, self.target, self.room, self.measured, self.claim)
+        return PlacedPeer(self.peer_id, self.serving, self.target, self.stages, self.measured, self.claim)
 
 
 class Swarm:
@@ -75,7 +76,7 @@ class Swarm:
 
     def __init__(self, rule: Rule, trace: Trace, *, seed: int) -> None:
         self.rule, self.trace = rule, trace
-        self.fragments = FragmentCosts((1,) * trace.num_fragments, (1.0,) * trace.num_fragments)
+        self.fragments = FragmentCosts((1.0,) * trace.num_fragments)
         self.now_s = 0.0
         self.peers: dict[str, Peer] = {}
         self.moves = self.heals = self.loads = 0
@@ -136,7 +137,8 @@ class Swarm:
     def _born(self, *, complete: bool = False) -> None:
         room, speed = CLASSES[self._fate.integers(len(CLASSES))]
         speed *= self._fate.uniform(1 - SPEED_SPREAD, 1 + SPEED_SPREAD)
-        peer = Peer(f"peer-{next(self._numbers)}", room, speed, self._fate.uniform(*LOAD_S), measured=speed)
+        stages = stages_within(room, (1,) * len(self.fragments))
+        peer = Peer(f"peer-{next(self._numbers)}", stages, speed, self._fate.uniform(*LOAD_S), measured=speed)
         life_s = self._fate.exponential() * self.trace.lifetime_s
         self.peers[peer.peer_id] = peer
         self._at(self.now_s + life_s, self._die, peer)

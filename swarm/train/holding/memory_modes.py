@@ -2,13 +2,16 @@
 
 Each peer chooses for itself; the others notice only how fast it is. It takes the fastest mode that fits: fewer
 sequences at once cost the least speed, then fewer bits, then recomputation, and last streaming a frozen base from main
-memory (planner.py). Adapters and their moments are small, so they stay in fp32.
+memory (planner.py). Adapters and their moments are small, so they stay in fp32. A precision that would be many times
+slower on this device is used only on request.
 """
 
 from __future__ import annotations
 
 import functools
 import itertools
+import time
+import timeit
 import weakref
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
@@ -36,6 +39,8 @@ from swarm.train.optim.optimizers import OptimizerSet
 RETENTION_WORDS = {"some": ", fewer old versions kept", "little": ", no old versions kept"}
 ROOMY_CHUNK_TARGETS = 2048
 """on a GPU with memory to spare: fewer launches, and fewer passes over the head and its gradient"""
+MAX_BF16_SLOWDOWN = 2.0
+"""relative to fp32. On a CPU without instructions for bfloat16, a product can take a hundred times as long"""
 USEFUL_ROUNDS = 64
 """rounds whose results are kept at most. A peer that has missed more needs fewer bytes to download the state"""
 
@@ -149,6 +154,11 @@ def memory_modes(
             raise ConfigError(f"{asked} cannot be used here", why=trouble, do="leave them out")
         return not trouble
 
+    def is_bf16_slow() -> bool:
+        if device.type != "cpu":  # a GPU that prefers float16 computes bfloat16 without its tensor cores
+            return half == torch.float16
+        return fast_bf16 is False or cpu_bf16_slowdown() > MAX_BF16_SLOWDOWN
+
     precisions = _precisions(config, sync=sync, exact=exact, adapters=adapters, fast_bf16=is_fast)
     if config.weights == "auto" and precisions[0][0] and not is_possible(*precisions[0]):
         precisions = [(False, bits) for _, bits in precisions]
@@ -156,7 +166,8 @@ def memory_modes(
     if not is_fast:  # emulated bfloat16 is slower than recomputation
         levels.sort(key=lambda level: level[1])
     for recompute, halved, bits in levels:
-        if is_possible(halved, bits):
+        is_optional = halved and not is_fast and config.weights == "auto"
+        if not (is_optional and is_bf16_slow()) and is_possible(halved, bits):
             # autocast lets fp32 adapters meet bfloat16 activations in any module
             autocast = adapters and (is_fast or (half is None and device.type != "mps")) if halved else casts
             mode = MemoryMode(
@@ -226,6 +237,17 @@ def bfloat16_problem(device: torch.device) -> str:
         return f"{device} does not compute with bfloat16: {(str(error).splitlines() or [type(error).__name__])[0]}"
     right = values.grad is not None and bool((values.grad == 2).all())
     return "" if right else f"{device} computes wrong results with bfloat16"
+
+
+@functools.cache
+def cpu_bf16_slowdown() -> float:
+    """The time of a linear layer's forward and backward products in bfloat16, relative to fp32."""
+
+    def seconds(dtype: torch.dtype) -> float:
+        inputs, weight = torch.ones(64, 512, dtype=dtype), torch.ones(512, 512, dtype=dtype)
+        return min(timeit.repeat(lambda: inputs @ weight.T @ weight, timer=time.thread_time, repeat=5, number=1))
+
+    return seconds(torch.bfloat16) / max(seconds(torch.float32), 1e-9)
 
 
 class NextMode:

@@ -9,8 +9,8 @@ from swarm.config import RunConfig
 MICROBATCHES_PER_STEP = 4
 MAX_IN_FLIGHT = 32
 """upper limit of the microbatches in flight at one peer"""
-GPU_IN_FLIGHT = 4
-"""microbatches that a stage on a GPU should have memory for; with fewer, it waits for gradients from the network"""
+STAGE_IN_FLIGHT = 4
+"""microbatches that a stage should have memory for; with fewer, it waits for gradients from the network"""
 FORWARD_TOKENS = 2048
 """tokens of one forward pass in main memory, at most: more take more memory and are no faster"""
 GPU_FORWARD_TOKENS = 4096

@@ -43,7 +43,7 @@ def _placed_peer(peer_id: str, status: Status, speed: float) -> PlacedPeer:
     said = status.claim
     claim = None if said is None else Claim(_stage(said.stage), said.gain, said.heals)
     target = serving if status.target is None else _stage(status.target)
-    return PlacedPeer(peer_id, serving, target, 0, speed, claim)
+    return PlacedPeer(peer_id, serving, target, {}, speed, claim)
 
 
 def _stage(span: Span | None) -> StageSpan:

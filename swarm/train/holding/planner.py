@@ -1,11 +1,10 @@
-"""Which fragments a peer holds at its start: those that the user chose, or the whole model if it fits, or as many
-fragments as fit, at the place where the swarm needs them most (placement/placement.py).
+"""Which fragments a peer holds at its start: those that the user chose, or the whole model if it fits, or a stage where
+the swarm needs it most (placement/placement.py).
 
 The plan counts all that training and averaging keep in memory. A peer with the whole model plans its own training and
-validation first, and gives what is left to the microbatches of other peers. If a stage is too large, the peer plans for
-fewer microbatches at once, down to one, then for a mode that takes less memory (memory_modes.py), and last for fewer
-fragments. A GPU gives up its room for four microbatches last, and takes fewer fragments for it only if others hold the
-whole model. Before a peer gives up the whole model, it streams as few layers of a frozen base as it must.
+validation first, and gives what is left to the microbatches of other peers. Before it gives up the whole model, it
+streams as few layers of a frozen base as it must. A stage that is too large takes a mode with less memory
+(memory_modes.py) before it gives up its room for four microbatches, without which stages would take turns.
 """
 
 from __future__ import annotations
@@ -25,7 +24,16 @@ from swarm.averaging.state.policy import max_bits
 from swarm.config import PeerConfig, RunConfig
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.device import GPU_RESERVE, available_bytes, free_device_bytes, has_own_memory
-from swarm.host.memory import BlockBytes, MemoryPlan, StageSize, Workload, check_fits, plan_memory, sampling_bytes
+from swarm.host.memory import (
+    FP32_BYTES,
+    BlockBytes,
+    MemoryPlan,
+    StageSize,
+    Workload,
+    check_fits,
+    plan_memory,
+    sampling_bytes,
+)
 from swarm.host.retention import MINIMAL_RETENTION
 from swarm.model.base.cpu_panels import has_panel_kernel
 from swarm.model.chunked_loss import CHUNK_TARGETS, has_chunked_loss
@@ -41,17 +49,36 @@ from swarm.model.segment_support import longest_packed_row
 from swarm.model.skeleton import build_skeleton
 from swarm.network.wire.records import Status
 from swarm.placement.placement import choose_stage
-from swarm.placement.placement_snapshot import NO_STAGE, FragmentCosts, PlacedPeer
+from swarm.placement.placement_snapshot import (
+    NO_STAGE,
+    FragmentCosts,
+    PlacedPeer,
+    PlacementSnapshot,
+    StageSpan,
+    contains,
+)
 from swarm.train.holding import peer_snapshot
 from swarm.train.holding.base_placement import BaseSizes
 from swarm.train.holding.block_memory import BlockMeter, BlockSetting
 from swarm.train.holding.fragment_sizes import fragment_sizes
 from swarm.train.holding.memory_modes import MemoryMode, memory_modes
-from swarm.train.holding.microbatches import GPU_FORWARD_TOKENS, GPU_IN_FLIGHT, MAX_IN_FLIGHT, microbatch_sequences
+from swarm.train.holding.microbatches import (
+    GPU_FORWARD_TOKENS,
+    MAX_IN_FLIGHT,
+    STAGE_IN_FLIGHT,
+    microbatch_sequences,
+    own_in_flight,
+)
 from swarm.train.optim.muon import largest_stack
 
 MEASURE_ABOVE_BYTES = 100_000_000
 """if the upper bound of a step's activations is smaller, measuring them would change nothing"""
+RECOMPUTE_SPEED = 0.7
+"""relative speed with recomputation, which adds a pass to the two or three of a step"""
+
+
+class DoesNotFit(SwarmError):
+    """This machine cannot train any part of the run."""
 
 
 @dataclass(frozen=True)
@@ -102,17 +129,18 @@ class HoldingPlan:
 
 
 def plan_holding(
-    run: RunConfig, config: PeerConfig, *, device: torch.device, statuses: Mapping[str, Status], peer_id: str
+    run: RunConfig,
+    config: PeerConfig,
+    *,
+    device: torch.device,
+    statuses: Mapping[str, Status],
+    peer_id: str,
+    previous: StageSpan = NO_STAGE,
+    may_read_text: bool = True,
 ) -> HoldingPlan:
-    """Raises ConfigError if the requested fragments do not fit, and SwarmError if not even one fragment does."""
-    main_bytes = min(available_bytes(), config.max_memory or available_bytes())
-    gpu_limit = config.max_gpu_memory or config.max_memory
-    gpu_bytes = int((1 - GPU_RESERVE) * free_device_bytes(device, gpu_limit)) if has_own_memory(device) else 0
-    if device.type == "mps":
-        main_bytes = min(main_bytes, free_device_bytes(device, gpu_limit))
-    base = planner_of(run, on_gpu=has_own_memory(device), main_bytes=main_bytes, gpu_bytes=gpu_bytes)
+    """`previous`: as in `choose_stage`. Raises ConfigError if the requested fragments do not fit, and DoesNotFit."""
     has_stages = any(0 < len(status.held()) < run.fragments for status in statuses.values())
-    base = replace(base, spares=config.spare_disk != 0, validates=not config.no_validation, is_needed=has_stages)
+    base = replace(_planner_here(run, config, device), is_needed=has_stages)
     modes = MemoryModeSelector(base, config, device=device)
     everything = (0, run.fragments)
     if run.objective.samples_answers:
@@ -124,24 +152,53 @@ def plan_holding(
     plan = modes.best(everything, "it fits")
     if plan.memory_plan.fits:
         return plan
-    planner = modes.most_compact()
-    if not planner.room_bytes():
-        raise SwarmError(
+    speed = peer_snapshot.median_speed(run, statuses)
+    me = PlacedPeer(peer_id, NO_STAGE, NO_STAGE, {}, speed, first_allowed=0 if may_read_text else 1)
+    return _plan_stage(modes, peer_snapshot.snapshot_of_peers(run, statuses, base.fragments()), me, previous)
+
+
+def plan_chain(first: HoldingPlan, config: PeerConfig, device: torch.device) -> list[HoldingPlan]:
+    """The plans, in layer order, of a starter and of the friends with equal machines that it needs for the rest of the
+    model. Empty if a fragment needs a larger machine."""
+    modes, plans = MemoryModeSelector(first.planner, config, device=device), [first]
+    friend = PlacedPeer("friend", NO_STAGE, NO_STAGE, {}, 1.0)
+    while True:
+        peers = [replace(friend, peer_id=str(plan.fragment_span), target=plan.fragment_span) for plan in plans]
+        snapshot = PlacementSnapshot(peers, first.planner.fragments())
+        if not (gaps := snapshot.gaps(friend)).any():
+            return sorted(plans, key=lambda plan: plan.fragment_span)
+        plans.append(_plan_stage(modes, snapshot, friend))
+        if not gaps[slice(*plans[-1].fragment_span)].any():
+            return []
+
+
+def _planner_here(run: RunConfig, config: PeerConfig, device: torch.device) -> MemoryPlanner:
+    main_bytes = min(available_bytes(), config.max_memory or available_bytes())
+    gpu_limit = config.max_gpu_memory or config.max_memory
+    gpu_bytes = int((1 - GPU_RESERVE) * free_device_bytes(device, gpu_limit)) if has_own_memory(device) else 0
+    if device.type == "mps":
+        main_bytes = min(main_bytes, free_device_bytes(device, gpu_limit))
+    base = planner_of(run, on_gpu=has_own_memory(device), main_bytes=main_bytes, gpu_bytes=gpu_bytes)
+    return replace(base, spares=config.spare_disk != 0, validates=not config.no_validation)
+
+
+def _plan_stage(
+    modes: MemoryModeSelector, snapshot: PlacementSnapshot, me: PlacedPeer, previous: StageSpan = NO_STAGE
+) -> HoldingPlan:
+    compact = modes.most_compact()
+    if not (stages := compact.stage_speeds):
+        raise DoesNotFit(
             "this model does not fit",
-            why="not even one fragment of it:\n" + planner.plan_span((0, 1), "").memory_plan.table(),
+            why="not even one fragment of it:\n" + compact.plan_span((0, 1), "").memory_plan.table(),
             do="use a machine with more memory, allow more (--max-memory), or cut the model into more fragments",
         )
-    is_covered = {index for status in statuses.values() for index in status.held()} >= set(range(run.fragments))
-    if base.work.on_gpu and is_covered and replace(planner, least_in_flight=GPU_IN_FLIGHT).longest():
-        modes = MemoryModeSelector(replace(base, least_in_flight=GPU_IN_FLIGHT), config, device=device)
-        planner = modes.most_compact()
-    me = PlacedPeer(peer_id, NO_STAGE, NO_STAGE, planner.room_bytes(), peer_snapshot.median_speed(run, statuses))
-    first, end = choose_stage(peer_snapshot.snapshot_of_peers(run, statuses, planner.fragments()), me)
-    while end - first > 1 and planner.max_in_flight(range(first, end)) < planner.least_in_flight:
-        end -= 1
-    plan = modes.best((first, end), "as many as fit, where the swarm needs them most")
-    check_fits(plan.memory_plan)
-    return plan
+    if compact.work.on_gpu and not snapshot.gaps(me).any():
+        stages = {one: speed for one, speed in stages.items() if compact.concurrency(one) == STAGE_IN_FLIGHT} or stages
+    stage = choose_stage(snapshot, replace(me, stages=stages), previous=previous)
+    # a running peer can only switch recomputation on, so the rest of its mode must allow it to extend its stage
+    longest = max((one for one in stages if contains(one, stage)), key=lambda one: one[1] - one[0])
+    planner = modes.best(longest, "").planner.with_mode(recompute=False).for_stage(stage)
+    return planner.plan_span(stage, "its share, where the swarm needs it most")
 
 
 def _plan_for_sampling(
@@ -152,7 +209,7 @@ def _plan_for_sampling(
         raise ConfigError("--fragments does not apply to this run", why=why, do="leave it out")
     plan = modes.best(everything, "it fits")
     if not plan.memory_plan.fits:
-        raise SwarmError(
+        raise DoesNotFit(
             "this run needs the whole model, which does not fit",
             why=f"{why}:\n{plan.memory_plan.table()}",
             do="use a machine with more memory, or allow more (--max-memory)",
@@ -187,7 +244,7 @@ class MemoryModeSelector:
     def best(self, part: tuple[int, int], why: str) -> HoldingPlan:
         """The plan for these fragments in the first mode in which they fit, or in the last one if they fit in none."""
         is_whole = part == (0, len(self._planner.sizes))
-        for planner, least in self._for_whole_model() if is_whole else self._for_stage():
+        for planner, least in self._for_whole_model() if is_whole else self._for_stage(part):
             if planner.memory_of(range(*part), least).fits:
                 break
         if is_whole and self._may_add_panels and not planner.memory_mode.uses_bf16 and has_panel_kernel():
@@ -202,10 +259,10 @@ class MemoryModeSelector:
         best = max(least, key=MemoryPlanner.longest)
         return best if best.longest() else least[-1]
 
-    def _for_stage(self) -> Iterator[tuple[MemoryPlanner, int]]:
+    def _for_stage(self, stage: StageSpan) -> Iterator[tuple[MemoryPlanner, int]]:
         """(planner, microbatches in flight) in the order of preference."""
-        for least in (GPU_IN_FLIGHT, GPU_IN_FLIGHT // 2, 1) if self._planner.work.on_gpu else (1,):
-            yield from ((planner, max(least, planner.least_in_flight)) for planner in self._all())
+        for wanted in (STAGE_IN_FLIGHT, STAGE_IN_FLIGHT // 2, 0):
+            yield from ((one, one.least_in_flight) for one in self._all() if one.concurrency(stage) >= wanted)
 
     def _for_whole_model(self) -> Iterator[tuple[MemoryPlanner, int]]:
         """The same for the whole model. Room for a microbatch of others is worth a slower mode only if a peer that
@@ -312,19 +369,37 @@ class MemoryPlanner:
         at_once = self.memory_mode.forward_sequences
         return not (self.work.on_gpu and at_once) or at_once * self.work.sequence_length >= GPU_FORWARD_TOKENS
 
-    def fragments(self) -> FragmentCosts:
-        """Bytes and computing time of each fragment, for placement."""
-        return FragmentCosts(
-            tuple(self.bytes_of(index) for index in range(len(self.sizes))),
-            tuple(float(size.num_blocks) for size in self.sizes),
-        )
+    def concurrency(self, stage: StageSpan) -> int:
+        """How many microbatches a stage can have in flight: `STAGE_IN_FLIGHT`, half of that, 1 or 0. In an adaptive run
+        they are pieces of one step, so beyond its rows each takes only the memory of its gradient."""
+        gradient_bytes = FP32_BYTES * sum(size.num_parameters for size in self.sizes[slice(*stage)])
+        for wanted in (STAGE_IN_FLIGHT, STAGE_IN_FLIGHT // 2, 1):
+            whole = own_in_flight(self.run, wanted)
+            plan = self.memory_of(range(*stage), whole)
+            if plan.fits and plan.free_bytes(on_gpu=self.work.on_gpu) >= (wanted - whole) * gradient_bytes:
+                return wanted
+        return 0
 
-    def room_bytes(self) -> int:
-        """Memory that placement may fill with the sizes of `fragments()`: what the longest stage that fits takes. 0:
-        not even one fragment fits."""
-        limit = self.gpu_bytes if self.work.on_gpu else self.main_bytes
-        largest = self.longest()
-        return min(limit, sum(sorted(self.fragments().sizes_bytes)[-largest:])) if largest else 0
+    def for_stage(self, stage: StageSpan) -> MemoryPlanner:
+        """This planner, with recomputation if that allows more microbatches in flight."""
+        return max(self, self._recomputing, key=lambda planner: planner.concurrency(stage))
+
+    @cached_property
+    def stage_speeds(self) -> dict[StageSpan, float]:
+        """Every stage that fits, with the peer's estimated speed there as a fraction of its best."""
+        speeds = {}
+        for stage in self._recomputing.fitting():
+            planner = self.for_stage(stage)
+            busy_share = (1 + planner.concurrency(stage) / STAGE_IN_FLIGHT) / 2
+            speeds[stage] = busy_share * (RECOMPUTE_SPEED if planner.memory_mode.recompute else 1.0)
+        return speeds
+
+    @cached_property
+    def _recomputing(self) -> MemoryPlanner:
+        return self.with_mode(recompute=True)
+
+    def fragments(self) -> FragmentCosts:
+        return FragmentCosts(tuple(float(size.num_blocks) for size in self.sizes))
 
     def longest(self) -> int:
         """The most consecutive fragments that fit."""
@@ -337,11 +412,6 @@ class MemoryPlanner:
                 if not self.memory_of(range(first, end), self.least_in_flight).fits:
                     break
                 yield first, end
-
-    def bytes_of(self, index: int) -> int:
-        """Memory that one more fragment takes, with one microbatch at a time; on the GPU if there is one."""
-        rows = self.memory_of([index], 1).rows
-        return sum(row.num_bytes for row in rows if row.on_gpu == self.work.on_gpu and not row.shared)
 
     def memory_of(self, held: Collection[int], in_flight: int, *, spares: bool = False) -> MemoryPlan:
         sizes, mode = [self.sizes[index] for index in held], self.memory_mode

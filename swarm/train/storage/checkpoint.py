@@ -42,6 +42,7 @@ KEPT_CHECKPOINTS = 3
 BEST_FOLDER = "best"
 """beside `checkpoints`, with the one that did best on held-out text"""
 MANIFEST = "manifest.json"
+UNREADABLE_MANIFEST = OSError, ValueError, KeyError, TypeError, OverflowError, RecursionError
 MAX_MANIFEST_BYTES = 1024 * 1024
 
 
@@ -123,10 +124,18 @@ def add_checkpoint(folder: Path, checkpoint: Checkpoint, *, num_fragments: int) 
 
 def read_notes(path: Path) -> dict[str, Any]:
     """The notes of the checkpoint at `path`; empty if it has none or is damaged."""
-    unreadable = OSError, ValueError, KeyError, TypeError, RecursionError
-    with contextlib.suppress(*unreadable), open(path / MANIFEST, "rb") as file:
+    with contextlib.suppress(*UNREADABLE_MANIFEST), open(path / MANIFEST, "rb") as file:
         return dict(json.loads(file.read(MAX_MANIFEST_BYTES))["notes"])
     return {}
+
+
+def newest_span(folder: Path) -> tuple[int, int]:
+    """The fragments [first, end) of the newest checkpoint with a readable manifest; (0, 0) if there is none."""
+    for path in reversed(all_checkpoints(folder)):
+        with contextlib.suppress(*UNREADABLE_MANIFEST), open(path / MANIFEST, "rb") as file:
+            indices = [int(entry["fragment"]) for entry in json.loads(file.read(MAX_MANIFEST_BYTES))["fragments"]]
+            return min(indices), max(indices) + 1
+    return 0, 0
 
 
 def load_newest(

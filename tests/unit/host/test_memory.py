@@ -201,8 +201,8 @@ def test_a_spare_copy_takes_its_state_twice_and_a_result_for_a_moment() -> None:
     on_gpu = plan_memory(
         MILLION, dataclasses.replace(WORK, on_gpu=True, spare_values=10, masked=True), main_limit_bytes=ROOM
     )
-    assert [(row.on_gpu, row.shared) for row in on_gpu.rows if "spare" in row.what] == [(False, True)]
-    assert [(row.on_gpu, row.shared) for row in on_gpu.rows if "masks" in row.what] == [(True, True)]
+    assert [row.on_gpu for row in on_gpu.rows if "spare" in row.what] == [False]
+    assert [row.on_gpu for row in on_gpu.rows if "masks" in row.what] == [True]
 
 
 # --- how many fit
@@ -354,14 +354,6 @@ def test_a_frozen_base_adds_up_over_fragments_and_its_largest_matrix_does_not() 
     one = StageSize(10, 1, base_bytes=100, base_values=7, largest_matrix=30)
     both = one + StageSize(20, 2, base_bytes=50, base_values=3, largest_matrix=40)
     assert (both.base_bytes, both.base_values, both.largest_matrix) == (150, 10, 40)
-
-
-def test_only_temporary_tensors_are_marked_as_shared() -> None:
-    work = dataclasses.replace(WORK, recompute=True, on_gpu=True)
-    size = dataclasses.replace(MILLION, base_bytes=1000, largest_matrix=10)
-    plan = plan_memory(size, work, main_limit_bytes=ROOM, gpu_limit_bytes=ROOM)
-    shared = {row.what for row in plan.rows if row.shared and row.on_gpu}
-    assert shared == {"temporary tensors"}
 
 
 def test_a_measured_block_takes_the_place_of_the_bound() -> None:

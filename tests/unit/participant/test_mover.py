@@ -10,8 +10,9 @@ import pytest
 
 from swarm.participant.mover import Mover
 from swarm.placement.placement_snapshot import FragmentCosts, PlacedPeer, PlacementSnapshot
+from swarm.testing.placement import stages_within
 
-THREE = FragmentCosts((1,) * 3, (1.0,) * 3)
+THREE = FragmentCosts((1.0,) * 3)
 
 
 @pytest.mark.parametrize("may_read_text", [False, True])
@@ -23,8 +24,8 @@ def test_a_gap_where_text_is_read_is_left_and_said_once(may_read_text: bool) -> 
         directory=SimpleNamespace(alive=dict),
     )
     mover = Mover("me", context, [], serving=(1, 2), target=(1, 2), may_move=True, may_read_text=may_read_text)
-    me = PlacedPeer("me", (1, 2), (1, 2), 1, 1.0, first_allowed=0 if may_read_text else 1)
-    other = PlacedPeer("other", (1, 3), (1, 3), 2, 1.0)
+    me = PlacedPeer("me", (1, 2), (1, 2), stages_within(1, (1,) * 3), 1.0, first_allowed=0 if may_read_text else 1)
+    other = PlacedPeer("other", (1, 3), (1, 3), {}, 1.0)
 
     async def decide(*others: PlacedPeer) -> None:
         mover._decide(PlacementSnapshot([me, *others], THREE), me)
@@ -36,7 +37,7 @@ def test_a_gap_where_text_is_read_is_left_and_said_once(may_read_text: bool) -> 
         assert mover.claim is not None and mover.claim.stage == (0, 1) and not warnings
     else:
         assert mover.claim is None and len(warnings) == 1 and "--data FOLDER" in warnings[0]
-        asyncio.run(decide(PlacedPeer("first", (0, 2), (0, 2), 2, 1.0)))
+        asyncio.run(decide(PlacedPeer("first", (0, 2), (0, 2), {}, 1.0)))
         assert mover.claim is not None and mover.claim.stage == (2, 3), "it still moves to others"
 
 

@@ -8,7 +8,6 @@ from dataclasses import dataclass, replace
 import numpy as np
 import pytest
 
-from swarm.errors import ConfigError
 from swarm.placement.placement import (
     CLAIM_S,
     DECISION_INTERVAL_S,
@@ -31,23 +30,23 @@ from swarm.placement.placement_snapshot import (
     PlacedPeer,
     PlacementSnapshot,
     StageSpan,
-    stages_that_fit,
 )
+from swarm.testing.placement import stages_within
 
-EIGHT = FragmentCosts((1,) * 8, (1.0,) * 8)
+EIGHT = FragmentCosts((1.0,) * 8)
 LATE_S = 10_000.0
 
 
 def holder(name: str, stage: StageSpan, *, speed: float = 1.0) -> PlacedPeer:
-    return PlacedPeer(name, stage, stage, stage[1] - stage[0], speed)
+    return PlacedPeer(name, stage, stage, stages_within(stage[1] - stage[0], (1,) * 8), speed)
 
 
 def snapshot(*holders: PlacedPeer, fragments: FragmentCosts = EIGHT) -> PlacementSnapshot:
     return PlacementSnapshot(holders, fragments)
 
 
-def joiner(name: str = "new", *, room: int, speed: float = 1.0) -> PlacedPeer:
-    return PlacedPeer(name, NO_STAGE, NO_STAGE, room, speed)
+def joiner(name: str = "new", *, room: int, speed: float = 1.0, sizes=(1,) * 8) -> PlacedPeer:
+    return PlacedPeer(name, NO_STAGE, NO_STAGE, stages_within(room, sizes), speed)
 
 
 # ---- where a newcomer goes ----
@@ -72,7 +71,7 @@ def test_beside_whole_peers_only_a_first_stage_has_work() -> None:
 
 
 def test_peer_with_enough_memory_holds_everything() -> None:
-    assert choose_stage(snapshot(holder("a", (0, 4))), joiner(room=100)) == (0, 8)
+    assert choose_stage(snapshot(), joiner(room=100)) == (0, 8)
 
 
 def test_newcomer_takes_the_slowest_stage() -> None:
@@ -89,12 +88,13 @@ def test_fragments_on_one_peer_are_worth_a_second_holder() -> None:
 def test_a_gap_comes_first_however_poor_the_rest_is() -> None:
     known = snapshot(holder("a", (0, 3), speed=0.01), holder("b", (3, 7), speed=9))
     stage = choose_stage(known, joiner(room=2, speed=0.1))
-    assert stage == (6, 8)
+    assert stage == (7, 8)
 
 
 def test_equal_choices_differ_by_peer_and_are_the_same_each_time() -> None:
-    chosen = {name: choose_stage(snapshot(), joiner(name, room=2)) for name in "abcdefghijkl"}
-    assert chosen == {name: choose_stage(snapshot(), joiner(name, room=2)) for name in "abcdefghijkl"}
+    covered = snapshot(*(holder(str(index), (index, index + 1)) for index in range(8)))
+    chosen = {name: choose_stage(covered, joiner(name, room=2)) for name in "abcdefghijkl"}
+    assert chosen == {name: choose_stage(covered, joiner(name, room=2)) for name in "abcdefghijkl"}
     assert len(set(chosen.values())) > 2
 
 
@@ -106,30 +106,21 @@ def test_the_order_of_entries_does_not_matter() -> None:
 
 def test_fragments_of_different_sizes_fill_memory_as_they_fit() -> None:
     """The first holds the embedding, the last the head."""
-    uneven = FragmentCosts((30, 10, 10, 10, 25), (1.0, 1.0, 1.0, 1.0, 2.0))
-    assert stages_that_fit(40, uneven).tolist() == [[0, 2], [1, 4], [3, 5]]
-    assert stages_that_fit(20, uneven).tolist() == [[1, 3], [2, 4]]
-    assert stages_that_fit(85, uneven).tolist() == [[0, 5]]
-    known = snapshot(holder("a", (0, 4)), fragments=uneven)
-    assert choose_stage(known, joiner(room=40)) == (3, 5)
+    uneven = FragmentCosts((1.0, 1.0, 1.0, 1.0, 2.0))
+    known = snapshot(holder("a", (0, 3)), fragments=uneven)
+    assert choose_stage(known, joiner(room=40, sizes=(30, 10, 10, 10, 25))) == (3, 5)
 
 
 def test_work_counts_not_the_number_of_fragments() -> None:
-    heavy_end = FragmentCosts((1,) * 4, (1.0, 1.0, 1.0, 5.0))
+    heavy_end = FragmentCosts((1.0, 1.0, 1.0, 5.0))
     known = snapshot(holder("a", (0, 2), speed=2), holder("b", (2, 4), speed=2), fragments=heavy_end)
-    assert choose_stage(known, joiner(room=1)) == (3, 4)
+    assert choose_stage(known, joiner(room=1, sizes=(1,) * 4)) == (3, 4)
 
 
-def test_peer_that_fits_no_fragment_gets_advice() -> None:
-    with pytest.raises(ConfigError, match="can hold no part of it") as raised:
-        choose_stage(PlacementSnapshot([], FragmentCosts((5_000_000, 4_000_000), (1.0, 1.0))), joiner(room=3_000_000))
-    assert "4 MB" in raised.value.why and "more memory" in raised.value.do
-
-
-@pytest.mark.parametrize("sizes, work", [((), ()), ((1,), (1.0, 1.0)), ((0,), (1.0,)), ((1,), (0.0,))])
-def test_invalid_fragment_costs_are_refused(sizes: tuple[int, ...], work: tuple[float, ...]) -> None:
+@pytest.mark.parametrize("work", [(), (1.0, 0.0)])
+def test_invalid_fragment_costs_are_refused(work: tuple[float, ...]) -> None:
     with pytest.raises(ValueError, match="positive"):
-        FragmentCosts(sizes, work)
+        FragmentCosts(work)
 
 
 # ---- whether it moves ----
@@ -275,7 +266,7 @@ def test_a_gap_is_more_than_any_gain() -> None:
 
 
 def test_gap_that_is_being_loaded_causes_no_move() -> None:
-    loading = PlacedPeer("loads", (0, 4), (4, 8), 4, 1.0)
+    loading = PlacedPeer("loads", (0, 4), (4, 8), {}, 1.0)
     decision = asked(snapshot(*CROWDED, loading), ME, PlacementState(looked_at_s=LATE_S), LATE_S)
     assert decision.act is PlacementAction.STAY and decision.claim is None
 
@@ -358,5 +349,63 @@ def test_a_peer_keeps_away_from_fragments_that_it_may_not_hold() -> None:
     assert free is not None and free.stage == (0, 4)
     bound = asked(known, replace(me, first_allowed=1), PlacementState(), LATE_S).claim
     assert bound is not None and bound.stage == (1, 5)
-    everything = replace(me, first_allowed=1, room_bytes=8)
-    assert asked(known, everything, PlacementState(), LATE_S).act is PlacementAction.STAY
+
+
+# ---- covering the model ----
+
+HEAVY_ENDS = (2, 1, 1, 1, 1, 1, 1, 2)
+
+
+def joined(rooms, speeds=None, sizes=HEAVY_ENDS) -> Simulated:
+    """The swarm after these peers have arrived one after the other."""
+    peers = []
+    for number, room in enumerate(rooms):
+        peer = joiner(str(number), room=room, speed=speeds[number] if speeds else 1.0, sizes=sizes)
+        stage = choose_stage(snapshot(*peers), peer)
+        peers.append(replace(peer, serving=stage, target=stage))
+    return Simulated(named(peers))
+
+
+def targets(swarm: Simulated) -> list[StageSpan]:
+    return [peer.target for peer in swarm.holders.values()]
+
+
+@pytest.mark.parametrize(
+    "rooms, stages",
+    [
+        ([7], [(0, 4)]),
+        ([5, 5], [(0, 4), (4, 8)]),
+        ([9, 9], [(0, 4), (4, 8)]),
+        ([4, 4], [(0, 3), (5, 8)]),
+        ([3, 3, 3, 3], [(0, 2), (6, 8), (2, 4), (4, 6)]),
+    ],
+)
+def test_equal_peers_take_equal_shares_from_the_ends_and_stay(rooms, stages):
+    swarm = joined(rooms)
+    assert sorted(targets(swarm)) == sorted(stages) and targets(swarm)[0][0] == 0
+    assert not swarm.run(130)
+
+
+@pytest.mark.parametrize("rooms", [[8, 2], [2, 8], [7, 3], [3, 5, 2], [2, 2, 6], [6, 2, 2]])
+def test_unequal_peers_cover_the_model(rooms):
+    swarm = joined(rooms)
+    before = targets(swarm)
+    swarm.run(50)
+    assert {index for stage in targets(swarm) for index in range(*stage)} == set(range(8))
+    assert all(new[0] <= old[0] and old[1] <= new[1] for old, new in zip(before[:2], targets(swarm), strict=False))
+
+
+@pytest.mark.parametrize("speeds, stages", [((3, 1), [(0, 6), (4, 8)]), ((1, 3), [(0, 4), (2, 8)])])
+def test_faster_peer_extends_its_stage_in_proportion_to_its_speed(speeds, stages):
+    swarm = joined([9, 9], speeds)
+    assert len(swarm.run(600)) == 1 and targets(swarm) == stages
+
+
+def test_stage_is_not_extended_into_a_mode_that_costs_more_than_it_gains():
+    me = replace(holder("me", (0, 4), speed=2), stages={(0, 4): 1.0, (0, 5): 0.6, (0, 6): 0.6})
+    assert asked(snapshot(holder("slow", (4, 8))), me, PlacementState(), LATE_S).memory.wanted is None
+
+
+def test_restarted_peer_keeps_the_stage_that_only_it_has():
+    assert choose_stage(snapshot(), joiner(room=4), previous=(4, 8)) == (4, 8)
+    assert choose_stage(snapshot(holder("a", (4, 8))), joiner(room=4), previous=(4, 8)) == (0, 4)

@@ -15,16 +15,18 @@ from swarm.placement.placement_snapshot import (
     PlacedPeer,
     PlacementSnapshot,
     StageSpan,
+    longest_stages,
 )
-from swarm.placement.stage_transition import next_fragment, servable_stages, stage_to_serve
+from swarm.placement.stage_transition import next_fragment, stage_to_serve
+from swarm.testing.placement import stages_within
 
-EIGHT = FragmentCosts((1,) * 8, (1.0,) * 8)
+EIGHT = FragmentCosts((1.0,) * 8)
 
 
 def holder(
     name: str, serving: StageSpan, target: StageSpan | None = None, *, room: int = 4, speed: float = 4.0
 ) -> PlacedPeer:
-    return PlacedPeer(name, serving, serving if target is None else target, room, speed)
+    return PlacedPeer(name, serving, serving if target is None else target, stages_within(room, (1,) * 8), speed)
 
 
 def loaded_in_order(known: PlacementSnapshot, me: PlacedPeer, have: set[int]) -> tuple[list[int], list[StageSpan]]:
@@ -87,16 +89,9 @@ def test_reached_target_loads_nothing_and_empty_peer_serves_nothing() -> None:
     assert stage_to_serve(known, holder("me", NO_STAGE, (2, 4)), set()) == NO_STAGE
 
 
-def test_windows_fill_the_room_and_none_is_inside_another() -> None:
-    assert servable_stages({0, 1, 2, 5}, 2, EIGHT) == [(0, 2), (1, 3), (5, 6)]
-    assert servable_stages({0, 1, 2, 5}, 8, EIGHT) == [(0, 3), (5, 6)]
-    assert servable_stages(set(), 8, EIGHT) == []
-
-
-def test_windows_count_bytes() -> None:
-    uneven = FragmentCosts((30, 10, 10, 10, 25), (1.0,) * 5)
-    assert servable_stages({0, 1, 2, 3, 4}, 40, uneven) == [(0, 2), (1, 4), (3, 5)]
-    assert servable_stages({0, 2}, 20, uneven) == [(2, 3)]
+def test_longest_stages_fill_the_room_and_none_is_inside_another() -> None:
+    assert longest_stages(stages_within(40, (30, 10, 10, 10, 25))) == [(0, 2), (1, 4), (3, 5)]
+    assert longest_stages(stages_within(20, (30, 10, 10, 10, 25))) == [(1, 3), (2, 4)]
 
 
 def test_rates_are_of_what_others_serve_not_of_where_they_are_going() -> None:

@@ -14,7 +14,7 @@ from swarm.train.holding import peer_snapshot
 RUN = RunConfig(
     name="test", model=ModelConfig(config={"model_type": "gptj"}), data=DataConfig(stdlib=True), fragments=4
 )
-FRAGMENTS = FragmentCosts((1, 1, 1, 1), (1.0, 1.0, 1.0, 1.0))
+FRAGMENTS = FragmentCosts((1.0, 1.0, 1.0, 1.0))
 
 
 def status(**changes: Any) -> Status:

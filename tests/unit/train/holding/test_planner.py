@@ -153,7 +153,6 @@ def test_the_planner_says_how_many_microbatches_fit_beside_any_fragments() -> No
     assert planner.max_in_flight([1, 2]) == planner.max_in_flight([2, 4]), "wherever they are"
     sizes = planner.fragments()
     assert len(sizes) == 6 and sizes.work == (1.0,) * 6
-    assert sizes.sizes_bytes[1] <= planner.room_bytes() <= 250 * MB + PROGRAM_BYTES
 
 
 def test_spare_copies_are_kept_where_there_is_memory_and_make_no_stage_smaller() -> None:
@@ -206,7 +205,7 @@ def test_precision_is_reduced_last() -> None:
     assert seen[0] == (False, 32, -2) and seen[2][:2] == (False, 32)
 
 
-def test_fewer_bits_where_only_they_fit() -> None:
+def test_fewer_bits_where_only_they_fit(monkeypatch) -> None:
     """A model of so many parameters that a byte each matters more than bitsandbytes' own memory."""
     wide = RunConfig(
         name="test",
@@ -215,6 +214,7 @@ def test_fewer_bits_where_only_they_fit() -> None:
         fragments=6,
         train=TrainConfig(sequence_length=64, batch_sequences=4),
     )
+    monkeypatch.setattr("swarm.train.holding.memory_modes.cpu_bf16_slowdown", lambda: 1.0)
     found = {}
     for gigabytes in (2, 3, 4, 5, 6, 8, 16):
         config = {"fragments": "1:3", "max_memory": gigabytes * 1000 * MB}
@@ -303,13 +303,11 @@ def test_fewer_sequences_come_first_then_fewer_bits_then_recomputation() -> None
     assert "activation recomputation, 1 sequence at once" in modes[-1].description and not modes[-1].keeps_parts
 
 
-def test_emulated_bfloat16_comes_after_recomputation() -> None:
-    assert levels(modes_of(run_with(), fast_bf16=False))[2:] == [
-        (False, 32, True),
-        (False, 8, True),
-        (True, 8, False),
-        (True, 8, True),
-    ]
+@pytest.mark.parametrize("slowdown, last", [(1.5, [(True, 8, False), (True, 8, True)]), (180, [])])
+def test_bfloat16_on_a_cpu_comes_last_and_only_on_request_where_it_is_slow(monkeypatch, slowdown, last) -> None:
+    monkeypatch.setattr("swarm.train.holding.memory_modes.cpu_bf16_slowdown", lambda: slowdown)
+    assert levels(modes_of(run_with(), fast_bf16=None))[2:] == [(False, 32, True), (False, 8, True), *last]
+    assert place(weights="bf16").planner.memory_mode.uses_bf16
 
 
 @pytest.mark.parametrize("fast_bf16", [False, True])
@@ -386,10 +384,10 @@ def test_a_gpu_keeps_room_for_four_microbatches_once_others_hold_the_model(monke
     config = PeerConfig(weights="fp32", optimizer_bits="32")
     needed, free = (
         plan_holding(run_with(), config, device=torch.device("cuda"), statuses={"other": holding(0, end)}, peer_id="me")
-        for end in (2, 6)
+        for end in (3, 6)
     )
     assert needed.max_in_flight < 4 <= free.max_in_flight
-    assert len(range(*needed.fragment_span)) > len(range(*free.fragment_span)) == free.planner.longest()
+    assert len(range(*needed.fragment_span)) > len(range(*free.fragment_span))
 
 
 @pytest.mark.slow
