@@ -14,10 +14,15 @@ RISKY_PASSES = 2.0
 """Peers that read the text this many times as often as one peer would may memorize it"""
 
 
+def home_line(upload_bytes_per_s: float) -> LineTopology:
+    """A typical home connection with this upload speed."""
+    megabits = 8 * upload_bytes_per_s / 1e6
+    return LineTopology((parse_line(f"{megabits:f}/{5 * megabits:f}/80ms"),))
+
+
 def times_sooner(run: RunConfig, costs: Costs, *, peers: int, tokens_per_s: float, upload_bytes_per_s: float) -> float:
     """The time of one peer divided by that of `peers` equal peers, including the wait for their last round."""
-    megabits = 8 * upload_bytes_per_s / 1e6
-    lines = LineTopology((parse_line(f"{megabits:f}/{5 * megabits:f}/80ms"),)).first(peers)
+    lines = home_line(upload_bytes_per_s).first(peers)
     rounds = [
         round_time(lines, round_bytes=size, num_values=values, buffers=0)
         for size, values in zip(costs.round_bytes, costs.round_values, strict=True)

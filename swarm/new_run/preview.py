@@ -6,7 +6,7 @@ from __future__ import annotations
 import contextlib
 import tempfile
 import textwrap
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -24,10 +24,9 @@ from swarm.data.sources.text_size import measure_text
 from swarm.data.stream.readable_samples import format_files, format_samples
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.events import Check, Warning
-from swarm.forecast.friends import describe_gain
-from swarm.forecast.measured import measure_hardware
-from swarm.forecast.needs import costs_of
-from swarm.forecast.outlook import forecast_stage
+from swarm.forecast.friends import describe_gain, home_line
+from swarm.forecast.measured import measure_tokens_per_s
+from swarm.forecast.needs import Costs, MachineMemory, costs_of, fewest_machines
 from swarm.host.device import choose_device
 from swarm.host.presets import run_file
 from swarm.new_run.chosen_text import choose_text
@@ -40,12 +39,13 @@ from swarm.participant.text.training_text import open_text
 from swarm.train.holding.device_check import measure_precision
 from swarm.train.holding.held_model import build_held_model
 from swarm.train.holding.model_details import previewed_run
-from swarm.train.holding.planner import HoldingPlan, plan_holding
+from swarm.train.holding.planner import DoesNotFit, HoldingPlan, plan_chain, plan_holding, planner_of
 from swarm.train.optim.grpo import NO_SIGNAL_WARNING
 from swarm.units import format_bytes, format_count, format_ratio, format_time_left, printable
 
 NUM_SAMPLES, MAX_FILES_NAMED = 3, 20
 PREVIEW_WIDTH, NAME_WIDTH = 80, 9
+FRIEND_GIGABYTES = (8, 16, 32, 64)
 
 
 def preview_run(config: PeerConfig) -> Iterator[str]:
@@ -70,15 +70,16 @@ def preview_run(config: PeerConfig) -> Iterator[str]:
     yield from _item("access", describe_access(run))
     if objective := describe_objective(run):
         yield from _item("learns", objective)
-    yield from _text(run, files, config)
+    sample = yield from _text(run, files, config)
     events: list[Check | Warning] = []
     run = previewed_run(run, config, None if config.model else run_file(config.run), files=files, emit=events.append)
     for event in events:
         yield from _item("warning" if isinstance(event, Warning) else "model", event.text)
-    yield from _needs(run, config)
+    yield from _needs(run, config, sample)
 
 
-def _text(run: RunConfig, files: LocalFiles, config: PeerConfig) -> Iterator[str]:
+def _text(run: RunConfig, files: LocalFiles, config: PeerConfig) -> Generator[str, None, Batch]:
+    """Returns the sample that it has shown."""
     tokenizer, reward = load_tokenizer(run), find_reward(run, config.reward)
     size, total = measure_text(run, tokenizer, files), run.train.total_tokens
     if summary := files.summary():
@@ -124,6 +125,7 @@ def _text(run: RunConfig, files: LocalFiles, config: PeerConfig) -> Iterator[str
         yield from _item("left out", names + (", ..." if len(unreadable) > MAX_FILES_NAMED else ""))
     yield ""
     yield from samples
+    return batch
 
 
 def _sample(run: RunConfig, config: PeerConfig, sampler: RolloutSampler, batch: Batch) -> list[list[Rollout]]:
@@ -152,22 +154,49 @@ def _read_all(run: RunConfig, files: LocalFiles, warn: Callable[[str], None]) ->
     ]
 
 
-def _needs(run: RunConfig, config: PeerConfig) -> Iterator[str]:
+def _needs(run: RunConfig, config: PeerConfig, sample: Batch) -> Iterator[str]:
     device, reason = choose_device(config.device, config.threads)
     yield from _item("device", f"{device}: {reason}")
     if device.type != "cpu":
         measure_precision(device)
-    plan = plan_holding(run, config, device=device, statuses={}, peer_id="")
     costs = costs_of(run)
-    yield from _memory(plan)
-    speed = forecast_stage(costs, plan, measure_hardware(device)).compute_tokens_per_s
-    alone = "alone" if plan.fragment_span == (0, run.fragments) else "with others that hold the rest of the model"
-    time = f"about {format_time_left(run.train.total_tokens / speed)} {alone}, at {format_count(speed)} tokens/s"
-    yield from _item("time", time)
-    if run.averaging.adaptive and alone == "alone":
-        upload = config.expected_upload or USUAL_SWARM.upload_bytes_per_s
-        yield from _item("friends", describe_gain(run, costs, tokens_per_s=speed, upload_bytes_per_s=upload))
+    try:
+        plan = plan_holding(run, config, device=device, statuses={}, peer_id="")
+    except DoesNotFit:
+        if not run.share_text:
+            raise
+        yield from _item("memory", "too little to train: this peer would serve the text and collect the result")
+        yield from _larger_friends(run)
+    else:
+        yield from _memory(plan)
+        plans = plan_chain(plan, config, device)
+        yield from _time(plans, costs, config, sample, device) if plans else _larger_friends(run)
     yield from _item("traffic", f"{format_bytes(sum(costs.round_bytes))} for each round, in both directions")
+
+
+def _time(
+    plans: list[HoldingPlan], costs: Costs, config: PeerConfig, sample: Batch, device: torch.device
+) -> Iterator[str]:
+    run, upload = plans[0].planner.run, config.expected_upload or USUAL_SWARM.upload_bytes_per_s
+    speed, friends = measure_tokens_per_s(plans, costs, sample, device, home_line(upload)), len(plans) - 1
+    company = f"with {friends} friend{'' if friends == 1 else 's'}" if friends else "alone"
+    time = format_time_left(run.train.total_tokens / speed)
+    yield from _item("time", f"about {time} {company}, at {format_count(speed)} tokens/s")
+    if friends:
+        yield from _item("friends", f"{friends} needed with a machine like this one, to hold the rest of the model")
+    elif run.averaging.adaptive:
+        yield from _item("friends", describe_gain(run, costs, tokens_per_s=speed, upload_bytes_per_s=upload))
+
+
+def _larger_friends(run: RunConfig) -> Iterator[str]:
+    """How many friends a run needs that machines like this one cannot train."""
+    planner = planner_of(run, on_gpu=False, main_bytes=0, gpu_bytes=0)
+    for gigabytes in FRIEND_GIGABYTES:
+        fewest = fewest_machines(planner, MachineMemory("", gigabytes * 10**9))
+        if not fewest.too_large:
+            yield from _item("friends", f"{len(fewest.holding_plans)} needed with {gigabytes} GB of free memory")
+            return
+    yield from _item("friends", f"need more than {FRIEND_GIGABYTES[-1]} GB of free memory; see swarm plan")
 
 
 def _memory(plan: HoldingPlan) -> Iterator[str]:

@@ -58,12 +58,8 @@ def compact_hidden_states(
     `tokens`: [rows, length]; `positions`: ascending indices into the flattened tokens. Both are on the CPU.
     """
     length = tokens.shape[1]
-    if segments is None or not len(positions) or not _are_causal_texts(segments) or not _takes_trees(model, length):
+    if segments is None or (trees := token_trees(model, tokens, segments, positions)) is None:
         return None
-    needed: list[list[int]] = [[] for _ in segments]
-    for position in positions.tolist():
-        needed[position // length].append(position % length)
-    trees = [build_token_tree(*row) for row in zip(tokens.tolist(), segments, needed, strict=True) if row[2]]
     longest = max(len(tree.ids) for tree in trees)
     if model.device.type != "cpu":
         multiple = METAL_LENGTH_MULTIPLE if model.device.type == "mps" else GPU_LENGTH_MULTIPLE
@@ -71,6 +67,19 @@ def compact_hidden_states(
     # the plan has room for square masks of forks. Full rows without them need none, however long they are
     keys = length if has_forks(segments) or not avoids_square_masks(model) else min(length, MASK_KEYS)
     return _hidden_states(model, trees, longest, mask_values=tokens.numel() * keys)
+
+
+def token_trees(
+    model: Any, tokens: torch.Tensor, segments: Segments, positions: torch.Tensor
+) -> list[TokenTree] | None:
+    """The tree of each row that has one of the positions, or None if the model must compute the full rows."""
+    length = tokens.shape[1]
+    if not len(positions) or not _are_causal_texts(segments) or not _takes_trees(model, length):
+        return None
+    needed: list[list[int]] = [[] for _ in segments]
+    for position in positions.tolist():
+        needed[position // length].append(position % length)
+    return [build_token_tree(*row) for row in zip(tokens.tolist(), segments, needed, strict=True) if row[2]]
 
 
 def avoids_square_masks(model: Any) -> bool:
