@@ -1,8 +1,9 @@
 """`python -m benches.tuning.paced_peer TOKENS_PER_S COMMAND ...` is `swarm COMMAND ...` on a slower device.
 
 Each forward and backward pass of training is computed, and the thread then sleeps until the pass has taken as long as
-it would at this speed. Several peers can thus share a few cores without slowing each other's steps. A stage takes its
-share of the time, by fragments. Nothing else is slowed down.
+it would at this speed. Several peers can thus share a few cores without slowing each other's steps. The time is
+proportional to the layers and tokens that are computed, so a whole peer is not charged for the padding and the repeated
+prefixes that it skips. Nothing else is slowed down.
 """
 
 from __future__ import annotations
@@ -32,12 +33,13 @@ class Pace:
         self._paced_s = 0.0
 
     def slowed(self, function: Callable[..., Any], tokens_of: Callable[..., float]) -> Callable[..., Any]:
-        """`tokens_of` gets the arguments of `function`. Time spent in other paced calls within it is added, as when a
-        peer computes for a stage in the middle of its own step."""
+        """`tokens_of` is called after `function`, with its arguments. Time spent in other paced calls within it is
+        added, as when a peer computes for a stage in the middle of its own step."""
 
         def call(*args: Any, **kwargs: Any) -> Any:
-            began, before_s, own_s = self._clock(), self._paced_s, tokens_of(*args, **kwargs) / self._tokens_per_s
+            began, before_s = self._clock(), self._paced_s
             result = function(*args, **kwargs)
+            own_s = tokens_of(*args, **kwargs) / self._tokens_per_s
             self._sleep(max(0.0, began + self._paced_s - before_s + own_s - self._clock()))
             self._paced_s = before_s + self._clock() - began
             return result
@@ -45,29 +47,44 @@ class Pace:
         return call
 
 
-def pace_training(pace: Pace, *, fragments: int) -> None:
+def pace_training(pace: Pace) -> None:
     from swarm.pipeline.compute import StageCompute
     from swarm.train.optim.inner import InnerOptimizer
 
     shares: dict[Any, float] = {}
 
-    def of_stage(inputs: Any, *, start: int, end: int, keep: bool = True, **_: Any) -> float:
-        return keep * inputs.shape[:2].numel() * (end - start) / fragments
+    embedded: list[int] = []
+    whole_loss = InnerOptimizer._loss
 
-    def of_forward(_: Any, key: Any, inputs: Any, **options: Any) -> float:
-        shares[key] = of_stage(inputs, **options)
+    def counted_loss(inner: Any, microbatch: Any) -> Any:
+        embedding = inner._model.get_input_embeddings()
+        with embedding.register_forward_pre_hook(lambda _, inputs: embedded.append(inputs[0].numel())):
+            return whole_loss(inner, microbatch)
+
+    def of_whole(*_: Any) -> float:
+        tokens = sum(embedded)
+        embedded.clear()
+        return tokens
+
+    def of_stage(compute: Any, inputs: Any, *, start: int, end: int, keep: bool = True, **_: Any) -> float:
+        layers = compute.fragments[end - 1].blocks[1] - compute.fragments[start].blocks[0]
+        return keep * inputs.shape[:2].numel() * layers / compute.stage.num_blocks
+
+    def of_forward(compute: Any, key: Any, inputs: Any, **options: Any) -> float:
+        shares[key] = of_stage(compute, inputs, **options)
         return FORWARD_SHARE * shares[key]
 
-    InnerOptimizer.forward_backward = pace.slowed(InnerOptimizer.forward_backward, lambda _, batch: batch.numel())
+    InnerOptimizer.forward_backward = pace.slowed(InnerOptimizer.forward_backward, of_whole)
+    InnerOptimizer._loss = counted_loss
     StageCompute.forward = pace.slowed(StageCompute.forward, of_forward)
     StageCompute.backward = pace.slowed(StageCompute.backward, lambda _, key, __: (1 - FORWARD_SHARE) * shares.pop(key))
-    StageCompute.loss = pace.slowed(StageCompute.loss, lambda _, key, inputs, ids, **more: of_stage(inputs, **more))
+    StageCompute.loss = pace.slowed(
+        StageCompute.loss, lambda compute, key, inputs, ids, **more: of_stage(compute, inputs, **more)
+    )
 
 
 if __name__ == "__main__":
     quiet_libraries(False)
     load_libraries()
-    from swarm.new_run.settings import FEWEST_FRAGMENTS
-
-    pace_training(Pace(float(sys.argv.pop(1))), fragments=FEWEST_FRAGMENTS)
+    pace_training(Pace(float(sys.argv.pop(1))))
     main()

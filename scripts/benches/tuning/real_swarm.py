@@ -38,6 +38,7 @@ SECOND_HALF = ["--fragments", f"{FEWEST_FRAGMENTS // 2}:{FEWEST_FRAGMENTS}"]
 SWARMS: dict[str, list[list[str]]] = {
     **{str(count): [[]] * count for count in range(1, len(NAMES) + 1)},
     "halves": [FIRST_HALF, SECOND_HALF],
+    "quarters": [["--fragments", f"{index}:{index + 1}"] for index in range(FEWEST_FRAGMENTS)],
     "1+half": [[], FIRST_HALF],
 }
 """the options of each person, the owner first"""
@@ -50,6 +51,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     group.add_argument(
         "--real", type=float, metavar="TOKENS_PER_S", help="time README's commands with real peers of this speed"
     )
+    group.add_argument("--run-seed", type=int, default=0, metavar="N", help="the --seed of `swarm start`")
+    group.add_argument("--layers", type=int, metavar="N", help="keep only the first layers, so that stages are equal")
 
 
 class Trial:
@@ -122,12 +125,21 @@ def _offline(argv: list[str]) -> list[str]:
     return ["env", "HF_HUB_OFFLINE=1", *argv]
 
 
+def first_layers(model: str, layers: int, folder: Path) -> str:
+    AutoModelForCausalLM.from_pretrained(model, num_hidden_layers=layers).save_pretrained(folder)
+    AutoTokenizer.from_pretrained(model).save_pretrained(folder)
+    return str(folder)
+
+
 def measure_swarm(options: argparse.Namespace, task: Task, swarm: str, logs: Path) -> dict[str, Any]:
     with common.workspace() as folder, common.lab(load(TOPOLOGY), name=f"real{os.getpid()}") as lab:
         task.write(folder / "rows.jsonl")
+        model = first_layers(options.model, options.layers, folder / "model") if options.layers else options.model
+        owner, *friends = SWARMS[swarm]
+        friends = [[*words, "--base", model] for words in friends] if options.layers else friends
         trial = Trial(lab, folder, tokens_per_s=options.real)
         try:
-            seconds = trial.run(options.model, folder / "rows.jsonl", SWARMS[swarm])
+            seconds = trial.run(model, folder / "rows.jsonl", [[*owner, "--seed", str(options.run_seed)], *friends])
         finally:
             trial.close()
             logs.mkdir(parents=True, exist_ok=True)
@@ -151,11 +163,16 @@ def measure(options: argparse.Namespace, swarms: Sequence[str]) -> dict[str, Any
     folder, found = options.out.with_suffix(""), {}
     for swarm in swarms:
         key = f"{options.task} {len(task.train)} {len(task.test)} {options.model} real {options.real} swarm {swarm}"
+        key += f" seed {options.run_seed} layers {options.layers}"
         if (figures := Kept(folder).figures(key)) is None:
             Kept(folder).keep(key, figures := measure_swarm(options, task, swarm, folder / f"logs-{swarm}"))
         print(f"  {swarm}: {figures}", flush=True)
         found[swarm] = figures
     return {"task": options.task, "real": found}
+
+
+def training_s(figures: Mapping[str, Any]) -> float:
+    return figures["seconds"]["last_round"] - figures["seconds"]["all_ready"]
 
 
 def table(result: Mapping[str, Any]) -> str:
@@ -169,7 +186,8 @@ def table(result: Mapping[str, Any]) -> str:
                 f"{figures['loss']:.3f}",
                 *(f"{seconds[phase]:.0f}" for phase in ("all_ready", "last_round", "exported")),
                 f"{alone['seconds']['exported'] / seconds['exported']:.2f}" if alone else "",
+                f"{training_s(alone) / training_s(figures):.2f}" if alone else "",
             ]
         )
     header = ["peers", "% right", "loss", "s until all train", "the last round", "the export", "times sooner"]
-    return tables.markdown(header, rows)
+    return tables.markdown([*header, "training speed"], rows)
