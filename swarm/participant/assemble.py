@@ -117,11 +117,7 @@ def set_up_stage(
     fragments = split_fragments(held)
     for fragment in fragments:
         optimizers.add(fragment.spec, fragment.parameters)
-    serving = network.run(
-        start_pipeline_service(
-            run, held, optimizers, averager, network, node.boundary, in_flight=plan.max_in_flight, mode=mode
-        )
-    )
+    serving = network.run(start_pipeline_service(run, held, optimizers, averager, network, node.boundary, plan=plan))
     span = held.fragments[0].index, held.fragments[-1].index + 1
     trainer = StageTrainer(
         run, serving, averager, network, stream=text.open() if span[0] == 0 else None, on_step=on_step

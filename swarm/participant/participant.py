@@ -232,6 +232,7 @@ class Participant(Node):
             "serving": None if not self._is_training() else mover.status_serving() if mover else planned,
             "target": mover.status_target() if mover else None if trainer else planned,
             "speed": trainer.speed if trainer else 0.0,
+            "pieces": trainer.piece_limits if trainer else None,
             "claim": mover.status_claim() if mover else None,
             "text": text,
         }

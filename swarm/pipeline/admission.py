@@ -14,9 +14,10 @@ the fewest, so that one with many microbatches cannot starve the others.
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 
 from swarm.errors import BadMessage, PeerRefused
+from swarm.network.wire.records import PieceLimits
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.downstream import ModelShape
 from swarm.pipeline.messages import Bits, MicrobatchRequest
@@ -37,7 +38,10 @@ def check_size(request: MicrobatchRequest, shape: ModelShape) -> None:
     """Raises BadMessage if a microbatch is not of the run's sizes, or larger than memory was planned for."""
     if request.tokens > shape.max_tokens:
         raise BadMessage(f"a microbatch of {request.tokens} tokens", why=f"the limit is {shape.max_tokens}")
-    if request.train and request.length != shape.sequence_length:
+    if request.counted_tokens > request.sequences * shape.sequence_length:
+        raise BadMessage(f"a piece that counts as {request.counted_tokens} tokens", why="that is more than its rows")
+    is_cut = request.counted_tokens and request.length < shape.sequence_length
+    if request.train and request.length != shape.sequence_length and not is_cut:
         raise BadMessage(f"training rows of {request.length} tokens", why=f"the run's have {shape.sequence_length}")
     if request.length > shape.max_length:
         raise BadMessage(f"rows of {request.length} tokens", why=f"the model has positions for {shape.max_length}")
@@ -47,6 +51,10 @@ def check_size(request: MicrobatchRequest, shape: ModelShape) -> None:
         size = microbatch_codec.logits_bytes(request, vocabulary=shape.vocabulary)
         if size > microbatch_codec.MAX_LOGITS_BYTES:
             raise BadMessage(f"{size} bytes of logits", why=f"the limit is {microbatch_codec.MAX_LOGITS_BYTES}")
+
+
+def slots_per_origin(slots: int) -> int:
+    return slots - slots // PLACES_PER_SPARE
 
 
 class Admission:
@@ -82,9 +90,16 @@ class Admission:
         if first >= request.start:
             raise PeerRefused(f"a microbatch at fragment {request.start} from a peer that holds none before it")
 
-    def check_room(self, request: MicrobatchRequest, here: Iterable[MicrobatchRequest], *, max_in_flight: int) -> None:
+    def check_room(
+        self,
+        request: MicrobatchRequest,
+        here: Sequence[MicrobatchRequest],
+        *,
+        max_in_flight: int,
+        pieces: PieceLimits | None = None,
+    ) -> None:
         """`here`: the microbatches at this peer, with its own; `max_in_flight`: training microbatches that there is
-        memory for. Raises PeerRefused."""
+        memory for, unless `pieces` allows more and smaller ones. Raises PeerRefused."""
         # also those that wait for the processor, for a version or for a verdict: each has bytes or gradients in memory
         places = Counter(other.origin for other in here if other.train == request.train)
         if not request.train:
@@ -95,7 +110,9 @@ class Admission:
         self._refused_at = {
             other: at for other, at in self._refused_at.items() if other != origin and now - at < WAITING_S
         }
-        is_full = places.total() >= max_in_flight or places[origin] >= max_in_flight - max_in_flight // PLACES_PER_SPARE
+        if pieces and request.tokens + sum(other.tokens for other in here if other.train) <= pieces.tokens:
+            max_in_flight = pieces.count
+        is_full = places.total() >= max_in_flight or places[origin] >= slots_per_origin(max_in_flight)
         if is_full or any(places[other] < places[origin] for other in self._refused_at):
             self._refused_at[origin] = now
             raise PeerRefused(BUSY)

@@ -167,7 +167,8 @@ class AnswerChecks:
         self, peer: StagePeer, request: MicrobatchRequest, body: bytes, *, known: list[Hop]
     ) -> Opinion | None:
         number = next(self._numbers)
-        asked = request.model_copy(update={"origin": self._me, "number": number, "known": known, "again": False})
+        changes = {"origin": self._me, "number": number, "known": known, "again": False, "step": 0}
+        asked = request.model_copy(update=changes)
         path: list[Hop] = []
         self._own.add(number)
         self._allowance -= 1

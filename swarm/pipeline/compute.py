@@ -136,11 +136,14 @@ class StageCompute:
         end: int,
         keep: bool = True,
         segments: Segments | None = None,
+        tokens: int = 0,
     ) -> tuple[float, torch.Tensor | None]:
         """The last stage's forward and backward at once. Returns the mean loss, and the gradient of
         the inputs in fp32 on the stage's device; None at fragment 0 and without `keep`. `ids`: the microbatch's token
-        ids [sequences, length]; `segments` say which of them are targets. A loss over no target is 0."""
-        graph = self._graph(start, end, inputs, targets_of(ids, segments), segments, tokens=ids.numel(), trains=keep)
+        ids [sequences, length]; `segments` say which of them are targets. A loss over no target is 0. `tokens`: what
+        the microbatch counts as, by default its size."""
+        tokens = tokens or ids.numel()
+        graph = self._graph(start, end, inputs, targets_of(ids, segments), segments, tokens=tokens, trains=keep)
         if keep:
             graph.weights.users += 1
             result = self._back(key, graph, None)

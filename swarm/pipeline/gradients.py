@@ -54,6 +54,8 @@ class MicrobatchGradients:
         self._tokens: dict[int, int] = {}
         self._targets: dict[int, int] = {}
         self._on_accumulated: list[Callable[[], None]] = []
+        self.is_mid_step = False
+        """Whether the microbatch that was counted last belongs to a step of which others are still in flight here"""
 
     def subscribe(self, on_accumulated: Callable[[], None]) -> None:
         """`on_accumulated` is called each time that a microbatch's gradients were added up."""

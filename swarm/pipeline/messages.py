@@ -61,6 +61,10 @@ class MicrobatchRequest(Strict):
     """number of segments in the body, for all sequences together; 0: each sequence is one causal segment"""
     version: Annotated[int, Field(ge=0, le=2**40)] = 0
     """the lowest version that the fragments may have (`sync` runs, which have one version a step)"""
+    step: Number = 0
+    """the origin's step that it belongs to; 0: the origin does not wait between steps"""
+    counted_tokens: Annotated[int, Field(ge=0, le=MAX_SEQUENCES * MAX_LENGTH)] = 0
+    """of a piece (pieces.py), whose rows may be shorter than the run's; 0: it counts as `tokens`"""
     again: bool = False
     """a peer that was asked before has died or fallen silent, so the microbatch has waited already and goes before the
     others of its origin. If that claim is false, no other origin waits longer for it (work_queue.py)"""

@@ -45,7 +45,7 @@ from swarm.network.transport.link import Link
 from swarm.network.wire import records
 from swarm.network.wire.background_tasks import BackgroundTasks, cancel_and_wait
 from swarm.pipeline import microbatch_codec
-from swarm.pipeline.admission import Admission, FinishedMicrobatches, check_size
+from swarm.pipeline.admission import Admission, FinishedMicrobatches, check_size, slots_per_origin
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.downstream import WORKING_S, DownstreamClient, ModelShape, PeerTransport
 from swarm.pipeline.messages import Bits, Hop, MicrobatchAnswer, MicrobatchNotice, MicrobatchRequest, Verdict
@@ -54,6 +54,8 @@ from swarm.pipeline.stage_runner import ReadMicrobatch, StageRunner
 from swarm.pipeline.work_queue import VERDICT, TrainingThreadExecutor
 
 FORGET_MICROBATCH_S = 120.0
+LATE_VERDICT_S, LATE_VERDICT_POLL_S = 1.0, 0.005
+"""How long a microbatch waits for verdicts of the previous step that it has overtaken; less than `SILENT_S`"""
 ORPHAN_S = 10.0
 """After this long without a sign of its origin a microbatch may be an orphan: live peers send heartbeats more often,
 and a verdict comes within seconds"""
@@ -115,6 +117,7 @@ class MicrobatchHandler:
         self.shape, self.first, self.end = shape, first, end
         self._holders, self._is_caught, self._bits, self._back_bits = holders, is_caught, bits, back_bits
         self._is_alive, self.max_in_flight = is_alive, max_in_flight
+        self.piece_limits: records.PieceLimits | None = None
         self._entries: dict[tuple[str, int, int], _Entry] = {}
         self._done = FinishedMicrobatches()
         self._admission = Admission(
@@ -144,6 +147,18 @@ class MicrobatchHandler:
         """The other live peers that this one works with, and their stages."""
         return [holder for holder in self._holders() if not self._is_caught(holder.peer_id)]
 
+    def common_piece_limits(self) -> records.PieceLimits | None:
+        """Limits that suit every peer that this one's microbatches may reach; None if one of them takes no pieces."""
+        announced = [self.piece_limits, *(holder.pieces for holder in self.holders() if holder.end > 1)]
+        limits = [one for one in announced if one and one.count]
+        if None in announced or not limits:
+            return None
+        return records.PieceLimits(
+            count=slots_per_origin(min(one.count for one in limits)),
+            tokens=min(one.tokens for one in limits),
+            multiple=max(one.multiple for one in limits),
+        )
+
     # -- requests from other peers ----------------------------------------------------------------------------------
 
     async def on_microbatch(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
@@ -153,6 +168,10 @@ class MicrobatchHandler:
     async def run_or_join(self, request: MicrobatchRequest, body: bytes, *, asker: str) -> Answer:
         """Do the rest of a microbatch, or wait for it if it is already in progress. Raises NetworkError."""
         self._admission.check_sender(request, asker)
+        for _ in range(round(LATE_VERDICT_S / LATE_VERDICT_POLL_S)):
+            if not self._has_step(request.origin, request.step - 1):
+                break
+            await asyncio.sleep(LATE_VERDICT_POLL_S)
         # own microbatches come back to be continued, and have their slot; others may falsely claim that one is ours
         is_own = request.origin == self._me and (self._me, request.number, 0) in self._entries
         entry = self._find_or_begin(request, body, is_own=is_own)
@@ -162,6 +181,11 @@ class MicrobatchHandler:
             return await self._wait_for(entry)
         finally:
             notices.cancel()
+
+    def _has_step(self, origin: str, step: int) -> bool:
+        """Whether a microbatch of that step is still without a verdict here."""
+        requests = (entry.request for entry in self._entries.values())
+        return step > 0 and any((request.origin, request.step) == (origin, step) for request in requests)
 
     async def _continue_here(self, request: MicrobatchRequest, body: bytes) -> Answer:
         """Do the rest of a microbatch that this peer handed over early, to peers that are gone now: its other fragments
@@ -202,22 +226,24 @@ class MicrobatchHandler:
         """Accumulate the gradients of finished microbatches, and forget what else was computed of them here. Returns
         the numbers of those that are not here. `count` False: the origin has abandoned them; all their state is
         discarded, and none is reported as missing."""
-        done: list[tuple[str, int, int]] = []
+        done: list[MicrobatchRequest] = []
         missing = []
         for verdict in verdicts:
             key = origin, verdict.number, verdict.start
             entry = self._entries.get(key)
             if count and entry is not None and entry.is_answered() and entry.end == verdict.end:
-                done.append(key)
+                done.append(entry.request)
                 del self._entries[key]
             elif count and (origin, verdict.number) not in self._done:
                 missing.append(verdict.number)
         settled = {verdict.number for verdict in verdicts}
         self._done.add(origin, settled)  # before the first await: the same verdicts may arrive again
+        is_mid_step = any(self._has_step(origin, request.step) for request in done)
 
         def accumulate() -> None:
-            for key in done:
-                self._compute.gradients.accumulate(key)
+            self._compute.gradients.is_mid_step = is_mid_step
+            for request in done:
+                self._compute.gradients.accumulate(request.key)
 
         if done:
             await self._work(accumulate, urgency=VERDICT)
@@ -226,7 +252,9 @@ class MicrobatchHandler:
 
     # -- this peer's own microbatches -------------------------------------------------------------------------------
 
-    async def run_own(self, number: int, batch: Batch, *, version: int = 0) -> MicrobatchAnswer:
+    async def run_own(
+        self, number: int, batch: Batch, *, version: int = 0, step: int = 0, counted_tokens: int = 0
+    ) -> MicrobatchAnswer:
         """The answer to a microbatch that this peer has drawn. Raises PeerRefused if no peer can continue with it; a
         second call continues from there."""
         request = MicrobatchRequest(
@@ -238,6 +266,8 @@ class MicrobatchHandler:
             bits=self._bits,
             back_bits=self._back_bits,
             version=version,
+            step=step,
+            counted_tokens=counted_tokens,
             segments=batch.num_segments,
         )
         entry = self._entries.get(request.key) or self._begin(request, lambda: (batch, None), is_own=True)
@@ -298,8 +328,8 @@ class MicrobatchHandler:
             self._background.spawn(self._forget(self._orphans()))
         check_size(request, self.shape)
         if not is_own:  # the number of own microbatches is limited by their `Origin`
-            here = (entry.request for entry in self._entries.values())
-            self._admission.check_room(request, here, max_in_flight=self.max_in_flight)
+            here = [entry.request for entry in self._entries.values()]
+            self._admission.check_room(request, here, max_in_flight=self.max_in_flight, pieces=self.piece_limits)
         end, path, askers = self._choose_end(request), list[Hop](), set[str]()
         task = asyncio.ensure_future(self.stage_runner.run(request, read, end=end, path=path, askers=askers))
         entry = _Entry(request, end, path, askers, task, last_activity_at=asyncio.get_running_loop().time())

@@ -5,6 +5,9 @@ the path has microbatches waiting for its processor or its line, and shrinks whe
 everywhere, although no peer knows how fast the others are. It also limits the memory that all of them need, and how
 old weights get between forward and backward. Queues for lines must count as well as those for processors: otherwise, on
 slow lines, the number grows to its limit, and microbatches wait in queues for ten seconds.
+
+That is `Origin.run`. Adaptive runs need fresh gradients and use `Origin.step_in_pieces`, which drains the pipeline
+after each step, as GPipe does (https://arxiv.org/abs/1811.06965).
 """
 
 from __future__ import annotations
@@ -12,14 +15,18 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 
 from swarm.data.base.batch import Batch
 from swarm.errors import NetworkError
+from swarm.model.objectives.training_loss import TrainingLoss
 from swarm.network.wire.background_tasks import cancel_and_wait
+from swarm.network.wire.records import PieceLimits
 from swarm.pipeline.downstream import DOWNSTREAM_RETRY_S, PeerTransport
 from swarm.pipeline.messages import MicrobatchAnswer, Verdict, Verdicts
 from swarm.pipeline.microbatch_handler import MicrobatchHandler
+from swarm.pipeline.piece_tuner import PieceTuner
+from swarm.pipeline.pieces import Piece, cut, in_pipeline_order, padded
 
 VERDICT_S = 5.0
 VERDICT_TRIES = 6
@@ -96,10 +103,11 @@ class Origin:
         self._me, self._handler, self._transport, self._draw, self._on_done = me, handler, transport, draw, on_done
         self.in_flight_limit = InFlightLimit(largest=max_in_flight)
         self._numbers, self._last_number = numbers, 0
-        self._running: set[asyncio.Task[None]] = set()
+        self._running: set[asyncio.Task[float | None]] = set()
         self._telling: set[asyncio.Task[None]] = set()
         self._unjudged: set[int] = set()
         """numbers of the microbatches under way"""
+        self._tuner, self._step = PieceTuner(), 0
         self._warn = warn
         self._left_out, self._warned_at = 0, float("-inf")
 
@@ -120,11 +128,31 @@ class Origin:
     async def step(self, microbatches: list[Batch], *, version: int) -> tuple[float, int]:
         """Train on these microbatches once every fragment is at `version`, for `sync` runs. Returns the mean loss over
         their targets, and their tokens, without microbatches that were left out."""
-        losses = await asyncio.gather(*(self._one(batch, version=version) for batch in microbatches))
-        done = [(loss, batch) for loss, batch in zip(losses, microbatches, strict=True) if loss is not None]
-        targets = sum(batch.num_targets for _, batch in done)
-        mean = sum(loss * batch.num_targets for loss, batch in done) / max(1, targets)
-        return mean, sum(batch.numel() for _, batch in done)
+        pieces = [Piece(batch, batch.numel()) for batch in microbatches]
+        return _outcome(pieces, await asyncio.gather(*(self._one(piece, version=version) for piece in pieces)))
+
+    async def step_in_pieces(self, microbatches: list[Batch], loss: TrainingLoss) -> tuple[float, int]:
+        """Train on the microbatches of one step, with as many of their pieces in flight as the stages have memory for.
+        Returns the same as `step`."""
+        clock, common = asyncio.get_running_loop().time, self._handler.common_piece_limits()
+        limits = common or PieceLimits(count=self.in_flight_limit.largest, tokens=self._handler.shape.max_tokens)
+        began, may_cut = clock(), common is not None and common.count > 1
+        count = self._tuner.count if may_cut else 1
+        pieces = in_pipeline_order([piece for batch in microbatches for piece in cut(batch, count, loss)])
+        self._step += 1
+        tokens: dict[asyncio.Task[float | None], int] = {}
+        for piece in pieces:
+            size = self._padded(piece.batch).numel()
+            while self._running and (
+                len(self._running) >= limits.count or size + sum(tokens[task] for task in self._running) > limits.tokens
+            ):
+                await asyncio.wait(self._running, return_when=asyncio.FIRST_COMPLETED)
+            tokens[self._spawn(self._one(piece))] = size
+        losses = await asyncio.gather(*tokens)
+        if may_cut:
+            self._tuner.record(clock() - began)
+        log.debug("a step of %d pieces took %.2f s", len(pieces), clock() - began)
+        return _outcome(pieces, losses)
 
     async def finish(self) -> None:
         while self._running or self._telling:
@@ -132,22 +160,36 @@ class Origin:
 
     def _start(self, batch: Batch) -> None:
         async def one() -> None:
-            loss = await self._one(batch)
+            loss = await self._one(Piece(batch, batch.numel()))
             if loss is not None:
                 self._on_done(loss, batch.numel())
 
-        task = asyncio.ensure_future(one())
+        self._spawn(one())
+
+    def _spawn(self, microbatch: Awaitable[float | None]) -> asyncio.Task[float | None]:
+        task = asyncio.ensure_future(microbatch)
         self._running.add(task)
         task.add_done_callback(self._running.discard)
+        return task
 
-    async def _one(self, batch: Batch, *, version: int = 0) -> float | None:
+    def _padded(self, batch: Batch) -> Batch:
+        """With rows of a length that all stages accept now."""
+        length, full = batch.tokens.shape[1], self._handler.shape.sequence_length
+        limits = self._handler.common_piece_limits()
+        return padded(batch, min(full, length + -length % limits.multiple) if limits else full)
+
+    async def _one(self, piece: Piece, *, version: int = 0) -> float | None:
         """The loss of one microbatch, once it is done. It is tried until that succeeds. None: its values are not
         finite, and nothing of it counts."""
         number = self._last_number = next(self._numbers)
         self._unjudged.add(number)
         while True:
+            batch = self._padded(piece.batch)
+            counted = piece.counted_tokens if self._step else 0  # peers of format 1 refuse unknown keys
             try:
-                answer = await self._handler.run_own(number, batch, version=version)
+                answer = await self._handler.run_own(
+                    number, batch, version=version, step=self._step, counted_tokens=counted
+                )
                 break
             except NetworkError as error:
                 log.info("microbatch %d: %s; trying again", number, error)
@@ -157,16 +199,17 @@ class Origin:
         else:
             self._leave_out()
         self._unjudged.discard(number)
-        verdicts, tokens = self._verdicts(number, answer), batch.numel() if answer.finite else 0
-        await self._handler.apply_verdicts(self._me, verdicts.pop(self._me, []), count=answer.finite)
-        telling = [self._send_verdicts(peer_id, theirs, tokens) for peer_id, theirs in verdicts.items()]
+        verdicts, tokens = self._verdicts(number, answer), piece.counted_tokens if answer.finite else 0
+        own = verdicts.pop(self._me, [])
+        telling = [
+            asyncio.ensure_future(self._send_verdicts(peer, theirs, tokens)) for peer, theirs in verdicts.items()
+        ]
+        for task in telling:
+            self._telling.add(task)
+            task.add_done_callback(self._telling.discard)
+        await self._handler.apply_verdicts(self._me, own, count=answer.finite)
         if version:
             await asyncio.gather(*telling)
-        else:
-            for sending in telling:
-                task = asyncio.ensure_future(sending)
-                self._telling.add(task)
-                task.add_done_callback(self._telling.discard)
         return answer.loss if answer.finite else None
 
     def _leave_out(self) -> None:
@@ -212,3 +255,10 @@ class Origin:
             ),
             return_exceptions=True,
         )
+
+
+def _outcome(pieces: Sequence[Piece], losses: Sequence[float | None]) -> tuple[float, int]:
+    done = [(loss, piece) for loss, piece in zip(losses, pieces, strict=True) if loss is not None]
+    targets = sum(piece.batch.num_targets for _, piece in done)
+    mean = sum(loss * piece.batch.num_targets for loss, piece in done) / max(1, targets)
+    return mean, sum(piece.counted_tokens for _, piece in done)

@@ -22,6 +22,8 @@ from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from swarm.network.wire.records import PieceLimits
+
 RECENT, RECENT_S = 0.2, 2.0
 """Weight of the newest sample in a running mean: at least the first; more where the previous sample is older than the
 second
@@ -56,6 +58,7 @@ class StagePeer:
     end: int
     leaving: bool = False
     """it is about to leave, and is asked only if no other peer holds the fragment"""
+    pieces: PieceLimits | None = None
 
 
 @dataclass

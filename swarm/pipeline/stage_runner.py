@@ -66,6 +66,7 @@ class StageRunner:
         self._shape, self._bits, self._back_bits, self._is_ready = shape, bits, back_bits, is_ready
         self.service_s = 0.0
         """running mean of the computing time of a fragment; 0: not known yet"""
+        self._mean_tokens = 0.0
         self.speed = 0.0
         """fragments times tokens per second while it computes, from the same mean; 0: not known yet"""
 
@@ -89,7 +90,7 @@ class StageRunner:
         except NotFinite:  # an answer: after a refusal, other peers would be asked to compute the same again and again
             result = _StageResult(0.0, b"", service_s=0.0, waited_s=0.0, path=path, finite=False)
         if request.train and result.finite:
-            self._update_speed(result.service_s / (end - request.start), request.tokens)
+            self._update_speed(result.service_s / (end - request.start), request.counted_tokens or request.tokens)
         queues = [self._downstream.queue_length(asker, len(result.body)) for asker in askers if result.body]
         crowded = max(result.crowded, result.waited_s / max(result.service_s, 1e-6), *queues)
         answer = MicrobatchAnswer(
@@ -124,6 +125,7 @@ class StageRunner:
                 end=end,
                 keep=request.train,
                 segments=batch.segments,
+                tokens=request.counted_tokens,
             )
             if not 0 <= loss <= MAX_LOSS:  # true for NaN too
                 raise NotFinite("a loss that is not finite")
@@ -143,7 +145,7 @@ class StageRunner:
                 batch.tokens if hidden is None else hidden,
                 start=request.start,
                 end=end,
-                tokens=request.tokens,
+                tokens=request.counted_tokens or request.tokens,
                 keep=request.train,
                 segments=batch.segments,
             )
@@ -177,8 +179,10 @@ class StageRunner:
         return REPAIR if request.again else OWN if request.origin == self._me else FORWARD
 
     def _update_speed(self, fragment_s: float, tokens: int) -> None:
-        self.service_s = self.service_s + 0.2 * (fragment_s - self.service_s) if self.service_s else fragment_s
-        self.speed = tokens / max(self.service_s, 1e-9)
+        weight = 0.2 if self.service_s else 1.0
+        self.service_s += weight * (fragment_s - self.service_s)
+        self._mean_tokens += weight * (tokens - self._mean_tokens)
+        self.speed = self._mean_tokens / max(self.service_s, 1e-9)
 
 
 def _begin_encoding(values: torch.Tensor | None, bits: int, prefix: bytes = b"") -> Future[bytes] | None:

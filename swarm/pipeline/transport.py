@@ -96,7 +96,7 @@ def stage_peers(alive: Mapping[str, Status]) -> list[StagePeer]:
     """The peers that serve a stage, by their statuses."""
     stages = {peer_id: status.serving for peer_id, status in alive.items()}
     return [
-        StagePeer(peer_id, stage[0], stage[1], alive[peer_id].leaving)
+        StagePeer(peer_id, stage[0], stage[1], alive[peer_id].leaving, alive[peer_id].pieces)
         for peer_id, stage in stages.items()
         if stage is not None and stage[0] < stage[1]
     ]

@@ -63,10 +63,11 @@ class Padded(StageCompute):
         end: int,
         keep: bool = True,
         segments: Segments | None = None,
+        tokens: int = 0,
     ) -> tuple[float, torch.Tensor | None]:
         """The forward's time and the backward's."""
         until = time.monotonic() + (self.times.forward_s + self.times.backward_s * keep) * (end - start)
-        found = super().loss(key, values, ids, start=start, end=end, keep=keep, segments=segments)
+        found = super().loss(key, values, ids, start=start, end=end, keep=keep, segments=segments, tokens=tokens)
         sleep_until(until)
         return found
 
@@ -130,8 +131,9 @@ class Emulated(StageCompute):
         end: int,
         keep: bool = True,
         segments: Segments | None = None,
+        tokens: int = 0,
     ) -> tuple[float, torch.Tensor | None]:
-        left = self.forward(key, values, start=start, end=end, tokens=ids.numel(), keep=keep)
+        left = self.forward(key, values, start=start, end=end, tokens=tokens or ids.numel(), keep=keep)
         return 1.0, self.backward(key, left) if keep else None
 
     def backward(self, key: Hashable, gradient: torch.Tensor | None) -> torch.Tensor | None:

@@ -156,6 +156,16 @@ Duty = Literal["training", "following", "applying", "waiting"]
 """what a peer does if the run has more peers than seats (averaging/seats/standby.py)"""
 
 
+class PieceLimits(Strict):
+    """The pieces of microbatches (pipeline/pieces.py) that a peer can have in flight."""
+
+    count: Annotated[int, Field(ge=0, le=2**16)]
+    tokens: TokenCount
+    """of all of them together"""
+    multiple: Annotated[int, Field(ge=1, le=2**20)] = 1
+    """shortened rows should be padded to a multiple of this length"""
+
+
 class Status(Strict):
     """The state that a peer reports about itself."""
 
@@ -180,6 +190,8 @@ class Status(Strict):
     """the stage that it is loading fragments for; None if it serves its final stage"""
     speed: Annotated[float, Field(ge=0, le=1e12)] = 0.0
     """measured compute speed, in fragments times tokens per second; 0 if not yet known"""
+    pieces: PieceLimits | None = None
+    """None: it trains only on rows of the run's length"""
     claim: StageClaim | None = None
     loss: Annotated[float, Field(ge=0, le=1e6)] | None = None
     leaving: bool = False
@@ -206,7 +218,7 @@ class Status(Strict):
 
     def as_format_1(self) -> Status:
         """A copy without the keys that peers of format 1 refuse."""
-        later = ("formats", "abstains", "caught", "text", "duty", "notices")
+        later = ("formats", "abstains", "caught", "text", "duty", "notices", "pieces")
         return self.model_copy(update={key: Status.model_fields[key].default for key in later})
 
     @property

@@ -20,6 +20,7 @@ from swarm.events import Warning
 from swarm.model.architecture import max_positions
 from swarm.model.objectives.training_loss import loss_of
 from swarm.network.network import Network
+from swarm.network.wire.records import PieceLimits
 from swarm.pipeline import transport
 from swarm.pipeline.answer_checks import AnswerChecks
 from swarm.pipeline.compute import StageCompute
@@ -30,8 +31,10 @@ from swarm.pipeline.origin import Origin
 from swarm.pipeline.routing import Router
 from swarm.pipeline.work_queue import WorkQueue
 from swarm.train.holding.held_model import HeldModel
-from swarm.train.holding.memory_modes import MemoryMode, NextMode
-from swarm.train.holding.microbatches import microbatch_sequences, own_in_flight
+from swarm.train.holding.memory_modes import NextMode
+from swarm.train.holding.microbatches import microbatch_sequences
+from swarm.train.holding.piece_limits import piece_limits
+from swarm.train.holding.planner import HoldingPlan
 from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.stage_steps import StageSteps, make_steps
 from swarm.train.optim.inner import InnerOptimizer
@@ -54,6 +57,8 @@ class PipelineService:
     """(text, on_done) -> what makes this peer's own microbatches, for a peer that serves the first fragment. `on_done`
     gets loss and tokens of each"""
     boundary: Boundary
+    piece_limits: Callable[[int], PieceLimits | None]
+    """from the number of microbatches that fit into memory"""
 
     def run_pending_work(self, *, is_idle: bool = False) -> None:
         """Between two microbatches of a peer with the whole model: let rounds write to the weights, and compute the
@@ -71,11 +76,10 @@ async def start_pipeline_service(
     network: Network,
     boundary: Boundary,
     *,
-    in_flight: int,
-    mode: MemoryMode,
+    plan: HoldingPlan,
 ) -> PipelineService:
-    """On the network's thread. From now on other peers may send microbatches. `in_flight`: how many fit into memory at
-    once."""
+    """On the network's thread. From now on other peers may send microbatches."""
+    mode = plan.planner.memory_mode
 
     def warn(text: str) -> None:
         averager.context.emit(Warning(text))
@@ -111,7 +115,7 @@ async def start_pipeline_service(
         ),
         first=first,
         end=end,
-        max_in_flight=in_flight,
+        max_in_flight=plan.max_in_flight,
         holders=lambda: transport.stage_peers(network.directory.alive()),
         bits=bits,
         back_bits=back_bits,
@@ -120,6 +124,11 @@ async def start_pipeline_service(
         first_held=lambda peer_id: transport.first_held(network.directory, peer_id),
         is_caught=reputation.is_caught,
     )
+
+    def limits_for(in_flight: int) -> PieceLimits | None:
+        return piece_limits(plan.planner, list(compute.fragments), in_flight)
+
+    chain.piece_limits = limits_for(plan.max_in_flight)
     numbers = itertools.count(int(time.time() * 1000) * NUMBERS_A_MS)
     AnswerChecks(
         network.peer_id,
@@ -139,14 +148,14 @@ async def start_pipeline_service(
             link_calls,
             draw=lambda: next_batch_async(stream, microbatch_sequences(run)),
             numbers=numbers,
-            max_in_flight=own_in_flight(run, chain.max_in_flight),
+            max_in_flight=chain.max_in_flight,
             on_done=on_done,
             warn=warn,
         )
 
     transport.register_handlers(chain, network.endpoint)
     averager.context.spawn(_forget_forever(chain))  # ends with the averager
-    return PipelineService(work, compute, steps, chain, new_origin, boundary)
+    return PipelineService(work, compute, steps, chain, new_origin, boundary, limits_for)
 
 
 async def _forget_forever(chain: MicrobatchHandler) -> None:

@@ -20,7 +20,6 @@ from swarm.data.base.text_stream import TextClosed, TextStream
 from swarm.errors import PeerRefused
 from swarm.network.network import Network
 from swarm.pipeline.origin import Origin
-from swarm.train.holding.microbatches import own_in_flight
 from swarm.train.loop.serving import PipelineService
 from swarm.train.loop.trainer import DRAIN_S, Trainer
 
@@ -119,8 +118,9 @@ class StageTrainer(Trainer):
     def limit_in_flight(self, in_flight: int) -> None:
         """From now on there is memory for this many microbatches at once."""
         self._serving.chain.max_in_flight = in_flight
+        self._serving.chain.piece_limits = self._serving.piece_limits(in_flight)
         if self._origin is not None:
-            self._origin.in_flight_limit.largest = own_in_flight(self._run, in_flight)
+            self._origin.in_flight_limit.largest = in_flight
 
     async def _originate(self, origin: Origin, stream: TextStream) -> None:
         try:

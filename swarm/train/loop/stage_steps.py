@@ -75,6 +75,36 @@ class StageSteps:
         return is_finite
 
 
+class AdaptiveSteps(StageSteps):
+    """The steps of an adaptive run, whose learning rates need gradients of the current weights."""
+
+    def __init__(self, run: RunConfig, inner: OptimizerSet, compute: StageCompute, averager: Averager) -> None:
+        super().__init__(run, inner, compute, averager)
+        self._surplus: dict[int, int] = {}
+        """By fragment, tokens beyond the quota in its last step. They count towards the next one, so that waiting for
+        the end of an origin's step does not make steps rarer"""
+
+    def step_due(self) -> None:
+        if self._compute.gradients.is_mid_step:
+            return
+        for fragment in self._compute.fragments:
+            tokens = self._surplus.get(fragment, 0) + self._compute.gradients.tokens(fragment)
+            if tokens >= self._quota:
+                self._surplus[fragment] = tokens % self._quota
+                self.step_rest(fragment)
+
+    async def originate(self, origin: Origin, stream: TextStream, on_step: OnStep, until: Callable[[], bool]) -> None:
+        while not until():
+            if not self._averager.may_train():
+                await asyncio.sleep(STANDBY_POLL_S)
+                continue
+            batch = await next_batch_async(stream, self._run.train.batch_sequences)
+            microbatches = batch.split(microbatch_sequences(self._run))
+            loss, tokens = await origin.step_in_pieces(microbatches, self._compute.training_loss)
+            if tokens:
+                on_step(loss, tokens)
+
+
 class SyncSteps(StageSteps):
     """The steps of a `sync` run."""
 
@@ -126,7 +156,7 @@ def make_steps(
 ) -> StageSteps:
     """`announce` notifies other peers that there are gradients to average."""
     if run.averaging.method.has_inner_steps:
-        return StageSteps(run, inner, compute, averager)
+        return (AdaptiveSteps if run.averaging.adaptive else StageSteps)(run, inner, compute, averager)
     return SyncSteps(run, inner, compute, averager, announce=announce)
 
 

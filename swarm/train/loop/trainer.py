@@ -18,6 +18,7 @@ from swarm.errors import one_line
 from swarm.host.device import is_out_of_memory
 from swarm.host.stay_awake import stay_awake
 from swarm.network.network import Network
+from swarm.network.wire.records import PieceLimits
 from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.meter import TrainingMeter
 from swarm.train.loop.serving import PipelineService
@@ -64,6 +65,10 @@ class Trainer(TrainingMeter, ABC):
     @abstractmethod
     def speed(self) -> float:
         """Fragments times tokens per second that this peer could compute; 0 if not known yet."""
+
+    @property
+    def piece_limits(self) -> PieceLimits | None:
+        return self._serving.chain.piece_limits
 
     @property
     def boundary(self) -> Boundary:

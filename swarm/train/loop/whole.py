@@ -56,7 +56,7 @@ class WholeModelTrainer(Trainer):
             autocast=mode.autocast,
         )
         serving = start_pipeline_service(  # for peers that hold only the first fragments
-            run, held, self._optimizer, averager, network, boundary, in_flight=plan.max_in_flight, mode=mode
+            run, held, self._optimizer, averager, network, boundary, plan=plan
         )
         super().__init__(run, network.run(serving), averager, network, on_step=on_step)
         self._serving.compute.gradients.subscribe(self._serving.steps.step_due)  # at once, while they are fresh
