@@ -153,10 +153,14 @@ def _torch_dtype(name: str) -> torch.dtype | None:
 
 
 def evaluate_export(config: RunConfig, out: Path, prompt: str, files: LocalFiles | None = None) -> dict[str, Any]:
-    """Loads the export with plain transformers, and writes its held-out loss into its card."""
+    """Loads the export as `swarm chat` does, and writes its held-out loss into its card."""
     from swarm.evaluation import evaluation_report
+    from swarm.inference.local_model import LocalModel
+    from swarm.inference.opened_model import open_model
 
-    model, tokenizer = reload(out)
+    with open_model(out, device="cpu", say=say) as opened:
+        assert isinstance(opened.model, LocalModel)
+        model, tokenizer = opened.model.module, opened.tokenizer
     report = evaluate_held_out(config, model, tokenizer, files)
     evaluation_report.write_into_card(out, report)
     return {
@@ -168,13 +172,11 @@ def evaluate_export(config: RunConfig, out: Path, prompt: str, files: LocalFiles
 
 def reload(folder: Path) -> tuple[PreTrainedModel, PreTrainedTokenizerBase]:
     """Load an export on the CPU with transformers alone, as any user would."""
-    from swarm.inference.model_placement import plain_model, warn_if_too_large
+    from swarm.inference.model_placement import in_fp32_if_possible
     from swarm.inference.opened_model import load_export
-    from swarm.train.holding.held_model import CPU
 
-    warn_if_too_large(folder.expanduser(), say)
     model, tokenizer = load_export(folder)
-    return plain_model(model, CPU), tokenizer
+    return in_fp32_if_possible(model), tokenizer
 
 
 def evaluate_held_out(
@@ -192,9 +194,16 @@ def evaluate_held_out(
 
 
 def sample(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase, prompt: str) -> str:
-    from swarm.model.loss import sample_text
+    from swarm.inference.generation import generate_tokens, ids_to_text, make_token_sampler, text_to_ids
+    from swarm.inference.local_model import LocalModel
+    from swarm.inference.opened_model import usual_format
+    from swarm.model.loss import evaluating
 
-    return sample_text(model, tokenizer, prompt, max_new_tokens=SAMPLE_TOKENS)
+    ids, prompt_format = text_to_ids(tokenizer, prompt), usual_format(model, tokenizer)
+    choose = make_token_sampler(prompt_format, temperature=0.8)
+    with evaluating(model):
+        tokens = generate_tokens(LocalModel(model), ids, prompt_format, choose=choose, max_tokens=SAMPLE_TOKENS)
+        return ids_to_text(tokenizer, list(tokens))
 
 
 def quoted(text: str) -> list[str]:

@@ -17,7 +17,7 @@ from transformers import PreTrainedModel
 
 from swarm.data.base.batch import Batch, padded_batch
 from swarm.host.device import is_out_of_memory
-from swarm.model.chunked_loss import LARGE_VOCABULARY
+from swarm.model.chunked_loss import LARGE_VOCABULARY, has_chunked_loss
 from swarm.model.compute.segment_attention import model_inputs
 from swarm.model.loss import held_out_loss, mean_loss
 from swarm.model.objectives.training_loss import predictions_of
@@ -59,7 +59,7 @@ class LocalModel:
         waiting, parts, done = list(batch.split(at_once)), [], 0
         while waiting:
             try:
-                parts.append((held_out_loss(self._model, waiting[0]), waiting[0].num_targets))
+                parts.append((self._mean_loss(waiting[0]), waiting[0].num_targets))
             except RuntimeError as error:
                 if not is_out_of_memory(error) or len(waiting[0]) == 1:
                     raise
@@ -69,6 +69,12 @@ class LocalModel:
             done += len(waiting.pop(0))
             on_progress(done, len(batch))
         return mean_loss(parts), batch.num_targets
+
+    @torch.no_grad()
+    def _mean_loss(self, batch: Batch) -> float:
+        if has_chunked_loss(self._model) and batch.num_targets:  # the logits of one long row can take gigabytes
+            return -float(predictions_of(self._model, batch).log_probs().mean())
+        return held_out_loss(self._model, batch)
 
     @torch.no_grad()
     def row_losses(self, rows: Sequence[Batch]) -> list[float]:

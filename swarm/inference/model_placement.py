@@ -1,76 +1,114 @@
-"""Places a model on the fastest device, and explains out-of-memory errors."""
+"""Places a model for inference, in no more memory than its training needs, and explains out-of-memory errors.
+
+A large model is held like the frozen base of a LoRA run. Its matrices keep their stored format and are converted for
+each product, and those that do not fit into a GPU are streamed from main memory.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import gc
+import math
 from collections.abc import Callable, Iterator
-from pathlib import Path
-from typing import Any
+from dataclasses import replace
+from typing import Any, NamedTuple
 
 import torch
 from transformers import PreTrainedModel
 
-from swarm.errors import SwarmError
-from swarm.host.device import available_bytes, is_out_of_memory, release_cached_memory
-from swarm.inference.global_weights import GlobalWeights
-from swarm.model.compute.autocast import has_fast_bf16
-from swarm.model.fragments import frozen_counts
+from swarm.config import LoraConfig
+from swarm.errors import ConfigError, SwarmError
+from swarm.host.device import (
+    available_bytes,
+    free_device_bytes,
+    has_own_memory,
+    is_out_of_memory,
+    release_cached_memory,
+)
+from swarm.inference.global_weights import GlobalWeights, Say
+from swarm.model.adapters.experts import adapt_experts, fused_names
+from swarm.model.adapters.linear import LoraLinear, is_linear
+from swarm.model.base.tables import keep_large_tables_compact
+from swarm.model.compute.autocast import fast_half_dtype, has_fast_bf16
+from swarm.model.fragments import find_blocks, frozen_counts
 from swarm.model.lora import cast_frozen_parameters, merge_adapters
-from swarm.train.holding.held_model import CPU
+from swarm.train.holding.base_placement import BaseSizes, stream_layers
+from swarm.train.holding.held_model import CPU, build_held_model
 from swarm.units import format_bytes
 
-FP32_MEMORY_SHARE = 0.5
-"""a CPU computes fastest with plain fp32 weights, so it gets them if they take at most this share of free memory"""
+MAX_FP32_BYTES, FP32_MEMORY_SHARE = 1_000_000_000, 0.5
+"""a CPU computes fastest with plain fp32 weights, so it gets them up to this size and this share of free memory"""
+WORKING_BYTES, WORKING_SHARE = 2_000_000_000, 0.25
+"""GPU memory that is kept for the KV cache and activations, and the largest share of the free memory that this takes"""
 
-ModelBuilder = Callable[[torch.device], PreTrainedModel]
+
+class Placement(NamedTuple):
+    device: torch.device
+    say: Say
+    needs_fp32: bool = False
+    """the GPU has failed its check in 16 bits"""
 
 
-def place_model(
-    build: ModelBuilder, device: torch.device, *, may_use_cpu: bool, say: Callable[[str], None]
-) -> PreTrainedModel:
-    """The model on `device`, or with `may_use_cpu` on the CPU if it does not fit there. Raises what `build` raises."""
+ModelBuilder = Callable[[Placement], PreTrainedModel]
+
+
+def place_model(build: ModelBuilder, placement: Placement, *, may_use_cpu: bool) -> PreTrainedModel:
+    """The model on its device, or with `may_use_cpu` on the CPU if it does not fit. Raises what `build` raises."""
     try:
-        return build(device)
+        return build(placement)
     except RuntimeError as error:
-        if not (is_out_of_memory(error) and may_use_cpu and device != CPU):
+        if not (is_out_of_memory(error) and may_use_cpu and placement.device != CPU):
             raise
-    say("the model does not fit into the GPU's free memory, so it runs on the CPU")
+    placement.say("the model does not fit into the GPU's free memory, so it runs on the CPU")
     gc.collect()
-    model = build(CPU)
+    model = build(placement._replace(device=CPU))
     release_cached_memory()  # a peer may be training on that GPU
     return model
 
 
-def checkpoint_model(found: GlobalWeights, device: torch.device) -> PreTrainedModel:
-    """The model of a checkpoint. Adapters run on their compact base, unless a CPU has memory to spare."""
-    lora = found.run.model.lora
+def checkpoint_model(found: GlobalWeights, placement: Placement) -> PreTrainedModel:
+    """The model of a checkpoint. Adapters run on their compact base, unless the model is small and on a CPU."""
+    lora, device = found.run.model.lora, placement.device
     if lora is None:
         return found.load(device).model
-    is_merged = device == CPU and _has_room_for_fp32(sum(frozen_counts(found.held.model).values()))
+    if device == CPU and _is_small(sum(frozen_counts(found.held.model).values())):
+        return merge_adapters(found.load().model)
+    if not found.is_loaded and (layers := _layers_to_stream(found.held.model, device, placement.say)):
+        held = build_held_model(
+            found.run, weights_from=found.base, device=device, cache=found.cache, streamed_layers=layers
+        )
+        found = replace(found, held=held)
     model = found.load(device).model
-    if lora.base != "fp32" and has_fast_bf16(device):
-        cast_frozen_parameters(model, torch.bfloat16)
-    return merge_adapters(model) if is_merged else model
-
-
-def plain_model(model: Any, device: torch.device) -> PreTrainedModel:
-    """Move a model without adapters. It gets fp32 on a CPU that has the memory, since 16 bits are slow there."""
-    model.to(device)
-    if device == CPU and model.dtype != torch.float32 and _has_room_for_fp32(model.num_parameters()):
-        model.float()
-    assert isinstance(model, PreTrainedModel)
+    if lora.base != "fp32":
+        _use_fast_precision(model, device)
     return model
 
 
-def warn_if_too_large(folder: Path, say: Callable[[str], None]) -> None:
-    """Call before an export is loaded: the system may end a process that needs more main memory than there is."""
-    size, free = sum(file.stat().st_size for file in folder.glob("model*.safetensors")), available_bytes()
-    if size > free:
+def plain_model(load: Callable[[], Any], placement: Placement) -> PreTrainedModel:
+    """A model without adapters, which `load` returns on the CPU. Its matrices are never written to."""
+    model, device, say = load(), placement.device, placement.say
+    size = _weight_bytes(model)
+    is_widened = model.dtype != torch.float32 and (device == CPU or placement.needs_fp32)  # 16 bits are slow on a CPU
+    if device == CPU and size > (free := available_bytes()):
         say(
-            f"the weights take {format_bytes(size)}, and {format_bytes(free)} of main memory are free, so loading them"
-            " may fail. The home folder of a run with adapters on an nf4 base needs about a third of that"
+            f"the weights take {format_bytes(size)}, and {format_bytes(free)} of main memory are free, so they are read"
+            " from disk for each token. The home folder of a run on an nf4 base needs about a third of that"
         )
+    if device == CPU and _is_small(model.num_parameters()):
+        model.float()
+    elif (is_widened or size > _room_for_weights(device)) and _freeze(model):
+        if is_widened:
+            cast_frozen_parameters(model, torch.float32)
+        if layers := _layers_to_stream(model, device, say):
+            stream_layers(model, layers, device)
+    placed: PreTrainedModel = model.to(device)
+    return placed
+
+
+def in_fp32_if_possible(model: Any) -> PreTrainedModel:
+    """A model on the CPU, converted in place if there is enough free memory."""
+    converted: PreTrainedModel = model.float() if _has_room_for_fp32(model.num_parameters()) else model
+    return converted
 
 
 @contextlib.contextmanager
@@ -90,3 +128,62 @@ def explained_memory_errors(do: str = "") -> Iterator[None]:
 
 def _has_room_for_fp32(num_values: int) -> bool:
     return torch.float32.itemsize * num_values <= FP32_MEMORY_SHARE * available_bytes()
+
+
+def _is_small(num_values: int) -> bool:
+    return torch.float32.itemsize * num_values <= MAX_FP32_BYTES and _has_room_for_fp32(num_values)
+
+
+def _freeze(model: Any) -> bool:
+    """Make the matrices of a plain model frozen layers without adapters, which compute in the type of their input.
+    Returns False for a model without a stack of blocks, which stays as it is."""
+    try:
+        blocks = model.get_submodule(find_blocks(model)[0])
+    except ConfigError:
+        return False
+    for block in blocks:  # blocks and their dtype are found by their parameters, and OLMo's would have none left
+        block.dtype_marker = torch.nn.Parameter(torch.zeros(1, dtype=model.dtype))
+    model.requires_grad_(False)
+    lora = LoraConfig(base="fp32" if model.dtype == torch.float32 else "bf16")
+    for parent in list(blocks.modules()):
+        for name, layer in list(parent.named_children()):
+            if is_linear(layer):
+                setattr(parent, name, frozen := LoraLinear(layer, lora, rank=0))
+                if layer.weight.dtype != frozen.base.dtype:  # such as fp16, which must not be rounded
+                    frozen.base = (layer.weight.data.T if frozen.is_transposed else layer.weight.data).contiguous()
+        if fused_names(parent):
+            adapt_experts(parent, lora)
+    keep_large_tables_compact(model)
+    return True
+
+
+def _use_fast_precision(model: Any, device: torch.device) -> None:
+    """As in training: bfloat16 throughout, or only the products in float16, in which hidden states could overflow."""
+    if has_fast_bf16(device):
+        cast_frozen_parameters(model, torch.bfloat16)
+    elif (half := fast_half_dtype(device)) is not None:
+        for module in (model, model.base_model):  # losses are computed from the latter
+            module.forward = torch.autocast(device.type, half)(module.forward)
+
+
+def _layers_to_stream(model: Any, device: torch.device, say: Say) -> int:
+    """The fewest with which a model or skeleton fits. Raises torch.OutOfMemoryError, where a driver might swap."""
+    lm_head = getattr(model.get_output_embeddings(), "weight", None)
+    sizes = BaseSizes.of(model, is_tied=lm_head is model.get_input_embeddings().weight)
+    size, room = _weight_bytes(model), _room_for_weights(device)
+    for layers in range(sizes.streamable_layers + 1 if has_own_memory(device) else 1):
+        streamed = sizes.streamed(layers)
+        if size - streamed.moved + streamed.slots <= room:
+            if layers:
+                say(f"the model does not fit into the GPU's free memory: streaming {layers} layers from main memory")
+            return layers
+    raise torch.OutOfMemoryError(f"the weights take {format_bytes(size)}")
+
+
+def _weight_bytes(model: Any) -> int:
+    return sum(tensor.nbytes for tensor in (*model.parameters(), *model.buffers()))
+
+
+def _room_for_weights(device: torch.device) -> float:
+    free = math.inf if device == CPU else free_device_bytes(device, None)
+    return free - min(WORKING_BYTES, WORKING_SHARE * free)

@@ -12,22 +12,25 @@ from typing import Any
 
 from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedModel, PreTrainedTokenizerBase
 
-from swarm.config import DataConfig, ModelConfig, RunConfig, run_from_json
+from swarm.config import DataConfig, ModelConfig, PeerConfig, RunConfig, run_from_json
 from swarm.data.files.local_files import FilesBelow, LocalFiles
 from swarm.data.text.tokenizer import load_tokenizer
-from swarm.errors import ConfigError, one_line
-from swarm.host.device import choose_device
+from swarm.errors import ConfigError, SwarmError, one_line
+from swarm.events import Event, Warning
+from swarm.host.program import default_home
 from swarm.inference import global_weights
 from swarm.inference.generation import InferenceModel, PromptFormat
 from swarm.inference.global_weights import GlobalWeights, Which
 from swarm.inference.local_model import LocalModel
+from swarm.inference.mapped_model import load_mapped
 from swarm.inference.model_placement import (
     ModelBuilder,
+    Placement,
     checkpoint_model,
     explained_memory_errors,
+    in_fp32_if_possible,
     place_model,
     plain_model,
-    warn_if_too_large,
 )
 from swarm.inference.prompt_format import CAUSAL, make_prompt_format, prompt_format_of_run
 from swarm.inference.swarm_model import SwarmModel
@@ -36,8 +39,9 @@ from swarm.model.architecture import architecture, hub_error, max_positions
 from swarm.model.export.hf_folder import RUN_FILE
 from swarm.model.export.peft_adapter import CONFIG_FILE
 from swarm.model.fragments import embedding_rows
+from swarm.model.safetensors_reader import download_weights
 from swarm.observer import Observer
-from swarm.train.holding.held_model import CPU
+from swarm.train.holding.device_check import choose_checked_device
 
 SEQUENCE_LENGTH_DEFAULT = 1024
 """sequence length for a model whose config gives no maximum"""
@@ -122,7 +126,8 @@ def open_model(
             why="TARGET is an export, an adapter, a home folder, a checkpoint, or OWNER/NAME of a model on the hub",
             do="check the path, start a peer first, or use a live swarm: --initial-peers MADDR",
         )
-    place, is_checkpoint = _placer(device, say), not is_on_hub and not _is_model_folder(folder)
+    place = _placer(device, say, folder if (folder / "runs").is_dir() else None)
+    is_checkpoint = not is_on_hub and not _is_model_folder(folder)
     adapter = find_adapter(path.as_posix(), base=base)
     if base is not None and not is_checkpoint and adapter is None:
         raise ConfigError(
@@ -136,7 +141,7 @@ def open_model(
         elif is_checkpoint:
             yield _checkpoint(global_weights.from_folder(folder, run_id=run_id, base=base, say=say, which=which), place)
         else:
-            yield _from_hub(path.as_posix(), place) if is_on_hub else _export(folder, place, say)
+            yield _from_hub(path.as_posix(), place) if is_on_hub else _export(folder, place)
 
 
 def open_weights(found: GlobalWeights, *, device: str, say: Callable[[str], None]) -> OpenedModel:
@@ -144,8 +149,17 @@ def open_weights(found: GlobalWeights, *, device: str, say: Callable[[str], None
     return _checkpoint(found, _placer(device, say))
 
 
-def _placer(device: str, say: Callable[[str], None]) -> Placer:
-    return partial(place_model, device=choose_device(device, 0)[0], may_use_cpu=device == "auto", say=say)
+def _placer(device: str, say: Callable[[str], None], home: Path | None = None) -> Placer:
+    """Uses a peer's device check and precision, which `home` or the default home folder remembers."""
+
+    def warn(event: Event) -> None:
+        if isinstance(event, Warning):
+            say(event.text)
+
+    chosen, _, config = choose_checked_device(PeerConfig(device=device), home or default_home().expanduser(), warn)
+    return partial(
+        place_model, placement=Placement(chosen, say, config.weights == "fp32"), may_use_cpu=device == "auto"
+    )
 
 
 def is_hub_id(path: Path) -> bool:
@@ -190,16 +204,16 @@ def _checkpoint(found: GlobalWeights, place: Placer) -> OpenedModel:
     )
 
 
-def _export(folder: Path, place: Placer, say: Callable[[str], None]) -> OpenedModel:
-    warn_if_too_large(folder, say)
-    model, tokenizer = load_export(folder)
-    model, metadata = place(partial(plain_model, model)), {"folder": str(folder.resolve())}
+def _export(folder: Path, place: Placer) -> OpenedModel:
+    explain = partial(_folder_error, folder)
+    model = place(partial(plain_model, partial(_load_model, str(folder), explain, may_map=True)))
+    tokenizer, metadata = _load_tokenizer(str(folder), explain), {"folder": str(folder.resolve())}
     return _opened(f"the model in {folder}", model, tokenizer, run_of_export(folder), folder, metadata)
 
 
 def _adapted(adapter: PeftAdapter, place: Placer, *, folder: Path | None) -> OpenedModel:
     # merging in fp32, where there is room for that, keeps changes that 16 bits would round away
-    model = place(partial(plain_model, adapter.merge_into(plain_model(adapter.load_base(), CPU))))
+    model = place(partial(plain_model, lambda: adapter.merge_into(in_fp32_if_possible(adapter.load_base()))))
     return _opened(
         f"the adapter {adapter.name} on {adapter.base}",
         model,
@@ -219,7 +233,7 @@ def _opened(
     metadata: dict[str, Any],
 ) -> OpenedModel:
     vocabulary = embedding_rows(model)
-    prompt_format = _usual_format(model, tokenizer) if run is None else prompt_format_of_run(run, tokenizer, vocabulary)
+    prompt_format = usual_format(model, tokenizer) if run is None else prompt_format_of_run(run, tokenizer, vocabulary)
     return OpenedModel(
         what,
         LocalModel(model),
@@ -236,14 +250,13 @@ def _opened(
 def _from_hub(name: str, place: Placer) -> OpenedModel:
     # refuses what a peer would refuse, such as models that need code from the hub
     architecture(RunConfig(name="hub", model=ModelConfig(source=name), data=DataConfig(stdlib=True)))
-    try:
-        model, tokenizer = _load(name)
-    except LOAD_ERRORS as error:
-        raise hub_error(name, error) from None
-    return _opened(f"the model {name}", place(partial(plain_model, model)), tokenizer, None, None, {"model": name})
+    download_weights(name, revision=None)
+    explain = partial(hub_error, name)
+    model = place(partial(plain_model, partial(_load_model, name, explain, may_map=True)))
+    return _opened(f"the model {name}", model, _load_tokenizer(name, explain), None, None, {"model": name})
 
 
-def _usual_format(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase) -> PromptFormat:
+def usual_format(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase) -> PromptFormat:
     """The prompt format of a model that is not from a known run."""
     length = max_positions(model.config) or SEQUENCE_LENGTH_DEFAULT
     return make_prompt_format(
@@ -253,22 +266,31 @@ def _usual_format(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase) ->
 
 def load_export(folder: Path) -> tuple[PreTrainedModel, PreTrainedTokenizerBase]:
     """(model, tokenizer) of an export, loaded with transformers alone. Raises ConfigError."""
+    source, explain = str(folder.expanduser()), partial(_folder_error, folder)
+    return _load_model(source, explain, may_map=False), _load_tokenizer(source, explain)
+
+
+def _folder_error(folder: Path, error: Exception) -> SwarmError:
+    do = "give a folder written by swarm export or save_pretrained, including the tokenizer files"
+    return ConfigError(f"cannot load the model in {folder}", why=one_line(error), do=do)
+
+
+def _load_model(source: str, explain: Callable[[Exception], SwarmError], *, may_map: bool) -> PreTrainedModel:
     try:
-        return _load(str(folder.expanduser()))
+        mapped = load_mapped(source) if may_map else None
+        return mapped or AutoModelForCausalLM.from_pretrained(source, trust_remote_code=False)
     except LOAD_ERRORS as error:
-        raise ConfigError(
-            f"cannot load the model in {folder}",
-            why=one_line(error),
-            do="give a folder written by swarm export or save_pretrained, including the tokenizer files",
-        ) from None
+        raise explain(error) from None
 
 
-def _load(source: str) -> tuple[PreTrainedModel, PreTrainedTokenizerBase]:
-    model = AutoModelForCausalLM.from_pretrained(source, trust_remote_code=False)
-    tokenizer = AutoTokenizer.from_pretrained(source, trust_remote_code=False)
-    if len(tokenizer) < 2 or tokenizer.eos_token_id is None:  # transformers returns this without tokenizer files
-        raise ValueError("it has no tokenizer with an EOS token")
-    return model, tokenizer
+def _load_tokenizer(source: str, explain: Callable[[Exception], SwarmError]) -> PreTrainedTokenizerBase:
+    try:
+        tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(source, trust_remote_code=False)
+        if len(tokenizer) < 2 or tokenizer.eos_token_id is None:  # transformers returns this without tokenizer files
+            raise ValueError("it has no tokenizer with an EOS token")
+    except LOAD_ERRORS as error:
+        raise explain(error) from None
+    return tokenizer
 
 
 def run_of_export(folder: Path) -> RunConfig | None:

@@ -22,9 +22,8 @@ import torch
 from torch.nn import functional
 
 from swarm.errors import one_line
-from swarm.host.device import has_own_memory
 from swarm.model.base.cpu_panels import panels_of
-from swarm.model.base.nf4_kernel import decode_swapped, fused_product, swap_pairs
+from swarm.model.base.nf4_kernel import decode_swapped, fused_product, has_metal_kernels, swap_pairs
 from swarm.model.base.streaming import streamed_slices
 from swarm.model.compute.autocast import product_dtype
 from swarm.model.compute.split_bf16 import value_ranges
@@ -150,6 +149,8 @@ def kernel_problem(device: torch.device) -> str:
     scales = torch.logspace(-4, 1, 2 * len(codes) // WEIGHTS_PER_SCALE).to(torch.bfloat16)
     matrix = Matrix(codes, scales, (16, 96))  # so that some blocks span two rows
     try:
+        if device.type == "mps" and not has_metal_kernels():
+            return "the Metal kernels of bitsandbytes need macOS 26, and a connection to the Hugging Face Hub"
         on_device = Matrix(codes.to(device), scales.to(device), matrix.shape)
         for dtype in (torch.float32, torch.bfloat16, torch.float16):
             decoded, exact = swap_pairs(_swapped_values(on_device, dtype)).cpu(), values_of(matrix, dtype)
@@ -193,7 +194,7 @@ class _Linear(torch.autograd.Function):
 
 
 def _uses_kernel(matrix: Matrix) -> bool:
-    if matrix.scales is None or not has_own_memory(matrix.values.device) or matrix.shape[1] % 2:
+    if matrix.scales is None or matrix.values.device.type in ("cpu", "meta") or matrix.shape[1] % 2:
         return False
     # torch.compile fuses the steps of `values_of` by itself
     return not torch.compiler.is_compiling() and not kernel_problem(matrix.values.device)

@@ -26,6 +26,12 @@ def unmeasured(monkeypatch):
     monkeypatch.setattr("swarm.model.compute.autocast._measured", {})
 
 
+@pytest.fixture(autouse=True)
+def default_home(tmp_path_factory, monkeypatch):
+    """Where chat and evaluate remember the device check."""
+    monkeypatch.setenv("SWARM_HOME", str(tmp_path_factory.getbasetemp() / "default-home"))
+
+
 @pytest.fixture
 def meter():
     """The device's counters, without garbage of earlier tests. Changes to its memory or capability are undone."""

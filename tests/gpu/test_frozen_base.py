@@ -2,6 +2,7 @@
 
 import asyncio
 import functools
+import gc
 import json
 
 import pytest
@@ -14,19 +15,27 @@ from swarm.inference.local_model import LocalModel
 from swarm.inference.opened_model import open_model
 from swarm.model import frozen_matrix
 from swarm.model.base import nf4_kernel, tables
+from swarm.model.compute.autocast import set_fast_half_dtype
 from swarm.model.frozen_matrix import Matrix, freeze_matrix
 from swarm.model.lora import frozen_tensors, is_adapted
 from swarm.participant.run_folder import resolve_base_folder
-from swarm.train.holding import base_cache, base_loader
+from swarm.train.holding import base_cache, base_loader, device_check
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.held_model import build_held_model
 from swarm.train.holding.model_sharing import BaseReader
 from tests.gpu.support import error
+from tests.unit.inference.export.chat_models import chat_model
 from tests.unit.inference.support import adapted, make_home, make_weights
 from tests.unit.train.holding.test_base_loader import lora_run, write_model
 
 pytestmark = pytest.mark.slow
 GPU = torch.device("cuda")
+
+
+@pytest.fixture(autouse=True)
+def passed_check(monkeypatch):
+    """The device check has its own tests."""
+    monkeypatch.setattr(device_check, "_problem", lambda *_, **__: "")
 
 
 @pytest.fixture(scope="module")
@@ -136,3 +145,44 @@ def test_a_loss_is_measured_with_fewer_sequences_at_once(meter):
         wanted = model.loss(batch)
     with meter.limited((used.peak_bytes - meter.allocated_bytes) // 3):
         assert model.loss(batch) == pytest.approx(wanted)
+
+
+@pytest.fixture(scope="module")
+def deep(tmp_path_factory):
+    """A model with 7 MB of matrices in bfloat16, and 1.9 MB in nf4."""
+    folder = tmp_path_factory.mktemp("deep")
+    chat_model(folder / "base", num_hidden_layers=24, hidden_size=128, intermediate_size=256, initializer_range=0.02)
+    found = make_weights(folder / "run", model={"config": None, "source": str(folder / "base"), "lora": {"rank": 1}})
+    resolve_base_folder(found.run, make_home(folder / "home", found), str(folder / "base"))
+    run_export.export_run(found, folder / "export", dtype=torch.bfloat16)
+    return folder
+
+
+def answer(place, device, say=print):
+    with open_model(place, device=device, say=say) as opened:
+        logits = torch.stack([opened.model.next_logits([84, 104, 101][:end]) for end in (2, 3)])
+        return logits, opened.model.loss(Batch(torch.tensor([[84, 104, 101]])))[0]
+
+
+@pytest.mark.parametrize("half", [torch.bfloat16, torch.float16, None])
+@pytest.mark.parametrize("place", ["home", "export"])
+def test_layers_that_do_not_fit_are_streamed_with_the_same_result(meter, deep, place, half):
+    set_fast_half_dtype(GPU, half)
+    said = []
+    whole, loss = answer(deep / place, "cuda", said.append)
+    assert "streaming" not in str(said) and error(whole, answer(deep / place, "cpu")[0]) < 0.1
+    gc.collect()
+    with meter.limited(1_800_000):
+        streamed, streamed_loss = answer(deep / place, "cuda", said.append)
+    assert "layers from main memory" in said[-1] and torch.equal(streamed, whole) and streamed_loss == loss
+    if place == "home" and half:
+        assert torch.equal(whole, whole.to(half).float()), "computed in the measured precision"
+
+
+@pytest.mark.parametrize("place", ["home", "export"])
+@pytest.mark.parametrize("failing, remedy", [("fp32", "using the CPU"), ("auto", "using fp32")])
+def test_inference_follows_the_device_check(deep, monkeypatch, place, failing, remedy):
+    monkeypatch.setattr(device_check, "_problem", lambda device, weights, *_: "wrong" * (weights == failing))
+    said = []
+    assert error(answer(deep / place, "auto", said.append)[0], answer(deep / place, "cpu")[0]) < 1e-4
+    assert remedy in said[0]

@@ -12,10 +12,10 @@ import pytest
 from swarm.cli import chat, evaluate, export
 from swarm.evaluation.held_out_evaluation import held_out_report
 from swarm.inference.local_model import LocalModel
-from swarm.model.loss import sample_text
 from swarm.pipeline import inference_client
 from swarm.session.local_swarm import ALL_FILES
 from tests.swarm.support import GPTJ, InProcessPeer, peers_in_process, wait_until, write_run
+from tests.unit.inference.support import greedy_text
 
 pytestmark = pytest.mark.ci
 
@@ -122,7 +122,7 @@ def test_live_swarm_and_export_generate_the_same_text(
     exact: list[InProcessPeer], exported: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     model, tokenizer = export.reload(exported)
-    wanted = sample_text(model, tokenizer, PROMPT, max_new_tokens=16, temperature=0.0)
+    wanted = greedy_text(model, tokenizer, PROMPT, max_new_tokens=16)
     how = ["--initial-peers", *exact[2].maddrs, "--temperature", "0", "--max-tokens", "16"]
     found = asked(capsys, chat, "--prompt", PROMPT, *how)
     assert (found["text"], found["tokens"]) == (wanted, 16) and len(wanted) > 4

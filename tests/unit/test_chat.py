@@ -15,8 +15,7 @@ from swarm.errors import NetworkError
 from swarm.inference import run_export
 from swarm.inference.global_weights import GlobalWeights
 from swarm.inference.local_model import LocalModel
-from swarm.model.loss import sample_text
-from tests.unit.inference.support import make_home, make_weights
+from tests.unit.inference.support import greedy_text, make_home, make_weights
 
 
 @pytest.fixture(scope="module")
@@ -52,7 +51,7 @@ def test_one_answer_is_what_transformers_writes(
     from swarm.inference.opened_model import load_export
 
     model, tokenizer = load_export(export)
-    wanted = sample_text(model, tokenizer, "The quick", max_new_tokens=12, temperature=0.0)
+    wanted = greedy_text(model, tokenizer, "The quick", max_new_tokens=12)
     how = ["--prompt", "The quick", "--temperature", 0, "--max-tokens", 12]
     code, out, err = run(capsys, export, *how, "--json")
     (found,) = answers(out)

@@ -39,6 +39,12 @@ def fused_product(
     return outputs
 
 
+def has_metal_kernels() -> bool:
+    """Whether bitsandbytes has loaded its kernels for Apple's GPU. Without them it silently decodes with plain torch.
+    Raises as `decode_swapped` does."""
+    return importlib.import_module("bitsandbytes.backends.mps.ops")._get_kernel() is not None
+
+
 def swap_pairs(values: torch.Tensor) -> torch.Tensor:
     """Swap entries 0 and 1, 2 and 3, ... of the last dimension."""
     return values.reshape(*values.shape[:-1], values.shape[-1] // 2, 2).flip(-1).flatten(-2)

@@ -109,3 +109,10 @@ def make_home(folder: Path, found: GlobalWeights, *, fragments: int | None = Non
     kept = checkpoint.Checkpoint(found.states[:fragments])
     checkpoint.write_checkpoint(run_folder / "checkpoints", kept, num_fragments=found.run.fragments)
     return run_folder
+
+
+def greedy_text(model: Any, tokenizer: Any, prompt: str, *, max_new_tokens: int) -> str:
+    """What `generate` of transformers writes, as a reference."""
+    inputs, unused = tokenizer(prompt, return_tensors="pt"), list(range(len(tokenizer), model.config.vocab_size))
+    ids = model.generate(**inputs, max_new_tokens=max_new_tokens, do_sample=False, suppress_tokens=unused or None)
+    return str(tokenizer.decode(ids[0, inputs.input_ids.shape[1] :], skip_special_tokens=True))

@@ -6,11 +6,12 @@ from pathlib import Path
 
 from benches.documents import load_documents, tokenise_documents
 
+from swarm.cli.export import sample
 from swarm.config import canonical_json, load_run
 from swarm.data.stream.concatenated_stream import ConcatenatedStream, held_out_windows
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.model.fragments import cut
-from swarm.model.loss import held_out_loss, sample_text
+from swarm.model.loss import held_out_loss
 from swarm.model.model_builder import build_model, embed_local_config
 from swarm.train.optim.inner import InnerOptimizer
 
@@ -43,4 +44,4 @@ def test_demo_learns_within_a_dozen_steps() -> None:
         inner.forward_backward(stream.next_batch(run.train.batch_sequences))
         assert inner.step(run.train.learning_rate)
     assert held_out_loss(model, sequences) < 3.3
-    assert sample_text(model, tokenizer, "def ", max_new_tokens=30, seed=0)
+    assert sample(model, tokenizer, "def ")

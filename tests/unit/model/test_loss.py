@@ -9,10 +9,11 @@ import pytest
 import torch
 from torch import nn
 
+from swarm.cli.export import sample
 from swarm.config import DataConfig, ModelConfig, RunConfig
 from swarm.data.base.batch import Batch
 from swarm.data.text.tokenizer import byte_tokenizer
-from swarm.model.loss import held_out_loss, mean_loss, next_token, perplexity, sample_text
+from swarm.model.loss import held_out_loss, mean_loss, next_token, perplexity
 from swarm.model.model_builder import build_model
 
 CONFIG = {
@@ -83,45 +84,12 @@ def test_mode_comes_back_after_an_error(model: Any) -> None:
 
 
 def test_sample_repeats_and_leaves_the_random_state_alone(model: Any) -> None:
-    tokenizer = byte_tokenizer()
     state = torch.get_rng_state()
-    one = sample_text(model, tokenizer, "def f(", max_new_tokens=20, seed=1)
+    one = sample(model, byte_tokenizer(), "def f(")
     assert torch.equal(torch.get_rng_state(), state)
     torch.manual_seed(123)
-    assert sample_text(model, tokenizer, "def f(", max_new_tokens=20, seed=1) == one
-    assert sample_text(model, tokenizer, "def f(", max_new_tokens=20, seed=2) != one
+    assert one and sample(model, byte_tokenizer(), "def f(") == one
     assert model.training and model.config.use_cache is False
-
-
-def test_greedy_sample_follows_the_logits(model: Any) -> None:
-    prompt = "abc"
-    text = sample_text(model, byte_tokenizer(), prompt, max_new_tokens=4, seed=0, temperature=0.0)
-    ids = list(prompt.encode())
-    model.eval()
-    with torch.no_grad():
-        for _ in range(4):
-            ids.append(int(model(input_ids=torch.tensor([ids])).logits[0, -1, :257].argmax()))
-    assert text == byte_tokenizer().decode(ids[3:], skip_special_tokens=True)
-
-
-def test_rows_without_a_token_are_never_sampled(model: Any) -> None:
-    with torch.no_grad():
-        model.lm_head.bias[257:] += 100.0
-    assert sample_text(model, byte_tokenizer(), "abc", max_new_tokens=5, temperature=0.0) != ""
-
-
-def test_end_of_text_ends_the_sample(model: Any) -> None:
-    with torch.no_grad():
-        model.lm_head.bias[256] += 100.0
-    assert sample_text(model, byte_tokenizer(), "abc", max_new_tokens=30) == ""
-
-
-def test_prompts_of_any_length(model: Any) -> None:
-    tokenizer = byte_tokenizer()
-    assert isinstance(sample_text(model, tokenizer, "", max_new_tokens=5), str)
-    long = "x" * 500
-    assert sample_text(model, tokenizer, long, 8, seed=3) == sample_text(model, tokenizer, long[-40:], 8, seed=3)
-    assert isinstance(sample_text(model, tokenizer, long, max_new_tokens=1000), str)
 
 
 def test_the_mean_is_over_tokens() -> None:

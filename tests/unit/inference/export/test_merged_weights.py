@@ -104,8 +104,8 @@ def test_an_export_that_is_larger_than_the_free_memory_is_announced(folder, monk
     monkeypatch.setattr(model_placement, "available_bytes", lambda: 1000)
     said = []
     with open_model(folder / "base", device="cpu", say=said.append) as opened:
-        assert opened.model._model.dtype == torch.bfloat16
-    assert len(said) == 1 and "loading them may fail" in said[0]
+        assert opened.model.module.model.layers[0].mlp.up_proj.base.dtype == torch.bfloat16
+    assert len(said) == 1 and "read from disk for each token" in said[0]
 
 
 @pytest.mark.parametrize("as_peft", [False, True])

@@ -1,0 +1,62 @@
+"""Loads a model whose weights stay in their safetensors files, mapped read-only.
+
+The system caches as much of them as it has room for, so the model may be larger than main memory. The safetensors
+library maps files as writable, which Linux refuses for a file that is larger than main memory and swap together.
+"""
+
+from __future__ import annotations
+
+import json
+import mmap
+import warnings
+from typing import Any
+
+import torch
+from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, AutoConfig, PreTrainedModel
+from transformers.utils.hub import cached_file
+
+from swarm.model.base.tables import COMPACT_FAMILIES
+from swarm.model.export.shard_writer import SAFETENSORS_DTYPES
+from swarm.model.safetensors_reader import INDEX, ONE
+
+_DTYPES = {name: dtype for dtype, name in SAFETENSORS_DTYPES.items()}
+
+
+def load_mapped(source: str) -> PreTrainedModel | None:
+    """The model of a folder or hub id. Writing to its matrices would crash the process, so this returns None unless the
+    family is known not to, and for other formats than plain safetensors. Raises as `from_pretrained` does."""
+    config = AutoConfig.from_pretrained(source, trust_remote_code=False)
+    if config.model_type not in COMPACT_FAMILIES or hasattr(config, "quantization_config"):
+        return None
+    tensors = {name: tensor for file in _weight_files(source) for name, tensor in _map_file(file).items()}
+    family: Any = MODEL_FOR_CAUSAL_LM_MAPPING[type(config)]
+    return family.from_pretrained(None, config=config, state_dict=tensors) if tensors else None
+
+
+def _weight_files(source: str) -> list[str]:
+    if single := cached_file(source, ONE, _raise_exceptions_for_missing_entries=False):
+        return [single]
+    if not (index := cached_file(source, INDEX, _raise_exceptions_for_missing_entries=False)):
+        return []
+    with open(index, "rb") as file:
+        return [str(cached_file(source, name)) for name in sorted(set(json.load(file)["weight_map"].values()))]
+
+
+def _map_file(path: str) -> dict[str, torch.Tensor]:
+    with open(path, "rb") as file:
+        mapped = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+    header_end, tensors = 8 + int.from_bytes(mapped[:8], "little"), {}
+    if header_end > len(mapped):
+        raise ValueError(f"{path} is not a safetensors file")
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "The given buffer is not writable")
+        data = torch.frombuffer(mapped, dtype=torch.uint8, offset=header_end)
+    for name, entry in json.loads(mapped[8:header_end]).items():
+        if name != "__metadata__":
+            (start, end), dtype = entry["data_offsets"], _DTYPES[entry["dtype"]]
+            if end > len(data):
+                raise ValueError(f"{path} is incomplete")
+            is_aligned = start % dtype.itemsize == 0 and header_end % dtype.itemsize == 0
+            values = data[start:end] if is_aligned and len(entry["shape"]) > 1 else data[start:end].clone()
+            tensors[name] = values.view(dtype).view(entry["shape"])
+    return tensors
