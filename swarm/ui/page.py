@@ -11,19 +11,24 @@ machine by its address, which a site that points its own name here cannot do, an
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import ipaddress
 import json
 import re
 import secrets
+import socket
 import threading
 import time
 from collections.abc import Callable
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from socketserver import TCPServer
 from typing import Any
-from urllib.parse import parse_qs
+
+import uvicorn
+from starlette.requests import Request
+from starlette.responses import HTMLResponse, PlainTextResponse, Response
+from starlette.types import Receive, Scope, Send
+from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from swarm.errors import ConfigError, HomeError, SwarmError
 from swarm.host.home import atomic_write
@@ -38,6 +43,7 @@ BROWSER_POLL_S = 3.0
 """a visible page polls more often than this"""
 PAGE_HEADERS = {
     "Cache-Control": "no-store",
+    "Connection": "close",
     "Referrer-Policy": "same-origin",
     "X-Content-Type-Options": "nosniff",
     "Content-Security-Policy": "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; "
@@ -72,10 +78,25 @@ class Page:
         commands. Raises ConfigError if `port` is in use."""
         self.dashboard, self.on_command, self.key = dashboard, on_command, key
         self.read_at = float("-inf")
-        self._server = _listen("" if phone else HOST, port, type("Handler", (_Handler,), {"page": self}))
-        self.port = self._server.server_port
+        listener = _listen("" if phone else HOST, port)
+        self.port: int = listener.getsockname()[1]
         self.url = f"http://{HOST}:{self.port}/{key}"
-        self._thread = threading.Thread(target=self._server.serve_forever, args=(0.1,), name="page", daemon=True)
+        config = uvicorn.Config(
+            self._application,
+            interface="asgi3",
+            loop="asyncio",
+            http=_Connection,
+            ws="none",
+            lifespan="off",
+            workers=1,
+            proxy_headers=False,  # access depends on the client's real address
+            log_config=None,
+            log_level="critical",
+            timeout_graceful_shutdown=1,
+        )
+        self._server = uvicorn.Server(config)
+        self._thread = threading.Thread(target=self._server.run, args=([listener],), name="page", daemon=True)
+        self._listener = listener
         self._thread.start()
 
     def phone_url(self) -> str | None:
@@ -88,96 +109,77 @@ class Page:
             time.sleep(BROWSER_POLL_S)
 
     def close(self) -> None:
-        self._server.shutdown()
-        self._server.server_close()
+        self._server.should_exit = True
         self._thread.join()
+        self._listener.close()
 
+    async def _application(self, scope: Scope, receive: Receive, send: Send) -> None:
+        response = await asyncio.to_thread(self._respond, Request(scope))
+        response.headers.update(PAGE_HEADERS)
+        await response(scope, receive, send)
 
-class _Server(ThreadingHTTPServer):
-    def server_bind(self) -> None:
-        """Not the inherited method: that looks up this machine's name, which takes half a minute without a DNS
-        server."""
-        TCPServer.server_bind(self)
-        self.server_name, self.server_port = HOST, self.server_address[1]
-        self._slots = threading.Semaphore(MAX_BROWSER_CONNECTIONS)
-
-    def verify_request(self, request: Any, client_address: Any) -> bool:
-        return not ipaddress.ip_address(client_address[0]).is_global and self._slots.acquire(blocking=False)
-
-    def finish_request(self, request: Any, client_address: Any) -> None:
+    def _respond(self, request: Request) -> Response:
+        path, host = request["path"].strip("/"), request.headers.get("Host", "")
+        first, _, rest = path.partition("/")
+        has_key = secrets.compare_digest(first.encode(), self.key.encode())
+        is_allowed = has_key or (request.method == "GET" and request["client"][0] == HOST)
+        is_for_us = host.partition(":")[0] in ("localhost", request["server"][0])
+        if request.method not in ("GET", "POST"):
+            return PlainTextResponse("use GET or POST", 501)
+        if not (is_allowed and is_for_us and request.headers.get("Origin") in (None, f"http://{host}")):
+            return PlainTextResponse("open the link that swarm status shows", 403)
+        if request.method == "GET":
+            return self._get(rest if has_key else path, has_key=has_key)
         try:
-            with contextlib.suppress(OSError):  # the browser has closed the connection
-                super().finish_request(request, client_address)
-        finally:
-            self._slots.release()
+            return self._post(rest, request)
+        except SwarmError as error:
+            return PlainTextResponse(error.summary, 400 if isinstance(error, ConfigError) else 500)
+
+    def _get(self, name: str, *, has_key: bool) -> Response:
+        if name == "":
+            return HTMLResponse(Path(__file__).with_name("page.html").read_bytes())
+        if name == "status.json":
+            document = self.dashboard.document()
+            if not has_key:  # the prompts are from the user's files
+                document["validations"] = [{**one, "samples": []} for one in document["validations"]]
+            self.read_at = time.monotonic()
+            return _json(document)
+        if name == "metrics":
+            return Response(self.dashboard.metrics(), media_type="text/plain; version=0.0.4")
+        return PlainTextResponse("not found: use /, /status.json or /metrics; swarm status shows the page's link", 404)
+
+    def _post(self, name: str, request: Request) -> Response:
+        if name == "invite":
+            return _json(self.dashboard.invite(request.query_params.get("name", "")))
+        if name not in ("pause", "resume", "finish"):
+            return PlainTextResponse("not found: use pause, resume, finish or invite", 404)
+        self.on_command({"command": name})
+        return PlainTextResponse("done")
 
 
-def _listen(host: str, port: int | None, handler: type[BaseHTTPRequestHandler]) -> _Server:
+class _Connection(H11Protocol):
+    """uvicorn's own limits apply only once a connection has sent a request."""
+
+    def connection_made(self, transport: Any) -> None:
+        super().connection_made(transport)
+        is_local = self.client is not None and not ipaddress.ip_address(self.client[0]).is_global
+        if is_local and len(self.connections) <= MAX_BROWSER_CONNECTIONS:
+            self.loop.call_later(IDLE_S, lambda: None if transport.is_closing() else self.shutdown())
+        else:
+            transport.abort()
+
+
+def _json(document: object) -> Response:
+    """Escapes all but ASCII, unlike JSONResponse, which fails on file names that are not UTF-8."""
+    return Response(json.dumps(document, allow_nan=False), media_type="application/json")
+
+
+def _listen(host: str, port: int | None) -> socket.socket:
     for one in [port] if port is not None else [*range(FIRST_PORT, FIRST_PORT + PORTS), 0]:
         with contextlib.suppress(OSError):
-            return _Server((host, one), handler)
+            return socket.create_server((host, one))
     raise ConfigError(
         f"cannot show the page on port {port}",
         why="another program uses that port, or it is reserved",
         do="leave out --page for any free one, or --page off for none",
     )
-
-
-class _Handler(BaseHTTPRequestHandler):
-    page: Page
-    timeout = IDLE_S
-
-    def do_GET(self) -> None:
-        name = self._admit(needs_key=self.client_address[0] != HOST)
-        if name == "":
-            self._answer(200, Path(__file__).with_name("page.html").read_text(encoding="utf-8"), "text/html")
-        elif name == "status.json":
-            document = self.page.dashboard.document()
-            if not self._has_key():  # the prompts are from the user's files
-                document["validations"] = [{**one, "samples": []} for one in document["validations"]]
-            self._answer(200, json.dumps(document, allow_nan=False), "application/json")
-            self.page.read_at = time.monotonic()
-        elif name == "metrics":
-            self._answer(200, self.page.dashboard.metrics(), "text/plain; version=0.0.4")
-        elif name is not None:
-            self._answer(404, "not found: use /, /status.json or /metrics; swarm status shows the page's link")
-
-    def do_POST(self) -> None:
-        name = self._admit(needs_key=True)
-        if name in ("pause", "resume", "finish", "invite"):
-            try:
-                if name == "invite":
-                    friend = parse_qs(self.path.partition("?")[2]).get("name", [""])[0]
-                    self._answer(200, json.dumps(self.page.dashboard.invite(friend)), "application/json")
-                else:
-                    self.page.on_command({"command": name})
-                    self._answer(200, "done")
-            except SwarmError as error:
-                self._answer(400 if isinstance(error, ConfigError) else 500, error.summary)
-        elif name is not None:
-            self._answer(404, "not found: use pause, resume, finish or invite")
-
-    def _admit(self, *, needs_key: bool) -> str | None:
-        """The path without the key. None: the request has been refused."""
-        path, host = self.path.partition("?")[0].strip("/"), self.headers.get("Host", "")
-        has_key = self._has_key()
-        is_for_us = host.partition(":")[0] in ("localhost", self.connection.getsockname()[0])
-        if is_for_us and self.headers.get("Origin") in (None, f"http://{host}") and (has_key or not needs_key):
-            return path.partition("/")[2] if has_key else path
-        self._answer(403, "open the link that swarm status shows")
-        return None
-
-    def _has_key(self) -> bool:
-        return secrets.compare_digest(re.split("[/?]", self.path.lstrip("/"))[0].encode(), self.page.key.encode())
-
-    def _answer(self, code: int, text: str, kind: str = "text/plain") -> None:
-        body = text.encode()
-        self.send_response(code)
-        self.send_header("Content-Type", f"{kind}; charset=utf-8" if kind.startswith("text") else kind)
-        for name, value in {**PAGE_HEADERS, "Content-Length": str(len(body))}.items():
-            self.send_header(name, value)
-        self.end_headers()
-        self.wfile.write(body)
-
-    def log_message(self, format: str, *arguments: Any) -> None:
-        """Write nothing to the peer's terminal."""

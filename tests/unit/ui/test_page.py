@@ -102,7 +102,7 @@ def test_other_sites_cannot_read_it_under_a_name_that_they_point_here(page):
 def test_only_this_machine_is_listened_to_and_nothing_stays_open(run):
     page = make_page()
     assert page.url.startswith(f"http://{HOST}:")
-    port = page._server.server_port
+    port = page.port
     with pytest.raises(ConfigError, match=f"port {port}") as error:
         make_page(port)
     assert "--page" in error.value.do
@@ -210,3 +210,11 @@ def test_metrics_are_in_the_format_of_prometheus(page, run):
 def test_the_map_has_the_layers_that_nobody_holds():
     seen = page_data(UiState(), [], {"me": peer()}, blocks=[(0, 2), (2, 4)])
     assert (seen["fragments"], seen["peers"][0]["layers"], seen["missing"]) == (2, "layers 1-2", "layers 3-4")
+
+
+@pytest.mark.parametrize("limit", ["IDLE_S", "MAX_BROWSER_CONNECTIONS"])
+def test_idle_and_surplus_connections_are_closed(page, monkeypatch, limit):
+    monkeypatch.setattr(pages, "IDLE_S", 1000)
+    monkeypatch.setattr(pages, limit, 0)
+    with socket.create_connection((HOST, page.port), timeout=60) as connection:
+        assert connection.recv(1) == b""
