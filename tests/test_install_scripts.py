@@ -10,7 +10,7 @@ import pytest
 
 ROOT = Path(__file__).parent.parent
 UV = '[ "$2" = dir ] && echo "$HOME/.local/bin" || echo "uv $*" >> "$HOME/calls"'
-TOOLS = ("sh", "bash", "awk", "sed", "grep", "cat", "dirname", "mkdir", "cp", "cksum", "tail")
+TOOLS = ("sh", "bash", "awk", "sed", "grep", "cat", "dirname", "mkdir", "cp", "cksum", "tail", "rm")
 RADEON, RYZEN = ("0x1002", "0x744c", 2**34), ("0x1002", "0x1638", 2**29)
 ARC, UHD = ("0x8086", "0xe20b", 0), ("0x8086", "0x9bc4", 0)
 
@@ -75,7 +75,7 @@ def test_the_build_of_torch_suits_the_gpu(machine, nvidia, cards, build):
     machine.add_cards(cards)
     assert machine.run("install").returncode == 0
     backend = "" if build == "default" else f"--torch-backend {build} "
-    assert machine.calls[0].endswith(f"<3.15 {backend}swarm-train[all] @ {ROOT.as_uri()}")
+    assert machine.calls[0].endswith(f"<3.14 {backend}swarm-train[all] @ {ROOT.as_uri()}")
 
 
 @pytest.mark.parametrize(
@@ -152,3 +152,15 @@ def test_start_and_join_install_once_and_run_in_the_callers_folder(machine, comm
     *_, install, first, second = machine.calls
     assert install.endswith(f"install -e {package}")
     assert first == second == f"{machine.home}: -m swarm {command} --name ada"
+
+
+def test_setup_tries_the_gpu_build_again_until_its_index_answers(machine):
+    pip = 'echo "$*" >> "$HOME/calls"; case "$*" in *rocm*) [ -f "$HOME/online" ] ;; esac'
+    machine.program("python", f'[ "$2" = pip ] || exit 1\n{pip}', folder="venv/bin")
+    machine.add_cards([RADEON])
+    for is_online, attempts in [(False, 1), (False, 2), (True, 3), (True, 3)]:
+        if is_online:
+            (machine.home / "online").touch()
+        assert machine.run("setup", "light").returncode == 0
+        assert sum("rocm" in call for call in machine.calls) == attempts
+    assert "--retries 5" in machine.calls[0] and "--upgrade" in machine.calls[-1]
