@@ -49,3 +49,15 @@ def test_the_limit_of_open_files_is_raised_above_the_number_of_links(monkeypatch
     monkeypatch.setattr(resource, "setrlimit", lambda kind, pair: limits.append(pair[0]))
     connection_limits.raise_open_file_limit()
     assert limits == raised
+
+
+def test_under_wsl_a_windows_process_prevents_sleep(tmp_path, monkeypatch):
+    program, request = tmp_path / "powershell.exe", tmp_path / "request"
+    program.write_text(f'#!/bin/sh\necho "$3" > {request}\nread line\nrm {request}\n')
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.setattr(stay_awake, "is_wsl", lambda: True)
+    monkeypatch.setattr(stay_awake, "is_on_battery", lambda: False)
+    with stay_awake.stay_awake():
+        wait_until(lambda: request.exists() and "0x80000001" in request.read_text(), timeout_s=30, what="the request")
+    wait_until(lambda: not request.exists(), timeout_s=30, what="its release")
