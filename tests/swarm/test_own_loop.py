@@ -1,9 +1,11 @@
 """swarm.Optimizer and swarm.TrainerCallback on real peers, which are threads of this process."""
 
 import json
+import multiprocessing
 import os
 import subprocess
 import sys
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -95,6 +97,36 @@ def test_peers_with_different_classes_end_sooner_with_one_model(folder):
         values(owner.model), values(late.model)
     )
     assert max(owner.steps, friend.steps) < 400 and owner.accuracy() > 0.85
+
+
+def test_a_float16_base_joins_a_bfloat16_one_and_resumes_alone(folder):
+    def start(name, dtype, *, scale=1.0, **options):
+        torch.manual_seed(0)
+        model = nn.Linear(2, 2)
+        model.base = nn.ParameterList((scale * torch.randn(1024)).to(dtype) for _ in range(300)).requires_grad_(False)
+        inner = torch.optim.SGD(model.parameters(), 0.1)
+        return swarm.Optimizer(model, inner, steps=100, home=folder / name, listen=LOOPBACK, **options)
+
+    with start("a", torch.bfloat16) as owner:
+        line = owner.invite(uses=2)
+        with start("b", torch.float16, join=line) as friend:
+            assert friend.digest == owner.digest
+        with pytest.raises(ConfigError, match="the frozen parameters differ"):
+            start("c", torch.float16, scale=1.05, join=line)
+    (run,) = (folder / "b" / "runs").iterdir()
+    with start("b", torch.float16, run_id=run.name) as again:
+        assert again.digest == owner.digest
+
+
+def test_a_script_keeps_the_computer_awake_and_its_forks_do_not_keep_the_daemon(folder):
+    worker = multiprocessing.get_context("fork").Process(target=time.sleep, args=(300,), daemon=True)
+    with Script(folder).optimizer as optimizer:
+        assert "stay awake" in [thread.name for thread in threading.enumerate()]
+        watchdog = optimizer._session.node.network._daemon._process
+        worker.start()
+    worker.kill()
+    worker.join()
+    assert watchdog.returncode == 0, "it has seen the end of its pipe, and did not have to be killed"
 
 
 def test_a_script_alone_trains_as_without_swarm_and_keeps_its_result(folder, capsys):

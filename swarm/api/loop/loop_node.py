@@ -10,6 +10,7 @@ from pathlib import Path
 
 import torch
 
+from swarm.api.loop.frozen_sample import check_and_share
 from swarm.api.loop.loop_run import check_same_model, stored_or_new_run
 from swarm.api.loop.shared_tensors import SharedTensors
 from swarm.averaging.averager import Averager
@@ -63,6 +64,8 @@ class LoopNode(Node):
     def _load(self, choice: RunChoice) -> None:
         tensors, states = self._tensors, self._starts
         check_same_model(self.run, tensors.config)
+        assert self.run.loop is not None
+        check_and_share(tensors.frozen, self.run.loop.frozen_digest, self.network, self.entry.folder)
         own_rate, rate = self._draft.train.learning_rate, self.run.train.learning_rate
         if not 1 / MAX_RATE_RATIO <= own_rate / rate <= MAX_RATE_RATIO:
             self.bus.emit(Warning(f"the learning rate is {own_rate:g} here and {rate:g} in the run; use the same one"))

@@ -79,7 +79,7 @@ def stored_or_new_run(draft: RunConfig, states: Mapping[int, GlobalState], home:
 
 
 def check_same_model(run: RunConfig, own: LoopConfig) -> None:
-    """Raises ConfigError unless the run trains this model."""
+    """Raises ConfigError unless the run trains a model of these shapes."""
     if run.loop is None:
         raise ConfigError(
             f"the run {run.run_id} does not belong to a training script",
@@ -92,10 +92,4 @@ def check_same_model(run: RunConfig, own: LoopConfig) -> None:
             f"the model differs from that of the run {run.run_id}",
             why=sizes if run.loop.model != own.model else "its parameters or buffers have other names or shapes",
             do="build the model as the owner's script does, and freeze the same parameters",
-        )
-    if run.loop.frozen_digest != own.frozen_digest:
-        raise ConfigError(
-            f"the frozen parameters differ from those of the run {run.run_id}",
-            why="they are never sent, so each peer needs the same ones",
-            do="load the same pretrained weights as the owner, with the same quantization, or use the same seed",
         )

@@ -13,6 +13,7 @@ from collections.abc import Iterable
 import torch
 from torch import nn
 
+from swarm.api.loop.frozen_sample import FrozenSample
 from swarm.averaging.state.global_state import GlobalState, initial_state
 from swarm.averaging.state.layout import fragment_layout
 from swarm.config.loop import LoopConfig
@@ -21,7 +22,6 @@ from swarm.model.specs import FragmentSpec, TensorSpec
 
 FRAGMENT_VALUES, MAX_PARAMETER_FRAGMENTS = 2_000_000, 4
 """A larger model is averaged in several fragments, which take turns on the uplink"""
-FROZEN_SAMPLE_VALUES = 1024
 
 
 class SharedTensors:
@@ -50,10 +50,13 @@ class SharedTensors:
         ]
         shapes = sorted((_shared_name(name), tuple(one.shape)) for name, one in (trained | buffers).items())
         values = sum(one.numel() for one in trained.values())
+        self.frozen = FrozenSample(
+            {_shared_name(name): one for name, one in model.named_parameters() if not one.requires_grad}
+        )
         self.config = LoopConfig(
             model=f"{type(model).__name__[:60]} with {values:,} trained values in {len(trained)} tensors",
             shapes_digest=hashlib.sha256(repr(shapes).encode()).hexdigest()[:32],
-            frozen_digest=_frozen_digest(model),
+            frozen_digest=self.frozen.digest,
             buffer_fragment=len(groups) - 1 if buffers else None,
         )
 
@@ -130,16 +133,6 @@ def _split(tensors: list[TensorSpec]) -> list[list[TensorSpec]]:
     count = min(MAX_PARAMETER_FRAGMENTS, math.ceil(total / FRAGMENT_VALUES))
     groups = itertools.groupby(zip(starts, tensors, strict=True), lambda pair: pair[0] * count // total)
     return [[tensor for _, tensor in group] for _, group in groups]
-
-
-def _frozen_digest(model: nn.Module) -> str:
-    """Values are compared in bfloat16, so that peers may hold the same weights in that type or in fp32."""
-    digest = hashlib.sha256()
-    frozen = {_shared_name(name): one for name, one in model.named_parameters() if not one.requires_grad}
-    for name, parameter in sorted(frozen.items()):
-        sample = parameter.detach().flatten()[:: max(1, parameter.numel() // FROZEN_SAMPLE_VALUES)]
-        digest.update(name.encode() + sample.to("cpu", torch.bfloat16).float().numpy().tobytes())
-    return digest.hexdigest()[:32]
 
 
 def _check_model(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:

@@ -15,6 +15,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import weakref
 from importlib.resources import files
 from pathlib import Path
 from typing import Any
@@ -34,6 +35,18 @@ SHUTDOWN_S = 2.0
 MAX_SOCKET_PATH = 60
 """limit on the length of the folder's path. A Unix socket's path must be under 108 bytes, of which the runtime folder
 takes 13 and the socket's name 30"""
+
+_watchdogs: weakref.WeakSet[subprocess.Popen[bytes]] = weakref.WeakSet()
+
+
+def _close_inherited_pipes() -> None:
+    """Otherwise a fork, such as a DataLoader's worker, would keep the daemon alive."""
+    for process in _watchdogs:
+        if process.stdin is not None:
+            process.stdin.close()
+
+
+os.register_at_fork(after_in_child=_close_inherited_pipes)
 
 
 class Daemon:
@@ -99,6 +112,7 @@ class Daemon:
         except OSError as error:
             shutil.rmtree(runtime, ignore_errors=True)
             raise NetworkError("cannot start libp2p's daemon", why=str(error)) from None
+        _watchdogs.add(process)
         try:
             p2p = await _attach(process, runtime, arguments["listen"], listen)
             key_file.unlink(missing_ok=True)  # p2pd has read it

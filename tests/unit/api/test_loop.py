@@ -2,6 +2,7 @@
 
 import copy
 import dataclasses
+import hashlib
 import json
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from torch import nn
 from torch.optim import lr_scheduler
 
 import swarm
+from swarm.api.loop.frozen_sample import FrozenSample
 from swarm.api.loop.loop_run import check_same_model, draft_run, peak_rate
 from swarm.api.loop.schedule import SwarmSchedule
 from swarm.api.loop.shared_tensors import SharedTensors
@@ -89,14 +91,26 @@ def test_the_loop_is_part_of_a_runs_id_only_if_it_has_one():
         dataclasses.replace(run, format=3)
 
 
+def test_frozen_parameters_match_in_any_dtype_and_keep_their_released_digest():
+    def sample(values, name="weight"):
+        return FrozenSample({name: values})
+
+    values = torch.randn(2000, generator=torch.Generator().manual_seed(0)) * torch.logspace(-9, 2, 2000)
+    samples = [sample(one) for one in (values, values.bfloat16(), values.half(), values.bfloat16().half())]
+    assert samples[0].digest == samples[1].digest != samples[2].digest
+    assert all(one.is_close(other.content) for one in samples for other in samples)
+    for other in (sample(values * 1.02), sample(values[1:]), sample(values, "height")):
+        assert not samples[0].is_close(other.content)
+    assert sample(torch.ones(1)).digest == hashlib.sha256(b"weight\x00\x00\x80\x3f").hexdigest()[:32]
+
+
 def test_a_model_that_differs_from_the_runs_is_refused():
     model = cnn()
     model[0].requires_grad_(False)
-    run, wider, renamed, other_base = run_of(model), cnn(5), nn.Sequential(copy.deepcopy(model)), cnn()
-    other_base[0].requires_grad_(False)
+    run, wider, renamed = run_of(model), cnn(5), nn.Sequential(copy.deepcopy(model))
     for same in (nn.DataParallel(model), copy.deepcopy(model).bfloat16()):
         check_same_model(run, shared(same).config)
-    for other, why in [(wider, "has Sequential with 59 trained"), (renamed, "other names"), (other_base, "frozen")]:
+    for other, why in [(wider, "has Sequential with 59 trained"), (renamed, "other names")]:
         with pytest.raises(ConfigError, match=why):
             check_same_model(run, shared(other).config)
     with pytest.raises(ConfigError, match="does not belong to a training script"):

@@ -1,0 +1,89 @@
+"""Checks that the peers of a training script have the same frozen parameters, in any floating-point type.
+
+The run config has the digest of a sample of them, rounded to bfloat16. float16 rounds some values differently, so a
+peer with another digest fetches the run's sample from a peer, and compares it with a tolerance.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+
+from swarm.errors import ConfigError, NetworkError
+from swarm.host.home import atomic_write
+from swarm.network.network import Network
+from swarm.network.transport.incoming_requests import Answer
+from swarm.network.wire.call_rates import CallRate
+
+FROZEN_SAMPLE_VALUES = 1024
+FROZEN_SAMPLE_FILE = "frozen-sample.bin"
+BF16_SPACING, FP16_SUBNORMAL_SPACING = 2**-7, 2**-24
+SAMPLE_DEADLINE_S, SAMPLE_SENDERS = 60.0, 8
+
+
+class FrozenSample:
+    def __init__(self, parameters: Mapping[str, torch.Tensor]) -> None:
+        self._values = {}
+        for name, parameter in sorted(parameters.items()):
+            sample = parameter.detach().flatten()[:: max(1, parameter.numel() // FROZEN_SAMPLE_VALUES)]
+            self._values[name.encode()] = sample.to("cpu", torch.bfloat16).float().numpy()
+        self.content = b"".join(name + values.tobytes() for name, values in self._values.items())
+        self.digest = _digest(self.content)
+
+    def is_close(self, content: bytes) -> bool:
+        """Whether another sample's `content` differs only by rounding."""
+        if len(content) != len(self.content):
+            return False
+        start = 0
+        for name, values in self._values.items():
+            theirs = np.frombuffer(content, values.dtype, len(values), start + len(name))
+            is_close = np.allclose(values, theirs, rtol=BF16_SPACING, atol=FP16_SUBNORMAL_SPACING)
+            if not (content.startswith(name, start) and is_close):
+                return False
+            start += len(name) + values.nbytes
+        return True
+
+
+def check_and_share(own: FrozenSample, digest: str, network: Network, run_folder: Path) -> None:
+    """Raises ConfigError unless `own` matches the sample with the run's `digest`, which this peer then serves."""
+    file = run_folder / FROZEN_SAMPLE_FILE
+    content = next((one for one in _candidates(own, file, network) if _digest(one) == digest), None)
+    if content is None or not (own.digest == digest or own.is_close(content)):
+        dtype = " and dtype" if content is None else ""
+        raise ConfigError(
+            f"the frozen parameters differ from those of the run {run_folder.name}",
+            why="they are never sent, so each peer needs the same ones",
+            do=f"load the owner's pretrained weights, with the same quantization{dtype}, or use the same seed",
+        )
+    if own.digest != digest:
+        atomic_write(file, content)  # so that it can resume alone
+
+    async def answer(*_: Any) -> Answer:
+        return {}, content
+
+    network.endpoint.register_handler("frozen_sample", answer, rate=CallRate(0.1, burst=4))
+
+
+def _candidates(own: FrozenSample, file: Path, network: Network) -> Iterator[bytes]:
+    async def holders() -> list[str]:
+        return [peer_id for peer_id, status in network.directory.alive().items() if status.held()]
+
+    yield own.content
+    with contextlib.suppress(OSError):
+        yield file.read_bytes()
+    for peer_id in network.run(holders())[:SAMPLE_SENDERS]:
+        with contextlib.suppress(NetworkError):  # peers of earlier releases lack this method
+            call = network.endpoint.call(
+                peer_id, "frozen_sample", deadline_s=SAMPLE_DEADLINE_S, max_answer=len(own.content)
+            )
+            yield bytes(network.run(call)[1])
+
+
+def _digest(content: bytes) -> str:
+    return hashlib.sha256(content).hexdigest()[:32]
