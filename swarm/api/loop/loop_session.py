@@ -28,6 +28,7 @@ from swarm.config import PeerConfig, RunConfig
 from swarm.errors import ConfigError, did_you_mean
 from swarm.events import TOLD_TO_STOP, Bus, Left, Warning
 from swarm.host.home import Home
+from swarm.host.stay_awake import stay_awake
 from swarm.network.access.invitation_word import shortened
 from swarm.participant.invitation import invite_line
 from swarm.session.mdns_choice import with_mdns_choice
@@ -94,6 +95,7 @@ class LoopSession:
         self._bus.listen(self._messages)
         self._bus.listen(self._dashboard)
         open_log_and_socket(self._stack, home, self._bus, self._handle_command)
+        self._stack.enter_context(stay_awake())
         node = LoopNode(config, home, self._bus, self._tensors, draft, on_run=self._keep_journal)
         return self._stack.enter_context(contextlib.closing(node))
 
