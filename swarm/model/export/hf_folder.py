@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+import psutil
 import torch
 from transformers import AddedToken, PreTrainedModel, PreTrainedTokenizerBase
 
@@ -147,18 +148,8 @@ def _remove_leftovers(folder: Path, word: str) -> None:
     with contextlib.suppress(OSError):
         for path in list(folder.parent.iterdir()):
             match = re.fullmatch(rf"\.{re.escape(folder.name)}\.{word}-([0-9]{{1,9}})", path.name)
-            if match and not _is_another_process(int(match[1])):
+            if match and (int(match[1]) == os.getpid() or not psutil.pid_exists(int(match[1]))):
                 _remove(path)
-
-
-def _is_another_process(pid: int) -> bool:
-    try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
-        return False
-    except PermissionError:  # it belongs to another user
-        return True
-    return pid != os.getpid()
 
 
 def _remove(folder: Path) -> None:
