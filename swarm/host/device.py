@@ -6,7 +6,11 @@ Only devices that torch can use are considered. Each choice comes with a reason,
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
+import signal
+import subprocess
+import sys
 import warnings
 from pathlib import Path
 
@@ -27,6 +31,7 @@ BUILD_NAMES = {"cuda": "CUDA", "xpu": "XPU"}
 METAL_LOW_WATERMARK = "0.8"
 """share of Metal's recommended memory from which torch frees cached buffers. Its default of 1.4 is above the limit that
 `limit_device_memory` sets"""
+REHEARSAL_TIMEOUT_S = 600.0
 
 
 def choose_device(name: str, threads: int) -> tuple[torch.device, str]:
@@ -55,6 +60,26 @@ def is_single_threaded(device: torch.device) -> bool:
     """Whether only the training thread may use the device. Metal aborts or hangs when two threads launch kernels or
     copies (https://github.com/pytorch/pytorch/issues/197805)."""
     return device.type == "mps"
+
+
+def copies_async(device: torch.device | str) -> bool:
+    """The value of `non_blocking` for copying a temporary tensor to the device. Metal may read the tensor after it was
+    freed (https://github.com/pytorch/pytorch/issues/189690)."""
+    return torch.device(device).type != "mps"
+
+
+@functools.cache
+def rehearse_on_rocm(code: str) -> str:
+    """On a card that it does not support, ROCm ends the process instead of raising an error. So with that build of
+    torch, this runs `code` in a child process, and returns how it crashed. Otherwise it returns ""."""
+    if not torch.version.hip:
+        return ""
+    command = [sys.executable, "-c", f"import sys; sys.path[:] = {list(map(str, sys.path))!r}; import torch; {code}"]
+    try:
+        status = subprocess.run(command, capture_output=True, timeout=REHEARSAL_TIMEOUT_S).returncode
+    except subprocess.TimeoutExpired:
+        return "ROCm hangs, and may not support this card"
+    return f"ROCm crashes ({signal.strsignal(-status)}), and may not support this card" if status < 0 else ""
 
 
 def is_out_of_memory(error: BaseException) -> bool:
@@ -167,6 +192,8 @@ def _gpu_problem(name: str) -> tuple[str, str]:
     count, index = torch.accelerator.device_count(), int(number or 0)
     if index >= count:
         return f"the available devices are {kind}:0 to {kind}:{count - 1}", "use one of these, or --device auto"
+    if crash := rehearse_on_rocm(f"x = torch.ones(8, 8, device='{kind}:{index}'); (x @ x).sum().item()"):
+        return crash, "use --device cpu"
     try:
         torch.ones(1, device=f"{kind}:{index}").add_(1).item()
     except RuntimeError as error:  # a card that is too old for this build of torch, or that another program uses

@@ -13,6 +13,7 @@ import torch
 from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 
+from swarm.host.device import copies_async
 from swarm.model.adapters.token_rows import logit_shift
 from swarm.model.compute.autocast import product_dtype
 from swarm.model.compute.compact_rows import compact_hidden_states
@@ -69,10 +70,12 @@ def target_states(model: Any, batch: BatchLike) -> tuple[torch.Tensor, torch.Ten
     rows, ids = _predicting_rows(targets_of(batch.tokens, batch.segments))
     hidden = compact_hidden_states(model, batch.tokens, batch.segments, rows)
     if hidden is None:
-        tokens, rows = (values.to(model.device, non_blocking=True) for values in (batch.tokens, rows))
+        tokens, rows = (
+            values.to(model.device, non_blocking=copies_async(model.device)) for values in (batch.tokens, rows)
+        )
         inputs = {"input_ids": tokens, "use_cache": False, **model_inputs(model, batch.segments)}
         hidden = _hidden_states(model, rows, inputs)
-    return hidden, ids.to(model.device, non_blocking=True)
+    return hidden, ids.to(model.device, non_blocking=copies_async(model.device))
 
 
 def lm_head_loss(model: Any, hidden: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:

@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from swarm.host.device import copies_async
 from swarm.model.base.tables import activation_dtype
 from swarm.model.compute.packed_mask import MASK_KEYS
 from swarm.model.compute.segment_attention import Segments, has_forks
@@ -89,7 +90,7 @@ def avoids_square_masks(model: Any) -> bool:
 
 def _hidden_states(model: Any, trees: list[TokenTree], length: int, *, mask_values: int) -> torch.Tensor | None:
     def on_device(values: list[Any]) -> torch.Tensor:
-        return torch.tensor(values).to(model.device, non_blocking=True)
+        return torch.tensor(values).to(model.device, non_blocking=copies_async(model.device))
 
     padded = [tree.padded(length) for tree in trees]
     ids, depths, ends = on_device([[getattr(tree, key) for tree in padded] for key in ("ids", "depths", "ends")])

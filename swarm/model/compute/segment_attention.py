@@ -17,6 +17,7 @@ from typing import Any, Protocol
 
 import torch
 
+from swarm.host.device import copies_async
 from swarm.model.base.tables import activation_dtype
 from swarm.model.compute.packed_mask import packed_mask
 
@@ -86,7 +87,7 @@ def segment_mask(
     sees = (order[None, :] <= order[:, None])[None] | positions.shared[:, None, :]
     sees &= positions.numbers[:, :, None] == positions.numbers[:, None, :]
     if has_forks(segments):
-        until = torch.tensor([_visible_until(row) for row in segments]).to(device, non_blocking=True)
+        until = torch.tensor([_visible_until(row) for row in segments]).to(device, non_blocking=copies_async(device))
         sees &= order[None, :, None] < until[:, None]
     return torch.zeros(sees.shape, dtype=dtype, device=device).masked_fill_(~sees, torch.finfo(dtype).min)[:, None]
 
@@ -146,5 +147,6 @@ class _TokenPositions:
         offsets, inside = places - origins[branch], places - starts[segment]
         shared, given = inside < prefixes[segment], (inside < prefixes.abs()[segment]) | (offsets == 0)
         self.numbers, self.offsets, self.shared, self.given = (
-            values.view(len(segments), -1).to(device, non_blocking=True) for values in (text, offsets, shared, given)
+            values.view(len(segments), -1).to(device, non_blocking=copies_async(device))
+            for values in (text, offsets, shared, given)
         )

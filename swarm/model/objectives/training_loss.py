@@ -21,6 +21,7 @@ from torch.nn import functional
 
 from swarm.config import RunConfig
 from swarm.errors import ConfigError
+from swarm.host.device import copies_async
 from swarm.model.chunked_loss import has_chunked_loss, lm_head_log_probs, lm_head_loss, target_log_probs, target_states
 from swarm.model.compute.segment_attention import BatchLike, model_inputs, takes_positions, targets_of
 from swarm.model.lora import adapters_off
@@ -194,7 +195,7 @@ def predictions_of(model: Any, batch: BatchLike) -> Predictions:
     is_chunked = isinstance(model, CausalModel) and has_chunked_loss(model)
 
     def full_rows() -> tuple[torch.Tensor, dict[str, Any]]:
-        tokens = batch.tokens.to(model.device, non_blocking=True)
+        tokens = batch.tokens.to(model.device, non_blocking=copies_async(model.device))
         return targets_of(tokens, batch.segments), {"input_ids": tokens, **model_inputs(model, batch.segments)}
 
     def cross_entropy() -> torch.Tensor:

@@ -27,7 +27,7 @@ class OptimizerSet:
         """`bits` of AdamW's moments: 32 or 8. `warn` receives messages for the user."""
         self._train, self._warn, self._bits = run.train, warn, bits
         self._optimizers: dict[int, FragmentOptimizer] = {}
-        self._was_finite, self._steps = True, 0
+        self._was_finite, self._steps = True, 0.0
         self._norms: dict[int, list[float]] | None = None
         """by fragment, from `read_loss` until `clip`"""
         self._specs: dict[int, FragmentSpec] = {}
@@ -74,9 +74,7 @@ class OptimizerSet:
         for index, optimizer in self._optimizers.items():
             with within(index):
                 optimizer.step(learning_rate)
-        self._steps += 1
-        if self._steps % METAL_CACHE_STEPS == 0 and any(one.is_mps for one in self.parameters.values()):
-            release_cached_memory()
+        self._count_steps(1)
         return True
 
     def step_fragment(self, index: int, gradients: Mapping[str, torch.Tensor], learning_rate: float) -> bool:
@@ -88,9 +86,17 @@ class OptimizerSet:
         if is_finite := self.clip([index]):
             optimizer.step(learning_rate)
         optimizer.zero_grad()
+        self._count_steps(1 / len(self._optimizers))
         for name, gradient in zip(names, own, strict=True):
             self.parameters[name].grad = gradient
         return is_finite
+
+    def _count_steps(self, steps: float) -> None:
+        self._steps += steps
+        if self._steps >= METAL_CACHE_STEPS:
+            self._steps = 0.0
+            if any(one.is_mps for one in self.parameters.values()):
+                release_cached_memory()
 
     def clip(self, indices: Sequence[int] | None = None) -> bool:
         """Clip the gradient of each fragment, or of these ones. False: one is not finite."""

@@ -6,6 +6,7 @@ import pytest
 import torch
 
 from swarm.host.device import choose_device
+from swarm.testing.gpu import kernels
 from swarm.train.holding.device_check import measure_precision
 from swarm.train.optim import optimizers
 from tests.gpu.support import BATCH, error, gradient_of, prepared, run_file, tiny_run, train_alone, train_in_stages
@@ -37,6 +38,16 @@ def test_the_cache_is_emptied_periodically(monkeypatch):
         inner.forward_backward(BATCH)
         inner.step(1e-3)
     assert len(emptied) == 2
+    for index in inner._optimizers:
+        inner.step_fragment(index, {name: torch.ones_like(one) for name, one in inner.parameters.items()}, 1e-3)
+    assert len(emptied) == 3, "a stage's steps count too"
+
+
+def test_no_temporary_tensor_is_copied_asynchronously(monkeypatch):
+    copies, waits = [], kernels._waits
+    monkeypatch.setattr(kernels, "_waits", lambda *call: copies.append(call[:2]) or waits(*call))
+    gradient_of(prepared(tiny_run(lora=True), "mps")[1])
+    assert {args[2:] == (True,) for name, args in copies if name == "copy_" and args[1].is_cpu} == {False}
 
 
 @pytest.mark.slow
