@@ -9,6 +9,8 @@ from swarm.cli import doctor
 from swarm.config import PeerConfig
 from swarm.errors import ConfigError
 from swarm.evaluation import device_benchmark
+from swarm.host import device as devices
+from swarm.model.base import streaming
 from swarm.model.compute.autocast import fast_half_dtype, set_fast_half_dtype
 from swarm.testing.gpu import kernels
 from swarm.train.holding import device_check
@@ -30,7 +32,7 @@ def break_operator(monkeypatch, broken, dtypes):
 def set_seconds(monkeypatch, float32, bfloat16, float16):
     """None: the device lacks that type."""
 
-    def product_seconds(device, dtype, vocabulary):
+    def product_seconds(device, dtype, features):
         if (seconds := {torch.float32: float32, torch.bfloat16: bfloat16, torch.float16: float16}[dtype]) is None:
             raise RuntimeError("not implemented")
         return seconds
@@ -115,3 +117,40 @@ def test_the_doctor_checks_and_times_the_gpu(tmp_path, monkeypatch, capsys):
         and report.count("tokens/s") == 2
         and "products in bfloat16" in " ".join(report.split())
     )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("queries, words", [(1, "logits in generation"), (600, "gradient differs")])
+def test_attention_that_is_wrong_only_in_generation_or_in_long_texts_is_found(monkeypatch, queries, words):
+    compute = kernels._compute
+
+    def wrong(operator, name, args, options):
+        result = compute(operator, name, args, options)
+        if name in (kernels.ATTENTION, "bmm") and args[0].shape[-2] == queries:
+            result[0].zero_()
+        return result
+
+    monkeypatch.setattr(kernels, "_compute", wrong)
+    assert words in check_device(GPU).problem
+
+
+@pytest.mark.slow
+def test_a_streamed_layer_that_arrives_late_is_found(monkeypatch):
+    load = streaming._Streamer._load
+    monkeypatch.setattr(streaming._Streamer, "_load", lambda self, block: block == 2 or load(self, block))
+    assert "gradient differs" in check_device(GPU).problem
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("module, operator", [(devices, "mm"), (device_check, "silu_backward")])
+def test_an_amd_card_that_crashes_gives_way_to_the_cpu(tmp_path, monkeypatch, module, operator):
+    rehearse, said = devices.rehearse_on_rocm, []
+    crash = (
+        "import os; from swarm.testing.gpu import kernels; compute = kernels._compute; "
+        f"kernels._compute = lambda *args: os.abort() if args[1] == {operator!r} else compute(*args); "
+    )
+    monkeypatch.chdir(tmp_path)  # for a core dump
+    monkeypatch.setattr(torch.version, "hip", "7.2")
+    monkeypatch.setattr(module, "rehearse_on_rocm", lambda code: rehearse(crash + code))
+    device, reason, _ = choose_checked_device(PeerConfig(), tmp_path, said.append)
+    assert device.type == "cpu" and "ROCm crashes (Aborted)" in f"{reason} {said}"

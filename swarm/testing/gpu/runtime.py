@@ -81,7 +81,7 @@ def install(settings: StandIn) -> None:
         atexit.register(_report, settings.report)
 
 
-def _product_seconds(device: torch.device, dtype: torch.dtype, vocabulary: int) -> float:
+def _product_seconds(device: torch.device, dtype: torch.dtype, features: int) -> float:
     """The stand-in has no speed of its own, so it reports the order of types that its capability implies."""
     first_capability = {torch.bfloat16: 8, torch.float16: 7}.get(dtype)
     return 1.0 if first_capability is None else 0.25 if meter.capability >= first_capability else 2.0

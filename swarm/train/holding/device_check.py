@@ -1,8 +1,8 @@
 """Chooses a peer's device and its precision, at the first start on a GPU. The home folder remembers the result.
 
-The precision is the fastest in the products of an LM head. The check then takes two inner steps of a tiny model with a
-real vocabulary, on the device and in fp32 on the CPU. This takes a few seconds, and finds drivers and builds of torch
-that fail in an operator or compute something else.
+The precision is the fastest in the products of a linear layer. The check then generates and takes two inner steps with
+a tiny model that has a real vocabulary, on the device and in fp32 on the CPU. This takes a few seconds, and finds
+drivers and builds of torch that fail in an operator or compute something else.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import math
 import platform
 from collections.abc import Callable
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 
@@ -24,9 +24,9 @@ from swarm.data.base.batch import Batch
 from swarm.errors import ConfigError, one_line
 from swarm.events import Event, Warning
 from swarm.host import sensors
-from swarm.host.device import choose_device, device_name, release_cached_memory
-from swarm.host.device_timing import product_seconds
-from swarm.model.compute.autocast import fast_half_dtype, set_fast_half_dtype
+from swarm.host.device import choose_device, device_name, has_own_memory, rehearse_on_rocm, release_cached_memory
+from swarm.host.device_timing import TIMED_FEATURES, product_seconds
+from swarm.model.compute.autocast import fast_half_dtype, half_autocast, set_fast_half_dtype
 from swarm.train.holding.held_model import build_held_model
 from swarm.train.holding.memory_modes import MemoryMode, memory_modes
 from swarm.train.optim.inner import InnerOptimizer
@@ -36,17 +36,15 @@ CHECK_VOCABULARY = 50_257
 """GPT-2's. Some kernels fail only in sums over more than 32,767 values, or over an odd number of them"""
 CHECK_MODEL = {
     "model_type": "llama",
-    "num_hidden_layers": 2,
     "hidden_size": 64,
     "intermediate_size": 128,
     "num_attention_heads": 2,
     "num_key_value_heads": 1,
     "vocab_size": CHECK_VOCABULARY,
 }
-CHECK_TEXTS = (((1, 40), (8, 24)),) * 2
 CHECK_RATE = 1e-3
 FP32_TOLERANCE, HALF_TOLERANCE, PROGRESS_TOLERANCE = 1e-3, 0.05, 0.1
-"""relative errors: of the gradient in each precision, and of what one step takes off the loss"""
+"""relative errors: of the gradient and the logits in each precision, and of what one step takes off the loss"""
 DIRTY_BYTES = (2**16, 2**19, 2**22, 2**25, 2**27)
 """sizes of the blocks that are filled with NaN, to cover the allocators' pools for small and large tensors"""
 MIN_SPEEDUP = 1.2
@@ -54,6 +52,29 @@ MIN_SPEEDUP = 1.2
 PRECISIONS = {"float32": None, "bfloat16": torch.bfloat16, "float16": torch.float16}
 """name -> 16-bit type, from the most to the least robust"""
 REPORT_DEVICE = "swarm doctor --benchmark prints a block for a bug report"
+
+
+class _Case(NamedTuple):
+    lora: bool
+    texts: tuple[tuple[int, int], ...] | None = None
+    """the segments of each row"""
+    shape: tuple[int, int] = (2, 64)
+    streamed_layers: int = 0
+
+
+CHECK_CASES = (
+    _Case(lora=False),
+    _Case(lora=True, texts=((1, 40), (8, 24))),
+    # a causal text, short texts and a long prefix, which each take another path through attention
+    _Case(lora=True, texts=((1, 2), (-590, 598), *[(60, 64)] * 8, (930, 936)), shape=(1, 2048), streamed_layers=3),
+)
+
+
+class _Outcome(NamedTuple):
+    logits: torch.Tensor
+    gradient: torch.Tensor
+    progress: float
+    """by how much the first step lowers the loss"""
 
 
 class DeviceCheck(NamedTuple):
@@ -64,20 +85,24 @@ class DeviceCheck(NamedTuple):
 
 
 def check_device(device: torch.device, *, weights: str = "auto") -> DeviceCheck:
-    """Test full training on plain rows, and LoRA on packed rows. `weights`: as in `PeerConfig`."""
+    """Compare the device with the CPU in each of the `CHECK_CASES`. `weights`: as in `PeerConfig`."""
     largest = 0.0
-    for lora in (False, True):
-        exact, exact_progress = _on_cpu(lora)
+    for case in CHECK_CASES:
+        exact = _on_cpu(case)
         try:
-            mode = fastest_mode(_run_of(lora), device, weights=weights)
-            gradient, progress = _two_steps(lora, device, mode)
+            mode = fastest_mode(_run_of(case), device, weights=weights)
+            if case.streamed_layers and has_own_memory(device):
+                mode = dataclasses.replace(mode, recompute=True, streamed_layers=case.streamed_layers)
+            found = _outcome(case, device, mode)
         except Exception as error:  # each driver and operator fails in its own way
-            return DeviceCheck(f"a training step fails: {one_line(error)}")
-        difference = float((gradient - exact).norm() / exact.norm())
-        if not difference <= (HALF_TOLERANCE if mode.autocast or mode.uses_bf16 else FP32_TOLERANCE):
+            return DeviceCheck(f"a training step or generation fails: {one_line(error)}")
+        tolerance = HALF_TOLERANCE if mode.autocast or mode.uses_bf16 else FP32_TOLERANCE
+        if not (difference := _relative_error(found.gradient, exact.gradient)) <= tolerance:
             return DeviceCheck(f"its gradient differs from the CPU's by {difference:.1%}")
-        if not abs(progress / exact_progress - 1) <= PROGRESS_TOLERANCE:
-            return DeviceCheck(f"a step lowers the loss by {progress:.3g}, and by {exact_progress:.3g} on the CPU")
+        if not (logits_error := _relative_error(found.logits, exact.logits)) <= tolerance:
+            return DeviceCheck(f"its logits in generation differ from the CPU's by {logits_error:.1%}")
+        if not abs(found.progress / exact.progress - 1) <= PROGRESS_TOLERANCE:
+            return DeviceCheck(f"a step lowers the loss by {found.progress:.3g}, on the CPU by {exact.progress:.3g}")
         largest = max(largest, difference)
     return DeviceCheck("", largest)
 
@@ -88,7 +113,7 @@ def measure_precision(device: torch.device) -> dict[str, float]:
     seconds = {}
     for name, half in PRECISIONS.items():
         with contextlib.suppress(RuntimeError, TypeError):  # mps raises TypeError for a type that it lacks
-            seconds[name] = product_seconds(device, half or torch.float32, CHECK_VOCABULARY)
+            seconds[name] = product_seconds(device, half or torch.float32, TIMED_FEATURES)
         release_cached_memory()
     if (best := "float32") in seconds:
         for name in seconds:
@@ -103,10 +128,14 @@ def fastest_mode(run: RunConfig, device: torch.device, *, weights: str = "auto")
 
 def inner_optimizer_on(run: RunConfig, device: torch.device, mode: MemoryMode) -> InnerOptimizer:
     """Builds the run's whole model on the device, as a peer in this mode trains it."""
-    held = build_held_model(run, device=device)
+    return _prepared(run, device, mode)[1]
+
+
+def _prepared(run: RunConfig, device: torch.device, mode: MemoryMode) -> tuple[torch.nn.Module, InnerOptimizer]:
+    held = build_held_model(run, device=device, streamed_layers=mode.streamed_layers)
     held.model.to(device)  # type: ignore[arg-type]
     mode.prepare_model(held.model)
-    return InnerOptimizer(
+    return held.model, InnerOptimizer(
         held.model,
         held.fragments,
         run,
@@ -116,27 +145,45 @@ def inner_optimizer_on(run: RunConfig, device: torch.device, mode: MemoryMode) -
     )
 
 
-def _run_of(lora: bool) -> RunConfig:
-    model = ModelConfig(config=CHECK_MODEL, lora=LoraConfig() if lora else None)
-    train = TrainConfig(sequence_length=64, batch_sequences=2, ramp_steps=1)
+def _run_of(case: _Case) -> RunConfig:
+    config = {**CHECK_MODEL, "num_hidden_layers": case.streamed_layers or 2}
+    model = ModelConfig(config=config, lora=LoraConfig() if case.lora else None)
+    train = TrainConfig(sequence_length=case.shape[1], batch_sequences=case.shape[0], ramp_steps=1)
     return RunConfig("check", model, DataConfig(stdlib=True), fragments=1, train=train)
 
 
 @functools.cache
-def _on_cpu(lora: bool) -> tuple[torch.Tensor, float]:
-    return _two_steps(lora, torch.device("cpu"), MemoryMode())
+def _on_cpu(case: _Case) -> _Outcome:
+    return _outcome(case, torch.device("cpu"), MemoryMode())
 
 
-def _two_steps(lora: bool, device: torch.device, mode: MemoryMode) -> tuple[torch.Tensor, float]:
-    """The first gradient, and by how much the first step lowers the loss."""
-    tokens = torch.randint(CHECK_VOCABULARY, (2, 64), generator=torch.Generator().manual_seed(0))
-    inner, batch = inner_optimizer_on(_run_of(lora), device, mode), Batch(tokens, CHECK_TEXTS if lora else None)
+def _outcome(case: _Case, device: torch.device, mode: MemoryMode) -> _Outcome:
+    tokens = torch.randint(CHECK_VOCABULARY, case.shape, generator=torch.Generator().manual_seed(0))
+    batch = Batch(tokens, None if case.texts is None else (case.texts,) * len(tokens))
+    model, inner = _prepared(_run_of(case), device, mode)
+    with torch.no_grad(), half_autocast(device, mode.autocast):
+        logits = _decoded_logits(model, tokens[:, :8].to(device))
     _dirty_memory(device)
     before = inner.forward_backward(batch)
     gradients = [parameter.grad for parameter in inner.parameters.values()]
     gradient = torch.cat([one.flatten().to("cpu", torch.float32) for one in gradients if one is not None])
     inner.step(CHECK_RATE)
-    return gradient, before - inner.forward_backward(batch)
+    return _Outcome(logits, gradient, before - inner.forward_backward(batch))
+
+
+def _decoded_logits(model: Any, tokens: torch.Tensor) -> torch.Tensor:
+    """The logits of one step of generation from a key-value cache. Rows after the first are padded on the left."""
+    mask = torch.ones_like(tokens)
+    mask[1:, :3] = 0
+    model.eval()
+    cache = model(input_ids=tokens[:, :-1], attention_mask=mask[:, :-1], use_cache=True).past_key_values
+    logits: torch.Tensor = model(input_ids=tokens[:, -1:], attention_mask=mask, past_key_values=cache).logits
+    model.train()
+    return logits.to("cpu", torch.float32)
+
+
+def _relative_error(found: torch.Tensor, exact: torch.Tensor) -> float:
+    return float((found - exact).norm() / exact.norm())
 
 
 def _dirty_memory(device: torch.device) -> None:
@@ -178,19 +225,29 @@ def choose_checked_device(
 def _problem(device: torch.device, weights: str, home: Path) -> str:
     """Unless `weights` is fp32, this also sets the device's 16-bit type."""
     drivers = [platform.platform(), *sensors.query_gpus("driver_version")]  # all but NVIDIA's come with the system
-    setup = [device_name(device), weights, torch.__version__, VERSION, *drivers]
+    setup = [device_name(device), weights, torch.__version__, VERSION, CHECK_CASES, *drivers]
     passed = home / "cache" / "devices" / hashlib.sha256(repr(setup).encode()).hexdigest()[:16]
     with contextlib.suppress(OSError, ValueError, KeyError):
         set_fast_half_dtype(device, PRECISIONS[passed.read_text()])
         return ""
-    if weights == "fp32":
-        set_fast_half_dtype(device, None)
-    is_measured = weights == "fp32" or "float32" in measure_precision(device)
+    if crash := rehearse_on_rocm(f"import {__name__} as m; m._measure_and_check(torch.{device!r}, {weights!r})"):
+        return crash
+    is_measured, problem = _measure_and_check(device, weights)
     half = fast_half_dtype(device)
-    problem = "" if weights == "auto" and half is None else check_device(device, weights=weights).problem
-    release_cached_memory()  # the plan looks at what is free
     if is_measured and not problem:
         with contextlib.suppress(OSError):  # then the next start checks again
+            home.mkdir(0o700, parents=True, exist_ok=True)
             passed.parent.mkdir(parents=True, exist_ok=True)
             passed.write_text(next(name for name, dtype in PRECISIONS.items() if dtype == half))
     return problem
+
+
+def _measure_and_check(device: torch.device, weights: str) -> tuple[bool, str]:
+    """Whether a precision could be chosen, and the device's problem in it."""
+    if weights == "fp32":
+        set_fast_half_dtype(device, None)
+    is_measured = weights == "fp32" or "float32" in measure_precision(device)
+    is_checked = weights == "auto" and fast_half_dtype(device) is None  # fp32 is always checked first
+    problem = "" if is_checked else check_device(device, weights=weights).problem
+    release_cached_memory()  # the plan looks at what is free
+    return is_measured, problem

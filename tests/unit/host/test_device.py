@@ -125,7 +125,7 @@ def test_a_build_for_amd_or_intel_without_a_gpu_says_so(monkeypatch, kind, hip, 
 
 
 def test_products_are_timed():
-    assert 0 < product_seconds(CPU, torch.float32, vocabulary=16) < math.inf
+    assert 0 < product_seconds(CPU, torch.float32, features=16) < math.inf
 
 
 def test_a_peer_that_sees_one_gpu_asks_who_uses_that_one(nvidia_smi_of_wsl, monkeypatch):
