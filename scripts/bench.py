@@ -26,13 +26,14 @@ from benches.scale import count, many, seats
 from benches.soak import bench as soak
 from benches.systems import own_loop
 from benches.throughput import compare as throughput
-from benches.tuning import first_tune, reunion, speed_up
+from benches.tuning import first_tune, real_size, reunion, speed_up
 from experiments import EXPERIMENTS
 
 from swarm.host.program import guarded, start
 
 BENCHES = (
     speed_up,
+    real_size,
     first_tune,
     own_loop,
     throughput,

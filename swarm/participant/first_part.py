@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import random
+import time
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 import torch
@@ -17,6 +19,8 @@ from swarm.placement.stage_transition import next_fragment
 from swarm.train.holding import peer_snapshot
 from swarm.train.holding.planner import HoldingPlan, plan_holding
 from swarm.train.storage.checkpoint import newest_span
+
+PLAN_ATTEMPTS, MAX_BACKOFF_S = 8, 1.0
 
 
 def plan_part(
@@ -42,6 +46,28 @@ def plan_part(
     elif device.type == "cpu" and 2 * plan.needed.main_bytes <= plan.memory_plan.main_limit_bytes:
         keep_freed_memory()
     return plan
+
+
+def uncontested_plan(
+    make_plan: Callable[[Mapping[str, Status]], HoldingPlan],
+    announce: Callable[[HoldingPlan | None], Mapping[str, Status]],
+    statuses: Mapping[str, Status],
+) -> HoldingPlan:
+    """Plan again if another newcomer has chosen the same fragments meanwhile, before either loads them.
+    `announce(plan)` exchanges statuses with all peers and returns theirs, so at least one of two rivals notices."""
+    for _ in range(PLAN_ATTEMPTS):
+        plan = make_plan(statuses)
+        wanted = set(range(*plan.fragment_span)) - _covered(statuses)
+        if plan.fragment_span == (0, len(plan.planner.sizes)) or not wanted & _covered(announce(plan)):
+            break
+        announce(None)
+        time.sleep(random.uniform(0, MAX_BACKOFF_S))
+        statuses = announce(None)
+    return plan
+
+
+def _covered(statuses: Mapping[str, Status]) -> set[int]:
+    return {index for status in statuses.values() for index in range(*(status.target or status.serving or NO_STAGE))}
 
 
 def first_part(

@@ -1,5 +1,7 @@
 """The arithmetic of the throughput benchmark, with workers that report fixed times."""
 
+from argparse import Namespace
+
 from benches.throughput import compare
 
 RUN = {
@@ -15,6 +17,7 @@ RUN = {
 class FixedWorker:
     def __init__(self, name, tokens, cpu_s, order):
         self._name, self._turn, self._order, self._steps = name, {"count": tokens, "cpu_s": cpu_s}, order, 0
+        self._turn["peak_bytes"] = 2 * 10**9
 
     def ask(self, request):
         if request != "next":
@@ -28,7 +31,7 @@ def test_systems_take_turns_and_rounds_are_charged_as_often_as_they_are_due():
     order = []
     peers, rivals = {"peer": FixedWorker("peer", 240, 2.0, order)}, {"packed": FixedWorker("trl", 200, 4.0, order)}
     rounds = {"peer": {"alone": 30.0, "of_three": 100.0}}
-    peer, trl = compare._time_steps(peers, rivals, {}, rounds, steps=3)
+    peer, trl = compare._time_steps(peers, rivals, {}, rounds, Namespace(steps=3, base=None, max_memory=None))
     assert order == ["peer", "trl"] * (compare.WARM_UP_STEPS + 3)
     # alone, the clock opens a round of 3 s after 30 steps; among three, tokens open one of 10 s after 10 steps
     assert (peer["steps"], peer["alone"], peer["of_three"], trl["steps"]) == (120.0, 114.3, 80.0, 50.0)
@@ -41,5 +44,5 @@ def test_systems_take_turns_and_rounds_are_charged_as_often_as_they_are_due():
             ],
         }
     )
-    assert "| all | chats | TRL packed | 50 (2.40) | 50 (2.29) | 50 (1.60) |" in text
+    assert "| all | chats | TRL packed | 50 (2.40) | 50 (2.29) | 50 (1.60) | 2 GB |" in text
     assert "| all | peer | 30 | 100 |" in text and "| all | older | 40 (0.75) | 200 (0.50) |" in text

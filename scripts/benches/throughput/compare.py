@@ -32,6 +32,7 @@ from benches.throughput.trl_steps import FASTEST, SETTINGS
 from benches.tuning.first_tune import MODEL, chat_of
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.huge_pages import HUGE_PAGES_VARIABLE
+from swarm.units import format_bytes, parse_bytes
 
 NAME = "throughput"
 HELP = "tokens per CPU-second of the default fine-tune with its rounds, beside TRL and an older commit"
@@ -71,6 +72,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="nl2bash as chats with a shared system prompt or as pairs without one, or gsm8k as chats (chats pairs)",
     )
     parser.add_argument("--weights", nargs="+", choices=["lora", "all"], default=["lora", "all"], help="(lora all)")
+    parser.add_argument("--base", choices=["bf16", "nf4"], help="format of the peer's frozen base (its default)")
+    parser.add_argument("--max-memory", type=parse_bytes, metavar="SIZE", help="of the peer (all that is free)")
     parser.add_argument("--trl", nargs="*", choices=SETTINGS, default=[FASTEST], help=f"TRL's settings ({FASTEST})")
     parser.add_argument(
         "--against",
@@ -116,7 +119,7 @@ def measure(options: argparse.Namespace) -> dict[str, list[dict[str, Any]]]:
             for name, times in round_ns.items():
                 add("rounds", weights=weights, system=name, **times)
             for text, case in zip(options.text, cases, strict=True) if options.steps else ():
-                for row in _time_steps(peers | limit, rivals, case, round_ns, steps=options.steps):
+                for row in _time_steps(peers | limit, rivals, case, round_ns, options):
                     add("steps", weights=weights, text=text, **row)
     return result
 
@@ -177,12 +180,10 @@ def _time_steps(
     rivals: Mapping[str, _Worker],
     case: dict[str, Any],
     round_ns: Mapping[str, Mapping[str, float]],
-    *,
-    steps: int,
+    options: argparse.Namespace,
 ) -> Iterator[dict[str, Any]]:
-    runs = {
-        name: worker.ask({**case, "job": "steps", "only_products": name == LIMIT}) for name, worker in peers.items()
-    }
+    steps, job = options.steps, {**case, "job": "steps", "base": options.base, "max_memory": options.max_memory}
+    runs = {name: worker.ask({**job, "only_products": name == LIMIT}) for name, worker in peers.items()}
     shape = {key: runs[PEER][key] for key in ("length", "sequences")}
     for name, worker in rivals.items():
         worker.ask({**case, **shape, "job": "trl", "settings": name})
@@ -191,6 +192,7 @@ def _time_steps(
         tokens, cpu_s = (sum(turn[key] for turn in turns[WARM_UP_STEPS:]) for key in ("count", "cpu_s"))
         speeds = [turn["count"] / turn["cpu_s"] for turn in turns[WARM_UP_STEPS:]]
         row = {"system": name, **shape, "steps": round(tokens / cpu_s, 1), "each_step": tables.spread(speeds)}
+        row["peak_bytes"] = turns[-1]["peak_bytes"]
         for swarm, nanoseconds in round_ns.get(name, {}).items():
             run = runs[name]
             # a round is due after a number of tokens with padding, or after a time
@@ -217,9 +219,18 @@ def table(result: Mapping[str, list[Mapping[str, Any]]]) -> str:
 
     parts = []
     if steps:
-        rows = [[row["weights"], row["text"], row["system"], *(speed(row, key) for key in columns)] for row in steps]
+        rows = [
+            [
+                row["weights"],
+                row["text"],
+                row["system"],
+                *(speed(row, key) for key in columns),
+                format_bytes(row["peak_bytes"]),
+            ]
+            for row in steps
+        ]
         parts.append("Tokens per CPU-second, and in parentheses how many times faster the peer is:")
-        parts.append(tables.markdown(["weights", "text", "system", *columns.values()], rows))
+        parts.append(tables.markdown(["weights", "text", "system", *columns.values(), "peak memory so far"], rows))
     if rounds:
         rows = [[row["weights"], row["system"], *(cost(row, swarm) for swarm in SWARMS)] for row in rounds]
         parts.append("CPU-seconds of a round per billion values, and in parentheses the share that the peer takes:")

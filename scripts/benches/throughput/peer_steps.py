@@ -63,9 +63,21 @@ def round_tokens(run: RunConfig, peers: int) -> int:
     return max(run.averaging.tokens_per_round, run.train.total_tokens // LONE_ROUNDS if peers == 1 else 0)
 
 
-def take_steps(turns: Turns, *, model: str, file: str, lora: bool, only_products: bool = False) -> None:
+def take_steps(
+    turns: Turns,
+    *,
+    model: str,
+    file: str,
+    lora: bool,
+    only_products: bool = False,
+    base: str | None = None,
+    max_memory: int | None = None,
+) -> None:
     run = default_run(model, file, lora=lora)
-    mode = plan_part(run, PeerConfig(), CPU, statuses={}, peer_id="peer").planner.memory_mode
+    if lora and base:
+        run = replace(run, model=replace(run.model, lora=replace(run.model.lora, base=base)))
+    config = PeerConfig(max_memory=max_memory, fragments=f"0:{run.fragments}")
+    mode = plan_part(run, config, CPU, statuses={}, peer_id="peer").planner.memory_mode
     held, train = build_held_model(run), run.train
     mode.prepare_model(held.model)
     inner = InnerOptimizer(

@@ -9,6 +9,7 @@ from __future__ import annotations
 import gc
 import json
 import os
+import resource
 import sys
 import time
 from collections.abc import Sequence
@@ -39,7 +40,9 @@ class Turns:
 
     def done(self, count: int, cpu_s: float | None = None) -> bool:
         """A turn is over. Returns whether to take another. `cpu_s`: the time that counts, by default all of it."""
-        return self.ready(count=count, cpu_s=time.process_time() - self._began if cpu_s is None else cpu_s)
+        cpu_s = time.process_time() - self._began if cpu_s is None else cpu_s
+        peak_bytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+        return self.ready(count=count, cpu_s=cpu_s, peak_bytes=peak_bytes)
 
 
 def main(arguments: Sequence[str]) -> int:

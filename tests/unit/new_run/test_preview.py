@@ -55,3 +55,13 @@ def test_a_question_is_given_and_its_answer_is_learnt() -> None:
     assert parts_of_first([(0, 9)]) == [(True, 9)]
     assert parts_of_first([(4, 9), (2, 5)]) == [(False, 4), (True, 5)]
     assert parts_of_first([(0, 1), (-3, 7), (-2, 5), (8, 8)]) == [(False, 4), (True, 4), (False, 2), (True, 3)]
+
+
+def test_the_preview_of_a_stage_counts_the_friends_that_are_needed(asked):
+    text = " ".join(" ".join(preview_run(replace(asked, fragments="0:1"))).split())
+    assert re.search(r"time about [\d.]+ \w+ with 1 friend, at", text) and "friends 1 needed with a machine" in text
+
+
+def test_the_preview_of_an_owner_who_cannot_train_says_what_friends_need(asked):
+    text = " ".join(" ".join(preview_run(replace(asked, max_memory=10**8, share_text=True))).split())
+    assert "collect the result" in text and "friends 1 needed with 8 GB" in text

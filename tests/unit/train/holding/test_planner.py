@@ -22,9 +22,10 @@ from swarm.errors import ConfigError, SwarmError
 from swarm.host.memory import PROGRAM_BYTES
 from swarm.network.wire.records import Status, Tip
 from swarm.new_run.fitting_base import with_fitting_base
+from swarm.participant.first_part import uncontested_plan
 from swarm.train.holding.memory_modes import MemoryMode, bfloat16_problem, memory_modes
 from swarm.train.holding.microbatches import MAX_IN_FLIGHT
-from swarm.train.holding.planner import HoldingPlan, MemoryModeSelector, plan_holding, planner_of
+from swarm.train.holding.planner import HoldingPlan, MemoryModeSelector, plan_chain, plan_holding, planner_of
 
 CPU = torch.device("cpu")
 GPTJ: dict[str, Any] = {
@@ -407,3 +408,39 @@ def test_the_base_of_a_new_run_is_quantised_only_if_that_lets_the_whole_model_fi
         monkeypatch.setattr("swarm.train.holding.planner.available_bytes", lambda free=gigabytes * 10**9: free)
         assert with_fitting_base(run, PeerConfig(device="cpu"), said.append).model.lora.base == base
     assert len(said) == 1 and "nf4" in said[0]
+
+
+def heavy_ended_run() -> RunConfig:
+    """Like a large model with adapters, the embedding and the head make its ends the largest fragments."""
+    model = ModelConfig(config={**GPTJ, "n_embd": 2048, "vocab_size": 12_000}, lora=LoraConfig(rank=4, base="nf4"))
+    return dataclasses.replace(run_with(sequence_length=8, batch_sequences=1), model=model)
+
+
+def test_two_peers_that_cannot_hold_a_model_take_its_halves_in_fp32(monkeypatch):
+    monkeypatch.setattr("swarm.train.holding.memory_modes.cpu_bf16_slowdown", lambda: 180)
+    run, room = heavy_ended_run(), with_room(650)
+    starter, friend = place(run=run, **room), place({"starter": holding(0, 3)}, run=run, **room)
+    assert starter.planner.longest() > 3
+    for plans in ([starter, friend], plan_chain(starter, PeerConfig(**room), CPU)):
+        assert [plan.fragment_span for plan in plans] == [(0, 3), (3, 6)]
+        assert all(plan.memory_plan.fits and not plan.planner.memory_mode.uses_bf16 for plan in plans)
+
+
+def test_newcomer_plans_again_when_another_has_chosen_the_same_gap(monkeypatch):
+    monkeypatch.setattr("swarm.participant.first_part.MAX_BACKOFF_S", 0)
+    before, announced = {"starter": holding(0, 2)}, []
+
+    def announce(plan):
+        announced.append(plan and plan.fragment_span)
+        return {**before, "rival": holding(4, 6)}
+
+    plan = uncontested_plan(lambda statuses: place(statuses, **with_room(170)), announce, before)
+    assert announced[0][1] == 6 and announced[-1] == plan.fragment_span == (2, 4)
+
+
+def test_base_that_ordinary_machines_cannot_hold_is_quantized_by_a_large_one(monkeypatch):
+    monkeypatch.setattr("swarm.train.holding.planner.available_bytes", lambda: 10**12)
+    model = ModelConfig(config={**GPTJ, "n_embd": 8192}, lora=LoraConfig(base="bf16"))
+    run, said = dataclasses.replace(run_with(), model=model), []
+    assert with_fitting_base(run, PeerConfig(device="cpu"), said.append).model.lora.base == "nf4"
+    assert "friend with 8 GB" in said[0] and "--set model.lora.base=bf16" in said[0]
