@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from pathlib import Path
 
 import torch
@@ -15,8 +15,9 @@ from swarm.host.home import Home
 from swarm.model.block_compiler import BlockCompiler
 from swarm.model.received_base import is_received
 from swarm.network.network import Network
+from swarm.network.wire.records import Status
 from swarm.participant.arrive import SwarmEntry
-from swarm.participant.first_part import first_part, plan_part
+from swarm.participant.first_part import first_part, plan_part, uncontested_plan
 from swarm.participant.mover import Mover, MoverContext
 from swarm.participant.node import Node
 from swarm.participant.report import no_work_warning
@@ -32,6 +33,8 @@ from swarm.train.loop.serving import start_pipeline_service
 from swarm.train.loop.stage import StageTrainer
 from swarm.train.optim.optimizers import OptimizerSet
 from swarm.units import format_layers
+
+SLOW_PANEL_BYTES = 10**9
 
 
 class PartBuilder:
@@ -49,13 +52,32 @@ class PartBuilder:
         self.is_idle = False
         """the user was warned that no peer sends work to this part"""
 
-    def plan(self, choice: RunChoice, device: torch.device) -> HoldingPlan:
-        """Decide which part of the model this peer will hold."""
+    def plan(
+        self, choice: RunChoice, device: torch.device, publish: Callable[[HoldingPlan | None], None]
+    ) -> HoldingPlan:
+        """Decide which part of the model this peer will hold. `publish` puts a tentative plan into its status."""
         if choice.plan is not None:
             return choice.plan
-        entry, statuses = self._entry, self._network.directory.alive()
+        entry, network, statuses = self._entry, self._network, self._network.directory.alive()
         config = dataclasses.replace(self._config, base=entry.base_folder)
-        plan = plan_part(entry.run, config, device, statuses=statuses, peer_id=self._network.peer_id)
+
+        def make_plan(others: Mapping[str, Status]) -> HoldingPlan:
+            return plan_part(
+                entry.run,
+                config,
+                device,
+                statuses=others,
+                peer_id=network.peer_id,
+                folder=entry.folder,
+                may_read_text=entry.files.problem() is None,
+            )
+
+        def announce(plan: HoldingPlan | None) -> Mapping[str, Status]:
+            publish(plan)
+            network.run(network.directory.exchange_all_statuses())
+            return network.directory.alive()
+
+        plan = make_plan(statuses) if config.fragment_span else uncontested_plan(make_plan, announce, statuses)
         if plan.fragment_span[0] == 0:
             check_text_found(entry.run, entry.files)
         elif warning := no_work_warning(plan.fragment_span, statuses.values(), entry.run.fragments):
@@ -90,6 +112,8 @@ class PartBuilder:
             plan = plan.computed_by(BlockCompiler(cache=cache, warn=lambda text: self._emit(Warning(text))))
             self._emit(Check("compile", "blocks are compiled in the first step, which can take minutes", 0.0))
         held.model.to(device)  # type: ignore[arg-type]
+        if plan.planner.memory_mode.has_panels and plan.planner.base.panel_bytes > SLOW_PANEL_BYTES:
+            self._say("rearranging the frozen base for faster products on this CPU, which can take a minute")
         plan.planner.memory_mode.prepare_model(held.model)
         return plan, held
 

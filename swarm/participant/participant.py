@@ -132,7 +132,8 @@ class Participant(Node):
             self.shared_text = text.shared
             text.shared.join()
         self._builder = PartBuilder(config, entry, network, self.home, self.bus.emit)
-        self.plan = self._builder.plan(choice, device)  # building can take minutes, and other peers plan with this
+        # building can take minutes, and other peers plan with this
+        self.plan = self._builder.plan(choice, device, functools.partial(setattr, self, "plan"))
         self._reporter.was_idle = self._builder.is_idle
         self.plan, self._held = self._builder.build(self.plan, choice.held, device)
         self.tensors, self.blocks = tensors_of(self._held), [one.blocks for one in self._held.all_fragments]

@@ -70,7 +70,8 @@ class ProgressReporter:
                 self.was_idle = idle is not None
                 yield idle or Warning("this peer receives work now", NO_WORK_TOPIC, is_over=True)
             standing_by = standby_activity(averager) if averager is not None else None
-            activity = standing_by or self._activity_of(node, missing, span, is_idle=idle is not None)
+            activity = standing_by or loading_activity(statuses.values(), missing, node.blocks)
+            activity = activity or self._activity_of(node, missing, span, is_idle=idle is not None)
             if activity != self._activity:
                 self._activity = activity
                 yield activity
@@ -199,6 +200,18 @@ def missing_fragments_warning(missing: list[int]) -> Warning:
     names = ", ".join(map(str, missing))
     flag = f"--fragments {missing[0]}:{missing[-1] + 1}"
     return Warning(f"no peer holds fragment {names}: training waits for a peer that does ({flag})", "fragments")
+
+
+def loading_activity(
+    statuses: Iterable[Status], missing: Sequence[int], blocks: Sequence[tuple[int, int]]
+) -> Activity | None:
+    """The activity while peers that have already joined load all fragments that have no holder."""
+    loaders = {index: status.name for status in statuses if status.target for index in range(*status.target)}
+    if not missing or not blocks or not loaders.keys() >= set(missing):
+        return None
+    names = ", ".join(sorted({loaders[index] for index in missing}))
+    layers = format_layers(block for index in missing for block in range(*blocks[index]))
+    return Activity("waiting", f"for {names} to load {layers}")
 
 
 def standby_activity(averager: Averager) -> Activity | None:

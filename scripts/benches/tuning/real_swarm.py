@@ -58,7 +58,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 class Trial:
     """One run, from the first command to the export. `folder` receives the home folders, the logs and the export."""
 
-    def __init__(self, lab: Lab, folder: Path, *, tokens_per_s: float) -> None:
+    def __init__(self, lab: Lab, folder: Path, *, tokens_per_s: float | None, stall_s: float = STALL_S) -> None:
+        """`tokens_per_s`: None for peers that are not paced."""
+        self._stall_s = stall_s
         self._lab, self._folder, self._tokens_per_s = lab, folder, tokens_per_s
         self.peers: list[Peer] = []
 
@@ -93,7 +95,8 @@ class Trial:
 
     def _start(self, *words: str) -> Peer:
         number = len(self.peers)
-        argv = [sys.executable, "-m", "benches.tuning.paced_peer", str(self._tokens_per_s), *words]
+        program = ["benches.tuning.paced_peer", str(self._tokens_per_s)] if self._tokens_per_s else ["swarm"]
+        argv = [sys.executable, "-m", *program, *words]
         argv += ["--home", str(self._folder / NAMES[number]), "--ui", "json", "--threads", "1"]
         errors = self._folder / f"{NAMES[number]}.err"
         self.peers.append(Peer.start(self._lab, number, self._lab.hosts[number], _offline(argv), errors=errors))
@@ -116,8 +119,8 @@ class Trial:
                     raise DidNotFinish(f"the peer of {NAMES[peer.number]} failed", why=peer.how_it_ended())
             owner = self.peers[0]
             last_round = next((at for at, event in reversed(owner.lines) if event["event"] == "round"), owner.began)
-            if time.monotonic() - last_round > STALL_S:
-                raise DidNotFinish(f"no round for {STALL_S:.0f} s", why=owner.where())
+            if time.monotonic() - last_round > self._stall_s:
+                raise DidNotFinish(f"no round for {self._stall_s:.0f} s", why=owner.where())
 
 
 def _offline(argv: list[str]) -> list[str]:
