@@ -74,6 +74,7 @@ def test_the_build_of_torch_suits_the_gpu(machine, nvidia, cards, build):
     machine.program("nvidia-smi", f"echo '{nvidia}'")
     machine.add_cards(cards)
     assert machine.run("install").returncode == 0
+    assert """--with torch==2.13.*; sys_platform == "linux" """ in machine.calls[0]
     backend = "" if build == "default" else f"--torch-backend {build} "
     assert machine.calls[0].endswith(f"<3.14 {backend}swarm-train[all] @ {ROOT.as_uri()}")
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
 import shutil
 import subprocess
 import threading
@@ -53,7 +54,7 @@ def _inhibit_sleep(done: threading.Event) -> None:
 
 @contextlib.contextmanager
 def _inhibitor() -> Iterator[None]:
-    if not is_wsl():
+    if not is_wsl() or os.environ.get("WAKEPY_FORCE_FAILURE", "0") not in ("", "0"):
         with keep.running(on_fail="pass"):
             yield
         return
