@@ -1,0 +1,44 @@
+# This workflow passes actionlint, but has not run yet.
+name: Tests
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  linux:
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # tests/compat checks out the releases, and skips without them
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      - run: scripts/test -m "not lab and not slow"
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 45
+    env:
+      SWARM_DEVICE: cpu
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      - run: scripts/setup dev
+      - run: .venv/bin/swarm doctor
+      - name: Train with two real peers
+        run: .venv/bin/swarm demo --peers 2 --max-seconds 60
+      - run: .venv/bin/python -m pytest -n 2 tests/unit/averaging tests/unit/network tests/unit/train
