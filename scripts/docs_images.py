@@ -146,7 +146,7 @@ def make_parser() -> argparse.ArgumentParser:
     pictures = parser.add_subparsers(dest="picture", required=True)
     pictures.add_parser("round").set_defaults(make=lambda options: draw_round())
     speed_up = pictures.add_parser("speed-up")
-    speed_up.add_argument("result", type=Path, help="written by the command in docs/benchmarks.md")
+    speed_up.add_argument("result", type=Path, help="written by scripts/bench.py speed-up")
     speed_up.set_defaults(make=lambda options: draw_speed_up(options.result))
     page = pictures.add_parser("page")
     page.add_argument("--data", type=Path, required=True, help="folder with the public data sets (docs/benchmarks.md)")
