@@ -4,6 +4,7 @@ import ast
 import collections
 import configparser
 import functools
+import graphlib
 import re
 import subprocess
 import sys
@@ -110,6 +111,16 @@ def test_subpackages_import_in_their_order_only():
     assert wrong == []
 
 
+def test_the_modules_of_participant_have_no_import_cycle():
+    graph = {
+        name_of(path).removesuffix(".py").replace("/", "."): {*modules, *(one.rpartition(".")[0] for one in modules)}
+        for path, modules in imports().items()
+        if part_of(path) == "participant"
+    }
+    order = list(graphlib.TopologicalSorter(graph).static_order())
+    assert order.index("swarm.participant.report") < order.index("swarm.participant.node")
+
+
 def test_the_package_imports_nothing_from_beside_it():
     outside = {"scripts", "peers", "tests"}
     wrong = [name_of(path) for path, modules in imports().items() if outside & {m.split(".")[0] for m in modules}]
@@ -165,6 +176,7 @@ print(optimizer.position, sorted({"transformers", "peft", "datasets"} & set(sys.
 def test_a_plain_loop_completes_a_run_without_importing_transformers(tmp_path):
     done = subprocess.run([sys.executable, "-c", PLAIN_LOOP, tmp_path], capture_output=True, text=True, cwd=ROOT)
     assert done.stdout == "8 []\n", done.stderr
+    assert "the run is complete" in (tmp_path / "peer.log").read_text()
 
 
 def test_the_lowest_layer_uses_the_standard_library_and_yaml_only():

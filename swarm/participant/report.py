@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import psutil
 
@@ -13,18 +13,27 @@ from swarm.averaging.averager import Averager
 from swarm.averaging.state import scaling
 from swarm.config import RunConfig
 from swarm.events import Activity, Contributors, Event, Progress, Warning
+from swarm.network.network import Network
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Status
+from swarm.train.loop.meter import TrainingMeter
 from swarm.units import format_layers
-
-if TYPE_CHECKING:
-    from swarm.participant.node import Node
 
 MAX_NAMES, MAX_PROGRESS_NAMES = 1000, 8
 GRADIENT_VALUE_BYTES = 2
 NO_WORK_TOPIC = "no work"
 DOWNLOAD_METHODS = ("state", "chunk", "base", "extras", "tokenizer", "text_manifest", "text_held", "text_chunk")
 """RPC methods that other peers call to join or catch up"""
+
+
+class ReportedNode(Protocol):
+    run: RunConfig
+    network: Network
+    averager: Averager | None
+    trainer: TrainingMeter | None
+    blocks: list[tuple[int, int]]
+
+    def swarm_tokens(self) -> int: ...
 
 
 class ProgressReporter:
@@ -40,7 +49,7 @@ class ProgressReporter:
         """Fragments that had no holder at the last check"""
         self._data_parallel: DataParallelTraffic | None = None
 
-    def events(self, node: Node, own: Status, others: Mapping[str, Status]) -> Iterator[Event]:
+    def events(self, node: ReportedNode, own: Status, others: Mapping[str, Status]) -> Iterator[Event]:
         """`own` and `others`: the statuses of the node and of the other live peers."""
         run, trainer, averager = node.run, node.trainer, node.averager
         statuses = {node.network.peer_id: own, **others}
@@ -76,7 +85,9 @@ class ProgressReporter:
                 self._activity = activity
                 yield activity
 
-    def _activity_of(self, node: Node, missing: list[int], span: Sequence[int] | None, *, is_idle: bool) -> Activity:
+    def _activity_of(
+        self, node: ReportedNode, missing: list[int], span: Sequence[int] | None, *, is_idle: bool
+    ) -> Activity:
         if (trainer := node.trainer) is None:
             return Activity("waiting", "for peers that join through this one")
         if missing:
@@ -138,7 +149,7 @@ class DataParallelTraffic:
 
 
 def progress_event(
-    node: Node, others: Collection[Status], data_parallel: DataParallelTraffic | None
+    node: ReportedNode, others: Collection[Status], data_parallel: DataParallelTraffic | None
 ) -> Progress | None:
     """None until a loss is known. A peer that reads no data reports the mean loss of the others."""
     trainer, averager, endpoint = node.trainer, node.averager, node.network.endpoint
