@@ -131,8 +131,9 @@ def openai_asker(url: str) -> Any:
         greedy: dict[str, Any] = {"model": name, "temperature": 0, "max_tokens": max_tokens, "stream": True}
         if isinstance(prompt, str):
             return "".join(chunk.choices[0].text for chunk in client.completions.create(prompt=prompt, **greedy))
-        chunks = client.chat.completions.create(messages=prompt, **greedy)
-        return "".join(chunk.choices[0].delta.content or "" for chunk in chunks)
+        deltas = [chunk.choices[0].delta for chunk in client.chat.completions.create(messages=prompt, **greedy)]
+        thought = "".join(getattr(delta, "reasoning_content", "") for delta in deltas)
+        return f"<think>{thought}</think>" + "".join(delta.content or "" for delta in deltas)
 
     return ask
 

@@ -22,7 +22,7 @@ import threading
 import time
 from collections.abc import Iterator, Sequence
 from types import FrameType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TextIO
 
 from swarm.cli.model_options import add_options, add_system_option, at_least_zero, check_options, open_target, positive
 from swarm.errors import SwarmError
@@ -105,10 +105,11 @@ def input_lines(is_person: bool) -> Iterator[str]:
 def print_answer(
     conversation: Conversation, asked: OpenedModel, options: argparse.Namespace, line: str, *, goes_on: bool = False
 ) -> None:
-    """Print the answer as it is generated, or as one JSON object."""
-    began, text, screen = time.monotonic(), "", AnswerPrinter()
+    """Print the answer as it is generated, or as one JSON object. A thought goes to stderr."""
+    began, text, screen, aside = time.monotonic(), "", AnswerPrinter(), AnswerPrinter(sys.stderr)
     for text in conversation.reply(line, goes_on=goes_on):
         if not options.json:
+            aside.show(conversation.thought and f"(thinking: {conversation.thought}" + (")\n" if text else ""))
             screen.show(text)
     seconds = time.monotonic() - began
     if options.json:
@@ -118,6 +119,7 @@ def print_answer(
                     **asked.metadata,
                     "prompt": line,
                     "text": text,
+                    **({"reasoning": conversation.thought} if conversation.thought else {}),
                     "tokens": len(conversation.ids),
                     "seconds": round(seconds, 2),
                 }
@@ -126,6 +128,8 @@ def print_answer(
         )
         return
     screen.show(text, is_all=True)
+    if conversation.thought and not text:
+        print_stderr("the model has not got beyond its thought; a larger --max-tokens gives it more room")
     if goes_on:
         print_stderr(f"{len(conversation.ids)} tokens in {seconds:.1f} s")
 
@@ -134,15 +138,16 @@ class AnswerPrinter:
     """Prints a text as it grows. Only printable characters reach the terminal, since unknown people have trained the
     model and it could write anything."""
 
-    def __init__(self) -> None:
-        self._shown = 0
+    def __init__(self, file: TextIO | None = None) -> None:
+        self._shown, self._file = 0, file
 
     def show(self, text: str, *, is_all: bool = False) -> None:
         """`text`: the whole answer so far. A trailing incomplete character is held back."""
         known = text if is_all else text.rstrip("\ufffd")
         new = known[self._shown :].expandtabs()
         self._shown = max(self._shown, len(known))
-        print("".join(c if c.isprintable() or c == "\n" else "?" for c in new), end="\n" if is_all else "", flush=True)
+        safe = "".join(c if c.isprintable() or c == "\n" else "?" for c in new)
+        print(safe, end="\n" if is_all else "", file=self._file, flush=True)
 
 
 @contextlib.contextmanager

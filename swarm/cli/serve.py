@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 import socket
 from collections.abc import Sequence
 
@@ -46,7 +47,14 @@ def run(options: argparse.Namespace) -> int:
         host, port = listener.getsockname()[:2]
         is_local = is_loopback_host(host)
         name = options.name or (options.target.resolve().name if target.run is None else target.run.name)
-        app = make_app(target, name=name, context_length=context_length, api_key=options.api_key, is_local=is_local)
+        app = make_app(
+            target,
+            name=name,
+            context_length=context_length,
+            api_key=options.api_key,
+            is_local=is_local,
+            origins=options.origin,
+        )
         if not is_local and not options.api_key:
             print_stderr("warning: everyone who can reach this address can use the model. --api-key restricts that")
         print_stderr(f"Serving {target.what} as {name!r}, with up to {context_length:,} tokens. Ctrl+C stops it.")
@@ -71,6 +79,12 @@ def _listen(host: str, port: int) -> socket.socket:
         ) from None
 
 
+def _origin(text: str) -> str:
+    if not re.fullmatch(r"\*|[\w+.-]+://[^/\s*]+/?", text):
+        raise argparse.ArgumentTypeError("must be a scheme and a host, such as http://localhost:3000")
+    return text.rstrip("/").lower()
+
+
 def make_parser() -> argparse.ArgumentParser:
     parser = CommandParser("serve", __doc__)
     add_options(parser)
@@ -78,6 +92,14 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--host", default="127.0.0.1", metavar="ADDRESS", help="address to listen on (127.0.0.1)")
     parser.add_argument("--port", type=int, default=8000, metavar="N", help="port to listen on; 0: a free one (8000)")
     parser.add_argument("--api-key", metavar="KEY", help="accept only requests with this key")
+    parser.add_argument(
+        "--origin",
+        action="append",
+        default=[],
+        type=_origin,
+        metavar="URL",
+        help="allow web pages from this origin, such as http://localhost:3000, or * for all; can be repeated",
+    )
     parser.add_argument("--name", metavar="NAME", help="the model's id in responses (the name of its run or folder)")
     parser.add_argument(
         "--context-length",

@@ -13,6 +13,7 @@ from swarm.data.text.chat_template import ChatTemplate
 from swarm.data.text.messages import Message
 from swarm.inference.generation import TokenSampler, generate_tokens, ids_to_text, text_to_ids
 from swarm.inference.opened_model import OpenedModel
+from swarm.inference.reply_parser import ReplyParser
 
 
 class Conversation:
@@ -23,9 +24,12 @@ class Conversation:
         self._target, self._choose, self._max_tokens = target, choose, max_tokens
         self._stop = "\n" if stop_at_newline else None
         self._template = ChatTemplate(target.tokenizer) if target.prompt_format.is_chat else None
+        self._parser = ReplyParser(target.tokenizer)
         self._turns: list[tuple[str, str]] = []
         self.ids: list[int] = []
         """token ids of the last answer"""
+        self.thought = ""
+        """what a reasoning model wrote before that answer"""
 
     @property
     def turns(self) -> list[tuple[str, str]]:
@@ -46,16 +50,22 @@ class Conversation:
                 self._target.model, prompt, self._target.prompt_format, choose=self._choose, max_tokens=self._max_tokens
             ):
                 self.ids.append(token)
-                text = ids_to_text(self._target.tokenizer, self.ids)
-                if self._template is not None:
-                    text = text.lstrip()  # some templates write a space before an answer
+                text = self._answer(prompt, is_final=False)
                 if self._stop is not None and self._stop in text:
                     text = text.partition(self._stop)[0]
                     yield text
                     return
                 yield text
+            if (final := self._answer(prompt, is_final=True)) != text:
+                yield (text := final)
         finally:
             self._turns.append((asked, text))
+
+    def _answer(self, prompt: list[int], *, is_final: bool) -> str:
+        if self._template is None:
+            return ids_to_text(self._target.tokenizer, self.ids)
+        content, self.thought, _ = self._parser.parse(prompt, self.ids, is_final=is_final)
+        return content.lstrip()  # some templates write a space before an answer
 
     def _prompt(self, asked: str) -> list[int]:
         """Token ids of the history and the new line. Drops the oldest turns until these fit."""
@@ -74,15 +84,15 @@ class Conversation:
             return text_to_ids(tokenizer, "".join(f"{line}{answer}\n" for line, answer in self._turns) + asked)
         said = [part for line, answer in self._turns for part in (("user", line), ("assistant", answer))]
         messages = [{"role": role, "content": content} for role, content in [*said, ("user", asked)]]
-        return self._template.question_ids(_with_system_prompt(self._target, messages))
+        return self._template.question_ids(with_system_message(self._target, messages))
 
 
 def chat_prompt_ids(target: OpenedModel, messages: list[Message]) -> list[int]:
     """Token ids of a chat up to where the model answers. Raises the errors of `ChatTemplate.question_ids`."""
-    return ChatTemplate(target.tokenizer).question_ids(_with_system_prompt(target, messages))
+    return ChatTemplate(target.tokenizer).question_ids(with_system_message(target, messages))
 
 
-def _with_system_prompt(target: OpenedModel, messages: list[Message]) -> list[Message]:
+def with_system_message(target: OpenedModel, messages: list[Message]) -> list[Message]:
     prompt = target.prompt_format.system_prompt
     has_own = messages[0]["role"] in ("system", "developer")
     return messages if has_own or not prompt else [{"role": "system", "content": prompt}, *messages]

@@ -195,7 +195,7 @@ def _checkpoint(found: GlobalWeights, place: Placer) -> OpenedModel:
         LocalModel(model),
         tokenizer,
         vocabulary,
-        prompt_format_of_run(run, tokenizer, vocabulary),
+        prompt_format_of_run(run, tokenizer, vocabulary, found.files),
         run,
         found.tokens,
         files=found.files,

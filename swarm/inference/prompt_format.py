@@ -13,6 +13,7 @@ from transformers import PreTrainedTokenizerBase
 
 from swarm.config import RunConfig
 from swarm.config.data import CHAT_FORMATS, PhaseConfig
+from swarm.data.files.local_files import LocalFiles
 from swarm.data.text.chat_template import ChatTemplate
 from swarm.data.text.special_tokens import SpecialTokens
 from swarm.data.text.stop_tokens import stop_ids
@@ -52,8 +53,10 @@ def make_prompt_format(
     )
 
 
-def prompt_format_of_run(run: RunConfig, tokenizer: PreTrainedTokenizerBase, vocabulary: int) -> PromptFormat:
-    """The prompt format after the run's last phase."""
+def prompt_format_of_run(
+    run: RunConfig, tokenizer: PreTrainedTokenizerBase, vocabulary: int, files: LocalFiles | None = None
+) -> PromptFormat:
+    """The prompt format after the run's last phase. `files`: its text, which may have a system prompt."""
     phase, sources = run.all_phases()[-1], run.named_sources()
     return make_prompt_format(
         tokenizer,
@@ -61,7 +64,7 @@ def prompt_format_of_run(run: RunConfig, tokenizer: PreTrainedTokenizerBase, voc
         objective=phase.objective,
         vocabulary=vocabulary,
         is_chat=any(sources[name].format in CHAT_FORMATS for name in phase.mixture),
-        system_prompt=system_prompt_of(run),
+        system_prompt=system_prompt_of(run, files),
     )
 
 

@@ -175,4 +175,4 @@ def _tokenizer(found: GlobalWeights, model: CausalModel) -> PreTrainedTokenizerB
     tokenizer = exported_tokenizer.exported_tokenizer(
         found.run, model_type=str(model.config.model_type), rows=embedding_rows(model), base=found.base
     )
-    return with_default_system(tokenizer, system_prompt_of(found.run))
+    return with_default_system(tokenizer, system_prompt_of(found.run, found.files))

@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
+import itertools
 import json
 
 from transformers import PreTrainedTokenizerBase
 
 from swarm.config import RunConfig
+from swarm.config.data import CHAT_FORMATS
+from swarm.data.files.local_files import LocalFiles
+from swarm.data.stream.row_source import SampleSource
+from swarm.data.text.messages import Message
 from swarm.data.text.template_traits import TemplateTraits
+from swarm.errors import SwarmError
 
+INSPECTED_CHATS = 2000
 _ADD = (
     "{%% if messages[0]['role'] not in ['system', 'developer'] %%}"
     "{%% set messages = [{'role': 'system', 'content': %s}] + messages %%}{%% endif %%}"
@@ -21,11 +29,27 @@ _FOLD = (
 """For templates without a system role. Training does the same (data/text/template_fitting.py)"""
 
 
-def system_prompt_of(run: RunConfig) -> str:
-    """That of the largest source in the last phase that has one; empty if there is none."""
+def system_prompt_of(run: RunConfig, files: LocalFiles | None = None) -> str:
+    """That of the largest source in the last phase that has one, or else the system message with which all chats in
+    `files` begin. Empty if there is neither."""
     sources, mixture = run.named_sources(), run.all_phases()[-1].mixture
     prompts = (sources[name].system_prompt for name in sorted(mixture, key=mixture.__getitem__, reverse=True))
-    return next(filter(None, prompts), "")
+    if (prompt := next(filter(None, prompts), "")) or files is None:
+        return prompt
+    firsts = [chat[0]["content"] if chat and chat[0]["role"] == "system" else "" for chat in first_chats(run, files)]
+    return firsts[0] if len(firsts) > 1 and len(set(firsts)) == 1 else ""
+
+
+def first_chats(run: RunConfig, files: LocalFiles) -> list[list[Message]]:
+    """The first chats of each source of the last phase, as far as this machine has them without a download."""
+    chats: list[list[Message]] = []
+    for name in run.all_phases()[-1].mixture if files.problem() is None else ():
+        source = SampleSource(name, run.named_sources()[name], files=files)
+        if source.source.format in CHAT_FORMATS and (source.is_shared or source.source.hub is None):
+            with contextlib.suppress(SwarmError):  # the data may have moved
+                rows = itertools.islice(source.split(), INSPECTED_CHATS)
+                chats += [json.loads(row.sample.text).get("messages", []) for row in rows]
+    return chats
 
 
 def with_default_system(tokenizer: PreTrainedTokenizerBase, prompt: str) -> PreTrainedTokenizerBase:

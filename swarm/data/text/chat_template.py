@@ -74,7 +74,7 @@ class ChatTemplate:
         """The chat up to where the assistant begins to speak, for `tokens.encode`. `options`: variables of the
         template, such as `enable_thinking`. Raises the errors of `write`."""
         fitted, tools = fit_chat(self.tokens.escape(messages), self.tokens.escape(tools), self._traits, self._note)
-        return self._traits.render(fitted, tools, is_question=True, **options)
+        return self._traits.render(fitted, tools, is_question=not options.get("continue_final_message"), **options)
 
     def question_ids(self, messages: list[Message], tools: Any = None, **options: Any) -> list[int]:
         """The token ids of `question_text`."""

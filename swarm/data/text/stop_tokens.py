@@ -18,7 +18,7 @@ def stop_ids(tokenizer: PreTrainedTokenizerBase) -> frozenset[int]:
 
     The model's settings are read from beside its tokenizer. Only special tokens count, since a config may keep the
     default ids of its architecture."""
-    settings = _read_settings(tokenizer, "generation_config.json") or _read_settings(tokenizer, "config.json")
+    settings = read_model_settings(tokenizer, "generation_config.json") or read_model_settings(tokenizer, "config.json")
     listed = settings.get("eos_token_id")
     special = [
         token
@@ -29,7 +29,7 @@ def stop_ids(tokenizer: PreTrainedTokenizerBase) -> frozenset[int]:
     return frozenset(token for token in (*special, tokenizer.eos_token_id, end_of_turn) if isinstance(token, int))
 
 
-def _read_settings(tokenizer: PreTrainedTokenizerBase, name: str) -> dict[str, Any]:
+def read_model_settings(tokenizer: PreTrainedTokenizerBase, name: str) -> dict[str, Any]:
     """Empty if there is no such file, or if the hub is unreachable."""
     source = str(tokenizer.name_or_path)
     try:

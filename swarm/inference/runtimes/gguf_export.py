@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import shutil
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import torch
 
+from swarm.data.text.messages import REASONING
+from swarm.data.text.template_fitting import END_THINK
+from swarm.data.text.template_traits import TemplateTraits
 from swarm.errors import ConfigError, HomeError, one_line
 from swarm.inference.exported_tokenizer import exported_tokenizer
 from swarm.inference.global_weights import GlobalWeights, Say
@@ -18,10 +22,12 @@ from swarm.inference.runtimes.llama_server import find_llama_program
 from swarm.inference.runtimes.ollama_model import OllamaModel
 from swarm.inference.runtimes.ollama_template import go_template
 from swarm.inference.runtimes.quantization import QUANTIZATIONS, QUANTIZER_PROGRAM, quantize_gguf
+from swarm.inference.system_prompt import first_chats
 from swarm.model.architecture import architecture
 from swarm.model.export.disk_space import check_disk_space
 from swarm.model.export.gguf_file import find_converter, write_gguf
 from swarm.model.export.hf_folder import scratch_folder
+from swarm.model.export.replaced_exports import keep_replaced
 from swarm.model.skeleton import skeleton_from_config
 
 
@@ -62,7 +68,7 @@ class GgufExport:
         self._found, self._say = found, say
         self._tokenizer = exported_tokenizer(found.run, model_type=config.model_type, rows=rows, base=found.base)
         self._converter = find_converter(converter, config, self._tokenizer)
-        self._format = prompt_format_of_run(found.run, self._tokenizer, rows)
+        self._format = prompt_format_of_run(found.run, self._tokenizer, rows, found.files)
         if self._format.has_bidirectional_prompt:
             say("warning: this model reads its prompt in both directions, which llama.cpp and Ollama cannot do")
         if config.model_type.startswith("gemma") and found.run.model.lora is None:
@@ -94,6 +100,8 @@ class GgufExport:
                 if self._quantization and not self._left_to_ollama:
                     self._say(f"quantizing to {self._quantization.name} with llama.cpp")
                     quantize_gguf(made, self._quantization)
+                if file is not None and file.exists():
+                    keep_replaced(file, time.strftime("%Y%m%d-%H%M%S", time.localtime(file.stat().st_mtime)), self._say)
                 made = made if file is None else made.replace(file)
             except OSError as error:
                 raise HomeError(
@@ -105,11 +113,30 @@ class GgufExport:
 
     def add_to_ollama(self, model: OllamaModel, file: Path) -> None:
         """Raises SwarmError."""
-        template, is_exact = go_template(self._tokenizer)
-        if not is_exact:
-            self._say("warning: in Ollama, the chat template is only approximate for chats with several turns")
+        template = self._template_for(model)
+        if model.exists:
+            self._say(f"the earlier model is kept. To get it back: ollama cp {model.keep_previous()} {model.name}")
         ids = dict.fromkeys(token for token in (self._format.end, self._format.end_of_turn) if token is not None)
         stops = [str(self._tokenizer.convert_ids_to_tokens(token)) for token in ids]
         quantize = self._left_to_ollama.name if self._left_to_ollama else None
         self._say("copying the model to Ollama" + (f", which quantizes it to {quantize}" if quantize else ""))
         model.create(file, template=template, system=self._format.system_prompt, stops=stops, quantize=quantize)
+
+    def _template_for(self, model: OllamaModel) -> str | None:
+        """None where Ollama does better with the file's own template. That lacks the tools which training adds."""
+        messages = [message for chat in first_chats(self._found.run, self._found.files) for message in chat]
+        thinks, runs_jinja = (
+            any(one.get(REASONING) or END_THINK in one["content"] for one in messages),
+            model.runs_jinja(),
+        )
+        try:
+            template, is_exact = go_template(self._tokenizer, thinks=thinks)
+        except ConfigError:
+            if runs_jinja:
+                return None
+            raise
+        if runs_jinja and self._tokenizer.chat_template and (TemplateTraits(self._tokenizer).has_tools or not is_exact):
+            return None
+        if not is_exact:
+            self._say("warning: before Ollama 0.30, the chat template is only approximate for chats with several turns")
+        return template

@@ -50,7 +50,21 @@ class OllamaModel:
         is_local = self._client._client.base_url.host in ("127.0.0.1", "localhost", "0.0.0.0", "::1")
         return next((Path(folder) for folder in folders if is_local and os.path.isdir(folder)), None)
 
-    def create(self, file: Path, *, template: str, system: str, stops: Sequence[str], quantize: str | None) -> None:
+    def runs_jinja(self) -> bool:
+        """Whether this version can use the chat template in a GGUF file."""
+        with _explained("tell its version"):
+            version = self._client._client.get("/api/version").json().get("version", "")
+        return [int(number) for number in re.findall(r"\d+", version)] >= [0, 30]
+
+    def keep_previous(self) -> str:
+        """Give the existing model a second name, and return that."""
+        with _explained(f"copy {self.name}"):
+            self._client.copy(self.name, previous := f"{self.name}-previous")
+        return previous
+
+    def create(
+        self, file: Path, *, template: str | None, system: str, stops: Sequence[str], quantize: str | None
+    ) -> None:
         """Create or replace the model. Ollama keeps its own copy of the GGUF `file`."""
         # Ollama's default penalty of 1.1 changes answers that repeat a token of the prompt
         parameters = {"stop": list(stops), "repeat_penalty": 1.0}

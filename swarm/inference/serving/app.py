@@ -13,13 +13,15 @@ import json
 import secrets
 import threading
 import time
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
+from starlette.middleware import Middleware
+from starlette.middleware.cors import CORSMiddleware
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.routing import Route
@@ -27,7 +29,8 @@ from starlette.routing import Route
 from swarm.errors import SwarmError
 from swarm.inference.model_placement import explained_memory_errors
 from swarm.inference.opened_model import OpenedModel
-from swarm.inference.serving.completion import ServedAnswer
+from swarm.inference.serving.completion import Delta, ServedAnswer, default_sampling
+from swarm.inference.serving.prompts import PromptEncoder
 from swarm.inference.serving.schemas import ChatRequest, CompletionRequest, RequestError, parse_request
 from swarm.network.wire.timeouts import wait_for
 from swarm.units import format_bytes
@@ -38,10 +41,17 @@ DISCONNECT_CHECK_S = 0.5
 
 
 def make_app(
-    target: OpenedModel, *, name: str, context_length: int, api_key: str | None = None, is_local: bool = True
+    target: OpenedModel,
+    *,
+    name: str,
+    context_length: int,
+    api_key: str | None = None,
+    is_local: bool = True,
+    origins: Sequence[str] = (),
 ) -> Starlette:
     """`name`: the model's id in responses. `is_local`: the server listens on loopback. Without an `api_key` it then
-    refuses other host names, by which a web page could reach it through DNS rebinding."""
+    refuses other host names, by which a web page could reach it through DNS rebinding. `origins`: the web pages that
+    may use the server."""
     api = _Api(target, name, context_length, api_key, is_local)
     return Starlette(
         routes=[
@@ -50,6 +60,7 @@ def make_app(
             Route("/v1/chat/completions", partial(api.complete, is_chat=True), methods=["POST"]),
             Route("/v1/completions", partial(api.complete, is_chat=False), methods=["POST"]),
         ],
+        middleware=[Middleware(CORSMiddleware, allow_origins=origins, allow_methods=["*"], allow_headers=["*"])],
         exception_handlers=dict.fromkeys((RequestError, HTTPException, ClientDisconnect, Exception), _error_response),
     )
 
@@ -65,7 +76,8 @@ class _Api:
     def __init__(
         self, target: OpenedModel, name: str, context_length: int, api_key: str | None, is_local: bool
     ) -> None:
-        self._target, self._name, self._context_length = target, name, context_length
+        self._name, self._context_length = name, context_length
+        self._encoder, self._sampling = PromptEncoder(target, context_length), default_sampling(target)
         self._api_key, self._is_local, self._created = api_key, is_local, int(time.time())
         self._worker = ThreadPoolExecutor(1, thread_name_prefix="serve")
 
@@ -86,12 +98,12 @@ class _Api:
         self._admit(request)
         body = await _read_body(request)
         asked = parse_request(ChatRequest, body) if is_chat else parse_request(CompletionRequest, body)
-        completion = await asyncio.to_thread(ServedAnswer, self._target, asked, context_length=self._context_length)
+        completion = await asyncio.to_thread(ServedAnswer, self._encoder, asked, self._sampling)
         reply, pieces = _Reply(self._name, is_chat), self._generate(completion, request)
         if asked.stream:
             events = reply.events(pieces, completion, with_usage=asked.stream_options.include_usage)
             return StreamingResponse(events, media_type="text/event-stream", headers={"Cache-Control": "no-cache"})
-        return JSONResponse(reply.whole("".join([piece async for piece in pieces]), completion))
+        return JSONResponse(reply.whole([piece async for piece in pieces], completion))
 
     def _admit(self, request: Request) -> None:
         if self._api_key:
@@ -101,8 +113,8 @@ class _Api:
         elif self._is_local and not is_loopback_host(request.url.hostname or ""):
             raise RequestError("use the host name localhost, or start swarm serve with --api-key", status=403)
 
-    async def _generate(self, completion: ServedAnswer, request: Request) -> AsyncGenerator[str, None]:
-        loop, abandoned, pieces = asyncio.get_running_loop(), threading.Event(), asyncio.Queue[str | None]()
+    async def _generate(self, completion: ServedAnswer, request: Request) -> AsyncGenerator[Delta, None]:
+        loop, abandoned, pieces = asyncio.get_running_loop(), threading.Event(), asyncio.Queue[Delta | None]()
 
         def work() -> None:
             with explained_memory_errors("send a shorter prompt, "):
@@ -140,13 +152,16 @@ class _Reply:
             "object": "chat.completion.chunk" if is_chat else "text_completion",
         }
 
-    def whole(self, text: str, completion: ServedAnswer) -> dict[str, Any]:
-        content = {"message": {"role": "assistant", "content": text}} if self._is_chat else {"text": text}
+    def whole(self, pieces: list[Delta], completion: ServedAnswer) -> dict[str, Any]:
+        message: Delta = {"role": "assistant", "content": ""}
+        for piece in pieces:
+            message |= {key: message[key] + new if key in message else new for key, new in piece.items()}
+        content = {"message": message} if self._is_chat else {"text": message["content"]}
         kind = {"object": "chat.completion"} if self._is_chat else {}
         return self._with_choice(content, completion.finish_reason) | kind | {"usage": completion.usage}
 
     async def events(
-        self, pieces: AsyncGenerator[str, None], completion: ServedAnswer, *, with_usage: bool
+        self, pieces: AsyncGenerator[Delta, None], completion: ServedAnswer, *, with_usage: bool
     ) -> AsyncIterator[str]:
         """Server-sent events."""
         if self._is_chat:
@@ -154,7 +169,7 @@ class _Reply:
         try:
             async with contextlib.aclosing(pieces):
                 async for piece in pieces:
-                    yield _event(self._with_choice({"delta": {"content": piece}} if self._is_chat else {"text": piece}))
+                    yield _event(self._with_choice({"delta": piece} if self._is_chat else {"text": piece["content"]}))
         except RequestError as error:  # the status line has been sent
             yield _event(error.body)
             return

@@ -3,41 +3,49 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 import secrets
 from collections.abc import Iterator
+from typing import Any
 
 import torch
-from jinja2 import TemplateError
-from transformers import TopPLogitsWarper
+from transformers import MinPLogitsWarper, RepetitionPenaltyLogitsProcessor, TopKLogitsWarper, TopPLogitsWarper
 
-from swarm.errors import ConfigError, one_line
-from swarm.inference.conversation import chat_prompt_ids
-from swarm.inference.generation import generate_tokens, ids_to_text, make_token_sampler, text_to_ids
+from swarm.data.text.stop_tokens import read_model_settings
+from swarm.inference.generation import generate_tokens, ids_to_text, make_token_sampler
 from swarm.inference.opened_model import OpenedModel
-from swarm.inference.serving.schemas import ChatRequest, CompletionRequest, RequestError
+from swarm.inference.reply_parser import ParsedReply
+from swarm.inference.serving.prompts import PromptEncoder
+from swarm.inference.serving.schemas import ChatRequest, CompletionRequest
 
 GREEDY_BELOW = 1e-5
 """Dividing logits by a lower temperature could overflow"""
+NEUTRAL_SAMPLING = {"temperature": 1.0, "top_k": 0, "top_p": 1.0, "min_p": 0.0}
+
+Delta = dict[str, Any]
+"""what a message gains: `content`, `reasoning_content` or `tool_calls`"""
+
+
+def default_sampling(target: OpenedModel) -> dict[str, Any]:
+    """The model's own sampling settings, for requests that have none."""
+    own = read_model_settings(target.tokenizer, "generation_config.json")
+    return NEUTRAL_SAMPLING | {name: own[name] for name in NEUTRAL_SAMPLING if own.get(name) is not None}
 
 
 class ServedAnswer:
-    def __init__(self, target: OpenedModel, request: ChatRequest | CompletionRequest, *, context_length: int) -> None:
-        """Raises RequestError if the prompt cannot be rendered, or leaves no room for an answer."""
-        self._target, self._request = target, request
-        self._format = dataclasses.replace(target.prompt_format, sequence_length=context_length)
-        self._prompt = _prompt_ids(target, request)
-        room = context_length - len(self._format.leading_ids) - max(1, len(self._prompt))
-        if room < 1:
-            raise RequestError(
-                f"the prompt has {len(self._prompt):,} tokens, and the maximum context length is {context_length:,}:"
-                " shorten it",
-                param="messages" if isinstance(request, ChatRequest) else "prompt",
-                code="context_length_exceeded",
-            )
+    def __init__(
+        self, encoder: PromptEncoder, request: ChatRequest | CompletionRequest, defaults: dict[str, Any]
+    ) -> None:
+        """`defaults`: from `default_sampling`. Raises RequestError as `PromptEncoder.encode` does."""
+        self._target, self._parser, self._request = encoder.target, encoder.parser, request
+        self._format = dataclasses.replace(self._target.prompt_format, sequence_length=encoder.context_length)
+        self._prompt = encoder.encode(request)
+        self._sampling = defaults | request.model_dump(include=set(defaults), exclude_none=True)
+        room, is_greedy = encoder.room_after(self._prompt), self._sampling["temperature"] < GREEDY_BELOW
         self._max_tokens = min(request.max_completion_tokens or request.max_tokens or room, room)
         self._sample = make_token_sampler(
             self._format,
-            temperature=0 if request.temperature < GREEDY_BELOW else request.temperature,
+            temperature=0 if is_greedy else 1,
             seed=secrets.randbits(63) if request.seed is None else request.seed,
         )
         self._ids: list[int] = []
@@ -48,51 +56,70 @@ class ServedAnswer:
         prompt, answer = len(self._prompt), len(self._ids)
         return {"prompt_tokens": prompt, "completion_tokens": answer, "total_tokens": prompt + answer}
 
-    def pieces(self) -> Iterator[str]:
-        """The new text after each token. It is empty while a character or a stop string may be incomplete."""
-        text, sent, stops = "", 0, self._request.stop
+    def pieces(self) -> Iterator[Delta]:
+        """What is new after each token. It is empty while a character, a tag or a stop string may be incomplete."""
+        sent = {"reasoning_content": 0, "content": 0}
+        for reply in self._replies():
+            delta: Delta = {}
+            for key, text in (("reasoning_content", reply.thought), ("content", reply.content)):
+                if len(text) > sent[key]:
+                    delta[key], sent[key] = text[sent[key] :], len(text)
+            if reply.calls:
+                delta["tool_calls"] = [_tool_call(index, call) for index, call in enumerate(reply.calls)]
+            yield delta
+
+    def _replies(self) -> Iterator[ParsedReply]:
+        """The part of the reply that is final after each token, and then all of it."""
+        final, stops = 0, self._request.stop
         for token in generate_tokens(
             self._target.model, self._prompt, self._format, choose=self._choose, max_tokens=self._max_tokens
         ):
             self._ids.append(token)
-            text = self._text()
-            if ends := [text.index(stop) for stop in stops if stop in text]:
-                yield text[sent : min(ends)]
-                return
-            whole = text.rstrip("\ufffd")
-            final = next(
-                (at for at in range(sent, len(whole)) if any(stop.startswith(whole[at:]) for stop in stops)), len(whole)
-            )
-            yield text[sent:final]
-            sent = max(sent, final)
-        if len(self._ids) == self._max_tokens:
+            reply = self._parse(is_final=False)
+            if any(stop in reply.content for stop in stops):
+                break
+            whole = reply.content.rstrip("\ufffd")
+            while final < len(whole) and not any(stop.startswith(whole[final:]) for stop in stops):
+                final += 1
+            yield ParsedReply(whole[:final], reply.thought.rstrip("\ufffd"))
+        reply = self._parse(is_final=True)
+        end = min((reply.content.index(stop) for stop in stops if stop in reply.content), default=None)
+        if end is None and len(self._ids) == self._max_tokens:
             self.finish_reason = "length"
-        yield text[sent:]
+        elif reply.calls:
+            self.finish_reason = "tool_calls"
+        yield reply._replace(content=reply.content[:end])
 
-    def _text(self) -> str:
-        tokenizer = self._target.tokenizer
-        if isinstance(self._request, ChatRequest):
-            return ids_to_text(tokenizer, self._ids).lstrip()  # some templates write a space before an answer
-        before = self._prompt[-8:]  # SentencePiece drops the space in front of the first token that it decodes
-        return ids_to_text(tokenizer, before + self._ids)[len(ids_to_text(tokenizer, before)) :]
+    def _parse(self, *, is_final: bool) -> ParsedReply:
+        tokenizer, request = self._target.tokenizer, self._request
+        if isinstance(request, CompletionRequest):
+            before = self._prompt[-8:]  # SentencePiece drops the space in front of the first token that it decodes
+            return ParsedReply(ids_to_text(tokenizer, before + self._ids)[len(ids_to_text(tokenizer, before)) :])
+        text, thought, calls = self._parser.parse(
+            self._prompt, self._ids, is_final=is_final, tools=request.offered_tools
+        )
+        text = text if request.continue_final_message else text.lstrip()  # some templates write a space before it
+        return ParsedReply(text, thought, calls if request.parallel_tool_calls else calls[:1])
 
     def _choose(self, logits: torch.Tensor) -> int:
-        request, scores = self._request, logits[: self._format.num_tokens]
+        request, sampling = self._request, self._sampling
+        scores: Any = logits[None, : self._format.num_tokens]
+        seen: Any = torch.tensor([self._prompt + self._ids], dtype=torch.long)
+        if request.repetition_penalty != 1:
+            scores = RepetitionPenaltyLogitsProcessor(request.repetition_penalty)(seen, scores)
         if request.presence_penalty or request.frequency_penalty:
-            counts = torch.bincount(torch.tensor(self._ids, dtype=torch.long), minlength=len(scores))
+            counts = torch.bincount(seen[0, len(self._prompt) :], minlength=scores.shape[1])
             scores = scores - request.frequency_penalty * counts - request.presence_penalty * (counts > 0)
-        if request.top_p < 1 and request.temperature >= GREEDY_BELOW:
-            nucleus = TopPLogitsWarper(request.top_p)(None, scores[None] / request.temperature)  # type: ignore[arg-type]
-            scores = nucleus[0] * request.temperature
-        return self._sample(scores)
+        if sampling["temperature"] >= GREEDY_BELOW:
+            scores = scores / sampling["temperature"]
+            for name, warper in (("top_k", TopKLogitsWarper), ("top_p", TopPLogitsWarper), ("min_p", MinPLogitsWarper)):
+                if sampling[name] not in (NEUTRAL_SAMPLING[name], -1):
+                    scores = warper(sampling[name])(seen, scores)
+        return self._sample(scores[0])
 
 
-def _prompt_ids(target: OpenedModel, request: ChatRequest | CompletionRequest) -> list[int]:
-    if isinstance(request, CompletionRequest):
-        return text_to_ids(target.tokenizer, request.prompt)
-    if not target.tokenizer.chat_template:
-        raise RequestError("this model has no chat template: use /v1/completions", param="messages")
-    try:
-        return chat_prompt_ids(target, [message.model_dump() for message in request.messages])
-    except (TemplateError, ConfigError) as error:
-        raise RequestError(f"the chat template refuses these messages: {one_line(error)}", param="messages") from None
+def _tool_call(index: int, call: dict[str, Any]) -> dict[str, Any]:
+    arguments = call["arguments"]
+    text = arguments if isinstance(arguments, str) else json.dumps(arguments, ensure_ascii=False)
+    function = {"name": call["name"], "arguments": text}
+    return {"index": index, "id": f"call_{secrets.token_hex(12)}", "type": "function", "function": function}

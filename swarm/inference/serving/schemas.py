@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Literal, TypeVar
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
+from pydantic import AliasChoices, BaseModel, ConfigDict, Field, Json, ValidationError, field_validator, model_validator
 
 MAX_MESSAGES, MAX_STOP_STRINGS, MAX_STOP_CHARS = 4096, 64, 1024
 UNSUPPORTED_FIELDS: dict[str, list[Any]] = {
@@ -18,9 +18,15 @@ UNSUPPORTED_FIELDS: dict[str, list[Any]] = {
     "logit_bias": [{}],
     "echo": [False],
     "suffix": [""],
-    "tools": [[]],
+    "tools": [[]],  # in /v1/completions
     "functions": [[]],
     "response_format": [{"type": "text"}],
+    "modalities": [["text"]],
+    **{name: [1] for name in ("typical_p", "length_penalty")},
+    **{name: [0] for name in ("min_tokens", "ignore_eos", "use_beam_search", "mirostat", "top_a", "dry_multiplier")},
+    **{name: [[], ""] for name in ("stop_token_ids", "bad_words", "documents", "chat_template", "grammar")},
+    **{name: [] for name in ("json_schema", "structured_outputs", "guided_json", "guided_regex", "guided_choice")},
+    **{name: [] for name in ("audio", "reasoning", "web_search_options", "truncate_prompt_tokens")},
 }
 """field -> its values, beside null, that ask for nothing special"""
 
@@ -44,8 +50,13 @@ class GenerationRequest(BaseModel):
 
     max_tokens: int | None = Field(None, ge=1)
     max_completion_tokens: int | None = Field(None, ge=1)
-    temperature: float = Field(1.0, ge=0, le=2)
-    top_p: float = Field(1.0, ge=0, le=1)
+    temperature: float | None = Field(None, ge=0, le=2)
+    top_p: float | None = Field(None, ge=0, le=1)
+    top_k: int | None = Field(None, ge=-1)
+    min_p: float | None = Field(None, ge=0, le=1)
+    repetition_penalty: float = Field(
+        1.0, ge=0.01, le=100, validation_alias=AliasChoices("repetition_penalty", "repeat_penalty")
+    )
     presence_penalty: float = Field(0.0, ge=-2, le=2)
     frequency_penalty: float = Field(0.0, ge=-2, le=2)
     seed: int | None = Field(None, ge=-(2**63), lt=2**63)
@@ -65,15 +76,36 @@ class GenerationRequest(BaseModel):
         return [value] if isinstance(value, str) else value
 
 
+class CalledFunction(BaseModel):
+    name: str
+    arguments: Json[Any] | dict[str, Any] | str = Field(union_mode="left_to_right")
+
+
+class ToolCall(BaseModel):
+    id: str | None = None
+    type: Literal["function"] = "function"
+    function: CalledFunction
+
+
 class ChatMessage(BaseModel):
-    role: Literal["system", "developer", "user", "assistant"]
-    content: str
+    role: Literal["system", "developer", "user", "assistant", "tool"]
+    content: str = ""
+    reasoning_content: str | None = None
+    tool_calls: list[ToolCall] | None = None
+    tool_call_id: str | None = None
+
+    @model_validator(mode="after")
+    def _has_content(self) -> ChatMessage:
+        self.tool_calls = self.tool_calls or None  # templates test for the key
+        if "content" not in self.model_fields_set and not self.tool_calls:
+            raise ValueError("a message needs content or tool_calls")
+        return self
 
     @field_validator("content", mode="before")
     @classmethod
     def _joined_parts(cls, value: Any) -> Any:
         if not isinstance(value, list):
-            return value
+            return "" if value is None else value
         if not all(isinstance(part, dict) and isinstance(part.get("text"), str) for part in value):
             raise ValueError("only text parts are supported")
         return "\n".join(part["text"] for part in value)
@@ -81,6 +113,25 @@ class ChatMessage(BaseModel):
 
 class ChatRequest(GenerationRequest):
     messages: list[ChatMessage] = Field(min_length=1, max_length=MAX_MESSAGES)
+    tools: list[dict[str, Any]] = []
+    tool_choice: Literal["auto", "none"] = "auto"
+    parallel_tool_calls: bool = True
+    reasoning_effort: Literal["none", "minimal", "low", "medium", "high", "xhigh"] | None = None
+    chat_template_kwargs: dict[str, bool | int | str | None] = {}
+    continue_final_message: bool = False
+    add_generation_prompt: bool = True
+
+    @property
+    def offered_tools(self) -> list[dict[str, Any]] | None:
+        return self.tools if self.tools and self.tool_choice != "none" else None
+
+    @model_validator(mode="after")
+    def _is_supported(self) -> ChatRequest:
+        if not all(isinstance(tool.get("function"), dict) and tool["function"].get("name") for tool in self.tools):
+            raise ValueError("each of the tools must be a function with a name")
+        if not (self.add_generation_prompt or self.continue_final_message):
+            raise ValueError("add_generation_prompt can be false only with continue_final_message")
+        return self
 
 
 class CompletionRequest(GenerationRequest):

@@ -20,7 +20,7 @@ from swarm.inference.generation import PromptFormat, ids_to_text
 from swarm.inference.opened_model import OpenedModel
 from swarm.inference.serving.app import MAX_REQUEST_BYTES, make_app
 from tests.unit.inference.export.chat_models import chat_model
-from tests.unit.inference.test_generation import Parrot
+from tests.unit.inference.test_generation import Parrot, reads_out
 
 ANSWER, CHAT = "Zo\u00eb says hi.", [{"role": "user", "content": "Hello"}]
 
@@ -31,9 +31,10 @@ def recites(ids):
 
 
 @contextlib.contextmanager
-def serving(model, *, context_length=100, **options):
+def serving(model, *, context_length=100, template="", folder="", **options):
     tokenizer = byte_tokenizer()
-    tokenizer.chat_template = "{% for one in messages %}{{ one.role }}={{ one.content }};{% endfor %}:"
+    tokenizer.chat_template = "{% for one in messages %}{{ one.role }}={{ one.content }};{% endfor %}:" + template
+    tokenizer.name_or_path = str(folder)
     target = OpenedModel("a parrot", model, tokenizer, 300, PromptFormat(8, 256, 257, system_prompt="Be brief"))
     app = make_app(target, name="tiny", context_length=context_length, **options)
     server = uvicorn.Server(uvicorn.Config(app, log_config=None, lifespan="off"))
@@ -96,19 +97,24 @@ def test_the_system_prompt_is_a_default_and_the_context_may_exceed_that_of_the_t
     assert [model.id for model in client.models.list()] == [client.models.retrieve("tiny").id] == ["tiny"]
 
 
-def test_seeds_and_penalties_change_the_sampling():
+def test_seeds_and_penalties_change_the_sampling(tmp_path):
     class Undecided(Parrot):
         def next_logits(self, ids, *, prefix=0):
-            return torch.full((300,), -50.0).index_put((torch.tensor([97, 98]),), torch.tensor([0.1, 0.0]))
+            return torch.full((300,), -50.0).index_put((torch.tensor([97, 98]),), torch.tensor([1.1, 1.0]))
 
     with serving(Undecided(None)) as client:
 
         def text(**options):
-            return client.completions.create(model="tiny", prompt="", max_tokens=40, **options).choices[0].text
+            return client.completions.create(model="tiny", prompt="", max_tokens=40, extra_body=options).choices[0].text
 
         assert text(seed=1) == text(seed=1) != text(seed=2)
         assert text(temperature=0, frequency_penalty=1) == "ab" * 20
         assert text(temperature=0, presence_penalty=1) == "ab" + "a" * 38
+        assert text(temperature=0, repeat_penalty=2) == "ab" + "a" * 38
+        assert text(top_k=1) == text(min_p=0.95) == "a" * 40
+    (tmp_path / "generation_config.json").write_text('{"do_sample": true, "top_k": 1}')
+    with serving(Undecided(None), folder=tmp_path) as client:
+        assert text() == "a" * 40 != text(top_k=-1, seed=1)
 
 
 @pytest.mark.parametrize(
@@ -127,7 +133,13 @@ def test_seeds_and_penalties_change_the_sampling():
         ({"max_tokens": 0}, 400, "max_tokens"),
         ({"stop": ""}, 400, "stop.0"),
         ({"n": 2}, 400, "n is not supported"),
-        ({"tools": [{}]}, 400, "tools is not"),
+        ({"tools": [{}]}, 400, "must be a function"),
+        ({"tool_choice": "required"}, 400, "tool_choice"),
+        ({"guided_choice": ["a"]}, 400, "guided_choice is not supported"),
+        ({"messages": [{"role": "user"}]}, 400, "needs content"),
+        ({"messages": [{"role": "user", "content": "a" * 9000}]}, 400, "characters, and the maximum context"),
+        ({"chat_template_kwargs": {"chat_template": "a"}}, 400, "no option 'chat_template'"),
+        ({"reasoning_effort": "high"}, 400, "cannot be set for this model"),
         (b" " * (MAX_REQUEST_BYTES + 1), 413, "larger than 4"),
         ([b" " * MAX_REQUEST_BYTES, b" "], 413, "larger than 4"),
     ],
@@ -193,3 +205,59 @@ def test_the_command_gives_the_answer_of_transformers_and_ends_on_a_signal(tmp_p
             process.terminate()
         assert "Traceback" not in process.communicate(timeout=60)[1]
     assert expected and reply.choices[0].message.content == expected
+
+
+TOOLS = [{"type": "function", "function": {"name": "find"}}]
+CALL = '<tool_call>\n{"name": "find", "arguments": {"what": "key"}}\n</tool_call>'
+
+
+@pytest.mark.parametrize(
+    ("written", "options", "expected"),
+    [
+        ("<think>\n\n</think>\n\nYes", {}, ("", "Yes", 0)),
+        ("<think>\nHm.\n</think>\n\nYes. No", {"stop": "."}, ("Hm.", "Yes", 0)),
+        ("<think>\nHm", {}, ("Hm", "", 0)),
+        ("Use <think> or <", {}, ("", "Use <think> or <", 0)),
+        (f"Wait.\n{CALL}\n{CALL}", {"tools": TOOLS}, ("", "Wait.", 2)),
+        (f"{CALL}\n{CALL}", {"tools": TOOLS, "parallel_tool_calls": False}, ("", "", 1)),
+        (CALL[:30], {"tools": TOOLS}, ("", CALL[:30], 0)),
+        (CALL, {"tools": TOOLS, "tool_choice": "none"}, ("", CALL, 0)),
+    ],
+)
+def test_thoughts_and_tool_calls_have_their_own_fields(written, options, expected):
+    with serving(model := reads_out(written), context_length=999) as client:
+        options = {"model": "any", "messages": CHAT, "temperature": 0, **options}
+        [whole] = client.chat.completions.create(**options).choices
+        model.shown.clear()
+        streamed = [chunk.choices[0].delta for chunk in client.chat.completions.create(stream=True, **options)]
+    for parts in ([whole.message], streamed):
+        texts = ["".join(getattr(part, key, "") or "" for part in parts) for key in ("reasoning_content", "content")]
+        calls = [call.function for part in parts for call in part.tool_calls or ()]
+        assert (*texts, len(calls)) == expected and whole.finish_reason == ("tool_calls" if calls else "stop")
+        assert all((call.name, call.arguments) == ("find", '{"what": "key"}') for call in calls)
+
+
+def test_tool_results_and_template_options_reach_the_prompt():
+    model, template = Parrot(lambda ids: 256), "{% if enable_thinking is false %}!{% endif %}"
+    with serving(model, context_length=999, template=template) as client:
+
+        def prompt(*more, **options):
+            client.chat.completions.create(model="any", messages=[*CHAT, *more], temperature=0, extra_body=options)
+            return bytes(model.shown[-1][0]).decode()
+
+        assert (
+            prompt(reasoning_effort="none") == prompt(chat_template_kwargs={"enable_thinking": False}) == prompt() + "!"
+        )
+        assert prompt({"role": "assistant", "content": "I say"}, continue_final_message=True).endswith("=I say")
+        assert prompt(tools=TOOLS, tool_choice="none") == prompt() and json.dumps(TOOLS[0]) in prompt(tools=TOOLS)
+        call = {"id": "a", "function": {"name": "find", "arguments": '{"what":"key"}'}}
+        turns = {"role": "assistant", "content": None, "tool_calls": [call]}, {"role": "tool", "content": "shelf"}
+        assert prompt(*turns).endswith(f"assistant={CALL};tool=shelf;:")
+
+
+def test_browsers_are_allowed_by_origin():
+    with serving(Parrot(recites), api_key="secret", origins=["http://localhost:3000"]) as client:
+        for origin, status in (("http://localhost:3000", 200), ("http://localhost:4000", 400)):
+            headers = {"Origin": origin, "Access-Control-Request-Method": "POST"}
+            response = httpx.options(f"{client.base_url}completions", headers=headers, trust_env=False, verify=False)
+            assert response.status_code == status

@@ -1,7 +1,9 @@
 """Tiny chat models in folders, and home folders with a run that was started from them."""
 
 import json
+from pathlib import Path
 
+import pytest
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
@@ -38,6 +40,12 @@ def chat_model(folder, family="llama", tokenizer=None, **changes):
     model.save_pretrained(folder)
     (tokenizer or letter_tokenizer()).save_pretrained(folder)
     return model.eval()
+
+
+def family_tokenizer(family):
+    """A token for each byte, with the family's real chat template, which TRL ships."""
+    templates = Path(pytest.importorskip("trl").__file__).with_name("chat_templates")
+    return letter_tokenizer((templates / f"{family}.jinja").read_text(encoding="utf-8"))
 
 
 def chat_rows(file):

@@ -46,7 +46,7 @@ def ollama(home, monkeypatch):
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self):
             body, route = self.rfile.read(int(self.headers.get("Content-Length", 0))), self.path.split("/")[2]
-            received[route], reply = body, {"models": []}
+            received[route], reply = body, received.get("state", {"models": []})
             if route == "chat":
                 chats.append(json.loads(body)["messages"])
                 answer = "something else" if len(chats) == 2 else own_answer(target, chats[-1], 32)
@@ -103,11 +103,16 @@ def test_ollama_gets_the_file_and_its_settings_and_a_different_answer_is_shown(c
     created = json.loads(ollama["create"])
     assert ollama["blobs"].startswith(b"GGUF") and created["model"] == "mine"
     assert created["parameters"] == {"stop": ["</s>", "<|end|>"], "repeat_penalty": 1.0}
-    assert created["template"] == (
-        "{{ if .System }}<|start|>system: {{ .System }}<|end|><|start|>user: {{ else }}<|start|>user: {{ end }}"
-        '{{ range .Messages }}{{ if eq .Role "user" }}{{ .Content }}{{ else if eq .Role "assistant" }}'
-        "<|end|><|start|>assistant: {{ .Content }}<|end|><|start|>user: {{ end }}{{ end }}<|end|><|start|>assistant:"
-    )
+    assert created["template"] == go_template(letter_tokenizer())[0] and "copy" not in ollama
+
+
+@pytest.mark.parametrize("version", ["0.24.0", "0.30.1"])
+def test_a_newer_ollama_runs_the_original_template_and_the_earlier_model_is_kept(command, ollama, tmp_path, version):
+    ollama["state"] = {"version": version, "models": [{"model": "mine:latest"}]}
+    home = chat_home(tmp_path, tokenizer=letter_tokenizer("{% if tools %}{{ tools | tojson }}{% endif %}" + CHATML))
+    assert "ollama cp mine-previous mine" in command("--ollama", "mine", "--compare", 0, home=home)[1]
+    assert json.loads(ollama["copy"]) == {"source": "mine", "destination": "mine-previous"}
+    assert ("template" in json.loads(ollama["create"])) == (version == "0.24.0")
 
 
 def test_the_go_template_omits_the_start_token_and_knows_when_it_is_approximate():
@@ -194,3 +199,16 @@ def test_ollama_for_windows_is_recognized_from_wsl(command, tmp_path, monkeypatc
 )
 def test_thoughts_are_compared_without_their_tags(ours, theirs, is_same):
     assert compare_answers(["Is it?"], [ours], lambda *_: theirs)[0].is_same == is_same
+
+
+def test_a_replaced_file_is_kept(command, tmp_path):
+    (tmp_path / "tiny.gguf").write_text("GGUF earlier")
+    assert command("--gguf")[0] == 0
+    assert [file.read_text() for file in tmp_path.glob("tiny.gguf.replaced/*/*")] == ["GGUF earlier"]
+
+
+def test_the_go_template_has_the_gaps_between_turns_and_leaves_a_begun_answer_open():
+    template = go_template(letter_tokenizer(), thinks=True)[0]
+    assert '"user assistant" }}<|end|><|start|>assistant: {{' in template and '$last "assistant"' not in template
+    assert '{{ if (eq $last "user") }}<|end|><|start|>assistant:{{' in template
+    assert "{{ if .ToolCalls }}<tool_call>" in template and "<think>\n{{ .Thinking }}\n</think>" in template
