@@ -71,7 +71,7 @@ class StreamedBytes:
     moved: int = 0
     """their size, which the GPU saves"""
     pinned: int = 0
-    """the main memory that they take"""
+    """the staging buffers in main memory that they pass through"""
     slots: int = 0
     """the GPU memory that they are copied to"""
 
@@ -291,7 +291,7 @@ def _training(size: StageSize, work: Workload) -> list[MemoryItem]:
             n * (BF16_BYTES + EXTRA_BITS_BYTES if work.splits_weights else FP32_BYTES), gpu),
         MemoryItem("weights in 16 bits", casts * n * BF16_BYTES, gpu),
         MemoryItem("frozen base", base_bytes + size.base_values * work.value_bytes, gpu),
-        MemoryItem("frozen base, streamed", work.streamed.pinned, False),
+        MemoryItem("frozen base, streamed", work.streamed.moved + work.streamed.pinned, False),
         MemoryItem("two streamed layers", work.streamed.slots, gpu),
         MemoryItem("frozen base, arranged for the CPU", work.panel_bytes, False),
         MemoryItem("gradients", n * value if work.batch_sequences else 0, gpu),

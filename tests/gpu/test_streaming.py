@@ -6,6 +6,7 @@ import weakref
 import pytest
 import torch
 
+from swarm.codec import transfer
 from swarm.config import PeerConfig
 from swarm.events import Check
 from swarm.model.base import streaming, tables
@@ -80,11 +81,34 @@ def test_each_block_is_copied_ahead_of_its_use_and_streams_wait_for_each_other(m
     assert log == forward + backward
 
 
-def test_the_slots_are_freed_with_the_tensors_and_pinning_may_fail(meter, monkeypatch):
+def test_a_staging_buffer_is_overwritten_only_after_its_copy(monkeypatch):
+    """The stand-in copies at once, so this checks the buffer when the host waits for its copy."""
+    blocks, seen = [torch.full((512,), number, dtype=torch.uint8) for number in range(5)], []
+    streamer = streaming._Streamer([[(values, None)] for values in blocks], GPU)
+    streamer.fetch(0, 0)
+    for event, buffer in zip(streamer._copied, streamer._buffers, strict=True):
+        event.synchronize = lambda buffer=buffer: seen.append(int(buffer[0]))
+    assert [int(streamer.fetch(block, 0)[0][0]) for block in range(5)] == [0, 1, 2, 3, 4]
+    assert seen == [0, 1, 2]
+
+
+def test_only_two_buffers_are_pinned_and_a_refusal_changes_no_result(monkeypatch):
+    exact, empty, refused = gradient_of(prepared(4)[1]), torch.empty, []
+
+    def refusing(*args, pin_memory=False, **options):
+        if pin_memory:
+            refused.append(args)
+            raise RuntimeError("CUDA error: out of memory")
+        return empty(*args, **options)
+
+    monkeypatch.setattr(torch, "empty", refusing)
+    assert torch.equal(gradient_of(prepared(4)[1]), exact) and len(refused) == 2
+    transfer.to_host(transfer.to_device(exact, GPU), back := torch.zeros_like(exact))
+    assert torch.equal(back, exact)
+
+
+def test_the_slots_are_freed_with_the_tensors(meter):
     values = torch.arange(1024.0)
-    with monkeypatch.context() as patched:
-        patched.setattr(torch, "empty", lambda *_, **__: torch.ones(-1))
-        assert streaming.pinned_copy(values) is values
     before = meter.allocated_bytes
     streaming.stream_blocks([[(values, None)], [(torch.ones(3), None)]], None, GPU)
     assert torch.equal(streaming.fetcher_of(values)()[0].cpu(), values)

@@ -5,6 +5,9 @@ the current pass is copied to the other, on a stream of its own. The recomputati
 follow each other, so a microbatch copies each block twice. An LM head is streamed in slices that fill a slot, as if
 they were further blocks.
 
+The base stays in pageable memory, and each slot has a pinned staging buffer. Pinning the base itself would round each
+tensor up to a power of two, and exceed what WSL2 allows.
+
 A matrix is fetched by the product that uses it (`Matrix.fetch`), and no autograd graph keeps it. The way to fetch it is
 an attribute of its tensor, so every model that shares the tensor streams too, such as that of the validation.
 """
@@ -18,7 +21,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from swarm.codec.transfer import current_stream, new_stream, on_stream
+from swarm.codec.transfer import current_stream, new_stream, on_stream, staging_buffer
 
 SLOTS = 2
 ALIGNMENT_BYTES = 512
@@ -37,15 +40,6 @@ class StreamableModule(nn.Module):
         return super()._apply(  # type: ignore[no-untyped-call]
             lambda tensor: tensor if hasattr(tensor, "fetch") or streamed_slices(tensor) else fn(tensor), recurse
         )
-
-
-def pinned_copy(values: torch.Tensor) -> torch.Tensor:
-    """`values` in pinned memory, from which a GPU copies while it computes. If the system refuses, as WSL2 does beyond
-    a limit, they stay where they are, and copies are slower."""
-    try:
-        return torch.empty(values.shape, dtype=values.dtype, device="cpu", pin_memory=True).copy_(values)
-    except RuntimeError:
-        return values
 
 
 def pinned_bytes(num_bytes: int) -> int:
@@ -94,6 +88,10 @@ class _Streamer:
         for slot in slots:
             slot.record_stream(self._copies)
         self._targets = [_views(slots[index % SLOTS], block) for index, block in enumerate(blocks)]
+        buffers = [staging_buffer(size, torch.uint8) for _ in range(SLOTS)]
+        self._staged = [_tensors(_views(buffers[index % SLOTS], block)) for index, block in enumerate(blocks)]
+        self._slots, self._buffers = slots, buffers
+        self._copied = [torch.get_device_module(device).Event() for _ in range(SLOTS)]
         self._in_slot: list[int | None] = [None] * SLOTS
         self._current: int | None = None
 
@@ -113,10 +111,13 @@ class _Streamer:
         if self._in_slot[slot] == block:
             return
         self._in_slot[slot] = None
+        self._copied[slot].synchronize()  # the previous copy may still read the staging buffer
+        for source, staged in zip(self._sources[block], self._staged[block], strict=True):
+            staged.copy_(source)
         self._copies.wait_stream(current_stream(self._device))  # kernels may still read the slot
         with on_stream(self._copies, self._device):
-            for source, target in zip(self._sources[block], _tensors(self._targets[block]), strict=True):
-                target.copy_(source, non_blocking=True)
+            self._slots[slot].copy_(self._buffers[slot], non_blocking=True)
+            self._copied[slot].record(self._copies)
         self._in_slot[slot] = block
 
 

@@ -17,7 +17,6 @@ from safetensors import SafetensorError, safe_open
 from swarm.config import RunConfig
 from swarm.errors import ConfigError, StateError, one_line
 from swarm.host.device import is_single_threaded
-from swarm.model.base.streaming import pinned_copy
 from swarm.model.base.tables import have_equal_values, table_names
 from swarm.model.fragments import FragmentSpec, block_of_each, frozen_counts
 from swarm.model.lora import base_digest, frozen_tensors
@@ -163,7 +162,7 @@ class BaseLoader:
         tensor = tensor.to(self._frozen[name].dtype)
         if name == lm_head and self._embedding is not None and have_equal_values(self._embedding, tensor):
             return self._embedding
-        placed = pinned_copy(tensor) if name in self._streamed else tensor.to(self._device)
+        placed = tensor if name in self._streamed else tensor.to(self._device)
         if name == embedding:
             self._embedding = placed
         return placed

@@ -54,7 +54,8 @@ class BaseSizes:
         blocks = self.blocks[-layers:] if layers else ()
         sizes = [size for block in blocks for size in block] + [self.lm_head_bytes] * (layers > len(blocks))
         slot = max(map(streaming.slot_bytes, blocks), default=0)
-        return StreamedBytes(sum(sizes), sum(map(streaming.pinned_bytes, sizes)), streaming.SLOTS * slot)
+        pinned = streaming.SLOTS * streaming.pinned_bytes(slot) if slot else 0
+        return StreamedBytes(sum(sizes), pinned, streaming.SLOTS * slot)
 
 
 def add_base_panels(model: CausalModel) -> None:

@@ -130,3 +130,13 @@ def test_llama_3_8b_streams_as_few_layers_as_a_small_card_needs(gpu_bytes, lengt
     assert not plan.planner.with_mode(streamed_layers=blocks - 1).memory_of(range(32), 0).fits
     without_room = plan_on_gpu(config, gpu_bytes=gpu_bytes, main_bytes=3 * 10**9, length=length)
     assert not without_room.memory_plan.fits and not without_room.planner.memory_mode.streamed_layers
+
+
+@pytest.mark.ci
+def test_qwen_32b_streams_within_12_gb_of_gpu_and_28_gb_of_main_memory():
+    config = llama(64, 5120, 27648, 40, 8, 152064) | {"model_type": "qwen2"}
+    plan = plan_on_gpu(config, gpu_bytes=12e9, main_bytes=28 * 10**9)
+    assert plan.memory_plan.fits and plan.planner.validates, plan.memory_plan.table()
+    (streamed,) = [row.num_bytes for row in plan.memory_plan.rows if row.what == "frozen base, streamed"]
+    layer_bytes = 5120 * (3 * 27648 + 2 * 5120 + 2 * 1024) * (1 / 2 + 2 / 64)  # 4 bits, and a scale for 64 values
+    assert streamed == plan.planner.memory_mode.streamed_layers * layer_bytes + 2 * 2**28
