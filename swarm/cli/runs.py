@@ -13,7 +13,6 @@ import argparse
 import contextlib
 import hashlib
 import json
-import os
 import shutil
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -23,6 +22,7 @@ from typing import Any
 from swarm.config import RunConfig
 from swarm.config.describe import DERIVED_KEYS, differing_settings, format_setting, model_name
 from swarm.errors import ConfigError, HomeError, SwarmError, one_line
+from swarm.host.disk_use import folder_bytes
 from swarm.host.home import Home
 from swarm.host.program import CommandParser, confirm, guarded, print_stderr
 from swarm.host.saved_run import saved_run, saved_runs
@@ -79,7 +79,7 @@ def list_runs(home: Path) -> list[dict[str, Any]]:
 
 
 def delete_run(home: Path, run_id: str, *, is_confirmed: bool) -> int:
-    size = format_bytes(_run_bytes(home, run_id))
+    size = format_bytes(folder_bytes(_run_folders(home, run_id), exclusive=True))
     _refuse_if_running(home, run_id)
     if not (is_confirmed or sys.stdin.isatty()):
         raise ConfigError(f"{run_id} was not deleted", why="there is no terminal to ask on", do="add --yes")
@@ -164,17 +164,7 @@ def _run_folders(home: Path, run_id: str) -> list[Path]:
 
 
 def _run_bytes(home: Path, run_id: str) -> int:
-    return _folder_bytes(*_run_folders(home, run_id))
-
-
-def _folder_bytes(*folders: Path) -> int:
-    sizes = {}
-    for parent, _, names in (entry for folder in folders for entry in os.walk(folder)):
-        for name in names:
-            with contextlib.suppress(OSError):  # a running peer replaces files
-                stat = Path(parent, name).lstat()
-                sizes[stat.st_dev, stat.st_ino] = stat.st_size  # checkpoints share files through hard links
-    return sum(sizes.values())
+    return folder_bytes(_run_folders(home, run_id))
 
 
 def _describe_run(run: RunConfig, home: Path, status: dict[str, Any]) -> dict[str, Any]:
@@ -215,9 +205,9 @@ def _format_runs(rows: list[dict[str, Any]], home: Path) -> Iterator[str]:
             if fields:
                 yield from (f"    {line}" for line in fold_fields("  ".join(map(printable, fields)), width).split("\n"))
     yield f"\nTo free the space of a run: swarm runs delete {rows[-1]['run_id']}"
-    if cached := _folder_bytes(home / "cache"):
+    if cached := folder_bytes([home / "cache"], exclusive=True):
         yield f"{home / 'cache'} ({format_bytes(cached)}) can be deleted while no peer runs."
-    if models := _folder_bytes(home / "models"):
+    if models := folder_bytes([home / "models"]):
         yield f"{home / 'models'} ({format_bytes(models)}) has base models that runs and adapters may need."
 
 

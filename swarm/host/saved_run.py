@@ -14,6 +14,10 @@ RECEIVED_FOLDER = "received-from-peers"
 """name of a subfolder of the run's folder; the name distinguishes it from an ordinary model folder"""
 
 
+def base_file(folder: Path, fragment: int) -> Path:
+    return folder / f"base-{fragment:03d}.safetensors"
+
+
 def save_run(run: RunConfig, home: Home) -> Path:
     """Keep the run in the home folder, so that a start without arguments resumes it. Returns the run's folder."""
     folder = home.run_folder(run.run_id)

@@ -41,6 +41,7 @@ from swarm.train.storage.amendment_file import load_amendment
 from swarm.train.storage.checkpoint import Checkpoint
 from swarm.train.storage.result_file import load_result, load_stopped_tokens
 from swarm.train.storage.scorecard import Scorecard, read_scorecard
+from swarm.train.storage.spare_disk import with_spares
 from swarm.train.storage.validation_record import read_validations
 from swarm.ui.journal import JOURNAL_FILE
 from swarm.ui.status import validation_line
@@ -267,10 +268,12 @@ def _saved(
             why="a peer writes one each minute and when it leaves",
             do="wait for the first one, or use the live swarm with --initial-peers",
         )
+    if which in ("newest", "auto") and (len(saved.states) < run.fragments or load_result(run_folder, run) is None):
+        saved = Checkpoint(with_spares(saved.states, run_folder, numels=numels, num_buffers=num_buffers))
     if len(saved.states) < run.fragments:
         raise StateError(
             f"the newest checkpoint in {folder} is not the whole model",
-            why=f"that peer holds {len(saved.states)} of its {run.fragments} fragments; others hold the rest",
+            why=f"that peer has {len(saved.states)} of its {run.fragments} fragments; others hold the rest",
             do="use the live swarm with --initial-peers",
         )
     is_best, newest = which == "best", saved

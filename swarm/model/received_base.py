@@ -22,10 +22,6 @@ def is_received(folder: str | None) -> bool:
     return folder is not None and Path(folder).name == RECEIVED_FOLDER
 
 
-def base_file(folder: Path, fragment: int) -> Path:
-    return folder / f"base-{fragment:03d}.safetensors"
-
-
 def base_layouts(run: RunConfig) -> list[dict[str, torch.Tensor]]:
     """For each fragment, its frozen tensors by name, without values. Empty for a model whose checkpoint also has
     buffers, unless the run's extras have them: the digests of the base do not cover those."""
@@ -43,3 +39,7 @@ def wire_dtype(run: RunConfig, tensor: torch.Tensor) -> torch.dtype:
     """The smallest dtype that represents the values of a frozen tensor exactly (see `lora.adapt`)."""
     assert run.model.lora is not None
     return torch.bfloat16 if tensor.is_floating_point() and run.model.lora.base != "fp32" else tensor.dtype
+
+
+def wire_bytes(run: RunConfig, layout: dict[str, torch.Tensor]) -> int:
+    return sum(tensor.numel() * wire_dtype(run, tensor).itemsize for tensor in layout.values())

@@ -33,6 +33,7 @@ from swarm.network.wire.interfaces import listen_choices
 from swarm.network.wire.maddr import host_and_port, is_forwarded, located_forwarders, peer_id_of, ranked
 from swarm.network.wire.records import Status
 from swarm.participant.access_file import load_access, prepare_membership, save_changes
+from swarm.participant.mailbox.base_files import has_model_files
 from swarm.participant.mailbox.run_key import can_use_mailbox
 from swarm.participant.mailbox.run_mailbox import RunMailbox
 from swarm.participant.nearby import NearbyPeers
@@ -40,6 +41,7 @@ from swarm.participant.own_forwarders import OwnForwarders, named_rendezvous, sa
 from swarm.participant.run_folder import (
     RunChoice,
     choose_files,
+    kept_base,
     needs_model_from_peers,
     resolve_base_folder,
     run_joined_before,
@@ -118,6 +120,7 @@ def enter_swarm(
     network.run(network.enter(run, load_access(folder)))
     save_changes(folder, network.membership)
     base_folder = resolve_base_folder(run, folder, choice.base_folder)
+    base_folder = kept_base(run, folder) or base_folder  # the user's folder can be replaced at any time
     files = choose_files(run, folder, config, is_resumed=not config.initial_peers)
     told = network.run(connection.trusted_by_others())
     trusted = trusted_peers(folder, config, me=network.peer_id, told=told)
@@ -244,7 +247,10 @@ class SwarmConnection:
 
     def _can_start_from_mailbox(self) -> bool:
         run = self._mailbox.run if self._mailbox is not None else None
-        return run is not None and not needs_model_from_peers(run, self._config.base)
+        if run is None or not needs_model_from_peers(run, self._config.base):
+            return run is not None
+        snapshot = self._mailbox.snapshot if self._mailbox is not None else None
+        return snapshot is not None and has_model_files(snapshot, run)
 
     async def use_mailbox(self, run: RunConfig, folder: Path) -> None:
         """Collect what the mailbox has, and deposit from now on. Raises JoinError if this peer cannot start otherwise.

@@ -48,7 +48,14 @@ class PartBuilder:
         self.base_cache, self._began = BaseCache(home.path, say=self._say), time.monotonic()
         self._receiver: ModelReceiver | None = None
         if entry.base_folder is not None and is_received(entry.base_folder):
-            self._receiver = ModelReceiver(entry.run, network, Path(entry.base_folder), say=self._say)
+            self._receiver = ModelReceiver(
+                entry.run,
+                network,
+                Path(entry.base_folder),
+                say=self._say,
+                home=home.path,
+                stored=entry.mailbox.collect_base if entry.mailbox else None,
+            )
         self.is_idle = False
         """the user was warned that no peer sends work to this part"""
 

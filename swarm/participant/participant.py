@@ -22,13 +22,16 @@ from swarm.averaging.state.rules import rules_of
 from swarm.config import PeerConfig
 from swarm.config.loop import own_loop_error
 from swarm.data.rewards.reward import RewardError, RewardSource
+from swarm.data.shared.manifest import file_sources
 from swarm.errors import SwarmError
-from swarm.events import Bus, Check
+from swarm.events import Bus, Check, Warning
 from swarm.host.home import Home
-from swarm.model.fragments import find_blocks
+from swarm.host.retention import MINIMAL_RETENTION
+from swarm.model.fragments import find_blocks, fragments_of
 from swarm.model.skeleton import build_skeleton
 from swarm.participant import post_training
 from swarm.participant.assemble import PartBuilder, set_up_stage
+from swarm.participant.collector import Collector, is_needed_owner
 from swarm.participant.mover import Mover
 from swarm.participant.node import Node, PeerPhase
 from swarm.participant.peer_text import PeerText
@@ -44,7 +47,7 @@ from swarm.participant.text.training_text import LazyText
 from swarm.train.holding.device_check import choose_checked_device
 from swarm.train.holding.held_model import CPU, HeldModel, matches_start
 from swarm.train.holding.model_sharing import HeldTensors, ModelSender, tensors_of
-from swarm.train.holding.planner import HoldingPlan
+from swarm.train.holding.planner import DoesNotFit, HoldingPlan
 from swarm.train.loop.trainer import Trainer
 from swarm.train.loop.whole import WholeModelTrainer
 from swarm.train.storage.result_file import RESULT_FILE
@@ -65,7 +68,9 @@ class Participant(Node):
     ) -> None:
         """Join as a `Node`. `on_step(loss, tokens)` is called on the training thread after each step on its text."""
         self.plan: HoldingPlan | None = None
-        """which fragments it will hold; None at a rendezvous peer"""
+        """which fragments it will hold; None if it trains nothing"""
+        self.collects = False
+        """whether this is an owner that trains nothing (collector.py)"""
         self.tensors: HeldTensors = lambda index: {}
         self.reward: RewardSource | None = None
         self.retirement: Retirement | None = None
@@ -89,7 +94,7 @@ class Participant(Node):
 
     @property
     def has_model(self) -> bool:
-        return self._builder is not None
+        return self.plan is not None and self._builder is not None
 
     # -- join -------------------------------------------------------------------------------------------------------
 
@@ -101,7 +106,10 @@ class Participant(Node):
         if choice.run is not None:  # before any other peer can connect
             for check in sharing_checks(choice.run, self.home.run_folder(choice.run.run_id)):
                 self.bus.emit(check)
-        self.plan = choice.plan if self.config.role == "trainer" else None
+            if self.config.role == "rendezvous" and is_needed_owner(choice.run, self.network.peer_id):
+                stays = self.config.stay or self.config.until_tokens is None  # as every rendezvous peer does
+                self.collects, self.config = True, dataclasses.replace(self.config, role="trainer", stay=stays)
+        self.plan = choice.plan
         return choice
 
     def _load(self, choice: RunChoice) -> None:
@@ -133,10 +141,11 @@ class Participant(Node):
             text.shared.join()
         self._builder = PartBuilder(config, entry, network, self.home, self.bus.emit)
         # building can take minutes, and other peers plan with this
-        self.plan = self._builder.plan(choice, device, functools.partial(setattr, self, "plan"))
-        self._reporter.was_idle = self._builder.is_idle
-        self.plan, self._held = self._builder.build(self.plan, choice.held, device)
-        self.tensors, self.blocks = tensors_of(self._held), [one.blocks for one in self._held.all_fragments]
+        self.plan = self._plan(self._builder, choice, device)
+        if self.plan is not None:
+            self._reporter.was_idle = self._builder.is_idle
+            self.plan, self._held = self._builder.build(self.plan, choice.held, device)
+            self.tensors, self.blocks = tensors_of(self._held), [one.blocks for one in self._held.all_fragments]
         ModelSender(
             entry.run,
             network.endpoint,
@@ -145,10 +154,34 @@ class Participant(Node):
             run_folder=entry.folder,
             cache=self._builder.base_cache,
         )
-        if self.handover is None:
+        if self.handover is None and self.plan is not None and self._held is not None:
             self._restore_state(self.plan, self._held, text)
+        elif self.handover is None:
+            self._begin_collecting()
         if config.new_swarm:
             self.write_checkpoint()  # initial weights that came from a folder are on no other disk yet
+
+    def _plan(self, builder: PartBuilder, choice: RunChoice, device: torch.device) -> HoldingPlan | None:
+        try:
+            return None if self.collects else builder.plan(choice, device, functools.partial(setattr, self, "plan"))
+        except DoesNotFit as error:
+            if not (self.run.share_text and is_needed_owner(self.run, self.network.peer_id)):
+                raise
+            self.collects = True
+            self.bus.emit(Warning(f"{error.what} into this machine's memory, so only your friends will train it"))
+            return None
+
+    def _begin_collecting(self) -> None:
+        fragments = fragments_of(self.run, build_skeleton(self.run))
+        collector = self.network.run(Collector.create(self.context(MINIMAL_RETENTION), fragments, self.entry.folder))
+        collector.restore()
+        self.averager, self.blocks = collector, [one.blocks for one in fragments]
+        self.follow_amendments(collector)
+        self.bus.emit(Check("state", "this peer trains nothing: it serves the run, and collects its result", 0.0))
+        if self.shared_text is not None:
+            self.shared_text.follow_additions(collector)
+        elif file_sources(self.run):
+            self.bus.emit(Warning("nobody trains on your text, since it is not shared: --share-text would share it"))
 
     def _restore_state(self, plan: HoldingPlan, held: HeldModel, text: PeerText) -> None:
         """Bring the part of the model to the swarm's newest state, and the text to where this peer was."""
@@ -178,7 +211,7 @@ class Participant(Node):
 
     def start_training(self) -> None:
         began = time.monotonic()
-        if self.averager is not None:
+        if self.averager is not None and not self.collects:
             trainer, self._held = self._make_trainer(), None
             self._begin_training(trainer)
             trainer.start()
@@ -269,6 +302,8 @@ class Participant(Node):
 
     def leave(self) -> None:
         super().leave()
+        if isinstance(self.averager, Collector):
+            self.averager.write_checkpoint()
         if self.shared_text is not None and not self.is_complete():
             self.shared_text.warn_before_leaving()
 

@@ -8,13 +8,15 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import os
+import re
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 import torch
 
+from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.rules import rules_of
 from swarm.config import SPOKEN_FORMATS, AccessConfig, PeerConfig, RunConfig, load_run
 from swarm.config.reader import load_yaml
@@ -23,22 +25,41 @@ from swarm.data.sources.found_format import with_found_formats
 from swarm.data.text.tokenizer import BYTES, load_tokenizer
 from swarm.data.text.tokenizer_files import files_digest, read_tokenizer_files
 from swarm.errors import ConfigError, SwarmError
-from swarm.events import Check, Event
-from swarm.host.home import Home
+from swarm.events import Check, Event, Warning
+from swarm.host.home import Home, atomic_write
 from swarm.host.presets import run_file
-from swarm.host.saved_run import saved_run
+from swarm.host.saved_run import saved_run, saved_runs
 from swarm.model.architecture import architecture, check_positions, is_folder
 from swarm.model.model_builder import embed_local_config
+from swarm.model.received_base import is_received
 from swarm.model.safetensors_reader import check_has_safetensors
+from swarm.participant.collector import is_needed_owner
 from swarm.participant.first_part import plan_part
 from swarm.participant.hub_revisions import remember_hub_revisions, with_hub_revisions
-from swarm.participant.run_folder import FROM_PEERS, RunChoice, check_has_base, resumed_run
+from swarm.participant.run_folder import (
+    FROM_PEERS,
+    STAMP_FILE,
+    RunChoice,
+    check_has_base,
+    folder_stamp,
+    is_unchanged,
+    kept_base,
+    resolve_base_folder,
+    resumed_run,
+)
 from swarm.participant.text.text_origin import prepare_shared_text
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.held_model import CPU, HeldModel, build_held_model, check_model
+from swarm.train.holding.kept_model import keep_model
 from swarm.train.holding.model_details import run_to_start
 from swarm.train.holding.model_sharing import store_extras
+from swarm.train.holding.planner import DoesNotFit, HoldingPlan
+from swarm.train.storage.checkpoint import NOT_HELD, Checkpoint, all_checkpoints, write_checkpoint
+from swarm.train.storage.state_file import spill_state
 from swarm.units import is_path
+
+_Digests = dict[int, tuple[str, str]]
+"""fragment -> the digests of its initial state and of its frozen base, if it has one"""
 
 
 @dataclass(frozen=True)
@@ -65,22 +86,89 @@ def choose_run(
     if config.data is not None and not Path(config.data).expanduser().exists():
         raise no_such_folder(Path(config.data))
     if not config.new_swarm:
-        return RunChoice(resumed_run(config, home), config.base)
+        stored = resumed_run(config, home)
+        if stored is not None and stored.access is not None and stored.access.owner == peer_id:
+            _keep_model(stored, home, config.base, None, emit)  # earlier releases made no copy
+        return RunChoice(stored, config.base)
     draft = draft_run(config.run, config.base, home=home.path)
     files = LocalFiles() if config.data is None else FilesBelow(draft.run, Path(config.data))
     run = run_to_start(draft.run, run_file(config.run), home.path, folder=draft.weights_from, files=files, emit=emit)
     draft = dataclasses.replace(draft, run=with_owner(run, peer_id))
-    config = dataclasses.replace(config, base=draft.base_folder)
-    plan = plan_part(draft.run, config, device, statuses={}, peer_id=peer_id)
-    cache = BaseCache(home.path, say=lambda text: emit(Check("model", text, 0.0)))
-    streamed = plan.planner.memory_mode.streamed_layers
-    run, held = complete_run(draft, part=plan.fragment_span, device=device, cache=cache, streamed_layers=streamed)
-    run = as_started_here(run, home, file=run_file(config.run), peer_id=peer_id)
+    config, file = dataclasses.replace(config, base=draft.base_folder), run_file(config.run)
+    plan, held, others = None, None, list[GlobalState]()
+
+    def on_other(state: GlobalState) -> None:
+        emit(Check("model", f"checked part {state.fragment + 1} of {run.fragments}, which others will hold", 0.0))
+        if plan is None or (config.rendezvous and run.is_private):  # a mailbox takes only whole checkpoints
+            others.append(spill_state(state, home.path))
+
+    if stored := _stored_with_same_weights(draft, home, file=file, peer_id=peer_id):
+        run = stored
+    else:
+        cache = BaseCache(home.path, say=lambda text: emit(Check("model", text, 0.0)))
+        if (plan := _plan_start(draft.run, config, device, peer_id)) is None:
+            run = _with_digests(draft.run, _read_digests(draft, range(run.fragments), cache, on_other))
+        else:
+            part, streamed = plan.fragment_span, plan.planner.memory_mode.streamed_layers
+            run, held = complete_run(
+                draft, part=part, device=device, cache=cache, streamed_layers=streamed, on_other=on_other
+            )
+        run = as_started_here(run, home, file=file, peer_id=peer_id)
     files = LocalFiles() if config.data is None else FilesBelow(run, Path(config.data))
     run = prepare_shared_text(run, home, files, emit)
-    store_extras(run, draft.weights_from, home.run_folder(run.run_id))
-    remember_hub_revisions(run, run_file(config.run), home.run_folder(run.run_id))
+    folder = home.run_folder(run.run_id)
+    store_extras(run, draft.weights_from, folder)
+    remember_hub_revisions(run, file, folder)
+    _keep_model(run, home, draft.base_folder, held, emit)
+    if others and is_needed_owner(run, peer_id) and not all_checkpoints(folder / "checkpoints"):
+        states = sorted([*others, *(held.states.values() if held else ())], key=lambda state: state.fragment)
+        write_checkpoint(folder / "checkpoints", Checkpoint(states, notes=NOT_HELD), num_fragments=run.fragments)
+    if plan is not None and (kept := kept_base(run, folder)):
+        plan = dataclasses.replace(plan, planner=plan.planner.with_mode(base=kept))
     return RunChoice(run, draft.base_folder, plan, held)
+
+
+def _plan_start(run: RunConfig, config: PeerConfig, device: torch.device, peer_id: str) -> HoldingPlan | None:
+    """None if the starter trains nothing."""
+    try:
+        return plan_part(run, config, device, statuses={}, peer_id=peer_id) if config.role == "trainer" else None
+    except DoesNotFit as error:
+        if run.share_text:
+            return None
+        error.do += ". With --share-text, your friends can train it without this machine"
+        raise
+
+
+def _stored_with_same_weights(draft: RunDraft, home: Home, *, file: Path, peer_id: str) -> RunConfig | None:
+    """The run that the draft resumes, if that is known without reading the weights: they are those of the same hub
+    commit, or of an unchanged folder."""
+    is_pinned = draft.weights_from is None and re.fullmatch("[0-9a-f]{40}", draft.run.model.revision or "")
+    for stored in saved_runs(home.path):
+        folder = home.run_folder(stored.run_id)
+        is_same = is_pinned or (draft.weights_from is not None and is_unchanged(draft.weights_from, folder))
+        if is_same and stored.model == draft.run.model and stored.fragments == draft.run.fragments:
+            run = dataclasses.replace(
+                draft.run, initial_digests=stored.initial_digests, base_digests=stored.base_digests
+            )
+            if as_started_here(run, home, file=file, peer_id=peer_id).run_id == stored.run_id:
+                return stored if all_checkpoints(folder / "checkpoints") else None
+    return None
+
+
+def _keep_model(
+    run: RunConfig, home: Home, base: str | None, held: HeldModel | None, emit: Callable[[Event], None]
+) -> None:
+    folder = home.run_folder(run.run_id)
+    source = resolve_base_folder(run, folder, base)
+    if kept_base(run, folder):
+        return
+    source = None if is_received(source) else source
+    try:
+        keep_model(run, home.path, source, held)
+        if source is not None:
+            atomic_write(folder / STAMP_FILE, folder_stamp(source))
+    except SwarmError as error:
+        emit(Warning(f"this run needs {source or run.tokenizer} unchanged, since it has no copy: {error.summary}"))
 
 
 def draft_run(file: str | None, base: str | None = None, *, home: Path | None = None) -> RunDraft:
@@ -112,10 +200,11 @@ def complete_run(
     device: torch.device = CPU,
     cache: BaseCache | None = None,
     streamed_layers: int = 0,
+    on_other: Callable[[GlobalState], None] = lambda state: None,
 ) -> tuple[RunConfig, HeldModel]:
     """The run config with the digests of its initial weights, ready to be published, and the model that this peer
-    holds: the fragments [first, end) of `part`, or all of them. The other options are for a frozen base. Raises
-    ConfigError."""
+    holds: the fragments [first, end) of `part`, or all of them. `on_other` gets the initial states of the rest. The
+    other options are for a frozen base. Raises ConfigError."""
     run, folder = draft.run, draft.weights_from
     if part not in (None, (0, run.fragments)) and folder is not None and run.model.lora is None:
         raise ConfigError(
@@ -123,21 +212,33 @@ def complete_run(
             why=f"no other peer could read the other fragments' weights from {folder}",
             do="start it on a machine that fits it whole, without --fragments, or name a model of the hub",
         )
+    others = [index for index in range(run.fragments) if part is not None and index not in range(*part)]
+    digests = _read_digests(draft, others, cache if folder else None, on_other)  # first, while memory is free
     held = build_held_model(
         run, part=part, weights_from=folder, device=device, cache=cache, streamed_layers=streamed_layers
     )
-    digests = {index: state.digest for index, state in held.states.items()}
-    base_digests = dict(held.base_digests)
-    for index in range(run.fragments):  # one at a time, because together they may not fit into memory
-        if index not in digests:
-            other = build_held_model(run, part=(index, index + 1), weights_from=folder)
-            digests[index] = other.states[index].digest
-            base_digests |= other.base_digests
-    return dataclasses.replace(
-        run,
-        initial_digests=[digests[index] for index in range(run.fragments)],
-        base_digests=[base_digests[index] for index in sorted(base_digests)],
-    ), held
+    return _with_digests(run, digests | _digests_of(held)), held
+
+
+def _read_digests(
+    draft: RunDraft, fragments: Iterable[int], cache: BaseCache | None, on_state: Callable[[GlobalState], None]
+) -> _Digests:
+    digests: _Digests = {}
+    for index in fragments:
+        part = build_held_model(draft.run, part=(index, index + 1), weights_from=draft.weights_from, cache=cache)
+        digests |= _digests_of(part)
+        on_state(part.states[index])
+        del part  # two fragments may not fit into memory
+    return digests
+
+
+def _digests_of(held: HeldModel) -> _Digests:
+    return {index: (state.digest, held.base_digests.get(index, "")) for index, state in held.states.items()}
+
+
+def _with_digests(run: RunConfig, digests: _Digests) -> RunConfig:
+    initial, base = zip(*(digests[index] for index in range(run.fragments)), strict=True)
+    return dataclasses.replace(run, initial_digests=list(initial), base_digests=list(filter(None, base)))
 
 
 def as_started_here(run: RunConfig, home: Home, *, file: Path, peer_id: str) -> RunConfig:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -16,7 +17,7 @@ from swarm.data.shared.shared_files import SharedFiles
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.gated_models import use_local_copy
 from swarm.host.home import Home, atomic_write
-from swarm.host.saved_run import RECEIVED_FOLDER, saved_run
+from swarm.host.saved_run import RECEIVED_FOLDER, base_file, saved_run
 from swarm.network.access.membership import run_of_ticket
 from swarm.network.discovery.join import MAX_TRUSTED
 from swarm.network.wire.maddr import peer_id_of
@@ -31,6 +32,8 @@ DATA_FILE, TRUSTED_FILE = "data.txt", "joined-through.txt"
 """in a run's folder: the folder that the run may read text files in, or `STARTED_HERE`; and the ids of the peers in the
 join command"""
 STARTED_HERE = "started here"
+STAMP_FILE = "base-stamp.json"
+"""in a run's folder: how the model's folder looked when the run made its own copy"""
 FROM_PEERS = "swarm"
 """The value of `--base` that downloads the base from other peers"""
 _KINDS_OF_TEXT = {"text": "text", "chat": "chats", "pairs": "preference pairs", "prompts": "prompts"}
@@ -44,7 +47,7 @@ class RunChoice:
     base_folder: str | None
     """where this computer has the frozen base model, as far as the command line and the run file say"""
     plan: HoldingPlan | None = None
-    """which fragments to hold; only for a new run"""
+    """which fragments to hold; only for a new run that this peer trains"""
     held: HeldModel | None = None
     """those fragments at the start of the run; only for a new run"""
 
@@ -95,11 +98,31 @@ def resolve_base_folder(run: RunConfig, folder: Path, base: str | None) -> str |
         check_has_base(run, base)
         atomic_write(file, str(Path(base).expanduser().resolve()).encode())
     if file.is_file():
-        allow_local_copy(run, copy := file.read_text(encoding="utf-8"))
+        copy = file.read_text(encoding="utf-8")
+        if (kept := kept_base(run, folder)) and not is_unchanged(copy, folder):
+            return kept  # the user's copy has been replaced or deleted
+        allow_local_copy(run, copy)
         return copy
     if needs_model_from_peers(run, base):
         received.mkdir(exist_ok=True)
     return str(received) if received.is_dir() else None
+
+
+def kept_base(run: RunConfig, folder: Path) -> str | None:
+    """The copy of the base that the starter has made in the run's `folder`, if it is complete."""
+    files = [folder / STAMP_FILE, *(base_file(folder / RECEIVED_FOLDER, index) for index in range(run.fragments))]
+    return str(folder / RECEIVED_FOLDER) if all(map(Path.is_file, files)) else None
+
+
+def is_unchanged(model: str, folder: Path) -> bool:
+    """Whether the folder `model` has the weights that the run in `folder` has copied."""
+    return (folder / STAMP_FILE).is_file() and (folder / STAMP_FILE).read_bytes() == folder_stamp(model)
+
+
+def folder_stamp(model: str) -> bytes:
+    """Changes when the weights in a model's folder do."""
+    stats = {file.name: file.stat() for file in Path(model).expanduser().glob("*.safetensors") if file.exists()}
+    return json.dumps({name: [stat.st_size, stat.st_mtime_ns] for name, stat in sorted(stats.items())}).encode()
 
 
 def allow_local_copy(run: RunConfig, base: str) -> None:

@@ -283,9 +283,9 @@ class PeerSession:
             has_group = OwnedGroup(self._home.path).exists()
             for note in start_notes(self._config, peer.run, self._home, has_group=has_group):
                 self._bus.emit(note)
-        ending, scores = RunEnding(peer, self._config, self._bus, self._stop), ScoreKeeper(peer)
+        ending, scores = RunEnding(peer, peer.config, self._bus, self._stop), ScoreKeeper(peer)
         if peer.is_complete():
-            if self._config.stay:
+            if peer.config.stay:
                 peer.start_averaging()
             if peer.handover is None:
                 with contextlib.closing(Validator(peer)) as validator:

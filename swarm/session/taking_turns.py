@@ -11,10 +11,14 @@ if TYPE_CHECKING:
 def reason_to_rejoin(peer: Node) -> str:
     """Why the peer has to pause and join again; empty if it need not. States are collected only while a peer joins."""
     mailbox, averager = peer.entry.mailbox, peer.averager
-    if mailbox is None or averager is None or len(states := averager.states()) < peer.run.fragments:
+    if mailbox is None or averager is None or any(status.held() for status in peer.network.directory.alive().values()):
         return ""
-    has_colleagues = any(status.held() for status in peer.network.directory.alive().values())
-    return "to get a newer model from the mailbox" if not has_colleagues and mailbox.is_ahead_of(states) else ""
+    if states := averager.states():
+        rollback, tokens = states[0].control.changes.rollback_number, [state.tokens for state in states]
+    else:  # an owner that trains nothing
+        rollback, tokens = averager.changes().rollback_number, [spare.tip.tokens for spare in peer.status().spares]
+    is_behind = len(tokens) == peer.run.fragments and mailbox.is_ahead_of(rollback, sum(tokens) // len(tokens))
+    return "to get a newer model from the mailbox" if is_behind else ""
 
 
 def deposit_work(peer: Node) -> bool:
@@ -26,4 +30,7 @@ def deposit_work(peer: Node) -> bool:
         peer_id in mailbox.online_members and not status.leaving and len(status.held()) == peer.run.fragments
         for peer_id, status in peer.network.directory.alive().items()
     )
-    return not is_continued and peer.network.run(mailbox.flush(peer.run))
+    is_deposited = not is_continued and peer.network.run(mailbox.flush(peer.run))
+    while peer.network.run(mailbox.deposit_base(peer.run)):
+        pass
+    return is_deposited

@@ -9,8 +9,9 @@ from swarm.cli import export
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError, PeerRefused
 from swarm.events import Check
+from swarm.host.disk_use import folder_bytes
 from swarm.model.lora import frozen_tensors
-from swarm.train.holding import model_sharing
+from swarm.train.holding import kept_model, model_sharing
 from swarm.train.holding.held_model import build_held_model
 from tests.swarm.support import peers_in_process, wait_until, write_run
 from tests.unit.inference.support import adapted
@@ -23,11 +24,11 @@ def make(monkeypatch):
         yield make
 
 
-def start(make, folder, *, base="nf4", format=2):
+def start(make, folder, *, base="nf4", format=2, **options):
     changes = adapted(folder / "model")
     changes["model"]["lora"]["base"] = base
     run = write_run(folder, **changes, tokenizer=str(folder / "model"), format=format)
-    first = make(folder / "first", new_swarm=True, run=str(run))
+    first = make(folder / "first", new_swarm=True, run=str(run), **options)
     first.join()
     first.participant.start_averaging()
     return first
@@ -86,3 +87,80 @@ def test_a_tokenizer_that_has_changed_is_refused(make, folder):
     (folder / "model" / "chat_template.jinja").write_text("{{ messages }}")
     with pytest.raises(ConfigError, match="differs from the one that this run started with"):
         load_tokenizer(run)
+
+
+@pytest.mark.ci
+def test_a_starter_sends_the_fragments_that_it_does_not_hold(make, folder):
+    first = start(make, folder, fragments="0:1")
+    shutil.rmtree(folder / "model")
+    friend = make(folder / "friend", initial_peers=first.maddrs)
+    friend.join()
+    assert list(friend.participant._held.base_digests.values()) == first.participant.run.base_digests
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("is_old_home", [False, True])
+def test_a_run_outlives_the_folder_of_its_model(make, folder, is_old_home):
+    first, home = start(make, folder, format=4), ["--home", str(folder / "first")]
+    first.close()
+    if is_old_home:
+        shutil.rmtree(first.participant.entry.base_folder)
+        (first.participant.entry.folder / "base-stamp.json").unlink()
+        first = make(folder / "first")
+        first.join()
+        first.close()
+    assert export.main([str(folder / "adapter"), "--adapter", *home]) == 0
+    assert str(folder / "model") in (folder / "adapter" / "adapter_config.json").read_text()
+    assert export.main([str(folder / "before"), *home]) == 0
+    for name in ("model.safetensors", "tokenizer.json"):
+        (folder / "model" / name).write_text("overwritten in place")
+    assert export.main([str(folder / "after"), *home]) == 0
+    for name in ("model.safetensors", "tokenizer.json"):
+        assert (folder / "after" / name).read_bytes() == (folder / "before" / name).read_bytes()
+    make(folder / "first").join()
+
+
+@pytest.mark.ci
+def test_a_starter_without_room_for_a_copy_is_warned(make, folder, monkeypatch):
+    monkeypatch.setattr(kept_model, "free_bytes", lambda folder: 0)
+    first = start(make, folder)
+    assert any("since it has no copy" in event.text for event in first.events if event.kind == "warning")
+    make(folder / "friend", initial_peers=first.maddrs).join()
+
+
+@pytest.mark.ci
+def test_runs_share_the_undamaged_fragments_of_a_base_until_the_last_is_deleted(make, folder):
+    changes, runs = adapted(folder / "model"), []
+    for name in ("one", "two"):
+        first = make(folder / "first", new_swarm=True, run=str(write_run(folder, **changes | {"name": name}, format=4)))
+        first.join()
+        first.participant.start_averaging()
+        friend = make(folder / "friend", initial_peers=first.maddrs)
+        friend.join()
+        runs.append(friend.participant.entry.folder / "received-from-peers")
+        friend.close()
+        first.close()
+        (runs[0] / "base-001.safetensors").write_bytes(b"")
+    fetched = [event.text for event in friend.events if isinstance(event, Check) and "frozen model" in event.text]
+    assert len(fetched) == 1 and "part 2 of 2" in fetched[0]
+    assert [file.stat().st_nlink for file in (folder / "first").rglob("base-0*")] == [2] * 4
+    size = folder_bytes(runs)
+    assert size == folder_bytes(runs[1:]) and folder_bytes(runs[:1], exclusive=True) == 0
+    shutil.rmtree(runs[0])
+    assert folder_bytes(runs[1:], exclusive=True) == size
+
+
+@pytest.mark.ci
+def test_a_starter_reads_the_other_fragments_again_only_if_their_folder_has_changed(make, folder):
+    def restart():
+        peer = make(folder / "first", new_swarm=True, run=str(folder / "run.yaml"), fragments="0:1")
+        peer.join()
+        peer.close()
+        assert peer.participant.run.run_id == first.participant.run.run_id
+        return [event for event in peer.events if isinstance(event, Check) and "checked part 2" in event.text]
+
+    first = start(make, folder, format=4, fragments="0:1")
+    first.close()
+    assert not restart()
+    (folder / "model" / "model.safetensors").touch()
+    assert restart()

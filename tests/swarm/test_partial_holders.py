@@ -10,6 +10,8 @@ import pytest
 import torch
 
 from swarm.cli import export, monitor
+from swarm.errors import StateError
+from swarm.inference.global_weights import from_folder
 from swarm.train.holding import held_model
 from tests.swarm.support import QUICK, InProcessPeer, peers_in_process, wait_until, write_run
 
@@ -104,8 +106,8 @@ def test_both_halves_know_the_swarms_progress(halves: list[InProcessPeer]) -> No
     assert fewest > 0
 
 
-def test_partial_checkpoint_cannot_be_exported(
-    halves: list[InProcessPeer], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+def test_a_partial_checkpoint_is_not_a_model(
+    halves: list[InProcessPeer],
 ) -> None:
     for number, peer in enumerate(halves):
         peer.participant.write_checkpoint()
@@ -113,9 +115,8 @@ def test_partial_checkpoint_cannot_be_exported(
         document = json.loads(newest.read_text())
         assert [entry["fragment"] for entry in document["fragments"]] == [number] and document["num_fragments"] == 2
         assert document["fragments"][0]["digest"] == averager(peer).states()[0].digest
-        assert export.main([str(tmp_path / "out"), "--home", str(peer.home.path)]) == 1
-        err = capsys.readouterr().err
-        assert "not the whole model" in err and "1 of its 2 fragments" in err and "--initial-peers" in err
+        with pytest.raises(StateError, match="not the whole model"):
+            from_folder(newest.parent, say=print)
 
 
 def test_a_whole_newcomer_takes_each_fragment_from_its_holder(halves: list[InProcessPeer], tmp_path: Path) -> None:

@@ -2,6 +2,7 @@
 
 import json
 import shlex
+import shutil
 import time
 from pydoc_data.topics import topics
 
@@ -13,20 +14,22 @@ from swarm.errors import NotAdmitted, PeerRefused
 from swarm.network.mailbox.client import MailboxClient
 from swarm.network.mailbox.store import MailboxStore
 from swarm.participant.invitation import invite_line
-from swarm.participant.mailbox import run_mailbox
+from swarm.participant.mailbox import base_files, run_mailbox
 from swarm.session.taking_turns import deposit_work, reason_to_rejoin
 from tests.swarm.network_support import LOOPBACK, Nets
 from tests.swarm.support import QUICK, Swarm, peers_in_process, wait_until, write_run
+from tests.unit.inference.support import adapted
 
 WAIT_S = 120.0
 TOTAL_TOKENS = 80_000
 pytestmark = pytest.mark.ci
 
 
-def write_private_run(folder, **train):
+def write_private_run(folder, changes=(), **train):
     folder.mkdir(exist_ok=True)
     (folder / "text.txt").write_text("\n\n".join(topics.values()))
-    return str(write_run(folder, format=4, access={"join": "invite"}, share_text=True, averaging=QUICK, train=train))
+    settings = {"format": 4, "access": {"join": "invite"}, "share_text": True, "averaging": QUICK, "train": train}
+    return str(write_run(folder, **settings | dict(changes)))
 
 
 def test_two_friends_who_alternate_need_at_most_a_tenth_more_tokens_than_one_peer(tmp_path, capsys):
@@ -74,7 +77,7 @@ def test_two_friends_who_alternate_need_at_most_a_tenth_more_tokens_than_one_pee
 class Friends:
     """An owner, and a mailbox that is always online."""
 
-    def __init__(self, nets, make, folder, *, quota=10**8, owners=()):
+    def __init__(self, nets, make, folder, *, quota=10**8, owners=(), changes=(), **options):
         self._make, self._folder = make, folder
         self.store, self.rendezvous = MailboxStore(folder / "mailbox", quota), nets.make("rendezvous")
         self.rendezvous.run(
@@ -82,8 +85,8 @@ class Friends:
                 folder=nets._folder, listen=LOOPBACK, announce=[], mailbox=self.store, mailbox_owners=owners
             )
         )
-        file = write_private_run(folder)
-        self.owner = self.join("owner", new_swarm=True, run=file, rendezvous=self.rendezvous.maddrs)
+        file = write_private_run(folder, changes)
+        self.owner = self.join("owner", new_swarm=True, run=file, rendezvous=self.rendezvous.maddrs, **options)
         self.owner.participant.start_averaging()
 
     def join(self, name, **config):
@@ -92,9 +95,12 @@ class Friends:
         return peer
 
     def invitation(self):
-        words = invite_line(self.owner.home, self.owner.participant.run, until=time.time() + 3600).command.split()
-        addresses = words[words.index("--initial-peers") + 1 : -2]
-        return {"initial_peers": addresses, "ticket": words[-1], "data": None}
+        return invitation_of(self.owner)
+
+
+def invitation_of(owner):
+    words = invite_line(owner.home, owner.participant.run, until=time.time() + 3600).command.split()
+    return {"initial_peers": words[words.index("--initial-peers") + 1 : -2], "ticket": words[-1], "data": None}
 
 
 @pytest.fixture
@@ -141,7 +147,7 @@ def test_a_killed_peers_work_and_the_owners_changes_reach_a_friend_who_has_met_n
     assert owner.tips() == adas_tips and not warnings(owner)
     owner.close()
 
-    assert remove.main([ada.participant.network.peer_id, *home]) == 0
+    assert remove.main(["ada", *home]) == 0
     with pytest.raises(NotAdmitted, match="removed from this run"):
         group.join("ada", **line)
     owner = group.join("owner")
@@ -189,3 +195,29 @@ def test_a_mailbox_that_refuses_a_run_says_why(friends, options, reason):
     group = friends(**options)
     assert not deposit_work(group.owner.participant) and reason in warnings(group.owner)
     assert group.store.used_bytes == 0
+
+
+@pytest.mark.parametrize("options", [{}, {"fragments": "0:1"}, {"role": "rendezvous"}], ids=["whole", "stage", "none"])
+def test_a_model_from_a_folder_waits_in_the_mailbox_until_the_run_is_complete(friends, tmp_path, options):
+    changes = adapted(tmp_path / "model") | {"tokenizer": str(tmp_path / "model"), "train": {"total_tokens": 3000}}
+    group = friends(changes=changes, **options)
+    line = group.invitation()
+    assert deposit_work(group.owner.participant)
+    group.owner.close()
+    shutil.rmtree(tmp_path / "model")
+    ada = group.join("ada", **line)
+    ada.participant.start_averaging()
+    train(ada)
+    digests = [state.digest for state in ada.participant.averager.states()]
+    assert deposit_work(ada.participant) and not ada.participant.entry.mailbox.snapshot.group("model")
+    ada.close()
+    owner = group.join("owner", **options).participant
+    assert owner.is_complete()
+    assert owner.retirement.retire().result.weights[0] == digests and "ada" in owner.contributors()[1].values()
+
+
+def test_a_base_leaves_room_for_checkpoints_and_the_owner_is_told_if_it_does_not_fit(friends, tmp_path, monkeypatch):
+    monkeypatch.setattr(base_files, "RESERVED_CHECKPOINTS", 10**6)
+    owner = friends(changes=adapted(tmp_path / "model")).owner
+    assert deposit_work(owner.participant) and owner.participant.entry.mailbox.is_working
+    assert "only while a peer is online: the mailbox is full" in warnings(owner)

@@ -104,7 +104,7 @@ class Synchroniser:
                 adopted = await applier.adopt(state, compared)
             self._unanswered.pop(applier.fragment, None)
             statuses = self._context.directory.alive().values()
-            if all(status.tip(state.fragment) is None for status in statuses):
+            if state.tokens and all(status.tip(state.fragment) is None for status in statuses):
                 self._context.emit(
                     Warning(
                         f"fragment {state.fragment}: no peer holds it; resumed from a spare copy of version"
@@ -186,7 +186,7 @@ class Synchroniser:
             return self._known_tips(tips)
         alive = self._context.directory.alive()
         trusted = [alive[peer_id] for peer_id in self._context.trusted if peer_id in alive]
-        if self._context.trusted and not any(status.tips or status.role == "rendezvous" for status in trusted):
+        if self._context.trusted and not any(one.tips or one.spares or one.role == "rendezvous" for one in trusted):
             return {}  # they are gone, or join at this moment as well: only strangers are left
         middle = statistics.median_high(tip.tokens for tip in tips.values())
         return {peer_id: tip for peer_id, tip in tips.items() if tip.tokens <= middle}

@@ -73,6 +73,8 @@ class SpareKeeper:
         self._context, self._store, self._layouts, self._held = context, store, layouts, held
         self._synchroniser = synchroniser
         self.copies = SpareCopies(store, held)
+        self.keeps_all = False
+        """whether to copy every fragment, and not only the assigned ones"""
         self._quiet = replace(context, emit=lambda event: None, at_boundary=_run_now)
         """for commits that a copy follows: they are no events of this peer, and do not involve its training thread"""
         self._quiet.results, self._quiet.applying = context.results, context.applying  # shared with the peer's rounds
@@ -111,6 +113,8 @@ class SpareKeeper:
 
     async def _wanted(self, now: float) -> list[int]:
         """Fragments of which this peer should keep a copy."""
+        if self.keeps_all:
+            return list(self._layouts)
         me = self._context.keypair.peer_id
         for peer_id, status in self._alive().items():
             room = 0 if status.leaving else status.spare_room_bytes

@@ -87,8 +87,8 @@ class MailboxClient:
             raise BadMessage("the mailbox has sent a damaged piece")
         return content
 
-    async def begin(self, num_bytes: int) -> None:
-        await self._call("mailbox_begin", {"size": num_bytes})
+    async def begin(self, num_bytes: int, *, may_evict: bool = True) -> None:
+        await self._call("mailbox_begin", {"size": num_bytes, "may_evict": may_evict})
 
     async def write(self, content: bytes) -> str:
         """Returns the id of the piece."""

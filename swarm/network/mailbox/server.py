@@ -2,7 +2,7 @@
 
     mailbox_open     {ticket, generation} + notice     ->  {generation, members, notice_bytes} + notice + index
     mailbox_read     {piece}                           ->  the piece
-    mailbox_begin    {size}
+    mailbox_begin    {size, may_evict}
     mailbox_write    a piece
     mailbox_commit   {after, pieces} + their ids + index  ->  {is_stored}
 
@@ -63,6 +63,7 @@ class _Read(Strict):
 
 class _Begin(Strict):
     size: Annotated[int, Field(ge=0, lt=2**53)]
+    may_evict: bool = True
 
 
 class _Commit(Strict):
@@ -125,7 +126,8 @@ class MailboxServer:
         return {}, content
 
     async def _on_begin(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        await self._on_disk(self._store.begin, self._box_of(link), link.peer_id, parse(_Begin, header).size)
+        asked = parse(_Begin, header)
+        await self._on_disk(self._store.begin, self._box_of(link), link.peer_id, asked.size, asked.may_evict)
         return {}, b""
 
     async def _on_write(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:

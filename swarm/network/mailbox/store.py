@@ -109,9 +109,10 @@ class MailboxStore:
         except FileNotFoundError:
             raise PeerRefused("that piece has been replaced") from None
 
-    def begin(self, name: str, peer_id: str, num_bytes: int) -> None:
-        """Begin an upload of about `num_bytes`, or continue this peer's. It fails at once if there is no room."""
-        self._make_room(name, num_bytes)
+    def begin(self, name: str, peer_id: str, num_bytes: int, may_evict: bool = True) -> None:
+        """Begin an upload of about `num_bytes`, or continue this peer's. It fails at once if there is no room.
+        `may_evict`: whether the owner's idle runs, whose results may be only here, can be deleted for it."""
+        self._make_room(name, num_bytes, may_evict)
         if name not in self._boxes and len(self._boxes) >= MAX_BOXES:
             raise PeerRefused(f"the mailbox is full: it keeps at most {MAX_BOXES} runs")
         (self._folder / name / "pieces").mkdir(parents=True, exist_ok=True)
@@ -158,7 +159,7 @@ class MailboxStore:
             raise PeerRefused("no upload has begun")
         return self._boxes[name].uploads[peer_id]
 
-    def _make_room(self, name: str, num_bytes: int) -> None:
+    def _make_room(self, name: str, num_bytes: int, may_evict: bool = True) -> None:
         """Delete the same owner's idle runs, if that helps. No run displaces another owner's."""
         missing = self.used_bytes + num_bytes - self.quota_bytes
         if missing <= 0:
@@ -167,7 +168,8 @@ class MailboxStore:
         older = [
             other
             for other, box in self._boxes.items()
-            if other != name
+            if may_evict
+            and other != name
             and other.partition(".")[0] == owner
             and not box.uploads
             and self._clock() - self._used_at(other) > IDLE_S

@@ -16,15 +16,15 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
-from swarm.averaging.state.control import Amendment
-from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.state.control import NO_CHANGES, Amendment
+from swarm.averaging.state.finality import total_tokens
 from swarm.config import RunConfig, canonical_json
 from swarm.data.shared.chunk_store import CHUNK_ENDING, ChunkStore
 from swarm.errors import DiskFull, SwarmError
 from swarm.events import Check, Event, Warning
 from swarm.network.mailbox.client import MailboxClient
 from swarm.network.network import Network
-from swarm.participant.mailbox import snapshot_files
+from swarm.participant.mailbox import base_files, snapshot_files
 from swarm.participant.mailbox.run_box import RunBox, too_large_for_mailbox
 from swarm.participant.mailbox.run_key import can_use_mailbox, load_run_key
 from swarm.participant.mailbox.snapshot import MAX_SNAPSHOT_FILES, RunCipher, RunSnapshot, SnapshotFile, StateProgress
@@ -39,9 +39,10 @@ MAILBOX_POLL_S = 10.0
 DEPOSIT_S, DEPOSIT_TIME_SHARE = 60.0, 0.1
 """the shortest interval between two deposits of a run, and the largest share of the time that a peer uploads"""
 COMMIT_TRIES = 3
+BASE_RETRY_S = 600.0
 STAGE_FOLDER, MAILBOX_MARKER = "mailbox-transfer", "mailbox-found"
 """in a run's folder; the marker is an empty file, which says that a rendezvous peer of the run has had a mailbox"""
-MAILBOX_TOPIC = "mailbox"
+MAILBOX_TOPIC, BASE_TOPIC = "mailbox", "mailbox base"
 
 log = logging.getLogger(__name__)
 
@@ -63,6 +64,7 @@ class RunMailbox:
         """of the snapshot that this peer has had the chance to collect"""
         self._has_missed_state = False
         """the download at the start has failed, so the warning stays"""
+        self._base_retry_at = -math.inf
         self.is_reachable = False
 
     @property
@@ -109,6 +111,8 @@ class RunMailbox:
         while True:
             try:
                 await self._exchange(run, is_last=False)
+                if await self.deposit_base(run):
+                    continue
             except Exception:  # the next exchange may work
                 log.exception("cannot use the mailbox")
             await asyncio.sleep(MAILBOX_POLL_S)
@@ -132,16 +136,15 @@ class RunMailbox:
             raise SwarmError("other peers keep replacing its content")
         return False
 
-    def is_ahead_of(self, states: Sequence[GlobalState]) -> bool:
-        """Whether only the mailbox has a newer state than these of the whole model, as after this machine has slept.
+    def is_ahead_of(self, rollback: int, tokens: int) -> bool:
+        """Whether only the mailbox has a newer state than this `StateProgress`, as after this machine has slept.
         The peer then has to join again. Any thread may call it."""
         snapshot = self.snapshot
         if snapshot is None or not snapshot.progress.is_ahead_of(self._offered):
             return False
         if snapshot.signer in (self._network.peer_id, *self.online_members):
             return False
-        rollback, tokens = states[0].control.changes.rollback_number, sum(state.tokens for state in states)
-        return snapshot.progress.is_ahead_of(StateProgress(rollback=rollback, tokens=tokens // len(states)))
+        return snapshot.progress.is_ahead_of(StateProgress(rollback=rollback, tokens=tokens))
 
     async def _look(self) -> None:
         network, self.is_reachable = self._network, False
@@ -197,6 +200,14 @@ class RunMailbox:
 
     # -- collect ----------------------------------------------------------------------------------------------------
 
+    async def collect_base(self, paths: Sequence[Path], what: str) -> None:
+        """Download those of these files of the model that the mailbox has. Their readers verify the run's digests."""
+        stored = self.snapshot.files if self.snapshot is not None else {}
+        if files := {path: stored[name] for path in paths if (name := base_files.snapshot_name(path)) in stored}:
+            self._emit(Check("model", f"getting {what} from the mailbox", 0.0))
+            with self._reporting("cannot be read"):
+                await self._download(files)
+
     def _take_amendment(self, snapshot: RunSnapshot) -> None:
         if snapshot.amendment is not None and _is_newer(snapshot.amendment, load_amendment(self._folder)):
             save_amendment(self._folder, snapshot.amendment)
@@ -242,6 +253,44 @@ class RunMailbox:
 
     # -- deposit ----------------------------------------------------------------------------------------------------
 
+    async def deposit_base(self, run: RunConfig) -> bool:
+        """At the owner, upload the next part of a model from a folder. Returns whether there was one."""
+        async with self._busy:
+            if self._network.peer_id != self._network.membership.owner or time.monotonic() < self._base_retry_at:
+                return False
+            try:
+                return self.is_reachable and await self._upload_base(run)
+            except (SwarmError, OSError) as error:
+                self._base_retry_at = time.monotonic() + BASE_RETRY_S
+                text = "the mailbox lacks the base model, so friends can first join only while a peer is online"
+                self._emit(Warning(f"{text}: {_reason(error)}", BASE_TOPIC))
+                return False
+
+    async def _upload_base(self, run: RunConfig) -> bool:
+        box, old = self._box, self.snapshot
+        if box is None or old is None or self._has_ended(run, old.progress):
+            return False
+        if not (uploads := base_files.missing_uploads(old, run, self._folder)):
+            return False
+        assert self._client is not None
+        await self._client.begin(base_files.needed_bytes(old, uploads), may_evict=False)
+        self._emit(Check("mailbox", f"leaving the base model there for friends; parts to go: {len(uploads)}", 0.0))
+        files = await box.upload(uploads[0], {})
+        for _ in range(COMMIT_TRIES):
+            old = box.snapshot or old
+            update = {"ticket": self._network.membership.ticket, "files": old.files | files}
+            is_stored = await box.commit(old.model_copy(update=update))
+            await box.refresh()
+            if is_stored and len(uploads) == 1 and self._base_retry_at > -math.inf:
+                self._emit(Warning("the mailbox has the base model", BASE_TOPIC, is_over=True))
+            if is_stored:
+                return True
+        raise SwarmError("other peers keep replacing its content")
+
+    def _has_ended(self, run: RunConfig, progress: StateProgress) -> bool:
+        changes = amendment.changes if (amendment := load_amendment(self._folder)) else NO_CHANGES
+        return changes.is_stopped or progress.tokens >= total_tokens(run, changes)
+
     async def _deposit(self, run: RunConfig, *, is_last: bool) -> None:
         assert self._box is not None
         began, uploaded = time.monotonic(), dict[str, SnapshotFile]()
@@ -262,17 +311,19 @@ class RunMailbox:
     ) -> RunSnapshot | None:
         """Upload what is newer here, and return the snapshot with it. None: nothing is."""
         assert self._box is not None
-        old, own = self.snapshot, await asyncio.to_thread(newest_checkpoint, self._folder, run)
+        old, own = self.snapshot, await asyncio.to_thread(newest_checkpoint, self._folder, run, whole=True)
         progress, files = (old.progress, dict(old.files)) if old is not None else (None, {})
         text = await asyncio.to_thread(snapshot_files.text_files, self._folder)
         paths = {name: path for name, path in text.items() if name not in files}
-        is_ahead = own is not None and own.is_whole and own.progress.is_ahead_of(progress)
+        is_ahead = own is not None and own.progress.is_ahead_of(progress)
         # the last validation comes after the last checkpoint, which may have been deposited already
         is_own = is_last and old is not None and old.signer == self._network.peer_id
-        if own is not None and (is_ahead or (is_own and own.is_whole and own.progress == progress)):
+        if own is not None and (is_ahead or (is_own and own.progress == progress)):
             paths |= await asyncio.to_thread(snapshot_files.stage_state, self._folder, run, own, stage)
             progress = own.progress
             files = {name: file for name, file in files.items() if name.partition("/")[0] not in STATE_GROUPS}
+        if progress is not None and self._has_ended(run, progress):  # the next run may need the room
+            files = {name: file for name, file in files.items() if not name.startswith(base_files.BASE_GROUP)}
         known = old.amendment if old is not None else None
         amendment = await asyncio.to_thread(load_amendment, self._folder)
         amendment = amendment if amendment is not None and _is_newer(amendment, known) else known
@@ -309,13 +360,16 @@ class RunMailbox:
         except (SwarmError, OSError) as error:
             self._changed_at = time.monotonic()  # an attempt reads the whole checkpoint, so the next one waits
             if (self._folder / MAILBOX_MARKER).exists():
-                why = printable(" ".join((error.summary if isinstance(error, SwarmError) else str(error)).split()))
-                self._report(f"the mailbox {what}, so {risk}: {why}")
+                self._report(f"the mailbox {what}, so {risk}: {_reason(error)}")
 
     def _report(self, problem: str) -> None:
         if problem != self.problem:
             self.problem = problem
             self._emit(Warning(problem or "the mailbox works again", MAILBOX_TOPIC, is_over=not problem))
+
+
+def _reason(error: SwarmError | OSError) -> str:
+    return printable(" ".join((error.summary if isinstance(error, SwarmError) else str(error)).split()))
 
 
 def _is_newer(amendment: Amendment, other: Amendment | None) -> bool:

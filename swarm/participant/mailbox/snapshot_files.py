@@ -2,6 +2,8 @@
 
     checkpoint/*    the newest checkpoint
     best/*          the best checkpoint, and notes/validation.json with its score, if all peers validate on one text
+    notes/*         also the contributors' names, and the scorecard if the text is shared
+    model/*         a model from a folder (base_files.py)
     text/*          the shared text
 
 The functions use the disk, so they should not run on an event loop. They raise OSError and HomeError.
@@ -25,6 +27,7 @@ from swarm.config import RunConfig
 from swarm.errors import BadMessage, StateError
 from swarm.host.home import atomic_write, sync_folder
 from swarm.network.wire import records
+from swarm.participant.contributor_book import NAMES_FILE, learnt_names, read_names
 from swarm.participant.mailbox.snapshot import SNAPSHOT_FILE_NAME, StateProgress
 from swarm.participant.text.text_origin import TEXT_FOLDER
 from swarm.train.storage import state_file
@@ -32,6 +35,7 @@ from swarm.train.storage.amendment_file import load_amendment
 from swarm.train.storage.checkpoint import BEST_FOLDER, MANIFEST, MAX_MANIFEST_BYTES, all_checkpoints
 from swarm.train.storage.left_histories import LEFT_FOLDER
 from swarm.train.storage.result_file import RESULT_FILE, load_result
+from swarm.train.storage.scorecard import SCORECARD_FILE
 from swarm.train.storage.validation_record import VALIDATION_FILE
 
 STATE_GROUPS = ("checkpoint", "best", "notes")
@@ -65,10 +69,10 @@ def summarise_checkpoint(path: Path, run: RunConfig) -> CheckpointSummary | None
     return None
 
 
-def newest_checkpoint(folder: Path, run: RunConfig) -> CheckpointSummary | None:
-    """`folder`: of the run."""
+def newest_checkpoint(folder: Path, run: RunConfig, *, whole: bool = False) -> CheckpointSummary | None:
+    """`folder`: of the run. `whole`: only one with all fragments."""
     found = (summarise_checkpoint(path, run) for path in reversed(all_checkpoints(folder / "checkpoints")))
-    return next(filter(None, found), None)
+    return next((one for one in found if one is not None and (one.is_whole or not whole)), None)
 
 
 def is_final(folder: Path, run: RunConfig, own: CheckpointSummary) -> bool:
@@ -96,11 +100,12 @@ def stage_state(folder: Path, run: RunConfig, newest: CheckpointSummary, stage: 
     """Link the files to upload into the empty folder `stage`, since checkpoints are deleted while a peer trains."""
     _link_folder(newest.path, stage / "checkpoint")
     best = all_checkpoints(folder / BEST_FOLDER)
-    if run.text_digest and (folder / VALIDATION_FILE).is_file():
-        (stage / "notes").mkdir()
-        shutil.copyfile(folder / VALIDATION_FILE, stage / "notes" / VALIDATION_FILE)
-        if best:
-            _link_folder(best[-1], stage / "best")
+    (stage / "notes").mkdir()
+    for name in (NAMES_FILE, VALIDATION_FILE, SCORECARD_FILE) if run.text_digest else (NAMES_FILE,):
+        with contextlib.suppress(FileNotFoundError):
+            shutil.copyfile(folder / name, stage / "notes" / name)
+    if best and (stage / "notes" / VALIDATION_FILE).is_file():
+        _link_folder(best[-1], stage / "best")
     return {f"{path.parent.name}/{path.name}": path for path in stage.glob("*/[a-z]*")}
 
 
@@ -122,6 +127,10 @@ def install_state(folder: Path, run: RunConfig, stage: Path) -> tuple[int, Path 
         os.replace(record, folder / VALIDATION_FILE)
         for path in older:
             shutil.rmtree(path, ignore_errors=True)
+    if names := learnt_names(read_names(stage / "notes") | read_names(folder), {}, ()):
+        atomic_write(folder / NAMES_FILE, json.dumps(names, indent=1).encode())
+    with contextlib.suppress(FileNotFoundError):  # it names the weights that it is about
+        os.replace(stage / "notes" / SCORECARD_FILE, folder / SCORECARD_FILE)
     _add_numbered(theirs.path, folder / "checkpoints")
     return lost, left
 

@@ -19,6 +19,7 @@ from swarm.model.skeleton import build_skeleton
 from swarm.network.wire.records import Tip
 from swarm.train.storage import checkpoint, state_file
 from swarm.train.storage.checkpoint import BEST_FOLDER, Checkpoint
+from swarm.train.storage.spare_disk import with_spares
 
 FINAL_FOLDER = "checkpoints"
 DOWNLOAD_FOLDER = "downloads"
@@ -48,6 +49,9 @@ class StoredWeights:
                 states |= {state.fragment: state for state in found.states}
                 commits |= found.commits
         return Checkpoint([states[index] for index in sorted(states)], commits=commits)
+
+    def spares(self) -> list[GlobalState]:
+        return with_spares([], self._folder, numels=self._numels, num_buffers=self._num_buffers)
 
     def store(
         self,

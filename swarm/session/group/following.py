@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from swarm.config import PeerConfig
 from swarm.errors import ConfigError
+from swarm.host.disk_use import folder_bytes
 from swarm.host.home import atomic_write
 from swarm.network.group.letters import Letter
 from swarm.network.wire.records import Maddr, Strict
@@ -129,13 +129,3 @@ def exceeded_limit(home: Path, run_id: str, consent: Consent, *, hub_bytes: int)
             "more with swarm follow --max-disk"
         )
     return ""
-
-
-def folder_bytes(folders: Iterable[Path]) -> int:
-    total = 0
-    for folder in folders:
-        for parent, _, names in os.walk(folder):
-            for name in names:
-                with contextlib.suppress(OSError):  # the peer deletes old checkpoints meanwhile
-                    total += os.lstat(os.path.join(parent, name)).st_size
-    return total

@@ -17,11 +17,12 @@ from safetensors import SafetensorError, safe_open
 from swarm.config import RunConfig
 from swarm.errors import ConfigError, StateError, one_line
 from swarm.host.device import is_single_threaded
+from swarm.host.saved_run import base_file
 from swarm.model.base.tables import have_equal_values, table_names
 from swarm.model.fragments import FragmentSpec, block_of_each, frozen_counts
 from swarm.model.lora import base_digest, frozen_tensors
 from swarm.model.model_builder import CausalModel
-from swarm.model.received_base import base_file, is_received, wire_dtype
+from swarm.model.received_base import is_received, wire_dtype
 from swarm.model.safetensors_reader import SafetensorsCheckpoint
 from swarm.model.skeleton import named_tensors
 from swarm.model.stage import Stage

@@ -1,6 +1,6 @@
 """Peers give newcomers what a run never changes: the frozen base of its adapters, and files from a model's folder.
 
-    base        {fragment, name, start}  ->  some values of one tensor, from the memory of a peer that holds it
+    base        {fragment, name, start}  ->  some values of one tensor, from a peer's memory or disk
     tokenizer   {name, start}            ->  some bytes of one file
     extras      {start}                  ->  some bytes of the extras file (model/support/extras.py)
 
@@ -16,7 +16,7 @@ import functools
 import hashlib
 import random
 import weakref
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -30,9 +30,9 @@ from swarm.data.text.tokenizer_files import TOKENIZER_FILES, files_digest, read_
 from swarm.errors import BadMessage, ConfigError, HomeError, NetworkError, PeerRefused
 from swarm.host.device import is_single_threaded
 from swarm.host.home import atomic_write
-from swarm.host.saved_run import RECEIVED_FOLDER
+from swarm.host.saved_run import RECEIVED_FOLDER, base_file
 from swarm.model.lora import base_digest
-from swarm.model.received_base import base_file, base_layouts, wire_dtype
+from swarm.model.received_base import base_layouts, wire_bytes, wire_dtype
 from swarm.model.support.extras import EXTRAS_FILE, extras_digest, pack_extras
 from swarm.network.network import Network
 from swarm.network.transport.endpoint import Endpoint
@@ -43,7 +43,8 @@ from swarm.network.wire.records import Strict, parse
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.fragment_tensors import split_fragments
 from swarm.train.holding.held_model import HeldModel
-from swarm.train.storage.state_file import write_tensors
+from swarm.train.holding.kept_model import has_base_digest, link_base
+from swarm.train.storage.state_file import sha256, write_tensors
 from swarm.units import format_bytes
 
 SHARED_CHUNK_BYTES, CHUNKS_AT_ONCE, SHARED_CHUNK_S = 2**18, 4, 30.0
@@ -56,6 +57,8 @@ SENDERS_TRIED = 8
 
 HeldTensors = Callable[[int], Mapping[str, torch.Tensor]]
 """fragment -> its tensors in this peer's memory, by name; none if it is not held"""
+StoredFiles = Callable[[Sequence[Path], str], Awaitable[None]]
+"""Downloads those of these files that the run's mailbox has. The string describes them to the user"""
 
 
 class ExtrasChunk(Strict):
@@ -101,11 +104,10 @@ class ModelSender:
 
     async def _on_base(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         asked = parse(SharedChunk, self._admit(link, header))
-        is_frozen = asked.fragment < len(self._layouts) and asked.name in self._layouts[asked.fragment]
-        tensor = self._tensors(asked.fragment).get(asked.name) if is_frozen else None
-        if tensor is None or asked.start >= tensor.numel():
+        like = self._layouts[asked.fragment].get(asked.name) if asked.fragment < len(self._layouts) else None
+        if like is None or asked.start >= like.numel():
             raise PeerRefused("that part of the base is not here")
-        dtype = wire_dtype(self._run, tensor)
+        tensor, dtype = self._tensors(asked.fragment).get(asked.name), wire_dtype(self._run, like)
         span = slice(asked.start, asked.start + SHARED_CHUNK_BYTES // dtype.itemsize)
         return {}, await self._reader.read(asked.fragment, asked.name, tensor, span, dtype)
 
@@ -144,31 +146,48 @@ class ModelReceiver:
     """Downloads missing files into a folder, on the network's event loop. If no peer sends one, `say` gets the
     reasons, and the code that needs it later tries the run's own source."""
 
-    def __init__(self, run: RunConfig, network: Network, folder: Path, *, say: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        run: RunConfig,
+        network: Network,
+        folder: Path,
+        *,
+        say: Callable[[str], None],
+        home: Path | None = None,
+        stored: StoredFiles | None = None,
+    ) -> None:
+        """A base that the `home` folder has is not downloaded. `stored` is asked for what no peer sends."""
+        self._home, self._stored = home, stored
         self._run, self._network, self._folder, self._say = run, network, folder, say
         self._layouts = base_layouts(run) if run.shares_base else []
         self._liars: set[str] = set()
 
     async def fetch(self, fragments: Iterable[int]) -> None:
         """Get the tokenizer, and the base of these fragments. Raises HomeError on a full disk."""
-        alive = self._network.directory.alive
-        if self._run.shares_tokenizer and not await asyncio.to_thread(tokenizer_folder, self._run, str(self._folder)):
-            holders = [peer_id for peer_id, status in alive().items() if status.held()]
-            await self._from_any(holders, "the tokenizer", self._fetch_tokenizer)
-        if self._run.extras_digest and not (self._folder / EXTRAS_FILE).is_file():
-            holders = [peer_id for peer_id, status in alive().items() if status.held()]
-            what = f"the model's other files ({format_bytes(self._run.extras_bytes)})"
-            await self._from_any(holders, what, self._fetch_extras)
-        for index in fragments:
-            if index < len(self._layouts) and not base_file(self._folder, index).is_file():
-                size = sum(one.numel() * wire_dtype(self._run, one).itemsize for one in self._layouts[index].values())
-                holders = [peer_id for peer_id, status in alive().items() if index in status.held()]
-                what = f"part {index + 1} of {len(self._layouts)} of the frozen model ({format_bytes(size)})"
-                await self._from_any(holders, what, functools.partial(self._fetch_base, index))
+        run, folder = self._run, self._folder
+        if run.shares_tokenizer and not await asyncio.to_thread(tokenizer_folder, run, str(folder)):
+            await self._from_any([folder / name for name in TOKENIZER_FILES], "the tokenizer", self._fetch_tokenizer)
+        if run.extras_digest and not (folder / EXTRAS_FILE).is_file():
+            what = f"the model's other files ({format_bytes(run.extras_bytes)})"
+            await self._from_any([folder / EXTRAS_FILE], what, self._fetch_extras)
+        for index in fragments if self._layouts else ():
+            if self._home is not None:
+                await asyncio.to_thread(link_base, run, index, folder, self._home)
+            if not (file := base_file(folder, index)).is_file():
+                size = format_bytes(wire_bytes(run, self._layouts[index]))
+                what = f"part {index + 1} of {len(self._layouts)} of the frozen model ({size})"
+                await self._from_any([file], what, functools.partial(self._fetch_base, index), fragment=index)
 
-    async def _from_any(self, holders: list[str], what: str, fetch: Callable[[str], Awaitable[None]]) -> None:
-        holders = [peer_id for peer_id in holders if peer_id not in self._liars]
-        for peer_id in random.sample(holders, min(len(holders), SENDERS_TRIED)):
+    def _senders(self, fragment: int) -> list[str]:
+        """Holders of the fragment come first. Other peers may have it on disk, most likely the owner."""
+        alive, owner = self._network.directory.alive(), self._run.access and self._run.access.owner
+        peers = [one for one, status in alive.items() if status.role == "trainer" and one not in self._liars]
+        return sorted(peers, key=lambda one: (0 if alive[one].tip(fragment) else 1 + (one != owner), random.random()))
+
+    async def _from_any(
+        self, files: Sequence[Path], what: str, fetch: Callable[[str], Awaitable[None]], *, fragment: int = 0
+    ) -> None:
+        for peer_id in self._senders(fragment)[:SENDERS_TRIED]:
             self._say(f"getting {what} from a peer")
             try:
                 return await fetch(peer_id)
@@ -176,6 +195,17 @@ class ModelReceiver:
                 if isinstance(error, BadMessage):
                     self._liars.add(peer_id)
                 self._say(f"that peer did not send {what}: {error.summary}")
+        if self._stored is not None:
+            await self._stored(files, what)
+            if files[0].is_file() and not await asyncio.to_thread(self._has_digest, files[0], fragment):
+                files[0].unlink()
+                self._say(f"{what} in the mailbox does not match the run's digest")
+
+    def _has_digest(self, file: Path, fragment: int) -> bool:
+        """A tokenizer is verified each time that it is loaded."""
+        if file.name == EXTRAS_FILE:
+            return sha256(file) == self._run.extras_digest
+        return file.name in TOKENIZER_FILES or has_base_digest(file, self._run.base_digests[fragment])
 
     async def _fetch_base(self, index: int, peer_id: str) -> None:
         layout = self._layouts[index]
@@ -265,9 +295,11 @@ class BaseReader:
         self._stream: torch.Stream | None = None
         self._computed: weakref.WeakValueDictionary[str, torch.Tensor] = weakref.WeakValueDictionary()
 
-    async def read(self, fragment: int, name: str, tensor: torch.Tensor, span: slice, dtype: torch.dtype) -> bytes:
-        """A span of the flattened `tensor`, which is in memory under this name. Raises PeerRefused."""
-        if is_single_threaded(tensor.device):
+    async def read(
+        self, fragment: int, name: str, tensor: torch.Tensor | None, span: slice, dtype: torch.dtype
+    ) -> bytes:
+        """A span of the flattened tensor with this name. `tensor` is None unless it is held. Raises PeerRefused."""
+        if tensor is None or is_single_threaded(tensor.device):
             return await asyncio.to_thread(self._from_file, fragment, name, span, dtype)
         if tensor.is_cpu:
             return await asyncio.to_thread(_to_bytes, tensor, span, dtype)
@@ -287,7 +319,7 @@ class BaseReader:
         if (file := self._file_of(fragment)) is not None:
             with contextlib.suppress(OSError, SafetensorError), safe_open(file, framework="pt") as mapped:
                 return _to_bytes(mapped.get_tensor(name), span, dtype)
-        raise PeerRefused("that part of the base is only on an Apple GPU, which cannot be read during training")
+        raise PeerRefused("that part of the base is not here, or only on an Apple GPU that is training")
 
 
 def _to_bytes(tensor: torch.Tensor, span: slice, dtype: torch.dtype) -> bytes:

@@ -46,7 +46,7 @@ def kept_versions(folder: Path, run: RunConfig) -> list[KeptVersion]:
         for path in checkpoint.all_checkpoints(folder / name):
             with contextlib.suppress(StateError, OSError):
                 tips = [state_file.read_tip(file)[1] for file in sorted(path.glob("fragment-*.safetensors"))]
-                if len(tips) == run.fragments:
+                if len(tips) == run.fragments and checkpoint.read_notes(path) != checkpoint.NOT_HELD:
                     found.append(KeptVersion(path, tips, path.stat().st_mtime))
     return sorted(found, key=lambda kept: kept.tokens)
 

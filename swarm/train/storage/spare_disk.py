@@ -9,9 +9,10 @@ copies, too. On a full disk no copy is written, and nothing else fails.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
 from swarm.averaging.state.global_state import GlobalState
@@ -37,6 +38,27 @@ def spare_budget_bytes(asked: int | None, folder: Path) -> int:
 
 def text_budget_bytes(asked: int | None, folder: Path) -> int:
     return max(FEWEST_TEXT_BYTES, spare_budget_bytes(asked, folder))
+
+
+def with_spares(
+    states: Iterable[GlobalState], run_folder: Path, *, numels: Mapping[int, int], num_buffers: int
+) -> list[GlobalState]:
+    """`states`, completed and updated by the spare copies of the fragments in `numels`. Copies that are damaged or
+    older than a rollback are skipped. It only reads, so the peer may be running."""
+
+    def progress(state: GlobalState) -> tuple[int, int]:
+        return state.control.changes.rollback_number, state.tokens
+
+    found = {state.fragment: state for state in states}
+    rollback = min((state.control.changes.rollback_number for state in found.values()), default=0)
+    for index, numel in numels.items():
+        with contextlib.suppress(StateError, OSError):
+            path = run_folder / "spares" / f"fragment-{index:03d}.safetensors"
+            tip = state_file.read_tip(path)[1]
+            spare = state_file.read_state(path, fragment=index, tip=tip, numel=numel, num_buffers=num_buffers)
+            if progress(spare) > (progress(found[index]) if index in found else (rollback, -1)):
+                found[index] = spare
+    return [found[index] for index in sorted(found)]
 
 
 class SpareDisk:

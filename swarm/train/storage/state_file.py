@@ -102,6 +102,16 @@ def read_state(path: Path, *, fragment: int, tip: Tip, numel: int, num_buffers: 
     raise StateError(f"{path.name} does not contain the expected state")
 
 
+def spill_state(state: GlobalState, folder: Path) -> GlobalState:
+    """The same state, mapped from a deleted file in `folder` so that it takes no memory. Raises HomeError."""
+    write_state(path := folder / ".spilled.tmp", state)
+    try:
+        fragment, tip = read_tip(path)
+        return read_state(path, fragment=fragment, tip=tip, numel=state.weights.numel(), num_buffers=len(state.buffers))
+    finally:
+        path.unlink()
+
+
 def _credit_tables(said: str | None, rest: torch.Tensor | None) -> list[credit.Credit]:
     """The table in a file, if it has a valid one. The state is as good without it."""
     with contextlib.suppress(ValueError, RecursionError, BadMessage):

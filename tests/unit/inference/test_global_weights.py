@@ -16,6 +16,7 @@ from swarm.inference.global_weights import GlobalWeights, from_folder, from_home
 from swarm.model.export.model_card import FILE
 from swarm.network.wire.keys import Keypair, friendly_name
 from swarm.participant.contributor_book import NAMES_FILE
+from swarm.train.storage.state_file import write_state
 from swarm.ui.journal import Journal
 from tests.unit.inference.support import make_home, make_weights, moved
 
@@ -84,6 +85,16 @@ def test_a_part_of_a_model_is_not_enough(found: GlobalWeights, tmp_path: Path) -
     with pytest.raises(StateError, match="not the whole model") as caught:
         from_folder(tmp_path, say=print)
     assert "1 of its 2 fragments" in caught.value.why and "--initial-peers" in caught.value.do
+
+
+def test_an_undamaged_spare_copy_completes_a_checkpoint(found: GlobalWeights, tmp_path: Path) -> None:
+    spare = make_home(tmp_path, found, fragments=1) / "spares" / "fragment-001.safetensors"
+    spare.parent.mkdir()
+    write_state(spare, found.states[1])
+    assert digests(from_folder(tmp_path, say=print)) == digests(found)
+    spare.write_bytes(spare.read_bytes()[:-4] + b"flip")
+    with pytest.raises(StateError, match="not the whole model"):
+        from_folder(tmp_path, say=print)
 
 
 def test_missing_checkpoint_is_explained(found: GlobalWeights, tmp_path: Path) -> None:

@@ -86,6 +86,8 @@ def test_an_idle_run_makes_room_for_the_next_run_of_its_owner_and_unused_runs_ex
     with pytest.raises(PeerRefused, match="the mailbox is full"):
         deposit(store, SECOND, bytes(60_000))
     clock.now += 2 * IDLE_S
+    with pytest.raises(PeerRefused, match="the mailbox is full"):
+        store.begin(SECOND, "a", 60_000, may_evict=False)
     deposit(store, SECOND, bytes(60_000))
     assert not store.head(FIRST).generation and store.head(SECOND).generation
     clock.now += 2 * UNUSED_S

@@ -125,7 +125,9 @@ def test_stages_overlap_and_reach_the_weights_of_one_process(limits, verdict_del
     optimizer = torch.optim.SGD(whole.parameters(), RATE)
     for batch in batches:
         inputs = attention_inputs(batch.segments, dtype=torch.float32)
-        loss = whole.mean_loss(whole(batch.tokens, start=0, end=STAGES, **inputs), targets_of(batch.tokens, batch.segments))
+        loss = whole.mean_loss(
+            whole(batch.tokens, start=0, end=STAGES, **inputs), targets_of(batch.tokens, batch.segments)
+        )
         loss.backward()
         optimizer.step()
         optimizer.zero_grad()

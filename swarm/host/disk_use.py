@@ -1,0 +1,20 @@
+"""The disk space of folders. Checkpoints and frozen bases share files through hard links, which count once."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections import defaultdict
+from collections.abc import Iterable
+from pathlib import Path
+
+
+def folder_bytes(folders: Iterable[Path], *, exclusive: bool = False) -> int:
+    """With `exclusive`, count only the space that deleting these folders would free."""
+    links = defaultdict[tuple[int, int], list[os.stat_result]](list)
+    for parent, _, names in (entry for folder in folders for entry in os.walk(folder)):
+        for name in names:
+            with contextlib.suppress(OSError):  # a running peer replaces files
+                stat = Path(parent, name).lstat()
+                links[stat.st_dev, stat.st_ino].append(stat)
+    return sum(found[0].st_size for found in links.values() if not exclusive or len(found) >= found[0].st_nlink)

@@ -1,0 +1,48 @@
+"""The files of a model from a folder in a run's mailbox: its frozen base, its tokenizer and its extras.
+
+The owner commits one large file at a time, so that checkpoints get their turn and an interrupted upload resumes.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from swarm.config import RunConfig
+from swarm.host.saved_run import RECEIVED_FOLDER, base_file
+from swarm.participant.mailbox.snapshot import RunSnapshot
+from swarm.participant.run_folder import kept_base
+
+BASE_GROUP = "model/"
+RESERVED_CHECKPOINTS = 3
+"""Room that a base leaves: for the best checkpoint, and for replacing it together with the newest one"""
+
+
+def snapshot_name(path: Path) -> str:
+    return BASE_GROUP + path.name.replace("_", "-")
+
+
+def has_model_files(snapshot: RunSnapshot, run: RunConfig) -> bool:
+    """Whether a newcomer finds all of them there."""
+    fragments = range(run.fragments if _has_folder_base(run) else 0)
+    has_base = all(snapshot_name(base_file(Path(), index)) in snapshot.files for index in fragments)
+    return has_base and any(name.startswith(BASE_GROUP) for name in snapshot.files)
+
+
+def missing_uploads(snapshot: RunSnapshot, run: RunConfig, folder: Path) -> list[dict[str, Path]]:
+    """The files in the run's `folder` that the snapshot lacks, grouped by commit."""
+    if _has_folder_base(run) and not kept_base(run, folder):
+        return []
+    fragments = [base_file(folder / RECEIVED_FOLDER, index) for index in range(run.fragments)]
+    groups = [[path for path in (folder / RECEIVED_FOLDER).glob("[a-z]*") if path not in fragments]]
+    groups += [[path] for path in fragments if _has_folder_base(run)]
+    named = ({snapshot_name(path): path for path in group} for group in groups)
+    return [group for group in named if not group.keys() <= snapshot.files.keys()]
+
+
+def needed_bytes(snapshot: RunSnapshot, uploads: list[dict[str, Path]]) -> int:
+    reserve = RESERVED_CHECKPOINTS * sum(file.size for file in snapshot.group("checkpoint").values())
+    return reserve + sum(path.stat().st_size for group in uploads for path in group.values())
+
+
+def _has_folder_base(run: RunConfig) -> bool:
+    return run.shares_base and run.model.source is None

@@ -1,0 +1,81 @@
+"""A run's own copy of a model from a folder, which lets the run outlive that folder.
+
+The starter stores the same files that its friends receive (model_sharing.py). Runs of one home folder share the
+fragments that have the same digest through hard links, so the file system frees a base together with its last run.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from pathlib import Path
+
+from safetensors import SafetensorError
+from safetensors.torch import load_file
+
+from swarm.config import RunConfig
+from swarm.data.text.tokenizer_files import read_tokenizer_files, tokenizer_folder
+from swarm.errors import DiskFull
+from swarm.host.home import atomic_write
+from swarm.host.saved_run import RECEIVED_FOLDER, base_file, saved_runs
+from swarm.model.lora import base_digest, frozen_tensors
+from swarm.model.received_base import base_layouts, wire_bytes, wire_dtype
+from swarm.train.holding.base_cache import DISK_RESERVE_BYTES, BaseCache
+from swarm.train.holding.held_model import HeldModel, build_held_model
+from swarm.train.storage.state_file import free_bytes, write_tensors
+from swarm.units import format_bytes
+
+
+def keep_model(run: RunConfig, home: Path, source: str | None, held: HeldModel | None) -> None:
+    """Copy the run's tokenizer, and its frozen base from the folder `source`. Fragments that are not in `held` are
+    read one at a time. Raises SwarmError."""
+    folder = home / "runs" / run.run_id / RECEIVED_FOLDER
+    if run.shares_tokenizer and (original := tokenizer_folder(run, source)) is not None:
+        folder.mkdir(exist_ok=True)
+        for name, content in read_tokenizer_files(str(original)).items():
+            atomic_write(folder / name, content)
+    if source is None or run.model.source is not None or not run.shares_base:
+        return
+    folder.mkdir(exist_ok=True)
+    missing = {i: layout for i, layout in enumerate(base_layouts(run)) if not link_base(run, i, folder, home)}
+    size = sum(wire_bytes(run, layout) for layout in missing.values())
+    if free_bytes(folder) < size + min(size, DISK_RESERVE_BYTES):
+        raise DiskFull(f"{format_bytes(size)} would leave too little disk space for checkpoints")
+
+    def write(index: int) -> None:
+        part = held
+        if part is None or index not in part.layouts:
+            part = build_held_model(run, part=(index, index + 1), weights_from=source)
+        frozen = dict(frozen_tensors(part.model))
+        compact = {name: frozen[name].detach().to(wire_dtype(run, frozen[name])) for name in missing[index]}
+        write_tensors(base_file(folder, index), compact, {})
+
+    for index in missing:
+        write(index)
+
+
+def link_base(run: RunConfig, index: int, folder: Path, home: Path) -> bool:
+    """Link a fragment of the base into `folder` if another run or the cache has it. Returns whether it is there now."""
+    target, digest = base_file(folder, index), run.base_digests[index]
+    if target.is_file():
+        return True
+    copies = [
+        base_file(home / "runs" / other.run_id / RECEIVED_FOLDER, other.base_digests.index(digest))
+        for other in saved_runs(home)
+        if digest in other.base_digests
+    ]
+    if cached := BaseCache(home).find(digest=digest):
+        copies.append(cached[0])
+    for file in copies:
+        if has_base_digest(file, digest):
+            with contextlib.suppress(OSError):  # without hard links, each run needs a copy of its own
+                os.link(file, target)
+                return True
+    return False
+
+
+def has_base_digest(file: Path, digest: str) -> bool:
+    try:
+        return base_digest(load_file(file).items()) == digest
+    except (OSError, SafetensorError):
+        return False
