@@ -259,13 +259,15 @@ class Observer:
         async def ask_holders() -> dict[str, Tip | None]:
             await self._ask(set(directory.alive()), ASK_S)  # versions of the same moment are more likely to agree
             tips = {peer_id: status.tip(fragment) for peer_id, status in directory.alive().items()}
+            if not any(tips.values()):
+                tips = {peer_id: status.spare(fragment) for peer_id, status in directory.alive().items()}
             return {peer_id: tip for peer_id, tip in tips.items() if tip is not None}
 
         found = await choose_tip(self._network.endpoint, ask_holders, fragment=fragment)
         if found is None:
             raise StateError(
                 f"no peer holds fragment {fragment}",
-                why="no peer that trains it has answered",
+                why="no peer that trains it or has a spare copy has answered",
                 do="check the swarm with swarm monitor, or export from a home folder with --home",
             )
         if len(found.peers) == 1:

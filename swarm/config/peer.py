@@ -104,7 +104,7 @@ class PeerConfig:
     name: str | None = option(None, MACHINE, _NAME)
     """name shown to other peers; it is remembered (default: two words made from the peer id)"""
     role: str = option("trainer", MACHINE, choice("ROLE", "trainer", "rendezvous"))
-    """trainer, or rendezvous: connects other peers, trains nothing, and needs no run"""
+    """trainer, or rendezvous: trains nothing, connects other peers, and serves and collects a run that you own"""
     device: str = option("auto", MACHINE, _DEVICE)
     """auto, cpu, cuda[:N] (also AMD), xpu[:N], mps, or all: one peer for each NVIDIA GPU"""
     threads: int = option(0, LIMITS, count(0, 4096))
