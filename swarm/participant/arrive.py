@@ -21,7 +21,7 @@ from typing import Any
 from swarm.config import PeerConfig, RunConfig
 from swarm.data.files.local_files import LocalFiles
 from swarm.errors import ConfigError, HomeError, JoinError, NetworkError, NobodyAnswers
-from swarm.events import Activity, Event
+from swarm.events import Activity, Event, Warning
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.network.discovery import join
@@ -37,7 +37,7 @@ from swarm.participant.mailbox.base_files import has_model_files
 from swarm.participant.mailbox.run_key import can_use_mailbox
 from swarm.participant.mailbox.run_mailbox import RunMailbox
 from swarm.participant.nearby import NearbyPeers
-from swarm.participant.own_forwarders import OwnForwarders, named_rendezvous, save_rendezvous
+from swarm.participant.own_forwarders import OwnForwarders, is_group_rendezvous, named_rendezvous, save_rendezvous
 from swarm.participant.run_folder import (
     RunChoice,
     choose_files,
@@ -216,13 +216,16 @@ class SwarmConnection:
         port_now = self._port()
         if port_now is not None and not config.listen:
             home.remember_listen_port(port_now)
-        is_new_run = config.new_swarm and not has_state
+        is_for_group = is_group_rendezvous(home, rendezvous)
+        is_new_run = config.new_swarm and not has_state and not is_for_group
         try:
             timeout_s = config.join_timeout_s if is_new_run else RENDEZVOUS_S
             self._network.run(self._network.rendezvous.wait_until_linked(timeout_s))
         except NobodyAnswers:
             if is_new_run:  # its line for friends would not work; other peers keep trying
                 raise
+            if is_for_group:
+                self._emit(Warning("your group's rendezvous peer does not answer; members join when it is back"))
 
     async def _dial(self, wanted: list[str], listen: list[str], run_id: str | None) -> list[str]:
         """Link to the first peers, and return their ids. `wanted`: the addresses in the join command."""

@@ -66,7 +66,8 @@ class ContributorBook:
 
     def _update(self, averager: Averager | None, statuses: Mapping[str, Status]) -> tuple[Credit, dict[str, str]]:
         credit = self._credit.of_model(_own_credit(averager))
-        met = {peer_id: name for peer_id, name in self._met.items() if peer_id in credit}
+        is_small = len(self._met) <= SMALL_SWARM  # a friend may earn all their credit while this peer is away
+        met = {peer_id: name for peer_id, name in self._met.items() if is_small or peer_id in credit}
         names = self._names = learnt_names({**self._names, **met}, statuses, credit)
         return credit, names
 

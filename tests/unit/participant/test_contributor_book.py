@@ -43,7 +43,7 @@ def test_a_peer_that_contributes_and_leaves_between_two_checkpoints_keeps_its_na
     names.note_names({"ada": called("Ada"), "eve": called("Eve")})
     names.note_names({})
     names.save(averager({"ada": 300}), {})
-    assert read_names(tmp_path) == {"ada": "Ada"}
+    assert read_names(tmp_path) == {"ada": "Ada", "eve": "Eve"}, "Eve may train while this peer is away"
 
 
 @pytest.mark.parametrize("text", ["", "[1]", "{", "[" * 5000, '{"ada": 3}'])
