@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import gc
+import io
 import json
 import multiprocessing
 import os
 import signal
 import socket
+import subprocess
 import sys
 import threading
 import time
@@ -18,12 +21,15 @@ from typing import IO, Any
 
 import psutil
 
+from everyday.patches import without_new_interpreters
 from swarm.testing.forked import LOADED, Forked
 
 COMMAND_S = 180.0
 ALSO_LOADED = (
     "swarm.cli.start",
     "swarm.cli.export",
+    "swarm.evaluation.score_keeper",
+    "swarm.session.run_survey",
     "swarm.inference.run_export",
     "swarm.new_run.settings",
     "transformers.models.auto.modeling_auto",
@@ -33,16 +39,29 @@ ALSO_LOADED = (
 
 multiprocessing.get_context("forkserver").set_forkserver_preload([*LOADED, *ALSO_LOADED])
 
+Patch = Callable[[], contextlib.AbstractContextManager[Any]]
+
 
 class StoryFailed(Exception):
     pass
 
 
 class Person:
-    def __init__(self, name: str, folder: Path, *, step_s: float, adds_stale_work: bool = False) -> None:
-        """`step_s`: pause in each backward pass, which stands for a larger model."""
+    def __init__(
+        self,
+        name: str,
+        folder: Path,
+        *,
+        step_s: float,
+        patch: Patch = contextlib.nullcontext,
+        always_forks: bool = False,
+    ) -> None:
+        """`step_s`: pause in each backward pass, which stands for a larger model. `patch` applies to all commands.
+        `always_forks`: see `without_new_interpreters`."""
         self.name, self.home, self._pace_file = name, folder / name, folder / f"{name}.pace"
-        self._main = functools.partial(_slowed_swarm, self._pace_file, adds_stale_work)
+        self._main = functools.partial(_slowed_swarm, self._pace_file, patch, always_forks)
+        self.last_errors = ""
+        """What the last typed command wrote to stderr"""
         self.command: list[str] = []
         self.events: list[dict[str, Any]] = []
         """Since the last start"""
@@ -51,6 +70,10 @@ class Person:
         self._frozen: list[psutil.Process] = []
         self.change_address()
         self.set_pace(step_s)
+
+    def __str__(self) -> str:
+        activity = f"{self.last('activity', 'state')} {self.last('activity', 'text') or ''}"
+        return f"{self.name} at {self.share:.0%}, exit code {self.exit_code}, {activity}"
 
     def change_address(self) -> None:
         """From the next start on."""
@@ -112,7 +135,10 @@ class Person:
     def stop(self, number: int = signal.SIGINT) -> None:
         if self._process is not None:
             self._process.send_signal(number)
-            self._process.wait(COMMAND_S)
+            try:
+                self._process.wait(COMMAND_S)
+            except subprocess.TimeoutExpired:
+                raise StoryFailed(f"a peer does not end: {self}") from None
 
     def freeze(self, *, network_only: bool) -> None:
         """Suspend all processes of the peer, or only its libp2p daemon: the peer then trains on without a network."""
@@ -132,10 +158,13 @@ class Person:
 
     def type(self, *words: str) -> str:
         """Run another command for this home folder, and return its output. Raises StoryFailed."""
-        process = Forked(_swarm, [*words, "--home", str(self.home)])
-        output, errors = process.stdout.read(), process.stderr.read()
+        process = Forked(self._main, [*words, "--home", str(self.home)])
+        (deadline := threading.Timer(COMMAND_S, process.kill)).start()
+        output, self.last_errors = process.stdout.read(), process.stderr.read()
+        deadline.cancel()
+        self._read(io.StringIO(f"$ swarm {' '.join(words)}\n{self.last_errors}{output}"), [])
         if process.wait(COMMAND_S):
-            raise StoryFailed(f"swarm {words[0]} failed for {self.name}: {errors.strip()}")
+            raise StoryFailed(f"swarm {words[0]} failed for {self.name}: {self.last_errors.strip()}")
         return output
 
     def _read(self, stream: IO[str], events: list[dict[str, Any]]) -> None:
@@ -156,7 +185,7 @@ def _swarm(arguments: Sequence[str]) -> int:
         return int(end.code or 0)
 
 
-def _slowed_swarm(pace_file: Path, adds_stale_work: bool, arguments: Sequence[str]) -> int:
+def _slowed_swarm(pace_file: Path, patch: Patch, always_forks: bool, arguments: Sequence[str]) -> int:
     import torch
 
     from swarm.session.peer_signals import finish_with_parent
@@ -168,13 +197,11 @@ def _slowed_swarm(pace_file: Path, adds_stale_work: bool, arguments: Sequence[st
 
         return call
 
+    gc.freeze()  # or each fork would scan, and thereby copy, the objects of all libraries
     finish_with_parent()
     os.chdir(pace_file.parent)
     torch.autograd.backward = slowed(torch.autograd.backward, 1.0)
     torch.autograd.grad = slowed(torch.autograd.grad, 0.5)  # pipeline stages
-    if not adds_stale_work:
-        return _swarm(arguments)
-    from swarm.testing.faults.reverts import harmful_reunions
-
-    with harmful_reunions():
+    main = functools.partial(_slowed_swarm, pace_file, patch, always_forks)
+    with patch(), without_new_interpreters(main) if always_forks else contextlib.nullcontext():
         return _swarm(arguments)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import json
 import shlex
@@ -15,7 +16,7 @@ from pathlib import Path
 from benches.public_tasks import Score, Task
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from everyday.person import Person, StoryFailed
+from everyday.person import Patch, Person, StoryFailed
 from everyday.story import Absence, Story
 
 NAMES = ("owner", "ada", "bob", "cy")
@@ -23,7 +24,7 @@ WAITING_PACE = 10.0
 """Factor on the time of a step while people start their peers, which is instant in comparison with a real run"""
 STALL_S = 6.0
 """An absence ends after this long without progress, as when a stage is missing"""
-_LOADING = threading.Lock()
+LOADING = threading.Lock()
 """transformers cannot load two models at once"""
 
 
@@ -35,8 +36,8 @@ class Setting:
     """Pause in each backward pass"""
     patience_s: float = 180.0
     """Timeout of each wait"""
-    adds_stale_work: bool = False
-    """Removes the safeguard that discards stale work, to show that the stories depend on it"""
+    patch: Patch = contextlib.nullcontext
+    """May remove a safeguard, to show that the stories depend on it"""
 
 
 @dataclass(frozen=True)
@@ -54,10 +55,7 @@ def play(story: Story, setting: Setting, folder: Path) -> Outcome:
     """`folder` receives the home folders and a log of each person. Raises StoryFailed."""
     folder.mkdir(parents=True)
     setting.task.write(folder / "rows.jsonl")
-    people = [
-        Person(name, folder, step_s=setting.step_s, adds_stale_work=setting.adds_stale_work)
-        for name in NAMES[: story.people]
-    ]
+    people = [Person(name, folder, step_s=setting.step_s, patch=setting.patch) for name in NAMES[: story.people]]
     try:
         _Play(story, setting, people, folder).run()
     finally:
@@ -79,7 +77,7 @@ def _export(person: Person, out: Path, *options: str) -> str:
 
 
 def _score(task: Task, export: Path) -> Score:
-    with _LOADING:
+    with LOADING:
         return task.score(AutoModelForCausalLM.from_pretrained(export).float(), AutoTokenizer.from_pretrained(export))
 
 
@@ -203,8 +201,4 @@ class _Play:
             person.set_pace(factor * self._setting.step_s)
 
     def _describe(self, people: Sequence[Person]) -> str:
-        return "; ".join(
-            f"{one.name} at {one.share:.0%}, exit code {one.exit_code}, {one.last('activity', 'state')} "
-            f"{one.last('activity', 'text') or ''}"
-            for one in people
-        )
+        return "; ".join(map(str, people))

@@ -4,6 +4,10 @@ import dataclasses
 
 import pytest
 import stories
+from everyday.command_play import play_commands
+from everyday.command_story import COMMANDS, NAMED_COMMAND_STORIES, draw_command_story
+from everyday.patches import adding_stale_work, trusting_stale_copies
+from everyday.person import StoryFailed
 from everyday.play import play
 from everyday.story import ABSENCES, NAMED_STORIES, Story, draw_story
 
@@ -42,4 +46,26 @@ def test_the_owner_exports_a_good_model(faults):
 
 @pytest.mark.slow
 def test_a_long_split_ruins_the_model_if_stale_work_is_added_again(faults):
-    assert "the final weights are worse" in faults(NAMED_STORIES["long-split"], adds_stale_work=True)
+    assert "the final weights are worse" in faults(NAMED_STORIES["long-split"], patch=adding_stale_work)
+
+
+def test_forty_seeds_combine_each_command_with_a_group_and_with_a_mailbox():
+    drawn = [draw_command_story(seed) for seed in range(40)]
+    for name in ("has_group", "has_mailbox"):
+        assert {command for story in drawn if getattr(story, name) for command in story.commands} == set(COMMANDS)
+    assert {story.small_peers for story in drawn} == {0, 1, 2}
+
+
+@pytest.mark.ci
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("name", NAMED_COMMAND_STORIES)
+def test_the_owner_exports_the_furthest_model_after_a_command(name, setting, tmp_path):
+    assert min(play_commands(NAMED_COMMAND_STORIES[name], setting, tmp_path / "story")) > 0
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_a_late_stop_loses_the_finished_model_without_the_safeguards(setting, tmp_path):
+    reverted = dataclasses.replace(setting, patch=trusting_stale_copies)
+    with pytest.raises(StoryFailed, match="were trained"):
+        play_commands(NAMED_COMMAND_STORIES["late-stop"], reverted, tmp_path / "story")
