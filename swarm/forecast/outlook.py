@@ -128,6 +128,11 @@ def forecast_run(
     line_s = max(sum(one.line_s for one in rounds[slice(*stage.fragment_span)]) for stage in stages)
     cpu_s = max(sum(one.cpu_s for one in rounds[slice(*stage.fragment_span)]) for stage in stages)
 
+    step_tokens, microbatch_tokens = 0, costs.microbatch_tokens
+    if averaging.adaptive:
+        step_tokens = costs.step_tokens
+        microbatch_tokens = min(microbatch_tokens, step_tokens // min(stage.in_flight for stage in stages))
+
     def due_s(tokens_per_s: float) -> float:
         return averaging.tokens_per_round / tokens_per_s
 
@@ -139,7 +144,8 @@ def forecast_run(
                 stages,
                 line,
                 free=free,
-                microbatch_tokens=costs.microbatch_tokens,
+                microbatch_tokens=microbatch_tokens,
+                step_tokens=step_tokens,
                 crossing_bytes=TCP_OVER_PAYLOAD * (costs.forward_bytes + costs.back_bytes),
             )
             for line in lines.lines
@@ -178,29 +184,41 @@ def forecast_stage(costs: Costs, plan: HoldingPlan, computer: HardwareSpec) -> S
     flop = sum(costs.forward_flop[first:end]) * (costs.passes + settings.recompute)
     flop += sum(costs.step_flop[first:end]) / costs.step_tokens
     on, back = end < len(costs.round_bytes), first > 0
+    pieces = plan.planner.concurrency(plan.fragment_span) if plan.planner.work.masked else 1
     return StageForecast(
         plan.fragment_span,
         computer.flop_per_s(halved=settings.uses_bf16 or settings.autocast) / flop,
         TCP_OVER_PAYLOAD * (costs.forward_bytes * on + costs.back_bytes * back),
         TCP_OVER_PAYLOAD * (costs.forward_bytes * back + costs.back_bytes * on),
-        own_in_flight(plan.planner.run, max(1, plan.max_in_flight)),
+        max(1, pieces, own_in_flight(plan.planner.run, plan.max_in_flight)),
     )
 
 
 def forecast_chain(
-    stages: Sequence[StageForecast], line: Line, *, free: float, microbatch_tokens: int, crossing_bytes: float
+    stages: Sequence[StageForecast],
+    line: Line,
+    *,
+    free: float,
+    microbatch_tokens: int,
+    crossing_bytes: float,
+    step_tokens: int = 0,
 ) -> ChainForecast:
     """The bounds of a chain whose machines all have `line`, which microbatches may use for the fraction `free` of the
-    time. `crossing_bytes`: per token, from a stage to the next and back."""
+    time. `crossing_bytes`: per token, from a stage to the next and back. `step_tokens`: the pipeline drains after
+    this many tokens; 0: never."""
     up, down = (STREAM_SHARE * free * (rate or math.inf) / 8 for rate in (line.up_bits_per_s, line.down_bits_per_s))
     line_bounds = [min(up / stage.sent_bytes, down / stage.received_bytes) for stage in stages if stage.sent_bytes]
     memory_bounds, back_s = [], 0.0
+    crossing_s = 4 * line.latency_s + microbatch_tokens * crossing_bytes / min(up, down)
     for stage in reversed(stages):  # back_s: until a microbatch's gradient is back from the later stages
         back_s += microbatch_tokens / stage.compute_tokens_per_s
         memory_bounds.append(stage.in_flight * microbatch_tokens / back_s)
-        back_s += 4 * line.latency_s + microbatch_tokens * crossing_bytes / min(up, down)
+        back_s += crossing_s
+    computing = min(stage.compute_tokens_per_s for stage in stages)
+    if step_tokens and len(stages) > 1:  # one microbatch goes all the way, and the others follow at the slowest pace
+        computing = step_tokens / (back_s - crossing_s + (step_tokens - microbatch_tokens) / computing)
     return ChainForecast(
-        min(stage.compute_tokens_per_s for stage in stages),
+        computing,
         min(line_bounds, default=math.inf),
         min(memory_bounds) if len(stages) > 1 else math.inf,
     )

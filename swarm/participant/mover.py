@@ -194,7 +194,7 @@ class Mover:
         old = self._fragments.keys() - set(range(*self.target))
         if index is None and old:
             await self._drop(self._most_replaceable(old, snapshot, me))
-            self._context.trainer.limit_in_flight(self._planner.max_in_flight(self._fragments.keys()))
+            self._context.trainer.limit_in_flight(self._planner, self._fragments.keys())
 
     async def _make_room(self, index: int, snapshot: PlacementSnapshot, me: PlacedPeer) -> None:
         """Make room for one more fragment: with fewer microbatches at the same time, or else by dropping old ones."""
@@ -204,7 +204,7 @@ class Mover:
             if not old:
                 raise SwarmError(f"not enough memory for fragment {index}", why="the plan has fewer fragments")
             await self._drop(self._most_replaceable(old, snapshot, me))
-        self._context.trainer.limit_in_flight(planner.max_in_flight({*self._fragments, index}))
+        self._context.trainer.limit_in_flight(planner, {*self._fragments, index})
 
     def _most_replaceable(self, old: Collection[int], snapshot: PlacementSnapshot, me: PlacedPeer) -> int:
         """The old fragment that other peers serve most. Only fragments at an end of what this peer holds count, so that

@@ -17,7 +17,7 @@ forward as further sequences after the microbatch's own, and have no gradient.
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -26,7 +26,9 @@ from torch.func import functional_call
 from swarm.data.base.batch import Batch
 from swarm.errors import BadMessage, PeerRefused
 from swarm.host.device import is_out_of_memory
+from swarm.model.chunked_loss import has_chunked_loss
 from swarm.model.compute.autocast import hidden_dtype
+from swarm.model.compute.compact_rows import as_tree
 from swarm.model.compute.loss_scale import MixedPrecision
 from swarm.model.compute.segment_attention import Segments, attention_inputs, targets_of
 from swarm.model.fragments import FragmentSpec
@@ -59,10 +61,13 @@ class StageCompute:
         autocast: bool = False,
         keeps_parts: bool = False,
         training_loss: TrainingLoss = CROSS_ENTROPY,
+        uses_trees: bool = False,
     ) -> None:
         """`fragments`: all that this peer holds, by index; `parameters`: their working weights, by name in the whole
         model. Both may change between two calls. `autocast`: compute in 16 bits. `keeps_parts`: there is room for the
-        graphs of all parts of a microbatch. Microbatches that do not train always get the cross-entropy."""
+        graphs of all parts of a microbatch. Microbatches that do not train always get the cross-entropy.
+        `uses_trees`: skip padding and repeated prefixes in training (model/compute/compact_rows.py)."""
+        self._uses_trees = uses_trees and has_chunked_loss(stage.model)
         self.training_loss = training_loss
         prepare_for_loss(stage.model, training_loss)
         self._keeps_parts = keeps_parts
@@ -98,13 +103,14 @@ class StageCompute:
         tokens: int,
         keep: bool = True,
         segments: Segments | None = None,
+        ids: torch.Tensor | None = None,
     ) -> torch.Tensor:
         """Hidden states [sequences, length, hidden] after fragments [start, end), fp32 on the stage's device.
 
         `inputs`: token ids [sequences, length] at fragment 0, else hidden states. `keep`: there will be a backward.
-        `segments`: of each sequence; None: each sequence is one causal segment.
+        `segments`: of each sequence; None: each sequence is one causal segment. `ids`: the token ids, for trees.
         """
-        graph = self._graph(start, end, inputs, None, segments, tokens=tokens, trains=keep)
+        graph = self._graph(start, end, inputs, None, segments, tokens=tokens, trains=keep, ids=ids)
         inputs = graph.inputs
 
         def compute(at_once: int) -> torch.Tensor:
@@ -143,7 +149,9 @@ class StageCompute:
         ids [sequences, length]; `segments` say which of them are targets. A loss over no target is 0. `tokens`: what
         the microbatch counts as, by default its size."""
         tokens = tokens or ids.numel()
-        graph = self._graph(start, end, inputs, targets_of(ids, segments), segments, tokens=tokens, trains=keep)
+        graph = self._graph(
+            start, end, inputs, targets_of(ids, segments), segments, tokens=tokens, trains=keep, ids=ids
+        )
         if keep:
             graph.weights.users += 1
             result = self._back(key, graph, None)
@@ -221,6 +229,7 @@ class StageCompute:
         *,
         tokens: int,
         trains: bool,
+        ids: torch.Tensor | None = None,
     ) -> MicrobatchGraph:
         """Raises PeerRefused if the stage has changed since the microbatch arrived, and BadMessage for one that
         does not suit the loss."""
@@ -231,7 +240,9 @@ class StageCompute:
         loss, inputs, reference = self.training_loss if trains else CROSS_ENTROPY, self._to_device(inputs), None
         if loss.has_reference:
             inputs, reference = inputs.chunk(2) if start else (inputs, inputs)
-        batch = Batch(torch.empty(inputs.shape[:2], device="meta"), tuple(map(tuple, segments or ())) or None)
+        if ids is None or not (trains and self._uses_trees):
+            ids = torch.empty(inputs.shape[:2], device="meta")
+        batch = Batch(ids, tuple(map(tuple, segments or ())) or None)
         if not loss.accepts(batch):
             raise BadMessage("the microbatch does not match the run's objective")
         targets = None if targets is None else targets.to(self.device)
@@ -350,7 +361,9 @@ class StageCompute:
         if segments is not None:
             options |= attention_inputs(segments[span], dtype=self._dtype, device=self.device)
         leaves = {f"model.{name}": leaf for name, leaf in graph.weights.leaves.items()}
-        outputs: torch.Tensor = functional_call(graph.weights.stage, leaves, (inputs,), options)
+        model, ids = graph.weights.stage.model, graph.batch.tokens[span]
+        with as_tree(model, ids, segments[span]) if segments and not ids.is_meta else nullcontext():
+            outputs: torch.Tensor = functional_call(graph.weights.stage, leaves, (inputs,), options)
         return outputs
 
     def _to_device(self, values: torch.Tensor) -> torch.Tensor:

@@ -37,7 +37,7 @@ class MicrobatchGraph:
     targets: torch.Tensor | None
     """token ids (or IGNORED), where the loss is computed here"""
     batch: Batch
-    """Kept for its segments; only the shape of its tokens is meaningful"""
+    """Its tokens are on the meta device, unless rows are computed as trees"""
     loss: TrainingLoss
     weights: GraphWeights
     tokens: int

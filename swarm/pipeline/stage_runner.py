@@ -148,6 +148,7 @@ class StageRunner:
                 tokens=request.counted_tokens or request.tokens,
                 keep=request.train,
                 segments=batch.segments,
+                ids=batch.tokens,
             )
             prefix = microbatch_codec.encode_batch(batch, vocabulary=self._shape.vocabulary)
             return _begin_encoding(outputs, self._bits, prefix)

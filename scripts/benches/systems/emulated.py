@@ -47,9 +47,10 @@ class Padded(StageCompute):
         tokens: int,
         keep: bool = True,
         segments: Segments | None = None,
+        ids: torch.Tensor | None = None,
     ) -> torch.Tensor:
         until = time.monotonic() + self.times.forward_s * (end - start)
-        left = super().forward(key, values, start=start, end=end, tokens=tokens, keep=keep, segments=segments)
+        left = super().forward(key, values, start=start, end=end, tokens=tokens, keep=keep, segments=segments, ids=ids)
         sleep_until(until)
         return left
 
@@ -115,6 +116,7 @@ class Emulated(StageCompute):
         tokens: int,
         keep: bool = True,
         segments: Segments | None = None,
+        ids: torch.Tensor | None = None,
     ) -> torch.Tensor:
         self._sleep(self.times.forward_s * (end - start))
         if keep:

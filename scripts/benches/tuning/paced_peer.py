@@ -2,7 +2,7 @@
 
 Each forward and backward pass of training is computed, and the thread then sleeps until the pass has taken as long as
 it would at this speed. Several peers can thus share a few cores without slowing each other's steps. The time is
-proportional to the layers and tokens that are computed, so a whole peer is not charged for the padding and the repeated
+proportional to the layers and tokens that are computed, so a peer is not charged for the padding and the repeated
 prefixes that it skips. Nothing else is slowed down.
 """
 
@@ -48,39 +48,42 @@ class Pace:
 
 
 def pace_training(pace: Pace) -> None:
+    import torch
+    from transformers.modeling_layers import GradientCheckpointingLayer
+
     from swarm.pipeline.compute import StageCompute
     from swarm.train.optim.inner import InnerOptimizer
 
-    shares: dict[Any, float] = {}
+    layer_tokens: list[int] = []
+    forward_tokens: dict[Any, float] = {}
+    call_layer = GradientCheckpointingLayer.__call__
 
-    embedded: list[int] = []
-    whole_loss = InnerOptimizer._loss
+    def counted_layer(layer: Any, *args: Any, **kwargs: Any) -> Any:
+        result = call_layer(layer, *args, **kwargs)
+        if torch.is_grad_enabled():
+            layer_tokens.append((result[0] if isinstance(result, tuple) else result).shape[:2].numel())
+        return result
 
-    def counted_loss(inner: Any, microbatch: Any) -> Any:
-        embedding = inner._model.get_input_embeddings()
-        with embedding.register_forward_pre_hook(lambda _, inputs: embedded.append(inputs[0].numel())):
-            return whole_loss(inner, microbatch)
-
-    def of_whole(*_: Any) -> float:
-        tokens = sum(embedded)
-        embedded.clear()
+    def computed(model: Any) -> float:
+        """Since the last call, in tokens of the whole model."""
+        tokens = sum(layer_tokens) / model.config.num_hidden_layers
+        layer_tokens.clear()
         return tokens
 
-    def of_stage(compute: Any, inputs: Any, *, start: int, end: int, keep: bool = True, **_: Any) -> float:
-        layers = compute.fragments[end - 1].blocks[1] - compute.fragments[start].blocks[0]
-        return keep * inputs.shape[:2].numel() * layers / compute.stage.num_blocks
+    def of_forward(compute: Any, key: Any, *_: Any, **__: Any) -> float:
+        forward_tokens[key] = computed(compute.stage.model)
+        return FORWARD_SHARE * forward_tokens[key]
 
-    def of_forward(compute: Any, key: Any, inputs: Any, **options: Any) -> float:
-        shares[key] = of_stage(compute, inputs, **options)
-        return FORWARD_SHARE * shares[key]
+    def of_backward(_: Any, key: Any, __: Any) -> float:
+        return (1 - FORWARD_SHARE) * forward_tokens.pop(key)
 
-    InnerOptimizer.forward_backward = pace.slowed(InnerOptimizer.forward_backward, of_whole)
-    InnerOptimizer._loss = counted_loss
-    StageCompute.forward = pace.slowed(StageCompute.forward, of_forward)
-    StageCompute.backward = pace.slowed(StageCompute.backward, lambda _, key, __: (1 - FORWARD_SHARE) * shares.pop(key))
-    StageCompute.loss = pace.slowed(
-        StageCompute.loss, lambda compute, key, inputs, ids, **more: of_stage(compute, inputs, **more)
+    GradientCheckpointingLayer.__call__ = counted_layer
+    InnerOptimizer.forward_backward = pace.slowed(
+        InnerOptimizer.forward_backward, lambda inner, _: computed(inner._model)
     )
+    StageCompute.forward = pace.slowed(StageCompute.forward, of_forward)
+    StageCompute.backward = pace.slowed(StageCompute.backward, of_backward)
+    StageCompute.loss = pace.slowed(StageCompute.loss, lambda compute, *_, **__: computed(compute.stage.model))
 
 
 if __name__ == "__main__":

@@ -2,11 +2,12 @@
 
 Each row becomes its prefix tree (token_tree.py), so a shared system prompt is computed once and padding not at all. The
 last block's MLP runs only at the chosen positions. Results and gradients are those of the full rows, up to rounding.
-Pipeline stages compute full rows, since their messages have a fixed shape.
+Pipeline stages exchange full rows, and convert them to trees and back (`as_tree`).
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any
@@ -17,8 +18,8 @@ from torch import nn
 from swarm.host.device import copies_async
 from swarm.model.base.tables import activation_dtype
 from swarm.model.compute.packed_mask import MASK_KEYS
-from swarm.model.compute.segment_attention import Segments, has_forks
-from swarm.model.compute.token_tree import TokenTree, build_token_tree
+from swarm.model.compute.segment_attention import IGNORED, Segments, has_forks, targets_of
+from swarm.model.compute.token_tree import TokenTree, build_token_tree, with_ancestors
 from swarm.model.compute.tree_attention import tree_mask
 from swarm.model.fragments import find_blocks
 from swarm.model.recompute import is_compiled
@@ -58,16 +59,49 @@ def compact_hidden_states(
 
     `tokens`: [rows, length]; `positions`: ascending indices into the flattened tokens. Both are on the CPU.
     """
-    length = tokens.shape[1]
     if segments is None or (trees := token_trees(model, tokens, segments, positions)) is None:
         return None
-    longest = max(len(tree.ids) for tree in trees)
-    if model.device.type != "cpu":
-        multiple = METAL_LENGTH_MULTIPLE if model.device.type == "mps" else GPU_LENGTH_MULTIPLE
-        longest = min(length, longest + -longest % multiple)
-    # the plan has room for square masks of forks. Full rows without them need none, however long they are
-    keys = length if has_forks(segments) or not avoids_square_masks(model) else min(length, MASK_KEYS)
-    return _hidden_states(model, trees, longest, mask_values=tokens.numel() * keys)
+    if (inputs := _tree_inputs(model, trees, tokens, segments)) is None:
+        return None
+    nodes = [row * inputs["input_ids"].shape[1] + node for row, tree in enumerate(trees) for node in tree.nodes]
+    block = model.get_submodule(find_blocks(model)[0])[-1]
+    # a block that is recomputed would run again in the backward pass, without the hooks
+    is_trimmed = hasattr(block, "mlp") and "forward" not in vars(block) and model.device.type != "mps"
+    with _only_at(block.mlp, _on_device(model, sorted(set(nodes)))) if is_trimmed else nullcontext():
+        hidden: torch.Tensor = model.base_model(use_cache=False, **inputs)[0]
+    return hidden.flatten(0, 1).index_select(0, _on_device(model, nodes))
+
+
+@contextmanager
+def as_tree(model: Any, tokens: torch.Tensor, segments: Segments) -> Iterator[None]:
+    """Makes the base model of a stage compute a single row as its tree, if possible. Inputs and outputs keep the shape
+    of the row; outputs that no prediction depends on are zero."""
+    predicting = (targets_of(tokens, segments)[0, 1:] != IGNORED).nonzero()[:, 0]
+    used = with_ancestors(segments[0], predicting.tolist())
+    trees = token_trees(model, tokens, segments, torch.tensor(used)) if len(tokens) == 1 else None
+    if trees is None or (inputs := _tree_inputs(model, trees, tokens, segments)) is None:
+        yield
+        return
+    positions, nodes = _on_device(model, [used, trees[0].nodes])
+    copies = Counter(trees[0].nodes)
+    shares = _on_device(model, [[1 / copies[node]] for node in trees[0].nodes])
+
+    def gather(_: nn.Module, args: Any, kwargs: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
+        if (row := kwargs.get("inputs_embeds")) is None:
+            return args, kwargs | inputs
+        # The copies of a node are equal. Their mean gives each of them a gradient, which spot checks compare by token.
+        tree = shares.new_zeros(1, inputs["input_ids"].shape[1], row.shape[2])
+        tree = tree.index_add(1, nodes, row.index_select(1, positions) * shares)
+        return args, kwargs | inputs | {"input_ids": None, "inputs_embeds": tree.to(row.dtype)}
+
+    def scatter(_: nn.Module, __: Any, output: Any) -> None:
+        tree = output[0][0] if isinstance(output[0], tuple) else output[0]  # a skipped block returns a tuple
+        row = tree.new_zeros(*tokens.shape, tree.shape[2])
+        output.last_hidden_state = row.index_copy(1, positions, tree.index_select(1, nodes))
+
+    base = model.base_model
+    with base.register_forward_pre_hook(gather, with_kwargs=True), base.register_forward_hook(scatter):
+        yield
 
 
 def token_trees(
@@ -88,24 +122,26 @@ def avoids_square_masks(model: Any) -> bool:
     return model.config.model_type in TREE_FAMILIES and model.config._attn_implementation == "sdpa"
 
 
-def _hidden_states(model: Any, trees: list[TokenTree], length: int, *, mask_values: int) -> torch.Tensor | None:
-    def on_device(values: list[Any]) -> torch.Tensor:
-        return torch.tensor(values).to(model.device, non_blocking=copies_async(model.device))
+def _tree_inputs(model: Any, trees: list[TokenTree], tokens: torch.Tensor, segments: Segments) -> dict[str, Any] | None:
+    """The arguments of a forward pass over the trees of these rows; None if their mask would be too large."""
+    length = tokens.shape[1]
+    longest = max(len(tree.ids) for tree in trees)
+    if model.device.type != "cpu":
+        multiple = METAL_LENGTH_MULTIPLE if model.device.type == "mps" else GPU_LENGTH_MULTIPLE
+        longest = min(length, longest + -longest % multiple)
+    # the plan has room for square masks of forks. Full rows without them need none, however long they are
+    keys = length if has_forks(segments) or not avoids_square_masks(model) else min(length, MASK_KEYS)
+    padded = [tree.padded(longest) for tree in trees]
+    columns = [[getattr(tree, key) for tree in padded] for key in ("ids", "depths", "ends")]
+    ids, depths, ends = _on_device(model, columns)
+    if all(tree.is_chain for tree in trees):
+        return {"input_ids": ids, "attention_mask": None, "position_ids": None}
+    mask = tree_mask(padded, ends, activation_dtype(model), most_values=tokens.numel() * keys)
+    return None if mask is None else {"input_ids": ids, "attention_mask": mask, "position_ids": depths}
 
-    padded = [tree.padded(length) for tree in trees]
-    ids, depths, ends = on_device([[getattr(tree, key) for tree in padded] for key in ("ids", "depths", "ends")])
-    inputs = {}
-    if not all(tree.is_chain for tree in trees):
-        if (mask := tree_mask(padded, ends, activation_dtype(model), most_values=mask_values)) is None:
-            return None
-        inputs = {"attention_mask": mask, "position_ids": depths}
-    nodes = [row * length + node for row, tree in enumerate(trees) for node in tree.nodes]
-    block = model.get_submodule(find_blocks(model)[0])[-1]
-    # a block that is recomputed would run again in the backward pass, without the hooks
-    is_trimmed = hasattr(block, "mlp") and "forward" not in vars(block) and model.device.type != "mps"
-    with _only_at(block.mlp, on_device(sorted(set(nodes)))) if is_trimmed else nullcontext():
-        hidden: torch.Tensor = model.base_model(input_ids=ids, use_cache=False, **inputs)[0]
-    return hidden.flatten(0, 1).index_select(0, on_device(nodes))
+
+def _on_device(model: Any, values: list[Any]) -> torch.Tensor:
+    return torch.tensor(values).to(model.device, non_blocking=copies_async(model.device))
 
 
 @contextmanager

@@ -39,17 +39,22 @@ class TokenTree(NamedTuple):
 def build_token_tree(ids: Sequence[int], segments: Sequence[tuple[int, int]], needed: Sequence[int]) -> TokenTree:
     """The tree of a row of causal texts. `needed`: indices of the tokens whose hidden states will be used."""
     previous = _previous_tokens(segments)
-    is_kept = [False] * len(ids)
-    for token in needed:
-        while token != NO_PARENT and not is_kept[token]:
-            is_kept[token], token = True, previous[token]
     numbers: dict[tuple[int, int], int] = {}  # (number of the parent, token id) -> number, in order of appearance
     number_of = {NO_PARENT: NO_PARENT}
-    for token, token_id in enumerate(ids):
-        if is_kept[token]:
-            number_of[token] = numbers.setdefault((number_of[previous[token]], token_id), len(numbers))
+    for token in with_ancestors(segments, needed):
+        number_of[token] = numbers.setdefault((number_of[previous[token]], ids[token]), len(numbers))
     places, tree = _in_depth_first_order(list(numbers))
     return tree._replace(nodes=[places[number_of[token]] for token in needed])
+
+
+def with_ancestors(segments: Sequence[tuple[int, int]], needed: Sequence[int]) -> list[int]:
+    """The ascending indices of these tokens of a row, and of all that they attend to."""
+    previous, kept = _previous_tokens(segments), set[int]()
+    for token in needed:
+        while token != NO_PARENT and token not in kept:
+            kept.add(token)
+            token = previous[token]
+    return sorted(kept)
 
 
 def _previous_tokens(segments: Sequence[tuple[int, int]]) -> list[int]:

@@ -25,6 +25,7 @@ from swarm.config import PeerConfig, RunConfig
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.device import GPU_RESERVE, available_bytes, free_device_bytes, has_own_memory
 from swarm.host.memory import (
+    BF16_BYTES,
     FP32_BYTES,
     BlockBytes,
     MemoryPlan,
@@ -38,16 +39,16 @@ from swarm.host.retention import MINIMAL_RETENTION
 from swarm.model.base.cpu_panels import has_panel_kernel
 from swarm.model.chunked_loss import CHUNK_TARGETS, has_chunked_loss
 from swarm.model.compute.autocast import has_fast_bf16
-from swarm.model.compute.compact_rows import avoids_square_masks
+from swarm.model.compute.compact_rows import GPU_LENGTH_MULTIPLE, METAL_LENGTH_MULTIPLE, avoids_square_masks
 from swarm.model.compute.packed_mask import MASK_KEYS
 from swarm.model.compute.sliced_head import SLICE_ROWS
 from swarm.model.fragments import fragments_of
 from swarm.model.lora import is_adapted
 from swarm.model.objectives.sampling import cache_values
-from swarm.model.recompute import BlockForward
+from swarm.model.recompute import BlockForward, plain_forward
 from swarm.model.segment_support import longest_packed_row
 from swarm.model.skeleton import build_skeleton
-from swarm.network.wire.records import Status
+from swarm.network.wire.records import PieceLimits, Status
 from swarm.placement.placement import choose_stage
 from swarm.placement.placement_snapshot import (
     NO_STAGE,
@@ -369,14 +370,30 @@ class MemoryPlanner:
         at_once = self.memory_mode.forward_sequences
         return not (self.work.on_gpu and at_once) or at_once * self.work.sequence_length >= GPU_FORWARD_TOKENS
 
+    def piece_limits(self, held: Collection[int], in_flight: int) -> PieceLimits | None:
+        """None if the run cuts no microbatches, if this peer has no memory for the graph of a whole one, or if it
+        would compile its blocks again for each length."""
+        mode, work = self.memory_mode, self.work
+        is_sliced = 0 < mode.forward_sequences < work.microbatch_sequences and not mode.keeps_parts
+        if not self.run.averaging.adaptive or is_sliced or mode.block_forward is not plain_forward:
+            return None
+        # Even a short piece has gradients of its own. They replace its activations, and their sum is one more copy.
+        free = sampling_bytes(self.memory_of(held, in_flight, spares=self.spares), on_gpu=work.on_gpu)
+        value_bytes = FP32_BYTES + BF16_BYTES * (mode.autocast or mode.uses_bf16)
+        copies = free // (value_bytes * sum(self.sizes[index].num_parameters for index in held))
+        return PieceLimits(
+            count=in_flight and min(MAX_IN_FLIGHT, in_flight + max(0, copies - 1)),
+            tokens=in_flight * work.microbatch_sequences * work.sequence_length,
+            multiple={"cpu": 1, "mps": METAL_LENGTH_MULTIPLE}.get(self.device_type, GPU_LENGTH_MULTIPLE),
+        )
+
     def concurrency(self, stage: StageSpan) -> int:
-        """How many microbatches a stage can have in flight: `STAGE_IN_FLIGHT`, half of that, 1 or 0. In an adaptive run
-        they are pieces of one step, so beyond its rows each takes only the memory of its gradient."""
-        gradient_bytes = FP32_BYTES * sum(size.num_parameters for size in self.sizes[slice(*stage)])
+        """How many microbatches or pieces a stage can have in flight: `STAGE_IN_FLIGHT`, half of that, 1 or 0."""
         for wanted in (STAGE_IN_FLIGHT, STAGE_IN_FLIGHT // 2, 1):
             whole = own_in_flight(self.run, wanted)
-            plan = self.memory_of(range(*stage), whole)
-            if plan.fits and plan.free_bytes(on_gpu=self.work.on_gpu) >= (wanted - whole) * gradient_bytes:
+            if not self.memory_of(range(*stage), whole).fits:
+                continue
+            if whole == wanted or ((pieces := self.piece_limits(range(*stage), whole)) and pieces.count >= wanted):
                 return wanted
         return 0
 

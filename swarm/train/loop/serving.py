@@ -20,7 +20,6 @@ from swarm.events import Warning
 from swarm.model.architecture import max_positions
 from swarm.model.objectives.training_loss import loss_of
 from swarm.network.network import Network
-from swarm.network.wire.records import PieceLimits
 from swarm.pipeline import transport
 from swarm.pipeline.answer_checks import AnswerChecks
 from swarm.pipeline.compute import StageCompute
@@ -33,7 +32,6 @@ from swarm.pipeline.work_queue import WorkQueue
 from swarm.train.holding.held_model import HeldModel
 from swarm.train.holding.memory_modes import NextMode
 from swarm.train.holding.microbatches import microbatch_sequences
-from swarm.train.holding.piece_limits import piece_limits
 from swarm.train.holding.planner import HoldingPlan
 from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.stage_steps import StageSteps, make_steps
@@ -57,8 +55,6 @@ class PipelineService:
     """(text, on_done) -> what makes this peer's own microbatches, for a peer that serves the first fragment. `on_done`
     gets loss and tokens of each"""
     boundary: Boundary
-    piece_limits: Callable[[int], PieceLimits | None]
-    """from the number of microbatches that fit into memory"""
 
     def run_pending_work(self, *, is_idle: bool = False) -> None:
         """Between two microbatches of a peer with the whole model: let rounds write to the weights, and compute the
@@ -94,6 +90,7 @@ async def start_pipeline_service(
         autocast=mode.autocast,
         keeps_parts=mode.keeps_parts,
         training_loss=loss_of(run),
+        uses_trees=run.averaging.adaptive,
     )
     compute.oom_splitter.next_mode = NextMode(mode, lambda: compute.stage.model, inner)
     if isinstance(inner, InnerOptimizer):
@@ -124,11 +121,7 @@ async def start_pipeline_service(
         first_held=lambda peer_id: transport.first_held(network.directory, peer_id),
         is_caught=reputation.is_caught,
     )
-
-    def limits_for(in_flight: int) -> PieceLimits | None:
-        return piece_limits(plan.planner, list(compute.fragments), in_flight)
-
-    chain.piece_limits = limits_for(plan.max_in_flight)
+    chain.piece_limits = plan.planner.piece_limits(range(*plan.fragment_span), plan.max_in_flight)
     numbers = itertools.count(int(time.time() * 1000) * NUMBERS_A_MS)
     AnswerChecks(
         network.peer_id,
@@ -155,7 +148,7 @@ async def start_pipeline_service(
 
     transport.register_handlers(chain, network.endpoint)
     averager.context.spawn(_forget_forever(chain))  # ends with the averager
-    return PipelineService(work, compute, steps, chain, new_origin, boundary, limits_for)
+    return PipelineService(work, compute, steps, chain, new_origin, boundary)
 
 
 async def _forget_forever(chain: MicrobatchHandler) -> None:

@@ -11,7 +11,7 @@ import contextlib
 import itertools
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from swarm.averaging.averager import Averager
 from swarm.config import RunConfig
@@ -20,6 +20,7 @@ from swarm.data.base.text_stream import TextClosed, TextStream
 from swarm.errors import PeerRefused
 from swarm.network.network import Network
 from swarm.pipeline.origin import Origin
+from swarm.train.holding.planner import MemoryPlanner
 from swarm.train.loop.serving import PipelineService
 from swarm.train.loop.trainer import DRAIN_S, Trainer
 
@@ -115,10 +116,10 @@ class StageTrainer(Trainer):
         self._originating.cancel()
         self._origin = self._originating = None
 
-    def limit_in_flight(self, in_flight: int) -> None:
-        """From now on there is memory for this many microbatches at once."""
-        self._serving.chain.max_in_flight = in_flight
-        self._serving.chain.piece_limits = self._serving.piece_limits(in_flight)
+    def limit_in_flight(self, planner: MemoryPlanner, held: Collection[int]) -> None:
+        """From now on, take only the microbatches that fit into memory beside these fragments."""
+        self._serving.chain.max_in_flight = in_flight = planner.max_in_flight(held)
+        self._serving.chain.piece_limits = planner.piece_limits(held, in_flight)
         if self._origin is not None:
             self._origin.in_flight_limit.largest = in_flight
 

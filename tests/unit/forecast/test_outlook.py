@@ -206,3 +206,10 @@ def test_prediction_matches_the_measured_chain(measured: int) -> None:
     [line] = read_topology("home-100").first(1).lines
     chain = forecast_chain(stages, line, free=1.0, microbatch_tokens=1024, crossing_bytes=on + back)
     assert chain.bound_by == LINE and chain.tokens_per_s == pytest.approx(measured, rel=0.15)
+
+
+def test_a_pipeline_that_drains_after_each_step_has_the_bubble_of_gpipe() -> None:
+    stages = [StageForecast((index, index + 1), 100.0, 1.0, 1.0, 4) for index in range(3)]
+    line = Line("a", 1e9, 1e9, 0.0)
+    chain = forecast_chain(stages, line, free=1.0, microbatch_tokens=10, crossing_bytes=0.0, step_tokens=40)
+    assert chain.tokens_per_s == pytest.approx(100 * 4 / (4 + 3 - 1))
