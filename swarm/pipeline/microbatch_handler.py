@@ -47,7 +47,7 @@ from swarm.network.wire.background_tasks import BackgroundTasks, cancel_and_wait
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.admission import Admission, FinishedMicrobatches, check_size, slots_per_origin
 from swarm.pipeline.compute import StageCompute
-from swarm.pipeline.downstream import WORKING_S, DownstreamClient, ModelShape, PeerTransport
+from swarm.pipeline.downstream import MICROBATCH_TIMEOUT_S, WORKING_S, DownstreamClient, ModelShape, PeerTransport
 from swarm.pipeline.messages import Bits, Hop, MicrobatchAnswer, MicrobatchNotice, MicrobatchRequest, Verdict
 from swarm.pipeline.routing import Router, StagePeer
 from swarm.pipeline.stage_runner import ReadMicrobatch, StageRunner
@@ -77,6 +77,8 @@ class _Entry:
     """when it was begun or answered, or when the last call that waited for it ended"""
     waiting: int = 0
     """calls that wait for it"""
+    is_superseded: bool = False
+    """its origin has begun another step"""
 
     def is_answered(self) -> bool:
         return self.task.done() and not self.task.cancelled() and self.task.exception() is None
@@ -172,6 +174,8 @@ class MicrobatchHandler:
             if not self._has_step(request.origin, request.step - 1):
                 break
             await asyncio.sleep(LATE_VERDICT_POLL_S)
+        for other in self._entries.values():
+            other.is_superseded |= other.request.origin == request.origin and other.request.step != request.step
         # own microbatches come back to be continued, and have their slot; others may falsely claim that one is ours
         is_own = request.origin == self._me and (self._me, request.number, 0) in self._entries
         entry = self._find_or_begin(request, body, is_own=is_own)
@@ -407,16 +411,21 @@ class MicrobatchHandler:
     # -- the end ----------------------------------------------------------------------------------------------------
 
     async def forget_old(self) -> None:
-        """Drop microbatches that were computed over `FORGET_MICROBATCH_S` ago and have no verdict, and those under way
+        """Drop microbatches that have waited too long for their verdict, and those under way
         that no peer waits for. To be called every few seconds."""
         now = asyncio.get_running_loop().time()
         old = [
             key
             for key, entry in self._entries.items()
-            if entry.task.done() and now - entry.last_activity_at > FORGET_MICROBATCH_S
+            if entry.task.done() and now - entry.last_activity_at > self._verdict_wait_s(entry)
         ]
         await self._forget(old + [key for key in self._orphans() if not self._entries[key].is_answered()])
         self._router.forget([holder.peer_id for holder in self._holders()])
+
+    def _verdict_wait_s(self, entry: _Entry) -> float:
+        """Longer while its step is under way, because the backward passes of earlier stages may take minutes."""
+        is_current = entry.request.step and not entry.is_superseded and self._is_alive(entry.request.origin)
+        return MICROBATCH_TIMEOUT_S if is_current else FORGET_MICROBATCH_S
 
     def _orphans(self) -> list[tuple[str, int, int]]:
         """Microbatches whose origin seems to be gone: those under way that no call has waited for in `ORPHAN_S` (a peer

@@ -10,7 +10,9 @@ import statistics
 from collections import defaultdict, deque
 
 MAX_PIECES = 16
-FEWEST_TIMINGS, KEPT_TIMINGS = 2, 5
+KEPT_TIMINGS = 5
+LONG_STEP_S = 10.0
+"""A new number is tried for two steps, or for one that takes this long"""
 RETRY_STEPS = 20
 """One in this many steps tries a neighbouring number again, since peers and their speeds change"""
 
@@ -19,20 +21,24 @@ class PieceTuner:
     """Hill climbing over the powers of two."""
 
     def __init__(self) -> None:
-        self.count = self._best = 4
+        self.count = self._best = 2
         self._steps = 0
         self._seconds: defaultdict[int, deque[float]] = defaultdict(lambda: deque(maxlen=KEPT_TIMINGS))
 
     def record(self, seconds: float) -> None:
         """Record the time of a step with `count` pieces, and choose the next `count`."""
-        self._seconds[self.count].append(seconds)
+        if self._steps:  # the first step waits for the other stages to start
+            self._seconds[self.count].append(seconds)
         self._steps += 1
-        timed = [count for count in self._candidates() if len(self._seconds[count]) >= FEWEST_TIMINGS]
+        timed = filter(self._is_timed, self._candidates())
         self._best = min(timed, key=lambda count: statistics.median_low(self._seconds[count]), default=self._best)
-        untimed = (count for count in self._candidates() if len(self._seconds[count]) < FEWEST_TIMINGS)
+        untimed = (count for count in self._candidates() if not self._is_timed(count))
         retries, since_retry = divmod(self._steps, RETRY_STEPS)
         _, *neighbours = self._candidates()
         self.count = next(untimed, self._best if since_retry else neighbours[retries % len(neighbours)])
+
+    def _is_timed(self, count: int) -> bool:
+        return len(self._seconds[count]) > 1 or sum(self._seconds[count]) >= LONG_STEP_S
 
     def _candidates(self) -> list[int]:
         return [count for count in (self._best, 2 * self._best, self._best // 2) if 1 <= count <= MAX_PIECES]

@@ -126,6 +126,24 @@ def test_stages_give_the_gradient_of_the_cpu(meter, monkeypatch, capability, lor
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("capability, bound", [(7, 0.003), (8, 0.03)])
+def test_stages_compute_a_packed_row_as_a_tree(meter, capability, bound):
+    meter.capability, run = capability, tiny_run(lora=True)
+    ids, segments = BATCH.tokens[:1, :16].repeat(1, 2), (((0, 16), (0, 10), (6, 6)),)
+    held, inner, mode = prepared(run, "cuda")
+    fragments, found = dict(enumerate(held.fragments)), {}
+    compute = StageCompute(held.stage, fragments, inner.parameters, autocast=mode.autocast, uses_trees=True)
+    hidden = compute.forward(0, ids, start=0, end=1, tokens=32, segments=segments, ids=ids).cpu()
+    assert not hidden[0, -6:].any()
+    compute.backward(0, compute.loss(1, hidden, ids, start=1, end=2, segments=segments)[1].cpu())
+    for index in (0, 1):
+        compute.gradients.accumulate(index)
+        found |= compute.gradients.take(index)[0]
+    exact = gradient_of(prepared(run, "cpu")[1], Batch(ids, segments))
+    assert error(flat(found[name] for name in inner.parameters), exact) < bound
+
+
+@pytest.mark.slow
 def test_running_out_of_memory_leads_to_the_next_mode_with_the_same_gradient(meter):
     said, batch = [], Batch(BATCH.tokens.repeat(1, 4))
     held, inner, mode = prepared(tiny_run(lora=True, config={**LLAMA, "num_hidden_layers": 8}), "cuda", said.append)

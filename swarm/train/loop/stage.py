@@ -95,8 +95,10 @@ class StageTrainer(Trainer):
     def _on_accumulated(self) -> None:
         """Gradients were added up: take the steps that are due."""
         self._restart_optimizers()
+        before = self._serving.steps.weighted_tokens
         self._serving.steps.step_due()
-        self.record_total(self._serving.steps.weighted_tokens)
+        if self._serving.steps.weighted_tokens > before:
+            self.record_total(self._serving.steps.weighted_tokens)
 
     # -- on the network's thread ------------------------------------------------------------------------------------
 

@@ -76,6 +76,14 @@ def test_the_tuner_follows_the_fixed_cost_of_a_piece() -> None:
         assert used.most_common(1)[0][0] == best
 
 
+def test_long_steps_try_each_number_of_pieces_once() -> None:
+    tuner, used = PieceTuner(), []
+    for _ in range(7):
+        used.append(tuner.count)
+        tuner.record({1: 30, 2: 25, 4: 35}[tuner.count])
+    assert used == [2, 2, 4, 1, 2, 2, 2]
+
+
 class SgdStage(chains.Peer):
     def __init__(self, world, name, index, limits, *, verdict_delay_s=0.0) -> None:
         super().__init__(world, name, index, index + 1)
@@ -104,6 +112,7 @@ class SgdStage(chains.Peer):
 
 async def train(first: SgdStage, batches: list[Batch]) -> list[tuple[float, int]]:
     origin, _ = first.origin([])
+    origin._tuner = SimpleNamespace(count=8, record=lambda seconds: None)
     results = [await origin.step_in_pieces([batch], CROSS_ENTROPY) for batch in batches]
     await origin.finish()
     return results
@@ -141,6 +150,22 @@ def test_stages_overlap_and_reach_the_weights_of_one_process(limits, verdict_del
         assert at_once <= last.most_at_once <= (limits.count if limits else 1)
         assert not any(length % (limits.multiple if limits else LENGTH) for length in last.lengths)
         torch.testing.assert_close(first.parameters | middle.parameters | last.parameters, dict(whole.held()))
+
+    play(scenario())
+
+
+def test_gradients_wait_for_a_slow_origin_until_it_begins_another_step(monkeypatch) -> None:
+    monkeypatch.setattr(chains, "Toy", Looking)
+
+    async def scenario() -> None:
+        world = chains.World(STAGES, seed=2)
+        limits = PieceLimits(count=2, tokens=2 * LENGTH)
+        first, _, last = (SgdStage(world, name, index, limits) for index, name in enumerate("abc"))
+        for step in (1, 2):
+            await first.chain.run_own(step, packed(), step=step)
+            await asyncio.sleep(200)
+            await last.chain.forget_old()
+            assert last.compute.in_flight == 1
 
     play(scenario())
 
