@@ -19,7 +19,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from swarm.config import PeerConfig
-from swarm.errors import HomeError, SwarmError
+from swarm.errors import SwarmError
 from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Failed, Left, Warning
 from swarm.host.download_progress import redirect_download_progress
 from swarm.host.home import Home
@@ -30,11 +30,11 @@ from swarm.new_run.early_checks import check_early
 from swarm.new_run.from_model import write_run_file
 from swarm.new_run.moved_text import run_of_moved_text
 from swarm.session import every_gpu, peer_options, restart
-from swarm.session.control_socket import ControlSocket
 from swarm.session.joining import join_swarm, watch_first_contact
 from swarm.session.kept_invitation import with_kept_invitation
 from swarm.session.mdns_choice import with_mdns_choice
 from swarm.session.peer_signals import STOPS, Interrupted, Stop
+from swarm.session.process_shell import open_log_and_socket
 from swarm.session.rendezvous_session import is_rendezvous_without_run, serve_as_rendezvous
 from swarm.session.restart import FOLLOWING_VARIABLE, PAUSED, STOPPED_BY_USER, load_libraries
 from swarm.session.run_ending import RunEnding
@@ -43,7 +43,6 @@ from swarm.session.taking_turns import deposit_work, reason_to_rejoin
 from swarm.ui.console import ViewThread, make_ui
 from swarm.ui.dashboard import Dashboard
 from swarm.ui.journal import Journal, json_line
-from swarm.ui.log_file import LogFile
 from swarm.ui.page import Page, page_key
 from swarm.ui.trackers import TrackerView, check_trackers, open_tracker
 
@@ -169,15 +168,11 @@ class PeerSession:
     def _open_views(self) -> None:
         config, home, bus, closing = self._config, self._home, self._bus, contextlib.closing
         home.key_bytes()  # now, so that a damaged key is reported at once
-        self._log = self._stack.enter_context(closing(LogFile(home.path)))
         screen = self._stack.enter_context(closing(make_ui(config.ui, sys.stdout, verbose=config.verbose)))
-        for listener in (screen, self._log.show, self._dashboard):
+        for listener in (screen, self._dashboard):
             bus.listen(listener)
         self._stack.enter_context(redirect_download_progress(self._show_download))
-        try:
-            self._stack.enter_context(closing(ControlSocket(home.path, self._handle_command)))
-        except HomeError as error:
-            home.notes.append(error.summary)
+        self._log = open_log_and_socket(self._stack, home, bus, self._handle_command)
         if config.page_port != 0:
             key = page_key(home.path)
             page = Page(config.page_port, self._dashboard, on_command=self._handle_command, key=key, phone=config.phone)
@@ -185,8 +180,6 @@ class PeerSession:
             bus.emit(Check("page", f"{page.url} in a browser", 0.0))
             if config.phone:
                 bus.emit(Check("phone", page.phone_url() or "this machine has no local network address", 0.0))
-        for note in home.notes:
-            bus.emit(Warning(note))
 
     def _show_download(self, text: str) -> None:
         if self._peer is None:
