@@ -203,6 +203,12 @@ class Validation(Event):
     """standard error of `reward`"""
     answer_tokens: float | None = None
     """mean length of those answers"""
+    verdict: str = ""
+    """Against the original model: better, worse, no clear change, or too few rows to tell. Empty without its scores"""
+    left_out: int = 0
+    """Held-out rows that were read but not measured, for lack of time or because they are too long"""
+    rows: dict[str, list[float | None]] = field(default_factory=dict, compare=False)
+    """The `reward`, `ranking` and summed `loss` of each row, from which verdicts are computed. May be empty"""
 
     @property
     def score(self) -> tuple[str, float]:

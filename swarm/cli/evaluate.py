@@ -307,8 +307,10 @@ def compare_models(
         labels = [other.name, options.target.name if options.target else "swarm"]
         labels = labels if len({label[:11] for label in labels} - {""}) == 2 else ["other", "this"]
     with open_model(other, device=options.device, say=print_stderr) as opened:
-        card = rows.compare_with(opened, reward, report, is_scored=options.tasks or reward is not None)
-    comparison = card.model_dump(include={"scores", "samples", "warnings"})
+        card = rows.compare_with(
+            opened, reward, report, is_scored=options.tasks or reward is not None, is_original=not options.compare
+        )
+    comparison = card.model_dump(include={"scores", "samples", "warnings", "verdict"})
     return {"compared_with": opened.what, "labels": labels, "comparison": comparison}
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from swarm.data.base.batch import Batch
@@ -12,11 +13,13 @@ from swarm.data.files.local_files import LocalFiles
 from swarm.data.rewards.reward import Reward
 from swarm.errors import ConfigError
 from swarm.evaluation import task_accuracy
-from swarm.evaluation.comparison import Taken, compare
-from swarm.evaluation.exam import Exam, answer_limit, held_out_windows, make_exam, take_exam, translate_exam
+from swarm.evaluation.comparison import compare
+from swarm.evaluation.dataset import Dataset, Row, Subset, make_dataset, spread, translate_dataset
+from swarm.evaluation.generation import context_length
 from swarm.evaluation.given_text import GivenText
-from swarm.evaluation.held_out_evaluation import Loss, overall
-from swarm.evaluation.questions import Row, context_length, held_out_examples, spread
+from swarm.evaluation.held_out_evaluation import Loss, overall, target_bytes
+from swarm.evaluation.metrics import row_scores
+from swarm.evaluation.validation_set import answer_limit, held_out_examples, held_out_sequences
 from swarm.inference.opened_model import OpenedModel
 from swarm.train.storage.scorecard import Scorecard
 
@@ -51,10 +54,8 @@ class ChosenRows:
         rows = held_out_examples(run, most=most, files=files)
         if any(len(found) == most for found in rows.values()):
             warn(f"a sample of {most:,} held-out rows was asked; --examples sets its size")
-        windows = (
-            held_out_windows(run, model.tokenizer, vocabulary=model.vocabulary, sequences=sequences, files=files)
-            if sequences
-            else []
+        windows = held_out_sequences(
+            run, model.tokenizer, vocabulary=model.vocabulary, sequences=sequences, files=files
         )
         return cls(model, rows, windows, max_tokens or answer_limit(run), warn)
 
@@ -79,21 +80,20 @@ class ChosenRows:
 
     def loss_report(self, source: str, on_progress: OnProgress) -> dict[str, Any]:
         """As `held_out_report`: the loss of each row's last answer, or of the text. Empty for rows without answers."""
-        exam, nats = self._exam(), 0.0
-        references = exam.references
-        for number, row in enumerate(references, 1):
-            nats += self.model.model.loss(row)[0] * row.num_targets
-            on_progress("loss", number, len(references))
-        if not references:
+        dataset = self._dataset()
+        if not (subset := Subset(dataset.whole.losses, [])).losses:
             return {}
-        targets, objective = sum(row.num_targets for row in references), "answers" if exam.questions else "causal"
-        loss = Loss(source, objective, nats / targets, nats / max(1, exam.reference_bytes()), targets, len(references))
+        measured = task_accuracy.measure_model(self.model, dataset, subset, None, partial(on_progress, "loss"))
+        rows = [dataset.examples[index].sequences[0] for index in subset.losses]
+        nats, targets = sum(filter(None, row_scores(measured, subset)["loss"])), sum(row.num_targets for row in rows)
+        num_bytes = max(1, sum(target_bytes(row, dataset.tokenizer) for row in rows))
+        loss = Loss(source, "answers" if self.rows else "causal", nats / targets, nats / num_bytes, targets, len(rows))
         return {**overall([loss]), "held_out": [dataclasses.asdict(loss)]}
 
     def ask(self, reward: Reward | None, on_progress: OnProgress) -> tuple[list[task_accuracy.Score], list[Row]]:
         """See `ask_questions`."""
-        questions = self._exam().questions
-        scores, answers = task_accuracy.ask_questions(self.model, questions, reward=reward, on_progress=on_progress)
+        dataset = self._dataset(is_scored=True)
+        scores, answers = task_accuracy.ask_questions(self.model, dataset, reward=reward, on_progress=on_progress)
         if unscored := [one for one in answers if one["reward"] is None]:
             self.warn(
                 f"{len(unscored):,} of {len(answers):,} rows have no answer that can be compared, and are left out."
@@ -104,39 +104,43 @@ class ChosenRows:
         return scores, answers
 
     def compare_with(
-        self, other: OpenedModel, reward: Reward | None, on_progress: OnProgress, *, is_scored: bool
+        self,
+        other: OpenedModel,
+        reward: Reward | None,
+        on_progress: OnProgress,
+        *,
+        is_scored: bool,
+        is_original: bool = False,
     ) -> Scorecard:
-        """`other` takes the place of the original. Raises SwarmError."""
-        whole = self._exam(is_scored=is_scored)
+        """`other` takes the place of the original; `is_original`: it is that of the model's run. Raises SwarmError."""
+        whole = self._dataset(is_scored=is_scored)
         length = context_length(other.model, other.prompt_format)
-        exams = translate_exam(whole, other.tokenizer, length=length, max_tokens=self.max_tokens)
-        total, left = len(whole.questions), len(exams[0].questions)
-        if not (left or exams[0].windows):
+        own, translated = translate_dataset(whole, other.tokenizer, length=length, max_tokens=self.max_tokens)
+        if not own.examples:
             raise ConfigError(
                 "there are no rows on which both models can be measured",
                 why="none are held out, or they are too long for one of the models",
                 do="name others with --data",
             )
-        if left < total:
-            self.warn(f"{total - left:,} of {total:,} rows do not fit {other.what}, and are left out")
-
-        def take(exam: Exam, model: OpenedModel) -> Taken:
-            return Taken(
-                exam,
-                take_exam(
-                    exam,
-                    model.model,
-                    model.prompt_format,
-                    reward=reward,
-                    on_progress=lambda done, rows: on_progress(model.what, done, rows),
-                ),
+        if translated.unusable:
+            self.warn(
+                f"{translated.unusable:,} of {len(whole.examples):,} rows do not fit {other.what}, and are left out"
             )
+        before, after = (
+            task_accuracy.measure_model(model, dataset, own.whole, reward, partial(on_progress, model.what))
+            for model, dataset in ((other, translated), (self.model, own))
+        )
+        run = self.model.run if is_original else None
+        has_own_rows = (
+            run is not None
+            and not run.objective.samples_answers
+            and all(len(one.sequences) == 1 + run.objective.compares_pairs for one in own.examples if one.sequences)
+        )
+        return compare(before, after, own.whole, run if has_own_rows else None)
 
-        return compare(take(exams[1], other), take(exams[0], self.model))
-
-    def _exam(self, *, is_scored: bool = False) -> Exam:
+    def _dataset(self, *, is_scored: bool = False) -> Dataset:
         length = context_length(self.model.model, self.model.prompt_format)
-        exam = make_exam(
+        dataset = make_dataset(
             self.rows,
             self.windows,
             self.model.tokenizer,
@@ -145,9 +149,9 @@ class ChosenRows:
             is_scored=is_scored,
         )
         total = sum(map(len, self.rows.values()))
-        if left_out := total - len(exam.questions):
+        if left_out := dataset.unusable:
             self.warn(
                 f"{left_out:,} of {total:,} rows are left out: they are longer than the model's {length:,} tokens, or"
                 " its chat template refuses them"
             )
-        return exam
+        return dataset

@@ -1,4 +1,4 @@
-"""Turns the outcomes of two models in the same exam into a scorecard."""
+"""Turns the measurements of two models on the same rows into a scorecard."""
 
 from __future__ import annotations
 
@@ -6,12 +6,15 @@ import math
 import re
 import statistics
 from collections.abc import Sequence
-from typing import NamedTuple
 
-from swarm.evaluation.exam import Exam, Outcome
-from swarm.evaluation.noise import judge
-from swarm.evaluation.questions import spread
+from swarm.config import RunConfig
+from swarm.evaluation.dataset import Subset, spread
+from swarm.evaluation.held_out_evaluation import target_bytes
+from swarm.evaluation.measurement import Measurement
+from swarm.evaluation.metrics import loss_terms, row_scores
+from swarm.model.objectives.training_loss import CROSS_ENTROPY, loss_of
 from swarm.train.storage.scorecard import MAX_SAMPLES, MAX_TEXT_CHARS, ComparedAnswers, ComparedScore, Scorecard
+from swarm.train.storage.verdict import RowScores, judge_metric, paired, verdict_of
 
 DEGENERATE_SHARE, FEWEST_DEGENERATE = 0.1, 2
 """By how much the answers with a defect must increase for a warning"""
@@ -19,60 +22,62 @@ REPEATED_SHARE = 1 / 3
 """Of the pairs of words in a repetitive answer"""
 
 
-class Taken(NamedTuple):
-    exam: Exam
-    outcome: Outcome
-
-
-def compare(before: Taken | None, after: Taken) -> Scorecard:
-    """Without `before`, the scorecard has only the scores and answers of `after`."""
-    both = [after] if before is None else [before, after]
-    scores = [score for score in (_reward_score(both), _pair_score(both), _loss_score(both)) if score is not None]
-    warnings = [] if before is None else _degeneration(before, after)
-    if not all(map(math.isfinite, after.outcome.losses)):
+def compare(before: Measurement, after: Measurement, subset: Subset, run: RunConfig | None = None) -> Scorecard:
+    """The scores on the rows of `subset` that both models have. If `before` has no losses or no answers, those of
+    `after` stand alone. With a `run`, `before` is its original model, and the verdict uses the run's own loss."""
+    common = before.covered(own := after.covered(subset))
+    used = Subset(common.losses or own.losses, common.answers or own.answers)
+    old, new = row_scores(before, common), row_scores(after, used)
+    rewards = {*old["reward"], *new["reward"]}
+    scores = _score("answers right" if rewards <= {0, 1, None} else "reward", old, new, "reward")
+    scores += _score("pairs ranked right", old, new, "ranking")
+    sequences = [[one.dataset.examples[index].sequences[0] for index in used.losses] for one in (before, after)]
+    targets = [[row.num_targets for row in rows] for rows in sequences]
+    if targets[0] == targets[1]:
+        scores += _score("loss", old, new, "loss", [*map(sum, targets)])
+    else:  # losses per token cannot be compared between tokenizers
+        both = zip((before.dataset.tokenizer, after.dataset.tokenizer), sequences, strict=True)
+        sizes = [sum(target_bytes(row, tokenizer) for row in rows) for tokenizer, rows in both]
+        scores += _score("loss per byte", old, new, "loss", sizes)
+    if run is not None and (loss := loss_of(run)) != CROSS_ENTROPY and common.losses and targets[0] == targets[1]:
+        old, new = row_scores(before, common, loss, before), row_scores(after, used, loss, before)
+        scores += _score(
+            f"{run.all_phases()[-1].objective} loss", old, new, "loss", [loss_terms(after, used, loss)] * 2
+        )
+    warnings = _degeneration(before, after, common.answers)
+    samples = _samples(before, after, used.answers, has_degenerated=bool(warnings))
+    if not math.isfinite(sum(filter(None, new["loss"]))):
         warnings.append("the loss is not finite, so the model has diverged")
-    return Scorecard(scores=scores, samples=_samples(before, after), warnings=warnings)
+    warnings += _left_out(after, subset, used)
+    return Scorecard(
+        scores=scores, samples=samples, warnings=warnings, verdict=verdict_of(old, new) if any(common) else ""
+    )
 
 
-def _score(
-    name: str, values: Sequence[Sequence[float]], *, is_share: bool, totals: Sequence[float] = (), sign: int = 1
-) -> ComparedScore:
-    """`values`: of each row, for each model. `totals`: what their sums are divided by; by default the rows."""
-    rows = len(values[-1])
-    means = [round(sum(one) / total, 4) for one, total in zip(values, totals or [rows] * len(values), strict=True)]
-    if len(values) == 1:
-        return ComparedScore(name=name, after=means[0], rows=rows, is_share=is_share)
-    verdict = judge([sign * (after - before) for before, after in zip(*values, strict=True)], is_binary=is_share)
-    verdict = "within noise" if means[0] == means[1] else verdict
-    return ComparedScore(name=name, before=means[0], after=means[1], rows=rows, is_share=is_share, verdict=verdict)
+def _score(name: str, old: RowScores, new: RowScores, metric: str, totals: Sequence[int] = ()) -> list[ComparedScore]:
+    """Empty without finite values. `totals`: what the sums of both models are divided by; by default the rows."""
+    values = paired(old if old[metric] else new, new, metric)
+    rows, is_share = len(values[1]), not totals and name != "reward"
+    means = [round(sum(one) / max(1, total), 4) for one, total in zip(values, totals or (rows, rows), strict=True)]
+    if not rows or not all(map(math.isfinite, means)):
+        return []
+    if not old[metric]:
+        return [ComparedScore(name=name, after=means[1], rows=rows, is_share=is_share)]
+    verdict = "within noise" if means[0] == means[1] else judge_metric(old, new, metric)
+    return [ComparedScore(name=name, before=means[0], after=means[1], rows=rows, is_share=is_share, verdict=verdict)]
 
 
-def _reward_score(both: list[Taken]) -> ComparedScore | None:
-    rows = [row for row in zip(*(one.outcome.rewards for one in both), strict=True) if None not in row]
-    is_share = all(value in (0, 1) for row in rows for value in row)
-    name = "answers right" if is_share else "reward"
-    return _score(name, [*zip(*rows, strict=True)], is_share=is_share) if rows else None
-
-
-def _pair_score(both: list[Taken]) -> ComparedScore | None:
-    """By each model's own likelihood per token. DPO's margin over the original would be 0 for the original."""
-    ranks = [[float(chosen < rejected) for chosen, rejected in exam.pair_losses(outcome)] for exam, outcome in both]
-    return _score("pairs ranked right", ranks, is_share=True) if ranks[-1] else None
-
-
-def _loss_score(both: list[Taken]) -> ComparedScore | None:
-    """Losses per token cannot be compared between tokenizers."""
-    targets = [[row.num_targets for row in exam.references] for exam, _ in both]
-    nats = [
-        [loss * count for loss, count in zip(one.outcome.losses, counts, strict=False)]
-        for one, counts in zip(both, targets, strict=True)
+def _left_out(measured: Measurement, wanted: Subset, used: Subset) -> list[str]:
+    examples, unusable = measured.dataset.examples, measured.dataset.unusable
+    scored, answered = ([index for index in one.answers if examples[index].is_scored] for one in (wanted, used))
+    hint = "are left out for lack of time or memory; swarm evaluate --compare measures all"
+    counts = [
+        (unusable, len(examples) + unusable, "rows are left out: they are too long, or the chat template refuses them"),
+        (len(wanted.losses) - len(used.losses), len(wanted.losses), f"losses {hint}"),
+        (len(scored) - len(answered), len(scored), f"answers {hint}"),
+        (sum(measured.answers[i].reward is None for i in answered), len(answered), "answers cannot be scored"),
     ]
-    if not nats[-1] or not all(math.isfinite(sum(one)) for one in nats):
-        return None
-    if targets[0] == targets[-1]:
-        return _score("loss", nats, is_share=False, totals=[sum(one) for one in targets], sign=-1)
-    totals = [max(1, exam.reference_bytes()) for exam, _ in both]
-    return _score("loss per byte", nats, is_share=False, totals=totals, sign=-1)
+    return [f"{count:,} of {total:,} {text}" for count, total, text in counts if count]
 
 
 def is_repetitive(text: str) -> bool:
@@ -82,44 +87,45 @@ def is_repetitive(text: str) -> bool:
     return has_loop or (len(pairs) >= 3 and len(pairs) - len(set(pairs)) >= REPEATED_SHARE * len(pairs))
 
 
-def _defects(taken: Taken) -> dict[str, list[bool]]:
-    """For each defect, which answers have it. The reference shows what is normal."""
-    rows = list(zip(taken.exam.asked, taken.outcome.replies, taken.outcome.are_cut, strict=False))
-    usual_chars = statistics.median([len(question.reference) for question, _, _ in rows] or [0])
+def _defects(measured: Measurement, indices: list[int]) -> dict[str, set[int]]:
+    """For each defect, the answers that have it. The reference shows what is normal."""
+    examples = measured.dataset.examples
+    rows = [(i, examples[i].reference, measured.answers[i]) for i in indices if not examples[i].is_plain_text]
+    usual_chars = statistics.median([len(wanted) for _, wanted, _ in rows] or [0])
     return {
-        "repeat themselves": [is_repetitive(reply) and not is_repetitive(one.reference) for one, reply, _ in rows],
-        "do not end": [
-            is_cut and len(reply) > 1.5 * max(usual_chars, len(one.reference)) for one, reply, is_cut in rows
-        ],
-        "are empty": [not reply.strip() for _, reply, _ in rows],
+        "repeat themselves": {i for i, wanted, one in rows if is_repetitive(one.reply) and not is_repetitive(wanted)},
+        "do not end": {
+            i for i, wanted, one in rows if one.is_cut and len(one.text) > 1.5 * max(usual_chars, len(wanted))
+        },
+        "are empty": {i for i, _, one in rows if not one.text.strip()},
     }
 
 
-def _degeneration(before: Taken, after: Taken) -> list[str]:
-    if not after.exam.questions:  # greedy continuations of plain text repeat themselves in most small models
-        return []
-    earlier = _defects(before)
+def _degeneration(before: Measurement, after: Measurement, indices: list[int]) -> list[str]:
+    earlier = _defects(before, indices)
     return [
-        f"the answers have degenerated: {sum(rows)} of {len(rows)} {defect}, against {sum(earlier[defect])} before"
-        for defect, rows in _defects(after).items()
-        if sum(rows) - sum(earlier[defect]) >= max(FEWEST_DEGENERATE, DEGENERATE_SHARE * len(rows))
+        f"the answers have degenerated: {len(rows)} of {len(indices)} {defect}, against {len(earlier[defect])} before"
+        for defect, rows in _defects(after, indices).items()
+        if len(rows) - len(earlier[defect]) >= max(FEWEST_DEGENERATE, DEGENERATE_SHARE * len(indices))
     ]
 
 
-def _samples(before: Taken | None, after: Taken) -> list[ComparedAnswers]:
+def _samples(
+    before: Measurement, after: Measurement, indices: list[int], *, has_degenerated: bool
+) -> list[ComparedAnswers]:
     """Evenly spaced rows, not the best ones. If answers have degenerated, the first sample shows that."""
-    asked, replies = after.exam.asked, after.outcome.replies
-    chosen = spread(range(len(replies)), MAX_SAMPLES)
-    if before is not None and _degeneration(before, after):
-        had, has = ([any(row) for row in zip(*_defects(one).values(), strict=True)] for one in (before, after))
-        chosen = [index for index in range(len(replies)) if has[index] and not had[index]][:1] + chosen
+    examples, chosen = after.dataset.examples, spread(indices, MAX_SAMPLES)
+    if has_degenerated:
+        had, has = (set[int]().union(*_defects(one, indices).values()) for one in (before, after))
+        chosen = sorted(has - had)[:1] + chosen
+    old, new = ({i: (a.reply or a.text)[:MAX_TEXT_CHARS] for i, a in one.answers.items()} for one in (before, after))
     return [
         ComparedAnswers(
-            prompt=asked[index].text[-MAX_TEXT_CHARS:],
-            expected=asked[index].reference[:MAX_TEXT_CHARS],
-            before=None if before is None else before.outcome.replies[index][:MAX_TEXT_CHARS],
-            after=replies[index][:MAX_TEXT_CHARS],
-            is_chat="messages" in asked[index].row,
+            prompt=examples[index].text[-MAX_TEXT_CHARS:],
+            expected=examples[index].reference[:MAX_TEXT_CHARS],
+            before=old.get(index),
+            after=new[index],
+            is_chat="messages" in examples[index].row,
         )
         for index in list(dict.fromkeys(chosen))[:MAX_SAMPLES]
     ]

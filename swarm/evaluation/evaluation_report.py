@@ -7,7 +7,6 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from swarm.evaluation.noise import share_interval
 from swarm.model.export import model_card
 from swarm.train.storage.scorecard import Scorecard
 from swarm.ui.scorecard_text import scorecard_lines, scorecard_markdown
@@ -102,8 +101,10 @@ _SCORE_COLUMNS = ["task", "quasi-exact match, %", "macro-F1, %", "questions"]
 
 
 def _accuracy(score: Mapping[str, Any]) -> list[str]:
+    from scipy import stats
+
     share, rows = score["quasi_exact_match"], score["questions"]
-    low, high = share_interval(share, rows)
+    low, high = stats.binomtest(round(share * rows), rows).proportion_ci(method="wilson")
     return [
         printable(score["name"], max_chars=28),
         f"{100 * share:.1f} %",

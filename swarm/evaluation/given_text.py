@@ -28,7 +28,7 @@ from swarm.data.sources.shards import find_eval_shards, find_paths
 from swarm.data.stream.concatenated_stream import join_tokens, tokenise_parts
 from swarm.data.stream.row_source import SampleSource
 from swarm.errors import ConfigError, SwarmError
-from swarm.evaluation.questions import Row
+from swarm.evaluation.dataset import Row
 from swarm.new_run.chosen_text import choose_text
 
 MAX_SEARCHED_ROWS = 200_000

@@ -23,7 +23,7 @@ from swarm.network.transport.link import Link
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.records import Strict
 
-CALLS, CALL_S, MAX_RESULT_BYTES = CallRate(10.0, burst=20), 10.0, 64 * 1024
+CALLS, CALL_S, MAX_RESULT_BYTES = CallRate(10.0, burst=20), 10.0, 256 * 1024
 POLL_S, MAX_ASKED = 0.25, 3
 PATIENCE_S = 180.0
 """How long a peer waits for one that is measuring"""
@@ -33,6 +33,8 @@ class SharedResult(Strict):
     result: Validation
     digests: Annotated[list[str], Field(max_length=MAX_FRAGMENTS)]
     """of the states that were measured"""
+    first: Validation | None = None
+    """usually of the original model; only sent to a peer that has no first result"""
 
 
 class SharedValidation:
@@ -42,6 +44,8 @@ class SharedValidation:
         self._run, self._network = run, network
         self.held_out: str | None = None
         """Digest of this peer's validation set, once it is read"""
+        self.first: Validation | None = None
+        """Later results are compared with this one, and have its rows"""
         self.newest: SharedResult | None = None
         self.is_validating = True
         """Whether further results will come"""
@@ -57,7 +61,7 @@ class SharedValidation:
             with contextlib.suppress(NetworkError, ValueError):  # it has left, or is of an earlier release
                 while time.monotonic() < deadline:
                     between()
-                    found, is_validating = self._ask(peer_id)
+                    found, is_validating = self.ask(peer_id)
                     if found is not None and found.result.swarm_tokens >= tokens:
                         if digests is None or found.digests == digests:
                             return found
@@ -77,20 +81,29 @@ class SharedValidation:
         me = self._network.peer_id
         return [rank[1] for rank in sorted(others) if rank < (me != owner, me) or not run.trusts(me)][:MAX_ASKED]
 
-    def _ask(self, peer_id: str) -> tuple[SharedResult | None, bool]:
-        network = self._network
+    def ask(self, peer_id: str) -> tuple[SharedResult | None, bool]:
+        """A peer's newest result on the same rows, and whether more will come. Raises NetworkError, ValueError."""
+        network, digest = self._network, self.first.held_out if self.first else self.held_out
+        request = {"held_out": digest, "first": self.first is None}
         header, body = network.run(
-            network.endpoint.call(
-                peer_id, "validation", {"held_out": self.held_out}, deadline_s=CALL_S, max_answer=MAX_RESULT_BYTES
-            )
+            network.endpoint.call(peer_id, "validation", request, deadline_s=CALL_S, max_answer=MAX_RESULT_BYTES)
         )
         found = SharedResult.model_validate_json(body) if body else None
-        return found if found and found.result.held_out == self.held_out else None, bool(header.get("pending"))
+        return found if found and found.result.held_out.startswith(digest or "") else None, bool(header.get("pending"))
 
     async def _on_request(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         is_validating, newest = self.is_validating, self.newest  # in this order, so that no last result is missed
-        if self.held_out is not None and header.get("held_out") != self.held_out:
+        first = self.first if header.get("first") else None
+        digest = self.first.held_out if self.first and not first else self.held_out
+        if digest is not None and header.get("held_out") != digest:
             return {"pending": False}, b""
-        if newest is not None and not self._run.share_text:  # samples quote this peer's text
-            newest = newest.model_copy(update={"result": dataclasses.replace(newest.result, samples=[])})
-        return {"pending": is_validating}, b"" if newest is None else newest.model_dump_json().encode()
+        if newest is None:
+            return {"pending": is_validating}, b""
+        shown = SharedResult(
+            result=self._shown(newest.result), digests=newest.digests, first=first and self._shown(first)
+        )
+        return {"pending": is_validating}, shown.model_dump_json().encode()
+
+    def _shown(self, result: Validation) -> Validation:
+        """Samples quote this peer's text."""
+        return result if self._run.share_text else dataclasses.replace(result, samples=[])

@@ -8,41 +8,41 @@ from __future__ import annotations
 
 import concurrent.futures
 import contextlib
-import hashlib
+import functools
 import logging
 import threading
 import time
+from collections.abc import Callable
+from dataclasses import replace
 
 from swarm.data.base.batch import Batch
-from swarm.data.text.tokenizer import load_tokenizer
-from swarm.errors import ConfigError, NetworkError, SwarmError, one_line
-from swarm.evaluation.validation_set import (
-    MILESTONES,
-    OVERFITTING,
-    validation_batches,
-    validation_sequences,
-    without_padding,
-)
-from swarm.events import Check, Validation, Warning
-from swarm.model.architecture import architecture
-from swarm.model.loss import mean_loss
+from swarm.errors import NetworkError, SwarmError, one_line
+from swarm.evaluation.best_checkpoint import RECOVERED, is_overfitting, overfitting_warning
+from swarm.evaluation.measurement import Measurement
+from swarm.evaluation.metrics import validation_of
+from swarm.evaluation.shared_validation import SharedResult, SharedValidation
+from swarm.evaluation.time_budget import SHORTEST_S, TimeBudget
+from swarm.evaluation.validation_set import MILESTONES, ValidationSet
+from swarm.events import Check, Validation
 from swarm.participant.participant import Participant
 from swarm.train.loop.stage import StageTrainer
-from swarm.train.storage.validation_record import is_better, is_clearly_better
-from swarm.units import format_count
+from swarm.train.storage.validation_record import ValidationRecord, change_of, extend_curve, is_better
 
 POLL_S, RETRY_S, CLOSE_S = 0.25, 2.0, 30.0
+ADVICE = "A run in stages keeps no best checkpoint, so consider stopping it"
 
 log = logging.getLogger(__name__)
 
 
 class StageValidator:
-    """Runs on a thread of its own until `close`. Of the peers that serve the first fragment, only one measures."""
+    """Runs on a thread of its own until `close`. One peer with the first fragment measures, and the others ask it."""
 
-    def __init__(self, peer: Participant, trainer: StageTrainer) -> None:
+    def __init__(self, peer: Participant, trainer: StageTrainer, budget: TimeBudget) -> None:
         self._peer, self._trainer, self._closed = peer, trainer, threading.Event()
-        self._results: list[Validation] = []
-        self._is_overfitting = False
+        self._budget, self._last_s = budget, 0.0
+        self._shared = SharedValidation(peer.run, peer.network)
+        self._record: ValidationRecord | None = None
+        self._is_overfitting = self._has_baseline = False
         self._thread = threading.Thread(target=self._run, name="validation", daemon=True)
         self._thread.start()
 
@@ -51,88 +51,95 @@ class StageValidator:
         self._thread.join(CLOSE_S)
 
     def _run(self) -> None:
-        rows, measured = None, -1
+        peer, measured = self._peer, -1
         try:
             while not self._closed.wait(POLL_S):
-                milestone = MILESTONES * self._peer.swarm_tokens() // self._peer.run.train.total_tokens
-                if milestone != measured and self._is_responsible():
-                    rows = rows or self._read_rows()
-                    self._measure(rows)
-                    measured = milestone
+                milestone, measurer = MILESTONES * peer.swarm_tokens() // peer.run.train.total_tokens, self._measurer()
+                with contextlib.suppress(NetworkError):  # a stage is missing or busy
+                    if measurer == peer.network.peer_id:
+                        if milestone != measured and (self._record is None or self._budget.allows(self._last_s)):
+                            self._measure()
+                            measured = milestone
+                        continue
+                    if measurer is not None and peer.run.trusts(measurer):
+                        self._follow(measurer)
+                self._closed.wait(RETRY_S)
         except Exception as error:  # training matters more
             log.info("validation has ended", exc_info=True)
             if not self._closed.is_set():
                 reason = error.summary if isinstance(error, SwarmError) else one_line(error)
                 self._peer.bus.emit(Check("held out", f"the model is not measured here: {reason}", 0.0))
 
-    def _is_responsible(self) -> bool:
+    def _measurer(self) -> str | None:
         """The owner, or else the peer with the lowest id."""
         peer, access = self._peer, self._peer.run.access
         first = [peer_id for peer_id, one in peer.alive_statuses.items() if one.serving and one.serving[0] == 0]
         owner = access.owner if access is not None else None
-        return min(first, key=lambda peer_id: (peer_id != owner, peer_id), default=None) == peer.network.peer_id
+        return min(first, key=lambda peer_id: (peer_id != owner, peer_id), default=None)
 
-    def _read_rows(self) -> list[Batch]:
-        run, entry = self._peer.run, self._peer.entry
-        vocabulary = architecture(run).get_text_config().vocab_size
-        batches = validation_batches(
-            run,
-            load_tokenizer(run, rows=vocabulary, base=entry.base_folder),
-            vocabulary=vocabulary,
-            sequences=validation_sequences(run),
-            files=entry.files,
-            cache=self._peer.home.path / "cache",
-        )
-        rows = [without_padding(row) for batch in batches.values() for row in batch.split(1) if row.num_targets]
-        if not rows:
-            raise ConfigError("none of the text on this machine is held out")
-        return rows
+    @functools.cached_property
+    def _held_out(self) -> ValidationSet:
+        entry, cache = self._peer.entry, self._peer.home.path / "cache"
+        return ValidationSet(self._peer.run, files=entry.files, base=entry.base_folder, cache=cache, is_packed=True)
 
-    def _measure(self, rows: list[Batch]) -> None:
-        losses = []
-        for row in rows:
-            if (loss := self._loss(row)) is None:
-                return
-            losses.append((loss, row.num_targets))
-        digest = hashlib.sha256(b"".join(row.tokens.numpy().tobytes() for row in rows)).hexdigest()[:32]
-        result = Validation(
-            max(self._peer.swarm_tokens(), self._trainer.tokens),
-            round(mean_loss(losses), 4),
-            targets=sum(row.num_targets for row in rows),
-            held_out=digest,
+    def _follow(self, peer_id: str) -> None:
+        with contextlib.suppress(ValueError):
+            found, _ = self._shared.ask(peer_id)
+            if found is not None and (self._shared.newest is None or found.result != self._shared.newest.result):
+                if found.first is not None and found.first != found.result:
+                    self._publish(found.first)
+                self._publish(found.result)
+
+    def _measure(self) -> None:
+        """The first result has as many rows as the time allows, and the later ones have the same."""
+        held_out, budget, first = self._held_out, self._budget, self._record and self._record.first
+        subset, measured, began_s = held_out.subset_of(first), Measurement(held_out.dataset), budget.spent_s
+        if first is None:
+            self._has_baseline, self._shared.first = not self._peer.swarm_tokens(), None
+        with budget.spending("the model") as on_progress:
+            for done, index in enumerate(subset.losses):
+                row = held_out.dataset.examples[index].sequences[0]
+                if (loss := self._loss(row, functools.partial(on_progress, done, len(subset.losses)))) is None:
+                    return
+                measured.add_losses(index, [loss])
+                # the speed is unknown until the first step
+                if first is None and budget.spent_s - began_s > (
+                    budget.validation_s if budget.tokens_per_s else SHORTEST_S
+                ):
+                    break
+        self._last_s, subset = budget.spent_s - began_s, measured.covered(subset)
+        result = validation_of(measured, subset)
+        result = replace(
+            result,
+            swarm_tokens=max(self._peer.swarm_tokens(), self._trainer.tokens),
+            held_out=held_out.digest_of(subset),
             weights_time=round(time.time(), 1),
+            verdict=change_of(first, result) if first and self._has_baseline else "",
         )
-        self._peer.bus.emit(result)
+        self._publish(result)
         self._watch_for_overfitting(result)
 
-    def _loss(self, row: Batch) -> float | None:
-        """Waits while a stage is missing or busy. None after `close`, and for a loss that is not finite."""
+    def _loss(self, row: Batch, between: Callable[[], None]) -> float | None:
+        """None after `close`, and for a loss that is not finite. Raises NetworkError."""
+        future = self._peer.network.submit(self._trainer.measure_loss(row))
         while not self._closed.is_set():
-            future = self._peer.network.submit(self._trainer.measure_loss(row))
-            while not concurrent.futures.wait([future], POLL_S).done:
-                if self._closed.is_set():
-                    future.cancel()
-                    return None
-            with contextlib.suppress(NetworkError, concurrent.futures.CancelledError):
-                return future.result()
-            self._closed.wait(RETRY_S)
+            is_done = concurrent.futures.wait([future], POLL_S).done or future.cancelled()
+            between()
+            if is_done:
+                return None if future.cancelled() else future.result()
+        future.cancel()
         return None
 
+    def _publish(self, result: Validation) -> None:
+        totals = replace(result, rows={})  # the other peers need not have this text
+        self._shared.first = self._shared.first or totals
+        self._shared.newest = SharedResult(result=totals, digests=[])
+        self._peer.bus.emit(result)
+
     def _watch_for_overfitting(self, result: Validation) -> None:
-        earlier = self._results[0] if self._results else result
-        best = earlier if is_better(earlier, result) else result
-        self._results = [best, *self._results[1:][-1:], result]
-        is_overfitting = [is_clearly_better(best, one) for one in self._results[1:]] == [True, True]
-        if is_overfitting and not self._is_overfitting:
-            self._peer.bus.emit(
-                Warning(
-                    f"overfitting: the model was better on held-out text at {format_count(best.swarm_tokens)} tokens "
-                    f"(loss {best.loss:.3f}, now {result.loss:.3f}). A run in stages keeps no best checkpoint, so "
-                    "consider stopping it",
-                    OVERFITTING,
-                )
-            )
-        elif self._is_overfitting and not is_overfitting:
-            text = "the model is no longer worse on held-out text than before"
-            self._peer.bus.emit(Warning(text, OVERFITTING, is_over=True))
-        self._is_overfitting = is_overfitting
+        record = self._record or ValidationRecord(result.held_out, result, result, result)
+        best = record.best if record.best.swarm_tokens and is_better(record.best, result) else result
+        self._record = record = replace(record, best=best, newest=result, curve=extend_curve(record.curve, result))
+        if is_overfitting(record) != self._is_overfitting:
+            self._is_overfitting = not self._is_overfitting
+            self._peer.bus.emit(overfitting_warning(record, ADVICE) if self._is_overfitting else RECOVERED)

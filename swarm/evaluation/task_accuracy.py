@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from swarm.data.rewards.answers import final_answer, normalize
 from swarm.data.rewards.reward import Reward
 from swarm.evaluation import raft_benchmark
 from swarm.evaluation.answer_metrics import macro_f1, mean, quasi_exact_match
-from swarm.evaluation.questions import Question, generate_answers, score_answer
-from swarm.inference.generation import generate_answer, text_to_ids
+from swarm.evaluation.dataset import Dataset, Example, Subset
+from swarm.evaluation.generation import generate_answers
+from swarm.evaluation.measurement import Measurement
+from swarm.inference.generation import text_to_ids
 from swarm.inference.opened_model import OpenedModel
 
 OnProgress = Callable[[str, int, int], None]
@@ -53,19 +56,12 @@ def _ask_task(
     total, done, shortened = sum(map(len, asked.values())), 0, 0
     matches, f1s = [], []
     for found in asked.values():
+        fitted = [_fitting(target, question.prompt) for question in found]
+        shortened += sum(not is_whole for _, is_whole in fitted)
+        examples = [Example(task.name, {"task": ""}, ids, "", raft_benchmark.ANSWER_TOKENS_MAX) for ids, _ in fitted]
         answers = []
-        for question in found:
-            prompt, is_whole = _fitting(target, question.prompt)
-            shortened += not is_whole
-            answers.append(
-                generate_answer(
-                    target.model,
-                    target.tokenizer,
-                    prompt,
-                    target.prompt_format,
-                    max_tokens=raft_benchmark.ANSWER_TOKENS_MAX,
-                )
-            )
+        for answer in generate_answers(target.model, target.tokenizer, target.prompt_format, examples):
+            answers.append(answer.text)
             done += 1
             on_progress(task.name, done, total)
         rights = [question.right for question in found]
@@ -74,23 +70,39 @@ def _ask_task(
     return Score(task.name, total, mean(matches), mean(f1s), shortened)
 
 
-def _fitting(target: OpenedModel, prompt: raft_benchmark.RaftPrompt) -> tuple[str, bool]:
+def _fitting(target: OpenedModel, prompt: raft_benchmark.RaftPrompt) -> tuple[tuple[int, ...], bool]:
     """(the prompt with as many of its examples as leave room for the answer, whether these are all).
 
     If the question alone is too long, HELM cuts off its end, which would leave nothing to answer. Here its beginning is
-    cut off (`generate_answer`)."""
+    cut off."""
     prompt_format = target.prompt_format
     room = prompt_format.sequence_length - len(prompt_format.leading_ids) - raft_benchmark.ANSWER_TOKENS_MAX
-    for count in range(len(prompt.examples), 0, -1):
-        text = prompt.text(count)
-        if len(text_to_ids(target.tokenizer, text)) <= room:
-            return text, count == len(prompt.examples)
-    return prompt.text(0), False
+    for count in range(len(prompt.examples), -1, -1):
+        if len(ids := text_to_ids(target.tokenizer, prompt.text(count))) <= room:
+            break
+    return tuple(ids[-max(1, room) :]), 0 < count == len(prompt.examples)
+
+
+def measure_model(
+    target: OpenedModel,
+    dataset: Dataset,
+    subset: Subset,
+    reward: Reward | None,
+    on_progress: Callable[[int, int], None],
+) -> Measurement:
+    """Measure all of `subset`. Without a time limit, prompts of similar length can share a batch."""
+    measured, examples, total = Measurement(dataset), dataset.examples, sum(map(len, subset))
+    order = sorted(subset.answers, key=lambda index: (examples[index].max_tokens, len(examples[index].prompt)))
+    measured.measure(
+        target.model, target.prompt_format, Subset(subset.losses, order), reward=reward, on_progress=on_progress
+    )
+    on_progress(total, total)
+    return measured
 
 
 def ask_questions(
     target: OpenedModel,
-    questions: Sequence[Question],
+    dataset: Dataset,
     *,
     reward: Reward | None = None,
     on_progress: OnProgress = lambda what, done, total: None,
@@ -98,13 +110,8 @@ def ask_questions(
     """One score for each source of the questions, and each answer with its reward as plain data.
 
     An answer is right if it earns at least 1 of `reward`, by default `exact`. Rows that it cannot use do not count."""
-    answers = generate_answers(
-        target.model,
-        target.tokenizer,
-        target.prompt_format,
-        questions,
-        on_progress=lambda done: on_progress("answers", done, len(questions)),
-    )
+    asked = [index for index, one in enumerate(dataset.examples) if one.is_scored]
+    answers = measure_model(target, dataset, Subset([], asked), reward, partial(on_progress, "answers")).answers
     rows: list[dict[str, Any]] = [
         {
             "source": question.source,
@@ -112,10 +119,10 @@ def ask_questions(
             "expected": question.reference,
             "answer": answer.text,
             "reply": answer.reply,
-            "reward": score_answer(question, answer, reward),
+            "reward": answer.reward,
             "is_cut": answer.is_cut,
         }
-        for question, answer in zip(questions, answers, strict=True)
+        for question, answer in ((dataset.examples[index], answers[index]) for index in asked)
     ]
     scored = [row for row in rows if row["reward"] is not None]
     names = dict.fromkeys(row["source"] for row in scored)

@@ -1,168 +1,140 @@
-"""The validation set: a small part of the held-out text, on which a model is measured during training.
-
-The rows are those of `swarm evaluate`, so both give the same loss unless there is more held-out text than is used here.
-Short answers are generated and compared as it does. Long ones would take too much time from the training.
-"""
+"""The held-out rows of a run as a dataset, and the part of it that validation and the scorecard measure."""
 
 from __future__ import annotations
 
-import hashlib
 import math
 import statistics
-import time
-from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple
 
 import torch
-from torch.nn import functional
-from transformers import PreTrainedModel, PreTrainedTokenizerBase
+from transformers import PreTrainedTokenizerBase
 
 from swarm.config import RunConfig
+from swarm.config.data import CHAT_FORMATS
 from swarm.data.base.batch import Batch
+from swarm.data.base.seeded_rng import seeded_rng
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.stream.concatenated_stream import held_out_windows
-from swarm.data.stream.held_out_data import held_out_rows
+from swarm.data.stream.held_out_data import held_out_chats, held_out_questions, held_out_rows
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError
+from swarm.evaluation.dataset import Row, Subset, make_dataset, text_example
+from swarm.evaluation.generation import CACHE_BYTES
 from swarm.evaluation.held_out_evaluation import held_out_tokens
-from swarm.evaluation.questions import (
-    SPARE_TOKENS,
-    Question,
-    encode_questions,
-    generate_answers,
-    held_out_examples,
-    score_answer,
-    within_tokens,
-)
 from swarm.events import Validation
-from swarm.inference.generation import generate_tokens, ids_to_text, make_token_sampler, text_to_ids
-from swarm.inference.local_model import LocalModel
+from swarm.inference.generation import text_to_ids
 from swarm.inference.prompt_format import prompt_format_of_run
-from swarm.model.architecture import architecture
-from swarm.model.chunked_loss import CHUNK_TARGETS, has_chunked_loss
-from swarm.model.compute.segment_attention import IGNORED, model_inputs, targets_of
+from swarm.model.architecture import architecture, max_positions
+from swarm.model.objectives.sampling import cache_values
+from swarm.train.storage.scorecard import MAX_SAMPLES
 
 MILESTONES = 10
-"""equal parts of a run, after each of which the model is measured"""
-OVERFITTING = "overfitting"
-"""the topic of its warning"""
-FEWEST_TOKENS, MOST_TOKENS, RUN_SHARE = 2_048, 16_384, 0.025
-"""tokens to measure, of all sources together: this share of the run's, within these bounds. Eleven forward passes over
-that share take about a tenth of the time of the training"""
+"""Equal parts of a run, after each of which the model is measured"""
+VALIDATION_TOKENS, SCORECARD_TOKENS = (0.025, 2_048, 16_384), (0.05, 4_096, 65_536)
+"""(share of the run's tokens, minimum, maximum), of all sources together"""
+PROMPTS = (0.05, 32, 256)
+"""The same for the prompts of a run with rewards"""
+FEWEST_ROWS, MOST_ROWS, LONGEST_ROW = 32, 512, 4_096
 CHARS_READ_PER_TOKEN = 32
-"""read from a continuous text, so that the rows come from more than its first document"""
-MOST_QUESTIONS, SHORT_ANSWER_TOKENS = 256, 64
-"""answers are generated for the sources whose median answer is this short"""
-NUM_PROMPTS, PROMPT_TOKENS, WRITTEN_TOKENS, SHOWN_PROMPT_CHARS = 3, 24, 40, 200
-
-
-class ValidationRow(NamedTuple):
-    batch: Batch
-    answers: list[slice]
-    """the tokens of each answer; none in plain text"""
+"""Read from a continuous text, so that the rows come from more than its first document"""
+SHORT_ANSWER_TOKENS = 64
+"""Validation generates answers for the sources whose median answer is this short"""
 
 
 class ValidationSet:
-    def __init__(self, run: RunConfig, *, files: LocalFiles, base: str | None, cache: Path | None) -> None:
-        """Raises SwarmError if this machine has no held-out text."""
-        vocabulary, sources = architecture(run).get_text_config().vocab_size, run.named_sources()
-        self._tokenizer = load_tokenizer(run, rows=vocabulary, base=base)
-        self._format = prompt_format_of_run(run, self._tokenizer, vocabulary)
-        batches = validation_batches(
-            run, self._tokenizer, vocabulary=vocabulary, sequences=validation_sequences(run), files=files, cache=cache
+    """It is the same on all machines that have the same text."""
+
+    def __init__(
+        self, run: RunConfig, *, files: LocalFiles, base: str | None, cache: Path | None, is_packed: bool = False
+    ) -> None:
+        """`is_packed`: chats are packed into sequences, as a pipeline needs. Raises SwarmError if this machine has no
+        held-out text."""
+        config, length, total = architecture(run), run.train.sequence_length, run.train.total_tokens
+        vocabulary, has_reward = config.get_text_config().vocab_size, run.objective.samples_answers
+        tokenizer = load_tokenizer(run, rows=vocabulary, base=base)
+        self.prompt_format = prompt_format_of_run(run, tokenizer, vocabulary)
+        cached = CACHE_BYTES // (torch.float32.itemsize * cache_values(config))
+        longest = max(length, min(LONGEST_ROW, cached, max_positions(config) or cached))
+        most = _share(total / length, *PROMPTS) if has_reward else MOST_ROWS
+        rows = {} if is_packed else held_out_examples(run, most=most, files=files, cache=cache)
+        dataset = make_dataset(rows, [], tokenizer, length=longest, max_tokens=answer_limit(run), is_scored=has_reward)
+        tokens = _share(total, *VALIDATION_TOKENS)
+        windows = held_out_sequences(
+            run,
+            tokenizer,
+            vocabulary=vocabulary,
+            sequences=max(MAX_SAMPLES, math.ceil(tokens / length / len(run.named_sources()))),
+            files=files,
+            cache=cache,
+            with_chats=is_packed or (run.objective.is_supervised and not dataset.examples),
         )
-        self._rows = [
-            ValidationRow(without_padding(row), [] if sources[name].format == "text" else list(_answers(row)))
-            for name, batch in batches.items()
-            for row in batch.split(1)
-            if row.num_targets
-        ]
-        if not self._rows:
+        examples = [text_example(window, tokenizer) for window in windows] + dataset.examples
+        if not examples and dataset.unusable:
+            raise ConfigError(f"all held-out rows have more than {longest:,} tokens, or the chat template refuses them")
+        if not examples:
             raise ConfigError("none of the text on this machine is held out")
-        self._rows.sort(key=lambda row: not row.answers)
-        self._questions = self._short_questions(run, files=files, cache=cache)
-        ids = torch.cat([row.batch.tokens[0] for row in self._rows])
-        asked = repr([one.prompt for one in self._questions]) if self._questions else ""
-        self.digest = hashlib.sha256(ids.numpy().tobytes() + asked.encode()).hexdigest()[:32]
-        """results with the same digest are comparable"""
+        self.digest = replace(dataset, examples=examples).digest
+        # shuffled, so that the rows for which there is time are a fair sample
+        self.dataset = replace(dataset, examples=[examples[i] for i in seeded_rng("rows").permutation(len(examples))])
+        self.for_scorecard = self.for_validation = self.dataset.whole
+        if not has_reward:
+            self.for_scorecard = self._within(_share(total, *SCORECARD_TOKENS))
+            losses, answers = self._within(tokens)
+            self.for_validation = Subset(losses, self._with_short_answers(answers))
 
-    def _short_questions(self, run: RunConfig, *, files: LocalFiles, cache: Path | None) -> list[Question]:
-        if run.objective.compares_pairs:
-            return []
-        rows = held_out_examples(run, most=MOST_QUESTIONS, files=files, cache=cache)
-        questions = []
-        for source in rows:
-            found = [one for one in encode_questions({source: rows[source]}, self._tokenizer) if one and one.reference]
-            lengths = [len(one.answer) or len(text_to_ids(self._tokenizer, one.reference)) for one in found]
-            questions += found if found and statistics.median(lengths) <= SHORT_ANSWER_TOKENS else []
-        longest, tokens = 2 * SHORT_ANSWER_TOKENS + SPARE_TOKENS, validation_tokens(run)
-        return [replace(one, max_tokens=min(one.max_tokens, longest)) for one in within_tokens(questions, tokens)]
+    def digest_of(self, subset: Subset) -> str:
+        """Results with the same digest are comparable. `subset`: the first rows of `for_validation`."""
+        is_whole = subset == self.for_validation
+        return self.digest if is_whole else f"{self.digest}-{len(subset.losses)}-{len(subset.answers)}"
 
-    @torch.no_grad()
-    def measure(self, model: PreTrainedModel, *, swarm_tokens: int, between: Callable[[], None]) -> Validation:
-        """The result without samples. `between` is called before each forward pass, and may raise to end it."""
-        model.train(False)
-        nats = 0.0
-        for batch, _ in self._rows:
-            between()
-            tokens = batch.tokens.to(model.device)
-            targets = targets_of(tokens, batch.segments)[0]
-            places = (targets[1:] != IGNORED).nonzero()[:, 0] + 1
-            chunks = _logits_at(model, tokens, places - 1, model_inputs(model, batch.segments))
-            for chunk in torch.split(places, CHUNK_TARGETS):
-                logits = next(chunks).float()
-                nats += functional.cross_entropy(logits, targets[chunk], reduction="sum").item()
-                del logits
-            del chunks  # it may hold the logits of the whole row
-        count, questions, right = sum(row.batch.num_targets for row in self._rows), self._questions, 0
-        if questions and math.isfinite(nats):
-            answers = generate_answers(LocalModel(model), self._tokenizer, self._format, questions, between=between)
-            right = sum(score_answer(*both) == 1 for both in zip(questions, answers, strict=True))
-        return Validation(
-            swarm_tokens, round(nats / count, 4), right, len(questions), targets=count, held_out=self.digest
-        )
+    def subset_of(self, result: Validation | None) -> Subset:
+        """The rows of an earlier result, or else all."""
+        losses, answers = self.for_validation
+        if result is None or result.held_out == self.digest:
+            return self.for_validation
+        return Subset(losses[: len(result.rows["loss"])], answers[: len(result.rows["reward"])])
 
-    def samples(
-        self, model: PreTrainedModel, *, between: Callable[[], None], seconds: float = math.inf
-    ) -> list[dict[str, str]]:
-        """What the model writes after the same prompts each time: at least one sample, and no further one begins after
-        `seconds`. `between` is called after each token."""
-        found, deadline = [], time.monotonic() + seconds
-        for row in self._rows[:NUM_PROMPTS]:
-            found.append(self._sample(LocalModel(model), row, between))
-            if time.monotonic() >= deadline:
-                break
-        return found
+    def _within(self, tokens: int) -> Subset:
+        """All sequences of text, and as many other examples as have about this many tokens."""
+        examples, (losses, answers) = self.dataset.examples, self.dataset.whole
+        others = [index for index, one in enumerate(examples) if not one.is_plain_text]
+        count = max(FEWEST_ROWS, len(others) * tokens // max(1, sum(examples[index].length for index in others)))
+        surplus = set(others[count:])
+        answers = [index for index in answers if index not in surplus or not examples[index].is_scored]
+        return Subset([index for index in losses if index not in surplus], answers)
 
-    def close(self) -> None:
-        """It holds nothing that needs closing."""
-
-    def _sample(self, model: LocalModel, row: ValidationRow, between: Callable[[], None]) -> dict[str, str]:
-        """What the model writes after the row's first question, or after its first words."""
-        prompt = row.batch.tokens[0, : row.answers[0].start if row.answers else PROMPT_TOKENS].tolist()
-        choose = make_token_sampler(self._format, temperature=0.0 if row.answers else 0.7, seed=sum(prompt))
-        written = []
-        for token in generate_tokens(model, prompt, self._format, choose=choose, max_tokens=WRITTEN_TOKENS):
-            written.append(token)
-            between()
-        return {
-            "prompt": ids_to_text(self._tokenizer, prompt)[-SHOWN_PROMPT_CHARS:],
-            "text": ids_to_text(self._tokenizer, written),
-        }
+    def _with_short_answers(self, indices: list[int]) -> list[int]:
+        examples, lengths = self.dataset.examples, dict[str, list[int]]()
+        for one in (examples[index] for index in indices if examples[index].is_scored):
+            tokens = len(text_to_ids(self.dataset.tokenizer, one.reference))
+            lengths.setdefault(one.source, []).append(one.sequences[0].num_targets if one.sequences else tokens)
+        sources = {source for source, found in lengths.items() if statistics.median(found) <= SHORT_ANSWER_TOKENS}
+        return [index for index in indices if examples[index].source in sources]
 
 
-def validation_tokens(run: RunConfig) -> float:
-    return min(MOST_TOKENS, max(FEWEST_TOKENS, RUN_SHARE * run.train.total_tokens))
+def _share(total: float, share: float, least: int, most: int) -> int:
+    return min(most, max(least, math.ceil(share * total)))
 
 
-def validation_sequences(run: RunConfig) -> int:
-    """For each source."""
-    return max(NUM_PROMPTS, math.ceil(validation_tokens(run) / run.train.sequence_length / len(run.named_sources())))
+def answer_limit(run: RunConfig | None) -> int | None:
+    """A run with rewards has its own limit on the length of an answer."""
+    return run.phases[0].max_answer_tokens if run and run.objective.samples_answers else None
 
 
-def validation_batches(
+def held_out_examples(
+    run: RunConfig, *, most: int, files: LocalFiles | None, cache: Path | None = None
+) -> dict[str, list[Row]]:
+    """Source -> at most `most` of its held-out rows. Plain text is left out. Raises SwarmError."""
+    has_tasks = any(source.format not in ("text", *CHAT_FORMATS) for source in run.named_sources().values())
+    tasks = held_out_questions(run, most=most, files=files, cache=cache) if has_tasks else {}
+    return {
+        **{name: [{"task": one.prompt, "answer": one.answer} for one in found] for name, found in tasks.items()},
+        **held_out_chats(run, most=most, files=files, cache=cache),
+    }
+
+
+def held_out_sequences(
     run: RunConfig,
     tokenizer: PreTrainedTokenizerBase,
     *,
@@ -170,45 +142,29 @@ def validation_batches(
     sequences: int,
     files: LocalFiles | None,
     cache: Path | None = None,
-) -> dict[str, Batch]:
-    """Source -> at most `sequences` held-out sequences. Raises SwarmError."""
+    with_chats: bool = False,
+) -> list[Batch]:
+    """Up to `sequences` single sequences of each source, cut and packed as in training. Raises SwarmError."""
+    names = {name for name, source in run.named_sources().items() if with_chats or source.format not in CHAT_FORMATS}
+    if not (names and sequences):
+        return []
     if run.is_mixture:
-        return held_out_rows(
-            run,
-            tokenizer,
-            vocabulary=vocabulary,
-            cache=cache,
-            files=files,
-            sequences=sequences,
-            objective="prefix" if run.objective.has_prefix else "answers",
+        objective = "prefix" if run.objective.has_prefix else "answers"
+        batches = held_out_rows(
+            run, tokenizer, vocabulary=vocabulary, cache=cache, files=files, sequences=sequences, objective=objective
         )
+        rows = [row for name, batch in batches.items() if name in names for row in batch.split(1)]
+        return [_without_padding(row) for row in rows if row.num_targets]
     length = run.train.sequence_length
     max_chars = CHARS_READ_PER_TOKEN * sequences * length
     tokens = held_out_tokens(run, tokenizer, files=files, cache=cache, max_chars=max_chars)
     if len(tokens) < 2:
-        return {}
-    return {"data": held_out_windows(tokens, sequence_length=min(length, len(tokens)), num_sequences_max=sequences)}
+        return []
+    return held_out_windows(tokens, sequence_length=min(length, len(tokens)), num_sequences_max=sequences).split(1)
 
 
-def _logits_at(model: Any, tokens: torch.Tensor, places: torch.Tensor, inputs: dict[str, Any]) -> Iterator[Any]:
-    """[places, vocabulary] for one row, `CHUNK_TARGETS` places at a time. A linear LM head is applied only there."""
-    if has_chunked_loss(model):
-        hidden = model.base_model(input_ids=tokens, **inputs)[0][0, places]
-        return map(model.get_output_embeddings(), hidden.split(CHUNK_TARGETS))
-    logits = model(input_ids=tokens, **inputs).logits[0]
-    return (logits[chunk] for chunk in torch.split(places, CHUNK_TARGETS))
-
-
-def without_padding(row: Batch) -> Batch:
+def _without_padding(row: Batch) -> Batch:
     if row.segments is None:
         return row
     *texts, (prefix, length) = row.segments[0]
     return Batch(row.tokens[:, :-length], (tuple(texts),)) if prefix == length else row
-
-
-def _answers(row: Batch) -> Iterator[slice]:
-    start = 0
-    for prefix, length in row.segments[0] if row.segments else ():
-        if 0 < abs(prefix) < length:
-            yield slice(start + abs(prefix), start + length)
-        start += length

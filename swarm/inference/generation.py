@@ -89,30 +89,6 @@ def make_token_sampler(
     )
 
 
-def generate_answer(
-    model: InferenceModel,
-    tokenizer: PreTrainedTokenizerBase,
-    prompt: str,
-    prompt_format: PromptFormat,
-    *,
-    max_tokens: int,
-    stop: str | None = "\n",
-) -> str:
-    """The greedy answer to a prompt, up to `stop` (not included), the end of the text, or `max_tokens`. A prompt that
-    leaves no room for the answer is truncated from the left."""
-    room = max(1, prompt_format.sequence_length - len(prompt_format.leading_ids) - max_tokens)
-    ids = text_to_ids(tokenizer, prompt)[-room:]
-    written: list[int] = []
-    text = ""
-    choose = make_token_sampler(prompt_format)
-    for token in generate_tokens(model, ids, prompt_format, choose=choose, max_tokens=max_tokens):
-        written.append(token)
-        text = ids_to_text(tokenizer, written)
-        if stop is not None and stop in text:
-            return text.partition(stop)[0]
-    return text
-
-
 def text_to_ids(tokenizer: PreTrainedTokenizerBase, text: str) -> list[int]:
     """Token ids of the beginning of a text, as in training."""
     return [*start_ids(tokenizer), *tokenizer.encode(text, add_special_tokens=False)]

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from transformers import PreTrainedModel
 
-from swarm.data.base.batch import Batch, padded_batch
+from swarm.data.base.batch import Batch
 from swarm.host.device import is_out_of_memory
 from swarm.model.chunked_loss import LARGE_VOCABULARY, has_chunked_loss
 from swarm.model.compute.segment_attention import model_inputs
@@ -75,12 +75,6 @@ class LocalModel:
         if has_chunked_loss(self._model) and batch.num_targets:  # the logits of one long row can take gigabytes
             return -float(predictions_of(self._model, batch).log_probs().mean())
         return held_out_loss(self._model, batch)
-
-    @torch.no_grad()
-    def row_losses(self, rows: Sequence[Batch]) -> list[float]:
-        """The mean loss of each single-sequence batch, from one forward pass. Each must have targets."""
-        log_probs = predictions_of(self._model, padded_batch(rows)).log_probs().cpu()
-        return [-float(part.mean()) for part in torch.split(log_probs, [row.num_targets for row in rows])]
 
     @torch.no_grad()
     def next_logits(self, ids: Sequence[int], *, prefix: int = 0) -> torch.Tensor:

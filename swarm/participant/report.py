@@ -93,6 +93,8 @@ class ProgressReporter:
         if missing:
             layers = format_layers(block for index in missing for block in range(*node.blocks[index]))
             return Activity("waiting", f"for a peer with {layers}")
+        if scoring := trainer.scoring:
+            return scoring
         if is_idle:
             return Activity("waiting", "for a peer that holds only earlier layers: only such peers send work here")
         if span and span[0] > 0 and not trainer.tokens:

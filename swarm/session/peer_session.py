@@ -47,7 +47,7 @@ from swarm.ui.page import Page, page_key
 from swarm.ui.trackers import TrackerView, check_trackers, open_tracker
 
 if TYPE_CHECKING:
-    from swarm.evaluation.score_keeper import ScoreKeeper
+    from swarm.evaluation.shared_scorecard import SharedScorecard
     from swarm.evaluation.validator import Validator
     from swarm.participant.participant import Participant
 
@@ -267,7 +267,7 @@ class PeerSession:
 
     def _train(self, peer: Participant, on_ready: Callable[[], object]) -> tuple[str, int]:
         """Train until the peer leaves. Returns the reason for leaving, and the exit code."""
-        from swarm.evaluation.score_keeper import ScoreKeeper
+        from swarm.evaluation.shared_scorecard import SharedScorecard
         from swarm.evaluation.validator import Validator
         from swarm.new_run.start_notes import start_notes
         from swarm.session.group.owned_group import OwnedGroup
@@ -276,18 +276,21 @@ class PeerSession:
             has_group = OwnedGroup(self._home.path).exists()
             for note in start_notes(self._config, peer.run, self._home, has_group=has_group):
                 self._bus.emit(note)
-        ending, scores = RunEnding(peer, peer.config, self._bus, self._stop), ScoreKeeper(peer)
+        ending, scores = RunEnding(peer, peer.config, self._bus, self._stop), SharedScorecard(peer)
         if peer.is_complete():
             if peer.config.stay:
                 peer.start_averaging()
             if peer.handover is None:
-                with contextlib.closing(Validator(peer)) as validator:
+                with contextlib.closing(Validator(peer, scores.evaluator)) as validator:
                     self._validate_final_weights(validator)
             return self._end_run(peer, ending, scores)
         peer.start()
-        with contextlib.closing(Validator(peer)) as validator:
+        reason, pause = None, ""
+        validator = Validator(
+            peer, scores.evaluator, should_stop=lambda: self._stop.asked or bool(pause and not reason)
+        )
+        with contextlib.closing(validator):
             on_ready()
-            reason, pause = None, ""
             while not (reason or pause or self._stop.asked):
                 peer.set_limits(self._steering.config)
                 time.sleep(POLL_S)
@@ -310,7 +313,7 @@ class PeerSession:
         with contextlib.suppress(Interrupted), self._stop.at_once():
             validator.finish()
 
-    def _end_run(self, peer: Participant, ending: RunEnding, scores: ScoreKeeper) -> tuple[str, int]:
+    def _end_run(self, peer: Participant, ending: RunEnding, scores: SharedScorecard) -> tuple[str, int]:
         reason = peer.leave_reason() or TOLD_TO_STOP
         if ending.end_run(scores, self._page.wait_for_browsers if self._page is not None else lambda: None):
             is_continued = peer.handover is not None and peer.handover.is_obsolete

@@ -19,7 +19,7 @@ from swarm.ui.ending import ending_of, home_option
 from swarm.units import printable
 
 if TYPE_CHECKING:
-    from swarm.evaluation.score_keeper import ScoreKeeper
+    from swarm.evaluation.shared_scorecard import SharedScorecard
     from swarm.participant.participant import Participant
     from swarm.participant.result.handover import Handover
     from swarm.train.storage.scorecard import Scorecard
@@ -64,7 +64,7 @@ class RunEnding:
                 )
             time.sleep(DISK_RETRY_S)
 
-    def end_run(self, scores: ScoreKeeper, on_summary: Callable[[], object]) -> bool:
+    def end_run(self, scores: SharedScorecard, on_summary: Callable[[], object]) -> bool:
         """Agree on the result of a complete run, show the summary, and serve whoever needs the result. Returns whether
         the peer has to start again: to wait without its model in memory, or because the owner has continued the run."""
         peer, config = self._peer, self._config
@@ -101,7 +101,7 @@ class RunEnding:
             )
         return handover.is_obsolete
 
-    def _score(self, handover: Handover, scores: ScoreKeeper) -> None:
+    def _score(self, handover: Handover, scores: SharedScorecard) -> None:
         if not handover.is_obsolete and scores.begin(handover.result.best or handover.result.final):
             with contextlib.suppress(Interrupted), self._stop.at_once():
                 scores.finish()

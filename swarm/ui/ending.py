@@ -10,7 +10,7 @@ from swarm.config import RunConfig
 from swarm.events import Complete
 from swarm.host.home import Home
 from swarm.host.program import default_home, start_words
-from swarm.train.storage.validation_record import ValidationRecord, is_clearly_better, read_validations
+from swarm.train.storage.validation_record import ValidationRecord, change_of, read_validations
 from swarm.ui.status import validation_line
 
 if TYPE_CHECKING:
@@ -73,6 +73,6 @@ def held_out_summary(record: ValidationRecord) -> list[str]:
     for at, result in {one.swarm_tokens: one for one in (first, chosen, record.newest)}.items():
         mark = " (the best)" if record.prefers_best and at == chosen.swarm_tokens else ""
         lines.append(f"  {f'after {at:,} tokens' if at else 'at the start':<28}{validation_line(result)}{mark}")
-    if not first.swarm_tokens and is_clearly_better(first, chosen):
+    if not first.swarm_tokens and change_of(first, chosen) == "worse":
         lines.append("Training has made the model worse. Try a lower learning rate, or more text.")
     return lines

@@ -12,6 +12,12 @@ WIDTH, CARD_CHARS, SHOWN_SAMPLES, SHOWN_CONTRIBUTORS = 79, 200, 2, 6
 LABELS = ("original", "trained")
 
 
+def verdict_line(card: Scorecard) -> str:
+    """The verdict of a scorecard, with the score that has decided it."""
+    deciding = next((score for score in card.scores if card.verdict and score.verdict == card.verdict), card.scores[0])
+    return score_line(deciding.model_copy(update={"verdict": _one_line(card.verdict, 30) or deciding.verdict}))
+
+
 def score_line(score: ComparedScore) -> str:
     """Such as "answers right 0.0 % -> 92.5 % (40 rows, better)"."""
     name, before, after, rows, verdict = _cells(score)
@@ -29,6 +35,8 @@ def scorecard_lines(
         for name, *figures, verdict in table:
             cells = (cell.rjust(width) for cell, width in zip(figures, widths[1:], strict=False))
             lines.append("   ".join([name.ljust(widths[0]), *cells, verdict]).rstrip())
+    if card.verdict:
+        lines.append(f"Verdict: {_one_line(card.verdict, 30)}.")
     margin = max(map(len, ("expected", *labels))) + 4
     for sample in card.samples[:samples]:
         lines.append(f"> {_one_line(sample.prompt, WIDTH - 2, keeps_end=True)}")
@@ -50,13 +58,14 @@ def scorecard_markdown(card: Scorecard, *, title: str = "On held-out rows", labe
     if card.scores:
         rows = [[title, *labels, "rows", "change"], ["-", "-:", "-:", "-:", "-"], *map(_cells, card.scores)]
         parts.append(_table([[_without_markup(cell) for cell in row] for row in rows]))
+    parts += [f"**Verdict:** {_without_markup(card.verdict)}."] if card.verdict else []
     parts += [f"**Warning:** {_without_markup(warning)}." for warning in card.warnings]
     if card.samples:
         rows = [["prompt", "expected", *labels], ["-"] * 4]
         for sample in card.samples:
             answers = (_one_line(text or "", CARD_CHARS) for text in (sample.expected, sample.before, sample.after))
             texts = [_one_line(sample.prompt, CARD_CHARS, keeps_end=True), *answers]
-            rows.append([text and "`" + text.replace("`", "'").replace("|", "\\|") + "`" for text in texts])
+            rows.append([*map(_code_cell, texts)])
         parts.append(_table(rows))
     return "\n\n".join(parts)
 
@@ -92,6 +101,12 @@ def _wrapped(text: str) -> list[str]:
 
 def _without_markup(text: str) -> str:
     return re.sub(r"[`|<>\[\]]", "?", printable(text, max_chars=1_000))
+
+
+def _code_cell(text: str) -> str:
+    """Renderers disagree on whether a bar after several backslashes ends the cell, so a word joiner separates them."""
+    escaped = text.replace("`", "'").replace("\\|", "\\\u2060|").replace("|", "\\|")
+    return text and f"`{escaped}`"
 
 
 def _table(rows: list[list[str]]) -> str:

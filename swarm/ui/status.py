@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from swarm.events import Activity, Check, Complete, Event, Left, Progress, Ready, Round, Validation, Warning
-from swarm.train.storage.validation_record import extend_curve, is_clearly_better
+from swarm.train.storage.validation_record import change_of, extend_curve
 from swarm.units import format_bytes, format_count, format_time_left, printable
 
 KEPT_ROUNDS = 8
@@ -96,27 +96,26 @@ def headline(status: UiState) -> str:
 
 
 def trend_of(results: Sequence[Validation]) -> str:
-    """How the newest held-out result compares with the first one; empty before there are two."""
+    """The verdict on the newest held-out result against the original model; empty without the scores of both."""
     if len(results) < 2:
         return ""
     first, newest = results[0], results[-1]
-    if is_clearly_better(first, newest):
-        return "worse"
-    return "better" if is_clearly_better(newest, first) else "no clear change"
+    return printable(newest.verdict) or ("" if first.swarm_tokens and first.rows else change_of(first, newest))
 
 
 def score_fields(results: Sequence[Validation], complete: Complete | None = None) -> list[str]:
     """The first and the newest held-out result, such as `better`, `loss 6.052 -> 0.476`. For a complete run,
-    the first score of its scorecard, which all peers share."""
+    the deciding score of its scorecard, which all peers share."""
     if complete is not None and complete.result and complete.result.get("scores"):
-        from swarm.train.storage.scorecard import ComparedScore  # imports pydantic, which a start should not wait for
-        from swarm.ui.scorecard_text import score_line
+        from swarm.train.storage.scorecard import Scorecard  # imports pydantic, which a start should not wait for
+        from swarm.ui.scorecard_text import verdict_line
 
-        return [score_line(ComparedScore.model_validate(complete.result["scores"][0]))]
+        return [verdict_line(Scorecard.model_validate(complete.result))]
     if len(results) < 2:
         return [f"{validation_line(one)}{'' if one.swarm_tokens else ' at the start'}" for one in results]
     first, newest = results[0], results[-1]
-    fields = [trend_of(results), f"{newest.score[0]} {first.score[1]:.3f} -> {newest.score[1]:.3f}"]
+    trend = trend_of(results) or f"since {format_count(first.swarm_tokens)} tokens"
+    fields = [trend, f"{newest.score[0]} {first.score[1]:.3f} -> {newest.score[1]:.3f}"]
     return fields + ([f"{first.right} -> {right_line(newest)}"] if newest.questions else [])
 
 
@@ -162,8 +161,8 @@ def validation_line(result: Validation) -> str:
 
 
 def right_line(result: Validation) -> str:
-    counted = "pairs ranked" if result.ranks_pairs else "answers"
-    return f"{result.right} of {result.questions} {counted} right" if result.questions else ""
+    counted = "pairs improved" if result.ranks_pairs else "answers right"
+    return f"{result.right} of {result.questions} {counted}" if result.questions else ""
 
 
 def sample_lines(result: Validation) -> list[str]:

@@ -7,7 +7,7 @@ import torch
 
 from swarm.config import DataConfig, LoraConfig, ModelConfig, PeerConfig, RunConfig, TrainConfig
 from swarm.data.base.batch import Batch
-from swarm.evaluation.final_exam import FinalExam
+from swarm.evaluation.evaluator import Evaluator
 from swarm.evaluation.validator import Validator
 from swarm.events import Round, Validation, Warning
 from swarm.model.lora import is_frozen_matrix_name
@@ -89,7 +89,9 @@ def train_alone(folder, device, *, lora, is_streamed=False):
             wait_until(lambda: events_of(peer, Validation), timeout_s=200, what="a validation")
             wait_for_rounds(peer, 2)
             peer.participant.leave()
-        (loss,) = FinalExam(peer.participant).measure(peer.participant.averager.states()).scores
+        evaluator, states = Evaluator(peer.participant), peer.participant.averager.states()
+        evaluator.measure_result(states)
+        (loss,) = evaluator.scorecard(states).scores
         assert loss.before is not None and loss.before != loss.after
         tips = peer.tips()
         peer.close()

@@ -4,6 +4,7 @@ import contextlib
 
 import pytest
 
+from swarm.evaluation.evaluator import Evaluator
 from swarm.evaluation.validation_set import ValidationSet
 from swarm.evaluation.validator import Validator
 from swarm.events import Validation
@@ -14,7 +15,7 @@ from tests.swarm.support import peers_in_process, wait_until, write_run
 @pytest.mark.ci
 @pytest.mark.parametrize("case", ["shared", "other text", "owner does not validate"])
 def test_a_friend_measures_only_what_the_owner_does_not(tmp_path, monkeypatch, case):
-    measurers, sets, measure, read = [], [], ValidationSet.measure, ValidationSet.__init__
+    measurers, sets, measure, read = [], [], Evaluator.validate, ValidationSet.__init__
 
     def read_and_note(self, *args, **kwargs):
         read(self, *args, **kwargs)
@@ -22,12 +23,12 @@ def test_a_friend_measures_only_what_the_owner_does_not(tmp_path, monkeypatch, c
         self.digest += "other" * (case == "other text" and len(sets) == 2)
 
     def measure_and_note(self, *args, **kwargs):
-        measurers.append(self)
+        measurers.append(self.held_out)
         return measure(self, *args, **kwargs)
 
     monkeypatch.setattr(ValidationSet, "__init__", read_and_note)
-    monkeypatch.setattr(ValidationSet, "measure", measure_and_note)
-    monkeypatch.setattr(ValidationSet, "samples", lambda *_, **__: [{"prompt": "secret", "text": ""}])
+    monkeypatch.setattr(Evaluator, "validate", measure_and_note)
+    monkeypatch.setattr(Validator, "_samples", lambda *_, **__: [{"prompt": "secret", "text": ""}])
     file = write_run(tmp_path, format=4, access={"join": "open"}, train={"total_tokens": 20_000})
     with peers_in_process() as make, contextlib.ExitStack() as stack:
         is_silent = case == "owner does not validate"

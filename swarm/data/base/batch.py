@@ -19,7 +19,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 import torch
-from torch.nn.utils.rnn import pad_sequence
 
 Segment = tuple[int, int]
 """(prefix, length) in tokens, -length <= prefix <= length, length >= 1; or a fork. See `is_valid_row`"""
@@ -85,15 +84,10 @@ class Batch:
         )
 
 
-def padded_batch(rows: Sequence[Batch]) -> Batch:
-    """The tokens and segments of single-sequence batches as one batch, padded on the right."""
-    tokens = pad_sequence([row.tokens[0] for row in rows], batch_first=True)
-
-    def segments_of(row: Batch) -> tuple[Segment, ...]:
-        own, padding = row.segments[0] if row.segments else ((0, row.numel()),), tokens.shape[1] - row.numel()
-        return (*own, (padding, padding)) if padding else own
-
-    return Batch(tokens, tuple(map(segments_of, rows)))
+def packed_batch(rows: Sequence[Batch]) -> Batch:
+    """The tokens and segments of single-sequence batches, end to end in one sequence."""
+    segments = tuple(one for row in rows for one in (row.segments[0] if row.segments else [(0, row.numel())]))
+    return rows[0] if len(rows) == 1 else Batch(torch.cat([row.tokens for row in rows], dim=1), (segments,))
 
 
 def is_valid_row(row: Sequence[Segment], length: int) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from swarm.averaging.state.global_state import GlobalState
@@ -30,11 +31,12 @@ def propose_result(run: RunConfig, folder: Path, states: Sequence[GlobalState], 
     record = read_validations(folder)
     if record is None or not states:
         return result
-    scores = {"final_score": record.newest} if record.newest.swarm_tokens == result.tokens else {}
+    # other peers get only the totals, since they need not have this text
+    scores = {"final_score": replace(record.newest, rows={})} if record.newest.swarm_tokens == result.tokens else {}
     best = _best_tips(folder) if is_best_the_result(folder, record, states) else []
     if len(best) != run.fragments or min(tip.tokens for tip in best) != record.best.swarm_tokens:
         return result.model_copy(update=scores)
-    return result.model_copy(update={**scores, "best": best, "best_score": record.best})
+    return result.model_copy(update={**scores, "best": best, "best_score": replace(record.best, rows={})})
 
 
 def is_best_the_result(folder: Path, record: ValidationRecord, newest: Sequence[GlobalState]) -> bool:

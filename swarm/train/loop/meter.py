@@ -6,6 +6,7 @@ import time
 from collections import deque
 from typing import Any
 
+from swarm.events import Activity
 from swarm.train.optim.fragment_optimizer import FragmentOptimizer
 
 RECENT_LOSSES, RECENT_SHARE, FEWEST_LOSSES = 50, 0.1, 4
@@ -20,6 +21,8 @@ class TrainingMeter:
         self._tokens = 0
         self.error: BaseException | None = None
         """what ended the training, if an error did"""
+        self.scoring: Activity | None = None
+        """the status during a long measurement of the model"""
         self._losses: deque[float] = deque(maxlen=RECENT_LOSSES)
         self._num_losses = 0
         self._totals: deque[tuple[float, float]] = deque([(time.monotonic(), 0.0)])
@@ -56,6 +59,10 @@ class TrainingMeter:
         """Record a step. `for_others`: all tokens that this peer has computed for other peers by now."""
         self._tokens += tokens
         self.record_total(self._tokens + for_others)
+
+    def skip(self, seconds: float) -> None:
+        """Exclude the last `seconds`, in which the training thread did other work, from the throughput."""
+        self._totals = deque((at + seconds, tokens) for at, tokens in self._totals)
 
     def record_loss(self, loss: float) -> None:
         self._losses.append(loss)

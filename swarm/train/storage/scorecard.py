@@ -1,24 +1,24 @@
 """The scorecard of a model: its scores beside those of the original, a few answers of both, and who trained it.
 
-A peer stores one in the run's folder when the run is complete (evaluation/score_keeper.py). It may come from another
-peer, so its size is bounded and its texts are not safe to print.
+A peer stores one in the run's folder when the run is complete (evaluation/shared_scorecard.py). It may come from
+another peer, so its size is bounded and its texts are not safe to print.
 """
 
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated
 
 from pydantic import BaseModel, ConfigDict, Field
 
 from swarm.config import MAX_FRAGMENTS
 from swarm.host.home import atomic_write
+from swarm.train.storage.verdict import ScoreVerdict
 
 SCORECARD_FILE = "scorecard.json"
 MAX_TEXT_CHARS, MAX_SAMPLES, MAX_CONTRIBUTORS = 500, 3, 21
 Text = Annotated[str, Field(max_length=MAX_TEXT_CHARS)]
 Count = Annotated[int, Field(ge=0, le=2**63)]
-Verdict = Literal["better", "worse", "within noise", ""]
 
 
 class _Record(BaseModel):
@@ -35,7 +35,7 @@ class ComparedScore(_Record):
     rows: Count
     is_share: bool = False
     """Whether the values are shares of the rows, from 0 to 1"""
-    verdict: Verdict = ""
+    verdict: ScoreVerdict = ""
 
 
 class ComparedAnswers(_Record):
@@ -63,6 +63,8 @@ class Scorecard(_Record):
     measured_by: Text = ""
     scores: Annotated[list[ComparedScore], Field(max_length=16)] = []
     """The most telling one first"""
+    verdict: Text = ""
+    """From all scores (verdict.py). Empty without the original's scores, and in scorecards of earlier releases"""
     samples: Annotated[list[ComparedAnswers], Field(max_length=MAX_SAMPLES)] = []
     warnings: Annotated[list[Text], Field(max_length=16)] = []
     contributors: Annotated[list[Contributor], Field(max_length=MAX_CONTRIBUTORS)] = []

@@ -12,13 +12,14 @@ from pathlib import Path
 
 from swarm.events import Validation
 from swarm.host.home import atomic_write
+from swarm.train.storage.verdict import CLEAR_LOSS_SHARE, LEVEL, TOO_FEW_ROWS, UNCLEAR, verdict_of
 
 VALIDATION_FILE = "validation.json"
 MAX_CURVE_POINTS = 200
 RESULTS_WITH_SAMPLES = 12
 """the newest results that keep their samples; the first one always does"""
-CLEAR_LOSS_SHARE = 0.01
-"""a smaller relative difference of two losses does not matter, however many tokens they were measured on"""
+MOST_CANDIDATES = 10
+"""further results are so close to these that they add little chance of a lucky one"""
 
 
 @dataclass(frozen=True)
@@ -37,11 +38,31 @@ class ValidationRecord:
     @property
     def prefers_best(self) -> bool:
         """Whether there is a best checkpoint that is clearly better than the newest weights that were measured."""
-        return not self.misses_added_text and self.best.swarm_tokens > 0 and is_clearly_better(self.best, self.newest)
+        return not self.misses_added_text and self.best.swarm_tokens > 0 and self.is_worse_than_best(self.newest)
+
+    def is_worse_than_best(self, result: Validation) -> bool:
+        """The best of many results is partly luck, so the level is lowered as for correlated tests. If there are too
+        few rows for a verdict, a choice must still be made, and the totals make it."""
+        candidates = min(MOST_CANDIDATES, max(1, len(self.curve) - 2))
+        change = change_of(self.best, result, level=LEVEL / math.sqrt(candidates))
+        return change == "worse" or (change == TOO_FEW_ROWS and is_clearly_better(self.best, result))
 
 
-def is_better(earlier: Validation, later: Validation, *, margin: float = 0.0) -> bool:
-    """Whether the earlier of two results on the same text is the better one.
+def change_of(earlier: Validation, later: Validation, *, level: float = LEVEL) -> str:
+    """The verdict on the later of two results on the same rows. Those of earlier releases have only totals."""
+    if earlier.rows and later.rows:
+        return verdict_of(earlier.rows, later.rows, level=level)
+    return "worse" if is_clearly_better(earlier, later) else "better" if is_clearly_better(later, earlier) else UNCLEAR
+
+
+def is_better(earlier: Validation, later: Validation) -> bool:
+    """Whether the earlier of two results is the better one. The totals decide if the verdict is not clear."""
+    change = verdict_of(earlier.rows, later.rows)
+    return change == "worse" or (change != "better" and _has_better_totals(earlier, later, margin=0.0))
+
+
+def _has_better_totals(earlier: Validation, later: Validation, *, margin: float) -> bool:
+    """Whether the earlier result leads by more than `margin`.
 
     In a run with rewards, the reward decides. Otherwise the loss does, because a count of right answers is noisy. The
     count decides if it differs by more than two standard errors. It also protects a later model that gives more right
@@ -60,12 +81,12 @@ def is_better(earlier: Validation, later: Validation, *, margin: float = 0.0) ->
 
 
 def is_clearly_better(earlier: Validation, later: Validation) -> bool:
-    """`is_better` by more than the noise of a small text. The margin is the standard error of a difference of two
-    losses that varies by one nat from token to token, or that of the later reward."""
+    """Better totals, by more than the noise of a small text. The margin is the standard error of a difference of
+    two losses that varies by one nat from token to token, or that of the later reward."""
     if later.reward is not None:
-        return is_better(earlier, later, margin=later.reward_error)
+        return _has_better_totals(earlier, later, margin=later.reward_error)
     noise = 1 / math.sqrt(later.targets) if later.targets else 0.0
-    return is_better(earlier, later, margin=max(noise, CLEAR_LOSS_SHARE * earlier.loss))
+    return _has_better_totals(earlier, later, margin=max(noise, CLEAR_LOSS_SHARE * earlier.loss))
 
 
 def extend_curve(curve: Sequence[Validation], result: Validation) -> tuple[Validation, ...]:
@@ -78,6 +99,7 @@ def extend_curve(curve: Sequence[Validation], result: Validation) -> tuple[Valid
         del points[min(inner, key=lambda index: points[index + 1].swarm_tokens - points[index - 1].swarm_tokens)]
     for index in [index for index, one in enumerate(points) if index and one.samples][:-RESULTS_WITH_SAMPLES]:
         points[index] = dataclasses.replace(points[index], samples=[])
+    points[1:-2] = [dataclasses.replace(one, rows={}) for one in points[1:-2]]  # no verdict needs them
     return tuple(points)
 
 

@@ -2,24 +2,21 @@
 
 from __future__ import annotations
 
-import dataclasses
 import json
 import math
-import random
 import shutil
 
 import pytest
 import torch
-from scipy import stats
 
 from swarm.cli import evaluate
 from swarm.data.base.batch import Batch
 from swarm.data.text.tokenizer import byte_tokenizer
-from swarm.evaluation.comparison import Taken, compare, is_repetitive
-from swarm.evaluation.exam import Outcome, make_exam, take_exam, translate_exam
-from swarm.evaluation.noise import judge, mean_margin, share_interval
-from swarm.evaluation.questions import generate_answers
-from swarm.evaluation.stored_outcomes import StoredModel
+from swarm.evaluation.comparison import compare, is_repetitive
+from swarm.evaluation.dataset import Subset, make_dataset, translate_dataset
+from swarm.evaluation.generation import Answer, generate_answers
+from swarm.evaluation.measurement import Measurement
+from swarm.evaluation.stored_model import StoredModel
 from swarm.inference import run_export
 from swarm.inference.generation import PromptFormat
 from swarm.inference.global_weights import from_folder
@@ -35,8 +32,8 @@ FORMAT = PromptFormat(sequence_length=64, end=256, num_tokens=257)
 ROWS = [{"question": f"Is {number} odd?", "answer": "yes" if number % 2 else "no"} for number in range(240)]
 
 
-def exam_of(rows):
-    return make_exam({"rows": rows}, [], byte_tokenizer(), length=256)
+def dataset_of(rows):
+    return make_dataset({"rows": rows}, [], byte_tokenizer(), length=256)
 
 
 def pairs(count):
@@ -46,70 +43,64 @@ def pairs(count):
     ]
 
 
-def test_verdicts_and_intervals_agree_with_scipy():
-    rng = random.Random(0)
-    for _ in range(60):
-        won, lost = rng.randrange(1, 25), rng.randrange(12)
-        is_clear = stats.binomtest(won, won + lost).pvalue < 0.05
-        wanted = "within noise" if not is_clear else "better" if won > lost else "worse"
-        assert judge([1] * won + [-1] * lost + [0] * 30, is_binary=True) == wanted
-        interval = stats.binomtest(won, won + lost).proportion_ci(method="wilson")
-        assert share_interval(won / (won + lost), won + lost) == pytest.approx(tuple(interval), abs=1e-4)
-        values = [rng.gauss(0, 1) for _ in range(won + 1)]
-        assert mean_margin(values) == pytest.approx(stats.t.ppf(0.975, won) * stats.sem(values), rel=3e-3)
-    assert judge([0.3]) == judge([0.0, 0.0]) == "within noise" and judge([-1.0, -1.1, -0.9]) == "worse"
+def mean_losses(measured):
+    return [-sum(row) / len(row) for _, rows in sorted(measured.log_probs.items()) for row in rows]
+
+
+def measure_losses(dataset, model, **options):
+    measured = Measurement(dataset)
+    measured.measure(LocalModel(model), FORMAT, Subset(dataset.whole.losses, []), **options)
+    return mean_losses(measured)
 
 
 @pytest.mark.ci
 def test_batched_answers_are_those_of_generate():
     model, tokenizer = trained_model(run_of("dpo")).model.eval(), byte_tokenizer()
-    questions = exam_of(pairs(5)).questions
+    questions = dataset_of(pairs(5)).examples
     answers = generate_answers(LocalModel(model), tokenizer, FORMAT, questions)
     for question, answer in zip(questions, answers, strict=True):
         output = model.generate(torch.tensor([question.prompt]), max_new_tokens=question.max_tokens, do_sample=False)
-        assert [token for token in output[0, len(question.prompt) :].tolist() if token != 256] == list(answer.ids)
+        assert [token for token in output[0, len(question.prompt) :].tolist() if token != 256] == [
+            token for token in answer.ids if token != 256
+        ]
 
 
 @pytest.mark.ci
 def test_a_model_that_is_loaded_a_fragment_at_a_time_has_the_same_losses():
-    run, exam = run_of("dpo"), exam_of(pairs(3))
+    run, dataset = run_of("dpo"), dataset_of(pairs(3))
     states = [moved(state, tokens=9) for state in build_held_model(run).states.values()]
     stored = StoredModel(run, states, None, CPU)
-
-    def outcomes(free_bytes):
-        return stored.outcomes(
-            exam, lambda model: take_exam(exam, LocalModel(model), FORMAT), free_bytes=free_bytes, between=lambda: None
-        )
-
-    whole, in_parts = outcomes(math.inf), outcomes(0)
-    for one, other in zip(whole, in_parts, strict=True):
-        assert one.replies and not other.replies and other.losses == pytest.approx(one.losses, abs=1e-4)
-    assert whole[0].losses != pytest.approx(whole[1].losses, abs=1e-4)
+    before, after = Measurement(dataset), Measurement(dataset)
+    stored.measure_by_fragment(before, after, dataset.whole.losses, math.inf, math.inf, lambda *_: None)
+    assert stored.load(0) is None
+    assert mean_losses(after) == pytest.approx(measure_losses(dataset, stored.load(math.inf)), abs=1e-4)
+    assert mean_losses(before) != pytest.approx(mean_losses(after), abs=1e-4)
     with adapters_off(model := trained_model(run).model):
-        assert take_exam(exam, LocalModel(model), FORMAT).losses == pytest.approx(whole[0].losses, abs=1e-4)
-    card = compare(*(Taken(exam, one) for one in in_parts))
+        assert measure_losses(dataset, model) == pytest.approx(mean_losses(before), abs=1e-4)
+    card = compare(before, after, dataset.whole)
     assert [score.name for score in card.scores] == ["pairs ranked right", "loss"] and not card.samples
 
 
 def test_short_rows_share_forward_passes_and_keep_their_own_losses():
-    model, exam = LocalModel(trained_model(run_of("dpo")).model), exam_of(pairs(12))
-    exam = dataclasses.replace(exam, questions=[dataclasses.replace(one, max_tokens=1) for one in exam.questions])
-    done = []
-    outcome = take_exam(exam, model, FORMAT, on_progress=lambda rows, _: done.append(rows))
-    assert outcome.losses == pytest.approx([model.loss(row)[0] for row in exam.loss_rows], abs=1e-4)
-    assert done.index(24) == 1, "24 rows take two passes"
+    model, dataset = LocalModel(trained_model(run_of("dpo")).model), dataset_of(pairs(12))
+    passes = []
+    losses = measure_losses(dataset, model.module, on_progress=lambda *done: passes.append(done))
+    assert losses == pytest.approx([model.loss(row)[0] for one in dataset.examples for row in one.sequences], abs=1e-4)
+    assert len(losses) == 24 and len(passes) <= 6
 
 
 def test_a_dpo_result_has_a_real_baseline_and_a_warning_if_its_answers_degenerate():
-    exam = exam_of(pairs(20))
+    dataset = dataset_of(pairs(20))
 
     def taken(ranked, replies):
-        losses = [1.0] * 20 + [2.0] * ranked + [0.5] * (20 - ranked)
-        rewards = [float(reply == "yes") for reply in replies]
-        return Taken(exam, Outcome(exam="", losses=losses, replies=replies, are_cut=[False] * 20, rewards=rewards))
+        measured = Measurement(dataset)
+        for index, reply in enumerate(replies):
+            measured.add_losses(index, [1.0, 2.0 if index < ranked else 0.5])
+            measured.answers[index] = Answer(reply, reply, reward=float(reply == "yes"))
+        return measured
 
     before = taken(11, ["yes"] * 20)
-    card = compare(before, taken(19, ["yes"] * 17 + ["not_so not_so"] * 3))
+    card = compare(before, taken(19, ["yes"] * 17 + ["not_so not_so"] * 3), dataset.whole)
     assert [score_line(score) for score in card.scores] == [
         "answers right 100.0 % -> 85.0 % (20 rows, within noise)",
         "pairs ranked right 55.0 % -> 95.0 % (20 rows, better)",
@@ -117,7 +108,7 @@ def test_a_dpo_result_has_a_real_baseline_and_a_warning_if_its_answers_degenerat
     ]
     assert card.warnings == ["the answers have degenerated: 3 of 20 repeat themselves, against 0 before"]
     assert (card.samples[0].before, card.samples[0].after) == ("yes", "not_so not_so")
-    assert not compare(before, taken(19, ["yes"] * 19 + [""])).warnings
+    assert not compare(before, taken(19, ["yes"] * 19 + [""]), dataset.whole).warnings
     assert is_repetitive("aaaaaaaaaa") and not is_repetitive("It is what it is, and so the story of the cat ends.")
 
 
@@ -174,11 +165,14 @@ def test_prompts_without_answers_are_scored_by_a_reward_function(folder, tmp_pat
 def test_text_is_split_for_a_model_with_another_tokenizer_and_compared_per_byte():
     longer, shorter = byte_tokenizer(), byte_tokenizer()
     shorter.add_tokens(["abcd"])
-    exam = make_exam({}, [Batch(torch.tensor([[257] * 16]))], shorter, length=16)
-    first, second = translate_exam(exam, longer, length=32)
-    assert [[row.numel() for row in one.windows] for one in (first, second)] == [[8, 8], [32, 32]]
-    outcomes = (Outcome(exam="", losses=[loss, loss]) for loss in (4.0, 1.0))
-    (score,) = compare(*map(Taken, (first, second), outcomes)).scores
+    dataset = make_dataset({}, [Batch(torch.tensor([[257] * 16]))], shorter, length=16)
+    first, second = translate_dataset(dataset, longer, length=32)
+    assert [[row.length for row in one.examples] for one in (first, second)] == [[8, 8], [32, 32]]
+    before, after = Measurement(first), Measurement(second)
+    for index in range(2):
+        before.add_losses(index, [4.0])
+        after.add_losses(index, [1.0])
+    (score,) = compare(before, after, first.whole).scores
     assert (score.name, score.before, score.after, score.verdict) == ("loss per byte", 1.0, 1.0, "within noise")
 
 

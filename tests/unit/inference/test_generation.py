@@ -11,9 +11,10 @@ from hypothesis import strategies as st
 
 from swarm.data.base.batch import Batch
 from swarm.data.text.tokenizer import byte_tokenizer
+from swarm.evaluation.dataset import Example
+from swarm.evaluation.generation import generate_answers
 from swarm.inference.generation import (
     PromptFormat,
-    generate_answer,
     generate_tokens,
     ids_to_text,
     make_token_sampler,
@@ -111,12 +112,17 @@ def test_input_never_exceeds_the_context(prompt: int, tokens: int, prefix: bool,
         assert prompted == (mark + ids.count(1) if prefix else 0)
 
 
+def generate_answer(model, tokenizer, prompt, prompt_format, *, max_tokens, reference=""):
+    example = Example("", {"task": prompt}, tuple(text_to_ids(tokenizer, prompt)), reference, max_tokens)
+    return next(generate_answers(model, tokenizer, prompt_format, [example])).text
+
+
 def test_an_answer_ends_with_its_line() -> None:
     tokenizer = byte_tokenizer()
     say = reads_out(" yes\nand more")
     assert generate_answer(say, tokenizer, "Is it?", ROOMY, max_tokens=30) == " yes"
     assert len(say.shown) == 5, "what nobody reads is not asked for"
-    assert generate_answer(reads_out("a\nb"), tokenizer, "x", MANNER, max_tokens=30, stop=None) == "a\nb"
+    assert generate_answer(reads_out("a\nb"), tokenizer, "x", MANNER, max_tokens=30, reference="\n") == "a\nb"
     assert generate_answer(reads_out("abcdef"), tokenizer, "x", MANNER, max_tokens=3) == "abc"
     assert generate_answer(reads_out("\nlate"), tokenizer, "x", MANNER, max_tokens=9) == "", "as HELM counts it"
     assert generate_answer(reads_out(""), tokenizer, "x", MANNER, max_tokens=9) == ""
@@ -125,9 +131,8 @@ def test_an_answer_ends_with_its_line() -> None:
 def test_context_reserves_room_for_the_answer() -> None:
     """Of a prompt that is too long the end is asked, so that all of it stays while the answer is written."""
     parrot = reads_out("abc")
-    assert generate_answer(parrot, byte_tokenizer(), "0123456789", MANNER, max_tokens=3) == "abc"
-    assert [bytes(ids) for ids, _ in parrot.shown] == [b"56789", b"56789a", b"56789ab"]
-    assert generate_answer(reads_out("abc"), byte_tokenizer(), "0123456789", MANNER, max_tokens=99) == "abc"
+    assert generate_answer(parrot, byte_tokenizer(), "0123456789", MANNER, max_tokens=2) == "ab"
+    assert [bytes(ids) for ids, _ in parrot.shown] == [b"456789", b"456789a"]
 
 
 def test_rows_of_the_vocabulary_without_a_token_are_never_chosen() -> None:

@@ -9,7 +9,7 @@ import torch
 
 from swarm.data.base.batch import Batch
 from swarm.data.text.tokenizer import byte_tokenizer
-from swarm.evaluation.questions import encode_questions
+from swarm.evaluation.dataset import make_dataset
 from swarm.evaluation.raft_benchmark import FIELDS, RaftRow, RaftTask, questions, row_text
 from swarm.evaluation.task_accuracy import Score, ask_questions, ask_raft, average
 from swarm.inference.generation import PromptFormat
@@ -99,7 +99,7 @@ def test_the_average_is_over_tasks() -> None:
 
 def ask_tasks(model: OpenedModel, examples, **how) -> list[Score]:
     rows = {name: [{"task": task, "answer": answer} for task, answer in pairs] for name, pairs in examples.items()}
-    return ask_questions(model, encode_questions(rows, model.tokenizer), **how)[0]
+    return ask_questions(model, make_dataset(rows, [], model.tokenizer, length=10_000, is_scored=True), **how)[0]
 
 
 EXAMPLES = {
@@ -121,7 +121,7 @@ def test_of_a_chain_of_thought_the_answer_counts() -> None:
         ("sums", 2, 0.5),
         ("colours", 2, 0.5),
     ]
-    assert heard == [("answers", done, 4) for done in (1, 2, 3, 4)]
+    assert list(dict.fromkeys(heard)) == [("answers", done, 4) for done in range(5)]
 
 
 def test_an_answer_of_several_lines_is_read_to_its_end() -> None:

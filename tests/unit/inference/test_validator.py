@@ -16,10 +16,10 @@ import torch
 from swarm.cli import chat, evaluate, export
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.text.tokenizer import load_tokenizer
-from swarm.evaluation import validator
+from swarm.evaluation.best_checkpoint import is_overfitting, keep_if_best, overfitting_warning
+from swarm.evaluation.evaluator import Evaluator
 from swarm.evaluation.held_out_evaluation import held_out_report
-from swarm.evaluation.validation_set import ValidationSet
-from swarm.evaluation.validator import Validator, is_overfitting, keep_if_best
+from swarm.evaluation.validator import Validator
 from swarm.events import Bus, Check, Round, Validation, Warning
 from swarm.host.home import Home
 from swarm.inference.local_model import LocalModel
@@ -101,7 +101,7 @@ def test_the_best_is_kept_and_exported(tmp_path, capsys):
 
 def test_a_model_that_never_improved_gets_other_advice(tmp_path):
     record = note(tmp_path, make_weights(tmp_path), result(0, 4.4), result(10, 5.5), result(20, 5.8), result(30, 5.9))
-    assert is_overfitting(record) and "learning rate" in validator.overfitting_warning(record).text
+    assert is_overfitting(record) and "learning rate" in overfitting_warning(record).text
     assert "learning rate" in held_out_summary(record)[-1]
 
 
@@ -149,14 +149,11 @@ def test_a_peer_measures_the_loss_that_evaluate_reports(tmp_path, has_tasks, voc
     changes = {**recipe(tmp_path), "phases": [{"objective": "answers"}]} if has_tasks else {}
     weights = make_weights(tmp_path, model={"config": {**GPTJ, "vocab_size": vocabulary}}, **changes)
     run, model = weights.run, weights.load().model
-    held_out = ValidationSet(run, files=LocalFiles(), base=None, cache=None)
-    found = held_out.measure(model, swarm_tokens=0, between=lambda: None)
+    evaluator = Evaluator(Peer(tmp_path, weights))
+    found = evaluator.validate(weights.states, evaluator.measurement(weights.states), None)
     report = held_out_report(run, LocalModel(model), load_tokenizer(run), vocabulary=vocabulary)
     assert found.loss == pytest.approx(report["nats_per_token"], abs=1e-4) and found.targets == report["tokens"]
     assert (found.questions > 0) == has_tasks and found.right == 0
-    samples = held_out.samples(model, between=lambda: None)
-    assert len(samples) == 3 and samples == held_out.samples(model, between=lambda: None)
-    assert held_out.samples(model, between=lambda: None, seconds=0) == samples[:1]
 
 
 class Peer:
@@ -165,7 +162,8 @@ class Peer:
     def __init__(self, tmp_path, weights, *, new_swarm=True, others=0):
         self.run, self.bus, self.events, self._start = weights.run, Bus(), [], weights.states
         self.bus.listen(self.events.append)
-        self.config = SimpleNamespace(no_validation=False, new_swarm=new_swarm)
+        self.config = SimpleNamespace(no_validation=False, new_swarm=new_swarm, max_memory=None)
+        self.trainer = None
         self.home = SimpleNamespace(path=tmp_path)
         self.entry, self.reward = SimpleNamespace(folder=tmp_path, files=LocalFiles(), base_folder=None), None
         self.plan = planner_of(self.run, on_gpu=False, main_bytes=10**10, gpu_bytes=0).plan_span((0, 2), "")
@@ -200,7 +198,7 @@ class Peer:
 
 @pytest.fixture
 def no_samples(monkeypatch):
-    monkeypatch.setattr(ValidationSet, "samples", lambda *_, **__: [])
+    monkeypatch.setattr(Validator, "_samples", lambda *_, **__: [])
 
 
 def test_even_the_quickest_run_is_measured_after_each_tenth_and_overfitting_is_told_once(tmp_path, no_samples):
@@ -210,13 +208,6 @@ def test_even_the_quickest_run_is_measured_after_each_tenth_and_overfitting_is_t
     assert list(read_validations(tmp_path).curve) == results and all(one.weights_time for one in results)
     [warning] = [event for event in peer.events if isinstance(event, Warning)]
     assert warning.topic == "overfitting" and "at 40k tokens" in warning.text and "--best" in warning.text
-
-
-def test_a_peer_that_has_joined_others_skips_milestones_for_which_it_has_no_time(tmp_path, no_samples, monkeypatch):
-    monkeypatch.setattr(validator, "GUEST_TIME_SHARE", -1.0)
-    weights, rounds = make_weights(tmp_path), [(50_000,), (100_000,)]
-    assert len(Peer(tmp_path, weights, new_swarm=False, others=1).train(*rounds)) == 2
-    assert len(Peer(tmp_path, weights, new_swarm=False).train(*rounds)) == 3
 
 
 def test_the_model_is_measured_if_and_only_if_the_plan_has_room_for_it(tmp_path, no_samples):
@@ -256,22 +247,20 @@ def test_the_best_checkpoint_survives_a_restart_and_a_change_of_the_text(tmp_pat
 
 def test_after_ctrl_c_in_the_last_measurement_close_waits_for_its_thread(tmp_path, monkeypatch):
     """A process that exits while a thread is inside torch aborts."""
-    is_measuring, steps = threading.Event(), []
+    steps = []
 
-    def measure(*_, between, **__):
-        is_measuring.set()
+    def measure(evaluator, *_):
         time.sleep(0.3)
         signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR2)
         time.sleep(0.3)
         steps.append("torch returns")
-        between()
+        evaluator.between()
 
-    monkeypatch.setattr(ValidationSet, "measure", measure)
+    monkeypatch.setattr(Evaluator, "validate", measure)
     before = signal.signal(signal.SIGUSR2, signal.default_int_handler)
     running = Validator(Peer(tmp_path, make_weights(tmp_path)))
     try:
         with pytest.raises(KeyboardInterrupt):
-            is_measuring.wait()
             running.finish()
     finally:
         signal.signal(signal.SIGUSR2, before)

@@ -113,7 +113,7 @@ def test_the_terminal_shows_rewards_and_rankings():
     assert status_line(state).endswith("no signal 25 %  held out 0.750")
     assert validation_line(result) == "reward 0.750, 3 of 4 answers right"
     assert sample_lines(result)[0].startswith("  reward 1.00  Who? -> Ada") and "\x1b" not in sample_lines(result)[0]
-    assert validation_line(Validation(9, 0.5, 3, 4, ranks_pairs=True)) == "loss 0.500, 3 of 4 pairs ranked right"
+    assert validation_line(Validation(9, 0.5, 3, 4, ranks_pairs=True)) == "loss 0.500, 3 of 4 pairs improved"
 
 
 def test_prompts_are_sampled_together_as_far_as_their_cache_fits():

@@ -11,9 +11,10 @@ import pytest
 from swarm.config import PeerConfig
 from swarm.data.files.local_files import LocalFiles
 from swarm.errors import PeerRefused
-from swarm.evaluation import questions, score_keeper, stage_validator
-from swarm.evaluation.final_exam import FinalExam, model_with_states
-from swarm.evaluation.score_keeper import ScoreKeeper
+from swarm.evaluation import generation, shared_scorecard, stage_validator
+from swarm.evaluation.evaluator import Evaluator
+from swarm.evaluation.shared_scorecard import SharedScorecard
+from swarm.evaluation.time_budget import TimeBudget
 from swarm.evaluation.validator import Validator
 from swarm.events import Bus, Validation
 from swarm.host.home import Home
@@ -31,8 +32,8 @@ TRAINER = SimpleNamespace(role="trainer", is_dormant=False, formats=(1, 4))
 
 @pytest.fixture(autouse=True)
 def short_samples(monkeypatch):
-    monkeypatch.setattr("swarm.evaluation.exam.CONTINUATION_TOKENS", 2)
-    monkeypatch.setattr(score_keeper, "LINGER_S", 0.0)
+    monkeypatch.setattr("swarm.evaluation.dataset.CONTINUATION_TOKENS", 2)
+    monkeypatch.setattr(shared_scorecard, "LINGER_S", 0.0)
 
 
 def make_peer(folder, weights, handlers, name, *, fragments=None, has_model=True):
@@ -52,6 +53,7 @@ def make_peer(folder, weights, handlers, name, *, fragments=None, has_model=True
         bus=Bus(),
         config=PeerConfig(device="cpu", threads=1),
         reward=None,
+        trainer=None,
         home=SimpleNamespace(path=folder),
         plan=plan if has_model else None,
         is_complete=lambda: True,
@@ -76,14 +78,15 @@ def finish(keeper, weights, owner="Ada"):
 def test_the_scores_are_the_same_from_memory_from_disk_and_from_the_owner(tmp_path, has_adapters):
     weights, live = make_weights(tmp_path, **(adapted(tmp_path / "base") if has_adapters else {})), {}
     owner = make_peer(tmp_path / "ada", weights, live, "Ada")
-    FinalExam(owner).keep_baseline(model_with_states(owner, list(weights.held.states.values())), lambda: None)
-    card = finish(ScoreKeeper(owner), weights)
+    early = Evaluator(owner)
+    early.measure(list(weights.held.states.values()), early.original, early.held_out.for_scorecard, 600)
+    card = finish(SharedScorecard(owner), weights)
     (loss,) = card.scores
     assert loss.before != loss.after and len(card.samples) == 3 and read_scorecard(owner.entry.folder) == card
 
-    told = finish(ScoreKeeper(make_peer(tmp_path / "bo", weights, live, "Bo", fragments=1)), weights)
+    told = finish(SharedScorecard(make_peer(tmp_path / "bo", weights, live, "Bo", fragments=1)), weights)
     assert told == card.model_copy(update={"samples": []}), "this run does not share its text"
-    alone = finish(ScoreKeeper(make_peer(tmp_path / "cy", weights, {}, "Cy", has_model=False)), weights)
+    alone = finish(SharedScorecard(make_peer(tmp_path / "cy", weights, {}, "Cy", has_model=False)), weights)
     assert alone == card.model_copy(update={"measured_by": "Cy"})
     with Home.open(tmp_path / "ada") as home:
         ending = ending_of(weights.run, home, tokens=9, scorecard=card)
@@ -94,7 +97,7 @@ def test_the_scores_are_the_same_from_memory_from_disk_and_from_the_owner(tmp_pa
 @pytest.mark.parametrize(
     ("source", "phase", "names"),
     [
-        ("pairs", {"objective": "dpo"}, ["answers right", "pairs ranked right", "loss"]),
+        ("pairs", {"objective": "dpo"}, ["answers right", "pairs ranked right", "loss", "dpo loss"]),
         ("prompts", {"objective": "grpo", "reward": "exact", "max_answer_tokens": 2}, ["answers right"]),
     ],
 )
@@ -111,7 +114,7 @@ def test_runs_with_preferences_and_rewards_are_measured_against_their_base(tmp_p
     )
     peer = make_peer(tmp_path / "ada", weights, {}, "Ada")
     peer.reward = find_reward(weights.run, None)
-    card = FinalExam(peer).measure(weights.states)
+    card = finish(SharedScorecard(peer), weights)
     assert [score.name for score in card.scores] == names and None not in [score.before for score in card.scores]
     assert {sample.expected for sample in card.samples} == {"yes"}
 
@@ -123,27 +126,30 @@ def test_the_scorecard_reuses_the_validations_answers_for_the_same_weights_only(
     weights = make_weights(
         tmp_path, **adapted(tmp_path / "base"), data=None, train={"sequence_length": 64}, sources=sources
     )
-    peer, asked, generate = make_peer(tmp_path / "ada", weights, {}, "Ada"), [], questions._generate
+    peer, asked, generate = make_peer(tmp_path / "ada", weights, {}, "Ada"), [], generation._decode
+    evaluator = Evaluator(peer)
     peer.averager = SimpleNamespace(states=lambda: weights.states)
-    with contextlib.closing(Validator(peer)) as validator:
+    with contextlib.closing(Validator(peer, evaluator)) as validator:
         validator.finish()
-    monkeypatch.setattr(questions, "_generate", lambda *args: asked.extend(args[3]) or generate(*args))
+    monkeypatch.setattr(generation, "_decode", lambda *args: asked.append(args) or generate(*args))
 
-    def measure(peer, states):
+    def measure(evaluator, states):
         asked.clear()
-        return FinalExam(peer).measure(states), len(asked)
+        evaluator.measure_result(states)
+        return evaluator.scorecard(states), len(asked)
 
-    card, of_original = measure(peer, weights.states)
-    assert of_original > 0
-    assert measure(make_peer(tmp_path / "bo", weights, {}, "Bo"), weights.states) == (card, 2 * of_original)
-    assert measure(peer, [moved(state, tokens=9) for state in weights.states])[1] == 2 * of_original
+    card, generated = measure(evaluator, weights.states)
+    rows = card.scores[0].rows
+    assert generated == 0 and rows > 0
+    assert measure(Evaluator(make_peer(tmp_path / "bo", weights, {}, "Bo")), weights.states) == (card, 2 * rows)
+    assert measure(evaluator, [moved(state, tokens=9) for state in weights.states])[1] == rows
 
 
 def test_a_peer_that_cannot_measure_says_why_and_names_the_contributors(tmp_path):
     weights, said = make_weights(tmp_path), []
     peer = make_peer(tmp_path / "ada", weights, {}, "Ada", fragments=1)
     peer.bus.listen(said.append)
-    card = finish(ScoreKeeper(peer), weights)
+    card = finish(SharedScorecard(peer), weights)
     assert not card.scores and len(card.contributors) == 2 and "only a part" in said[-1].text
 
 
@@ -170,7 +176,7 @@ def test_a_run_in_stages_is_measured_at_its_milestones_and_warned_of_overfitting
     peer.alive_statuses = {"Ada": SimpleNamespace(serving=(0, 1)), "Bo": SimpleNamespace(serving=(0, 1))}
     peer.network.submit, peer.swarm_tokens = submit, lambda: 10_000 * max(1, now.step)
     trainer = SimpleNamespace(tokens=0, measure_loss=lambda row: None)
-    with contextlib.closing(stage_validator.StageValidator(peer, trainer)):
+    with contextlib.closing(stage_validator.StageValidator(peer, trainer, TimeBudget(peer))):
         seen = [events.get(timeout=60) for _ in range(7)]
     assert [one.loss if isinstance(one, Validation) else one.is_over for one in seen] == [5, 2, 3, 3.5, False, 1, True]
     assert "at 20k tokens (loss 2.000, now 3.500)" in seen[4].text

@@ -13,7 +13,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from swarm.errors import HomeError, NetworkError, SwarmError, one_line
-from swarm.evaluation.final_exam import FinalExam
+from swarm.evaluation.evaluator import Evaluator
+from swarm.evaluation.time_budget import QUIET_S
 from swarm.events import Activity, Check
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
@@ -36,11 +37,12 @@ WORSE = "training has made the model worse. Try a lower learning rate, or more t
 log = logging.getLogger(__name__)
 
 
-class ScoreKeeper:
+class SharedScorecard:
     """Answers other peers from its creation on. At the end, call `begin` and `finish` on the main thread."""
 
     def __init__(self, peer: Participant) -> None:
         self._peer, self.card = peer, read_scorecard(peer.entry.folder)
+        self.evaluator = Evaluator(peer)
         self._owner = peer.run.access.owner if peer.run.access is not None else None
         self._will_measure = not peer.config.no_validation and peer.config.role == "trainer"
         self._tips: Sequence[Tip | None] = ()
@@ -67,13 +69,16 @@ class ScoreKeeper:
         # a friend with a part of the model would first have to download the rest of its frozen base
         self._will_measure &= self._owner in (None, peer.network.peer_id) or not is_part
         if not peer.config.no_validation:
-            peer.bus.emit(Activity("waiting", "for the scores of the finished model; Ctrl+C skips them"))
+            peer.bus.emit(Activity("waiting", "for the scores of the finished model; Ctrl+C cuts them short"))
         try:
             if self._fetch([self._owner or ""], digests):
                 return
             has_measured = self._will_measure and self._measure()
         finally:
             self._will_measure = False
+            self.evaluator.close()
+            if (spent_s := self.evaluator.budget.spent_s) > QUIET_S:
+                peer.bus.emit(Check("scoring", "total time of validation and the scorecard", round(spent_s, 1)))
         if has_measured:
             self._linger()
         else:
@@ -82,21 +87,27 @@ class ScoreKeeper:
 
     def _measure(self) -> bool:
         peer = self._peer
-        assert self.card is not None
         try:
             states = StoredWeights(peer.run, peer.entry.folder).find(self._tips).states
             if len(states) < peer.run.fragments:
                 raise SwarmError("this peer has only a part of it")
-            found = FinalExam(peer).measure(states)
+            measured = self.evaluator.measurement(states)
+            try:
+                self.evaluator.measure_result(states)
+            finally:  # also after Ctrl+C
+                if measured.log_probs or measured.answers:
+                    self._keep_scores(self.evaluator.scorecard(states))
         except Exception as error:  # the model matters more than its scores
             log.info("the result was not measured", exc_info=True)
             reason = error.summary if isinstance(error, SwarmError) else one_line(error)
             peer.bus.emit(Check("held out", f"the finished model is not measured here: {reason}", 0.0))
             return False
-        is_worse = any(score.verdict == "worse" for score in found.scores[:1])
-        measured = {"scores": found.scores, "samples": found.samples, "warnings": found.warnings + [WORSE] * is_worse}
-        self._keep(self.card.model_copy(update={**measured, "measured_by": peer.name}))
         return True
+
+    def _keep_scores(self, found: Scorecard) -> None:
+        known = {key: getattr(self.card, key) for key in ("tokens", "digests", "contributors")}
+        warnings = found.warnings + [WORSE] * (found.verdict == "worse")
+        self._keep(found.model_copy(update={**known, "warnings": warnings, "measured_by": self._peer.name}))
 
     def _contributors(self) -> list[Contributor]:
         rows = contributor_rows(*self._peer.contributors(), most=MAX_CONTRIBUTORS - 1)

@@ -1,0 +1,83 @@
+"""Keeps the checkpoint that did best in validation, and warns when later ones do worse."""
+
+from __future__ import annotations
+
+import math
+from pathlib import Path
+
+from swarm.averaging.state.global_state import GlobalState
+from swarm.config import RunConfig
+from swarm.events import Validation, Warning
+from swarm.participant.result.own_result import is_best_rolled_back
+from swarm.train.storage.checkpoint import BEST_FOLDER, Checkpoint, write_checkpoint
+from swarm.train.storage.validation_record import (
+    ValidationRecord,
+    change_of,
+    extend_curve,
+    is_better,
+    read_validations,
+    write_validations,
+)
+from swarm.units import format_count
+
+OVERFITTING = "overfitting"
+"""The topic of the warning"""
+KEPT = "That checkpoint is kept, so you can stop here and export it with --best"
+RECOVERED = Warning("the model is no longer worse on held-out text than before", OVERFITTING, is_over=True)
+
+
+def keep_if_best(
+    folder: Path, result: Validation, states: list[GlobalState] | None, *, run: RunConfig
+) -> ValidationRecord | None:
+    """Record a result in a run's folder, and save its `states`, if given, when it is the best so far.
+    Returns the new record, or None for a loss that is not finite, and for a result without `states` that would be the
+    best for want of another. Raises HomeError.
+
+    The untrained model and checkpoints of earlier phases do not compete: they lack what the run is meant to teach.
+    Nor does a checkpoint that the owner has rolled back."""
+    if not math.isfinite(result.loss):
+        return None
+    record = read_validations(folder)
+    if record is None or record.held_out != result.held_out:
+        best, curve = None, extend_curve((), result)
+    else:
+        best, curve = record.best, extend_curve(record.curve, result)
+        if states is not None and is_best_rolled_back(folder, states[0]):
+            best = None
+    if best is None and states is None and result.swarm_tokens:
+        return None
+    if best is None or (states is not None and result.swarm_tokens and not _stays_best(best, result, run)):
+        if states is not None and result.swarm_tokens:
+            write_checkpoint(folder / BEST_FOLDER, Checkpoint(states), num_fragments=len(states), keep=1)
+        best = result
+    record = ValidationRecord(result.held_out, curve[0], best, result, curve)
+    write_validations(folder, record)
+    return record
+
+
+def _stays_best(best: Validation, result: Validation, run: RunConfig) -> bool:
+    competes = best.swarm_tokens > 0 and run.phase_at(best.swarm_tokens - 1) >= run.phase_at(result.swarm_tokens - 1)
+    return competes and is_better(best, result)
+
+
+def is_overfitting(record: ValidationRecord) -> bool:
+    """Whether the last two results are both clearly worse than the best one. A single one may be chance."""
+    best, last = record.best, record.curve[-2:]
+    is_worse = [one.swarm_tokens > best.swarm_tokens and record.is_worse_than_best(one) for one in last]
+    return best.swarm_tokens > 0 and is_worse == [True, True]
+
+
+def overfitting_warning(record: ValidationRecord, advice: str = KEPT) -> Warning:
+    first, best, newest = record.first, record.best, record.newest
+    name, (start, peak, now) = newest.score[0], (f"{one.score[1]:.3f}" for one in (first, best, newest))
+    if not first.swarm_tokens and change_of(first, best) == "worse":
+        return Warning(
+            f"the model is getting worse on held-out text ({name} {start} at the start, now {now})."
+            " The learning rate is probably too high, or the text too small",
+            OVERFITTING,
+        )
+    return Warning(
+        f"overfitting: the model was better on held-out text at {format_count(best.swarm_tokens)} tokens ({name}"
+        f" {peak}, now {now}). {advice}",
+        OVERFITTING,
+    )

@@ -1,0 +1,201 @@
+"""The examples on which a model is measured, in the tokens of that model."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import re
+import statistics
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple, TypeVar
+
+import torch
+from transformers import PreTrainedTokenizerBase
+
+from swarm.data.base.batch import Batch
+from swarm.data.examples.post_training import AnswerEncoder
+from swarm.data.rewards.answers import THOUGHT_TOKENS, final_answer, may_think
+from swarm.data.rewards.rollouts import PROMPT_END_TOKENS, decode_reply
+from swarm.data.text.chat_template import plain_template
+from swarm.data.text.tokenizer import start_ids
+from swarm.inference.generation import ids_to_text, text_to_ids
+from swarm.train.storage.scorecard import MAX_SAMPLES
+
+FEWEST_ANSWER_TOKENS, SPARE_TOKENS = 32, 8
+"""An answer may be twice as long as the reference and `SPARE_TOKENS` more, and at least this long"""
+CHECKABLE_CHARS = 200
+"""Longer final answers are free text, which a model cannot be expected to reproduce"""
+FREE_ANSWERS, FREE_ANSWER_TOKENS = 16, 128
+"""Answers that cannot be right or wrong are only shown and checked for degeneration, so a few short ones suffice"""
+OPENING_TOKENS, CONTINUATION_TOKENS = 24, 40
+_EMPTY_THOUGHT = re.compile(r"\s*(<[^<>]+>\s*)?</[^<>]+>\s*")
+
+Row = dict[str, Any]
+"""A chat, pair or prompt as the readers write it (data/text/), a task as {"task": its prompt, "answer": ..}, or a
+sequence of text as {"opening": its first words}"""
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class Example:
+    source: str
+    row: Row
+    prompt: tuple[int, ...]
+    reference: str
+    max_tokens: int
+    sequences: tuple[Batch, ...] = ()
+    """Those whose loss is measured: the prompt with the reference, and for a pair also with the rejected answer"""
+    is_scored: bool = True
+    """Whether a generated answer can be right or wrong"""
+
+    @property
+    def text(self) -> str:
+        """The prompt without the chat template: the last message, or the text to continue."""
+        if "messages" not in self.row:
+            return str(self.row.get("task") or self.row.get("prompt") or self.row.get("opening", ""))
+        return next((str(one["content"]) for one in reversed(self.row["messages"]) if one["role"] == "user"), "")
+
+    @property
+    def is_plain_text(self) -> bool:
+        return "opening" in self.row
+
+    @property
+    def ends_with_line(self) -> bool:
+        """Models that were shown several tasks in a row continue with the next one."""
+        return "task" in self.row and "\n" not in self.reference
+
+    @property
+    def length(self) -> int:
+        return max([len(self.prompt), *map(Batch.numel, self.sequences)])
+
+
+class Subset(NamedTuple):
+    """The indices of the examples whose loss is measured, and of those for which an answer is generated."""
+
+    losses: list[int]
+    answers: list[int]
+
+
+@dataclass(frozen=True)
+class Dataset:
+    tokenizer: PreTrainedTokenizerBase
+    examples: list[Example]
+    unusable: int = 0
+    """The number of further rows, which are too long or which the chat template refuses"""
+
+    @property
+    def digest(self) -> str:
+        ids = b"".join(row.tokens.numpy().tobytes() for one in self.examples for row in one.sequences)
+        prompts = "".join(repr((one.prompt, one.reference)) for one in self.examples if one.is_scored)
+        return hashlib.sha256(ids + prompts.encode()).hexdigest()[:32]
+
+    @property
+    def whole(self) -> Subset:
+        """All losses and all scored answers. If none are scored, a few answers to show."""
+        numbered = list(enumerate(self.examples))
+        scored = [index for index, one in numbered if one.is_scored]
+        free = spread([index for index, one in numbered if not one.is_plain_text], FREE_ANSWERS)
+        losses = [index for index, one in numbered if one.sequences]
+        return Subset(losses, scored or free or spread(losses, MAX_SAMPLES))
+
+
+def make_dataset(
+    rows: Mapping[str, Sequence[Row]],
+    windows: Sequence[Batch],
+    tokenizer: PreTrainedTokenizerBase,
+    *,
+    length: int,
+    max_tokens: int | None = None,
+    is_scored: bool = False,
+) -> Dataset:
+    """`windows`: single sequences of text. Rows with more than `length` tokens are unusable. A source is scored if its
+    answers are short, or with `is_scored`. `max_tokens`: a limit for all answers."""
+    examples = [text_example(window, tokenizer) for window in windows]
+    for source, found in rows.items():
+        usable = [one for one in encode_examples(source, found, tokenizer) if one and one.length <= length]
+        usual_chars = statistics.median([len(final_answer(one.reference)) for one in usable] or [0])
+        if not (is_scored or 0 < usual_chars <= CHECKABLE_CHARS):
+            usable = [
+                replace(one, is_scored=False, max_tokens=min(one.max_tokens, FREE_ANSWER_TOKENS)) for one in usable
+            ]
+        examples += [replace(one, max_tokens=max_tokens or one.max_tokens) for one in usable]
+    return Dataset(tokenizer, examples, len(windows) + sum(map(len, rows.values())) - len(examples))
+
+
+def text_example(window: Batch, tokenizer: PreTrainedTokenizerBase) -> Example:
+    ids = tuple(window.tokens[0, :OPENING_TOKENS].tolist())
+    return Example("", {"opening": ids_to_text(tokenizer, ids)}, ids, "", CONTINUATION_TOKENS, (window,), False)
+
+
+def encode_examples(source: str, rows: Sequence[Row], tokenizer: PreTrainedTokenizerBase) -> list[Example | None]:
+    """None for a row that the chat template refuses. A tokenizer without a template gets that of a new run."""
+    if not tokenizer.chat_template:
+        tokenizer.chat_template = plain_template(start=bool(start_ids(tokenizer)))
+    encoder = AnswerEncoder(tokenizer)
+    return [_encode(source, row, encoder, tokenizer) for row in rows]
+
+
+def _encode(source: str, row: Row, encoder: AnswerEncoder, tokenizer: Any) -> Example | None:
+    if "task" in row:
+        limit = 2 * len(text_to_ids(tokenizer, row["answer"])) + SPARE_TOKENS
+        return Example(source, row, tuple(text_to_ids(tokenizer, row["task"])), row["answer"], limit)
+    pair = encoder.pair(row) if "rejected" in row else None
+    if "rejected" in row and pair is None:
+        return None
+    encoded = pair[0] if pair else encoder.prompt(row) if "asked" in row else encoder.last_answer(row)
+    if encoded is None:
+        return None
+    prompt, answer = encoded
+
+    def thinks(ids: tuple[int, ...]) -> bool:
+        return may_think(tokenizer.decode(list(ids[-PROMPT_END_TOKENS:])), str(tokenizer.chat_template))
+
+    if "asked" not in row and thinks(prompt):
+        # An empty thought in the reference becomes part of the prompt, as with `enable_thinking=False`
+        ends = range(min(OPENING_TOKENS, len(answer) - 1), 0, -1)
+        end = next((end for end in ends if _EMPTY_THOUGHT.fullmatch(tokenizer.decode(list(answer[:end])))), 0)
+        prompt, answer = prompt + answer[:end], answer[end:]
+    limit = max(FEWEST_ANSWER_TOKENS, 2 * len(answer) + SPARE_TOKENS) + THOUGHT_TOKENS * thinks(prompt)
+    if "asked" in row:
+        return Example(source, row, prompt, row["answer"], limit)
+    # the template's last token ends the turn, but need not be marked as special
+    reference = decode_reply(tokenizer, prompt, answer[:-1])
+    return Example(source, row, prompt, reference, limit, tuple(_sequence(*one) for one in pair or [encoded]))
+
+
+def _sequence(prompt: tuple[int, ...], answer: tuple[int, ...]) -> Batch:
+    given, length = len(prompt) - 1, len(prompt + answer)
+    return Batch(torch.tensor([prompt + answer]), (((0, 1), (-given, length - 1)) if given else ((0, length),),))
+
+
+def translate_dataset(
+    dataset: Dataset, tokenizer: PreTrainedTokenizerBase, *, length: int, max_tokens: int | None = None
+) -> tuple[Dataset, Dataset]:
+    """The examples that another model can take too, in the tokens of the first model and of that one. Plain text
+    that is too long for it is split."""
+    rows = [one for one in dataset.examples if not one.is_plain_text]
+    both = []
+    for own, other in zip(rows, encode_examples("", [one.row for one in rows], tokenizer), strict=True):
+        if other is not None and other.length <= length:
+            limit = max_tokens or (other if own.is_scored else own).max_tokens
+            both.append((own, replace(other, is_scored=own.is_scored, max_tokens=limit)))
+    unusable, is_same = len(rows) - len(both), tokenizer.get_vocab() == dataset.tokenizer.get_vocab()
+    waiting = [one.sequences[0] for one in reversed(dataset.examples) if one.is_plain_text]
+    while waiting:
+        row = waiting.pop()
+        ids = text_to_ids(tokenizer, str(dataset.tokenizer.decode(row.tokens[0].tolist())))
+        translated = row if is_same else Batch(torch.tensor([ids]))
+        if (is_same or row.segments is None) and 1 < translated.numel() <= length and row.num_targets:
+            both.append((text_example(row, dataset.tokenizer), text_example(translated, tokenizer)))
+        elif row.segments is None and row.numel() > 3 and translated.numel() > length:
+            waiting += [Batch(half) for half in reversed(row.tokens.chunk(2, dim=1))]
+        else:
+            unusable += 1
+    return Dataset(dataset.tokenizer, [one for one, _ in both]), Dataset(tokenizer, [one for _, one in both], unusable)
+
+
+def spread(items: Sequence[T], count: float) -> list[T]:
+    """At most `count` of the items, evenly spaced, since files are often sorted."""
+    wanted = len(items) if count >= len(items) else math.ceil(count)
+    return [items[index * len(items) // wanted] for index in range(wanted)]

@@ -1,0 +1,210 @@
+"""Measures a run's weights on a peer's held-out rows, within its time budget and its memory.
+
+Outcomes are kept for each version of the weights, so the scorecard continues the validation of the same weights.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import math
+import os
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+import psutil
+import torch
+from pydantic import BaseModel
+
+from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.state.layout import fragment_layout
+from swarm.data.rewards.reward import Reward
+from swarm.errors import ConfigError, HomeError
+from swarm.evaluation.comparison import compare
+from swarm.evaluation.dataset import Subset
+from swarm.evaluation.generation import CACHE_BYTES, Answer
+from swarm.evaluation.measurement import Measurement
+from swarm.evaluation.metrics import validation_of
+from swarm.evaluation.stored_model import StoredModel
+from swarm.evaluation.time_budget import OutOfTime, TimeBudget
+from swarm.evaluation.validation_set import ValidationSet
+from swarm.events import Validation
+from swarm.host.device import available_bytes
+from swarm.host.home import atomic_write
+from swarm.inference.local_model import LocalModel
+from swarm.model.fragments import fragments_of
+from swarm.model.lora import adapters_off
+from swarm.model.model_builder import CausalModel
+from swarm.model.objectives.training_loss import loss_of
+from swarm.model.skeleton import build_skeleton, share_tensors
+from swarm.participant.participant import Participant
+from swarm.train.holding.base_cache import BaseCache
+from swarm.train.storage.scorecard import Scorecard
+
+BASELINE_FILE = "baseline.json"
+KEPT_MEASUREMENTS = 16
+"""The scorecard may be that of the best checkpoint, which was measured several validations ago"""
+CACHE_SHARE = 0.5
+"""Of the free memory, for the keys and values of generated answers"""
+
+
+class _Baseline(BaseModel):
+    held_out: str
+    log_probs: dict[int, list[list[float]]]
+    answers: dict[int, Answer]
+
+
+class Evaluator:
+    """Its methods raise SwarmError, for example if the peer has no held-out text."""
+
+    def __init__(self, peer: Participant) -> None:
+        self._peer, self.budget = peer, TimeBudget(peer)
+        self.between: Callable[[], None] = lambda: None
+        """Called before each forward pass; may raise to abort"""
+        tensors = (tensor for index in range(peer.run.fragments) for tensor in peer.tensors(index).values())
+        self._device = next((tensor.device for tensor in tensors if not tensor.is_cpu), torch.device("cpu"))
+        self._trained = functools.lru_cache(KEPT_MEASUREMENTS)(lambda digests: Measurement(self.held_out.dataset))
+        self._reward: Reward | None = None
+
+    @functools.cached_property
+    def held_out(self) -> ValidationSet:
+        peer, entry = self._peer, self._peer.entry
+        if peer.run.objective.samples_answers and peer.reward is None:
+            raise ConfigError("this peer has not loaded the run's reward")
+        return ValidationSet(peer.run, files=entry.files, base=entry.base_folder, cache=peer.home.path / "cache")
+
+    @functools.cached_property
+    def original(self) -> Measurement:
+        with contextlib.suppress(OSError, ValueError):
+            stored = _Baseline.model_validate_json((self._peer.entry.folder / BASELINE_FILE).read_bytes())
+            if stored.held_out == self.held_out.digest:
+                return Measurement(self.held_out.dataset, stored.log_probs, stored.answers)
+        return Measurement(self.held_out.dataset)
+
+    def measurement(self, states: Sequence[GlobalState]) -> Measurement:
+        is_trained = any(state.tokens for state in states)
+        return self._trained(tuple(state.digest for state in states)) if is_trained else self.original
+
+    def close(self) -> None:
+        """End the reward's process, for which another thread may be waiting. The next measurement starts a new one."""
+        reward, self._reward = self._reward, None
+        if reward is not None:
+            reward.close()
+
+    def validate(self, states: Sequence[GlobalState], into: Measurement, first: Validation | None) -> Validation | None:
+        """The result on the rows of `first`, or None if they take too long. The first result itself has as many rows as
+        the time allows."""
+        subset, loss, seconds = self.held_out.subset_of(first), loss_of(self._peer.run), self.budget.validation_s
+        covered = self.measure(states, into, subset, seconds if first is None else 2 * seconds)
+        if first is not None and covered != subset:
+            return None
+        if loss.has_reference:
+            self.measure(states, self.original, Subset(covered.losses, []), math.inf)
+        return replace(validation_of(into, covered, loss, self.original), held_out=self.held_out.digest_of(covered))
+
+    def measure(self, states: Sequence[GlobalState], into: Measurement, subset: Subset, seconds: float) -> Subset:
+        """Measure the model that the peer holds, and return the part of `subset` for which `seconds` sufficed.
+
+        With spare cores, this runs beside the training. Otherwise it runs between two microbatches, in the memory of
+        their activations, and on the only thread that Metal allows."""
+        cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+        has_spare_cores = self._device.type == "cpu" and 2 * torch.get_num_threads() <= cores
+        blocks_training = self._peer.trainer is not None and not has_spare_cores
+
+        def run() -> None:
+            self._fill(model_with_states(self._peer, states), into, subset, seconds, blocks_training=blocks_training)
+
+        if blocks_training:
+            self._peer.boundary.submit(run).result()
+        else:
+            run()
+        return into.covered(subset)
+
+    def measure_result(self, states: Sequence[GlobalState]) -> None:
+        """After training, measure these weights and the original for `scorecard`, in the time that remains."""
+        peer, budget, subset = self._peer, self.budget, self.held_out.for_scorecard
+        budget.is_training, end_s, trained = False, budget.spent_s + budget.scorecard_s, self.measurement(states)
+        cache = BaseCache(peer.home.path, writable=False, say=lambda text: None)
+        stored = StoredModel(peer.run, states, peer.entry.base_folder, self._device, cache)
+        free_bytes, model = self._free_main_bytes(), None
+        with budget.spending("the result, by fragment") as on_progress:
+            if peer.plan and peer.plan.planner.validates and all(map(peer.tensors, range(peer.run.fragments))):
+                model = model_with_states(peer, states)
+            elif (model := stored.load(free_bytes)) is None:
+                stored.measure_by_fragment(
+                    self.original, trained, subset.losses, free_bytes, end_s - budget.spent_s, on_progress
+                )
+        if model is None:
+            return
+        is_known = self.original.covered(subset) == subset
+        self._fill(model, trained, subset, (end_s - budget.spent_s) * (1 if is_known else 2 / 3))
+        if peer.run.model.lora is None and not is_known:
+            del model
+            model = stored.load(free_bytes, is_original=True)
+        if model is not None and not is_known:
+            self._fill(model, self.original, trained.covered(subset), end_s - budget.spent_s)
+
+    def scorecard(self, states: Sequence[GlobalState]) -> Scorecard:
+        """From whatever has been measured of these weights."""
+        return compare(self.original, self.measurement(states), self.held_out.for_scorecard, self._peer.run)
+
+    def _fill(
+        self, model: CausalModel, into: Measurement, subset: Subset, seconds: float, *, blocks_training: bool = False
+    ) -> None:
+        """Half of the time is reserved for answers. A new measurement completes at least one batch."""
+        peer, budget, began_s = self._peer, self.budget, self.budget.spent_s
+        what = "the original" if into is self.original else "the model"
+        if self._reward is None and peer.reward is not None:
+            self._reward = Reward(peer.reward)
+        cache_bytes = max(CACHE_BYTES / 2, CACHE_SHARE * self._unplanned_bytes())
+
+        def run(part: Subset, limit_s: float) -> None:
+            def check(done: int, total: int) -> None:
+                self.between()
+                on_progress(done, total)
+                if budget.spent_s - began_s > limit_s and (into.log_probs or into.answers):
+                    raise OutOfTime
+                if blocks_training:  # rounds must not wait for the whole measurement
+                    peer.boundary.run_pending()
+
+            with contextlib.suppress(OutOfTime):
+                local, form = LocalModel(model), self.held_out.prompt_format
+                into.measure(local, form, part, reward=self._reward, cache_bytes=cache_bytes, on_progress=check)
+
+        with budget.spending(what, blocks_training=blocks_training) as on_progress, contextlib.ExitStack() as stack:
+            if into is self.original:
+                stack.enter_context(adapters_off(model))
+                stack.callback(self._save_original)
+            run(Subset(subset.losses, []), seconds / 2)
+            run(Subset([], subset.answers), seconds)
+            run(Subset(subset.losses, []), seconds)
+
+    def _save_original(self) -> None:
+        original = self.original
+        stored = _Baseline(held_out=self.held_out.digest, log_probs=original.log_probs, answers=original.answers)
+        with contextlib.suppress(HomeError):  # a full disk is reported with the weights
+            atomic_write(self._peer.entry.folder / BASELINE_FILE, stored.model_dump_json().encode())
+
+    def _free_main_bytes(self) -> float:
+        used_bytes: int = psutil.Process().memory_info().rss
+        return min(available_bytes(), (self._peer.config.max_memory or math.inf) - used_bytes)
+
+    def _unplanned_bytes(self) -> float:
+        if self._peer.plan is None:
+            return self._free_main_bytes()
+        plan = self._peer.plan.memory_plan
+        if self._device.type == "cpu":
+            return min(self._free_main_bytes(), plan.main_limit_bytes - plan.main_bytes)
+        return max(
+            4 * CACHE_BYTES, plan.gpu_limit_bytes - plan.gpu_bytes
+        )  # a GPU recovers from a batch that is too large
+
+
+def model_with_states(peer: Participant, states: Sequence[GlobalState]) -> CausalModel:
+    """A model with these global weights, which shares all other tensors with the one that the peer trains."""
+    model = build_skeleton(peer.run)
+    for fragment, state in zip(fragments_of(peer.run, model), states, strict=True):
+        tensors = peer.tensors(fragment.index)
+        trained = {name: view.to(tensors[name]) for name, view in fragment_layout(fragment).views(state.weights)}
+        share_tensors(model, {**tensors, **trained})
+    return model

@@ -1,0 +1,105 @@
+"""Measures a model example by example. Validation, the scorecard and `swarm evaluate` derive their figures from this.
+
+A measurement is filled in place, so an interrupted one keeps its results, and a later one adds only what is missing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+
+import torch
+
+from swarm.data.base.batch import Batch, packed_batch
+from swarm.data.rewards.answers import exact_reward
+from swarm.data.rewards.reward import Completion, Reward, RewardRaised
+from swarm.evaluation.dataset import Dataset, Example, Subset
+from swarm.evaluation.generation import CACHE_BYTES, Answer, generate_answers
+from swarm.inference.generation import InferenceModel, PromptFormat
+from swarm.inference.local_model import LocalModel
+from swarm.model.objectives.training_loss import predictions_of
+
+PACKED_TOKENS = 256
+"""A pass over one short row is bound by reading the weights. A row of this size needs less memory than a step"""
+
+
+@dataclass(frozen=True)
+class Measurement:
+    """The outcomes of one model, by the index of the example."""
+
+    dataset: Dataset
+    log_probs: dict[int, list[list[float]]] = field(default_factory=dict)
+    """Of the targets of each sequence"""
+    answers: dict[int, Answer] = field(default_factory=dict)
+
+    def covered(self, subset: Subset) -> Subset:
+        """The part of `subset` that has been measured."""
+        return Subset(
+            [i for i in subset.losses if i in self.log_probs], [i for i in subset.answers if i in self.answers]
+        )
+
+    def add_losses(self, index: int, losses: Sequence[float]) -> None:
+        """Record the mean loss of each sequence of an example, which is all that a pipeline reports."""
+        rows = self.dataset.examples[index].sequences
+        self.log_probs[index] = [[-loss] * row.num_targets for loss, row in zip(losses, rows, strict=True)]
+
+    def measure(
+        self,
+        model: InferenceModel,
+        prompt_format: PromptFormat,
+        subset: Subset,
+        *,
+        reward: Reward | None = None,
+        cache_bytes: float = CACHE_BYTES,
+        on_progress: Callable[[int, int], None] = lambda done, total: None,
+    ) -> None:
+        """Add the missing outcomes of `subset`, in its order. `on_progress` is called before each forward pass, and may
+        raise to abort. Raises SwarmError."""
+        examples, total = self.dataset.examples, sum(map(len, subset))
+        done = sum(map(len, self.covered(subset)))
+
+        def between() -> None:
+            on_progress(done, total)
+
+        missing = [index for index in subset.losses if index not in self.log_probs]
+        rows = [row for index in missing for row in examples[index].sequences]
+        log_probs = _log_probs(model, rows, min(PACKED_TOKENS, prompt_format.sequence_length), between)
+        for index in missing:
+            self.log_probs[index] = [next(log_probs) for _ in examples[index].sequences]
+            done += 1
+        missing = [index for index in subset.answers if index not in self.answers]
+        asked, tokenizer = [examples[index] for index in missing], self.dataset.tokenizer
+        answers = generate_answers(model, tokenizer, prompt_format, asked, cache_bytes=cache_bytes, between=between)
+        for index, answer in zip(missing, answers, strict=True):
+            self.answers[index] = answer._replace(reward=_reward_of(examples[index], answer, reward))
+            done += 1
+
+
+def _log_probs(
+    model: InferenceModel, rows: list[Batch], tokens: int, between: Callable[[], None]
+) -> Iterator[list[float]]:
+    """A local model gets rows packed up to `tokens`, so that it computes a shared system prompt once."""
+    while rows:
+        between()
+        batch = [rows.pop(0)]
+        if not isinstance(model, LocalModel):
+            yield [-model.loss(batch[0])[0]] * batch[0].num_targets
+            continue
+        while rows and rows[0].segments and sum(map(Batch.numel, [*batch, rows[0]])) <= tokens:
+            batch.append(rows.pop(0))
+        with torch.no_grad():
+            log_probs = predictions_of(model.module, packed_batch(batch)).log_probs().cpu()
+        yield from (part.tolist() for part in torch.split(log_probs, [row.num_targets for row in batch]))
+
+
+def _reward_of(example: Example, answer: Answer, reward: Reward | None) -> float | None:
+    """By default `exact`. None if the reward cannot use the row. Raises RewardError."""
+    if not example.is_scored:
+        return None
+    if reward is None:
+        return exact_reward(answer.reply, example.reference) if example.reference else None
+    record = {"asked": example.text, "row": {}, **example.row, "answer": example.reference}
+    try:
+        return reward.score([Completion(record, answer.text, answer.ids, answer.reply)])[0]
+    except RewardRaised:
+        return None

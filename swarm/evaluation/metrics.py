@@ -1,0 +1,82 @@
+"""The scores of each row of a measurement, by the run's own loss, and their totals as a `Validation`."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from itertools import chain
+from statistics import fmean, pstdev
+
+import torch
+
+from swarm.data.base.batch import Batch, packed_batch
+from swarm.evaluation.dataset import Subset
+from swarm.evaluation.measurement import Measurement
+from swarm.events import Validation
+from swarm.model.objectives.training_loss import CROSS_ENTROPY, PairLoss, Predictions, TrainingLoss
+from swarm.train.storage.verdict import RowScores
+
+
+def row_scores(
+    measured: Measurement, subset: Subset, loss: TrainingLoss = CROSS_ENTROPY, original: Measurement | None = None
+) -> RowScores:
+    """`original` is needed for a loss with a reference.
+
+    Pairs are ranked by the model's own likelihood per token, since the margin of a pair loss is 0 for the original."""
+    inputs = [_loss_inputs(measured, index, loss, original) for index in subset.losses]
+    pairs = [measured.log_probs[index] for index in subset.losses if len(measured.log_probs[index]) == 2]
+    return {
+        "reward": [measured.answers[index].reward for index in subset.answers],
+        "ranking": [float(fmean(chosen) > fmean(rejected)) for chosen, rejected in pairs],
+        "loss": [round(float(loss(predictions, batch)) * loss.count(batch), 5) for predictions, batch in inputs],
+    }
+
+
+def loss_terms(measured: Measurement, subset: Subset, loss: TrainingLoss) -> int:
+    """The number by which the sum of the rows' losses is divided."""
+    return sum(loss.count(_loss_inputs(measured, index, loss, None)[1]) for index in subset.losses)
+
+
+def validation_of(
+    measured: Measurement, subset: Subset, loss: TrainingLoss = CROSS_ENTROPY, original: Measurement | None = None
+) -> Validation:
+    """The caller fills in which weights and which text were measured."""
+    rows, terms = row_scores(measured, subset, loss, original), loss_terms(measured, subset, loss)
+    rewards = [reward for reward in rows["reward"] if reward is not None]
+    result = Validation(
+        swarm_tokens=0,
+        loss=round(sum(filter(None, rows["loss"])) / max(1, terms), 4),
+        right=sum(reward >= 1 for reward in rewards),
+        questions=len(rewards),
+        targets=terms,
+        left_out=len(measured.dataset.examples) + measured.dataset.unusable - len({*chain(*subset)}),
+        rows=rows,
+    )
+    if isinstance(loss, PairLoss):
+        margins = [float(loss.margins(*_loss_inputs(measured, index, loss, original))) for index in subset.losses]
+        return replace(result, right=sum(margin > 0 for margin in margins), questions=len(margins), ranks_pairs=True)
+    if subset.losses:
+        return result
+    answers, rewards = [measured.answers[index] for index in subset.answers], rewards or [0.0]
+    tokens = sum(len(answer.ids) for answer in answers)
+    return replace(
+        result,
+        loss=round(sum(answer.nats for answer in answers) / tokens, 4),
+        targets=tokens,
+        reward=round(fmean(rewards), 4),
+        reward_error=round(pstdev(rewards) / math.sqrt(len(rewards)), 4),
+        answer_tokens=round(tokens / len(answers), 1),
+    )
+
+
+def _loss_inputs(
+    measured: Measurement, index: int, loss: TrainingLoss, original: Measurement | None
+) -> tuple[Predictions, Batch]:
+    count = 2 if isinstance(loss, PairLoss) else 1
+
+    def log_probs(of: Measurement | None = measured) -> torch.Tensor:
+        assert of is not None
+        return torch.tensor([*chain(*of.log_probs[index][:count])])
+
+    predictions = Predictions(lambda: -log_probs().mean(), log_probs, lambda: log_probs(original))
+    return predictions, packed_batch(measured.dataset.examples[index].sequences[:count])

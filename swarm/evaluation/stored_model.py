@@ -1,0 +1,120 @@
+"""Measures a run's original and trained model at a peer that does not hold the whole model in memory.
+
+A model that is too large to train on one machine often fits for inference. One that does not is loaded a fragment at a
+time, which gives its losses but no answers.
+"""
+
+from __future__ import annotations
+
+import gc
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+import torch
+
+from swarm.averaging.state import outer_step
+from swarm.averaging.state.global_state import GlobalState
+from swarm.config import RunConfig
+from swarm.data.base.batch import Batch
+from swarm.evaluation.measurement import Measurement
+from swarm.host.device import is_out_of_memory
+from swarm.host.malloc import trim_heaps
+from swarm.model.base.tables import activation_dtype
+from swarm.model.compute.segment_attention import attention_inputs, targets_of
+from swarm.model.fragments import frozen_counts
+from swarm.model.model_builder import CausalModel
+from swarm.model.skeleton import build_skeleton
+from swarm.train.holding.base_cache import BaseCache
+from swarm.train.holding.held_model import HeldModel, build_held_model, load_states, matches_start
+
+BASE_BYTES = {"fp32": 4.0, "bf16": 2.0, "nf4": 0.6}
+MEMORY_SHARE = 0.6
+"""Of the free memory, for weights"""
+FEWEST_ROWS = 6
+"""These are measured even if loading the fragments takes all the time"""
+_Activations = dict[int, list[torch.Tensor]]
+
+
+@dataclass(frozen=True)
+class StoredModel:
+    run: RunConfig
+    states: Sequence[GlobalState]
+    base: str | None
+    device: torch.device
+    cache: BaseCache | None = None
+
+    def fits(self, free_bytes: float) -> bool:
+        """A model that is built has its weights, and a state with a copy of them and their momentum."""
+        lora = self.run.model.lora
+        frozen = 0 if lora is None else BASE_BYTES[lora.base] * sum(frozen_counts(build_skeleton(self.run)).values())
+        trained = sum(state.weights.nbytes for state in self.states) * (2 + outer_step.num_buffers(self.run))
+        return frozen + trained <= MEMORY_SHARE * free_bytes
+
+    def load(self, free_bytes: float, *, is_original: bool = False) -> CausalModel | None:
+        """None if it does not fit, or if this machine lacks the original weights. Raises SwarmError."""
+        if not self.fits(free_bytes):
+            return None
+        try:
+            held, has_original = self._build((0, self.run.fragments))
+        except RuntimeError as error:
+            if not is_out_of_memory(error):
+                raise
+            return None
+        if not is_original:
+            load_states(held, self.states)
+        return held.model if has_original or not is_original else None
+
+    def _build(self, part: tuple[int, int]) -> tuple[HeldModel, bool]:
+        """The fragments at the start of the run, and whether they have its real initial weights."""
+        held = build_held_model(self.run, part=part, weights_from=self.base, device=self.device, cache=self.cache)
+        is_original = self.run.model.lora is not None or all(matches_start(self.run, held).values())
+        held.states.clear()
+        torch.nn.Module.to(held.model, self.device).train(False)
+        return held, is_original
+
+    @torch.no_grad()
+    def measure_by_fragment(
+        self,
+        original: Measurement,
+        trained: Measurement,
+        indices: list[int],
+        free_bytes: float,
+        seconds: float,
+        on_progress: Callable[[int, int], None],
+    ) -> None:
+        """Add the losses of the first examples of `indices`: as many as pass each fragment in its share of the time,
+        and have room for their activations. Raises SwarmError."""
+        examples, end = trained.dataset.examples, time.monotonic() + seconds
+
+        def advance(held: HeldModel, inputs: _Activations, deadline: float) -> _Activations:
+            outputs, num_bytes = _Activations(), 0
+            for index in list(inputs):
+                on_progress(state.fragment, len(self.states))
+                is_full = 4 * num_bytes > (1 - MEMORY_SHARE) * free_bytes
+                if len(outputs) >= FEWEST_ROWS and (is_full or time.monotonic() > deadline):
+                    break
+                outputs[index] = [*map(partial(self._forward, held), examples[index].sequences, inputs.pop(index))]
+                num_bytes += sum(values.nbytes for values in outputs[index])
+            return outputs
+
+        after = {index: [row.tokens for row in examples[index].sequences] for index in indices}
+        before = dict(after)
+        for state in self.states:
+            deadline = time.monotonic() + (end - time.monotonic()) / (len(self.states) - state.fragment)
+            held, is_original = self._build((state.fragment, state.fragment + 1))
+            before = advance(held, before, (time.monotonic() + deadline) / 2) if is_original else {}
+            load_states(held, [state])
+            after = advance(held, after, deadline)
+            del held
+            gc.collect()  # a model has reference cycles
+            trim_heaps()
+        for measurement, losses in ((original, before), (trained, after)):
+            for index, values in losses.items():
+                measurement.add_losses(index, [*map(float, values)])
+
+    def _forward(self, held: HeldModel, row: Batch, values: torch.Tensor) -> torch.Tensor:
+        inputs = attention_inputs(row.segments, dtype=activation_dtype(held.model), device=self.device)
+        targets = targets_of(row.tokens.to(self.device), row.segments) if held.stage.is_last else None
+        return held.stage.forward(values.to(self.device), targets=targets, **inputs).cpu()
