@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from swarm.events import Activity, Event, Progress
 from swarm.participant.participant import Participant
 
-VALIDATION_SHARE, TRAINING_SHARE, TOTAL_SHARE = 0.03, 0.06, 0.13
+VALIDATION_SHARE, TRAINING_SHARE, TOTAL_SHARE = 0.02, 0.07, 0.13
 """Of a run's duration: for one validation, for all before the last one, and for all scoring"""
 SHORTEST_S, LONGEST_VALIDATION_S, LONGEST_SCORECARD_S = 30.0, 300.0, 900.0
 QUIET_S, STATUS_S = 5.0, 15.0
