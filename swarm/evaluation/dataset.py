@@ -57,6 +57,11 @@ class Example:
         return next((str(one["content"]) for one in reversed(self.row["messages"]) if one["role"] == "user"), "")
 
     @property
+    def references(self) -> list[str]:
+        """All right answers (accepted_answers.py)."""
+        return list(dict.fromkeys([self.reference, *self.row.get("accepted", ())]))
+
+    @property
     def is_plain_text(self) -> bool:
         return "opening" in self.row
 
@@ -87,7 +92,7 @@ class Dataset:
     @property
     def digest(self) -> str:
         ids = b"".join(row.tokens.numpy().tobytes() for one in self.examples for row in one.sequences)
-        prompts = "".join(repr((one.prompt, one.reference)) for one in self.examples if one.is_scored)
+        prompts = "".join(repr((one.prompt, *one.references)) for one in self.examples if one.is_scored)
         return hashlib.sha256(ids + prompts.encode()).hexdigest()[:32]
 
     @property
@@ -137,8 +142,9 @@ def encode_examples(source: str, rows: Sequence[Row], tokenizer: PreTrainedToken
 
 
 def _encode(source: str, row: Row, encoder: AnswerEncoder, tokenizer: Any) -> Example | None:
+    longest = max((len(text_to_ids(tokenizer, text)) for text in row.get("accepted", ())), default=0)
     if "task" in row:
-        limit = 2 * len(text_to_ids(tokenizer, row["answer"])) + SPARE_TOKENS
+        limit = 2 * max(longest, len(text_to_ids(tokenizer, row["answer"]))) + SPARE_TOKENS
         return Example(source, row, tuple(text_to_ids(tokenizer, row["task"])), row["answer"], limit)
     pair = encoder.pair(row) if "rejected" in row else None
     if "rejected" in row and pair is None:
@@ -156,7 +162,7 @@ def _encode(source: str, row: Row, encoder: AnswerEncoder, tokenizer: Any) -> Ex
         ends = range(min(OPENING_TOKENS, len(answer) - 1), 0, -1)
         end = next((end for end in ends if _EMPTY_THOUGHT.fullmatch(tokenizer.decode(list(answer[:end])))), 0)
         prompt, answer = prompt + answer[:end], answer[end:]
-    limit = max(FEWEST_ANSWER_TOKENS, 2 * len(answer) + SPARE_TOKENS) + THOUGHT_TOKENS * thinks(prompt)
+    limit = max(FEWEST_ANSWER_TOKENS, 2 * max(longest, len(answer)) + SPARE_TOKENS) + THOUGHT_TOKENS * thinks(prompt)
     if "asked" in row:
         return Example(source, row, prompt, row["answer"], limit)
     # the template's last token ends the turn, but need not be marked as special

@@ -8,7 +8,7 @@ import glob
 import json
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 
 import torch
@@ -28,6 +28,7 @@ from swarm.data.sources.shards import find_eval_shards, find_paths
 from swarm.data.stream.concatenated_stream import join_tokens, tokenise_parts
 from swarm.data.stream.row_source import SampleSource
 from swarm.errors import ConfigError, SwarmError
+from swarm.evaluation.accepted_answers import rows_with_lists, with_accepted_answers
 from swarm.evaluation.dataset import Row
 from swarm.new_run.chosen_text import choose_text
 
@@ -39,6 +40,7 @@ MAX_SEARCHED_ROWS = 200_000
 class GivenText:
     name: str
     samples: list[Sample]
+    source: SourceConfig
 
     def rows(self) -> list[Row]:
         """The chats, pairs, prompts and tasks."""
@@ -49,7 +51,8 @@ class GivenText:
             elif sample.prompt:
                 prompt, answer = render_prompt_and_answer(SampleGroup((sample,), ()), rng)
                 rows.append({"prompt": prompt, "completion": answer})
-        return rows
+        listed = rows_with_lists(replace(self.source, eval_files=self.source.files), None)
+        return with_accepted_answers(rows, chain(rows, listed))
 
     def windows(self, tokenizer: PreTrainedTokenizerBase, length: int) -> list[Batch]:
         """The plain text, in sequences of up to `length` tokens."""
@@ -139,8 +142,8 @@ def read_given_text(
         sources = [replace(one, format="prompts") for one in asked if one.format in ("text", "chat")] + sources
     for source in sources[:-1]:
         with contextlib.suppress(ConfigError):
-            return GivenText(Path(text.pattern).name, _read_all(source, warn))
-    return GivenText(Path(text.pattern).name, _read_all(sources[-1], warn))
+            return GivenText(Path(text.pattern).name, _read_all(source, warn), source)
+    return GivenText(Path(text.pattern).name, _read_all(sources[-1], warn), sources[-1])
 
 
 def _read_all(source: SourceConfig, warn: Callable[[str], None]) -> list[Sample]:

@@ -97,9 +97,12 @@ def _reward_of(example: Example, answer: Answer, reward: Reward | None) -> float
     if not example.is_scored:
         return None
     if reward is None:
-        return exact_reward(answer.reply, example.reference) if example.reference else None
-    record = {"asked": example.text, "row": {}, **example.row, "answer": example.reference}
+        return max((exact_reward(answer.reply, one) for one in example.references if one), default=None)
+    # a user's function reads the row's own columns
+    references = example.references if reward.source.path is None else [example.reference]
+    records = [{"asked": example.text, "row": {}, **example.row, "answer": one} for one in references]
     try:
-        return reward.score([Completion(record, answer.text, answer.ids, answer.reply)])[0]
+        rewards = reward.score([Completion(record, answer.text, answer.ids, answer.reply) for record in records])
+        return max((one for one in rewards if one is not None), default=None)
     except RewardRaised:
         return None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import statistics
 from dataclasses import replace
+from itertools import chain
 from pathlib import Path
 
 import torch
@@ -19,6 +20,7 @@ from swarm.data.stream.concatenated_stream import held_out_windows
 from swarm.data.stream.held_out_data import held_out_chats, held_out_questions, held_out_rows
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError
+from swarm.evaluation.accepted_answers import rows_with_lists, with_accepted_answers
 from swarm.evaluation.dataset import Row, Subset, make_dataset, text_example
 from swarm.evaluation.generation import CACHE_BYTES
 from swarm.evaluation.held_out_evaluation import held_out_tokens
@@ -36,6 +38,8 @@ VALIDATION_TOKENS, SCORECARD_TOKENS = (0.025, 2_048, 16_384), (0.05, 4_096, 65_5
 PROMPTS = (0.05, 32, 256)
 """The same for the prompts of a run with rewards"""
 FEWEST_ROWS, MOST_ROWS, LONGEST_ROW = 32, 512, 4_096
+SEARCHED_ROWS = 10_000
+"""Held-out rows that are searched for further answers to the measured prompts"""
 CHARS_READ_PER_TOKEN = 32
 """Read from a continuous text, so that the rows come from more than its first document"""
 SHORT_ANSWER_TOKENS = 64
@@ -128,9 +132,13 @@ def held_out_examples(
     """Source -> at most `most` of its held-out rows. Plain text is left out. Raises SwarmError."""
     has_tasks = any(source.format not in ("text", *CHAT_FORMATS) for source in run.named_sources().values())
     tasks = held_out_questions(run, most=most, files=files, cache=cache) if has_tasks else {}
+    rows = {name: [{"task": one.prompt, "answer": one.answer} for one in found] for name, found in tasks.items()}
+    rows |= held_out_chats(run, most=most, files=files, cache=cache)
+    is_sample = any(len(found) == most for found in rows.values())
+    others = rows | (held_out_chats(run, most=SEARCHED_ROWS, files=files, cache=cache) if is_sample else {})
     return {
-        **{name: [{"task": one.prompt, "answer": one.answer} for one in found] for name, found in tasks.items()},
-        **held_out_chats(run, most=most, files=files, cache=cache),
+        name: with_accepted_answers(found, chain(others[name], rows_with_lists(run.named_sources()[name], files)))
+        for name, found in rows.items()
     }
 
 
