@@ -34,6 +34,7 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
 from swarm.model.specs import FragmentSpec
+from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.records import Status, Tip
 
 TOKENS_REFRESH_S = 1.0
@@ -147,10 +148,7 @@ class Averager:
 
     async def stop(self) -> None:
         self.is_serving = False
-        tasks = [task for task in [self._tick_task, *self.context.tasks] if task is not None]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait([task for task in [self._tick_task, *self.context.tasks] if task is not None])
 
     # -- what training sees -----------------------------------------------------------------------------------------
 
@@ -218,8 +216,9 @@ class Averager:
         if not self.context.run.averaging.adaptive:
             return estimate
         # statuses are too rare for rounds of a few steps, so the others are assumed to keep pace with this peer
-        run, me = self.context.run, self.context.keypair.peer_id
-        return max(estimate, min((fragment.ledger.expected_progress(run, me) for fragment in self._ready()), default=0))
+        me = self.context.keypair.peer_id
+        expected = (fragment.ledger.expected_progress(fragment.applier.run, me) for fragment in self._ready())
+        return max(estimate, min(expected, default=0))
 
     def learning_rate(self) -> float:
         """The learning rate of this peer's next inner step."""

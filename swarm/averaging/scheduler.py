@@ -120,7 +120,7 @@ class RoundScheduler:
         """Tokens in the commits of a fragment, and by estimate in the drifts of its holders."""
         state, progress = fragment.ledger.state, self._schedule(fragment).progress
         pending = self._pending(fragment, progress.peers_at(state.digest, statuses), asyncio.get_running_loop().time())
-        run = self._context.run
+        run = fragment.applier.run
         return state.tokens + int(scaling.pending_progress(run, pending) if run.averaging.adaptive else sum(pending))
 
     def first_openers(self) -> set[str]:

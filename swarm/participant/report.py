@@ -60,8 +60,8 @@ class ProgressReporter:
             )
         missing = missing_fragments(run.fragments, averager.held(), others) if averager is not None else []
         if progress := progress_event(node, others.values(), self._data_parallel):
-            total = run.train.total_tokens if averager is None else averager.total_tokens()
-            adaptive = run if run.averaging.adaptive else None
+            amended = run if averager is None else averager.changes().applied_to(run)
+            total, adaptive = amended.train.total_tokens, amended if run.averaging.adaptive else None
             yield with_outlook(progress, statuses.values(), total=total, is_stuck=bool(missing), adaptive=adaptive)
         names = new_names(statuses.items(), self._names)
         if names:

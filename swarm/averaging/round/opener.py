@@ -64,16 +64,13 @@ class Opener:
         for _ in range(OPENING_ATTEMPTS):
             proposal = self._make_proposal(members, reducers)
             self.result_collector.begin(proposal)
-            self._attempting = proposal.id, asyncio.ensure_future(self._attempt(proposal))
+            attempt = asyncio.ensure_future(self._attempt(proposal))
+            self._attempting = proposal.id, attempt
             try:
-                commit, failed = await self._attempting[1]
-            except asyncio.CancelledError:
-                if not self._attempting[1].cancelled():
-                    raise  # this peer is stopping
-                commit, failed = None, set()  # another round was first
+                await asyncio.gather(attempt, return_exceptions=True)  # raises only if this task is cancelled
             finally:
-                self._attempting[1].cancel()
                 self._attempting = None
+            commit, failed = (None, set()) if attempt.cancelled() else attempt.result()  # see `yield_to`
             if commit is not None:
                 return commit
             for peer_id in proposal.members[1:]:

@@ -32,7 +32,7 @@ from swarm.network.transport.endpoint import Endpoint
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire import records
-from swarm.network.wire.background_tasks import BackgroundTasks
+from swarm.network.wire.background_tasks import BackgroundTasks, cancel_and_wait
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.maddr import forwarders_in, host_of
 from swarm.network.wire.records import Contact, Status
@@ -387,7 +387,5 @@ class PeerDirectory(PeerTable):
             await self._holders.publish(list(status.held()), maddrs=status.maddrs, reach=status.reach)
 
     async def stop(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(self._tasks)
         await self._background.stop()

@@ -4,10 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 from collections.abc import Awaitable, Collection, Coroutine
 from typing import Any
 
 from swarm.errors import NetworkError
+
+CANCEL_ATTEMPTS, CANCEL_INTERVAL_S = 4, 1.0
+
+log = logging.getLogger(__name__)
 
 
 class BackgroundTasks:
@@ -38,7 +43,16 @@ class BackgroundTasks:
 
 
 async def cancel_and_wait(tasks: Collection[asyncio.Future[Any]]) -> None:
-    """Cancel the tasks and wait until they have ended. Their errors are ignored."""
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
+    """Cancel the tasks and wait until they have ended. Their errors are ignored.
+
+    The cancellation is repeated, because libraries such as hivemind can lose one. A task that outlives all attempts is
+    abandoned, so that it cannot block a shutdown."""
+    pending = list(tasks)
+    ended = asyncio.gather(*pending, return_exceptions=True)
+    for _ in range(CANCEL_ATTEMPTS):
+        for task in pending:
+            task.cancel()
+        await asyncio.wait([ended], timeout=CANCEL_INTERVAL_S)
+        if not (pending := [task for task in pending if not task.done()]):
+            return
+    log.warning("continuing without tasks that did not end when they were cancelled: %s", pending)

@@ -4,7 +4,7 @@ import asyncio
 import random
 from dataclasses import replace
 
-from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
+from swarm.config import SPOKEN_FORMATS, AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.events import Warning
 from swarm.host.retention import FULL_RETENTION
 from swarm.testing.faults.loop import play
@@ -19,7 +19,7 @@ OWNER = KEYS[0]
 class LiveSwarm:
     """One fragment. The first peer is the owner, and the others join through it."""
 
-    def __init__(self, loop, *, total_tokens=10**9, join="open", format=3, **averaging):
+    def __init__(self, loop, *, total_tokens=10**9, join="open", format=SPOKEN_FORMATS[1], **averaging):
         rng = random.Random(1)
         self.run = RunConfig(
             name="live",

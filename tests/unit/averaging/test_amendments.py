@@ -13,7 +13,7 @@ from swarm.network.wire.records import Tip
 from swarm.testing.faults.scenario import KEYS
 from swarm.train.storage import state_file
 from swarm.train.storage.amendment_file import KeptVersion, next_amendment
-from tests.unit.averaging.live_swarm import OWNER, applier_of, play_live, state_of
+from tests.unit.averaging.live_swarm import OWNER, STEP_TOKENS, applier_of, play_live, state_of
 
 
 def amend(peer, **changes):
@@ -132,3 +132,24 @@ def test_a_rollback_gives_all_peers_the_earlier_weights_even_if_theirs_are_not_f
         assert (state.weights <= good.weights).float().mean() > 0.9 and not torch.equal(state.weights, good.weights)
 
     play_live(scenario)
+
+
+def test_estimates_use_the_speed_up_of_the_extended_run():
+    async def scenario(swarm):
+        peers = await swarm.begin(4, seconds=20)
+        amend(peers[0], total_tokens=800 * STEP_TOKENS)
+        await asyncio.sleep(20)
+        for peer in peers:
+            peer.training = False
+        await asyncio.sleep(5)
+        averager, state = peers[0].averager, state_of(peers[0])
+        for peer in peers:
+            peer.averager.trained(10 * STEP_TOKENS)
+        for peer in peers[1:]:
+            peers[0].hear(peer.id, peer.status())
+        [pending] = averager.pending()
+        reported = averager._scheduler.trained_tokens(averager._fragments[0], peers[0].alive())
+        for estimate in (reported, averager.estimated_tokens()):
+            assert estimate - state.tokens > 2.3 * pending, "four peers speed up 200 steps by at most 1.82"
+
+    play_live(scenario, total_tokens=200 * STEP_TOKENS, adaptive=True, tokens_per_round=8 * STEP_TOKENS)
