@@ -6,7 +6,7 @@ from __future__ import annotations
 import logging
 import statistics
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 
 import torch
@@ -200,21 +200,23 @@ class Trust:
         included = [claimed[peer_id] for peer_id, kept in weighting.kept.items() if kept]
         return weighting.scaled(len(included) / scaling.parallelism(included))
 
-    def say(self, weighting: RobustWeighting, *, version: int) -> None:
+    def say(self, weighting: RobustWeighting, *, version: int, plausible: Collection[str] = ()) -> None:
         """Report what is unusual: a warning for each peer that is left out, and a log line for each one that is
         limited. No peer is reported as left out in the first round of a run, in which a peer that started before the
-        others has rightly learnt far more."""
+        others has rightly learnt far more. Nor is one whose size is `plausible` for the run's learning rate: at the end
+        of a run the rate reaches zero sooner at some peers, and any work is large compared with theirs."""
+        abnormal = weighting.too_large.difference(plausible)
         if self._is_robust and len(weighting.kept) < MIN_FOR_DIRECTION:
             self._report_too_few(len(weighting.kept))
         for peer_id, kept in weighting.kept.items():
-            if peer_id in weighting.too_large and version > 1 and self._is_news(f"left out {peer_id}"):
+            if peer_id in abnormal and version > 1 and self._is_news(f"left out {peer_id}"):
                 self._emit(
                     Warning(
                         f"what {peer_id[-6:]} contributes to fragment {self._fragment} has an abnormal size and is left"
                         " out; if it is yours, look at its loss. It can also happen for a while after a crash"
                     )
                 )
-            elif kept < LOG_IF_KEPT_BELOW and peer_id not in weighting.too_large and self._is_news(f"limit {peer_id}"):
+            elif kept < LOG_IF_KEPT_BELOW and peer_id not in abnormal and self._is_news(f"limit {peer_id}"):
                 log.info(
                     "fragment %d: only %.0f %% of what %s contributes counts: it differs from the others' work",
                     self._fragment,

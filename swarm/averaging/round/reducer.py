@@ -231,7 +231,8 @@ class PartReducer:
             claimed = {proposal.members[member]: count for member, count in contributors}
             tokens = self.trust.believed(claimed, version=proposal.version)
             state, run = self._applier.ledger.state, self._applier.run
-            limit = math.inf if proposal.party_of else result_size.size_limit(run, state, claimed.values())
+            max_size = result_size.size_limit(run, state, claimed.values())
+            limit = math.inf if proposal.party_of else max_size
             # the history does not know all peers of a crowded round
             warm = {} if proposal.crowded else contributor_history.warmth(state.contributor_history, tokens, run)
 
@@ -248,7 +249,8 @@ class PartReducer:
                 return data, QuantisedVector.of(left) if proposal.bits < 32 else None, verdict
 
             data, left, verdict = await self._context.compute(compute, num_values=num_values * len(values))
-            self.trust.say(verdict, version=proposal.version)
+            plausible = [p for p in verdict.too_large if result_size.size_of(values[p]) <= max_size < math.inf]
+            self.trust.say(verdict, version=proposal.version, plausible=plausible)
             worksheet = self._show(proposal, index, heard, tokens, before, left)
             result_hash = self._context.results.put(data)
             named = [Contributor(member=member, tokens=count) for member, count in contributors]
