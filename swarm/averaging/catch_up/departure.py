@@ -54,7 +54,7 @@ class Departures:
             left = applier.ledger.state
             certain = abandoned_tokens(left, new, found)
             tokens = certain or self._tokens_since_crash(applier, new, found)
-            if self.keep is None or not tokens or not applier.start_is_valid or self._is_kept(applier):
+            if self.keep is None or not tokens or not applier.start_is_valid or self._is_kept(applier, found):
                 return
             states = sorted(
                 (one.ledger.state for one in self._appliers() if one.start_is_valid), key=lambda state: state.fragment
@@ -93,10 +93,11 @@ class Departures:
         is_minority = newest.signers == {me} or 2 * len(newest.contributions) < len(left.contributor_history)
         return newest.tokens if has_forgotten or is_minority else 0
 
-    def _is_kept(self, applier: Applier) -> bool:
-        """Whether the last copy has this fragment's state, or one of the two versions before it."""
+    def _is_kept(self, applier: Applier, found: Reconciliation) -> bool:
+        """Whether the last copy is from after the fork, and has this fragment's state or one of the two before it."""
         version, digest = self._kept.get(applier.fragment, (0, ""))
-        return applier.ledger.state.version - version <= 2 and applier.history.includes(version, digest)
+        is_recent = version > (found.common or 0) and applier.ledger.state.version - version <= 2
+        return is_recent and applier.history.includes(version, digest)
 
     def on_refused(self, applier: Applier, tip: Tip, found: Reconciliation) -> None:
         """This peer stays in its history although others have the one that leads to `tip`."""
