@@ -3,10 +3,10 @@
 
     scripts/faults.py                    1,000 schedules on all cores; the slow tests play the same ones
     scripts/faults.py --count 100000     more
-    scripts/faults.py --protected        in runs in which those who have trained decide (format 2)
-    scripts/faults.py --liar             the same, with a stranger who tells lies
-    scripts/faults.py --long             absences that outlast what peers remember, amendments, up to 40 peers, all
-                                         formats; every third schedule has liars, and with --liar all have
+    scripts/faults.py --format 3         in runs of an older format instead of the newest
+    scripts/faults.py --liar             with a stranger who tells lies
+    scripts/faults.py --long             absences that outlast what peers remember, amendments, up to 40 peers;
+                                         every third schedule has liars, and with --liar all have
     scripts/faults.py --long --without one-history    the same without one safeguard, until a schedule fails
     scripts/faults.py --seed 42          one, with a log of what happened
 
@@ -28,6 +28,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from swarm.config import SPOKEN_FORMATS
 from swarm.errors import ConfigError
 from swarm.host.program import guarded, quiet_libraries, start
 
@@ -105,22 +106,22 @@ def spread(seconds: list[float]) -> str:
     )
 
 
-def _outcome(seed: int, *, places: int, protected: bool, liar: bool, long: bool, notes: bool = False) -> Outcome:
+def _outcome(seed: int, *, places: int, format: int, liar: bool, long: bool, notes: bool = False) -> Outcome:
     from swarm.testing.faults.long_schedule import draw_long
     from swarm.testing.faults.scenario import outcome_of
     from swarm.testing.faults.schedule import draw
 
     if long:
-        return outcome_of(draw_long(seed, liar=liar or seed % 3 == 2), notes=notes)
-    return outcome_of(draw(seed, places=places, protected=protected, liar=liar), notes=notes)
+        return outcome_of(draw_long(seed, format=format, liar=liar or seed % 3 == 2), notes=notes)
+    return outcome_of(draw(seed, places=places, format=format, liar=liar), notes=notes)
 
 
 def play_one(
-    seed: int, *, places: int = MOST_PLACES, protected: bool = False, liar: bool = False, long: bool = False
+    seed: int, *, places: int = MOST_PLACES, format: int = SPOKEN_FORMATS[1], liar: bool = False, long: bool = False
 ) -> Played:
     began = time.process_time()
     try:
-        outcome = _outcome(seed, places=places, protected=protected, liar=liar, long=long)
+        outcome = _outcome(seed, places=places, format=format, liar=liar, long=long)
     except Exception as error:  # one schedule must not end a run of hours; --seed shows the traceback
         return Played(seed, f"the simulation has raised {error!r}", 0, 0, 0, 0.0, 0.0, 0.0)
     return Played(
@@ -137,14 +138,14 @@ def play_one(
 
 
 def play_many(
-    first: int, count: int, *, processes: int, places: int, protected: bool, liar: bool, long: bool = False
+    first: int, count: int, *, processes: int, places: int, format: int, liar: bool, long: bool = False
 ) -> int:
     began = said = time.monotonic()
     total = Sum()
     context = multiprocessing.get_context("spawn")
-    play = partial(play_one, places=places, protected=protected, liar=liar, long=long)
+    play = partial(play_one, places=places, format=format, liar=liar, long=long)
     flags = (f" --places {places}" if places < MOST_PLACES else "") + (" --long" if long else "")
-    flags += " --liar" if liar else " --protected" if protected else ""
+    flags += f" --format {format}" + (" --liar" if liar else "")
     try:
         with context.Pool(processes, initializer=_start_worker) as pool:
             for one in pool.imap(play, range(first, first + count), chunksize=1 if long else AT_ONCE):
@@ -182,9 +183,9 @@ def play_without(name: str, first: int, count: int, **kind: Any) -> int:
     return 1
 
 
-def play_with_log(seed: int, *, places: int, protected: bool, liar: bool, long: bool = False) -> int:
+def play_with_log(seed: int, *, places: int, format: int, liar: bool, long: bool = False) -> int:
     _quiet()
-    outcome = _outcome(seed, places=places, protected=protected, liar=liar, long=long, notes=True)
+    outcome = _outcome(seed, places=places, format=format, liar=liar, long=long, notes=True)
     print(outcome.schedule.text())
     print("\n".join(outcome.log))
     print(f"{outcome.problem or 'all holds'}; {outcome.tokens_lost} of {outcome.tokens_trained} tokens were lost")
@@ -208,9 +209,11 @@ def _start_worker() -> None:
 def main(argv: Sequence[str] | None = None) -> int:
     parser = make_parser()
     options = parser.parse_args(argv)
-    if options.long and (options.protected or options.places != MOST_PLACES):
-        parser.error("--long draws the format and the places itself: leave out --protected and --places")
-    kind = {"places": options.places, "protected": options.protected, "liar": options.liar, "long": options.long}
+    if options.long and options.places != MOST_PLACES:
+        parser.error("--long draws the places itself: leave out --places")
+    if options.liar and options.format == 1:
+        parser.error("format 1 does not withstand liars: leave out --liar or --format")
+    kind = {"places": options.places, "format": options.format, "liar": options.liar, "long": options.long}
     if options.without is not None:
         first, count = (options.first, options.count) if options.seed is None else (options.seed, 1)
         return guarded(lambda: play_without(options.without, first, count, **kind))
@@ -231,8 +234,12 @@ def make_parser() -> argparse.ArgumentParser:
         metavar="N",
         help=f"in a round; with 2 most swarms are crowds ({MOST_PLACES})",
     )
-    parser.add_argument("--protected", action="store_true", help="runs in which those who have trained decide")
-    parser.add_argument("--liar", action="store_true", help="the same, with a stranger who tells lies")
+    oldest, newest = SPOKEN_FORMATS
+    parser.add_argument(
+        "--format", type=int, choices=range(oldest, newest + 1), default=newest, help=f"of the runs ({newest})"
+    )
+    parser.add_argument("--protected", action="store_const", dest="format", const=2, help="the same as --format 2")
+    parser.add_argument("--liar", action="store_true", help="with a stranger who tells lies")
     parser.add_argument("--long", action="store_true", help="absences that outlast what peers remember")
     parser.add_argument("--without", metavar="NAME", help="take a safeguard out, and stop at the first failure")
     parser.add_argument("--seed", type=_natural, help="only this one, with a log")

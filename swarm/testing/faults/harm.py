@@ -39,7 +39,7 @@ class _Version:
     base: str
     position: Position
     accounts: frozenset[str]
-    """processes whose work is in the commit that made it"""
+    """processes that gave all their work, if they had any, to the commit that made it"""
 
 
 @dataclass(frozen=True)
@@ -97,9 +97,12 @@ class HarmChecker:
             yield digest
             digest = self._versions[digest].base
 
-    def on_commit(self, run: RunConfig, base: GlobalState, state: GlobalState, ages: dict[str, Age]) -> None:
-        """A commit has made `state` of `base`. `ages`: of the contribution of each honest process. Raises Broken."""
-        self._versions[state.digest] = _Version(base.digest, Position.of(state), frozenset(ages))
+    def on_commit(
+        self, run: RunConfig, base: GlobalState, state: GlobalState, ages: dict[str, Age], signers: set[str]
+    ) -> None:
+        """A commit has made `state` of `base`. `ages`: of the contribution of each honest process; `signers`:
+        the processes that took part, also without tokens. Raises Broken."""
+        self._versions[state.digest] = _Version(base.digest, Position.of(state), frozenset({*ages, *signers}))
         changes = base.control.changes
         for account, age in ages.items():
             if age.exceeds(changes.applied_to(run), SLACK):

@@ -63,7 +63,7 @@ class Offer:
     tokens: int
     age: Age
     held_back: torch.Tensor | None = None
-    """what its reducers did not use, and so stayed in the drift (format 3)"""
+    """what its reducers did not use, and so stayed in the drift (from format 3 on)"""
     kept: KeptShares | None = None
     """the shares that its ledger has taken off the drift"""
 
@@ -80,7 +80,7 @@ class Step:
     proposals: dict[str, tuple[str, ...]]
     """process -> the proposals by which they came in"""
     counted: dict[str, int]
-    """peer id -> its tokens that count: in format 3, not those of contributions that reducers have left out"""
+    """peer id -> its tokens that count: from format 3 on, not those of contributions that reducers have left out"""
 
 
 @dataclass
@@ -344,16 +344,18 @@ class InvariantChecker:
             proposals[offer.process] = (*proposals.get(offer.process, ()), share.proposal_id)
             offers[peer_id] = offer
         counting = {peer_id: offer.tokens for peer_id, offer in offers.items()}
-        if rules_of(peer.around.run).requires_standing:
-            counting = commit.counted_tokens(base.control.changes.applied_to(peer.around.run), base)
+        amended = base.control.changes.applied_to(peer.around.run)
+        if rules_of(amended).requires_standing:
+            counting = commit.counted_tokens(amended, base)
             if any(tokens > offers[peer_id].tokens for peer_id, tokens in counting.items()):
                 raise Broken(f"I2: version {state.version} counts more tokens than were offered")
-        counting = dict(outer_step.progress_of_commit(peer.around.run, counting))
+        counting = dict(outer_step.progress_of_commit(amended, counting))
         counted = Counter(before.counted if before is not None else {}) + Counter(counting)
         if state.tokens != counted.total():
             raise Broken(f"I2: version {state.version} counts {state.tokens} tokens, and has {counted.total()}")
         ages = {offer.process: offer.age for peer_id, offer in offers.items() if peer_id not in self.liars}
-        self.harm.on_commit(peer.around.run, base, state, ages)
+        signers = {one.account for one in self.peers if one.id in commit.signers and not one.process.dead}
+        self.harm.on_commit(peer.around.run, base, state, ages, signers)
         if self.is_exact and not proposal.crowded:  # no feedback, and no mean of means
             self._check_results(commit, offers, [peer_id for peer_id in offers if peer.around.run.trusts(peer_id)])
         return Step(commit, proposal.base, state.digest, own, proposals, counted)

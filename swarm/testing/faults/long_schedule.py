@@ -11,6 +11,7 @@ from __future__ import annotations
 import random
 from dataclasses import replace
 
+from swarm.averaging.state.rules import rules_of_format
 from swarm.testing.faults.schedule import (
     CRUMBS,
     LIES,
@@ -34,21 +35,21 @@ STEP_TOKENS = 10_000
 """so that one token is next to nothing"""
 
 
-def draw_long(seed: int, *, liar: bool = False) -> Schedule:
+def draw_long(seed: int, *, format: int = Schedule.format, liar: bool = False) -> Schedule:
     """The same seed gives the same schedule, on every machine. `liar`: a stranger (liar.py), or peers that lie
-    (insiders.py), which only format 3 withstands."""
-    rng = random.Random(f"long schedule {seed}")
-    lie = rng.choice(("stranger", *LIES)) if liar else ""
+    (insiders.py), if the format withstands them."""
+    rng, rules = random.Random(f"long schedule {seed}"), rules_of_format(format)
+    liar = liar and rules.is_protected
+    lie = rng.choice(("stranger", *(LIES if rules.requires_standing else ()))) if liar else ""
     count = rng.choices((2, 3, 4, 5, 8, 20, MAX_PEERS), (30, 40, 20, 6, 2.5, 0.75, 0.75))[0]
     if lie in LIES:
         count = min(max(count, 2 if lie == CRUMBS else 3), 8)
     is_crowd = count > 8
-    format = 3 if lie in LIES else rng.choice((2, 3) if liar else (1, 2, 3, 3, 3))
     faults: list[Fault] = [Join(rng.uniform(2.0, 6.0), peer) for peer in range(1, count)]
     if lie in LIES:
         keys = count + 1 if lie == CRUMBS else max(1, count * 3 // 7)
         faults += [Infiltrate(rng.uniform(7.0, 12.0), lie, rng.uniform(5.0, 40.0)) for _ in range(keys)]
-    is_amended, at_s = format == 3 and rng.random() < 0.5, FIRST_FAULT_S
+    is_amended, at_s = rules.is_amendable and rng.random() < 0.5, FIRST_FAULT_S
     for _ in range(1 if is_crowd else rng.choice((1, 1, 1, 2, 2, 3))):
         for_s = 20.0 if is_crowd else rng.uniform(*rng.choices(((5, 20), (20, 45), (75, 90)), (3, 3, 1))[0])
         faults += _episode(rng, count, at_s, for_s, has_insiders=lie in LIES)
@@ -65,8 +66,7 @@ def draw_long(seed: int, *, liar: bool = False) -> Schedule:
         twice=rng.choice((0.0, 0.02)),
         delay_s=rng.choice((0.01, 0.05)),
         faults=tuple(sorted(faults, key=lambda fault: fault.at_s)),
-        protected=format > 1,
-        newest_format=format == 3,
+        format=format,
         liar=lie == "stranger",
         large=rng.random() < 0.25,
         kept_commits=KEPT_COMMITS,
@@ -75,12 +75,12 @@ def draw_long(seed: int, *, liar: bool = False) -> Schedule:
         step_tokens=STEP_TOKENS,
         has_owner=is_amended,
         ends_with_stop=is_amended and rng.random() < 0.5,
-        adaptive=format == 3 and rng.random() < 0.4,
+        adaptive=format >= 3 and rng.random() < 0.4,
     )
-    if not is_crowd and not liar and format > 1 and random.Random(f"early {seed}").random() < 0.12:
+    if not is_crowd and not liar and rules.is_protected and random.Random(f"early {seed}").random() < 0.12:
         schedule = _with_early_crash(schedule)
     if not is_crowd and not liar:
-        schedule = _with_an_end(schedule, random.Random(f"end {seed}"))
+        schedule = _like_a_default_run(schedule, random.Random(f"end {seed}"))
     if not is_crowd:
         return _scaled_down(schedule, random.Random(f"scale {seed}"), has_insiders=lie in LIES)
     if count < MAX_PEERS:  # all are members, and the fragment has parts for eight of them
@@ -88,10 +88,13 @@ def draw_long(seed: int, *, liar: bool = False) -> Schedule:
     return replace(schedule, places=8, kept_contributors=16, round_s=CROWD_ROUND_S)  # like 320 peers with 64 places
 
 
-def _with_an_end(schedule: Schedule, rng: random.Random) -> Schedule:
-    """Some runs are private, and some are complete before, during or soon after their faults."""
-    if schedule.format == 3 and rng.random() < 0.4:
-        schedule = replace(schedule, has_owner=True, is_private=True)
+def _like_a_default_run(schedule: Schedule, rng: random.Random) -> Schedule:
+    """Most runs are private, adaptive and have several fragments, as those of `swarm start`. Some are complete before,
+    during or soon after their faults."""
+    if schedule.format >= 3 and rng.random() < 0.85:
+        fragments = rng.choice((2, 2, 3))
+        holds, rows = (tuple(range(fragments)),) * len(schedule.holds), schedule.rows * fragments
+        schedule = replace(schedule, has_owner=True, is_private=True, adaptive=True, holds=holds, rows=rows)
     return replace(schedule, run_s=rng.uniform(FIRST_FAULT_S, schedule.until_s)) if rng.random() < 0.4 else schedule
 
 
@@ -114,13 +117,13 @@ def _scaled_down(schedule: Schedule, rng: random.Random, *, has_insiders: bool) 
     faults = tuple(worsened(fault) if isinstance(fault, Cut) else fault for fault in schedule.faults)
     schedule = replace(schedule, faults=faults)
     if has_insiders or count < 3 or rng.random() < 0.6:
-        if schedule.format == 3 and count >= 4 and not schedule.is_exact:  # reducers use only a part of some work
+        if schedule.format >= 3 and count >= 4 and not schedule.is_exact:  # reducers use only a part of some work
             missed = Cut(schedule.until_s + 10.0, (0,), 12.0, at_commit=True)  # enough to fork, and not to forget
             return replace(schedule, faults=(*faults, missed))
         return schedule
     if count >= 4 and rng.random() < 0.7:
         return replace(schedule, places=count // 2, steady_versions=4)
-    return replace(schedule, reducers=1, rows=(24,))
+    return replace(schedule, reducers=1, rows=(24,) * len(schedule.rows))
 
 
 def _episode(rng: random.Random, count: int, at_s: float, for_s: float, *, has_insiders: bool) -> list[Fault]:

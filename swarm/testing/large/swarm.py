@@ -57,7 +57,7 @@ class LargeSwarm:
         self.run = RunConfig(
             name="large",
             fragments=len(values),
-            format=3,
+            format=SPOKEN_FORMATS[1],
             model=ModelConfig(config={"model_type": "gptj"}),
             data=DataConfig(stdlib=True),
             access=AccessConfig(self.keys[0].peer_id, "open"),

@@ -22,7 +22,7 @@ from swarm.averaging.commits.messages import (
 )
 from swarm.averaging.state import policy
 from swarm.averaging.state.layout import FragmentLayout, fragment_layout
-from swarm.config import AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
+from swarm.config import SPOKEN_FORMATS, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.model.fragments import FragmentSpec, TensorSpec
 from swarm.network.wire.keys import Keypair
 from swarm.testing.faults.shortcuts import shortcuts
@@ -40,7 +40,7 @@ def keys() -> list[Keypair]:
 
 @pytest.fixture
 def make_run() -> Callable[..., RunConfig]:
-    def make(train: dict[str, Any] | None = None, *, format: int = 3, **averaging: Any) -> RunConfig:
+    def make(train: dict[str, Any] | None = None, *, format: int = SPOKEN_FORMATS[1], **averaging: Any) -> RunConfig:
         return RunConfig(
             name="test",
             format=format,
@@ -141,7 +141,7 @@ def small_pieces(no_threads: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[
 @pytest.fixture
 def run_format() -> int:
     """Parametrize it where the rules of the formats differ."""
-    return 3
+    return SPOKEN_FORMATS[1]
 
 
 @pytest.fixture

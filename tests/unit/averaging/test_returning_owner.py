@@ -54,7 +54,7 @@ def test_the_owner_continues_from_an_invited_friend_but_not_from_a_stranger(join
         await asyncio.sleep(10)
         assert applier_of(owner).history.includes(trained.version, trained.digest) is (join == "invite")
 
-    play_live(scenario, join=join, format=4)
+    play_live(scenario, join=join)
 
 
 def test_the_owner_has_the_model_of_an_invited_friend_before_it_trains():
@@ -65,4 +65,4 @@ def test_the_owner_has_the_model_of_an_invited_friend_before_it_trains():
             await asyncio.sleep(0.01)
         assert state_of(owner).digest == state_of(friend).digest and state_of(owner).version == 1
 
-    play_live(scenario, join="invite", format=4)
+    play_live(scenario, join="invite")

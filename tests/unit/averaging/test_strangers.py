@@ -98,7 +98,7 @@ class Idle(Endpoint):
 Begin = Callable[..., tuple[World, list[Peer]]]
 
 
-@pytest.fixture(params=some([2, 3], always=1), ids="format {}".format)
+@pytest.fixture(params=some(range(SPOKEN_FORMATS[1], 1, -1), always=1), ids="format {}".format)
 def begin(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], request: pytest.FixtureRequest
 ) -> Begin:

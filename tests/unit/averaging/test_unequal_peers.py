@@ -9,7 +9,7 @@ import torch
 from swarm.averaging.commits.own_share import SHARE_WINDOW_ROUNDS
 from swarm.averaging.round import part_checks
 from swarm.averaging.state import scaling
-from swarm.config import AccessConfig
+from swarm.config import SPOKEN_FORMATS, AccessConfig
 from swarm.errors import BadMessage
 from swarm.events import Warning
 from swarm.testing.faults.fragments import start_of
@@ -25,7 +25,9 @@ def make_peers(make_run, layout, keys, small_pieces):
         train = {"total_tokens": 10**5, "batch_sequences": 1, "sequence_length": 100, "learning_rate": STEP}
         run = make_run(train, bits=bits, tokens_per_round=1000, warm_steps=0)
         averaging = dataclasses.replace(run.averaging, adaptive=adaptive, outer_momentum=None if adaptive else 0.0)
-        world = World(dataclasses.replace(run, format=3, access=access, averaging=averaging), layout, seed=5)
+        world = World(
+            dataclasses.replace(run, format=SPOKEN_FORMATS[1], access=access, averaging=averaging), layout, seed=5
+        )
         peers = [Peer(world, key) for key in keys[:count]]
         for peer in peers:
             peer.averager.is_serving, peer.averager.context.trusted = True, [peers[0].id]

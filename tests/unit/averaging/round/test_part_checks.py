@@ -11,6 +11,7 @@ from swarm.averaging.reduce.robust import plain
 from swarm.averaging.round import part_checks, worksheet
 from swarm.averaging.state.layout import fragment_layout
 from swarm.codec.quantise import QuantisedVector
+from swarm.config import SPOKEN_FORMATS
 from swarm.errors import PeerRefused
 from swarm.model.fragments import FragmentSpec, TensorSpec
 from swarm.testing.simulated_swarm import Peer, World, play
@@ -48,7 +49,7 @@ def make_world(make_run, keys):
 
     def make(bits=4):
         run = make_run({"total_tokens": 10**9}, bits=bits, tokens_per_round=2000, max_round_s=20.0)
-        world = World(dataclasses.replace(run, format=2), LAYOUT, seed=1)
+        world = World(dataclasses.replace(run, format=SPOKEN_FORMATS[1]), LAYOUT, seed=1)
         for number, key in enumerate(keys[:4]):
             Peer(world, key).averager.context.chance = Always(number)
         return world

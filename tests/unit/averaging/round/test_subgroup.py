@@ -19,7 +19,7 @@ from swarm.averaging.commits.messages import Commit, RoundProposal
 from swarm.averaging.commits.result_fetcher import sources_of_part
 from swarm.averaging.state import policy
 from swarm.averaging.state.layout import FragmentLayout
-from swarm.config import RunConfig
+from swarm.config import SPOKEN_FORMATS, RunConfig
 from swarm.errors import PeerRefused
 from swarm.host.retention import MINIMAL_RETENTION
 from swarm.network.wire.keys import Keypair
@@ -74,7 +74,7 @@ def crowd(
     *,
     count: int = 9,
     places: int = 3,
-    format: int = 3,
+    format: int = SPOKEN_FORMATS[1],
     **averaging: Any,
 ) -> None:
     """`scenario(peers, open_round)`: each has learnt 0.1 and 100 tokens more than the one before."""

@@ -10,7 +10,16 @@ import pytest
 from swarm.averaging.state import roster as rules
 from swarm.averaging.state.control import ControlState
 from swarm.averaging.state.roster import Roster, RoundOutcome, Seat, next_roster
-from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, canonical_json, load_run
+from swarm.config import (
+    SPOKEN_FORMATS,
+    AccessConfig,
+    AveragingConfig,
+    DataConfig,
+    ModelConfig,
+    RunConfig,
+    canonical_json,
+    load_run,
+)
 from swarm.errors import ConfigError
 from swarm.network.wire import records
 from swarm.network.wire.keys import Keypair
@@ -25,7 +34,7 @@ def run_with(seats: int = 8, **more: object) -> RunConfig:
             "name": "seats",
             "model": ModelConfig(config={"model_type": "gptj"}),
             "data": DataConfig(stdlib=True),
-            "format": 3,
+            "format": SPOKEN_FORMATS[1],
             "access": AccessConfig(IDS[0], "open"),
             "averaging": AveragingConfig(seats=seats),
             **more,

@@ -16,7 +16,7 @@ from tests.unit.testing.faults.test_long_schedules import founded
 
 
 def newest(*faults, peers=3, **changes) -> Schedule:
-    options = {"newest_format": True, "step_tokens": STEP_TOKENS, "rows": (6,), "round_s": 1.5, **changes}
+    options = {"step_tokens": STEP_TOKENS, "rows": (6,), "round_s": 1.5, **changes}
     return replace(founded(*faults, peers=peers), **options)
 
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from swarm.averaging.commits.history import KEPT_COMMITS as RELEASED_KEPT_COMMITS
+from swarm.config import SPOKEN_FORMATS
 from swarm.testing.faults.long_schedule import KEPT_COMMITS, MAX_PEERS, draw_long
 from swarm.testing.faults.scenario import Outcome, outcome_of
 from swarm.testing.faults.schedule import Crash, Cut, Fault, Freeze, Join, Schedule
@@ -29,7 +30,7 @@ FOUND_BUGS = {
 
 
 def founded(*faults: Fault, peers: int = 4, kept_commits: int = KEPT_COMMITS) -> Schedule:
-    """p0 starts a run of format 2 with about a commit a second, and the others join through it."""
+    """p0 starts a run with about a commit a second, and the others join through it."""
     return Schedule(
         seed=1,
         holds=((0,),) * peers,
@@ -40,7 +41,6 @@ def founded(*faults: Fault, peers: int = 4, kept_commits: int = KEPT_COMMITS) ->
         twice=0.0,
         delay_s=0.02,
         faults=(*(Join(2.0, peer) for peer in range(1, peers)), *faults),
-        protected=True,
         kept_commits=kept_commits,
         round_s=0.8,
     )
@@ -106,15 +106,23 @@ def test_drawn_schedules_hold(seed: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("format", range(*SPOKEN_FORMATS))
+def test_drawn_schedules_hold_in_older_formats(format: int, seed: int) -> None:
+    assert play(draw_long(seed, format=format, liar=seed % 3 == 2)).versions > 1
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", FOUND_BUGS)
 def test_schedules_that_have_found_a_bug_hold(seed: int) -> None:
     assert play(stored_schedule(seed)).versions > 1
 
 
-def test_drawn_schedules_cover_all_formats_sizes_and_limits() -> None:
+def test_drawn_schedules_resemble_default_runs_and_cover_all_sizes_and_limits() -> None:
     schedules = [draw_long(seed) for seed in range(1000)]
     assert schedules[7] == draw_long(7)
-    assert {schedule.format for schedule in schedules} == {1, 2, 3}
+    assert {schedule.format for schedule in schedules} == {SPOKEN_FORMATS[1]}
+    assert sum(one.is_private and one.adaptive and len(one.holds[0]) > 1 for one in schedules) > 800
     assert any(schedule.is_private and schedule.run_s for schedule in schedules)
     assert max(len(schedule.holds) for schedule in schedules) == MAX_PEERS
     assert any(max(schedule.every_s) >= 30 * min(schedule.every_s) for schedule in schedules)

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from swarm.config import SPOKEN_FORMATS
 from swarm.testing.faults.reverts import REVERTS
 from swarm.testing.faults.scenario import outcome_of
 from swarm.testing.faults.schedule import Amend, Crash, Cut, Freeze, Schedule
@@ -18,7 +19,6 @@ def friends(*faults, peers=2, run_s=200.0, **changes) -> Schedule:
     return replace(
         founded(*faults, peers=peers, kept_commits=256),
         **{
-            "newest_format": True,
             "has_owner": True,
             "is_private": True,
             "adaptive": True,
@@ -32,11 +32,9 @@ def friends(*faults, peers=2, run_s=200.0, **changes) -> Schedule:
 
 
 def in_format(number: int, schedule: Schedule) -> Schedule:
-    if number == 3:
-        return schedule
-    return replace(
-        schedule, protected=number == 2, newest_format=False, has_owner=False, is_private=False, adaptive=False
-    )
+    if number >= 3:
+        return replace(schedule, format=number)
+    return replace(schedule, format=number, has_owner=False, is_private=False, adaptive=False)
 
 
 ABSENCES = {
@@ -51,7 +49,7 @@ AWAY_DURING_A_ROLLBACK = friends(Cut(14.0, (0,), 40.0), Amend(20.0, "rollback"),
 
 
 @pytest.mark.parametrize("absence", ABSENCES)
-@pytest.mark.parametrize("number", [slow(1), slow(2), 3])
+@pytest.mark.parametrize("number", [*map(slow, range(*SPOKEN_FORMATS)), SPOKEN_FORMATS[1]])
 def test_stale_work_is_discarded_with_one_warning(absence, number):
     outcome = play(in_format(number, friends(ABSENCES[absence])))
     assert outcome.tokens_lost == outcome.tokens_stale > 0

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import pytest
 
+from swarm.config import SPOKEN_FORMATS
 from swarm.testing.faults.scenario import KEYS, LAYOUTS, Outcome, outcome_of
 from swarm.testing.faults.schedule import Crash, Cut, Freeze, Join, Schedule, Storm, draw
 from tests.seeds import seeds
 
 COUNT, GROUPS = 1000, 31
 CROWDS, CROWD_GROUPS = 150, 10
+OLDER_FORMATS = range(*SPOKEN_FORMATS)
 
 
 @pytest.mark.parametrize("group", seeds(GROUPS, always=1))
@@ -34,10 +36,11 @@ def test_invariants_hold_with_two_places_per_round(group: int) -> None:
 
 
 @pytest.mark.parametrize("group", seeds(GROUPS, always=1))
-def test_invariants_hold_in_protected_runs(group: int) -> None:
+def test_invariants_hold_in_older_formats(group: int) -> None:
     for seed in range(group, COUNT, GROUPS):
-        outcome = outcome_of(draw(seed, protected=True))
-        assert not outcome.problem, f"scripts/faults.py --protected --seed {seed}: {outcome.problem}"
+        format = OLDER_FORMATS[seed % len(OLDER_FORMATS)]
+        outcome = outcome_of(draw(seed, format=format))
+        assert not outcome.problem, f"scripts/faults.py --format {format} --seed {seed}: {outcome.problem}"
         check_figures(outcome)
 
 
@@ -57,8 +60,8 @@ HARD = [
 
 @pytest.mark.parametrize(("seed", "places"), HARD)
 def test_previously_failing_seeds_pass(seed: int, places: int) -> None:
-    outcome = outcome_of(draw(seed, places=places))
-    assert not outcome.problem, f"scripts/faults.py --places {places} --seed {seed}: {outcome.problem}"
+    outcome = outcome_of(draw(seed, places=places, format=1))
+    assert not outcome.problem, f"scripts/faults.py --format 1 --places {places} --seed {seed}: {outcome.problem}"
     check_figures(outcome)
 
 
@@ -78,7 +81,7 @@ def test_previously_failing_seeds_pass(seed: int, places: int) -> None:
     ],
 )
 def test_seeds_that_split_a_protected_run_pass(seed: int, liar: bool) -> None:
-    outcome = outcome_of(draw(seed, protected=True, liar=liar))
+    outcome = outcome_of(draw(seed, format=2, liar=liar))
     assert not outcome.problem, outcome.problem
 
 
