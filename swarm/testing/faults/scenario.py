@@ -294,11 +294,11 @@ class Scenario:
         def versions() -> list[int]:
             return [state.version for peer in self.alive() for state in peer.averager.states()]
 
-        voted: set[Peer] = set()
+        abstaining = {(peer, index) for peer in self.alive() for index in peer.holds}
 
         def all_have_voted() -> bool:  # not necessarily at once: a peer abstains again after each download
-            voted.update(peer for peer in self.alive() if not peer.averager.abstains())
-            return voted.issuperset(self.alive())
+            abstaining.intersection_update((peer, index) for peer in self.alive() for index in peer.averager.abstains())
+            return not abstaining
 
         await self.wait(all_have_voted, limit_s=GO_ON_S, what=lambda: "a vote")
         goal = max(versions()) + self.schedule.steady_versions

@@ -2,12 +2,10 @@
 
 import asyncio
 from concurrent import futures
-from dataclasses import replace
 
 from swarm.averaging.commits import context
 from swarm.averaging.state import contribution, outer_step
 from swarm.codec import compress, quantise
-from swarm.config import SPOKEN_FORMATS
 from swarm.network.wire.keys import Keypair
 from swarm.testing.faults.loop import StepLoop
 from swarm.testing.simulated_swarm import Peer, World, play
@@ -23,7 +21,7 @@ ARITHMETIC = [
 
 
 def test_whitening_coding_and_the_outer_step_run_on_workers_and_hold_no_lock_of_training(make_run, layout, monkeypatch):
-    run = replace(make_run({"total_tokens": 10**6}, tokens_per_round=200, whiten=True), format=SPOKEN_FORMATS[1])
+    run = make_run({"total_tokens": 10**6}, tokens_per_round=200, whiten=True)
     seen, faults, workers, peers = set(), [], [], []
     run_in_executor = StepLoop.run_in_executor
 

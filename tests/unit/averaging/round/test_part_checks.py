@@ -1,7 +1,6 @@
 """Members make some results of a round again, and so find reducers that invent theirs."""
 
 import asyncio
-import dataclasses
 import random
 
 import pytest
@@ -11,7 +10,6 @@ from swarm.averaging.reduce.robust import plain
 from swarm.averaging.round import part_checks, worksheet
 from swarm.averaging.state.layout import fragment_layout
 from swarm.codec.quantise import QuantisedVector
-from swarm.config import SPOKEN_FORMATS
 from swarm.errors import PeerRefused
 from swarm.model.fragments import FragmentSpec, TensorSpec
 from swarm.testing.simulated_swarm import Peer, World, play
@@ -49,7 +47,7 @@ def make_world(make_run, keys):
 
     def make(bits=4):
         run = make_run({"total_tokens": 10**9}, bits=bits, tokens_per_round=2000, max_round_s=20.0)
-        world = World(dataclasses.replace(run, format=SPOKEN_FORMATS[1]), LAYOUT, seed=1)
+        world = World(run, LAYOUT, seed=1)
         for number, key in enumerate(keys[:4]):
             Peer(world, key).averager.context.chance = Always(number)
         return world
@@ -112,7 +110,7 @@ def weights_as_it_likes(reducer):
 def invents_feedback(reducer):
     def invent(proposal, part, real=reducer._feedback_for):
         feedback = real(proposal, part)
-        junk = QuantisedVector.of(torch.randn((part.end - part.start) * 256))
+        junk = QuantisedVector.of(1e-4 * torch.randn((part.end - part.start) * 256))  # within the size limit
         return worksheet.Feedback(junk, feedback.version, feedback.worksheet) if feedback else None
 
     reducer._feedback_for = invent

@@ -60,7 +60,8 @@ def test_only_formats_of_earlier_releases_allow_a_small_round_after_the_end(make
     ],
 )
 def test_staleness_is_measured_in_rounds_and_as_a_share_of_the_run(make_run, versions, tokens, peers, stale):
-    run = make_run({"total_tokens": TOTAL, "warmup_tokens": 0}, tokens_per_round=1000)
+    many_steps = {"total_tokens": TOTAL, "warmup_tokens": 0, "sequence_length": 32, "batch_sequences": 1}
+    run = make_run(many_steps, tokens_per_round=1000)
     run = replace(run, averaging=replace(run.averaging, adaptive=True))
     assert is_stale(run, Position(10, 20_000, peers), Position(10 + versions, 20_000 + tokens)) is stale
     assert is_stale(run, None, Position(0, 0))

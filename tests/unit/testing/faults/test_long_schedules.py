@@ -76,7 +76,7 @@ def test_both_sides_of_a_long_partition_come_together(kept_commits: int, apart_s
 
 def test_a_founder_that_crashed_before_its_first_checkpoint_follows_its_friend() -> None:
     """It remembers nobody, but the friend's commits carry its own signature."""
-    schedule = founded(Crash(8.0, 0, 0, 12.0), Cut(19.0, (0,), 8.0), peers=2, kept_commits=RELEASED_KEPT_COMMITS)
+    schedule = founded(Crash(8.0, 0, 0, 12.0), Cut(19.0, (0,), 13.0), peers=2, kept_commits=RELEASED_KEPT_COMMITS)
     assert movers(play(schedule)) == {"p0"}
 
 
