@@ -38,6 +38,7 @@ from swarm.session.process_shell import open_log_and_socket
 from swarm.session.rendezvous_session import is_rendezvous_without_run, serve_as_rendezvous
 from swarm.session.restart import FOLLOWING_VARIABLE, PAUSED, STOPPED_BY_USER, load_libraries
 from swarm.session.run_ending import RunEnding
+from swarm.session.shutdown_deadline import run_or_exit
 from swarm.session.steering import Steering
 from swarm.session.taking_turns import deposit_work, reason_to_rejoin
 from swarm.ui.console import ViewThread, make_ui
@@ -242,7 +243,7 @@ class PeerSession:
             if config.model is not None:
                 config = write_run_file(config, self._home, bus.emit)
             peer = join_swarm(config, self._home, bus, on_run=self._keep_journal)
-            stack.callback(peer.close)
+            stack.callback(self._shut_down, peer, peer.close)
         from swarm.session.group.announcer import announcing  # imports torch
 
         stack.enter_context(announcing(peer, config, bus.emit))
@@ -297,7 +298,7 @@ class PeerSession:
                 reason, pause = peer.leave_reason(), self._steering.pause_reason() or reason_to_rejoin(peer)
             if self._stop.asked:
                 self._bus.emit(Check("leaving", "finishing the round; Ctrl+C again stops at once", 0.0))
-            peer.leave()
+            self._shut_down(peer, peer.leave)
             ending.save_last_checkpoint()
             if reason:
                 reason = peer.leave_reason() or reason  # with the tokens of the last round
@@ -312,6 +313,9 @@ class PeerSession:
     def _validate_final_weights(self, validator: Validator) -> None:
         with contextlib.suppress(Interrupted), self._stop.at_once():
             validator.finish()
+
+    def _shut_down(self, peer: Participant, step: Callable[[], None]) -> None:
+        run_or_exit(step, save=peer.write_checkpoint, report=lambda error: _report(error, self._config))
 
     def _end_run(self, peer: Participant, ending: RunEnding, scores: SharedScorecard) -> tuple[str, int]:
         reason = peer.leave_reason() or TOLD_TO_STOP

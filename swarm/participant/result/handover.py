@@ -35,7 +35,7 @@ from swarm.train.storage.spare_disk import spare_budget_bytes
 from swarm.train.storage.validation_record import read_validations, write_validations
 
 OFFERS_S = 20.0
-"""How long the owner waits for live peers to propose a better checkpoint"""
+"""How long the owner waits for live peers to propose a better checkpoint, and any peer for a missing proposal"""
 STRANGER_S, TRUSTED_S = 60.0, 900.0
 """How long a peer stays for a live one after the last sign of progress. A trusted one may be loading or validating a
 large model"""
@@ -180,16 +180,24 @@ class Handover:
         tips = {
             peer_id: tip
             for peer_id, status in partners.items()
-            if (tip := status.tip(index)) is not None and self._is_complete(peer_id, status)
+            if (tip := status.tip(index)) is not None
+            and (self._is_complete(peer_id, status) or self._is_overdue(peer_id, status))
         }
         votes = Counter([tip for peer_id, tip in tips.items() if self._run.trusts(peer_id)] or tips.values())
         return max(votes, key=lambda tip: (votes[tip], tip.tokens, tip.digest), default=None)
 
+    def _is_overdue(self, peer_id: str, status: Status) -> bool:
+        """Whether a peer has its final versions, but has not proposed a result in time. It may be stuck."""
+        if peer_id in self._exchange.offers or not status.leaving or self._clock() - self._began < OFFERS_S:
+            return False
+        return self._has_all_tokens(status) or (self.server.changes().is_stopped and not any(status.pending))
+
+    def _has_all_tokens(self, status: Status) -> bool:
+        return all(tip.tokens >= self.server.total_tokens() for tip in status.held().values())
+
     def _is_complete(self, peer_id: str, status: Status) -> bool:
         if not exchanges_results(status):
-            has_ended = self.server.changes().is_stopped or all(
-                tip.tokens >= self.server.total_tokens() for tip in status.held().values()
-            )
+            has_ended = self.server.changes().is_stopped or self._has_all_tokens(status)
             return has_ended and not any(status.pending) and not status.tokens_per_s
         offer = self._exchange.offers.get(peer_id)
         if offer is None or offer.amendment != self.result.amendment:

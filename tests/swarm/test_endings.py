@@ -1,0 +1,85 @@
+"""The stages of a run end, and the owner gets the model even if one of them is stuck."""
+
+import asyncio
+import contextlib
+import functools
+import json
+import threading
+
+import pytest
+
+from swarm.averaging.spares.keeper import SpareKeeper
+from swarm.inference.global_weights import from_home
+from swarm.session import shutdown_deadline
+from swarm.testing import forked
+from swarm.train.loop.trainer import Trainer
+from swarm.train.storage.result_file import RESULT_FILE
+from tests.swarm.support import GPTJ, QUICK, Swarm, write_run
+from tests.swarm.test_result import digests, exported, wait_for, wait_for_exit
+
+TOTAL_TOKENS = 3_000
+pytestmark = pytest.mark.ci
+
+
+def peer_with_a_stuck_task(arguments):
+    async def ignore_cancellation(self):
+        while True:
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.sleep(1)
+
+    SpareKeeper.poll_forever = ignore_cancellation
+    return forked.peer(arguments)
+
+
+def peer_with_a_stuck_trainer(arguments):
+    Trainer.stop = lambda self: threading.Event().wait()
+    return forked.peer(arguments)
+
+
+def stuck_peer_with_a_short_deadline(arguments):
+    shutdown_deadline.SHUTDOWN_DEADLINE_S = 1.0
+    return peer_with_a_stuck_trainer(arguments)
+
+
+def start_stages(swarm, folder, mains):
+    """Starts one peer for each of `mains`, with one layer each."""
+    model, train = {"config": GPTJ | {"n_layer": len(mains)}}, {"total_tokens": TOTAL_TOKENS, "final_learning_rate": 0}
+    run = write_run(folder, format=None, model=model, fragments=len(mains), train=train, averaging=QUICK)
+    arguments = ["--new-swarm", "--run", str(run)]
+    for index, main in enumerate(mains):
+        swarm._launch = functools.partial(forked.Forked, main)
+        swarm.start_peer(*arguments, "--fragments", f"{index}:{index + 1}")
+        wait_for(swarm, lambda: "ready" in swarm.peers[0].newest)
+        arguments = ["--initial-peers", *swarm.peers[0].last("ready", "maddrs")]
+    return swarm.peers
+
+
+@pytest.mark.parametrize("last", [forked.peer, peer_with_a_stuck_task])
+def test_four_stages_end_with_the_same_model(tmp_path, last):
+    with Swarm(tmp_path) as swarm:
+        peers = start_stages(swarm, tmp_path, [*[forked.peer] * 3, last])
+        wait_for_exit(swarm, *peers)
+    assert len({tuple(digests(peer)) for peer in peers}) == 1 and exported(peers[0]).tokens >= TOTAL_TOKENS
+
+
+def test_the_owner_gets_the_fragment_of_a_stage_that_never_proposes_a_result(tmp_path):
+    def is_signed():
+        return any(json.loads(file.read_text()).get("signature") for file in owner.home.glob(f"runs/*/{RESULT_FILE}"))
+
+    with Swarm(tmp_path) as swarm:
+        owner, stuck = start_stages(swarm, tmp_path, [forked.peer, peer_with_a_stuck_trainer])
+        wait_for(swarm, is_signed)
+        assert digests(owner)[1] == stuck.tips[1][1] and exported(owner).tokens >= TOTAL_TOKENS
+
+
+def test_a_peer_that_misses_the_shutdown_deadline_saves_its_model_and_exits(tmp_path):
+    run = write_run(tmp_path, format=None, train={"total_tokens": TOTAL_TOKENS}, averaging=QUICK)
+    arguments = ["--new-swarm", "--run", str(run), "--home", str(tmp_path / "home"), "--device", "cpu", "--ui", "json"]
+    process = forked.Forked(stuck_peer_with_a_short_deadline, [*arguments, "--listen", "/ip4/127.0.0.1/tcp/0"])
+    try:
+        assert process.wait(120) == 1
+    finally:
+        process.kill()
+    errors = process.stderr.read()
+    assert "did not shut down within 1 s" in errors and "_stop_training" in errors
+    assert from_home(tmp_path / "home", say=print).tokens >= TOTAL_TOKENS
