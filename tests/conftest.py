@@ -13,6 +13,8 @@ os.environ["SWARM_MDNS"] = "off"  # multicast must not leave this machine; the l
 import psutil
 import pytest
 
+from tests import rotation
+
 OURS = ("p2pd", "watchdog.py")
 GONE_S = 10.0
 
@@ -52,6 +54,20 @@ class Watch:
 
 
 watch = Watch()
+
+
+def pytest_configure(config):
+    config.addinivalue_line("markers", "current_share: a slow test or an experiment that CI runs for this commit")
+    config.addinivalue_line("markers", "other_share: one that CI runs for other commits (tests/rotation.py)")
+
+
+def pytest_report_header():
+    return f"share of the slow tests in CI: {rotation.SHARE_VARIABLE}={rotation.current_share()}"
+
+
+@pytest.hookimpl(tryfirst=True)  # before -m deselects
+def pytest_collection_modifyitems(items):
+    rotation.mark_share(items, rotation.current_share())
 
 
 def pytest_collection_finish():

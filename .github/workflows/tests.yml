@@ -25,7 +25,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.12"
-      - run: scripts/test -m "not lab and not slow"
+      - run: scripts/test -m "not lab and not other_share"
 
   macos:
     runs-on: macos-15
