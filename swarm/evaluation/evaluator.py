@@ -9,6 +9,7 @@ import contextlib
 import functools
 import math
 import os
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
@@ -37,15 +38,21 @@ from swarm.model.lora import adapters_off
 from swarm.model.model_builder import CausalModel
 from swarm.model.objectives.training_loss import loss_of
 from swarm.model.skeleton import build_skeleton, share_tensors
+from swarm.participant.node import PeerPhase
 from swarm.participant.participant import Participant
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.storage.scorecard import Scorecard
 
 BASELINE_FILE = "baseline.json"
+POLL_S = 0.1
 KEPT_MEASUREMENTS = 16
 """The scorecard may be that of the best checkpoint, which was measured several validations ago"""
 CACHE_SHARE = 0.5
 """Of the free memory, for the keys and values of generated answers"""
+
+
+class _Leaving(Exception):
+    """The training thread is needed for the last round."""
 
 
 class _Baseline(BaseModel):
@@ -109,15 +116,22 @@ class Evaluator:
         their activations, and on the only thread that Metal allows."""
         cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
         has_spare_cores = self._device.type == "cpu" and 2 * torch.get_num_threads() <= cores
-        blocks_training = self._peer.trainer is not None and not has_spare_cores
+        peer, end_s = self._peer, self.budget.spent_s + seconds
 
-        def run() -> None:
-            self._fill(model_with_states(self._peer, states), into, subset, seconds, blocks_training=blocks_training)
+        def run(*, blocks_training: bool) -> None:
+            model = model_with_states(peer, states)
+            self._fill(model, into, subset, end_s - self.budget.spent_s, blocks_training=blocks_training)
 
-        if blocks_training:
-            self._peer.boundary.submit(run).result()
+        if peer.trainer is not None and not has_spare_cores:
+            with contextlib.suppress(_Leaving):
+                peer.boundary.submit(lambda: run(blocks_training=True)).result()
+                return into.covered(subset)
+            while peer.phase is PeerPhase.LEAVING:
+                self.between()
+                time.sleep(POLL_S)
+            peer.boundary.submit(lambda: run(blocks_training=False)).result()
         else:
-            run()
+            run(blocks_training=False)
         return into.covered(subset)
 
     def measure_result(self, states: Sequence[GlobalState]) -> None:
@@ -164,6 +178,8 @@ class Evaluator:
                 on_progress(done, total)
                 if budget.spent_s - began_s > limit_s and (into.log_probs or into.answers):
                     raise OutOfTime
+                if blocks_training and peer.phase is PeerPhase.LEAVING:
+                    raise _Leaving
                 if blocks_training:  # rounds must not wait for the whole measurement
                     peer.boundary.run_pending()
 

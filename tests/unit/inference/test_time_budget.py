@@ -13,6 +13,8 @@ from swarm.evaluation.shared_scorecard import SharedScorecard
 from swarm.evaluation.time_budget import TimeBudget
 from swarm.evaluation.validator import Validator
 from swarm.events import Activity, Progress
+from swarm.participant.node import PeerPhase
+from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.meter import TrainingMeter
 from swarm.train.storage.scorecard import read_scorecard
 from tests.unit.inference.support import adapted, make_weights, moved
@@ -85,6 +87,22 @@ def test_a_stop_ends_the_baseline_at_the_next_pass_and_the_next_start_continues_
     assert len(passes) == 2
     (first,) = peer.train()
     assert len(passes) == len(first.rows["loss"]) > 2 and len(first.samples) == 3
+
+
+def test_a_measurement_on_the_training_thread_waits_while_the_peer_stops_training(tmp_path, monkeypatch):
+    monkeypatch.setattr("torch.get_num_threads", lambda: 10_000)
+    weights = make_weights(tmp_path)
+    peer, rows = Peer(tmp_path, weights), []
+    peer.trainer, peer.boundary = TrainingMeter(), Boundary()
+    evaluator, phases = Evaluator(peer), iter([PeerPhase.ACTIVE, PeerPhase.LEAVING, PeerPhase.LEAVING])
+
+    def advance():
+        peer.phase = next(phases, PeerPhase.STOPPED)
+        rows.append(len(evaluator.original.log_probs))
+
+    evaluator.between = advance
+    assert evaluator.validate(weights.states, evaluator.original, None).left_out == 0
+    assert rows[:6] == [0, 1, 1, 1, 1, 2]
 
 
 def test_the_status_names_a_measurement_that_holds_up_the_training(tmp_path):
