@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Sequence
 from dataclasses import replace
@@ -9,7 +10,6 @@ from dataclasses import replace
 import torch
 
 from swarm.averaging.state import outer_step
-from swarm.config import RunConfig
 from swarm.data.base.batch import Batch
 from swarm.forecast.hardware import hardware_spec
 from swarm.forecast.needs import Costs
@@ -21,7 +21,10 @@ from swarm.model.chunked_loss import has_chunked_loss
 from swarm.model.compute.autocast import fast_half_dtype
 from swarm.model.compute.compact_rows import token_trees
 from swarm.model.compute.segment_attention import IGNORED, targets_of
+from swarm.model.model_builder import CausalModel
+from swarm.model.objectives.training_loss import loss_of
 from swarm.model.skeleton import build_skeleton
+from swarm.pipeline.pieces import cut
 from swarm.train.holding.planner import HoldingPlan
 
 MEASURE_S = 1.0
@@ -38,44 +41,61 @@ def measure_tokens_per_s(
 ) -> float:
     """The speed of a whole peer, or of a pipeline whose machines all equal this one."""
     planner = plans[0].planner
-    run, width, is_whole = planner.run, planner.work.hidden_size, len(plans) == 1
-    costs, computed_share = _costs_on(sample, run, costs, is_whole=is_whole)
+    run, width, model = planner.run, planner.work.hidden_size, build_skeleton(planner.run)
     rows = min(planner.memory_mode.forward_sequences or run.train.batch_sequences, run.train.batch_sequences)
-    tokens = rows * run.train.sequence_length
-    if not is_whole:
-        pieces = min(plan.planner.concurrency(plan.fragment_span) for plan in plans) if sample.segments else 1
-        tokens = min(tokens, costs.microbatch_tokens, costs.step_tokens // pieces)
-    share = width / (width + CPU_BREAK_EVEN_WIDTH) if device.type == "cpu" else GPU_PRODUCT_SHARE
-    flops = share * _product_flops(plans[0], device, tokens=max(1, round(computed_share * tokens)))
-    hardware = hardware_spec(None, gpu_bytes=0, flops=flops)
-    return forecast_run(costs, plans, hardware, line, run.averaging, buffers=outer_step.num_buffers(run)).tokens_per_s
+    pass_tokens = min(rows * run.train.sequence_length, costs.microbatch_tokens if plans[1:] else costs.step_tokens)
+    product_share = width / (width + CPU_BREAK_EVEN_WIDTH) if device.type == "cpu" else GPU_PRODUCT_SHARE
+    matrix, buffers = _sample_matrix(plans[0], device), outer_step.num_buffers(run)
+
+    def speed(pieces: int) -> float:
+        parts = cut(sample, len(sample) * max(1, pieces // run.train.batch_sequences), loss_of(run))
+        share = sum(_computed_tokens(model, part.batch) for part in parts) / sample.numel()
+        flop = [share * one for one in costs.forward_flop]
+        if has_chunked_loss(model) and sample.num_targets:  # the LM head computes only the targets
+            flop[-1] -= (share - sample.num_targets / sample.numel()) * 2 * planner.sizes[-1].logits * width
+        tokens = math.ceil(share * min(pass_tokens, costs.step_tokens / pieces))
+        flops = product_share * _product_flops(matrix, _dtype_of(plans[0], device), tokens=tokens)
+        work, hardware = replace(costs, forward_flop=tuple(flop)), hardware_spec(None, gpu_bytes=0, flops=flops)
+        return forecast_run(work, plans, hardware, line, run.averaging, buffers=buffers, pieces=pieces).tokens_per_s
+
+    most = min(plan.planner.concurrency(plan.fragment_span) for plan in plans) if plans[1:] and sample.segments else 1
+    return max(speed(2**power) for power in range(most.bit_length()))
 
 
-def _costs_on(sample: Batch, run: RunConfig, costs: Costs, *, is_whole: bool) -> tuple[Costs, float]:
-    """The costs without the work that training skips on such text, and the share of its tokens that the blocks compute.
-    The LM head computes only targets, and a whole model computes a shared prompt only once."""
-    if sample.segments is None or not sample.num_targets or not has_chunked_loss(model := build_skeleton(run)):
-        return costs, 1.0
-    predicts = (targets_of(sample.tokens, sample.segments) != IGNORED).roll(-1, dims=1).flatten().nonzero()[:, 0]
-    trees = token_trees(model, sample.tokens, sample.segments, predicts) if is_whole else None
-    padding = sum(length for row in sample.segments for prefix, length in row[-1:] if prefix == length)
-    share = (sum(len(tree.ids) for tree in trees) if trees else sample.numel() - padding) / sample.numel()
-    config, flop = model.config.get_text_config(), [share * one for one in costs.forward_flop]
-    flop[-1] -= (share - sample.num_targets / sample.numel()) * 2 * config.vocab_size * config.hidden_size
-    return replace(costs, forward_flop=tuple(flop)), share
+def measure_loading_s(plan: HoldingPlan, costs: Costs, device: torch.device) -> float:
+    """The time to convert the model's weights to the plan's format, without their download."""
+    began = time.monotonic()
+    sampled_weights = math.prod(_sample_matrix(plan, device).shape)
+    return (time.monotonic() - began) * sum(costs.forward_flop) / (2 * sampled_weights)
 
 
-def _product_flops(plan: HoldingPlan, device: torch.device, *, tokens: int) -> float:
-    """FLOP/s of both passes through a matrix of the model's width, in the plan's format and precision."""
-    mode, lora = plan.planner.memory_mode, plan.planner.run.model.lora
-    width = min(plan.planner.work.hidden_size, MAX_WIDTH)
-    dtype = torch.bfloat16 if mode.uses_bf16 else (mode.autocast and fast_half_dtype(device)) or torch.float32
-    weight = torch.full((MLP_RATIO * width, width), 0.01)
-    stored = frozen_matrix.freeze_matrix(weight, lora.base) if lora else frozen_matrix.plain_matrix(weight.to(dtype))
+def _computed_tokens(model: CausalModel, batch: Batch) -> int:
+    """The tokens that the blocks compute: no padding, and a shared prompt only once."""
+    predicts = (targets_of(batch.tokens, batch.segments) != IGNORED).roll(-1, dims=1).flatten().nonzero()[:, 0]
+    trees = token_trees(model, batch.tokens, batch.segments, predicts) if batch.segments else None
+    return sum(len(tree.ids) for tree in trees) if trees else batch.numel()
+
+
+def _dtype_of(plan: HoldingPlan, device: torch.device) -> torch.dtype:
+    mode = plan.planner.memory_mode
+    return torch.bfloat16 if mode.uses_bf16 else (mode.autocast and fast_half_dtype(device)) or torch.float32
+
+
+def _sample_matrix(plan: HoldingPlan, device: torch.device) -> frozen_matrix.Matrix:
+    """A matrix of the model's width, in the plan's format."""
+    width, lora = min(plan.planner.work.hidden_size, MAX_WIDTH), plan.planner.run.model.lora
+    weight = torch.full((MLP_RATIO * width, width), 0.01, dtype=_dtype_of(plan, device))
+    stored = frozen_matrix.freeze_matrix(weight, lora.base) if lora else frozen_matrix.plain_matrix(weight)
     scales = None if stored.scales is None else stored.scales.to(device)
     matrix = frozen_matrix.Matrix(stored.values.to(device), scales, stored.shape)
-    if mode.has_panels:
+    if plan.planner.memory_mode.has_panels:
         add_decoded_panels(matrix.values, weight)
+    return matrix
+
+
+def _product_flops(matrix: frozen_matrix.Matrix, dtype: torch.dtype, *, tokens: int) -> float:
+    """FLOP/s of the forward and the backward pass through the matrix."""
+    width, device = matrix.shape[1], matrix.values.device
     inputs = torch.full((min(tokens, MAX_TOKENS), width), 0.01, dtype=dtype, device=device)
 
     def multiply() -> None:
@@ -87,4 +107,4 @@ def _product_flops(plan: HoldingPlan, device: torch.device, *, tokens: int) -> f
     while not count or time.monotonic() - began < MEASURE_S * width / MAX_WIDTH:
         multiply()
         count += 1
-    return 4 * count * len(inputs) * weight.numel() / (time.monotonic() - began)
+    return 4 * count * len(inputs) * math.prod(matrix.shape) / (time.monotonic() - began)

@@ -118,8 +118,10 @@ def forecast_run(
     *,
     buffers: int,
     cores: float = 1.0,
+    pieces: int = 0,
 ) -> RunForecast:
-    """`plans`: one per machine of a chain; `lines`: one per chain. `buffers`, `cores`: see `round_time`."""
+    """`plans`: one per machine of a chain; `lines`: one per chain. `buffers`, `cores`: see `round_time`.
+    `pieces`: of a step in an adaptive run; by default as many as fit."""
     rounds = tuple(
         round_time(lines, round_bytes=size, num_values=values, buffers=buffers, cores=cores)
         for size, values in zip(costs.round_bytes, costs.round_values, strict=True)
@@ -131,7 +133,7 @@ def forecast_run(
     step_tokens, microbatch_tokens = 0, costs.microbatch_tokens
     if averaging.adaptive:
         step_tokens = costs.step_tokens
-        microbatch_tokens = min(microbatch_tokens, step_tokens // min(stage.in_flight for stage in stages))
+        microbatch_tokens = min(microbatch_tokens, step_tokens // (pieces or min(one.in_flight for one in stages)))
 
     def due_s(tokens_per_s: float) -> float:
         return averaging.tokens_per_round / tokens_per_s

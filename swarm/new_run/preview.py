@@ -25,7 +25,7 @@ from swarm.data.stream.readable_samples import format_files, format_samples
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.events import Check, Warning
 from swarm.forecast.friends import describe_gain, home_line
-from swarm.forecast.measured import measure_tokens_per_s
+from swarm.forecast.measured import measure_loading_s, measure_tokens_per_s
 from swarm.forecast.needs import Costs, MachineMemory, costs_of, fewest_machines
 from swarm.host.device import choose_device
 from swarm.host.presets import run_file
@@ -180,7 +180,7 @@ def _time(
     run, upload = plans[0].planner.run, config.expected_upload or USUAL_SWARM.upload_bytes_per_s
     speed, friends = measure_tokens_per_s(plans, costs, sample, device, home_line(upload)), len(plans) - 1
     company = f"with {friends} friend{'' if friends == 1 else 's'}" if friends else "alone"
-    time = format_time_left(run.train.total_tokens / speed)
+    time = format_time_left(measure_loading_s(plans[0], costs, device) + run.train.total_tokens / speed)
     yield from _item("time", f"about {time} {company}, at {format_count(speed)} tokens/s")
     if friends:
         yield from _item("friends", f"{friends} needed with a machine like this one, to hold the rest of the model")
