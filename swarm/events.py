@@ -195,7 +195,7 @@ class Validation(Event):
     weights_time: float = 0.0
     """Unix time at which these were the swarm's newest weights; 0 if unknown"""
     ranks_pairs: bool = False
-    """`questions` are preference pairs, `right` those that are ranked right, and `loss` is DPO's"""
+    """`questions` are preference pairs, `right` those with a positive margin, and `loss` is the run's own"""
     reward: float | None = None
     """mean of the greedy answers, in a run with rewards. `right` are then those with a reward of at least 1, `loss` is
     their cross-entropy, and each of the `samples` has its `reward`"""

@@ -8,7 +8,7 @@ from typing import Any
 
 from tqdm.auto import tqdm
 
-from swarm.events import Activity, Check, Event, Progress, Validation, Warning
+from swarm.events import Activity, Check, Complete, Event, Progress, Validation, Warning
 from swarm.units import printable
 
 
@@ -27,7 +27,9 @@ class ProgressBar:
         elif isinstance(event, Activity) and event.state in ("paused", "waiting"):
             tqdm.write(printable(f"{event.state} {event.text}"), file=sys.stderr)
         elif isinstance(event, Validation):
-            self._held_out = f", held out {event.loss:.3f}"
+            self._held_out = printable(f", held out {event.score[0]} {event.score[1]:.3f} {event.verdict}".rstrip())
+        elif isinstance(event, Complete):
+            tqdm.write("\n".join(map(printable, event.summary)), file=sys.stderr)
         elif isinstance(event, Progress):
             self._show(event)
 

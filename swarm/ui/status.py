@@ -100,7 +100,7 @@ def trend_of(results: Sequence[Validation]) -> str:
     if len(results) < 2:
         return ""
     first, newest = results[0], results[-1]
-    return printable(newest.verdict) or ("" if first.swarm_tokens and first.rows else change_of(first, newest))
+    return printable(newest.verdict) or ("" if first.swarm_tokens else change_of(first, newest))
 
 
 def score_fields(results: Sequence[Validation], complete: Complete | None = None) -> list[str]:
