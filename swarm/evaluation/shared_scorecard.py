@@ -45,6 +45,8 @@ class SharedScorecard:
         self.evaluator = Evaluator(peer)
         self._owner = peer.run.access.owner if peer.run.access is not None else None
         self._will_measure = not peer.config.no_validation and peer.config.role == "trainer"
+        self._is_fallback = peer.collects and peer.run.share_text and peer.run.is_private
+        """An owner that trains nothing measures only if no friend does"""
         self._tips: Sequence[Tip | None] = ()
         self._served: set[str] = set()
         peer.network.endpoint.register_handler("scorecard", self._on_request, rate=SCORECARD_CALLS)
@@ -71,7 +73,7 @@ class SharedScorecard:
         if not peer.config.no_validation:
             peer.bus.emit(Activity("waiting", "for the scores of the finished model; Ctrl+C cuts them short"))
         try:
-            if self._fetch([self._owner or ""], digests):
+            if self._fetch(self._partners()[:MAX_ASKED] if self._is_fallback else [self._owner or ""], digests):
                 return
             has_measured = self._will_measure and self._measure()
         finally:
@@ -128,7 +130,9 @@ class SharedScorecard:
     def _fetch(self, peer_ids: Sequence[str], digests: list[str]) -> bool:
         """Ask each of these peers for the scorecard of these weights, for as long as it is working on it."""
         network, is_patient = self._peer.network, not self._peer.config.no_validation
-        deadline = time.monotonic() + is_patient * (PATIENCE_S if self._will_measure else NEEDY_PATIENCE_S)
+        deadline = time.monotonic() + is_patient * (
+            PATIENCE_S if self._will_measure and not self._is_fallback else NEEDY_PATIENCE_S
+        )
         for peer_id in peer_ids:
             with contextlib.suppress(NetworkError, ValueError):
                 while peer_id in self._partners():
@@ -138,21 +142,22 @@ class SharedScorecard:
                     if body and (card := Scorecard.model_validate_json(body)).digests == digests:
                         self._keep(card)
                         return True
-                    if not header.get("pending") or time.monotonic() > deadline:
+                    is_coming = header.get("pending") or (header.get("fallback") and not self._will_measure)
+                    if not is_coming or time.monotonic() > deadline:
                         break
                     time.sleep(POLL_S)
         return False
 
     def _linger(self) -> None:
         deadline = time.monotonic() + LINGER_S
-        while set(self._partners()) - self._served - {self._owner} and time.monotonic() < deadline:
+        while set(self._partners()) - self._served and time.monotonic() < deadline:
             time.sleep(POLL_S)
         time.sleep(POLL_S * bool(self._served))  # the last answer is still being sent
 
     async def _on_request(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         is_pending, card = self._will_measure and self._peer.is_complete(), self.card
         if card is None or not card.scores:
-            return {"pending": is_pending}, b""
+            return {"fallback" if self._is_fallback else "pending": is_pending}, b""
         if len(self._served) < 10_000:
             self._served.add(link.peer_id)
         run = self._peer.run

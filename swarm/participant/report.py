@@ -72,7 +72,7 @@ class ProgressReporter:
         if averager is not None and averager.is_serving and missing != self._missing:
             self._missing = missing
             yield missing_fragments_warning(missing)
-        if trainer is not None or averager is None:
+        if trainer is not None or averager is None or (averager.is_serving and not averager.held()):
             span = own.serving
             idle = no_work_warning(span, others.values(), run.fragments) if span and not missing else None
             if (idle is not None) != self.was_idle:
@@ -88,11 +88,12 @@ class ProgressReporter:
     def _activity_of(
         self, node: ReportedNode, missing: list[int], span: Sequence[int] | None, *, is_idle: bool
     ) -> Activity:
-        if (trainer := node.trainer) is None:
-            return Activity("waiting", "for peers that join through this one")
         if missing:
             layers = format_layers(block for index in missing for block in range(*node.blocks[index]))
             return Activity("waiting", f"for a peer with {layers}")
+        if (trainer := node.trainer) is None:
+            awaited = "the result, while other peers train" if node.averager else "peers that join through this one"
+            return Activity("waiting", f"for {awaited}")
         if scoring := trainer.scoring:
             return scoring
         if is_idle:

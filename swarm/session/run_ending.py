@@ -79,6 +79,8 @@ class RunEnding:
         until = time.monotonic() + linger_s
         self._serve(handover, lambda: time.monotonic() < until)
         self._score(handover, scores)
+        if handover.owner_lacks_result and not handover.missing_fragments:
+            self._is_deposited = deposit_work(peer)  # with the scorecard, and with the fragments of other stages
         is_patient = is_attended(config) if config.wait_for_owner == "auto" else config.wait_for_owner == "yes"
         waits = is_patient and handover.owner_lacks_result and not (self._stop.asked or self._is_deposited)
         if handover.is_obsolete or (waits and peer.has_model and not config.stay and handover.can_resume):

@@ -56,6 +56,7 @@ def make_peer(folder, weights, handlers, name, *, fragments=None, has_model=True
         trainer=None,
         home=SimpleNamespace(path=folder),
         plan=plan if has_model else None,
+        collects=False,
         is_complete=lambda: True,
         tensors=tensors_of(weights.held) if has_model else lambda index: {},
         entry=SimpleNamespace(folder=run_folder, files=LocalFiles(), base_folder=base),
