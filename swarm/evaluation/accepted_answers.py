@@ -54,6 +54,6 @@ def rows_with_lists(source: SourceConfig, files: LocalFiles | None) -> Iterator[
 def _split(row: Row) -> tuple[str, str]:
     """(prompt, answer)"""
     if "messages" not in row:
-        return row.get("task") or row["prompt"], row.get("completion", row.get("answer", ""))
+        return row.get("task") or row["prompt"], row.get("completion") or row.get("answer", "")
     *asked, last = row["messages"]
     return repr([one["content"] for one in asked]), last["content"] if is_learnt(last) else ""

@@ -92,7 +92,7 @@ class StageValidator:
 
     def _measure(self) -> None:
         """The first result has as many rows as the time allows, and the later ones have the same."""
-        held_out, budget, first = self._held_out, self._budget, self._record and self._record.first
+        held_out, budget, first = self._held_out, self._budget, self._record.first if self._record else None
         subset, measured, began_s = held_out.subset_of(first), Measurement(held_out.dataset), budget.spent_s
         if first is None:
             self._has_baseline, self._shared.first = not self._peer.swarm_tokens(), None

@@ -225,7 +225,7 @@ class Validator:
         found = self._fetch(snapshot, is_last=is_last)
         if found is None and (is_last or self._budget.allows(self._last_s)):
             result = self._measure(snapshot, self._evaluator.measurement(snapshot.states), is_last=is_last)
-            found = result and SharedResult(result=result, digests=snapshot.digests)
+            found = SharedResult(result=result, digests=snapshot.digests) if result else None
         if found is None:
             return False
         is_new = self._shared.newest is None or self._shared.newest.digests != found.digests
