@@ -107,7 +107,7 @@ class Origin:
         self._telling: set[asyncio.Task[None]] = set()
         self._unjudged: set[int] = set()
         """numbers of the microbatches under way"""
-        self._tuner, self._step = PieceTuner(), 0
+        self._tuner, self._step, self._stages = PieceTuner(), 0, 1
         self._warn = warn
         self._left_out, self._warned_at = 0, float("-inf")
 
@@ -150,7 +150,7 @@ class Origin:
             tokens[self._spawn(self._one(piece))] = size
         losses = await asyncio.gather(*tokens)
         if may_cut:
-            self._tuner.record(clock() - began)
+            self._tuner.record(clock() - began, stages=self._stages)
         log.debug("a step of %d pieces took %.2f s", len(pieces), clock() - began)
         return _outcome(pieces, losses)
 
@@ -195,6 +195,7 @@ class Origin:
                 log.info("microbatch %d: %s; trying again", number, error)
                 await asyncio.sleep(DOWNSTREAM_RETRY_S)
         if answer.finite:
+            self._stages = len(answer.path)
             self.in_flight_limit.adapt(answer.crowded, number=number, following=self._last_number + 1)
         else:
             self._leave_out()

@@ -25,13 +25,17 @@ class PieceTuner:
         self._steps = 0
         self._seconds: defaultdict[int, deque[float]] = defaultdict(lambda: deque(maxlen=KEPT_TIMINGS))
 
-    def record(self, seconds: float) -> None:
+    def record(self, seconds: float, *, stages: int = 2) -> None:
         """Record the time of a step with `count` pieces, and choose the next `count`."""
         if self._steps:  # the first step waits for the other stages to start
             self._seconds[self.count].append(seconds)
+        else:
+            self._best = min(MAX_PIECES, 2 ** (stages - 1))
         self._steps += 1
         timed = filter(self._is_timed, self._candidates())
         self._best = min(timed, key=lambda count: statistics.median_low(self._seconds[count]), default=self._best)
+        if self.count != self._best and seconds < statistics.median_low(self._seconds[self._best] or [0.0]):
+            return  # its older timings may be outdated, so it is tried again
         untimed = (count for count in self._candidates() if not self._is_timed(count))
         retries, since_retry = divmod(self._steps, RETRY_STEPS)
         _, *neighbours = self._candidates()

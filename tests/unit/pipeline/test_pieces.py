@@ -112,7 +112,7 @@ class SgdStage(chains.Peer):
 
 async def train(first: SgdStage, batches: list[Batch]) -> list[tuple[float, int]]:
     origin, _ = first.origin([])
-    origin._tuner = SimpleNamespace(count=8, record=lambda seconds: None)
+    origin._tuner = SimpleNamespace(count=8, record=lambda seconds, stages: None)
     results = [await origin.step_in_pieces([batch], CROSS_ENTROPY) for batch in batches]
     await origin.finish()
     return results
