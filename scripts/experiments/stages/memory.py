@@ -26,9 +26,10 @@ from benches.commands import peak_bytes
 
 from swarm.config import PeerConfig, RunConfig, load_run
 from swarm.errors import ConfigError, SwarmError
-from swarm.forecast.measured import measure_hardware
+from swarm.forecast.measured import CPU_BREAK_EVEN_WIDTH, GPU_PRODUCT_SHARE
 from swarm.forecast.needs import costs_of
 from swarm.host.device import choose_device
+from swarm.host.device_timing import TIMED_TOKENS, TIMED_WIDTH, product_seconds
 from swarm.session.local_swarm import LocalPeer, LocalSwarm
 from swarm.train.holding.planner import plan_holding
 from swarm.units import format_bytes, parse_bytes
@@ -81,8 +82,10 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
 
 
 def planned_speed(run: RunConfig, options: argparse.Namespace) -> float:
-    """Tokens a second of the slowest stage, as `--check` estimates it from a matrix product on one thread."""
-    costs, rate = costs_of(run), measure_hardware(choose_device(options.device, 1)[0]).flop_per_s(halved=False)
+    """Tokens a second of the slowest stage, estimated from an fp32 matrix product on one thread."""
+    costs, device, width = costs_of(run), choose_device(options.device, 1)[0], options.width
+    share = width / (width + CPU_BREAK_EVEN_WIDTH) if device.type == "cpu" else GPU_PRODUCT_SHARE
+    rate = share * 4 * TIMED_TOKENS * TIMED_WIDTH * width / product_seconds(device, torch.float32, width)
     return rate / costs.passes / max(sum(costs.forward_flop[slice(*part)]) for part in parts_of(options, run.fragments))
 
 
