@@ -18,7 +18,7 @@ from swarm.inference.current_model import load_current_model
 from swarm.inference.merged_weights import plain_weights
 from swarm.inference.opened_model import open_model
 from swarm.model.lora import is_adapted
-from swarm.participant.run_folder import resolve_base_folder
+from swarm.participant.run_folder import DATA_FILE, STARTED_HERE, resolve_base_folder
 from tests.unit.inference.support import make_home, make_weights
 from tests.unit.model.parts_support import trained
 
@@ -132,3 +132,18 @@ def test_the_peft_model_of_a_multimodal_checkpoint_has_its_adapters(tmp_path):
     model, _ = load_current_model(tmp_path / "home", base=str(tmp_path / "base"), as_peft=True)
     wanted = found.load().model.eval()(input_ids=IDS).logits
     torch.testing.assert_close(model(input_ids=IDS).logits, wanted, rtol=1e-4, atol=1e-4)
+
+
+def test_a_large_export_is_evaluated_and_sampled_like_a_small_one(folder, logits, tmp_path, monkeypatch, capsys):
+    def evaluate(name):
+        words = [str(tmp_path / name), "--home", str(folder / "home"), "--dtype=bf16", "--evaluate", "--json"]
+        assert export.main(words) == 0
+        return json.loads(capsys.readouterr().out)
+
+    (next((folder / "home/runs").iterdir()) / DATA_FILE).write_text(STARTED_HERE)
+    monkeypatch.setattr("swarm.cli.export.SAMPLE_TOKENS", 8)
+    small = evaluate("small")
+    monkeypatch.setattr(model_placement, "MAX_FP32_BYTES", 0)
+    large = evaluate("large")
+    assert large["held_out_loss"] == pytest.approx(small["held_out_loss"], abs=2e-4)
+    assert large["sample"] == small["sample"] != ""
