@@ -71,9 +71,13 @@ class StageValidator:
                 self._peer.bus.emit(Check("held out", f"the model is not measured here: {reason}", 0.0))
 
     def _measurer(self) -> str | None:
-        """The owner, or else the peer with the lowest id."""
+        """The owner, or else the peer with the lowest id. None while a stage is missing, since waiting would use up the
+        time budget."""
         peer, access = self._peer, self._peer.run.access
-        first = [peer_id for peer_id, one in peer.alive_statuses.items() if one.serving and one.serving[0] == 0]
+        spans = {peer_id: range(*one.serving) for peer_id, one in peer.alive_statuses.items() if one.serving}
+        if not all(any(index in span for span in spans.values()) for index in range(peer.run.fragments)):
+            return None
+        first = [peer_id for peer_id, span in spans.items() if 0 in span]
         owner = access.owner if access is not None else None
         return min(first, key=lambda peer_id: (peer_id != owner, peer_id), default=None)
 

@@ -174,7 +174,7 @@ def test_a_run_in_stages_is_measured_at_its_milestones_and_warned_of_overfitting
         now.step += isinstance(event, Validation) and now.step < len(losses) - 1
 
     peer.bus.listen(on_event)
-    peer.alive_statuses = {"Ada": SimpleNamespace(serving=(0, 1)), "Bo": SimpleNamespace(serving=(0, 1))}
+    peer.alive_statuses = {"Ada": SimpleNamespace(serving=(0, 1)), "Bo": SimpleNamespace(serving=(0, 2))}
     peer.network.submit, peer.swarm_tokens = submit, lambda: 10_000 * max(1, now.step)
     trainer = SimpleNamespace(tokens=0, measure_loss=lambda row: None)
     with contextlib.closing(stage_validator.StageValidator(peer, trainer, TimeBudget(peer))):
