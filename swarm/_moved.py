@@ -39,10 +39,11 @@ _MOVED = {  # (old package, new package): modules
     ("data.shared", "data.sources"): "chunk_writer",
     ("data.shared", "data.stream"): "shared_stream split_reader",
     ("inference", "cli"): "model_options",
-    ("inference", "evaluation"): (
-        "answer_metrics evaluation_report held_out_evaluation lm_eval_harness raft_benchmark raft_benchmark_files "
-        "task_accuracy validation_set validator"
+    ("inference", "evaluation"): "held_out_evaluation validation_set",
+    ("inference", "evaluation.offline"): (
+        "answer_metrics evaluation_report lm_eval_harness raft_benchmark raft_benchmark_files task_accuracy"
     ),
+    ("inference", "evaluation.online"): "validator",
     ("model", "model.compute"): "autocast gelu packed_mask segment_attention split_bf16",
     ("model", "model.export"): "export_settings hf_folder model_card peft_adapter",
     ("network", "network.access"): "membership reputation tickets",
@@ -84,6 +85,7 @@ _RENAMED = {
     "data.sample_file": "data.stream.sample_reader",
     "data.text_parts": "data.files.text_documents",
     "data.token_file": "data.stream.concatenated_stream",
+    "evaluation.noise": "train.storage.verdict",
     "network.places": "network.transport.connection_limits",
     "participant.join_line": "participant.join_command",
     "participant.own_status": "participant.node",

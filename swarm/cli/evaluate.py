@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from swarm.config import RunConfig
     from swarm.data.files.local_files import LocalFiles
     from swarm.data.rewards.reward import Reward
-    from swarm.evaluation.chosen_rows import ChosenRows
+    from swarm.evaluation.offline.chosen_rows import ChosenRows
     from swarm.inference.opened_model import OpenedModel
 
 
@@ -60,7 +60,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
-    from swarm.evaluation import evaluation_report
+    from swarm.evaluation.offline import evaluation_report
     from swarm.inference import opened_model
 
     options = with_added_options(options)
@@ -125,7 +125,7 @@ def with_shared_text(asked: OpenedModel, home: Path) -> OpenedModel:
 
 def run_started_from(source: str, options: argparse.Namespace) -> tuple[RunConfig, LocalFiles] | None:
     """The run in the home folder with its files, if it began with this model and --data names no other text."""
-    from swarm.evaluation.given_text import is_run_text
+    from swarm.evaluation.offline.given_text import is_run_text
     from swarm.host.home import Home
     from swarm.host.saved_run import saved_run
     from swarm.participant.run_folder import noted_files
@@ -146,7 +146,7 @@ def run_started_from(source: str, options: argparse.Namespace) -> tuple[RunConfi
 def evaluate(asked: OpenedModel, options: argparse.Namespace) -> dict[str, Any]:
     """The results, as --json prints them. Raises SwarmError."""
     from swarm.errors import ConfigError
-    from swarm.evaluation import lm_eval_harness, raft_benchmark, task_accuracy
+    from swarm.evaluation.offline import lm_eval_harness, raft_benchmark, task_accuracy
 
     options, began, report = with_added_options(options), time.monotonic(), progress_printer(options.interval)
     warnings: list[str] = []
@@ -168,7 +168,7 @@ def evaluate(asked: OpenedModel, options: argparse.Namespace) -> dict[str, Any]:
         found |= measure_text(asked, options, report, warnings.append)
     if options.raft is not None:
         require("datasets", "--raft")
-        from swarm.evaluation import raft_benchmark_files
+        from swarm.evaluation.offline import raft_benchmark_files
 
         tasks = raft_benchmark_files.read_tasks(options.raft, names=options.raft_tasks, say=warnings.append)
         scores = task_accuracy.ask_raft(asked, tasks, questions_max=options.questions, on_progress=report)
@@ -237,8 +237,8 @@ def choose_rows(
     asked: OpenedModel, options: argparse.Namespace, warn: Callable[[str], None]
 ) -> tuple[str | None, ChosenRows]:
     """The name of the file that is scored whole, or None for the run's held-out text; and the rows of either."""
-    from swarm.evaluation.chosen_rows import ChosenRows
-    from swarm.evaluation.given_text import is_run_text, read_given_text
+    from swarm.evaluation.offline.chosen_rows import ChosenRows
+    from swarm.evaluation.offline.given_text import is_run_text, read_given_text
 
     run, data, is_compared = asked.run, options.eval_data or options.data, options.compare is not None
     if run is not None and options.eval_data is None and (data is None or is_run_text(run, asked.files, data)):

@@ -154,7 +154,7 @@ def _torch_dtype(name: str) -> torch.dtype | None:
 
 def evaluate_export(config: RunConfig, out: Path, prompt: str, files: LocalFiles | None = None) -> dict[str, Any]:
     """Loads the export as `swarm chat` does, and writes its held-out loss into its card."""
-    from swarm.evaluation import evaluation_report
+    from swarm.evaluation.offline import evaluation_report
     from swarm.inference.local_model import LocalModel
     from swarm.inference.opened_model import open_model
 

@@ -48,8 +48,8 @@ from swarm.ui.page import Page, page_key
 from swarm.ui.trackers import TrackerView, check_trackers, open_tracker
 
 if TYPE_CHECKING:
-    from swarm.evaluation.shared_scorecard import SharedScorecard
-    from swarm.evaluation.validator import Validator
+    from swarm.evaluation.online.shared_scorecard import SharedScorecard
+    from swarm.evaluation.online.validator import Validator
     from swarm.participant.participant import Participant
 
 POLL_S = 0.25
@@ -268,8 +268,8 @@ class PeerSession:
 
     def _train(self, peer: Participant, on_ready: Callable[[], object]) -> tuple[str, int]:
         """Train until the peer leaves. Returns the reason for leaving, and the exit code."""
-        from swarm.evaluation.shared_scorecard import SharedScorecard
-        from swarm.evaluation.validator import Validator
+        from swarm.evaluation.online.shared_scorecard import SharedScorecard
+        from swarm.evaluation.online.validator import Validator
         from swarm.new_run.start_notes import start_notes
         from swarm.session.group.owned_group import OwnedGroup
 

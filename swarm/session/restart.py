@@ -23,7 +23,7 @@ from swarm.errors import ConfigError, NotAdmitted
 from swarm.host.program import import_quickly
 from swarm.session.peer_signals import STOPS, on_stop_signals
 
-PRELOADED_MODULES = ("swarm.participant.participant", "swarm.evaluation.validator")
+PRELOADED_MODULES = ("swarm.participant.participant", "swarm.evaluation.online.validator")
 """the modules that a peer needs; they import torch, transformers and hivemind"""
 PAUSED = 75
 """exit code of a peer that has left for a pause"""

@@ -19,7 +19,7 @@ from swarm.ui.ending import ending_of, home_option
 from swarm.units import printable
 
 if TYPE_CHECKING:
-    from swarm.evaluation.shared_scorecard import SharedScorecard
+    from swarm.evaluation.online.shared_scorecard import SharedScorecard
     from swarm.participant.participant import Participant
     from swarm.participant.result.handover import Handover
     from swarm.train.storage.scorecard import Scorecard

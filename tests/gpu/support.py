@@ -7,8 +7,8 @@ import torch
 
 from swarm.config import DataConfig, LoraConfig, ModelConfig, PeerConfig, RunConfig, TrainConfig
 from swarm.data.base.batch import Batch
-from swarm.evaluation.evaluator import Evaluator
-from swarm.evaluation.validator import Validator
+from swarm.evaluation.online.evaluator import Evaluator
+from swarm.evaluation.online.validator import Validator
 from swarm.events import Round, Validation, Warning
 from swarm.model.lora import is_frozen_matrix_name
 from swarm.train.holding.held_model import build_held_model

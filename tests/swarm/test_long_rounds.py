@@ -11,7 +11,7 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from swarm.cli import export
-from swarm.evaluation.validator import Validator
+from swarm.evaluation.online.validator import Validator
 from swarm.events import Round, Validation
 from swarm.train.holding.held_model import build_held_model
 from tests.swarm.support import TEXT, peers_in_process, wait_until, write_run

@@ -4,9 +4,9 @@ import contextlib
 
 import pytest
 
-from swarm.evaluation.evaluator import Evaluator
+from swarm.evaluation.online.evaluator import Evaluator
+from swarm.evaluation.online.validator import Validator
 from swarm.evaluation.validation_set import ValidationSet
-from swarm.evaluation.validator import Validator
 from swarm.events import Validation
 from swarm.train.storage.validation_record import read_validations
 from tests.swarm.support import peers_in_process, wait_until, write_run

@@ -1,6 +1,6 @@
 """The scorecard of a model: its scores beside those of the original, a few answers of both, and who trained it.
 
-A peer stores one in the run's folder when the run is complete (evaluation/shared_scorecard.py). It may come from
+A peer stores one in the run's folder when the run is complete (evaluation/online/shared_scorecard.py). It may come from
 another peer, so its size is bounded and its texts are not safe to print.
 """
 

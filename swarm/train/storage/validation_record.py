@@ -1,4 +1,4 @@
-"""What a peer has measured of a run's model on its held-out text (swarm/evaluation/validator.py), and which of two
+"""What a peer has measured of a run's model on its held-out text (evaluation/online/validator.py), and which of two
 results is the better one."""
 
 from __future__ import annotations

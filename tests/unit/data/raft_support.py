@@ -10,7 +10,7 @@ from typing import Any
 
 from datasets import ClassLabel, Dataset, Features, Value
 
-from swarm.evaluation.raft_benchmark import FIELDS
+from swarm.evaluation.offline.raft_benchmark import FIELDS
 
 LABELS = ("ADE-related", "not ADE-related")
 SETTINGS = "prompt_construction_settings.jsonl"

@@ -16,7 +16,7 @@ from swarm.data.sources.shards import find_shards
 from swarm.data.stream.mixture import Mixture, open_mixture
 from swarm.data.text.tokenizer import byte_tokenizer, load_tokenizer
 from swarm.errors import ConfigError, NetworkError, SwarmError
-from swarm.evaluation.raft_benchmark_files import read_tasks
+from swarm.evaluation.offline.raft_benchmark_files import read_tasks
 from swarm.model.architecture import architecture
 from swarm.model.safetensors_reader import SafetensorsCheckpoint
 from tests.hub_support import SmallHub, small_hub

@@ -16,7 +16,7 @@ from swarm.evaluation.comparison import compare, is_repetitive
 from swarm.evaluation.dataset import Subset, make_dataset, translate_dataset
 from swarm.evaluation.generation import Answer, generate_answers
 from swarm.evaluation.measurement import Measurement
-from swarm.evaluation.stored_model import StoredModel
+from swarm.evaluation.online.stored_model import StoredModel
 from swarm.inference import run_export
 from swarm.inference.generation import PromptFormat
 from swarm.inference.global_weights import from_folder

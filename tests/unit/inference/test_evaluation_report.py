@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from swarm.evaluation.evaluation_report import markdown, report_lines, tables
+from swarm.evaluation.offline.evaluation_report import markdown, report_lines, tables
 
 SCORE = {"name": "overruling", "questions": 120, "quasi_exact_match": 0.625, "macro_f1": 0.5, "shortened": 0}
 REPORT: dict[str, Any] = {

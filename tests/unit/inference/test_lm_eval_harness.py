@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from swarm.errors import ConfigError
-from swarm.evaluation.lm_eval_harness import run_lm_eval
+from swarm.evaluation.offline.lm_eval_harness import run_lm_eval
 
 
 def installed(monkeypatch: pytest.MonkeyPatch, does: Any) -> None:

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarm.evaluation.raft_benchmark import (
+from swarm.evaluation.offline.raft_benchmark import (
     FIELDS,
     TASKS,
     RaftPrompt,

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from swarm.errors import ConfigError
-from swarm.evaluation import raft_benchmark_files
-from swarm.evaluation.raft_benchmark import RaftTask
-from swarm.evaluation.raft_benchmark_files import read_tasks
+from swarm.evaluation.offline import raft_benchmark_files
+from swarm.evaluation.offline.raft_benchmark import RaftTask
+from swarm.evaluation.offline.raft_benchmark_files import read_tasks
 from tests.unit.data.raft_support import LABELS, SETTINGS, made_up, write_csv, write_parquet, write_settings
 
 ADE, NEURIPS = "ade_corpus_v2", "neurips_impact_statement_risks"

@@ -11,11 +11,12 @@ import pytest
 from swarm.config import PeerConfig
 from swarm.data.files.local_files import LocalFiles
 from swarm.errors import PeerRefused
-from swarm.evaluation import generation, shared_scorecard, stage_validator
-from swarm.evaluation.evaluator import Evaluator
-from swarm.evaluation.shared_scorecard import SharedScorecard
-from swarm.evaluation.time_budget import TimeBudget
-from swarm.evaluation.validator import Validator
+from swarm.evaluation import generation
+from swarm.evaluation.online import shared_scorecard, stage_validator
+from swarm.evaluation.online.evaluator import Evaluator
+from swarm.evaluation.online.shared_scorecard import SharedScorecard
+from swarm.evaluation.online.time_budget import TimeBudget
+from swarm.evaluation.online.validator import Validator
 from swarm.events import Bus, Validation
 from swarm.host.home import Home
 from swarm.network.wire.records import Tip

@@ -10,8 +10,8 @@ import torch
 from swarm.data.base.batch import Batch
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.evaluation.dataset import make_dataset
-from swarm.evaluation.raft_benchmark import FIELDS, RaftRow, RaftTask, questions, row_text
-from swarm.evaluation.task_accuracy import Score, ask_questions, ask_raft, average
+from swarm.evaluation.offline.raft_benchmark import FIELDS, RaftRow, RaftTask, questions, row_text
+from swarm.evaluation.offline.task_accuracy import Score, ask_questions, ask_raft, average
 from swarm.inference.generation import PromptFormat
 from swarm.inference.opened_model import OpenedModel
 from tests.unit.data.raft_support import LABELS, made_up

@@ -8,10 +8,10 @@ import pytest
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.evaluation import measurement
 from swarm.evaluation.dataset import make_dataset
-from swarm.evaluation.evaluator import Evaluator
-from swarm.evaluation.shared_scorecard import SharedScorecard
-from swarm.evaluation.time_budget import TimeBudget
-from swarm.evaluation.validator import Validator
+from swarm.evaluation.online.evaluator import Evaluator
+from swarm.evaluation.online.shared_scorecard import SharedScorecard
+from swarm.evaluation.online.time_budget import TimeBudget
+from swarm.evaluation.online.validator import Validator
 from swarm.events import Activity, Progress
 from swarm.participant.node import PeerPhase
 from swarm.train.loop.boundary import Boundary

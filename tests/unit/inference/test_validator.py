@@ -16,10 +16,10 @@ import torch
 from swarm.cli import chat, evaluate, export
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.text.tokenizer import load_tokenizer
-from swarm.evaluation.best_checkpoint import is_overfitting, keep_if_best, overfitting_warning
-from swarm.evaluation.evaluator import Evaluator
 from swarm.evaluation.held_out_evaluation import held_out_report
-from swarm.evaluation.validator import Validator
+from swarm.evaluation.online.best_checkpoint import is_overfitting, keep_if_best, overfitting_warning
+from swarm.evaluation.online.evaluator import Evaluator
+from swarm.evaluation.online.validator import Validator
 from swarm.events import Bus, Check, Round, Validation, Warning
 from swarm.host.home import Home
 from swarm.inference.local_model import LocalModel

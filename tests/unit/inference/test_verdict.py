@@ -15,13 +15,13 @@ from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.evaluation import measurement
 from swarm.evaluation.comparison import compare
 from swarm.evaluation.dataset import Subset, make_dataset
-from swarm.evaluation.evaluator import Evaluator
 from swarm.evaluation.generation import Answer
-from swarm.evaluation.given_text import read_given_text
 from swarm.evaluation.measurement import Measurement
 from swarm.evaluation.metrics import validation_of
+from swarm.evaluation.offline.given_text import read_given_text
+from swarm.evaluation.online.evaluator import Evaluator
+from swarm.evaluation.online.validator import Validator
 from swarm.evaluation.validation_set import ValidationSet, held_out_examples
-from swarm.evaluation.validator import Validator
 from swarm.events import Validation
 from swarm.train.storage.scorecard import ComparedAnswers, Scorecard
 from swarm.train.storage.validation_record import ValidationRecord, read_validations, write_validations

@@ -5,7 +5,7 @@ import dataclasses
 import pytest
 
 from swarm.averaging.state.control import Changes
-from swarm.evaluation.best_checkpoint import keep_if_best
+from swarm.evaluation.online.best_checkpoint import keep_if_best
 from swarm.events import Validation
 from swarm.inference.global_weights import from_folder
 from swarm.participant.result.own_result import propose_result

@@ -13,8 +13,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from swarm.errors import HomeError, NetworkError, SwarmError, one_line
-from swarm.evaluation.evaluator import Evaluator
-from swarm.evaluation.time_budget import QUIET_S
+from swarm.evaluation.online.evaluator import Evaluator
+from swarm.evaluation.online.time_budget import QUIET_S
 from swarm.events import Activity, Check
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link

@@ -12,13 +12,13 @@ from swarm.data.base.batch import Batch
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.rewards.reward import Reward
 from swarm.errors import ConfigError
-from swarm.evaluation import task_accuracy
 from swarm.evaluation.comparison import compare
 from swarm.evaluation.dataset import Dataset, Row, Subset, make_dataset, spread, translate_dataset
 from swarm.evaluation.generation import context_length
-from swarm.evaluation.given_text import GivenText
 from swarm.evaluation.held_out_evaluation import Loss, overall, target_bytes
 from swarm.evaluation.metrics import row_scores
+from swarm.evaluation.offline import task_accuracy
+from swarm.evaluation.offline.given_text import GivenText
 from swarm.evaluation.validation_set import answer_limit, held_out_examples, held_out_sequences
 from swarm.inference.opened_model import OpenedModel
 from swarm.train.storage.scorecard import Scorecard

@@ -26,8 +26,8 @@ from swarm.evaluation.dataset import Subset
 from swarm.evaluation.generation import CACHE_BYTES, Answer
 from swarm.evaluation.measurement import Measurement
 from swarm.evaluation.metrics import validation_of
-from swarm.evaluation.stored_model import StoredModel
-from swarm.evaluation.time_budget import OutOfTime, TimeBudget
+from swarm.evaluation.online.stored_model import StoredModel
+from swarm.evaluation.online.time_budget import OutOfTime, TimeBudget
 from swarm.evaluation.validation_set import ValidationSet
 from swarm.events import Validation
 from swarm.host.device import available_bytes

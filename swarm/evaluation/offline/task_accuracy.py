@@ -9,11 +9,11 @@ from typing import Any
 
 from swarm.data.rewards.answers import final_answer, normalize
 from swarm.data.rewards.reward import Reward
-from swarm.evaluation import raft_benchmark
-from swarm.evaluation.answer_metrics import macro_f1, mean, quasi_exact_match
 from swarm.evaluation.dataset import Dataset, Example, Subset
 from swarm.evaluation.generation import generate_answers
 from swarm.evaluation.measurement import Measurement
+from swarm.evaluation.offline import raft_benchmark
+from swarm.evaluation.offline.answer_metrics import macro_f1, mean, quasi_exact_match
 from swarm.inference.generation import text_to_ids
 from swarm.inference.opened_model import OpenedModel
 

@@ -18,12 +18,12 @@ from typing import NamedTuple
 
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import HomeError, SwarmError, one_line
-from swarm.evaluation.best_checkpoint import RECOVERED, is_overfitting, keep_if_best, overfitting_warning
 from swarm.evaluation.dataset import Subset
-from swarm.evaluation.evaluator import Evaluator
 from swarm.evaluation.measurement import Measurement
-from swarm.evaluation.shared_validation import SharedResult, SharedValidation
-from swarm.evaluation.stage_validator import StageValidator
+from swarm.evaluation.online.best_checkpoint import RECOVERED, is_overfitting, keep_if_best, overfitting_warning
+from swarm.evaluation.online.evaluator import Evaluator
+from swarm.evaluation.online.shared_validation import SharedResult, SharedValidation
+from swarm.evaluation.online.stage_validator import StageValidator
 from swarm.evaluation.validation_set import MILESTONES
 from swarm.events import Check, Event, Round, Validation, Warning
 from swarm.host.malloc import trim_heaps

@@ -17,11 +17,11 @@ from dataclasses import replace
 
 from swarm.data.base.batch import Batch
 from swarm.errors import NetworkError, SwarmError, one_line
-from swarm.evaluation.best_checkpoint import RECOVERED, is_overfitting, overfitting_warning
 from swarm.evaluation.measurement import Measurement
 from swarm.evaluation.metrics import validation_of
-from swarm.evaluation.shared_validation import SharedResult, SharedValidation
-from swarm.evaluation.time_budget import SHORTEST_S, TimeBudget
+from swarm.evaluation.online.best_checkpoint import RECOVERED, is_overfitting, overfitting_warning
+from swarm.evaluation.online.shared_validation import SharedResult, SharedValidation
+from swarm.evaluation.online.time_budget import SHORTEST_S, TimeBudget
 from swarm.evaluation.validation_set import MILESTONES, ValidationSet
 from swarm.events import Check, Validation
 from swarm.participant.participant import Participant
@@ -42,7 +42,7 @@ class StageValidator:
         self._budget, self._last_s = budget, 0.0
         self._shared = SharedValidation(peer.run, peer.network)
         self._record: ValidationRecord | None = None
-        self._is_overfitting = self._has_baseline = False
+        self._is_overfitting = False
         self._thread = threading.Thread(target=self._run, name="validation", daemon=True)
         self._thread.start()
 
@@ -99,7 +99,7 @@ class StageValidator:
         held_out, budget, first = self._held_out, self._budget, self._record.first if self._record else None
         subset, measured, began_s = held_out.subset_of(first), Measurement(held_out.dataset), budget.spent_s
         if first is None:
-            self._has_baseline, self._shared.first = not self._peer.swarm_tokens(), None
+            self._shared.first = None
         with budget.spending("the model") as on_progress:
             for done, index in enumerate(subset.losses):
                 row = held_out.dataset.examples[index].sequences[0]
@@ -118,7 +118,7 @@ class StageValidator:
             swarm_tokens=max(self._peer.swarm_tokens(), self._trainer.tokens),
             held_out=held_out.digest_of(subset),
             weights_time=round(time.time(), 1),
-            verdict=change_of(first, result) if first and self._has_baseline else "",
+            verdict=change_of(first, result) if first and not first.swarm_tokens else "",
         )
         self._publish(result)
         self._watch_for_overfitting(result)

@@ -1,0 +1,1 @@
+"""What `swarm evaluate` measures: a model on given rows and on benchmarks."""
