@@ -69,7 +69,10 @@ class ProgressReporter:
             yield Contributors(names)
         if own.leaving:
             return  # a peer that leaves does not warn: the others may have left before it
-        if averager is not None and averager.is_serving and missing != self._missing:
+        if missing and trainer is not None and not trainer.tokens:
+            trainer.restart_clock()
+        loading = loading_activity(statuses.values(), missing, node.blocks)
+        if averager is not None and averager.is_serving and missing != self._missing and not loading:
             self._missing = missing
             yield missing_fragments_warning(missing)
         if trainer is not None or averager is None or (averager.is_serving and not averager.held()):
@@ -79,15 +82,12 @@ class ProgressReporter:
                 self.was_idle = idle is not None
                 yield idle or Warning("this peer receives work now", NO_WORK_TOPIC, is_over=True)
             standing_by = standby_activity(averager) if averager is not None else None
-            activity = standing_by or loading_activity(statuses.values(), missing, node.blocks)
-            activity = activity or self._activity_of(node, missing, span, is_idle=idle is not None)
+            activity = standing_by or loading or self._activity_of(node, missing, own, is_idle=idle is not None)
             if activity != self._activity:
                 self._activity = activity
                 yield activity
 
-    def _activity_of(
-        self, node: ReportedNode, missing: list[int], span: Sequence[int] | None, *, is_idle: bool
-    ) -> Activity:
+    def _activity_of(self, node: ReportedNode, missing: list[int], own: Status, *, is_idle: bool) -> Activity:
         if missing:
             layers = format_layers(block for index in missing for block in range(*node.blocks[index]))
             return Activity("waiting", f"for a peer with {layers}")
@@ -98,7 +98,7 @@ class ProgressReporter:
             return scoring
         if is_idle:
             return Activity("waiting", "for a peer that holds only earlier layers: only such peers send work here")
-        if span and span[0] > 0 and not trainer.tokens:
+        if own.serving and own.serving[0] > 0 and not trainer.tokens and not own.speed:
             return Activity("waiting", "for its first microbatch from a peer with earlier layers")
         if trainer.tokens and not trainer.tokens_per_s:
             return Activity("waiting", "for text or for other peers: this peer has not trained recently")

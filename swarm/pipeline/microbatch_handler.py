@@ -34,7 +34,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -249,9 +249,13 @@ class MicrobatchHandler:
             for request in done:
                 self._compute.gradients.accumulate(request.key)
 
-        if done:
-            await self._work(accumulate, urgency=VERDICT)
-        await self._forget([key for key in self._entries if key[0] == origin and key[1] in settled])
+        async def settle(accumulated: Awaitable[object] | None) -> None:
+            if accumulated is not None:
+                await accumulated
+            await self._forget([key for key in self._entries if key[0] == origin and key[1] in settled])
+
+        # The origin's call times out while a slow pass occupies the training thread, and its retry finds nothing to do
+        await asyncio.shield(settle(self._work(accumulate, urgency=VERDICT) if done else None))
         return missing
 
     # -- this peer's own microbatches -------------------------------------------------------------------------------

@@ -64,6 +64,10 @@ class TrainingMeter:
         """Exclude the last `seconds`, in which the training thread did other work, from the throughput."""
         self._totals = deque((at + seconds, tokens) for at, tokens in self._totals)
 
+    def restart_clock(self) -> None:
+        """Leave the time until now out of the first step, which could not begin without other peers."""
+        self._totals[0] = time.monotonic(), 0.0
+
     def record_loss(self, loss: float) -> None:
         self._losses.append(loss)
         self._num_losses += 1

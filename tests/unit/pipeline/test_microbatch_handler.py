@@ -483,3 +483,23 @@ def test_going_on_needs_no_second_place() -> None:
         assert middle.compute.in_flight == 0
 
     play(scenario())
+
+
+def test_gradient_counts_if_its_verdict_times_out_behind_a_slow_pass() -> None:
+    texts = microbatches(1, seed=1)
+    wanted, _ = in_one_process(2, texts)
+
+    async def scenario() -> None:
+        world = World(2, seed=1)
+        first, last = Peer(world, "first", 0, 1), Peer(world, "second", 1, 2, service_s=20)
+        await first.chain.run_own(0, Batch(texts[0]))
+        await first.chain.apply_verdicts(first.id, [Verdict(number=0, start=0, end=1)])
+        slow_pass = asyncio.ensure_future(last.work(lambda: None, urgency=FORWARD))
+        call = asyncio.ensure_future(last.chain.apply_verdicts(first.id, [Verdict(number=0, start=1, end=2)]))
+        await asyncio.sleep(5)
+        assert call.cancel()
+        await slow_pass
+        await asyncio.sleep(1)
+        assert last.compute.in_flight == 0 and largest_error(sums(world), wanted) < 1e-5
+
+    play(scenario())
