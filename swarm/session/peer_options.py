@@ -98,12 +98,13 @@ def make_parser() -> configargparse.ArgumentParser:
     return parser
 
 
-def add_option(group: Any, key: str, *, is_shown: bool = True) -> None:
+def add_option(group: Any, key: str, metavar: str = "", text: str = "", *, is_shown: bool = True) -> None:
+    """`metavar` and `text` replace those of the option's declaration."""
     field = OPTIONS[key]
     default = f" (default: {field.default})" if type(field.default) in (str, int, float) else ""
-    text = field.help + default if is_shown else argparse.SUPPRESS
+    text = (text or field.help) + default if is_shown else argparse.SUPPRESS
     names = sorted([f"--{key.replace('_', '-')}", *field.alias.split()], key=lambda name: name.startswith("--"))
-    variable, metavar = f"SWARM_{key.upper()}", field.value.metavar
+    variable, metavar = f"SWARM_{key.upper()}", metavar or field.value.metavar
     if field.default is False:
         group.add_argument(*names, env_var=variable, action="store_true", help=text)
     elif _is_list(key):
