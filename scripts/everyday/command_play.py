@@ -20,10 +20,13 @@ from everyday.small_memory import memory_for_a_stage
 from swarm.host.home import Home
 from swarm.host.saved_run import saved_run
 from swarm.train.storage.result_file import load_result
+from swarm.ui.stored_run import checkpoint_tokens
 
 ROWS = 200
 WAITING_STEP_S, NIGHT_STEP_S = 1.0, 0.15
 """Pauses in a backward pass: while people type, and while a friend trains up to a given share of the run"""
+RUN_OPTIONS = ("--share-text", "--set", "model.lora.base=fp32")
+"""A small peer would otherwise quantize the base, and hold all of it"""
 QUICK_TIMEOUT = ("--join-timeout-s", "4")
 
 
@@ -53,7 +56,7 @@ class _CommandPlay:
         """The current run, and whether the two still have to finish it"""
         self._furthest: dict[str, int] = {}
         """Run id -> the tokens that the owner must be able to export"""
-        self._options: dict[Person, list[str]] = {person: [] for person in people}
+        self._options: dict[Person, list[str]] = {self._owner: ["--no-validation"], self._ada: ["--no-validation"]}
 
     def run(self) -> list[int]:
         story = self._story
@@ -77,7 +80,7 @@ class _CommandPlay:
     def _begin_run(self, model: str, rows: str) -> None:
         owner, ada, is_first = self._owner, self._ada, not self._run_id
         self._set_pace(WAITING_STEP_S)
-        self._start(owner, "start", model, str(self._folder / rows), "--share-text")
+        self._start(owner, "start", model, str(self._folder / rows), *RUN_OPTIONS)
         self._wait(lambda: owner.last("ready", "run_id"), "the owner's start")
         self._run_id, self._is_open = owner.last("ready", "run_id"), True
         if not self._story.has_group:
@@ -89,6 +92,11 @@ class _CommandPlay:
             ada.start()
         self._wait(lambda: ada.last("ready", "run_id") == self._run_id, "the friend's start")
         self._wait(lambda: owner.last("progress", "peers") == 2 and owner.share > 0, "training together")
+        for person in self._people[: self._story.small_peers]:
+            if any(event.get("name") == "memory" and "whole model" in event["text"] for event in person.events):
+                raise StoryFailed(f"{person.name} has memory for the whole model, so the story has no stages")
+        earlier = {owner.home / "runs" / run_id: tokens for run_id, tokens in self._furthest.items()}
+        self._wait(lambda: all(checkpoint_tokens(run) >= earlier[run] for run in earlier), "the earlier run's delivery")
 
     def _pass_night(self) -> None:
         story, ada = self._story, self._ada
@@ -208,7 +216,7 @@ class _CommandPlay:
         return person.home / "runs" / self._run_id
 
     def _start(self, person: Person, *words: str) -> None:
-        person.command = [*words, *self._options[person]]
+        person.command = [*words, *self._options.get(person, [])]
         person.start()
 
     def _stop(self, person: Person) -> None:

@@ -28,7 +28,6 @@ COMMAND_S = 180.0
 ALSO_LOADED = (
     "swarm.cli.start",
     "swarm.cli.export",
-    "swarm.evaluation.score_keeper",
     "swarm.session.run_survey",
     "swarm.inference.run_export",
     "swarm.new_run.settings",

@@ -19,7 +19,7 @@ LIMITS = range(10**6, 10**10, 10_000)
 
 def memory_for_a_stage(model: str, rows: Path) -> int:
     """The bytes halfway between the least for one fragment, and the least for the whole model."""
-    config = start_config([model, str(rows), "--share-text", "--threads", "1", "--home", str(rows.parent / "plan")])
+    config = start_config([model, str(rows), "--share-text", "--no-validation", "--home", str(rows.parent / "plan")])
 
     def held_fragments(limit: int) -> int:
         limited = dataclasses.replace(config, max_memory=limit)
