@@ -88,8 +88,11 @@ class RunEnding:
         self._bus.emit(self._summary(self._notes(handover, waits=waits), scores.card))
         on_summary()
         if waits or config.stay:
+            summarized = handover.result
             self._serve(handover, lambda: config.stay or handover.owner_lacks_result, is_open_ended=True)
             self._score(handover, scores)  # the owner may have brought another result
+            if summarized.signature and handover.result.final != summarized.final:  # swarm status shows the last one
+                self._bus.emit(self._summary([], scores.card))
         if waits and not handover.owner_lacks_result:
             who = "this peer" if handover.is_owner else self._name(handover.owner)
             self._bus.emit(Check("result", f"{who} has the finished model", 0.0))
