@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import textwrap
 from typing import NoReturn
 
 from swarm.cli import COMMANDS, RARE_COMMANDS, command_module
 from swarm.errors import did_you_mean
+from swarm.host.first_command import COMMAND_VARIABLE
 from swarm.host.program import start
 from swarm.version import VERSION
 
@@ -35,6 +37,7 @@ def main() -> NoReturn:
         skip_hivemind_init()
     module = command_module(command)
     if command in ("peer", "start", "join", "follow"):  # a peer handles signals and the output of libraries itself
+        os.environ[COMMAND_VARIABLE] = command
         sys.exit(module.main(arguments))
     start(module.main, arguments)
 

@@ -23,6 +23,7 @@ import swarm
 from swarm import errors, events
 from swarm.config import PeerConfig
 from swarm.events import Event, Failed, Ready
+from swarm.host.first_command import COMMAND_VARIABLE
 from swarm.session.peer_options import peer_command, without_settings
 from swarm.session.restart import PARENT_VARIABLE, describe_exit
 
@@ -138,7 +139,7 @@ def _parse_event(line: str) -> Event | None:
 
 
 def _environment() -> dict[str, str]:
-    environment = without_settings(os.environ) | {PARENT_VARIABLE: str(os.getpid())}
+    environment = without_settings(os.environ) | {PARENT_VARIABLE: str(os.getpid()), COMMAND_VARIABLE: "python"}
     root = Path(swarm.__file__).resolve().parent.parent
     if root.name not in ("site-packages", "dist-packages"):  # a checkout may be on this program's sys.path only
         environment["PYTHONPATH"] = os.pathsep.join(filter(None, [str(root), environment.get("PYTHONPATH")]))

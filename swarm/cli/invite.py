@@ -22,6 +22,7 @@ from collections.abc import Sequence
 
 from swarm.config import RunConfig
 from swarm.errors import ConfigError
+from swarm.host.first_command import began_with_peer
 from swarm.host.home import Home
 from swarm.host.installation import CHECKOUT, install_and_join
 from swarm.host.program import CommandParser, guarded, print_stderr, start
@@ -58,7 +59,10 @@ def run(options: argparse.Namespace) -> int:
     if options.wormhole is not None:
         _send_code(shortened(with_name(line.command, options.name)), options, needs_text=needs_own_text(config))
     else:
-        print_line(line.command, config, options.name, is_short=options.short or sys.stdout.isatty())
+        join, is_short = line.command, options.short or sys.stdout.isatty()
+        if not is_short and began_with_peer(home.run_folder(config.run_id), config):
+            join = join.replace("swarm join", "python -m swarm.peer", 1)
+        print_line(join, config, options.name, is_short=is_short)
     if line.ticket_id is None:
         print("This run is open: anyone who has the line can join, and pass it on.", file=sys.stderr)
         return 0

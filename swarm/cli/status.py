@@ -1,6 +1,7 @@
 """swarm status: show how your run is doing, also after its peer has ended.
 
-The exit code is 1 if no peer is running and the run is not complete.
+The exit code is 1 if no peer is running. It is 0 for a complete run that was begun with swarm start or swarm join, or
+that --run-id names.
 """
 
 from __future__ import annotations
@@ -11,8 +12,10 @@ import shutil
 from collections.abc import Sequence
 from typing import Any
 
+from swarm.host.first_command import began_with_peer
 from swarm.host.home import Home
 from swarm.host.program import CommandParser, guarded
+from swarm.host.saved_run import saved_run
 from swarm.session.control_socket import NotRunning, ask_peer
 from swarm.ui.status import fold_fields
 from swarm.ui.stored_run import stored_status
@@ -34,7 +37,8 @@ def run(options: argparse.Namespace) -> int:
             raise
         status = stored_status(home, options.run_id)
         _show(status, options)
-        if not status["complete"]:
+        last = None if options.run_id else saved_run(home)
+        if not status["complete"] or (last and began_with_peer(home.run_folder(last.run_id), last)):
             raise
         return 0
     if options.run_id not in (None, status.get("run_id")):

@@ -22,6 +22,7 @@ from swarm.config import PeerConfig
 from swarm.errors import SwarmError
 from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Failed, Left, Warning
 from swarm.host.download_progress import redirect_download_progress
+from swarm.host.first_command import record_first_command
 from swarm.host.home import Home
 from swarm.host.program import quiet_libraries
 from swarm.host.saved_run import saved_run
@@ -43,7 +44,7 @@ from swarm.session.steering import Steering
 from swarm.session.taking_turns import deposit_work, reason_to_rejoin
 from swarm.ui.console import ViewThread, make_ui
 from swarm.ui.dashboard import Dashboard
-from swarm.ui.journal import Journal, json_line
+from swarm.ui.journal import JOURNAL_FILE, Journal, json_line
 from swarm.ui.page import Page, page_key
 from swarm.ui.trackers import TrackerView, check_trackers, open_tracker
 
@@ -262,6 +263,8 @@ class PeerSession:
         bus.emit(Check(name, tracker.location, 0.0))
 
     def _keep_journal(self, folder: Path) -> None:
+        if not (folder / JOURNAL_FILE).exists():
+            record_first_command(folder)
         journal = Journal(folder, warn=lambda text: self._bus.emit(Warning(text)))
         self._stack.callback(journal.close)
         self._bus.listen(journal)

@@ -10,6 +10,7 @@ import pytest
 from swarm.cli import runs, status
 from swarm.config import DataConfig, LoraConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.events import Activity, Complete, Progress, Validation
+from swarm.host.first_command import COMMAND_FILE
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.session.control_socket import ControlSocket
@@ -28,6 +29,7 @@ ENDING = Complete(["The run is complete."], {"export it": "swarm export notes-mo
 
 def store(home, run, tokens, *events):
     folder = save_run(run, home)
+    (folder / COMMAND_FILE).write_text("start")
     (folder / "checkpoints/000001").mkdir(parents=True, exist_ok=True)
     (folder / "checkpoints/000001/manifest.json").write_text(json.dumps({"fragments": [{"tokens": tokens}]}))
     (folder / "checkpoints/000001/weights").write_bytes(bytes(2_000_000))
@@ -83,6 +85,11 @@ def test_only_the_run_of_a_running_peer_is_protected(say, tmp_path):
         with contextlib.closing(ControlSocket(tmp_path, lambda request: {"run_id": SECOND.run_id})):
             assert "swarm stop" in say(runs, "delete", SECOND.run_id, "--yes", code=1)
             assert "deleted" in say(runs, "delete", FIRST.run_id, "--yes")
+
+
+def test_a_waiting_follower_protects_no_run(say, tmp_path):
+    with Home.open(tmp_path), contextlib.closing(ControlSocket(tmp_path, lambda request: {"pid": 1})):
+        assert "deleted" in say(runs, "delete", SECOND.run_id, "--yes")
 
 
 def test_status_works_after_the_end(say, tmp_path):
