@@ -160,7 +160,8 @@ def train(job: Job, *, may_stream: bool = True) -> dict[str, Any]:
         max_gpu_memory=job.gpu_limit_bytes,
         listen=["/ip4/127.0.0.1/tcp/0"],
     )
-    full = planner.plan_holding(job.full_run(), config, device=GPU, statuses={}, peer_id="nobody")
+    with mock.patch.object(planner, "available_bytes", lambda: job.main_limit_bytes):  # this machine may have less
+        full = planner.plan_holding(job.full_run(), config, device=GPU, statuses={}, peer_id="nobody")
     if full.fragment_span != (0, job.all_blocks):
         raise SwarmError("the whole model does not fit by the plan", why=full.description)
     mode, losses = full.planner.memory_mode, []
