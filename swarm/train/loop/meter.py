@@ -11,7 +11,8 @@ from swarm.train.optim.fragment_optimizer import FragmentOptimizer
 
 RECENT_LOSSES, RECENT_SHARE, FEWEST_LOSSES = 50, 0.1, 4
 """The shown loss averages this share of a peer's steps, within these limits, so that it keeps up in a short run"""
-SPEED_WINDOW_S = 20.0
+SPEED_WINDOW_S, SHORTEST_WINDOW_S = 20.0, 2.0
+"""The lower limit keeps records that arrive together, at the end of a slow step, from looking like fast steps"""
 
 
 class TrainingMeter:
@@ -76,5 +77,5 @@ class TrainingMeter:
         """`tokens`: all that this peer has computed by now, also for others."""
         now = time.monotonic()
         self._totals.append((now, tokens))
-        while len(self._totals) > 2 and now - self._totals[0][0] > SPEED_WINDOW_S:
+        while now - self._totals[0][0] > SPEED_WINDOW_S and now - self._totals[1][0] > SHORTEST_WINDOW_S:
             self._totals.popleft()

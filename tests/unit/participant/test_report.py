@@ -143,3 +143,9 @@ def test_tokens_that_wait_for_a_round_count_towards_the_end() -> None:
     now = report.Progress(tokens=0, swarm_tokens=1000, loss=1.0, tokens_per_s=50.0, peers=3)
     going, stuck = (report.with_outlook(now, statuses, total=2000, is_stuck=one) for one in (False, True))
     assert (going.trained_tokens, going.seconds_left, stuck.tokens_per_s, stuck.seconds_left) == (1500, 10, 0, None)
+
+
+def test_status_names_the_peer_that_loads_the_missing_layers() -> None:
+    loading, blocks = [SimpleNamespace(name="ada", target=[1, 3])], [(0, 2), (2, 4), (4, 6)]
+    assert report.loading_activity(loading, [2], blocks).text == "for ada to load layers 5-6"
+    assert report.loading_activity(loading, [0, 2], blocks) is None
