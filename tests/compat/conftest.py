@@ -9,6 +9,7 @@ import pytest
 from tests.compat.released import ROOT
 
 FIRST_RELEASE, SECOND_RELEASE, THIRD_RELEASE = "025c8e6", "866728e", "39046dd"
+FOURTH_RELEASE = "f63b8fa"
 
 
 @pytest.fixture(scope="session")
@@ -27,6 +28,12 @@ def second_release(tmp_path_factory):
 def third_release(tmp_path_factory):
     """The same for the third release, which has format 3 and the Python API."""
     return checkout(THIRD_RELEASE, tmp_path_factory.mktemp("third-release"))
+
+
+@pytest.fixture(scope="session")
+def fourth_release(tmp_path_factory):
+    """The same for the fourth release, which has format 4."""
+    return checkout(FOURTH_RELEASE, tmp_path_factory.mktemp("fourth-release"))
 
 
 def checkout(commit, folder):

@@ -1,6 +1,7 @@
 """What all peers must compute alike has the same bits as in the releases (I1).
 
-The digests were computed by commit 866728e. A change that makes one of these tests fail splits running swarms.
+The digests were computed by commit 866728e, and those of format 4 by f63b8fa. A change that makes one of these tests
+fail splits running swarms.
 """
 
 import hashlib
@@ -26,6 +27,7 @@ STEPPED = {
     "momentum": "83c47e76799c503f",
     "sync": "5ff7401a29e2f756",
 }
+STEPPED_IN_FORMAT_4 = STEPPED | {"plain": "1e3c033203c02b98", "momentum": "c104fa1119fe95d3"}
 MODES = {
     "plain": {"outer_momentum": 0.0, "outer_learning_rate": 0.7},
     "momentum": {"outer_momentum": 0.9},
@@ -69,4 +71,5 @@ def test_values_are_encoded_and_decoded_as_released(bits, stride, monkeypatch):
 
 @pytest.mark.parametrize("mode", STEPPED)
 def test_outer_steps_are_as_released(make_run, mode):
-    assert stepped_digest(make_run(**MODES[mode])) == STEPPED[mode]
+    assert stepped_digest(make_run(format=3, **MODES[mode])) == STEPPED[mode]
+    assert stepped_digest(make_run(format=4, **MODES[mode])) == STEPPED_IN_FORMAT_4[mode]
