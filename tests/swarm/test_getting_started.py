@@ -17,7 +17,7 @@ ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs" / "getting-started.md").read_text()
 BLOCKS = re.findall(r"^```(?:ba)?sh\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
 WAIT_S = 900
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * WAIT_S)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(2 * WAIT_S)]
 
 
 class Shell:
