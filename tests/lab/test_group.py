@@ -59,7 +59,7 @@ class Friends(LocalSwarm):
         self.wait_for(condition, timeout_s=120, what=what)
 
     def start_run(self, host, name, *options, **train):
-        file = write_run(self.home, name=name, format=4, access={"join": "invite"}, share_text=True, train=train)
+        file = write_run(self.home, name=name, access={"join": "invite"}, share_text=True, train=train)
         started = self.start(host, "--new-swarm", "--run", str(file), *options)
         self.until(lambda: "ready" in started.newest, f"the run {name}")
         return started

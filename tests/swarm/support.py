@@ -12,7 +12,7 @@ from typing import Any
 
 import yaml
 
-from swarm.config import PeerConfig
+from swarm.config import SPOKEN_FORMATS, PeerConfig
 from swarm.events import Bus, Event
 from swarm.host.home import Home
 from swarm.participant.participant import Participant
@@ -51,7 +51,7 @@ def write_run(folder: Path, **changes: object) -> Path:
         text.write_text("".join(f"{number}. {TEXT}\n" for number in range(3000)))
     document: dict[str, object] = {
         "name": "tiny",
-        "format": 1,
+        "format": SPOKEN_FORMATS[1],
         "model": {"config": GPTJ},
         "fragments": 2,
         "data": {"files": [str(text)]},

@@ -50,7 +50,7 @@ def test_added_text_reaches_a_friend_one_that_was_away_and_a_newcomer(tmp_path, 
         return [[one.version for one in state.control.amendments] for state in peer.participant.averager.states()]
 
     with peers_in_process() as make:
-        file = write_run(tmp_path, format=3, share_text=True, averaging=QUICK)
+        file = write_run(tmp_path, share_text=True, averaging=QUICK)
         owner = started(make(tmp_path / "owner", new_swarm=True, run=str(file)))
         away = make(tmp_path / "away", initial_peers=owner.maddrs, data=None)
         away.join()
@@ -78,7 +78,7 @@ def test_added_text_continues_a_complete_run_and_is_in_the_model_card(tmp_path, 
 
     home, train = tmp_path / "owner", {"total_tokens": 15_000, "final_learning_rate": 0.0}
     with peers_in_process() as make:
-        file = write_run(tmp_path, format=3, share_text=True, averaging=QUICK, train=train)
+        file = write_run(tmp_path, share_text=True, averaging=QUICK, train=train)
         first_tokens = train_to_the_end(started(make(home, new_swarm=True, run=str(file))))
         assert swarm_run(["add-text", write_new_text(tmp_path), "--home", str(home)]) == 0
         again = make(home)

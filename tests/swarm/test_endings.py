@@ -44,7 +44,7 @@ def stuck_peer_with_a_short_deadline(arguments):
 def start_stages(swarm, folder, mains):
     """Starts one peer for each of `mains`, with one layer each."""
     model, train = {"config": GPTJ | {"n_layer": len(mains)}}, {"total_tokens": TOTAL_TOKENS, "final_learning_rate": 0}
-    run = write_run(folder, format=None, model=model, fragments=len(mains), train=train, averaging=QUICK)
+    run = write_run(folder, model=model, fragments=len(mains), train=train, averaging=QUICK)
     arguments = ["--new-swarm", "--run", str(run)]
     for index, main in enumerate(mains):
         swarm._launch = functools.partial(forked.Forked, main)
@@ -73,7 +73,7 @@ def test_the_owner_gets_the_fragment_of_a_stage_that_never_proposes_a_result(tmp
 
 
 def test_a_peer_that_misses_the_shutdown_deadline_saves_its_model_and_exits(tmp_path):
-    run = write_run(tmp_path, format=None, train={"total_tokens": TOTAL_TOKENS}, averaging=QUICK)
+    run = write_run(tmp_path, train={"total_tokens": TOTAL_TOKENS}, averaging=QUICK)
     arguments = ["--new-swarm", "--run", str(run), "--home", str(tmp_path / "home"), "--device", "cpu", "--ui", "json"]
     process = forked.Forked(stuck_peer_with_a_short_deadline, [*arguments, "--listen", "/ip4/127.0.0.1/tcp/0"])
     try:

@@ -31,7 +31,7 @@ def start(make, folder, name, lora=None):
         buffer.uniform_(-0.5, 0.5)
     model.save_pretrained(folder / "model")
     (folder / "model" / "preprocessor_config.json").write_text(json.dumps({"do_resize": True}))
-    run = write_run(folder, model={"config": None, "source": str(folder / "model"), "lora": lora}, format=3)
+    run = write_run(folder, model={"config": None, "source": str(folder / "model"), "lora": lora})
     first = make(folder / "first", new_swarm=True, run=str(run))
     first.join()
     first.participant.start_averaging()

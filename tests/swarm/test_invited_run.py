@@ -29,7 +29,7 @@ def make():
 @pytest.fixture(scope="module")
 def owner(make, tmp_path_factory):
     folder = tmp_path_factory.mktemp("run")
-    file = write_run(folder, format=3, access={"join": "invite"})
+    file = write_run(folder, access={"join": "invite"})
     peer = make(folder / "owner", new_swarm=True, run=str(file), name="owner")
     peer.join()
     peer.participant.start()

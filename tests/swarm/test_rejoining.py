@@ -35,7 +35,7 @@ def stopped(peer):
 
 
 def owner_options(folder, access="invite"):
-    file = write_run(folder, format=4, access={"join": access}, share_text=True, averaging=QUICK)
+    file = write_run(folder, access={"join": access}, share_text=True, averaging=QUICK)
     return {"new_swarm": True, "run": str(file), "listen": [f"/ip4/127.0.0.1/tcp/{own_ports()}"]}
 
 

@@ -41,7 +41,7 @@ def start_together(swarm, run, *, owner=(), friend=()):
 
 def leave_friend_alone(swarm, tmp_path, *friend_options):
     """The owner's peer stops early in an endless run. Returns both peers."""
-    owner, friend = start_together(swarm, write_run(tmp_path, format=4, averaging=QUICK), friend=friend_options)
+    owner, friend = start_together(swarm, write_run(tmp_path, averaging=QUICK), friend=friend_options)
     wait_for(swarm, lambda: owner.last("round", "contributors") == 2)
     owner.process.terminate()
     wait_for_exit(swarm, owner)
@@ -85,7 +85,7 @@ def test_a_waiting_friend_unloads_the_model_and_trains_again_if_the_run_is_exten
 
 
 def test_each_stage_ends_with_the_whole_model(tmp_path):
-    run = write_run(tmp_path, format=4, train={"total_tokens": 3_000}, averaging=QUICK)
+    run = write_run(tmp_path, train={"total_tokens": 3_000}, averaging=QUICK)
     with Swarm(tmp_path) as swarm:
         peers = start_together(swarm, run, owner=("--fragments", "0:1"), friend=("--fragments", "1:2"))
         wait_for_exit(swarm, *peers)
@@ -97,7 +97,6 @@ def test_a_late_friend_exports_the_owners_best_checkpoint(tmp_path):
     (tmp_path / "text.txt").write_text("".join(f"{''.join(rng.choices('abcdefgh', k=30))}\n" for _ in range(40)))
     run = write_run(
         tmp_path,
-        format=4,
         share_text=True,
         data={"held_out_percent": 50},
         averaging=QUICK,

@@ -25,7 +25,7 @@ def test_peers_without_a_seat_say_so_do_not_train_and_take_over_a_free_seat(tmp_
         wait_until(lambda: version() >= wanted, timeout_s=WAIT_S, what=f"version {wanted}")
 
     with peers_in_process() as make:
-        file = write_run(tmp_path, format=3, averaging={"seats": 2, "min_round_s": 2.0})
+        file = write_run(tmp_path, averaging={"seats": 2, "min_round_s": 2.0})
         owner = make(tmp_path / "owner", new_swarm=True, run=str(file), no_validation=True)
         owner.join()
         owner.participant.start_averaging()

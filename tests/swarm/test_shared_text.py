@@ -31,7 +31,7 @@ def make(monkeypatch):
 
 
 def start(make, folder, **changes):
-    first = make(folder / "first", new_swarm=True, run=str(write_run(folder, format=3, share_text=True, **changes)))
+    first = make(folder / "first", new_swarm=True, run=str(write_run(folder, share_text=True, **changes)))
     first.join()
     first.participant.start_averaging()
     return first
@@ -255,7 +255,7 @@ def test_a_later_stage_beside_whole_models_says_that_it_has_no_work(make, tmp_pa
 
 @pytest.mark.slow
 def test_without_sharing_a_friends_text_is_checked_before_any_download_and_a_tiny_one_is_warned_of(make, tmp_path):
-    first = make(tmp_path / "first", new_swarm=True, run=str(write_run(tmp_path, format=3)))
+    first = make(tmp_path / "first", new_swarm=True, run=str(write_run(tmp_path)))
     first.join()
     first.participant.start_averaging()
     (mine := tmp_path / "mine").mkdir()

@@ -29,7 +29,7 @@ def test_a_friend_measures_only_what_the_owner_does_not(tmp_path, monkeypatch, c
     monkeypatch.setattr(ValidationSet, "__init__", read_and_note)
     monkeypatch.setattr(Evaluator, "validate", measure_and_note)
     monkeypatch.setattr(Validator, "_samples", lambda *_, **__: [{"prompt": "secret", "text": ""}])
-    file = write_run(tmp_path, format=4, access={"join": "open"}, train={"total_tokens": 20_000})
+    file = write_run(tmp_path, access={"join": "open"}, train={"total_tokens": 20_000})
     with peers_in_process() as make, contextlib.ExitStack() as stack:
         is_silent = case == "owner does not validate"
         owner = make(tmp_path / "owner", new_swarm=True, run=str(file), no_validation=is_silent)

@@ -28,7 +28,7 @@ pytestmark = pytest.mark.ci
 def write_private_run(folder, changes=(), **train):
     folder.mkdir(exist_ok=True)
     (folder / "text.txt").write_text("\n\n".join(topics.values()))
-    settings = {"format": 4, "access": {"join": "invite"}, "share_text": True, "averaging": QUICK, "train": train}
+    settings = {"access": {"join": "invite"}, "share_text": True, "averaging": QUICK, "train": train}
     return str(write_run(folder, **settings | dict(changes)))
 
 
