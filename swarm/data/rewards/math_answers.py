@@ -16,8 +16,10 @@ DECIMALS = 6
 """A decimal with this many correct places equals a periodic fraction, as in math-verify"""
 
 _DIGITS = r"(?:(?:\d{1,3}(?:,\d{3})+(?!\d)|\d+)(?:\.\d+)?|(?<![\w.])\.\d+)"
+_SIGN = r"(?:(?<![\w)])|(?<=[\u0e00-\u0e4f\u3040-\u9fff]))-"
+"""After a word it is a hyphen, except in Thai, Japanese and Chinese, which have no spaces"""
 _NUMBER = (
-    rf"(?P<sign>(?<![\w)])-)?[$\u20ac\u00a3]?(?P<late_sign>(?<=[$\u20ac\u00a3])-)?(?:(?P<whole>\d+) (?=\d+/\d))?"
+    rf"(?P<sign>{_SIGN})?[$\u20ac\u00a3]?(?P<late_sign>(?<=[$\u20ac\u00a3])-)?(?:(?P<whole>\d+) (?=\d+/\d))?"
     rf"(?P<digits>{_DIGITS}(?:[eE][-+]?\d{{1,3}}(?!\d))?)(?: ?/ ?(?P<divisor>{_DIGITS}))?(?P<percent> ?%)?"
 )
 _TERM = r"(?:[^\s$]*(?:[\\^\u221a\u03c0]|sqrt\(|\d:\d)[^\s$]*|-?\d+[nxyz]\b)"

@@ -11,6 +11,7 @@ import pytest
 
 from swarm.cli import evaluate
 from swarm.data.files.local_files import LocalFiles
+from swarm.data.rewards.answers import number_reward
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.evaluation import measurement
 from swarm.evaluation.comparison import compare
@@ -157,6 +158,11 @@ def test_long_rows_are_scored_as_far_as_the_model_can_read_them_and_else_counted
     assert max(one.length for one in found.examples) > 200 and found.unusable > 0
     (warning,) = compare(Measurement(found), Measurement(found), Subset([], [])).warnings
     assert warning.startswith(f"{found.unusable} of {len(found.examples) + found.unusable} rows are left out")
+
+
+def test_a_minus_sign_needs_no_space_in_scripts_without_spaces():
+    texts = ["\u4f59\u989d\u662f-15", "\u7b54\u3048\u306f-15\u3067\u3059", "It is the F-15"]
+    assert [number_reward(text, "-15") for text in texts] == [1, 1, 0]
 
 
 def test_a_backslash_before_a_bar_stays_in_its_cell():
