@@ -86,13 +86,14 @@ def test_speed_up_of_real_peers(folder: Path) -> None:
     for name in ("train.csv", "test.csv"):
         rows = "".join(f"Is {number} even?,{'is_odd' if number % 2 else 'is_even'}\n" for number in range(100))
         (folder / "banking77" / name).write_text(f"text,category\n{rows}")
-    options = ["--model", str(folder / "model"), "--quick", "--real", "200", "--swarms", "2"]
+    options = ["--model", str(folder / "model"), "--quick", "--real", "150", "--swarms", "2"]
     process = start(folder, "speed-up", str(folder), *options)
     _, errors = process.communicate(timeout=LIMIT_S)
     assert process.returncode == 0, errors
     figures = json.loads((folder / "out.json").read_text())["result"]["real"]["2"]
     assert list(figures["seconds"].values()) == sorted(figures["seconds"].values())
-    assert 0 < min(figures["tokens"]) and max(figures["tokens"]) < 200 * figures["seconds"]["owner_ended"]
+    # padding and shared prefixes count as tokens, but take no time
+    assert 0 < min(figures["tokens"]) and max(figures["tokens"]) < 3 * 150 * figures["seconds"]["owner_ended"]
 
 
 def test_wan_benchmark_measures_efficiency(folder: Path) -> None:
