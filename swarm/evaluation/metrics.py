@@ -28,7 +28,7 @@ def row_scores(
     return {
         "reward": [measured.answers[index].reward for index in subset.answers],
         "ranking": [float(fmean(chosen) > fmean(rejected)) for chosen, rejected in pairs],
-        "loss": [round(float(loss(predictions, batch)) * loss.count(batch), 5) for predictions, batch in inputs],
+        "loss": [round(float(loss(predictions, batch)) * loss.count(batch), 6) for predictions, batch in inputs],
     }
 
 

@@ -24,6 +24,7 @@ from swarm.participant.post_training import find_reward
 from swarm.train.holding.model_sharing import tensors_of
 from swarm.train.holding.planner import planner_of
 from swarm.train.storage.scorecard import read_scorecard
+from swarm.train.storage.validation_record import read_validations
 from swarm.ui.ending import ending_of
 from tests.unit.inference.support import adapted, make_home, make_weights, moved
 from tests.unit.post_training.support import write_rows
@@ -119,6 +120,18 @@ def test_runs_with_preferences_and_rewards_are_measured_against_their_base(tmp_p
     card = finish(SharedScorecard(peer), weights)
     assert [score.name for score in card.scores] == names and None not in [score.before for score in card.scores]
     assert {sample.expected for sample in card.samples} == {"yes"}
+
+    peer.averager = SimpleNamespace(states=lambda: weights.states)
+    with contextlib.closing(Validator(peer)) as validator:
+        validator.finish()
+    first, newest = read_validations(peer.entry.folder).curve
+    assert newest.verdict == card.verdict and newest.questions == card.scores[0].rows
+    if source == "pairs":
+        assert (first.loss, first.right) == (0.6931, 0) and newest.loss == pytest.approx(
+            card.scores[-1].after, abs=2e-4
+        )
+    else:
+        assert newest.reward == card.scores[0].after and newest.loss > 0 and "reward" in newest.samples[0]
 
 
 @pytest.mark.ci
