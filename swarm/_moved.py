@@ -38,6 +38,11 @@ _MOVED = {  # (old package, new package): modules
     ("data", "data.text"): "chat_rows chat_template row_formats special_tokens tokenizer tokenizer_files",
     ("data.shared", "data.sources"): "chunk_writer",
     ("data.shared", "data.stream"): "shared_stream split_reader",
+    ("evaluation", "evaluation.offline"): (
+        "answer_metrics chosen_rows evaluation_report given_text lm_eval_harness raft_benchmark raft_benchmark_files "
+        "task_accuracy"
+    ),
+    ("evaluation", "evaluation.online"): "shared_validation validator",
     ("inference", "cli"): "model_options",
     ("inference", "evaluation"): "held_out_evaluation validation_set",
     ("inference", "evaluation.offline"): (
@@ -85,9 +90,18 @@ _RENAMED = {
     "data.sample_file": "data.stream.sample_reader",
     "data.text_parts": "data.files.text_documents",
     "data.token_file": "data.stream.concatenated_stream",
+    "evaluation.answer_cache": "evaluation.measurement",
+    "evaluation.exam": "evaluation.measurement",
+    "evaluation.final_exam": "evaluation.online.shared_scorecard",
     "evaluation.noise": "train.storage.verdict",
+    "evaluation.post_training_sets": "evaluation.validation_set",
+    "evaluation.questions": "evaluation.generation",
+    "evaluation.score_keeper": "evaluation.online.shared_scorecard",
+    "evaluation.stage_validator": "evaluation.online.validator",
+    "evaluation.stored_outcomes": "evaluation.online.stored_model",
     "network.places": "network.transport.connection_limits",
     "participant.join_line": "participant.join_command",
+    "participant.mailbox.owner_changes": "participant.mailbox.owner_mailbox",
     "participant.own_status": "participant.node",
     "pipeline.finished": "pipeline.admission",
     "plan_report": "forecast.report",

@@ -18,8 +18,7 @@ AWAY_AT_S = 16.0
 FOUND_BUGS = {
     10: "a copy from an earlier split counted as a copy of two later commits",
     57: "the check took the work of a member for stale that had no tokens when the round began",
-    69: "the check waited for a peer to vote on all its fragments at once",
-    112: "the same",
+    112: "the check waited for a peer to vote on all its fragments at once",
     190: "two peers continued from old checkpoints, and their fork happened to give one of them its earlier credit",
     262: "a committed contribution was displaced by 150 failed ones, and counted twice; a peer went back a version",
     722: "the check did not expect a peer to return to commits with contributions that a rollback had discarded",
