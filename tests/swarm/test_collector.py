@@ -56,7 +56,8 @@ def test_an_owner_without_memory_for_a_fragment_gets_the_result_and_its_score(tm
     card, *others = (read_scorecard(next(peer.home.glob("runs/*"))) for peer in peers)
     assert card.scores and card.measured_by == ("ada" if len(parts) == 1 else "owner") and others == [card] * len(parts)
     assert sorted(one.name for one in card.contributors) == ["ada", "bob"][: len(parts)]
-    assert exported_digests(owner.home, capsys) == exported_digests(peers[1].home, capsys) == card.digests
+    adapter = ["--home", str(peers[1].home), "--adapter"]  # a stage has only its own part of a base from a folder
+    assert exported_digests(owner.home, capsys) == exported_digests(peers[1].home, capsys, *adapter) == card.digests
 
 
 @pytest.mark.parametrize("lora", [{"rank": 2}, None])

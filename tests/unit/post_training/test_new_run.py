@@ -22,7 +22,7 @@ from tests.unit.post_training.support import run_of, save_model, write_rows
 @pytest.fixture
 def asked(tmp_path, monkeypatch):
     """Both pairs and prompts with answers."""
-    monkeypatch.setattr(preview, "_needs", lambda run, config: [])  # it measures the hardware
+    monkeypatch.setattr(preview, "_needs", lambda run, config, sample: [])  # it measures the hardware
     rows = [{"prompt": f"{n}?", "chosen": "yes", "rejected": "no", "level": n} for n in range(40)]
     return PeerConfig(
         new_swarm=True,

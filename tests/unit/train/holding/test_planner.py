@@ -216,6 +216,7 @@ def test_fewer_bits_where_only_they_fit(monkeypatch) -> None:
         train=TrainConfig(sequence_length=64, batch_sequences=4),
     )
     monkeypatch.setattr("swarm.train.holding.memory_modes.cpu_bf16_slowdown", lambda: 1.0)
+    monkeypatch.setattr("swarm.train.holding.planner.available_bytes", lambda: 10**12)
     found = {}
     for gigabytes in (2, 3, 4, 5, 6, 8, 16):
         config = {"fragments": "1:3", "max_memory": gigabytes * 1000 * MB}
