@@ -7,6 +7,5 @@ with (
 ):
     peer.wait()
 model, tokenizer = peer.model(), peer.tokenizer()
-chat = [{"role": "user", "content": "What comes after 512?"}]
-inputs = tokenizer.apply_chat_template(chat, add_generation_prompt=True, return_tensors="pt")
+inputs = tokenizer("What comes after 512?", return_tensors="pt")
 print(tokenizer.decode(model.generate(**inputs, max_new_tokens=20)[0]))
