@@ -169,6 +169,7 @@ class Node(ABC):
             self._paused.resume_optimizers(trainer.fragment_optimizers())
         if self.entry.mailbox is None or not self.entry.mailbox.is_working:
             self._alone.begin(self.averager, self.network.directory.alive().values())
+        self._contributors.note_names({self.keypair.peer_id: self.status()})  # a run can end before the next tick
         self.trainer = trainer
         self.boundary.begin_training()
 
