@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import time
 from collections import defaultdict
 from pathlib import Path
@@ -27,14 +28,15 @@ def memory_for(run_file: Path, num_fragments: int) -> str:
     def longest(room_bytes: int) -> int:
         config = PeerConfig(max_memory=PROGRAM_BYTES + room_bytes)
         try:
-            first, end = plan_holding(run, config, device=torch.device("cpu"), statuses={}, peer_id="me").fragment_span
+            plan = plan_holding(run, config, device=torch.device("cpu"), statuses={}, peer_id="me")
         except SwarmError:
             return 0
-        return end - first
+        return max(end - first for first, end in [plan.fragment_span, *plan.planner.stage_speeds])
 
-    rooms = [room for room in range(200_000, 50_000_000, 200_000) if longest(room) == num_fragments]
-    assert rooms
-    return str(PROGRAM_BYTES + rooms[-1])
+    rooms = range(200_000, 50_000_000, 200_000)
+    room = rooms[bisect.bisect_right(rooms, num_fragments, key=longest) - 1]
+    assert longest(room) == num_fragments
+    return str(PROGRAM_BYTES + room)
 
 
 def fragments(peer: LocalPeer) -> list[int]:

@@ -402,6 +402,7 @@ def test_the_base_of_a_new_run_is_quantised_only_if_that_lets_the_whole_model_fi
         "num_attention_heads": 16,
         "num_key_value_heads": 8,
         "vocab_size": 151_936,
+        "tie_word_embeddings": True,
     }
     model = ModelConfig(config=qwen3, lora=LoraConfig(base="bf16"))
     run, said = RunConfig("test", model, DataConfig(stdlib=True), fragments=4), []
