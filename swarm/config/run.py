@@ -44,7 +44,7 @@ MAX_RUN_CONFIG_BYTES = 8_000
 """a run config travels in one DHT record, and records over 10 kB break the DHT"""
 MAX_EXTRAS_BYTES = 2**34
 
-SPOKEN_FORMATS = (1, 4)
+SPOKEN_FORMATS = (1, 5)
 """The oldest and the newest format that this version speaks. A format is everything that peers must do alike: messages,
 codec, outer step and the rules of a round. Rounds use the newest one that all holders of a fragment speak, but
 formats from 3 on only in runs that require them"""
@@ -101,6 +101,9 @@ class TrainConfig:
     that `embedding_epsilon` gives them"""
     ramp_steps: int = 20
     """Steps over which the learning rate of a new inner optimizer rises, while it estimates its second moments"""
+    epochs: float = 0.0
+    """Passes over each text that a member of a private, adaptive run brings. The run grows by them. With 0, the texts
+    share `total_tokens`. Needs format 5"""
 
     @property
     def embeddings_differ(self) -> bool:
@@ -108,7 +111,7 @@ class TrainConfig:
         return (self.embedding_epsilon, self.embedding_rate) != (0, 1)
 
 
-LATER_TRAIN = ("optimizer", "embedding_epsilon", "embedding_rate", "ramp_steps")
+LATER_TRAIN = ("optimizer", "embedding_epsilon", "embedding_rate", "ramp_steps", "epochs")
 """settings of `train` that were added after the first runs had begun: see `canonical_json`"""
 OMITTED_IF_EMPTY = (
     "data",
@@ -168,9 +171,8 @@ class RunConfig:
     """SHA-256 of each fragment at version 0, so that a peer that joins can check it. Filled in by the peer that starts
     the run"""
     format: int = 1
-    """Oldest format that peers may speak. A new run whose file names none gets the newest, 4. From 2 on, strangers
-    cannot replace the model. 3 adds shared text, adaptive runs, `swarm run` and [more guards](trust-and-limits.md).
-    4 changes [how data is read and held out](data.md)"""
+    """Oldest format that peers may speak. A new run whose file names none gets the newest, 5. See
+    [what each one adds](compatibility.md#formats)"""
     base_digests: list[str] = field(default_factory=list)
     """Digest of each fragment's frozen base, for runs with `model.lora`. Filled in by the peer that starts the run"""
     access: AccessConfig | None = None
@@ -343,8 +345,9 @@ def load_run(path: str | Path) -> RunConfig:
         keys = ("adaptive", "seats", "min_round_s")
         if document.get("share_text") or (isinstance(averaging, dict) and any(map(averaging.get, keys))):
             document = {**document, "format": 3}
-        with contextlib.suppress(ConfigError):
-            return run_from_dict(document, origin=str(path))
+        for older in (document, {**document, "format": 4}):
+            with contextlib.suppress(ConfigError):
+                return run_from_dict(older, origin=str(path))
         document = {**document, "format": SPOKEN_FORMATS[1]}
     return run_from_dict(document, origin=str(path))
 
@@ -444,6 +447,8 @@ def _check_run(run: RunConfig) -> None:
     need(not sets_seats or run.format >= 3, "averaging.seats and min_round_s need format 3", why)
     need(not averaging.adaptive or run.format >= 3, "averaging.adaptive needs format 3", why)
     need(not run.share_text or run.format >= 3, "share_text needs format 3", why)
+    need(not train.epochs or run.format >= 5, "train.epochs needs format 5", why)
+    need(0 <= train.epochs <= 10**6, "train.epochs must be 0 to 1000000")
     need(not run.tokenizer_revision or run.format >= PINNED_FORMAT, "tokenizer_revision needs format 4", why)
     need(re.fullmatch(r"([0-9a-f]{64})?", run.text_digest) is not None, "text_digest must be SHA-256 in hex")
     need(re.fullmatch(r"([0-9a-f]{64})?", run.extras_digest) is not None, "extras_digest must be SHA-256 in hex")

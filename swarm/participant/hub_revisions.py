@@ -12,7 +12,7 @@ from pathlib import Path
 from huggingface_hub import hf_hub_download
 from huggingface_hub.errors import RemoteEntryNotFoundError
 
-from swarm.config import SPOKEN_FORMATS, RunConfig, load_run
+from swarm.config import RunConfig, load_run
 from swarm.config.reader import load_yaml
 from swarm.config.run import PINNED_FORMAT
 from swarm.data.text.tokenizer import BYTES
@@ -34,7 +34,7 @@ def with_hub_revisions(run: RunConfig, file: Path, home: Path) -> RunConfig:
         return run
     stored = [one for one in saved_runs(home) if one.name == run.name]
     if "format" not in load_yaml(file) and not any(_may_be_older_start(one, run) for one in stored):
-        run = replace(run, format=SPOKEN_FORMATS[1])
+        run = replace(run, format=max(run.format, PINNED_FORMAT))
     if run.format < PINNED_FORMAT:
         return run
     revision, tokenizer_revision, settings = run.model.revision, run.tokenizer_revision, load_run(file).run_id

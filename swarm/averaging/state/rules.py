@@ -33,6 +33,8 @@ class FormatRules:
     """an adaptive run whitens narrow groups of columns, and less the shorter the run is (whitening.py)"""
     hashes_with_blake3: bool = False
     """the chunks of a state that a commit has made are hashed with BLAKE3 instead of SHA-256 (global_state.py)"""
+    balances_texts: bool = False
+    """a private, adaptive run lists its members' texts, and reads each in proportion to its size (run_texts.py)"""
 
 
 FORMAT_RULES = {
@@ -52,6 +54,7 @@ FORMAT_RULES = {
 FORMAT_RULES[4] = replace(
     FORMAT_RULES[3], has_final_versions=True, limits_speed_up=True, bounds_whitening=True, hashes_with_blake3=True
 )
+FORMAT_RULES[5] = replace(FORMAT_RULES[4], balances_texts=True)
 _SYNC_RULES = {
     number: FormatRules(
         signs_work=rules.signs_work,
