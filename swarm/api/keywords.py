@@ -20,6 +20,15 @@ from swarm.session.run_settings import RUN_KEYS
 _COMMAND_ONLY = ("check", "ui", "print_config", "help", "version")
 _ALIASES = [one.alias[2:].replace("-", "_") for one in OPTIONS.values() if one.alias.startswith("--")]
 _KEYWORDS = (*OPTIONS, "config", *_ALIASES)
+_TRL_EQUIVALENTS = {
+    "num_train_epochs": "epochs=...",
+    "per_device_train_batch_size": "batch_size=...",
+    "reward_funcs": "reward=...",
+    "peft_config": "lora=...",
+    "load_in_4bit": 'lora={"base": "nf4"}',
+    "num_generations": 'set={"phases.group_size": ...}',
+    "max_completion_length": 'set={"phases.max_answer_tokens": ...}',
+}
 _PEFT_NAMES = {"r": "rank", "lora_alpha": "alpha", "target_modules": "targets"}
 _PEFT_METADATA = (
     "task_type",
@@ -42,6 +51,8 @@ def keyword_arguments(options: Mapping[str, Any]) -> list[str]:
         flag = f"--{key.replace('_', '-')}"
         if key in _COMMAND_ONLY:
             raise ConfigError(f"{key} is not an option of the Python API", do=f"use the command: swarm peer {flag}")
+        if key in _TRL_EQUIVALENTS:
+            raise ConfigError(f"unknown argument {key}", do=f"pass {_TRL_EQUIVALENTS[key]}")
         if key not in _KEYWORDS:
             do = f'pass set={{"{RUN_KEYS[key]}": ...}}' if key in RUN_KEYS else did_you_mean(key, _KEYWORDS)
             raise ConfigError(f"unknown argument {key}", do=do or "see help(swarm.start)")

@@ -8,16 +8,20 @@ from __future__ import annotations
 
 import atexit
 import collections
+import contextlib
 import dataclasses
 import json
 import math
 import os
 import signal
 import subprocess
+import sys
 import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
+
+from tqdm.auto import tqdm
 
 import swarm
 from swarm import errors, events
@@ -104,7 +108,7 @@ class PeerProcess:
 
     def _read(self) -> None:
         assert self._process.stdout is not None and self._process.stderr is not None
-        stderr_reader = threading.Thread(target=self._stderr.extend, args=(self._process.stderr,), daemon=True)
+        stderr_reader = threading.Thread(target=self._read_stderr, args=(self._process.stderr,), daemon=True)
         stderr_reader.start()
         with self._process:
             for line in self._process.stdout:
@@ -115,6 +119,14 @@ class PeerProcess:
         with self._changed:
             self._has_ended = True
             self._changed.notify_all()
+
+    def _read_stderr(self, lines: Iterator[str]) -> None:
+        """Shows what a reward function prints. Errors of the start are raised instead."""
+        for line in lines:
+            self._stderr.append(line)
+            if self.ready is not None:
+                with contextlib.suppress(OSError, ValueError):  # the pipe must be drained even if stderr is closed
+                    tqdm.write(line, file=sys.stderr, end="")
 
     def _add(self, event: Event) -> None:
         with self._changed:

@@ -45,5 +45,6 @@ class ProgressBar:
             self._bar = tqdm(total=now.total_tokens, initial=tokens, unit_scale=True, bar_format=layout)
         self._bar.total = now.total_tokens  # the owner can change it
         loss = f"loss {now.loss:.3f}" if math.isfinite(now.loss) else "no loss yet"
-        self._bar.set_postfix_str(f"peers {now.peers}, {loss}{self._held_out}", refresh=False)
+        score = loss if now.reward is None else f"reward {now.reward:.3f}"
+        self._bar.set_postfix_str(f"peers {now.peers}, {score}{self._held_out}", refresh=False)
         self._bar.update(tokens - self._bar.n)

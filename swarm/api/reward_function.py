@@ -25,18 +25,24 @@ _ADVICE = 'put the function into a file of its own, and pass reward="FILE.py:FUN
 
 
 def store_reward(function: Any, home: str) -> str:
-    """The value of `--reward` for this function. Raises ConfigError and HomeError.
+    """The value of `--reward` for a function, or a list whose rewards are added. Raises ConfigError and HomeError.
 
     A function of a plain module stays in its file. One from a script or a notebook is copied into the home folder, with
     the imports, constants and functions that it uses, so that the rest of the script does not run again."""
-    if not isinstance(function, FunctionType) or not function.__name__.isidentifier():
-        raise ConfigError("reward must be a function that is defined with def", do=_ADVICE)
+    functions = list(function) if isinstance(function, (list, tuple)) and function else [function]
+    if not all(isinstance(one, FunctionType) and one.__name__.isidentifier() for one in functions):
+        raise ConfigError("reward must be a function that is defined with def, or a list of them", do=_ADVICE)
+    function, defined = functions[0], dict[str, Any]()
     name, module = function.__name__, sys.modules.get(function.__module__)
     file = str(getattr(module, "__file__", ""))
     is_plain_module = function.__module__ != "__main__" and "." not in function.__module__ and file.endswith(".py")
-    if is_plain_module and getattr(module, name, None) is function:
+    if len(functions) == 1 and is_plain_module and getattr(module, name, None) is function:
         return f"{file}:{name}"
-    code = "\n\n".join(["from __future__ import annotations", *_statements(name, function, function, set())]) + "\n"
+    statements = [line for one in functions for line in _statements(one.__name__, one, one, defined)]
+    if len(functions) > 1:
+        name = "reward_funcs"
+        statements.append(f"{name} = [{', '.join(map(_name_of, functions))}]")
+    code = "\n\n".join(["from __future__ import annotations", *statements]) + "\n"
     folder = Path(home).expanduser().absolute() / REWARDS_FOLDER / hashlib.sha256(code.encode()).hexdigest()[:12]
     try:
         folder.parent.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -47,11 +53,13 @@ def store_reward(function: Any, home: str) -> str:
     return f"{folder / name}.py:{name}"
 
 
-def _statements(name: str, value: Any, reward: FunctionType, defined: set[str]) -> Iterator[str]:
+def _statements(name: str, value: Any, reward: FunctionType, defined: dict[str, Any]) -> Iterator[str]:
     """Statements that give `name` this value, after those that they depend on."""
     if name in defined:
+        if defined[name] is not value and defined[name] != value:
+            raise ConfigError(f"the reward uses the name {name} for two different values", do=_ADVICE)
         return
-    defined.add(name)
+    defined[name] = value
     origin = getattr(value, "__module__", None)
     if isinstance(value, ModuleType):
         yield f"import {name}" if value.__name__ == name else f"import {value.__name__} as {name}"
@@ -64,6 +72,9 @@ def _statements(name: str, value: Any, reward: FunctionType, defined: set[str]) 
         yield f"from {origin} import {_name_of(value)} as {name}"
     elif isinstance(value, re.Pattern):
         yield f"import re\n{name} = re.compile({value.pattern!r}, {int(value.flags)})"
+    elif hasattr(value, "apply_chat_template") and (path := getattr(value, "name_or_path", "")):
+        yield f"import transformers\n{name} = transformers.AutoTokenizer.from_pretrained({str(path)!r})"
+        yield f"assert len({name}) == {len(value)}, 'tokens were added to {name}: save it, and load that copy'"
     else:
         yield f"{name} = {_literal(name, value)}"
 

@@ -4,17 +4,20 @@ import contextlib
 import re
 import threading
 from collections import Counter
+from types import SimpleNamespace
 
 import peft
 import pytest
 import torch
-from transformers import AutoModelForCausalLM
+from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import swarm
 from swarm.api import launch
+from swarm.api.process import PeerProcess
 from swarm.api.reward_function import store_reward
 from swarm.config import LoraConfig
 from swarm.data.rewards.reward import Completion, Reward, RewardSource
+from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError
 from swarm.new_run.from_model import run_from_model
 from swarm.new_run.overrides import given_settings
@@ -94,3 +97,28 @@ def test_a_reward_that_needs_a_live_object_is_refused(tmp_path):
 
     with pytest.raises(ConfigError, match="uses lock, of type lock"):
         store_reward(locked, str(tmp_path))
+
+
+def test_a_list_of_rewards_may_use_a_tokenizer(tmp_path):
+    byte_tokenizer().save_pretrained(tmp_path / "tokenizer")
+    tokenizer, stored = AutoTokenizer.from_pretrained(tmp_path / "tokenizer"), {}
+
+    def length(text):
+        return len(tokenizer.tokenize(text))
+
+    source = RewardSource.read(store_reward([length, count_digits], str(tmp_path)))
+    exec(source.code, stored)
+    assert [function("a12") for function in stored[source.function]] == [3, 2]
+
+
+def test_names_from_trl_are_answered_with_their_equivalents(config_of):
+    with pytest.raises(ConfigError, match=r"phases\.group_size"):
+        config_of(num_generations=4)
+    settings = {"phases.group_size": 4, "phases.max_answer_tokens": 9}
+    assert settings.items() <= given_settings(config_of(lora={"base": "nf4"}, reward="exact", set=settings)).items()
+
+
+def test_what_a_training_peer_prints_is_shown(capsys):
+    process = SimpleNamespace(_stderr=[], ready=True)
+    PeerProcess._read_stderr(process, ["from the reward\n"])
+    assert capsys.readouterr().err == "from the reward\n"
