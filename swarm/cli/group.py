@@ -66,8 +66,11 @@ def _list(options: argparse.Namespace, home: Home, group: OwnedGroup, keypair: K
         {"name": card.name, "id": one, "state": "removed" if one in removed else "online" if one in online else absent}
         for one, card in sorted(cards.items(), key=lambda item: item[1].name)
     ]
+    problems = {member: problem for roll in rolls for member, problem in roll.problems.items()}
+    members = [one | ({"problem": problems[one["id"]]} if one["id"] in problems else {}) for one in members]
     width = max((len(member["name"]) for member in members), default=0)
     lines = [f"{printable(one['name']):<{width}}  {one['state']:<7}  {one['id']}" for one in members]
+    lines += [printable(f"{one['name']} is not taking part: {one['problem']}") for one in members if "problem" in one]
     print(json.dumps({"members": members}) if options.json else "\n".join(lines) or "nobody has joined your group yet")
     if not rolls:
         print_stderr("note: neither your peer nor a rendezvous peer answers, so who is online is unknown")

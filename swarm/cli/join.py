@@ -43,7 +43,7 @@ def _join(arguments: Sequence[str]) -> int:
         return launch(parse_peer_config([*invitation, *options], os.environ, command="join"))
     if not follows and sys.stdin.isatty() and sys.stderr.isatty():
         print_stderr(_FOLLOWING)
-        follows = confirm("Follow this owner?")
+        follows = confirm("Follow the person who invited you?")
     if not follows:
         print_stderr("note: taking part in the group's current or next run only; --follow takes part in all")
     return follow_group(invitation, options, once=not follows)

@@ -110,7 +110,7 @@ def test_the_owner_invites_members_through_a_rendezvous_peer_and_removes_one(fol
         for _ in range(100):
             await announcer.update()
             await asyncio.sleep(0.2)
-            if sealed := await fetch_letter(endpoint, rendezvous.maddrs, card):
+            if sealed := await fetch_letter(endpoint, rendezvous.maddrs, card, "no text"):
                 letter = open_letter(sealed, ADA, owner=OWNER.peer_id)
                 if getattr(letter, field):
                     return letter
@@ -133,7 +133,9 @@ def test_the_owner_invites_members_through_a_rendezvous_peer_and_removes_one(fol
 
     with Home.open(path) as home:
         owner.run(scenario(Announcer(owner, home, run, lambda: owner.maddrs, lambda event: None)))
-    assert json.loads(capsys.readouterr().out) == {"members": [{"name": "ada", "id": ADA.peer_id, "state": "online"}]}
+    assert json.loads(capsys.readouterr().out) == {
+        "members": [{"name": "ada", "id": ADA.peer_id, "state": "online", "problem": "no text"}]
+    }
     new_run = PeerConfig(new_swarm=True, home=str(path))
     assert with_group_rendezvous(new_run).rendezvous == rendezvous.maddrs
     assert with_group_rendezvous(dataclasses.replace(new_run, no_group=True)).rendezvous == []
@@ -271,6 +273,20 @@ def test_a_member_leaves_a_run_that_exceeds_a_limit(invited, tmp_path, monkeypat
     with pytest.raises(NotAdmitted, match="has removed you"):
         member.play(scenario)
     assert len(member.started) == 1
+
+
+def test_a_run_that_ends_while_the_peer_starts_is_no_failure(invited, tmp_path, monkeypatch):
+    member = Member(invited("--group"), tmp_path / "ada", monkeypatch)
+
+    async def scenario():
+        member.send(FIRST)
+        await member.until(lambda: member.started)
+        member.follower._on_letter(Letter(number=2, run_id=FIRST))
+        await member.until(lambda: "the last one is finished" in member.events[-1].text)
+        member.stop.asked = True
+
+    member.play(scenario)
+    assert len(member.started) == 1 and not any(event.kind == "warning" for event in member.events)
 
 
 def test_a_member_starts_nothing_outside_its_hours(invited, tmp_path, monkeypatch):

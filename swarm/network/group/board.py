@@ -1,6 +1,6 @@
 """A board holds the cards of a group's members, and the owner's newest letter to each of them (letters.py).
 
-    group_wait   a card                                 ->  the letter for that member, if there is one
+    group_wait   a card, with {problem}                 ->  the letter for that member, if there is one
     group_post   {ticket, version} + letters, or none   ->  the roll: version, who is online, cards
 
 Rendezvous peers have a board, and so has the peer of a group's owner. It lives in memory: members repeat their cards
@@ -30,11 +30,17 @@ from swarm.network.wire.records import PeerIdText, Strict, parse
 GROUP_PROTOCOL = "/swarm/group/1"
 BOARD_CALLS = CallRate(2.0, burst=20)
 ONLINE_S = 15.0
+MAX_PROBLEM_CHARS = 100
 MAX_GROUPS, MAX_CARDS = 100, 2 * MAX_MEMBERS
 """The least recently used ones make room. There are more cards than members, because refused peers have one too"""
 MAX_POST_BYTES = MAX_CARDS * (2 * MAX_LETTER_BYTES + 100)
 
 SealedHex = Annotated[str, Field(max_length=2 * MAX_LETTER_BYTES, pattern="^([0-9a-f]{2})*$")]
+Problem = Annotated[str, Field(max_length=MAX_PROBLEM_CHARS)]
+
+
+class _WaitHeader(Strict):
+    problem: Problem = ""
 
 
 class _PostHeader(Strict):
@@ -53,13 +59,15 @@ class Roll(Strict):
     online: Annotated[list[PeerIdText], Field(max_length=MAX_CARDS)]
     cards: Annotated[list[Card], Field(max_length=MAX_CARDS)]
     """empty if the owner has this version already"""
+    problems: Annotated[dict[PeerIdText, Problem], Field(max_length=MAX_CARDS)] = {}
+    """why online members do not take part"""
 
 
 @dataclass
 class _Group:
     version: str = field(default_factory=lambda: secrets.token_hex(8))
-    cards: dict[str, tuple[Card, float]] = field(default_factory=dict)
-    """member -> its card, and when it last asked; the most recent one last"""
+    cards: dict[str, tuple[Card, float, str]] = field(default_factory=dict)
+    """member -> its card, when it last asked, and its problem; the most recent one last"""
     letters: dict[str, str] = field(default_factory=dict)
 
 
@@ -75,7 +83,7 @@ class Board:
         endpoint.register_handler("group_wait", self._on_wait, rate=BOARD_CALLS)
         endpoint.register_handler("group_post", self._on_post, rate=BOARD_CALLS, max_body=MAX_POST_BYTES)
 
-    def wait(self, card: Card) -> bytes:
+    def wait(self, card: Card, problem: str = "") -> bytes:
         """Note that a member is online, and return its letter. Raises NetworkError."""
         ticket = card.verified_ticket()
         group = self._group(ticket.owner)
@@ -83,7 +91,7 @@ class Board:
             group.version = secrets.token_hex(8)
         if len(group.cards) >= MAX_CARDS:
             del group.cards[next(iter(group.cards))]
-        group.cards[ticket.holder] = card, self._clock()
+        group.cards[ticket.holder] = card, self._clock(), problem
         return bytes.fromhex(group.letters.get(ticket.holder, ""))
 
     def post(self, owner: str, known_version: str, letters: Mapping[str, str] | None) -> Roll:
@@ -91,9 +99,10 @@ class Board:
         group, since = self._group(owner), self._clock() - ONLINE_S
         if letters is not None:
             group.letters = dict(letters)
-        online = [member for member, (_, seen_at) in group.cards.items() if seen_at >= since]
-        cards = [] if known_version == group.version else [card for card, _ in group.cards.values()]
-        return Roll(version=group.version, online=online, cards=cards)
+        online = [member for member, (_, seen_at, _) in group.cards.items() if seen_at >= since]
+        cards = [] if known_version == group.version else [card for card, *_ in group.cards.values()]
+        problems = {member: problem for member in online if (problem := group.cards[member][2])}
+        return Roll(version=group.version, online=online, cards=cards, problems=problems)
 
     def _group(self, owner: str) -> _Group:
         if self._only_owner not in (None, owner):
@@ -105,7 +114,7 @@ class Board:
         return group
 
     async def _on_wait(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        return {}, self.wait(parse(Card, header))
+        return {}, self.wait(parse(Card, header), parse(_WaitHeader, header).problem)
 
     async def _on_post(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         asked = parse(_PostHeader, header)

@@ -66,9 +66,9 @@ async def outgoing_endpoint(folder: Path) -> AsyncIterator[Endpoint]:
         await daemon.stop()
 
 
-async def fetch_letter(endpoint: Endpoint, maddrs: list[str], card: Card) -> bytes:
+async def fetch_letter(endpoint: Endpoint, maddrs: list[str], card: Card, problem: str = "") -> bytes:
     """The sealed letter on the board with these addresses; empty if it has none."""
-    return await _call(endpoint, maddrs, "group_wait", card.model_dump(), b"", MAX_LETTER_BYTES)
+    return await _call(endpoint, maddrs, "group_wait", card.model_dump() | {"problem": problem}, b"", MAX_LETTER_BYTES)
 
 
 async def post_letters(

@@ -28,6 +28,7 @@ from swarm.participant.invitation import invite_line
 from swarm.participant.inviting import needs_own_text
 from swarm.participant.participant import Participant
 from swarm.participant.result.delivery import DeliveryServer, collect_earlier_runs
+from swarm.session.group.letter_poller import POLL_S
 from swarm.session.group.owned_group import OwnedGroup, read_stored, refusal_of
 from swarm.units import DURATIONS, printable
 
@@ -135,7 +136,9 @@ class Announcer:
         if is_complete and self._endpoint is not None:
             self._write_letters(has_run=False)
             boards = by_peer(self._group.rendezvous())
-            await asyncio.gather(*(self._post(peer_id, boards[peer_id]) for peer_id in self._posted.keys() & boards))
+            posts = [self._post(peer_id, boards[peer_id]) for peer_id in self._posted.keys() & boards]
+            is_polled = self._board.post(self._network.peer_id, "", None).online  # this board ends with the peer
+            await asyncio.gather(*posts, asyncio.sleep(1.25 * POLL_S if is_polled else 0))
 
     async def _apply_removals(self) -> None:
         network, tickets = self._network, self._run_tickets()

@@ -108,7 +108,7 @@ class Follower:
     def _on_letter(self, letter: Letter) -> None:
         self._refusal = letter.refusal
         if _occasion(letter) != _occasion(self._following.letter):
-            self._failures, self._problem = 0, ""
+            self._failures, self._problem, self._poller.problem = 0, "", ""
         self._not_before = 0.0
         self._store(letter=None if letter.refusal else letter, boards=letter.boards or self._following.boards)
 
@@ -145,9 +145,12 @@ class Follower:
         return None
 
     def _awaited(self) -> str:
+        letter = self._following.letter
+        if letter is not None and (not letter.invitation or _occasion(letter) == self._following.done):
+            return "for the owner's next run; the last one is finished"
         if not self._poller.is_connected:
             return "for the owner's peer or its rendezvous peer to answer"
-        if self._following.letter is None:
+        if letter is None:
             return "for the owner's peer to admit you"
         return f"for the next run ({self._problem})" if self._problem else "for the owner's next run"
 
@@ -159,6 +162,7 @@ class Follower:
             code, reason = await self._run_peer(letter)
         if reason or code in (restart.USAGE, NotAdmitted.exit_code):
             self._skipped = _occasion(letter)
+            self._poller.problem = "the run exceeds a download or disk limit" if reason else self._failure_cause()
             self._problem = f"not taking part in {run_id}: {reason or 'see the error above, or in peer.log'}"
             self._emit(Warning(self._problem))
         elif code == restart.DONE:
@@ -181,7 +185,8 @@ class Follower:
                 offered_at = now if _run_of(self._following.letter) else offered_at
                 newest = self._following.letter
                 is_closed = newest is not None and newest.run_id == run_id and not newest.invitation
-                if self._is_superseded(run_id) and (not is_closed or now - offered_at > FINISH_S):
+                may_finish = is_closed and (self._home / "runs" / run_id / "run.json").exists()  # it has joined
+                if self._is_superseded(run_id) and (not may_finish or now - offered_at > FINISH_S):
                     break
                 if now - checked_at > CHECK_LIMITS_S:
                     hub_bytes = {run_id: max(0, await asyncio.to_thread(hub_cache_bytes) - hub_baseline)}
@@ -217,6 +222,11 @@ class Follower:
             cwd=self._home / WORK_FOLDER,  # a model's name must not match one of the user's folders
             start_new_session=True,  # so that Ctrl+C reaches the peer once, through this process
         )
+
+    def _failure_cause(self) -> str:
+        if self._config.data is None:
+            return "their peer could not start, and has no text of its own (--data); see their peer.log"
+        return "their peer could not start; see their peer.log"
 
     def _is_superseded(self, run_id: str) -> bool:
         return _run_of(self._following.letter) != run_id

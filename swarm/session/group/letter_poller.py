@@ -37,6 +37,8 @@ class LetterPoller:
         self._boards, self._nearby = boards, list[str]()
         self._sealed: dict[str, bytes] = {}
         self._answered_at = float("-inf")
+        self.problem = ""
+        """why this member does not take part. Boards can read it, so it names no files"""
 
     @property
     def is_connected(self) -> bool:
@@ -66,7 +68,7 @@ class LetterPoller:
 
     async def _ask(self, endpoint: Endpoint, peer_id: str, maddrs: list[str]) -> None:
         with contextlib.suppress(NetworkError):
-            sealed = await fetch_letter(endpoint, maddrs, self._card)
+            sealed = await fetch_letter(endpoint, maddrs, self._card, self.problem)
             self._answered_at = time.monotonic()
             if sealed and sealed != self._sealed.get(peer_id):
                 self._sealed[peer_id] = sealed
