@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import os
 import sys
-import textwrap
 from typing import NoReturn
 
-from swarm.cli import COMMANDS, RARE_COMMANDS, command_module
+from swarm.cli import COMMAND_GROUPS, COMMANDS, MAIN_COMMANDS, command_module
 from swarm.errors import did_you_mean
 from swarm.host.first_command import COMMAND_VARIABLE
 from swarm.host.program import start
@@ -15,8 +14,8 @@ from swarm.version import VERSION
 
 USAGE = "\n".join([
     "usage: swarm COMMAND ...", "Train a language model together over home internet connections.",
-    *(f"  {command:<10}  {text}" for command, text in COMMANDS.items() if command not in RARE_COMMANDS),
-    textwrap.fill(f"More: {', '.join(RARE_COMMANDS)}", 79, subsequent_indent="      "), "",
+    *(f"  {command:<10}  {COMMANDS[command]}" for command in MAIN_COMMANDS), "", "More commands:",
+    *(f"  {title:<10}  {', '.join(commands)}" for title, commands in COMMAND_GROUPS.items()), "",
     "swarm COMMAND --help shows its options, swarm --version the version.",
 ])  # fmt: skip
 _SYNONYMS = {"train": "start", "finetune": "start", "list": "runs", "ls": "runs", "rm": "runs", "clean": "runs"}

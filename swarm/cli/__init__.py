@@ -27,7 +27,7 @@ COMMANDS = {
     "demo": "train a small model with three peers on this machine",
     "monitor": "watch a swarm's peers, speed and loss",
     "chat": "chat with an export, a checkpoint or a live swarm",
-    "serve": "serve a model to OpenAI clients",
+    "serve": "try the model in a browser, and serve it to OpenAI clients",
     "evaluate": "measure a model: held-out loss, tasks and benchmarks",
     "export": "write the model as a Hugging Face folder, as GGUF, or into Ollama",
     "plan": "estimate a run's memory, traffic and time before it starts",
@@ -36,20 +36,15 @@ COMMANDS = {
     "identity": "back up or restore your peer's identity",
     "completion": "print a shell completion script",
 }
-RARE_COMMANDS = (
-    "follow",
-    "group",
-    "limits",
-    "service",
-    "doctor",
-    "monitor",
-    "plan",
-    "remove",
-    "identity",
-    "completion",
-    "finish",
-)
-"""`swarm --help` only names these, so that it fits one screen"""
+MAIN_COMMANDS = ("start", "invite", "join", "serve", "export")
+COMMAND_GROUPS = {
+    "Your peer": ("status", "stop", "pause", "resume", "limits", "service", "peer", "finish"),
+    "Runs": ("runs", "run", "plan", "monitor"),
+    "Friends": ("group", "follow", "remove"),
+    "Models": ("chat", "evaluate"),
+    "Setup": ("demo", "doctor", "identity", "completion"),
+}
+"""`swarm --help` describes the main commands, and only names these"""
 
 
 def command_module(command: str) -> ModuleType:

@@ -1,6 +1,7 @@
 """swarm runs: list the runs in your home folder, or delete one to free its disk space.
 
     swarm runs
+    swarm runs compare chats-68be chats-07
     swarm runs delete chats-68be        the start of an id is enough
 
 Below each run are the settings in which it differs from the others. Other commands take an id as --run-id.
@@ -25,7 +26,7 @@ from swarm.errors import ConfigError, HomeError, SwarmError, one_line
 from swarm.host.disk_use import folder_bytes
 from swarm.host.home import Home
 from swarm.host.program import CommandParser, confirm, guarded, print_stderr
-from swarm.host.saved_run import saved_run, saved_runs
+from swarm.host.saved_run import find_run_id, saved_run, saved_runs, stored_run_ids
 from swarm.session.control_socket import NotRunning, ask_peer
 from swarm.train.storage.validation_record import read_validations
 from swarm.ui.journal import json_safe
@@ -40,6 +41,7 @@ _FIRST_SETTINGS = (
     "data version",
     "learning_rate",
     "rank",
+    "epochs",
     "total_tokens",
     "sequence_length",
     "batch_sequences",
@@ -56,25 +58,33 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def run(options: argparse.Namespace) -> int:
     folder = options.home.expanduser().absolute()
-    if options.action == "delete":
-        return delete_run(folder, _find_run(folder, options.run), is_confirmed=options.yes)
-    if options.run is not None:
+    if options.action == "list" and options.run is not None:
         raise ConfigError("swarm runs list takes no run", do=f"swarm status --run-id {printable(options.run)}")
-    rows = list_runs(folder)
+    chosen = [find_run_id(folder, start) for start in (options.run, *getattr(options, "others", ())) if start]
+    if options.action == "delete":
+        if len(chosen) != 1:
+            raise ConfigError("swarm runs delete needs a run, and only one", do="swarm runs lists the ids")
+        return delete_run(folder, chosen[0], is_confirmed=options.yes)
+    rows = list_runs(folder, chosen)
     print(json.dumps(json_safe(rows)) if options.json else "\n".join(_format_runs(rows, folder)))
     return 0
 
 
-def list_runs(home: Path) -> list[dict[str, Any]]:
-    """A row for each run, the most recently used one first. Runs whose config cannot be read come last."""
-    runs, status = saved_runs(home), _peer_status(home)
+def list_runs(home: Path, chosen: Sequence[str] = ()) -> list[dict[str, Any]]:
+    """A row for each run, or each `chosen` one, the most recently used one first. Unreadable ones come last."""
+    from swarm.new_run.run_files import given_epochs  # imported here, so that --help does not wait
+
+    runs, status = [run for run in saved_runs(home) if not chosen or run.run_id in chosen], _peer_status(home)
     rows = [_describe_run(run, home, status) for run in runs]
     versions = [_data_version(run, home / "runs" / run.run_id) for run in runs]
     for row, settings, version in zip(rows, differing_settings(runs), versions, strict=True):
         row["settings"] = {key: value for key, value in settings.items() if key not in _NOT_SETTINGS}
         if version and len(set(versions)) > 1:
             row["settings"]["data version"] = version
-    damaged = sorted(set(_run_ids(home)) - {run.run_id for run in runs})
+    for row, run in zip(rows, runs, strict=True):
+        if "train.total_tokens" in row["settings"] and (epochs := given_epochs(home, run)):
+            row["settings"]["epochs"] = epochs
+    damaged = sorted(set(chosen or stored_run_ids(home)) - {run.run_id for run in runs})
     return rows + [{"run_id": name, "state": "damaged", "bytes": _run_bytes(home, name)} for name in damaged]
 
 
@@ -145,19 +155,6 @@ def _peer_status(home: Path) -> dict[str, Any]:
     return {}
 
 
-def _run_ids(home: Path) -> list[str]:
-    return sorted(folder.name for folder in home.glob("runs/*") if folder.is_dir())
-
-
-def _find_run(home: Path, start: str | None) -> str:
-    known = _run_ids(home)
-    found = [start] if start in known else [run_id for run_id in known if start and run_id.startswith(start)]
-    if len(found) != 1:
-        what = f"{start!r} matches {len(found) or 'no'} runs" if start else "swarm runs delete needs a run"
-        raise ConfigError(what, do=f"name one of: {', '.join(found or known)}" if known else f"{home} has no runs")
-    return str(found[0])
-
-
 def _run_folders(home: Path, run_id: str) -> list[Path]:
     """With `--device all`, the peer of each further GPU has its own copy."""
     return [*home.glob(f"gpu-[0-9]*/runs/{run_id}"), home / "runs" / run_id]
@@ -189,8 +186,8 @@ def _describe_run(run: RunConfig, home: Path, status: dict[str, Any]) -> dict[st
 def _data_version(run: RunConfig, folder: Path) -> str:
     """A short name that differs between runs on different versions of the same files."""
     with contextlib.suppress(OSError):
-        return (run.text_digest or hashlib.sha256((folder / "text-files.json").read_bytes()).hexdigest())[:6]
-    return ""
+        return hashlib.sha256((folder / "text-files.json").read_bytes()).hexdigest()[:6]
+    return run.text_digest[:6]  # only a fallback, since it also depends on the run's settings
 
 
 def _format_runs(rows: list[dict[str, Any]], home: Path) -> Iterator[str]:
@@ -222,8 +219,11 @@ def _setting_fields(settings: dict[str, Any]) -> list[str]:
 
 def make_parser() -> argparse.ArgumentParser:
     parser = CommandParser("runs", __doc__)
-    parser.add_argument("action", nargs="?", choices=("list", "delete"), default="list", help="what to do (list)")
-    parser.add_argument("run", nargs="?", metavar="RUN", help="the run to delete: its id, or the start of it")
+    parser.add_argument(
+        "action", nargs="?", choices=("list", "compare", "delete"), default="list", help="what to do (list)"
+    )
+    parser.add_argument("run", nargs="?", metavar="RUN", help="a run's id, or the start of it")
+    parser.add_argument("others", nargs="*", metavar="OTHER", help="the runs to compare it with")
     parser.add_argument("--yes", action="store_true", help="delete without asking")
     parser.add_argument("--json", action="store_true", help="print the list as JSON, with all differing settings")
     parser.add_home()

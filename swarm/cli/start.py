@@ -24,6 +24,7 @@ from swarm.errors import ConfigError
 from swarm.host.program import confirm, guarded, print_stderr
 from swarm.new_run.chosen_text import choose_text
 from swarm.new_run.early_checks import check_early
+from swarm.new_run.label_column import with_label_column
 from swarm.new_run.moved_text import run_of_moved_text
 from swarm.new_run.run_files import list_run_files, options_of
 from swarm.session.peer_options import parse_peer_config
@@ -31,7 +32,7 @@ from swarm.session.peer_session import launch
 from swarm.session.verbs import split_operands, verb_parser
 
 _RARE = ("lora", "chat", "expected_peers", "expected_upload")
-_SHOWN = ("check", *(key for key in MODEL_OPTIONS if key not in _RARE), "share_text", "reward", "home")
+_SHOWN = ("check", *(key for key in MODEL_OPTIONS if key not in _RARE), "share_text", "reward", "name", "home")
 _OPPOSITES = {
     "--no-share-text": ("--share-text", "keep the text on this machine, without asking; friends bring their own"),
     "--full": ("--lora", "train all weights instead of LoRA adapters"),
@@ -44,7 +45,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def start_config(arguments: Sequence[str]) -> PeerConfig:
-    """The config of the equivalent `swarm peer` command. May ask whether to share the text. Raises SwarmError."""
+    """The config of the equivalent `swarm peer` command. May ask what to learn and share. Raises SwarmError."""
     operands, options = split_operands(arguments, make_parser())
     for flag, (opposite, _) in _OPPOSITES.items():
         if flag in options and opposite in options:
@@ -65,6 +66,7 @@ def start_config(arguments: Sequence[str]) -> PeerConfig:
     config = parse_peer_config(words, os.environ, command="start")
     # these flags override SWARM_* variables and the config file
     config = dataclasses.replace(config, lora="--full" not in flags, private="--open" not in flags)
+    config = with_label_column(config)
     shares = "--no-share-text" not in flags and (config.share_text or _agrees_to_share(config))
     return dataclasses.replace(config, share_text=shares)
 
@@ -91,7 +93,8 @@ def _agrees_to_share(config: PeerConfig) -> bool:
         return False
     who = "the friends you invite" if config.private else "ANYONE who joins"
     files = text.summary + (", and the files of --eval-data" if config.eval_data else "")
-    print_stderr(textwrap.fill(f"To train on your text, friends need a copy of it: {files}.", 79))
+    otherwise = "Otherwise they need text of their own, and sharing later takes a new run"
+    print_stderr(textwrap.fill(f"To train on your text, friends need a copy of it: {files}. {otherwise}.", 79))
     return confirm(f"Share it with {who}?")
 
 

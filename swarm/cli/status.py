@@ -15,7 +15,7 @@ from typing import Any
 from swarm.host.first_command import began_with_peer
 from swarm.host.home import Home
 from swarm.host.program import CommandParser, guarded
-from swarm.host.saved_run import saved_run
+from swarm.host.saved_run import saved_run, stored_run_ids
 from swarm.session.control_socket import NotRunning, ask_peer
 from swarm.ui.status import fold_fields
 from swarm.ui.stored_run import stored_status
@@ -41,7 +41,8 @@ def run(options: argparse.Namespace) -> int:
         if not status["complete"] or (last and began_with_peer(home.run_folder(last.run_id), last)):
             raise
         return 0
-    if options.run_id not in (None, status.get("run_id")):
+    running = status.get("run_id")
+    if options.run_id not in (None, running) and stored_run_ids(options.home.expanduser(), options.run_id) != [running]:
         status = stored_status(Home.open(options.home, exclusive=False), options.run_id)
     _show(status, options)
     return 0

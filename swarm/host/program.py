@@ -13,6 +13,7 @@ import shlex
 import shutil
 import signal
 import sys
+import textwrap
 import warnings
 from collections.abc import Callable, Collection, Iterable, Sequence
 from pathlib import Path
@@ -75,12 +76,21 @@ def print_stderr(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
-def confirm(question: str) -> bool:
-    """Ask a question on the terminal until the answer is yes or no. No answer means no."""
+def print_error(error: SwarmError) -> None:
+    """A terminal wraps it between words. Rows are padded instead of ended, so that a copied command stays one line."""
+    width = shutil.get_terminal_size().columns
+    for line in str(error).split("\n"):
+        rows = textwrap.wrap(line, max(1, width - 1), break_long_words=False, break_on_hyphens=False)
+        padded = "".join(row + " " * (width - len(row) % width) for row in rows).rstrip()
+        print_stderr(padded if sys.stderr.isatty() else line)
+
+
+def confirm(question: str, *, default: bool = False) -> bool:
+    """Ask a question on the terminal until the answer is yes or no. No answer means `default`."""
     while True:
-        print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
+        print(f"{question} [{'Y/n' if default else 'y/N'}] ", end="", file=sys.stderr, flush=True)
         if (answer := sys.stdin.readline().strip().lower()) in ("y", "yes", "n", "no", ""):
-            return answer.startswith("y")
+            return answer.startswith("y") if answer else default
 
 
 def command_name(command: str) -> str:
@@ -90,11 +100,13 @@ def command_name(command: str) -> str:
 
 
 def start_words(command: str) -> str:
-    """How the user starts a command of this installation: `swarm peer` if that is on the PATH, otherwise with the path
-    of its Python, as in a virtual environment that is not active."""
+    """How the user starts a command of this installation: `swarm peer` if that is on the PATH, otherwise with its
+    path, as in a virtual environment that is not active."""
     python, found = Path(sys.executable), shutil.which("swarm")
     if found is not None and Path(found).resolve().parent == python.parent.resolve():
         return f"swarm {command}"
+    if (script := python.with_name("swarm")).is_file():
+        return f"{shlex.quote(str(script))} {command}"
     return f"{shlex.quote(str(python))} -m swarm {command}"
 
 
@@ -114,7 +126,7 @@ def guarded(work: Callable[[], int]) -> int:
     try:
         code = work()
     except SwarmError as error:
-        print(error, file=sys.stderr)
+        print_error(error)
         code = error.exit_code
     except KeyboardInterrupt:
         code = 130

@@ -27,7 +27,7 @@ def save_run(run: RunConfig, home: Home) -> Path:
 
 
 def saved_run(home: Home, run_id: str | None = None) -> RunConfig:
-    """The run `run_id`, or the last one that was used with this home folder. Raises SwarmError if there is none."""
+    """The run whose id starts with `run_id`, or the home folder's last one. Raises SwarmError if there is none."""
     run_id = run_id or home.last_run_id
     if run_id is None:
         raise ConfigError(
@@ -35,6 +35,8 @@ def saved_run(home: Home, run_id: str | None = None) -> RunConfig:
             why="neither --new-swarm nor --initial-peers was given",
             do="start one with swarm start MODEL DATA, or join one with the line that a friend sent you",
         )
+    if stored_run_ids(home.path, run_id):
+        run_id = find_run_id(home.path, run_id)
     file = home.run_folder(run_id, make=False) / "run.json"
     try:
         return run_from_json(file.read_bytes(), run_id=run_id)
@@ -51,3 +53,17 @@ def saved_runs(home: Path) -> list[RunConfig]:
         with contextlib.suppress(OSError, SwarmError):
             runs.append(run_from_json(file.read_bytes(), run_id=file.parent.name))
     return runs
+
+
+def stored_run_ids(home: Path, start: str = "") -> list[str]:
+    return sorted(folder.name for folder in home.glob("runs/*") if folder.is_dir() and folder.name.startswith(start))
+
+
+def find_run_id(home: Path, start: str) -> str:
+    """The only stored id that starts like this. Raises ConfigError."""
+    known = stored_run_ids(home)
+    found = [start] if start in known else stored_run_ids(home, start)
+    if len(found) != 1:
+        do = f"name one of: {', '.join(found or known)}" if known else f"{home} has no runs"
+        raise ConfigError(f"{start!r} matches {len(found) or 'no'} runs", do=do)
+    return found[0]

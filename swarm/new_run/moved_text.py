@@ -26,7 +26,8 @@ def run_of_moved_text(config: PeerConfig) -> str | None:
         text = ChosenText(run_name(fixed.name.partition(".")[0]), with_tilde(str(path)), "", 0)
         options = dataclasses.replace(options_of(config, text), share_text=True)  # `swarm start` asks for it only once
         for file in reversed(list_run_files(home, text.name)):
-            if file.inputs is not None and file.inputs.options == options:
+            stored = file.inputs and file.inputs.options  # its columns may also be the answer to a question
+            if stored and options in (stored, dataclasses.replace(stored, text_field=None, prompt_field=None)):
                 written = load_run(file.path)
                 for run in saved_runs(home):
                     is_same = (run.name, run.train, run.model.lora) == (written.name, written.train, written.model.lora)

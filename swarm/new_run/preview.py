@@ -29,6 +29,8 @@ from swarm.forecast.measured import measure_loading_s, measure_tokens_per_s
 from swarm.forecast.needs import Costs, MachineMemory, costs_of, fewest_machines
 from swarm.host.device import choose_device
 from swarm.host.presets import run_file
+from swarm.model.architecture import architecture
+from swarm.model.export.gguf_file import GGUF_FAMILIES
 from swarm.new_run.chosen_text import choose_text
 from swarm.new_run.from_model import find_run_file, run_from_model
 from swarm.new_run.post_training import format_groups, format_pairs
@@ -75,6 +77,8 @@ def preview_run(config: PeerConfig) -> Iterator[str]:
     run = previewed_run(run, config, None if config.model else run_file(config.run), files=files, emit=events.append)
     for event in events:
         yield from _item("warning" if isinstance(event, Warning) else "model", event.text)
+    if run.model.source and architecture(run).model_type not in GGUF_FAMILIES:
+        yield from _item("export", "for Ollama and GGUF, this family needs llama.cpp's source (--converter)")
     yield from _needs(run, config, sample)
 
 

@@ -9,6 +9,7 @@ A file without stored inputs is recognised by its content.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import hashlib
 import itertools
@@ -104,6 +105,15 @@ def list_run_files(home: Path, name: str) -> list[RunFile]:
     """The files for texts of this name, in the order in which they were written."""
     numbered = _numbered_files(home, name)
     return [RunFile(path, _read_inputs(path)) for path in sorted(numbered, key=numbered.__getitem__)]
+
+
+def given_epochs(home: Path, run: RunConfig) -> float | None:
+    """The `--epochs` with which a run was started. Its config has only the resulting tokens."""
+    for file in list_run_files(home, run.name):
+        with contextlib.suppress(ConfigError):
+            if file.inputs is not None and not file.is_edited and _settings(load_run(file.path)) == _settings(run):
+                return file.inputs.options.epochs
+    return None
 
 
 def _numbered_files(home: Path, name: str) -> dict[Path, int]:

@@ -98,12 +98,15 @@ def _is_superseded(earlier: RunConfig, config: PeerConfig, home: Home) -> bool:
 
 def _restart_notes(
     config: PeerConfig, run: RunConfig, earlier: RunConfig, tokens: int, home: Home, reinvite: str
-) -> Iterator[Warning]:
+) -> Iterator[Check | Warning]:
+    if not _is_unfinished(home, earlier, tokens):  # a further experiment, which loses nothing
+        yield Check("new run", f"{reinvite}; {earlier.run_id} is kept. Changed: {_changes(earlier, run)}", 0.0)
+        return
     is_default = home.path == default_home().expanduser().absolute()
     where = f"--run-id {earlier.run_id}" + ("" if is_default else f" --home {shlex.quote(str(home.path))}")
     folder = f"./{earlier.run_id}"
     if config.model is not None:
-        then = f"repeat this command with --model {folder}"
+        then = f"repeat this command with {folder} as its model"
     else:
         file = with_tilde(str(run_file(config.run)))
         then = f"set model.source to {folder} in the run file, and start that with --new-swarm --run {file}"
@@ -111,16 +114,19 @@ def _restart_notes(
         f"this is a new run: it does not use the {format_count(tokens)} tokens that {earlier.run_id} has trained, and "
         f"{reinvite}. Changed: {_changes(earlier, run)}"
     )
-    yield Warning(f"to resume the earlier run, stop this one and run `{start_words('peer')} {where}`")
-    yield Warning(f"to continue from its weights, run `{start_words('export')} {folder} {where}`, then {then}")
+    export = f"{start_words('export')} {folder} {where}"
+    yield Check("resume", f"to resume the earlier run, stop this one and run `{start_words('peer')} {where}`", 0.0)
+    yield Check("continue", f"to continue from its weights, run `{export}`, then {then}", 0.0)
 
 
 def _changes(earlier: RunConfig, run: RunConfig) -> str:
     before, after = differing_settings([earlier, run])
-    settings = [
+    is_reread = earlier.sources.keys() != run.sources.keys()  # all keys of the data then differ
+    settings = ["how the data is read"] if is_reread else []
+    settings += [
         f"{key} {format_setting(before[key])} -> {format_setting(after[key])}"
         for key in after
-        if key not in DERIVED_KEYS
+        if key not in DERIVED_KEYS and not (is_reread and key.startswith(("data", "sources")))
     ]
     changes = settings or [DERIVED_KEYS[key] for key in after] or ["its owner or its nonce"]
     more = len(changes) - MAX_CHANGES_SHOWN

@@ -9,7 +9,8 @@ import pytest
 
 from swarm import __main__, __version__
 from swarm.__main__ import COMMANDS
-from swarm.host.program import CommandParser, start_words
+from swarm.errors import SwarmError
+from swarm.host.program import CommandParser, print_error, start_words
 
 HEAVY = {"torch", "hivemind", "transformers", "datasets", "numpy", "pydantic"}
 
@@ -26,7 +27,13 @@ def started(monkeypatch, capsys, *words):
 
 def test_help_is_a_short_table(monkeypatch, capsys):
     code, text = started(monkeypatch, capsys, "--help")
-    assert code == 0 and text.splitlines()[2].startswith("  start ")
+    assert code == 0 and [line.split()[0] for line in text.splitlines()[2:7]] == [
+        "start",
+        "invite",
+        "join",
+        "serve",
+        "export",
+    ]
     assert set(COMMANDS) <= set(text.replace(",", " ").split())
     assert max(map(len, text.splitlines())) <= 80 and len(text.splitlines()) < 24
     assert started(monkeypatch, capsys) == (0, text)
@@ -134,7 +141,16 @@ def test_suggested_command_works_with_and_without_an_active_environment(monkeypa
         monkeypatch.setenv("PATH", str(folder))
         assert start_words("peer") == "swarm peer"
     monkeypatch.setenv("PATH", str(tmp_path))
+    assert start_words("peer") == f"'{own}/swarm' peer"
+    (own / "swarm").unlink()
     assert start_words("peer") == f"'{own}/python' -m swarm peer"
+
+
+def test_a_terminal_wraps_an_error_between_words_and_keeps_it_one_line(monkeypatch, capsys):
+    monkeypatch.setenv("COLUMNS", "12")
+    monkeypatch.setattr("sys.stderr.isatty", lambda: True)
+    print_error(SwarmError("check the network now"))
+    assert capsys.readouterr().err == "check the   network now\n"
 
 
 def test_bash_completes_commands_and_options(monkeypatch, capsys, tmp_path):

@@ -42,6 +42,8 @@ _METADATA = re.compile(
     r"(.*_)?(id|idx|index|uuid|url|date|time|timestamp|at|meta|metadata)|n|no|nr|#|unnamed:.*|none,.*|__.*|"
 )
 """Names of columns that hold neither a text nor an answer."""
+LABEL_HINT = re.compile(r"to learn '(?P<answer>[^']+)' as the answer to '(?P<prompt>[^']+)'")
+"""Finds the columns that `Columns.remark` suggests."""
 SCORED = "_score_eval"
 _REQUIRED_PARTS = ("answer", "prompt", "messages", "rejected")
 

@@ -78,6 +78,18 @@ def test_text_is_shared_only_after_a_yes(types, capsys, answer, is_shared):
     assert "Share it with the friends you invite? [y/N]" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(("answer", "fields"), [("\n", ("text", "category")), ("n\n", (None, None))])
+def test_a_label_column_is_asked_about_once(types, tmp_path, capsys, answer, fields):
+    (tmp_path / "bank.csv").write_text("id,text,category\n1,Where is my card?,card_arrival\n")
+    words, text = ["a/b", "bank.csv", "--share-text", "--home", str(tmp_path)], choose_text("bank.csv")
+    assert start_config(words).prompt_field is None, "a script is not asked"
+    types(answer)
+    config = start_config(words)
+    assert (config.prompt_field, config.text_field) == fields
+    add_run_file(tmp_path, text.name, str, options_of(config, text), text)
+    assert start_config(words) == config and capsys.readouterr().err.count("Learn to answer") == 1
+
+
 def test_the_option_overrides_the_environment(monkeypatch):
     monkeypatch.setenv("SWARM_SHARE_TEXT", "true")
     assert not start_config(["a/b", "notes.txt", "--no-share-text"]).share_text

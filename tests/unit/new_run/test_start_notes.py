@@ -10,7 +10,16 @@ from dataclasses import replace
 import pytest
 
 from swarm.cli import export
-from swarm.config import AccessConfig, DataConfig, ModelConfig, PeerConfig, RunConfig, TrainConfig, canonical_json
+from swarm.config import (
+    AccessConfig,
+    DataConfig,
+    ModelConfig,
+    PeerConfig,
+    RunConfig,
+    SourceConfig,
+    TrainConfig,
+    canonical_json,
+)
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.new_run.start_notes import start_notes
@@ -34,8 +43,9 @@ def store(home, run, tokens):
 
 
 def warnings(home, run, config=ONE_LINE):
+    """With the advice that follows them."""
     save_run(run, home)
-    return [event.text for event in start_notes(config, run, home) if event.kind == "warning"]
+    return [event.text for event in start_notes(config, run, home)][1:]
 
 
 @pytest.mark.parametrize(
@@ -59,7 +69,9 @@ def test_a_changed_run_says_what_is_not_used_and_gives_commands_that_parse(home)
     resumed = parse_peer_config(shlex.split(re.search("swarm peer (.*)`", resume)[1]), {})
     assert resumed == PeerConfig(run_id=FIRST.run_id, home=str(home.path))
     options = export.make_parser().parse_args(shlex.split(re.search("swarm export (.*)`", go_on)[1]))
-    assert (options.run_id, options.home) == (FIRST.run_id, home.path) and go_on.endswith(f"--model ./{options.out}")
+    assert (options.run_id, options.home) == (FIRST.run_id, home.path) and go_on.endswith(
+        f"./{options.out} as its model"
+    )
     assert "set model.source to ./notes-" in warnings(home, CHANGED, PeerConfig(new_swarm=True, run="notes.yaml"))[2]
 
 
@@ -95,3 +107,12 @@ def test_no_warning_appears_if_no_training_is_dropped(home, tmp_path):
         assert len(warnings(home, CHANGED, replace(ONE_LINE, model=str(tmp_path)))) == num_warnings
     store(home, CHANGED, 5)
     assert warnings(home, CHANGED) == [], "it is resumed"
+
+
+def test_only_unfinished_work_is_worth_a_warning(home):
+    store(home, FIRST, 5)
+    assert [event.kind for event in start_notes(ONE_LINE, CHANGED, home)].count("warning") == 1
+    store(home, FIRST, FIRST.train.total_tokens)
+    chats = replace(FIRST, data=None, sources={"chats": SourceConfig(files=["notes"], format="chat")})
+    _, note = start_notes(ONE_LINE, chats, home)
+    assert note.kind == "check" and note.text.endswith("is kept. Changed: how the data is read")
