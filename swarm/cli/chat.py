@@ -48,12 +48,15 @@ def main(argv: Sequence[str] | None = None) -> int:
 def run(options: argparse.Namespace) -> int:
     from swarm.inference.conversation import Conversation
     from swarm.inference.generation import make_token_sampler
+    from swarm.train.storage.scorecard import prefers_greedy
 
     with _ends_at_once(), open_target(options) as asked:
         if options.plain:
             asked = dataclasses.replace(asked, prompt_format=dataclasses.replace(asked.prompt_format, is_chat=False))
+        usual = 0.0 if prefers_greedy(asked.scorecard) and not options.top_k else 0.8
+        temperature = usual if options.temperature is None else options.temperature
         choose = make_token_sampler(
-            asked.prompt_format, temperature=options.temperature, top_k=options.top_k, seed=options.seed
+            asked.prompt_format, temperature=temperature, top_k=options.top_k, seed=options.seed
         )
         conversation = Conversation(
             asked, choose=choose, max_tokens=options.max_tokens, stop_at_newline=options.stop_at_newline
@@ -181,7 +184,9 @@ def make_parser() -> argparse.ArgumentParser:
         help=f"maximum number of new tokens ({DEFAULT_ANSWER_TOKENS})",
     )
     parser.add_argument("--stop-at-newline", action="store_true", help="end each answer at its first newline")
-    parser.add_argument("--temperature", type=at_least_zero, default=0.8, metavar="T", help="0 is greedy (0.8)")
+    parser.add_argument(
+        "--temperature", type=at_least_zero, metavar="T", help="0 is greedy (0.8; 0 for a task with right answers)"
+    )
     parser.add_argument("--top-k", type=positive, default=0, metavar="K", help="sample from the top K tokens (all)")
     parser.add_argument("--seed", type=int, default=0, metavar="N", help="random seed for sampling (0)")
     parser.add_argument("--json", action="store_true", help="print each answer as one JSON object")

@@ -59,6 +59,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
+    targets = GgufTargets(options) if wants_gguf(options) else None
     import_quickly(["swarm.inference.run_export"])
     from swarm.inference import global_weights
     from swarm.model.export.hf_folder import check_replaceable
@@ -80,7 +81,6 @@ def run(options: argparse.Namespace) -> int:
         )
     if options.out is not None:
         check_replaceable(options.out.expanduser().resolve())
-    targets = GgufTargets(options) if wants_gguf(options) else None
     if options.initial_peers:
         found = global_weights.from_swarm(
             options.initial_peers,

@@ -4,7 +4,8 @@
     swarm serve my-model --port 8080
 
 The routes are /v1/models, /v1/chat/completions and /v1/completions, with streaming. Requests are answered one at a
-time, with the weights that were loaded at the start. Ctrl+C stops the server.
+time, with the weights that were loaded at the start. A browser shows the run's result, and asks the original and the
+trained model side by side. Ctrl+C stops the server.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from collections.abc import Sequence
 
 from swarm.cli.model_options import add_options, add_system_option, check_options, open_target, positive
 from swarm.errors import ConfigError
-from swarm.host.program import CommandParser, guarded, print_stderr, start
+from swarm.host.program import CommandParser, default_home, guarded, print_stderr, start
 
 USUAL_CONTEXT_LENGTH = 8192
 """The default limit. The attention over a longer prompt may not fit into memory"""
@@ -36,6 +37,7 @@ def run(options: argparse.Namespace) -> int:
         import uvicorn
 
         from swarm.inference.serving.app import is_loopback_host, make_app
+        from swarm.inference.serving.result_page import ResultPage
 
         trained = target.prompt_format.sequence_length
         longest = max(target.max_positions or 0, trained)
@@ -47,6 +49,8 @@ def run(options: argparse.Namespace) -> int:
         host, port = listener.getsockname()[:2]
         is_local = is_loopback_host(host)
         name = options.name or (options.target.resolve().name if target.run is None else target.run.name)
+        path = (options.target or default_home()).expanduser().resolve()
+        home = next((one for one in (path, *path.parents) if any(one.glob("runs/*/run.json"))), default_home())
         app = make_app(
             target,
             name=name,
@@ -54,11 +58,14 @@ def run(options: argparse.Namespace) -> int:
             api_key=options.api_key,
             is_local=is_local,
             origins=options.origin,
+            page=ResultPage(target, home, device=options.device, base=options.base),
         )
         if not is_local and not options.api_key:
             print_stderr("warning: everyone who can reach this address can use the model. --api-key restricts that")
         print_stderr(f"Serving {target.what} as {name!r}, with up to {context_length:,} tokens. Ctrl+C stops it.")
-        print(f"http://{f'[{host}]' if ':' in host else host}:{port}/v1", flush=True)
+        url = f"http://{f'[{host}]' if ':' in host else host}:{port}"
+        print_stderr(f"Try it in a browser at {url.replace('//0.0.0.0', '//localhost')}. OpenAI clients use:")
+        print(f"{url}/v1", flush=True)
         config = uvicorn.Config(
             app, log_level="warning", lifespan="off", limit_concurrency=MAX_CONNECTIONS, timeout_graceful_shutdown=2
         )

@@ -18,6 +18,7 @@ from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError, SwarmError, one_line
 from swarm.events import Event, Warning
 from swarm.host.program import default_home
+from swarm.host.saved_run import find_run_id, stored_run_ids
 from swarm.inference import global_weights
 from swarm.inference.generation import InferenceModel, PromptFormat
 from swarm.inference.global_weights import GlobalWeights, Which
@@ -42,6 +43,7 @@ from swarm.model.fragments import embedding_rows
 from swarm.model.safetensors_reader import download_weights
 from swarm.observer import Observer
 from swarm.train.holding.device_check import choose_checked_device
+from swarm.train.storage.scorecard import Scorecard, read_scorecard
 
 SEQUENCE_LENGTH_DEFAULT = 1024
 """sequence length for a model whose config gives no maximum"""
@@ -71,6 +73,7 @@ class OpenedModel:
     """further fields for --json"""
     max_positions: int | None = None
     """the architecture's context length, if known; it may exceed the sequence length of the training"""
+    scorecard: Scorecard | None = None
 
     def prompt_format_up_to(self, num_tokens: int) -> PromptFormat:
         """The prompt format with a context of `num_tokens`, as far as the model has positions."""
@@ -107,7 +110,7 @@ def open_model(
 
     `device` is for a model on this machine; `base` is the folder of the frozen base, for adapters.
     Raises SwarmError, also if the GPU runs out of memory while the model is open."""
-    if which == "best" and (path is None or not path.expanduser().is_dir() or _is_model_folder(path.expanduser())):
+    if which == "best" and (path is None or not model_folder(path).is_dir() or _is_model_folder(path.expanduser())):
         raise ConfigError(
             "--best is for a home folder",
             why="each peer chooses its best checkpoint on its own held-out text",
@@ -118,12 +121,12 @@ def open_model(
             yield _live(observer, say)
         return
     assert path is not None
-    folder = path.expanduser()
+    folder = model_folder(path)
     is_on_hub = is_hub_id(path)
     if not folder.is_dir() and not is_on_hub:
         raise ConfigError(
             f"there is no folder {folder}",
-            why="TARGET is an export, an adapter, a home folder, a checkpoint, or OWNER/NAME of a model on the hub",
+            why="TARGET is an export, an adapter, a home folder, a checkpoint, a run's id, or OWNER/NAME on the hub",
             do="check the path, start a peer first, or use a live swarm: --initial-peers MADDR",
         )
     place = _placer(device, say, folder if (folder / "runs").is_dir() else None)
@@ -160,6 +163,14 @@ def _placer(device: str, say: Callable[[str], None], home: Path | None = None) -
     return partial(
         place_model, placement=Placement(chosen, say, config.weights == "fp32"), may_use_cpu=device == "auto"
     )
+
+
+def model_folder(path: Path) -> Path:
+    """`path`, or the folder of the run whose id it abbreviates. A bare name may be a missing export, so it is no id."""
+    folder, home = path.expanduser(), default_home().expanduser()
+    if not folder.exists() and any(len(str(path)) > one.rfind("-") for one in stored_run_ids(home, str(path))):
+        return home / "runs" / find_run_id(home, str(path))
+    return folder
 
 
 def is_hub_id(path: Path) -> bool:
@@ -199,6 +210,7 @@ def _checkpoint(found: GlobalWeights, place: Placer) -> OpenedModel:
         run,
         found.tokens,
         files=found.files,
+        scorecard=found.scorecard,
         max_positions=max_positions(model.config),
         metadata={"run_id": run.run_id, "trained_tokens": found.tokens, "digests": [s.digest for s in found.states]},
     )
@@ -242,6 +254,7 @@ def _opened(
         prompt_format,
         run,
         folder=folder,
+        scorecard=read_scorecard(folder) if folder else None,
         metadata=metadata | ({} if run is None else {"run_id": run.run_id}),
         max_positions=max_positions(model.config),
     )

@@ -31,7 +31,7 @@ from swarm.model.fragments import embedding_rows
 from swarm.model.model_builder import CausalModel
 from swarm.model.received_base import is_received
 from swarm.model.support.extras import is_multimodal, open_extras
-from swarm.train.storage.scorecard import Scorecard
+from swarm.train.storage.scorecard import Scorecard, exported_scores
 from swarm.ui.contributors import contributor_rows
 from swarm.ui.scorecard_text import scorecard_markdown
 
@@ -78,6 +78,7 @@ def export_run(
         before_replacing=partial(_keep_earlier_export, say=say),
         more_files={
             **exported_tokenizer.vocabulary_files(run, found.base),
+            **exported_scores(found.scorecard),
             RUN_FILE: canonical_json(run),
             model_card.FILE: model_card.render_model_card(facts).encode(),
         },
@@ -100,6 +101,7 @@ def export_adapter(found: GlobalWeights, out: Path, *, say: Say = lambda text: N
         )
     files = {
         **adapter_files(found.parameters(), run, base=base),
+        **exported_scores(found.scorecard),
         RUN_FILE: canonical_json(run),
         model_card.FILE: model_card.render_model_card(facts).encode(),
     }

@@ -12,6 +12,7 @@ from swarm.host.home import Home
 from swarm.host.program import default_home, start_words
 from swarm.train.storage.validation_record import ValidationRecord, change_of, read_validations
 from swarm.ui.status import validation_line
+from swarm.ui.time_saved import time_saved_lines
 
 if TYPE_CHECKING:
     from swarm.train.storage.scorecard import Scorecard
@@ -45,6 +46,8 @@ def ending_of(
         summary += held_out_summary(record)
     if scorecard is not None:
         summary += scorecard_lines(scorecard)
+        if len(scorecard.contributors) > 1:
+            summary += time_saved_lines(home.run_folder(run.run_id), tokens=tokens, fragments=run.fragments)
     result = load_result(home.run_folder(run.run_id), run)
     has_best = bool(result.best) if result is not None else record is not None and record.prefers_best
     if has_best and not swarm:
@@ -53,6 +56,8 @@ def ending_of(
     steps = {
         "export it": f"{start_words('export')} {out}{source}",
         "try it": f"{start_words('chat')} {out}",
+        "serve it": f"{start_words('serve')} {out}",
+        "in Ollama": f"{start_words('export')} --ollama {out}{source}",
         "share it": f"hf upload --private {out} {out}",
         "train on": f"{start_words('start')} {out} FOLDER{where}",
     }

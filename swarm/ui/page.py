@@ -41,6 +41,7 @@ IDLE_S = 10.0
 MAX_BROWSER_CONNECTIONS = 64
 BROWSER_POLL_S = 3.0
 """a visible page polls more often than this"""
+PAGE_FILE = Path(__file__).with_name("page.html")
 PAGE_HEADERS = {
     "Cache-Control": "no-store",
     "Connection": "close",
@@ -137,7 +138,7 @@ class Page:
 
     def _get(self, name: str, *, has_key: bool) -> Response:
         if name == "":
-            return HTMLResponse(Path(__file__).with_name("page.html").read_bytes())
+            return HTMLResponse(PAGE_FILE.read_bytes())
         if name == "status.json":
             document = self.dashboard.document()
             if not has_key:  # the prompts are from the user's files

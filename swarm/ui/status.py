@@ -105,12 +105,14 @@ def trend_of(results: Sequence[Validation]) -> str:
 
 def score_fields(results: Sequence[Validation], complete: Complete | None = None) -> list[str]:
     """The first and the newest held-out result, such as `better`, `loss 6.052 -> 0.476`. For a complete run,
-    the deciding score of its scorecard, which all peers share."""
+    the deciding score and the loss of its scorecard, which all peers share."""
     if complete is not None and complete.result and complete.result.get("scores"):
         from swarm.train.storage.scorecard import Scorecard  # imports pydantic, which a start should not wait for
         from swarm.ui.scorecard_text import verdict_line
 
-        return [verdict_line(Scorecard.model_validate(complete.result))]
+        card = Scorecard.model_validate(complete.result)
+        verdict, losses = verdict_line(card), [f"loss {one.after:.3f}" for one in card.scores if one.name == "loss"]
+        return [verdict] if verdict.startswith("loss") else [verdict, *losses]
     if len(results) < 2:
         return [f"{validation_line(one)}{'' if one.swarm_tokens else ' at the start'}" for one in results]
     first, newest = results[0], results[-1]

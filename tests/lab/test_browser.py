@@ -13,6 +13,7 @@ from swarm.events import Activity, Complete, Progress, Ready, Round, Validation,
 from swarm.host.home import Home
 from swarm.network.access.invitation_word import decode_invitation
 from swarm.network.access.tickets import decode
+from tests.unit.inference.test_result_page import served_result
 from tests.unit.test_invite import make_home
 from tests.unit.ui.test_page import make_page, peer
 
@@ -138,7 +139,7 @@ def test_the_result_the_friends_and_an_invitation_fit_a_laptop(browser, tmp_path
         result["samples"] = [{"prompt": "After 9?", "before": HTML, "after": "10"}]
         page.dashboard(Complete(["The run is complete."], {"export it": "swarm export my-model"}, result))
         expect(tab.locator("#scores")).to_have_text("0.0 % \u2192 82.0 %answers right")
-        expect(tab.locator("#answered")).to_have_text(f"After 9? before: {HTML} after: 10")
+        expect(tab.locator("#answered")).to_have_text(f"After 9? trained: 10 original: {HTML}")
         expect(tab.locator("#ending")).to_contain_text("swarm export my-model")
         expect(tab.get_by_role("button", name="Pause")).to_be_hidden()
         tab.screenshot(path=tmp_path / "complete.png")
@@ -156,3 +157,15 @@ def test_another_site_neither_reads_nor_steers_even_with_the_link(browser):
         tab.evaluate("url => fetch(url + '/finish', {method: 'POST', mode: 'no-cors'})", page.url)
         assert tab.evaluate("url => fetch(url + '/status.json').then(() => 'read', () => 'no')", page.url) == "no"
     assert not commands
+
+
+@pytest.mark.parametrize("width", [1280, 390])
+def test_a_served_model_shows_its_answers_and_is_compared(browser, tmp_path, width):
+    with served_result(tmp_path, api_key="k") as url, browser.new_page(viewport={"width": width, "height": 800}) as tab:
+        tab.on("dialog", lambda dialog: dialog.accept("k"))
+        tab.goto(url)
+        expect(tab.locator("#answered b")).to_have_text(["new"] * 3)
+        assert tab.locator("#answered").evaluate("box => box.scrollHeight === box.clientHeight")
+        tab.get_by_role("button", name="Ask").click()
+        expect(tab.locator("#replies pre")).to_have_text(["old", "new"])
+        assert tab.evaluate("document.documentElement.scrollWidth") == width

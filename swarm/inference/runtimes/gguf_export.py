@@ -29,6 +29,7 @@ from swarm.model.export.gguf_file import find_converter, write_gguf
 from swarm.model.export.hf_folder import scratch_folder
 from swarm.model.export.replaced_exports import keep_replaced
 from swarm.model.skeleton import skeleton_from_config
+from swarm.train.storage.scorecard import prefers_greedy
 
 
 def check_gguf_replaceable(file: Path) -> None:
@@ -120,7 +121,8 @@ class GgufExport:
         stops = [str(self._tokenizer.convert_ids_to_tokens(token)) for token in ids]
         quantize = self._left_to_ollama.name if self._left_to_ollama else None
         self._say("copying the model to Ollama" + (f", which quantizes it to {quantize}" if quantize else ""))
-        model.create(file, template=template, system=self._format.system_prompt, stops=stops, quantize=quantize)
+        system, greedy = self._format.system_prompt, prefers_greedy(self._found.scorecard)
+        model.create(file, template=template, system=system, stops=stops, quantize=quantize, greedy=greedy)
 
     def _template_for(self, model: OllamaModel) -> str | None:
         """None where Ollama does better with the file's own template. That lacks the tools which training adds."""

@@ -11,13 +11,15 @@ import re
 import shutil
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import httpx
 import ollama
 
-from swarm.data.text.template_fitting import think_block
 from swarm.errors import ConfigError, SwarmError, one_line
-from swarm.inference.runtimes.comparison import ProbePrompt
+
+if TYPE_CHECKING:
+    from swarm.inference.runtimes.comparison import ProbePrompt
 
 _PART = r"\w[\w.-]{0,79}"
 _NAME = re.compile(rf"(?:{_PART}/){{0,2}}{_PART}(?::{_PART})?", re.ASCII)
@@ -63,11 +65,11 @@ class OllamaModel:
         return previous
 
     def create(
-        self, file: Path, *, template: str | None, system: str, stops: Sequence[str], quantize: str | None
+        self, file: Path, *, template: str | None, system: str, stops: Sequence[str], quantize: str | None, greedy: bool
     ) -> None:
         """Create or replace the model. Ollama keeps its own copy of the GGUF `file`."""
         # Ollama's default penalty of 1.1 changes answers that repeat a token of the prompt
-        parameters = {"stop": list(stops), "repeat_penalty": 1.0}
+        parameters = {"stop": list(stops), "repeat_penalty": 1.0, **({"temperature": 0} if greedy else {})}
         with _explained(f"create {self.name}"):
             files = {"model.gguf": self._client.create_blob(file)}
             self._client.create(
@@ -81,6 +83,8 @@ class OllamaModel:
 
     def ask(self, prompt: ProbePrompt, max_tokens: int) -> str:
         """The greedy answer, with the model's stored template and parameters."""
+        from swarm.data.text.template_fitting import think_block  # a stopped Ollama is reported before torch loads
+
         options = {"temperature": 0, "num_predict": max_tokens}
         with _explained(f"run {self.name}"):
             if isinstance(prompt, str):

@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 from starlette.applications import Starlette
@@ -23,16 +23,19 @@ from starlette.exceptions import HTTPException
 from starlette.middleware import Middleware
 from starlette.middleware.cors import CORSMiddleware
 from starlette.requests import ClientDisconnect, Request
-from starlette.responses import JSONResponse, Response, StreamingResponse
+from starlette.responses import HTMLResponse, JSONResponse, Response, StreamingResponse
 from starlette.routing import Route
 
 from swarm.errors import SwarmError
+from swarm.host.program import default_home
 from swarm.inference.model_placement import explained_memory_errors
 from swarm.inference.opened_model import OpenedModel
 from swarm.inference.serving.completion import Delta, ServedAnswer, default_sampling
 from swarm.inference.serving.prompts import PromptEncoder
+from swarm.inference.serving.result_page import ResultPage
 from swarm.inference.serving.schemas import ChatRequest, CompletionRequest, RequestError, parse_request
 from swarm.network.wire.timeouts import wait_for
+from swarm.ui.page import PAGE_FILE, PAGE_HEADERS
 from swarm.units import format_bytes
 
 MAX_REQUEST_BYTES = 4_000_000
@@ -48,13 +51,18 @@ def make_app(
     api_key: str | None = None,
     is_local: bool = True,
     origins: Sequence[str] = (),
+    page: ResultPage | None = None,
 ) -> Starlette:
     """`name`: the model's id in responses. `is_local`: the server listens on loopback. Without an `api_key` it then
     refuses other host names, by which a web page could reach it through DNS rebinding. `origins`: the web pages that
     may use the server."""
-    api = _Api(target, name, context_length, api_key, is_local)
+    api = _Api(target, name, context_length, api_key, is_local, page or ResultPage(target, default_home()))
     return Starlette(
         routes=[
+            Route("/", lambda _: HTMLResponse(PAGE_FILE.read_bytes(), headers=PAGE_HEADERS)),
+            Route("/status.json", api.status),
+            Route("/original/chat/completions", partial(api.complete, is_chat=True, original=True), methods=["POST"]),
+            Route("/original/completions", partial(api.complete, is_chat=False, original=True), methods=["POST"]),
             Route("/v1/models", api.models),
             Route("/v1/models/{name:path}", api.models),
             Route("/v1/chat/completions", partial(api.complete, is_chat=True), methods=["POST"]),
@@ -74,12 +82,19 @@ def is_loopback_host(host: str) -> bool:
 
 class _Api:
     def __init__(
-        self, target: OpenedModel, name: str, context_length: int, api_key: str | None, is_local: bool
+        self, target: OpenedModel, name: str, context_length: int, api_key: str | None, is_local: bool, page: ResultPage
     ) -> None:
         self._name, self._context_length = name, context_length
         self._encoder, self._sampling = PromptEncoder(target, context_length), default_sampling(target)
         self._api_key, self._is_local, self._created = api_key, is_local, int(time.time())
         self._worker = ThreadPoolExecutor(1, thread_name_prefix="serve")
+        self._document = cache(page.document)
+        # loaded at the first question, since it doubles the memory
+        self._original = cache(lambda: PromptEncoder(page.open_original(), context_length))
+
+    def status(self, request: Request) -> Response:
+        self._admit_to_page(request)
+        return Response(json.dumps(self._document()), media_type="application/json", headers=PAGE_HEADERS)
 
     async def models(self, request: Request) -> Response:
         self._admit(request)
@@ -94,16 +109,32 @@ class _Api:
             raise RequestError(f"the only model is {self._name}", status=404, code="model_not_found")
         return JSONResponse(model if request.path_params else {"object": "list", "data": [model]})
 
-    async def complete(self, request: Request, *, is_chat: bool) -> Response:
+    async def complete(self, request: Request, *, is_chat: bool, original: bool = False) -> Response:
         self._admit(request)
         body = await _read_body(request)
         asked = parse_request(ChatRequest, body) if is_chat else parse_request(CompletionRequest, body)
-        completion = await asyncio.to_thread(ServedAnswer, self._encoder, asked, self._sampling)
+        encoder = await self._load_original(request) if original else self._encoder
+        completion = await asyncio.to_thread(ServedAnswer, encoder, asked, self._sampling)
         reply, pieces = _Reply(self._name, is_chat), self._generate(completion, request)
         if asked.stream:
             events = reply.events(pieces, completion, with_usage=asked.stream_options.include_usage)
             return StreamingResponse(events, media_type="text/event-stream", headers={"Cache-Control": "no-cache"})
         return JSONResponse(reply.whole([piece async for piece in pieces], completion))
+
+    async def _load_original(self, request: Request) -> PromptEncoder:
+        self._admit_to_page(request)
+        try:
+            return await asyncio.wrap_future(self._worker.submit(self._original))
+        except SwarmError as error:
+            raise RequestError(error.summary, status=503) from None
+
+    def _admit_to_page(self, request: Request) -> None:
+        """The page quotes held-out rows, so `--host` and `--origin` alone do not open it to others."""
+        self._admit(request)
+        is_here = all(map(is_loopback_host, (request["client"][0], request.url.hostname or "")))
+        is_own_page = request.headers.get("Origin") in (None, f"http://{request.url.netloc}")
+        if not (self._api_key or (is_here and is_own_page)):
+            raise RequestError("open this page on localhost, or start swarm serve with --api-key", status=403)
 
     def _admit(self, request: Request) -> None:
         if self._api_key:

@@ -17,6 +17,7 @@ from swarm.inference.opened_model import OpenedModel
 from swarm.inference.reply_parser import ParsedReply
 from swarm.inference.serving.prompts import PromptEncoder
 from swarm.inference.serving.schemas import ChatRequest, CompletionRequest
+from swarm.train.storage.scorecard import prefers_greedy
 
 GREEDY_BELOW = 1e-5
 """Dividing logits by a lower temperature could overflow"""
@@ -29,6 +30,7 @@ Delta = dict[str, Any]
 def default_sampling(target: OpenedModel) -> dict[str, Any]:
     """The model's own sampling settings, for requests that have none."""
     own = read_model_settings(target.tokenizer, "generation_config.json")
+    own |= {"temperature": 0.0} if prefers_greedy(target.scorecard) else {}
     return NEUTRAL_SAMPLING | {name: own[name] for name in NEUTRAL_SAMPLING if own.get(name) is not None}
 
 

@@ -70,6 +70,17 @@ class Scorecard(_Record):
     contributors: Annotated[list[Contributor], Field(max_length=MAX_CONTRIBUTORS)] = []
 
 
+def prefers_greedy(card: Scorecard | None) -> bool:
+    """Whether the model mostly gives the one right answer, so that sampling would only add mistakes."""
+    return card is not None and any(one.name == "answers right" and one.after >= 0.5 for one in card.scores)
+
+
+def exported_scores(card: Scorecard | None) -> dict[str, bytes]:
+    """The scorecard's file in an export. It has no rows and names, which a user may remove from the model card."""
+    public = {"tokens", "digests", "scores", "verdict"}
+    return {SCORECARD_FILE: card.model_dump_json(include=public, indent=1).encode()} if card else {}
+
+
 def read_scorecard(folder: Path) -> Scorecard | None:
     """The scorecard in a run's folder. None if there is none, or if the file is damaged."""
     try:

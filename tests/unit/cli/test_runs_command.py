@@ -4,6 +4,7 @@ import contextlib
 import dataclasses
 import io
 import json
+from pathlib import Path
 
 import pytest
 
@@ -13,6 +14,7 @@ from swarm.events import Activity, Complete, Progress, Validation
 from swarm.host.first_command import COMMAND_FILE
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
+from swarm.inference.opened_model import model_folder
 from swarm.session.control_socket import ControlSocket
 from swarm.train.storage.validation_record import ValidationRecord, write_validations
 from swarm.ui.journal import Journal
@@ -100,3 +102,16 @@ def test_status_works_after_the_end(say, tmp_path):
     found = json.loads(say(status, "--run-id", FIRST.run_id, "--json"))
     assert (found["activity"]["state"], found["model"], found["trend"]) == ("complete", "some/model", "better")
     assert FIRST.run_id in say(status, "--run-id", "notes-000000000000", code=1)
+
+
+def test_the_start_of_an_id_names_a_run(say, tmp_path, monkeypatch):
+    start = FIRST.run_id[:-6]
+    assert "The run is complete" in say(status, "--run-id", start)
+    assert "matches 2 runs" in say(status, "--run-id", "notes", code=2)
+    both = say(runs)
+    with Home.open(tmp_path) as home:
+        store(home, dataclasses.replace(FIRST, seed=7), 5)
+    assert say(runs, "compare", start, SECOND.run_id) == both != say(runs)
+    monkeypatch.setenv("SWARM_HOME", str(tmp_path))
+    assert model_folder(Path(start)) == tmp_path / "runs" / FIRST.run_id
+    assert model_folder(Path("notes")) == Path("notes")
