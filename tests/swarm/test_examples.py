@@ -56,6 +56,7 @@ def run_example(folder, name, *arguments):
 
 def test_the_chats_are_what_their_script_prints(folder):
     assert run_example(folder, "make_chats.py") == (ROOT / "examples" / "chats.jsonl").read_text()
+    assert run_example(folder, "make_appointments.py") == (ROOT / "examples" / "appointments.jsonl").read_text()
 
 
 def test_the_plain_loop_learns_the_digits(folder):

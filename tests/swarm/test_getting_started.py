@@ -11,6 +11,7 @@ import sys
 import time
 from pathlib import Path
 
+import httpx
 import pytest
 
 ROOT = Path(__file__).parents[2]
@@ -35,7 +36,7 @@ class Shell:
         return done.stdout
 
     @contextlib.contextmanager
-    def peer(self, command, name):
+    def peer(self, command, name, exit_code=0):
         """Runs a peer, yields a function that waits for a pattern in its output, and then presses Ctrl+C."""
         log = self.folder / f"{name}.log"
         with log.open("w") as output:
@@ -45,25 +46,26 @@ class Shell:
 
         def wait_for(pattern):
             deadline = time.monotonic() + WAIT_S
-            while not re.search(pattern, log.read_text()):
+            while not (match := re.search(pattern, log.read_text())):
                 assert process.poll() is None and time.monotonic() < deadline, log.read_text()
                 time.sleep(0.2)
+            return match
 
         try:
             yield wait_for
             process.send_signal(signal.SIGINT)
-            assert process.wait(WAIT_S) == 0, log.read_text()
+            assert process.wait(WAIT_S) == exit_code, log.read_text()
         finally:
             process.kill()
             process.wait()
 
 
 def test_the_tutorial_runs_as_written(folder):
-    install, check, start, invite, status, export, chat, runs = "".join(BLOCKS).splitlines()
+    install, check, start, invite, status, export, chat, serve, runs = "".join(BLOCKS).splitlines()
     assert install.startswith("scripts/setup") and "`--home ada`" in PAGE
     (folder / "examples").symlink_to(ROOT / "examples")
     shell = Shell(folder)
-    assert "What comes after" in shell.run(check)
+    assert re.search(r"\d\d-\d\d\s+\d\d:\d\d", shell.run(check))
 
     with shell.peer(start, "starter") as starter_prints:
         starter_prints(r"loss \d")
@@ -76,4 +78,8 @@ def test_the_tutorial_runs_as_written(folder):
     card = (folder / "my-model" / "README.md").read_text()
     assert re.search(r"^\| \W?ada\W? \| [1-9]", card, re.MULTILINE), card
     assert shell.run(chat).strip()
+    with shell.peer(f"{serve} --port 0", "server", exit_code=130) as server_prints:
+        url = server_prints(r"(http://\S+)/v1")[1]
+        request = {"prompt": "The capital of France is", "max_tokens": 2, "temperature": 0}
+        assert "Paris" in httpx.post(f"{url}/original/completions", json=request, timeout=WAIT_S, trust_env=False).text
     assert "SmolLM2-135M-Instruct" in shell.run(runs)
