@@ -8,7 +8,6 @@ from dataclasses import replace
 from pathlib import Path
 
 from swarm.config import PeerConfig, SourceConfig
-from swarm.data.text.row_formats import LABEL_HINT
 from swarm.errors import ConfigError
 from swarm.host.program import confirm
 from swarm.new_run.chosen_text import choose_text
@@ -19,6 +18,7 @@ from swarm.new_run.run_files import list_run_files, options_of
 def with_label_column(config: PeerConfig) -> PeerConfig:
     """The config with the columns that the user has agreed to, now or for the run that this command resumes."""
     from swarm.data.sources.file_samples import ROW_READERS, read_samples  # slow for --help
+    from swarm.data.text.row_formats import LABEL_HINT
 
     if config.text_field or config.prompt_field or config.column or config.chat or config.reward:
         return config
