@@ -21,6 +21,7 @@ from typing import Any
 from benches import post_training
 from benches.gpu import compare as gpu
 from benches.large_base import bench as large_base
+from benches.own_data import bench as own_data
 from benches.quality import liars
 from benches.scale import count, many, seats
 from benches.soak import bench as soak
@@ -34,6 +35,7 @@ from swarm.host.program import guarded, start
 BENCHES = (
     speed_up,
     real_size,
+    own_data,
     first_tune,
     own_loop,
     throughput,

@@ -66,6 +66,8 @@ class Averager:
         """True once this peer has the swarm's state and takes part in rounds"""
         self.rate_factor = 1.0
         """factor on this peer's learning rate while it recovers from a divergence"""
+        self.take_turn: Callable[[], bool] = lambda: True
+        """chooses the text of this peer's next step; False while it must wait for other texts (texts/pacer.py)"""
         self._fragments: dict[int, FragmentAverager] = {}
         self._token_counter = SwarmTokenCounter(context.run.fragments)
         self._trained_tokens = 0

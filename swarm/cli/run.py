@@ -3,6 +3,9 @@
     swarm run set --learning-rate 1e-4
     swarm run set --total-tokens 50M      also continues a run that has ended
     swarm run add-text more.jsonl         adds to the shared text
+    swarm run texts                       lists the members' own texts
+    swarm run texts ada --limit 2M        counts only this many of its tokens
+    swarm run without ada                 goes on without an absent member
     swarm run stop
     swarm run rollback                    lists the versions that you have kept
     swarm run rollback --to 120
@@ -30,6 +33,7 @@ from swarm.units import format_count, parse_count, parse_number
 
 if TYPE_CHECKING:
     from swarm.averaging.state.control import AddedText, Amendment, Changes
+    from swarm.averaging.texts.plan import TextPlan
     from swarm.config import RunConfig
     from swarm.data.sources.added_text import NewText
     from swarm.observer import Observer
@@ -38,6 +42,7 @@ if TYPE_CHECKING:
 
 MAX_AMENDED_TOKENS = 10**15
 TELL_PEERS_S = 10.0
+TEXT_ACTIONS = ("texts", "without")
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -46,15 +51,20 @@ def main(argv: Sequence[str] | None = None) -> int:
     changes_schedule = options.learning_rate is not None or options.total_tokens is not None
     if options.action == "set" and not changes_schedule:
         parser.error("set needs --learning-rate or --total-tokens")
-    if options.action == "stop" and changes_schedule:
-        parser.error("stop takes neither --learning-rate nor --total-tokens")
+    if options.action in ("stop", *TEXT_ACTIONS) and changes_schedule:
+        parser.error(f"{options.action} takes neither --learning-rate nor --total-tokens")
     if options.action != "rollback" and options.to is not None:
         parser.error("--to is for rollback")
     if options.action == "rollback" and options.to is None and changes_schedule:
         parser.error("rollback needs --to; without options it lists the versions")
-    if (options.action == "add-text") != (options.path is not None):
+    if (options.action == "texts" and options.path is not None) != (options.limit is not None):
+        parser.error("to limit a text: swarm run texts NAME --limit N")
+    if options.action == "without" and options.path is None:
+        parser.error("without needs a member's name")
+    if options.action not in TEXT_ACTIONS and (options.action == "add-text") != (options.path is not None):
         parser.error("add-text needs a file, a folder or a pattern" if options.path is None else "PATH is for add-text")
-    if options.action != "add-text" and (options.source or options.all_files or options.check):
+    is_wrong_check = options.check and options.action not in TEXT_ACTIONS
+    if options.action != "add-text" and (options.source or options.all_files or is_wrong_check):
         parser.error("--source, --all-files and --check are for add-text")
     return guarded(lambda: run(options))
 
@@ -62,10 +72,16 @@ def main(argv: Sequence[str] | None = None) -> int:
 def run(options: argparse.Namespace) -> int:
     from swarm.host.saved_run import saved_run  # imported here, because --help must not wait for torch
     from swarm.network.wire.keys import Keypair
+    from swarm.participant.text.text_limits import describe_texts
     from swarm.session.run_survey import RunSurvey, is_running, survey_run
+    from swarm.train.storage.amendment_file import load_amendment
 
     home = Home.open(options.home, exclusive=False)
     config = saved_run(home, options.run_id)
+    if options.action == "texts" and options.path is None:
+        amendment = load_amendment(home.run_folder(config.run_id))
+        print(describe_texts(config, amendment.texts if amendment else []))
+        return 0
     _check_may_amend(config, Keypair(home.key_bytes()).peer_id)
     if is_running(home, config):  # that peer follows the others and the mailbox
         return _amend(options, home, config, RunSurvey(is_running=True))
@@ -75,9 +91,18 @@ def run(options: argparse.Namespace) -> int:
 
 def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: RunSurvey) -> int:
     from swarm.averaging.state.control import NO_CHANGES
+    from swarm.averaging.state.finality import total_tokens
+    from swarm.averaging.texts.plan import TextPlan
     from swarm.network.wire.keys import Keypair
     from swarm.participant.mailbox.snapshot_files import keep_checkpoint
-    from swarm.train.storage.amendment_file import kept_versions, load_amendment, next_amendment, save_amendment
+    from swarm.participant.text.text_limits import limit_text
+    from swarm.train.storage.amendment_file import (
+        amendment_lock,
+        kept_versions,
+        load_amendment,
+        next_amendment,
+        save_amendment,
+    )
     from swarm.train.storage.left_histories import export_command
     from swarm.train.storage.result_file import save_stopped_tokens
 
@@ -90,29 +115,37 @@ def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: R
             return 0
         rollback = _find_version(kept, options.to)
     before = load_amendment(folder)
-    added_text, total_tokens = None, options.total_tokens
+    changes, added_text, length, texts = before.changes if before else NO_CHANGES, None, options.total_tokens, None
+    plan = TextPlan(before.texts if before else [], total_tokens(config, changes))
     if options.action == "add-text":
-        changes = before.changes if before else NO_CHANGES
         tokens = _progress(folder, config, survey)
-        if (added := _add_text(options, config, folder, changes, tokens=tokens)) is None:
+        if (added := _add_text(options, config, folder, changes, plan, tokens=tokens)) is None:
             print("Nothing was changed; without --check the text is added")
             return 0
-        added_text, total_tokens = added
-        before = load_amendment(folder)  # reading a large text takes minutes
-    is_stopped = True if options.action == "stop" else False if total_tokens else None
-    amendment = next_amendment(
-        keypair,
-        config,
-        before,
-        learning_rate=options.learning_rate,
-        total_tokens=total_tokens,
-        is_stopped=is_stopped,
-        rollback=rollback,
-        added_text=added_text,
-    )
-    amendment.changes.applied_to(config)  # raises ConfigError if the length does not fit the run's phases
+        added_text, (texts, length) = added
+    elif options.action in TEXT_ACTIONS:
+        tokens = _progress(folder, config, survey)
+        (texts, length), description = limit_text(config, plan, options.path, options.limit or 0, tokens=tokens)
+        print(description)
+        if options.check:
+            print("Nothing was changed; without --check it is")
+            return 0
     replaced = keep_checkpoint(folder, kept[-1].path) if rollback is not None else None
-    save_amendment(folder, amendment)
+    with amendment_lock(folder):
+        before = load_amendment(folder)  # the owner's peer may have signed another one meanwhile
+        amendment = next_amendment(
+            keypair,
+            config,
+            before,
+            learning_rate=options.learning_rate,
+            total_tokens=length,
+            is_stopped=True if options.action == "stop" else False if options.total_tokens or added_text else None,
+            rollback=rollback,
+            added_text=added_text,
+            texts=texts,
+        )
+        amendment.changes.applied_to(config)  # raises ConfigError if the length does not fit the run's phases
+        save_amendment(folder, amendment)
     print(f"{config.run_id}: {amendment.changes.describe(before.changes if before else NO_CHANGES)}")
     if replaced is not None:
         print(f"The model after {kept[-1].tokens:,} tokens is kept: {export_command(replaced)}")
@@ -134,17 +167,18 @@ def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: R
 
 
 def _add_text(
-    options: argparse.Namespace, config: RunConfig, folder: Path, before: Changes, *, tokens: int
-) -> tuple[AddedText, int] | None:
-    """Read the files of `add-text` and print what will happen. Returns the text and the run's new length, or None with
+    options: argparse.Namespace, config: RunConfig, folder: Path, before: Changes, listed: TextPlan, *, tokens: int
+) -> tuple[AddedText, TextPlan] | None:
+    """Read the files of `add-text` and print what will happen. Returns the text and the run's new plan, or None with
     --check. `tokens`: the run's progress."""
     from swarm.averaging.state.control import AddedText
+    from swarm.averaging.texts.plan import TextPlan, with_added_text
     from swarm.participant.run_folder import resolve_base_folder
     from swarm.participant.text.text_addition import TextAddition
     from swarm.participant.text.text_origin import describe_readers, describe_shared_files
 
     warn = functools.cache(lambda text: print(f"warning: {text}", file=sys.stderr))
-    earlier, total_tokens = before.added_text, before.total_tokens or config.train.total_tokens
+    earlier, share = before.added_text, next((text.share for text in listed.texts if text.is_shared), 1.0)
     if options.total_tokens is not None and options.total_tokens <= tokens:
         raise ConfigError(
             "the run would end before it has read the new text",
@@ -158,7 +192,7 @@ def _add_text(
             why = _left_out(found) or "it is empty"
             raise ConfigError(f"{options.path} has no text that is new to the run", why=why, do="name other files")
         base = resolve_base_folder(config, folder, None)
-        plan = addition.plan(tokens=tokens, total_tokens=total_tokens, base=base, warn=warn)
+        plan = addition.plan(tokens=tokens, total_tokens=listed.total_tokens, shared_share=share, base=base, warn=warn)
         length = options.total_tokens or plan.total_tokens
         lines = {
             "shared": describe_shared_files([shard.name for shard in found.files], found.text.train_bytes),
@@ -172,7 +206,8 @@ def _add_text(
         if options.check:
             return None
         size = (earlier.size if earlier else 0) + found.text.train_bytes
-        return AddedText(digest=addition.publish(), size=size, restart_tokens=tokens), length
+        texts = with_added_text(config, listed.texts, share=plan.share, left=length - tokens)
+        return AddedText(digest=addition.publish(), size=size, restart_tokens=tokens), TextPlan(texts, length)
 
 
 def _left_out(found: NewText) -> str:
@@ -271,8 +306,10 @@ def _in_range(parse: Callable[[str], Any], most: float) -> Callable[[str], Any]:
 
 def make_parser() -> argparse.ArgumentParser:
     parser = CommandParser("run", __doc__)
-    parser.add_argument("action", choices=("set", "add-text", "stop", "rollback"), help="what to do")
-    parser.add_argument("path", nargs="?", metavar="PATH", help="for add-text: a file, a folder or a pattern")
+    parser.add_argument("action", choices=("set", "add-text", *TEXT_ACTIONS, "stop", "rollback"), help="what to do")
+    parser.add_argument(
+        "path", nargs="?", metavar="PATH", help="for add-text: a file, a folder or a pattern; or a member"
+    )
     parser.add_argument(
         "--learning-rate", type=_in_range(parse_number, 10), metavar="RATE", help="new peak learning rate"
     )
@@ -282,10 +319,13 @@ def make_parser() -> argparse.ArgumentParser:
         metavar="N",
         help="new length of the whole run, such as 50M",
     )
+    parser.add_argument(
+        "--limit", type=_in_range(parse_count, MAX_AMENDED_TOKENS), metavar="N", help="most tokens of a text that count"
+    )
     parser.add_argument("--to", type=int, metavar="VERSION", help="the version to which rollback returns")
     parser.add_argument("--source", metavar="NAME", help="the source that add-text adds to, if there are several")
     parser.add_argument("--all-files", action="store_true", help="also add credentials and ignored files")
-    parser.add_argument("--check", action="store_true", help="show what add-text would do, and change nothing")
+    parser.add_argument("--check", action="store_true", help="show what a change of the texts would do, and stop")
     parser.add_argument("--run-id", metavar="ID", help="which run, if there are several")
     parser.add_home()
     add_join_timeout(parser)

@@ -223,6 +223,9 @@ class PeerConfig:
     except in a container"""
     share_model: bool = option(False, MODEL)
     """send a gated model to the friends you invite, if its licence allows that"""
+    text_timeout_s: float | None = option(None, RUN, positive("SECONDS", 10**9))
+    """stop after waiting this long for a member whose text the run needs (default: 600 in a script, no limit on a
+    terminal or in a service)"""
 
     def without_model(self) -> PeerConfig:
         """Without the options that a new run file is made from."""

@@ -45,6 +45,7 @@ COMMENTS = {
     "train.final_learning_rate": "at the end, as a fraction of learning_rate",
     "train.warmup_tokens": "over which the learning rate rises from 0",
     "train.total_tokens": "length of the run, for all peers together",
+    "train.epochs": "passes over each text that a friend brings; the run grows by them",
     "train.betas": "decay of AdamW's first and second moment",
     "train.weight_decay": "of matrices and embeddings",
     "train.ramp_steps": "first steps of each peer, over which its learning rate rises",

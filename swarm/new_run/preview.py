@@ -47,6 +47,8 @@ from swarm.units import format_bytes, format_count, format_ratio, format_time_le
 
 NUM_SAMPLES, MAX_FILES_NAMED = 3, 20
 PREVIEW_WIDTH, NAME_WIDTH = 80, 9
+SCORING_SHARE = 0.1
+"""Usual share of a run's time, within the limits of evaluation/online/time_budget.py"""
 FRIEND_GIGABYTES = (8, 16, 32, 64)
 
 
@@ -184,7 +186,9 @@ def _time(
     run, upload = plans[0].planner.run, config.expected_upload or USUAL_SWARM.upload_bytes_per_s
     speed, friends = measure_tokens_per_s(plans, costs, sample, device, home_line(upload)), len(plans) - 1
     company = f"with {friends} friend{'' if friends == 1 else 's'}" if friends else "alone"
-    time = format_time_left(measure_loading_s(plans[0], costs, device) + run.train.total_tokens / speed)
+    loadings = 1 + (1 / len(plans) if friends else 0)  # friends load their parts after the starter has read all
+    seconds = loadings * measure_loading_s(plans[0], costs, device) + run.train.total_tokens / speed
+    time = format_time_left(seconds if config.no_validation else seconds / (1 - SCORING_SHARE))
     yield from _item("time", f"about {time} {company}, at {format_count(speed)} tokens/s")
     if friends:
         yield from _item("friends", f"{friends} needed with a machine like this one, to hold the rest of the model")

@@ -14,6 +14,8 @@ from typing import Any
 import psutil
 import torch
 
+from swarm.averaging.state.rules import rules_of
+from swarm.averaging.texts.plan import DEFAULT_EPOCHS
 from swarm.config import (
     SPOKEN_FORMATS,
     AveragingConfig,
@@ -46,8 +48,6 @@ from swarm.new_run.post_training import (
 )
 from swarm.new_run.row_length import row_limit
 
-DEFAULT_EPOCHS = 3.0
-"""As in TRL. More than four epochs bring little gain (https://arxiv.org/abs/2305.16264)"""
 HELD_OUT_PERCENT = 5.0
 USUAL_SEQUENCE, SHORTEST_SEQUENCE = 256, 64
 """Rows are shortened to the usual length to give a run enough steps, and further only for a tiny text"""
@@ -180,6 +180,8 @@ def choose_settings(
     has_examples = any(one.format != "text" for one in run.sources.values())
     most = longest_row(ESTIMATE_MARGIN * size.usual_longest if has_examples else 0)
     train = _steps_for(run, size, most=most, epochs=epochs, given=given)
+    if rules_of(run).balances_texts and not given.keys() & {"train.total_tokens", "phases", "phases.tokens"}:
+        train = replace(train, epochs=epochs or min(DEFAULT_EPOCHS, round(train.total_tokens / max(1, size.tokens), 1)))
     rate = choose_rate(layers=text_config.num_hidden_layers, width=text_config.hidden_size, lora=lora)
     rate = float(f"{rate * run.objective.rate_factor:.2g}")
     run = replace(run, train=replace(train, learning_rate=learning_rate or rate))

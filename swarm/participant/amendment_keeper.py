@@ -7,11 +7,11 @@ import math
 from pathlib import Path
 
 from swarm.averaging.averager import Averager
-from swarm.averaging.state.control import NO_CHANGES, Amendment
+from swarm.averaging.state.control import NO_CHANGES, SAME_SCHEDULE, Amendment
 from swarm.errors import StateError, SwarmError
 from swarm.events import Check, Warning
 from swarm.train.storage import checkpoint
-from swarm.train.storage.amendment_file import kept_versions, load_amendment, save_amendment
+from swarm.train.storage.amendment_file import kept_versions, load_amendment, save_if_newer
 
 LOAD_AGAIN_S = 10.0
 
@@ -34,10 +34,11 @@ class AmendmentKeeper:
                 self._averager.amendment_exchange.take(stored)
             newest = known.newest
             if newest is not None and newest.changes != self._announced:
-                self._context.emit(Check("owner", f"changed the run: {newest.changes.describe(self._announced)}", 0.0))
+                if (change := newest.changes.describe(self._announced)) != SAME_SCHEDULE or not newest.texts:
+                    self._context.emit(Check("owner", f"changed the run: {change}", 0.0))
                 self._announced, self._load_at = newest.changes, -math.inf
             if newest is not None and (stored is None or stored.changes.number < newest.changes.number):
-                await asyncio.to_thread(save_amendment, self._folder, newest)
+                await asyncio.to_thread(save_if_newer, self._folder, newest)
             if newest is not None:
                 await self._load_earlier_states(newest)
         except SwarmError as error:

@@ -42,6 +42,7 @@ from swarm.participant.result.retirement import Retirement
 from swarm.participant.run_choice import choose_run
 from swarm.participant.run_folder import RunChoice
 from swarm.participant.text.shared_text import SharedText
+from swarm.participant.text.text_balance import TextBalance
 from swarm.participant.text.text_origin import sharing_checks
 from swarm.participant.text.training_text import LazyText
 from swarm.train.holding.device_check import choose_checked_device
@@ -76,6 +77,8 @@ class Participant(Node):
         self.retirement: Retirement | None = None
         """None at a rendezvous peer"""
         self.shared_text: SharedText | None = None
+        self.text_balance: TextBalance | None = None
+        self._balancing: concurrent.futures.Future[None] | None = None
         self._held: HeldModel | None = None
         """the part of the model that was built, until training starts: then its memory belongs to the trainer"""
         self._builder: PartBuilder | None = None
@@ -211,6 +214,9 @@ class Participant(Node):
 
     def start_training(self) -> None:
         began = time.monotonic()
+        if self.averager is not None and self._peer_text is not None and (pacer := self._peer_text.pacer):
+            self.text_balance, self.averager.take_turn = TextBalance(self, self.averager, pacer), pacer.take_turn
+            self._balancing = self.network.submit(self.text_balance.run_forever())
         if self.averager is not None and not self.collects:
             trainer, self._held = self._make_trainer(), None
             self._begin_training(trainer)
@@ -262,8 +268,10 @@ class Participant(Node):
         text = self.shared_text.status() if self.shared_text else None
         if text is not None and self.averager is not None and not self.averager.may_train():
             text = text.model_copy(update={"readings": {}})  # others read the rows that it had claimed
+        span, pacer = mover.status_serving() if mover else planned, self._peer_text and self._peer_text.pacer
         return {
-            "serving": None if not self._is_training() else mover.status_serving() if mover else planned,
+            "serving": span if self._is_training() else None,
+            "pace": pacer.report() if pacer and span and span[0] == 0 and self.text_balance else None,
             "target": mover.status_target() if mover else None if trainer else planned,
             "speed": trainer.speed if trainer else 0.0,
             "pieces": trainer.piece_limits if trainer else None,
@@ -313,8 +321,8 @@ class Participant(Node):
         super().close()
 
     def _stop_training(self) -> None:
-        if self._moving is not None:
-            self._moving.cancel()
+        for work in filter(None, (self._moving, self._balancing)):
+            work.cancel()
         if self._text is not None:
             self._text.close()  # the training thread may be waiting for text
         if self.trainer is not None:

@@ -8,6 +8,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from swarm.averaging.texts.pacer import TextPacer
+from swarm.averaging.texts.plan import balances_texts
 from swarm.config import PeerConfig
 from swarm.data.base.text_stream import TextStream
 from swarm.data.files.local_files import FilesBelow
@@ -17,6 +19,7 @@ from swarm.data.sources.text_size import measure_text
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.events import Check, Event, Warning
 from swarm.network.network import Network
+from swarm.network.wire.records import DeclaredText
 from swarm.participant.arrive import SwarmEntry
 from swarm.participant.text.shared_text import SharedText
 from swarm.participant.text.text_origin import is_text_origin
@@ -25,6 +28,7 @@ from swarm.participant.text.training_text import open_text, vocabulary_of
 
 SMALL_TEXT_BYTES = 5_000_000
 """Passes are counted only over smaller texts, since the text has to be read once more to measure it"""
+NO_TURNS = "members with different texts must be online together, and cannot take turns through the mailbox"
 
 
 class PeerText:
@@ -43,6 +47,7 @@ class PeerText:
         self._watch: TextWatch | None = None
         self._looking: asyncio.Future[None] | None = None
         self._passes: PassCounter | None = None
+        self.pacer = TextPacer(entry.run) if balances_texts(entry.run) else None
         self.shared: SharedText | None = None
         """None in a run without shared text"""
         if isinstance(entry.files, SharedFiles):
@@ -52,9 +57,12 @@ class PeerText:
         """The stream at the position `saved` in a checkpoint. Raises ConfigError."""
         began, entry = time.monotonic(), self._entry
         if self.shared is not None:
-            stream: TextStream = self.shared.open_stream(
+            shared = self.shared.open_stream(
                 saved=saved, cache=self._cache, swarm_tokens=self._swarm_tokens, base=entry.base_folder
             )
+            if self.pacer is not None:
+                shared.reads_own = self.pacer.reads_own
+            stream: TextStream = shared
         else:
             stream = open_text(
                 entry.run,
@@ -67,6 +75,7 @@ class PeerText:
                 base=entry.base_folder,
             )
             self._count_passes()
+        self._declare_text()
         files = entry.files.local if isinstance(entry.files, SharedFiles) else entry.files
         if files is None or not file_sources(entry.run):
             return stream
@@ -81,6 +90,8 @@ class PeerText:
 
     def on_step(self, tokens: int) -> None:
         """On the training thread, after a step on text that this peer has drawn."""
+        if self.pacer is not None:
+            self.pacer.count(tokens)
         if self._passes is not None:
             self._passes.count(tokens)
 
@@ -91,11 +102,27 @@ class PeerText:
         if self._watch is not None and self._watch.take_turn():
             self._looking = asyncio.ensure_future(asyncio.to_thread(self._watch.poll))
 
+    def _declare_text(self) -> None:
+        entry, pacer = self._entry, self.pacer
+        if pacer is None:
+            return
+        if self.shared is not None:
+            pacer.own = self.shared.declared_text()
+        else:
+            pacer.own = DeclaredText(tokens=self._measure(), num_bytes=max(1, sum(entry.files.found().values())))
+        if pacer.own is not None and entry.mailbox is not None and entry.mailbox.is_working:
+            self._emit(Check("texts", NO_TURNS, 0.0))
+
+    def _measure(self) -> int:
+        run = self._entry.run
+        tokenizer = load_tokenizer(run, rows=vocabulary_of(run), base=self._entry.base_folder)
+        return max(1, measure_text(run, tokenizer, self._entry.files).tokens)
+
     def _count_passes(self) -> None:
         """At a peer that has joined with a small text. The starter has chosen the run's length for its own."""
         run, files = self._entry.run, self._entry.files
         is_only_text = file_sources(run) == run.named_sources()
         is_small = sum(files.found().values()) < SMALL_TEXT_BYTES
-        if isinstance(files, FilesBelow) and not self._is_starter and is_only_text and is_small:
-            tokenizer = load_tokenizer(run, rows=vocabulary_of(run), base=self._entry.base_folder)
-            self._passes = PassCounter(measure_text(run, tokenizer, files).tokens, self._emit)
+        has_its_epochs = self._is_starter or (self.pacer is not None and run.train.epochs > 0)
+        if isinstance(files, FilesBelow) and not has_its_epochs and is_only_text and is_small:
+            self._passes = PassCounter(self._measure(), self._emit)

@@ -94,8 +94,8 @@ class ProgressReporter:
         if (trainer := node.trainer) is None:
             awaited = "the result, while other peers train" if node.averager else "peers that join through this one"
             return Activity("waiting", f"for {awaited}")
-        if scoring := trainer.scoring:
-            return scoring
+        if activity := trainer.waiting or trainer.scoring:
+            return activity
         if is_idle:
             return Activity("waiting", "for a peer that holds only earlier layers: only such peers send work here")
         if own.serving and own.serving[0] > 0 and not trainer.tokens and not own.speed:

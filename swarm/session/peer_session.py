@@ -38,7 +38,7 @@ from swarm.session.peer_signals import STOPS, Interrupted, Stop
 from swarm.session.process_shell import open_log_and_socket
 from swarm.session.rendezvous_session import is_rendezvous_without_run, serve_as_rendezvous
 from swarm.session.restart import FOLLOWING_VARIABLE, PAUSED, STOPPED_BY_USER, load_libraries
-from swarm.session.run_ending import RunEnding
+from swarm.session.run_ending import RunEnding, text_timeout_s
 from swarm.session.shutdown_deadline import run_or_exit
 from swarm.session.steering import Steering
 from swarm.session.taking_turns import deposit_work, reason_to_rejoin
@@ -295,10 +295,12 @@ class PeerSession:
         )
         with contextlib.closing(validator):
             on_ready()
-            while not (reason or pause or self._stop.asked):
+            overdue: SwarmError | None = None
+            while not (reason or pause or overdue or self._stop.asked):
                 peer.set_limits(self._steering.config)
                 time.sleep(POLL_S)
                 reason, pause = peer.leave_reason(), self._steering.pause_reason() or reason_to_rejoin(peer)
+                overdue = peer.text_balance.overdue(text_timeout_s(self._config)) if peer.text_balance else None
             if self._stop.asked:
                 self._bus.emit(Check("leaving", "finishing the round; Ctrl+C again stops at once", 0.0))
             self._shut_down(peer, peer.leave)
@@ -309,6 +311,8 @@ class PeerSession:
         if peer.is_complete():
             return self._end_run(peer, ending, scores)
         deposit_work(peer)
+        if overdue is not None:
+            raise overdue
         if reason or self._stop.asked:
             return reason or TOLD_TO_STOP, 0
         return f"paused {pause}", PAUSED

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 HANDOVER_POLL_INTERVAL_S, IDLE_POLL_INTERVAL_S = 0.2, 1.0
 QUIET_WAIT_S = 2.0
 """Shorter waits are not reported"""
+SCRIPT_TEXT_TIMEOUT_S = 600.0
 RETURN_S = 5.0
 """A complete peer that is started again stays at least this long, so that peers behind routers can dial it"""
 DISK_RETRY_S, DISK_GRACE_S = 2.0, 20.0
@@ -36,6 +37,15 @@ DISK_RETRY_S, DISK_GRACE_S = 2.0, 20.0
 def is_attended(config: PeerConfig) -> bool:
     """Whether a person sees the output, and can end a wait."""
     return sys.stdout.isatty() and config.ui != "json"
+
+
+def _is_patient(config: PeerConfig) -> bool:
+    return is_attended(config) if config.wait_for_owner == "auto" else config.wait_for_owner == "yes"
+
+
+def text_timeout_s(config: PeerConfig) -> float:
+    """How long the peer waits for an absent member whose text the run needs."""
+    return config.text_timeout_s or (math.inf if _is_patient(config) else SCRIPT_TEXT_TIMEOUT_S)
 
 
 class RunEnding:
@@ -81,7 +91,7 @@ class RunEnding:
         self._score(handover, scores)
         if handover.owner_lacks_result and not handover.missing_fragments:
             self._is_deposited = deposit_work(peer)  # with the scorecard, and with the fragments of other stages
-        is_patient = is_attended(config) if config.wait_for_owner == "auto" else config.wait_for_owner == "yes"
+        is_patient = _is_patient(config)
         waits = is_patient and handover.owner_lacks_result and not (self._stop.asked or self._is_deposited)
         if handover.is_obsolete or (waits and peer.has_model and not config.stay and handover.can_resume):
             return True

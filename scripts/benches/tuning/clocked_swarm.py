@@ -14,6 +14,7 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from typing import Any
 
 import torch
 
@@ -50,7 +51,7 @@ class PeerPlan:
 
 
 @dataclass
-class _Member:
+class Member:
     plan: PeerPlan
     peer: Peer
     stream: SharedStream
@@ -78,7 +79,7 @@ class ClockedSwarm:
         self._make_inner = make_inner or partial(inner_optimizer, run=rows.run, compiled=False)
         self.now_s, self.trained_tokens, self.run = 0.0, 0, rows.run
         self.states: dict[int, GlobalState] = dict(start.states)
-        self.members: dict[str, _Member] = {}
+        self.members: dict[str, Member] = {}
         self._start, self._rows, self._line = start, rows, line
         self._waiting = {f"peer-{number}": plan for number, plan in enumerate(plans)}
         self._events: list[tuple[float, int, Callable[[], None]]] = []
@@ -95,8 +96,8 @@ class ClockedSwarm:
         """Share of the run that all fragments have committed."""
         return min(state.tokens for state in self.states.values()) / self.run.train.total_tokens
 
-    def run_until(self, progress: float) -> None:
-        while self.progress < progress:
+    def run_until(self, progress: float, *, deadline_s: float = math.inf) -> None:
+        while self.progress < progress and self.now_s < deadline_s:
             self.now_s, _, event = heapq.heappop(self._events)
             event()
 
@@ -121,17 +122,20 @@ class ClockedSwarm:
         parameters = dict(held.model.named_parameters())
         ledgers = [Ledger(state, Drift(held.layouts[index], parameters)) for index, state in self.states.items()]
         self._reports[name] = {}
-        stream = SharedStream(
+        peer = Peer(name, held, self._make_inner(held), ledgers, {})
+        self.members[name] = Member(plan, peer, self._open_stream(name))
+        self._after(plan.step_s, partial(self._step, self.members[name]))
+
+    def _open_stream(self, name: str, **options: Any) -> SharedStream:
+        return SharedStream(
             self._rows,
             reader=name,
             clock=lambda: self.now_s,
             others=lambda: {other: reports for other, reports in self._reports.items() if other != name},
+            **options,
         )
-        peer = Peer(name, held, self._make_inner(held), ledgers, {})
-        self.members[name] = _Member(plan, peer, stream)
-        self._after(plan.step_s, partial(self._step, self.members[name]))
 
-    def _step(self, member: _Member) -> None:
+    def _step(self, member: Member) -> None:
         peer = member.peer
         if self.progress >= member.plan.leaves_at:
             member.is_leaving = True

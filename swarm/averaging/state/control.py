@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+from collections.abc import Sequence
 from typing import Annotated, Literal
 
 from pydantic import Field
@@ -18,11 +19,14 @@ from swarm.averaging.state.rules import rules_of
 from swarm.config import MAX_FRAGMENTS, RunConfig
 from swarm.errors import BadMessage, ConfigError
 from swarm.network.wire.keys import Keypair, verify
-from swarm.network.wire.records import MAX_TOKENS, Digest, Strict
+from swarm.network.wire.records import MAX_TOKENS, DeclaredText, Digest, Strict, TokenCount
 from swarm.units import format_bytes
 
 MAX_LISTED_AMENDMENTS = 24
 """a state lists the newest ones, so that it fits into the header of a message and of its file"""
+SAME_SCHEDULE = "no change"
+MAX_TEXTS = 32
+"""an amendment lists them all, and must fit into a round's proposal"""
 
 _Count = Annotated[int, Field(ge=0, le=2**40)]
 
@@ -36,6 +40,27 @@ class AddedText(Strict):
     """bytes"""
     restart_tokens: Annotated[int, Field(ge=0, le=MAX_TOKENS)]
     """the learning rate is at its peak again at this progress; near the end of a schedule, little would be learnt"""
+
+
+class RunText(DeclaredText):
+    """A text that the run lists (averaging/texts/plan.py)."""
+
+    holder: Annotated[str, Field(max_length=80)]
+    """peer id of the member who declared it"""
+    name: Annotated[str, Field(max_length=40)]
+    """of that member"""
+    limit: TokenCount = MAX_TOKENS
+    """the most tokens that count; 0 if the run goes on without this text"""
+    share: Annotated[float, Field(ge=0, le=1)] = 1.0
+    """of the tokens that the run has left"""
+
+    @property
+    def counted_tokens(self) -> int:
+        return min(self.tokens, self.limit)
+
+    @property
+    def label(self) -> str:
+        return "(shared)" if self.is_shared else self.name
 
 
 class Changes(Strict):
@@ -76,19 +101,21 @@ class Changes(Strict):
             f"length {self.total_tokens or 0:,} tokens": self.total_tokens != before.total_tokens,
             "stopped" if self.is_stopped else "continued": self.is_stopped != before.is_stopped,
         }
-        return ", ".join(text for text, differs in changed.items() if differs) or "no change"
+        return ", ".join(text for text, differs in changed.items() if differs) or SAME_SCHEDULE
 
 
 class Amendment(Strict):
     changes: Changes
     rollback_digests: Annotated[list[Digest], Field(max_length=MAX_FRAGMENTS)] = []
     """of the state of each fragment to which the rollback returns"""
+    texts: Annotated[list[RunText], Field(max_length=MAX_TEXTS, exclude_if=lambda texts: not texts)] = []
+    """not among the `changes`, since no commit depends on them. Left out if empty, as in earlier formats"""
     signature: Annotated[str, Field(pattern=r"^[0-9a-f]{128}$")]
 
     def check(self, run: RunConfig) -> None:
         """Raises BadMessage unless the owner has signed it for this run, and the run can be changed in this way."""
         owner = run.access.owner if run.access is not None and rules_of(run).is_amendable else None
-        message = _amendment_message(run, self.changes, self.rollback_digests)
+        message = _amendment_message(run, self.changes, self.rollback_digests, self.texts)
         if owner is None or not verify(owner, message, bytes.fromhex(self.signature)):
             raise BadMessage("an amendment that the owner of this run did not sign")
         is_rollback = self.changes.rollback_number > 0
@@ -103,13 +130,15 @@ class Amendment(Strict):
             raise BadMessage("an amendment that makes the run invalid", why=error.summary) from None
 
 
-def sign_amendment(keypair: Keypair, run: RunConfig, changes: Changes, rollback_digests: list[str]) -> Amendment:
-    signature = keypair.sign(_amendment_message(run, changes, rollback_digests)).hex()
-    return Amendment(changes=changes, rollback_digests=rollback_digests, signature=signature)
+def sign_amendment(
+    keypair: Keypair, run: RunConfig, changes: Changes, rollback_digests: list[str], texts: Sequence[RunText] = ()
+) -> Amendment:
+    signature = keypair.sign(_amendment_message(run, changes, rollback_digests, texts)).hex()
+    return Amendment(changes=changes, rollback_digests=rollback_digests, texts=list(texts), signature=signature)
 
 
-def _amendment_message(run: RunConfig, changes: Changes, rollback_digests: list[str]) -> bytes:
-    content = [run.run_id, changes.model_dump(exclude_defaults=True), rollback_digests]
+def _amendment_message(run: RunConfig, changes: Changes, digests: list[str], texts: Sequence[RunText]) -> bytes:
+    content = [run.run_id, changes.model_dump(exclude_defaults=True), digests, *(text.model_dump() for text in texts)]
     return b"swarm amendment\0" + json.dumps(content, sort_keys=True, separators=(",", ":")).encode()
 
 
@@ -155,6 +184,7 @@ class ControlState(Strict):
         return [
             (one.version, one.tokens, one.changes.describe(before))
             for before, one in zip(earlier, self.amendments, strict=False)
+            if one.changes.describe(before) != SAME_SCHEDULE
         ]
 
     def canonical(self) -> bytes:

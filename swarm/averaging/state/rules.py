@@ -34,7 +34,7 @@ class FormatRules:
     hashes_with_blake3: bool = False
     """the chunks of a state that a commit has made are hashed with BLAKE3 instead of SHA-256 (global_state.py)"""
     balances_texts: bool = False
-    """a private, adaptive run lists its members' texts, and reads each in proportion to its size (run_texts.py)"""
+    """a private, adaptive run lists its members' texts, and reads each in proportion to its size (averaging/texts/)"""
 
 
 FORMAT_RULES = {

@@ -63,13 +63,21 @@ class AdditionPlan:
 
 
 def plan_addition(
-    run: RunConfig, manifest: TextManifest, before: TextAdditions, part: AddedPart, *, tokens: int, total_tokens: int
+    run: RunConfig,
+    manifest: TextManifest,
+    before: TextAdditions,
+    part: AddedPart,
+    *,
+    tokens: int,
+    total_tokens: int,
+    shared_share: float = 1.0,
 ) -> AdditionPlan:
     """Lengthen the run so that `part` gets as many passes as the run config gives the first text.
 
     The earlier text keeps the tokens that were left for it. Near or after the end these are too few to keep the model
     from forgetting it, so it is then read along at up to half of the rows. `tokens` and `total_tokens`: the run's
-    progress and its present length. Raises ConfigError."""
+    progress and its present length. `shared_share`: the part of the rest that the shared text has beside the members'
+    own texts. Raises ConfigError."""
     name, phases = part.source, run.all_phases()
     if name not in phases[-1].mixture:
         raise ConfigError(
@@ -91,5 +99,5 @@ def plan_addition(
     planned, by_size = before.shares(manifest, name, tokens), before.shares(manifest, name, 2**62)
     weights = [left * old + (earlier - left) * even for old, even in zip(planned, by_size, strict=True)]
     until = tokens + math.ceil(earlier + new)
-    catch_ups = before.catch_ups | {name: CatchUp(weights=[*weights, new], until_tokens=until)}
+    catch_ups = before.catch_ups | {name: CatchUp(weights=[*weights, new / shared_share], until_tokens=until)}
     return AdditionPlan(TextAdditions(parts=[*before.parts, part], catch_ups=catch_ups), until, new / (earlier + new))

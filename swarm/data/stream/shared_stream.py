@@ -5,7 +5,8 @@ A row comes from one of three places:
 - a shared source or a part that the owner has added to it, whose passes the peers divide among each other
   (split_reader.py);
 - the run's other sources, such as data sets on the hub, which each peer reads in an order of its own (mixture.py);
-- the peer's own text, which is read about as often during the run as the shared one, and in at most half of the rows.
+- the peer's own text, when it has its turn (averaging/texts/pacer.py). If the run does not list it, it is read about as
+  often during the run as the shared one, and in at most half of the rows.
 
 The swarm is an argument, so a simulation uses the same code as a peer.
 """
@@ -100,6 +101,8 @@ class SharedStream:
         self._run, self._shared, self._own, self._unshared = shared.run, shared, own, unshared
         self._reader, self._others, self._swarm_tokens, self._clock = reader, others, swarm_tokens, clock
         self._phases = self._run.all_phases()
+        self.reads_own: Callable[[], bool | None] = lambda: None
+        """whether the next row is from `own`; None leaves that to this stream"""
         self._is_closed = False
         self._lock = threading.Lock()
         """guards the counters, and is never held while rows are made"""
@@ -243,6 +246,8 @@ class SharedStream:
 
     def _is_own_due(self, key: str, phase: int, swarm_tokens: int, *, share: float) -> bool:
         """The peer's own rows are spread over the phase by the swarm's progress, whatever this peer's speed is."""
+        if key in self._own_readers and (is_due := self.reads_own()) is not None:
+            return is_due
         if key not in self._own_readers or self._last_was_own.get(key):
             return False
         start = sum(earlier.tokens or 0 for earlier in self._phases[:phase])

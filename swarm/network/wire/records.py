@@ -152,6 +152,38 @@ class TextStatus(Strict):
     readings: Annotated[dict[Annotated[str, Field(max_length=60)], TextReading], Field(max_length=MAX_TEXT_READINGS)]
 
 
+SHARED_TEXT = "shared"
+_TextKey = Annotated[str, Field(max_length=40)]
+_VirtualTime = Annotated[float, Field(ge=0)]
+
+
+class DeclaredText(Strict):
+    """All that a member tells the others about its own text."""
+
+    tokens: Annotated[int, Field(ge=1, le=MAX_TOKENS)]
+    num_bytes: TokenCount
+    """0 for the run's shared text"""
+
+    @property
+    def is_shared(self) -> bool:
+        return not self.num_bytes
+
+    @property
+    def key(self) -> str:
+        """Texts of exactly the same size are taken to be copies, since a digest would confirm a guessed content."""
+        return SHARED_TEXT if self.is_shared else f"{self.tokens}/{self.num_bytes}"
+
+
+class TextPace(Strict):
+    """How far a peer has read its own and the shared text (averaging/texts/pacer.py)."""
+
+    own: DeclaredText | None
+    clock: _VirtualTime
+    times: Annotated[dict[_TextKey, _VirtualTime], Field(max_length=2)]
+    read: Annotated[dict[_TextKey, TokenCount], Field(max_length=2)]
+    """tokens since its process started"""
+
+
 Duty = Literal["training", "following", "applying", "waiting"]
 """what a peer does if the run has more peers than seats (averaging/seats/standby.py)"""
 
@@ -202,6 +234,8 @@ class Status(Strict):
     """peers whose work was wrong when this peer recomputed it (reputation.py)"""
     text: TextStatus | None = None
     """None if the run shares no text, or this peer does not train"""
+    pace: TextPace | None = None
+    """None if the run does not balance texts, or this peer reads none"""
     duty: Duty = "training"
     notices: Annotated[list[Annotated[int, Field(ge=0, le=2**40)]], Field(max_length=MAX_FRAGMENTS)] = []
     """by fragment, the version of which it can give a notice (averaging/seats/notices.py); 0: none"""
@@ -218,7 +252,7 @@ class Status(Strict):
 
     def as_format_1(self) -> Status:
         """A copy without the keys that peers of format 1 refuse."""
-        later = ("formats", "abstains", "caught", "text", "duty", "notices", "pieces")
+        later = ("formats", "abstains", "caught", "text", "pace", "duty", "notices", "pieces")
         return self.model_copy(update={key: Status.model_fields[key].default for key in later})
 
     @property

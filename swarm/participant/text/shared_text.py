@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from swarm.averaging.averager import Averager
+from swarm.averaging.texts.plan import tokens_per_epoch
 from swarm.config import PeerConfig, RunConfig
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.shared.pass_split import ReadingReport
@@ -23,7 +24,7 @@ from swarm.errors import DiskFull, JoinError, SwarmError
 from swarm.events import Check, Event, Warning
 from swarm.host.home import atomic_write
 from swarm.network.network import Network
-from swarm.network.wire.records import MAX_TEXT_READINGS, TextReading, TextStatus
+from swarm.network.wire.records import MAX_TEXT_READINGS, MAX_TOKENS, DeclaredText, TextReading, TextStatus
 from swarm.participant.text.text_exchange import FETCH_POLL_S, TextFetcher, TextSender
 from swarm.participant.text.text_found import own_shards
 from swarm.participant.text.text_origin import is_text_origin
@@ -87,6 +88,14 @@ class SharedText:
             if not self._own.manifest.sources:
                 what = "adds nothing, since the shared text has all of it"
             self._emit(Check("own text", f"{local.summary()} {what}", 0.0))
+
+    def declared_text(self) -> DeclaredText | None:
+        """The size of what this peer adds. Its tokens are estimated from those of the shared text."""
+        if self._own is None or self._store is None or not self._own.manifest.sources:
+            return None
+        own, shared = (sum(s.train_bytes for s in one.manifest.sources.values()) for one in (self._own, self._store))
+        tokens = tokens_per_epoch(self._run, self._run.train.total_tokens * own / shared)
+        return DeclaredText(tokens=min(tokens, MAX_TOKENS), num_bytes=own) if own else None
 
     def follow_additions(self, averager: Averager) -> None:
         """From now on, fetch and read what the run's amendments add."""

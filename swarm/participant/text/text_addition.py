@@ -73,13 +73,29 @@ class TextAddition:
         self._found = write_new_text(self._draft, self._shards, self._store, source=self._source, key=key)
         return self._found
 
-    def plan(self, *, tokens: int, total_tokens: int, base: str | None, warn: Callable[[str], None]) -> AdditionPlan:
+    def plan(
+        self,
+        *,
+        tokens: int,
+        total_tokens: int,
+        shared_share: float = 1.0,
+        base: str | None,
+        warn: Callable[[str], None],
+    ) -> AdditionPlan:
         """See `plan_addition`. Rows are made of the new text here, because text that gives none would stop every peer.
         `base`: see `load_tokenizer`. Raises ConfigError."""
         run, store, text = self._run, self._store, self._found.text
         assert text is not None
         part = AddedPart(source=self._source, text=text)
-        plan = plan_addition(run, store.manifest, store.additions, part, tokens=tokens, total_tokens=total_tokens)
+        plan = plan_addition(
+            run,
+            store.manifest,
+            store.additions,
+            part,
+            tokens=tokens,
+            total_tokens=total_tokens,
+            shared_share=shared_share,
+        )
         draft, listed = ChunkStore(self._draft, store.manifest), plan.additions.model_dump_json().encode()
         if len(listed) > MAX_MANIFEST_BYTES:
             raise ConfigError("too much text was added to this run", do="export the model, and start a new run from it")

@@ -24,6 +24,8 @@ class TrainingMeter:
         """what ended the training, if an error did"""
         self.scoring: Activity | None = None
         """the status during a long measurement of the model"""
+        self.waiting: Activity | None = None
+        """the status while other members' texts hold this peer up"""
         self._losses: deque[float] = deque(maxlen=RECENT_LOSSES)
         self._num_losses = 0
         self._totals: deque[tuple[float, float]] = deque([(time.monotonic(), 0.0)])

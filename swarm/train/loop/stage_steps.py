@@ -25,7 +25,7 @@ Gradients = Mapping[str, torch.Tensor]
 OnStep = Callable[[float, int], None]
 STANDBY_POLL_S = 0.25
 """how often a peer without a seat checks whether it has one"""
-ROUND_POLL_S = 0.01
+ROUND_POLL_S, TURN_POLL_S = 0.01, 0.05
 
 
 class StageSteps:
@@ -97,6 +97,9 @@ class AdaptiveSteps(StageSteps):
         while not until():
             if not self._averager.may_train():
                 await asyncio.sleep(STANDBY_POLL_S)
+                continue
+            if not self._averager.take_turn():
+                await asyncio.sleep(TURN_POLL_S)
                 continue
             batch = await next_batch_async(stream, self._run.train.batch_sequences)
             microbatches = batch.split(microbatch_sequences(self._run))

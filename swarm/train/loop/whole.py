@@ -21,7 +21,7 @@ from swarm.train.holding.held_model import HeldModel
 from swarm.train.holding.planner import HoldingPlan
 from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.serving import start_pipeline_service
-from swarm.train.loop.stage_steps import STANDBY_POLL_S, scale_gradients, target_density
+from swarm.train.loop.stage_steps import STANDBY_POLL_S, TURN_POLL_S, scale_gradients, target_density
 from swarm.train.loop.trainer import DRAIN_S, Trainer
 from swarm.train.optim.grpo import GrpoOptimizer
 from swarm.train.optim.inner import InnerOptimizer
@@ -82,6 +82,9 @@ class WholeModelTrainer(Trainer):
             while not self._stop.is_set():
                 if not self._averager.may_train():  # the run has no seat for this peer
                     self._idle(STANDBY_POLL_S)
+                    continue
+                if not self._averager.take_turn():
+                    self._idle(TURN_POLL_S)
                     continue
                 self._serving.run_pending_work()
                 self._restart_optimizers()

@@ -10,7 +10,9 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from swarm.averaging.state.control import NO_CHANGES, AddedText, Amendment, Changes, sign_amendment
+from filelock import FileLock
+
+from swarm.averaging.state.control import NO_CHANGES, AddedText, Amendment, Changes, RunText, sign_amendment
 from swarm.config import RunConfig
 from swarm.errors import HomeError, StateError
 from swarm.host.home import atomic_write
@@ -69,6 +71,18 @@ def save_amendment(folder: Path, amendment: Amendment) -> None:
     atomic_write(folder / AMENDMENT_FILE, amendment.model_dump_json().encode())
 
 
+def amendment_lock(folder: Path) -> FileLock:
+    """Held from reading the file to replacing it, since both `swarm run` and the owner's peer sign amendments."""
+    return FileLock(folder / "amendment.lock", mode=0o600)
+
+
+def save_if_newer(folder: Path, amendment: Amendment) -> None:
+    """Raises HomeError."""
+    with amendment_lock(folder):
+        if (stored := load_amendment(folder)) is None or stored.changes.number < amendment.changes.number:
+            save_amendment(folder, amendment)
+
+
 def next_amendment(
     keypair: Keypair,
     run: RunConfig,
@@ -79,6 +93,7 @@ def next_amendment(
     is_stopped: bool | None = None,
     rollback: KeptVersion | None = None,
     added_text: AddedText | None = None,
+    texts: list[RunText] | None = None,
 ) -> Amendment:
     """The amendment that follows `before`; what is None stays as it is. Its number is the time, so that it is the
     highest even if the owner has lost the earlier ones."""
@@ -93,6 +108,5 @@ def next_amendment(
         rollback_version=old.rollback_version if rollback is None else rollback.version,
         added_text=added_text or old.added_text,
     )
-    if rollback is not None:
-        return sign_amendment(keypair, run, changes, [tip.digest for tip in rollback.tips])
-    return sign_amendment(keypair, run, changes, [] if before is None else before.rollback_digests)
+    digests = [tip.digest for tip in rollback.tips] if rollback else before.rollback_digests if before else []
+    return sign_amendment(keypair, run, changes, digests, texts or (before.texts if before else []))

@@ -1,0 +1,106 @@
+"""Makes the peers read each text in proportion to its share, whatever their speeds are.
+
+This is weighted fair queueing (Demers, Keshav, Shenker 1989). Reading n tokens advances a text's virtual time by
+n / share. The run's clock is the lowest of these times, and a text may be read until it is one round ahead of it.
+A fast peer therefore waits for a slow one, and all wait for an absent one. Since a round adds up the drifts, each text
+then weighs as much as its share.
+
+Nothing is stored: a peer that returns takes the clock from the others, who have waited for it.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Mapping, Sequence
+
+from swarm.averaging.state.control import RunText
+from swarm.config import RunConfig
+from swarm.network.wire.records import SHARED_TEXT, DeclaredText, TextPace
+
+
+class TextPacer:
+    """One peer's view. Texts are named by `DeclaredText.key`. Any thread may call any method."""
+
+    def __init__(self, run: RunConfig) -> None:
+        self._run, self._lock = run, threading.Lock()
+        self.own: DeclaredText | None = None
+        """None if this peer has no text of its own, or has not opened it"""
+        self._shares: dict[str, float] = {}
+        self._clock = 0.0
+        self._times: dict[str, float] = {}
+        self._read = Counter[str]()
+        self._reports: Mapping[str, TextPace] = {}
+        self._current = SHARED_TEXT
+
+    def update(self, texts: Sequence[RunText], reports: Mapping[str, TextPace]) -> None:
+        """`texts`: those that the run lists; `reports`: the newest one of each other live peer, by peer id."""
+        with self._lock:
+            self._shares = {text.key: text.share for text in texts}
+            for peer_id, report in reports.items():
+                earlier = self._reports.get(peer_id, report)
+                for key in self._held():  # several peers can have the same text
+                    self._advance(key, max(0, report.read.get(key, 0) - earlier.read.get(key, 0)))
+            for report in reports.values():
+                self._clock = max(self._clock, report.clock)
+                for key in report.times.keys() & self._shares.keys() - set(self._held()):
+                    self._times[key] = max(self._time(key), report.times[key])
+            self._reports = reports
+            self._advance_clock()
+
+    def take_turn(self) -> bool:
+        """Choose the text of the next step. Returns False if this peer has to wait."""
+        with self._lock:
+            self._current = (due := self._due()) or SHARED_TEXT
+            return due is not None
+
+    def must_wait(self) -> bool:
+        with self._lock:
+            return self._due() is None
+
+    def reads_own(self) -> bool | None:
+        """Whether the chosen text is this peer's own. None while the run does not list that."""
+        return self._current == self.own.key if self.own is not None and self.own.key in self._shares else None
+
+    def count(self, tokens: int) -> None:
+        """Record a step on the chosen text."""
+        with self._lock:
+            if self._shares.get(self._current):
+                self._read[self._current] += tokens
+                self._advance(self._current, tokens)
+                self._advance_clock()
+
+    def report(self) -> TextPace:
+        with self._lock:
+            times = {key: self._time(key) for key in self._held()}
+            return TextPace(own=self.own, clock=self._clock, times=times, read=dict(self._read))
+
+    def lagging(self) -> list[str]:
+        """The texts that keep this peer from its next step, the one that is furthest behind first. At a peer that
+        reads none, these are the texts that hold up the clock."""
+        with self._lock:
+            needed = min((self._time(key) - self._lead() for key in self._held()), default=self._clock + 1)
+            behind = [key for key, share in self._shares.items() if share and self._time(key) < needed]
+            return sorted(behind, key=self._time)
+
+    def _held(self) -> list[str]:
+        """Its own text comes first, since other peers can read the shared one in its place."""
+        keys = [SHARED_TEXT] if self.own is None else [self.own.key, SHARED_TEXT]
+        return [key for key in keys if self._shares.get(key)]
+
+    def _due(self) -> str | None:
+        if self._run.share_text and not self._shares:
+            return SHARED_TEXT
+        return next((key for key in self._held() if self._time(key) - self._lead() <= self._clock), None)
+
+    def _lead(self) -> float:
+        return self._run.averaging.tokens_per_round / (max(self._shares.values(), default=0.0) or 1.0)
+
+    def _time(self, key: str) -> float:
+        return max(self._clock, self._times.get(key, 0.0))
+
+    def _advance(self, key: str, tokens: int) -> None:
+        self._times[key] = self._time(key) + tokens / self._shares[key]
+
+    def _advance_clock(self) -> None:
+        self._clock = min((self._time(key) for key, share in self._shares.items() if share), default=self._clock)

@@ -1,0 +1,94 @@
+"""The length of a run and the share of each of its texts.
+
+Members declare the size of their text in their status, and the owner's peer lists it in an amendment. So only the owner
+can lengthen a run, and the list reaches absent peers as every other change does.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from swarm.averaging.state.control import MAX_TEXTS, RunText
+from swarm.averaging.state.rules import rules_of
+from swarm.config import RunConfig
+from swarm.network.wire.records import MAX_TOKENS
+
+DEFAULT_EPOCHS = 3.0
+"""As in TRL. More than four epochs bring little gain (https://arxiv.org/abs/2305.16264)"""
+DEFAULT_LIMIT_RATIO = 100
+"""Unless the owner sets a limit, a text counts with at most this multiple of the first one"""
+REPLAY_RATIO = 2.0
+"""Earlier texts get up to this multiple of a late text's tokens beside it, so that the model does not forget them"""
+MIN_REMAINING_ROUNDS = 2
+
+
+class TextPlan(NamedTuple):
+    texts: list[RunText]
+    total_tokens: int
+
+
+def balances_texts(run: RunConfig) -> bool:
+    """Whether the run lists its members' texts. An open run does not, since nobody can verify a stranger's size."""
+    reads_files = run.loop is None and all(source.files for source in run.named_sources().values())
+    return rules_of(run).balances_texts and run.is_private and run.averaging.adaptive and reads_files
+
+
+def tokens_per_epoch(run: RunConfig, run_tokens: float) -> int:
+    """The size of a text on which the run spends `run_tokens`."""
+    return math.ceil(run_tokens / (run.train.epochs or DEFAULT_EPOCHS))
+
+
+def default_limit(run: RunConfig) -> int:
+    return min(MAX_TOKENS, DEFAULT_LIMIT_RATIO * tokens_per_epoch(run, run.train.total_tokens))
+
+
+def with_declarations(
+    listed: Sequence[RunText], declared: Sequence[RunText], *, is_removed: Callable[[str], bool]
+) -> list[RunText]:
+    """The list after the declarations of the live peers. A text stays while its member is absent. It goes if they were
+    removed or have another text now, unless a live peer has a copy."""
+    declared = [text for text in declared if not is_removed(text.holder)]
+    keys, limits = {text.holder: text.key for text in declared}, {text.holder: text.limit for text in listed}
+    texts = {
+        text.key: text
+        for text in listed
+        if text.is_shared or (keys.get(text.holder, text.key) == text.key and not is_removed(text.holder))
+    }
+    for text in declared:
+        texts.setdefault(text.key, text.model_copy(update={"limit": limits.get(text.holder, text.limit)}))
+    return list(texts.values())[:MAX_TEXTS]
+
+
+def replan(run: RunConfig, before: TextPlan, texts: Sequence[RunText], *, tokens: int) -> TextPlan:
+    """The plan for `texts`, which replace those of `before` when the run has `tokens`. At least one must count."""
+    sizes, epochs = [text.counted_tokens for text in texts], run.train.epochs
+    if not epochs:
+        return TextPlan(_with_shares(texts, sizes), before.total_tokens)
+    left, keys = max(1, before.total_tokens - tokens), {text.key for text in texts}
+    earlier = {text.key if text.key in keys else text.holder: text for text in before.texts}
+    known, budgets = [], []
+    for text in texts:
+        old = earlier.get(text.key) or earlier.get(text.holder)
+        known.append(min(text.counted_tokens, old.counted_tokens) if old else 0)
+        budgets.append(left * old.share * known[-1] / old.counted_tokens if old and known[-1] else 0.0)
+    replay = epochs * min(sum(known), REPLAY_RATIO * (sum(sizes) - sum(known))) / max(1, sum(known))
+    budgets = [
+        max(budget, replay * old_size) + epochs * (size - old_size)
+        for budget, old_size, size in zip(budgets, known, sizes, strict=True)
+    ]
+    length = max(round(sum(budgets)), MIN_REMAINING_ROUNDS * run.averaging.tokens_per_round)
+    return TextPlan(_with_shares(texts, budgets), min(MAX_TOKENS, tokens + length))
+
+
+def with_added_text(run: RunConfig, texts: Sequence[RunText], *, share: float, left: int) -> list[RunText]:
+    """The texts after an addition to the shared one, which gets `share` of the tokens that are `left`."""
+    added = tokens_per_epoch(run, share * left)
+    grown = [text.model_copy(update={"tokens": text.tokens + added}) if text.is_shared else text for text in texts]
+    return _with_shares(grown, [(1 - share) * text.share + share * text.is_shared for text in texts])
+
+
+def _with_shares(texts: Sequence[RunText], weights: Sequence[float]) -> list[RunText]:
+    total = math.fsum(weights)
+    return [text.model_copy(update={"share": weight / total}) for text, weight in zip(texts, weights, strict=True)]

@@ -1,0 +1,138 @@
+"""The plan and the pace of a run whose members bring different texts."""
+
+import dataclasses
+import random
+from collections import Counter
+
+import pytest
+
+from swarm.averaging.state.control import MAX_TEXTS, NO_CHANGES, RunText, sign_amendment
+from swarm.averaging.texts.pacer import TextPacer
+from swarm.averaging.texts.plan import TextPlan, balances_texts, replan, with_added_text, with_declarations
+from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
+from swarm.errors import BadMessage, ConfigError
+from swarm.network.wire.keys import Keypair
+from swarm.participant.text.text_limits import limit_text
+
+OWNER, STEP, ROUND = Keypair(bytes(32)), 100, 400
+RUN = RunConfig(
+    "texts",
+    ModelConfig(source="a/b"),
+    DataConfig(files=["text"]),
+    train=TrainConfig(total_tokens=30_000, epochs=3.0),
+    averaging=AveragingConfig(adaptive=True, tokens_per_round=ROUND),
+    format=5,
+    access=AccessConfig(owner=OWNER.peer_id, join="invite"),
+)
+
+
+def text(name, tokens, **more):
+    return RunText(**{"holder": name, "name": name, "tokens": tokens, "num_bytes": ord(name[0]), **more})
+
+
+def budgets(plan, tokens):
+    return [round(one.share * (plan.total_tokens - tokens)) for one in plan.texts]
+
+
+ALONE = TextPlan([text("owner", 10_000)], 30_000)
+BOTH = replan(RUN, ALONE, [*ALONE.texts, text("ada", 20_000)], tokens=0)
+
+
+def test_only_new_private_runs_balance_texts():
+    assert balances_texts(RUN)
+    assert not balances_texts(dataclasses.replace(RUN, access=AccessConfig(owner=OWNER.peer_id)))
+    assert not balances_texts(dataclasses.replace(RUN, format=4, train=TrainConfig()))
+
+
+@pytest.mark.parametrize(
+    ("size", "tokens", "expected"),
+    [(20_000, 0, [30_000, 60_000]), (20_000, 27_000, [30_000, 60_000]), (100, 27_000, [3000, 300])],
+)
+def test_a_text_gets_its_epochs_and_earlier_ones_are_read_beside_it(size, tokens, expected):
+    assert budgets(replan(RUN, ALONE, [*ALONE.texts, text("ada", size)], tokens=tokens), tokens) == expected
+
+
+def test_a_length_that_the_user_chose_is_divided_by_size():
+    fixed = dataclasses.replace(RUN, train=TrainConfig(total_tokens=30_000))
+    assert budgets(replan(fixed, ALONE, BOTH.texts, tokens=0), 0) == [10_000, 20_000]
+
+
+def test_a_limit_bounds_a_claim_and_survives_another_one():
+    plan, _ = limit_text(RUN, BOTH, "ada", 5000, tokens=0)
+    assert budgets(plan, 0) == [30_000, 15_000]
+    texts = with_declarations(plan.texts, [text("ada", 10**12)], is_removed=lambda peer: False)
+    assert budgets(replan(RUN, plan, texts, tokens=0), 0) == [30_000, 15_000]
+
+
+def test_going_on_without_a_member_names_the_cost_and_can_be_undone():
+    plan, said = limit_text(RUN, BOTH, "ada", 0, tokens=45_000)
+    assert budgets(plan, 45_000) == [15_000, 0] and "30,000 tokens" in said and "forget" in said
+    assert budgets(limit_text(RUN, plan, "ada", 20_000, tokens=50_000)[0], 50_000) == [30_000, 60_000]
+    for member, words in ("owner", "no text left"), ("bob", "no member"):
+        with pytest.raises(ConfigError, match=words):
+            limit_text(RUN, plan, member, 0, tokens=45_000)
+
+
+def test_the_list_keeps_absent_members_and_ignores_copies_and_removed_members():
+    def holders(*declared, removed=""):
+        return [one.holder for one in with_declarations(BOTH.texts, declared, is_removed=removed.__eq__)]
+
+    copy = text("ada", 20_000, holder="bob")
+    assert holders() == holders(copy) == ["owner", "ada"]
+    assert holders(BOTH.texts[1], removed="ada") == ["owner"] and holders(copy, removed="ada") == ["owner", "bob"]
+    assert len(holders(*(text(f"m{size}", size) for size in range(1, 100)))) == MAX_TEXTS
+
+
+def test_added_text_takes_nothing_from_the_members():
+    texts = [text("shared", 10_000, num_bytes=0, share=0.5), text("ada", 10_000, share=0.5)]
+    grown = with_added_text(RUN, texts, share=1 / 3, left=90_000)
+    assert budgets(TextPlan(grown, 90_000), 0) == [60_000, 30_000] and grown[0].tokens == 20_000
+
+
+def test_the_owner_signs_the_texts_and_an_amendment_without_them_has_the_released_keys():
+    signed = sign_amendment(OWNER, RUN, NO_CHANGES, [], BOTH.texts)
+    signed.check(RUN)
+    with pytest.raises(BadMessage):
+        signed.model_copy(update={"texts": ALONE.texts}).check(RUN)
+    assert list(sign_amendment(OWNER, RUN, NO_CHANGES, []).model_dump()) == ["changes", "rollback_digests", "signature"]
+
+
+def pacer_of(own, run=RUN):
+    pacer = TextPacer(run)
+    pacer.own = own
+    return pacer
+
+
+def train(pacers, texts, speeds, *, turns=6000, seed=0):
+    """Tokens by text. Peers hear of each other only now and then."""
+    rng, read = random.Random(seed), Counter()
+    for pacer in rng.choices(pacers, speeds, k=turns):
+        if rng.random() < 0.3:
+            pacer.update(texts, {str(id(other)): other.report() for other in pacers if other is not pacer})
+        if pacer.take_turn():
+            read[pacer.own.name if pacer.reads_own() else "shared"] += STEP
+            pacer.count(STEP)
+    return read
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_weights_follow_shares_whatever_the_speeds_and_the_number_of_copies(seed):
+    shares = {"ada": 0.2, "bob": 0.05, "shared" if seed % 2 else "cy": 0.75}
+    texts = [text(name, 1, share=share, num_bytes=ord(name[0]) * (name != "shared")) for name, share in shares.items()]
+    run = dataclasses.replace(RUN, share_text=bool(seed % 2))
+    pacers = [pacer_of(None if one.is_shared else one, run) for one in [*texts, texts[0], texts[2]]]
+    read = train(pacers, texts, random.Random(seed).choices([1, 2, 8], k=5), seed=seed)
+    assert {name: count / read.total() for name, count in read.items()} == pytest.approx(shares, abs=0.02)
+
+
+def test_the_lead_over_an_absent_member_is_bounded_and_a_restart_repeats_nothing():
+    owner, ada = map(pacer_of, BOTH.texts)
+    train([owner, ada], BOTH.texts, [1, 8])
+    assert train([owner], BOTH.texts, [1])["owner"] <= 2 * ROUND
+    assert owner.lagging() == [ada.own.key]
+    read = train([owner, pacer_of(ada.own)], BOTH.texts, [1, 8], turns=1000)
+    assert read["ada"] / read["owner"] == pytest.approx(2, rel=0.1)
+
+
+def test_an_unshared_text_is_not_read_until_the_run_lists_it():
+    assert not train([pacer_of(BOTH.texts[1])], ALONE.texts, [1], turns=20)
