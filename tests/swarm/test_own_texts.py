@@ -53,7 +53,7 @@ def test_the_run_grows_keeps_pace_and_waits_until_the_owner_goes_on(
         wait(lambda: "does not count your text" in warnings(ada), "the warning of an absent owner")
         owner.participant.start_training()
         wait(lambda: ada.participant.averager.total_tokens() > 40_000_000, "a longer run")
-        assert ada.participant.averager.total_tokens() == pytest.approx(60_000_000, rel=0.05)
+        assert ada.participant.averager.total_tokens() == pytest.approx(67_500_000, rel=0.05)
         wait(lambda: read(owner, ada)[1] > 8 * ROUND, "steps on both texts")
         ada.participant.leave()
         wait(lambda: "swarm run without ada" in warnings(owner), "the warning of an absent friend")

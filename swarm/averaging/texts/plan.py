@@ -21,6 +21,10 @@ DEFAULT_LIMIT_RATIO = 100
 """Unless the owner sets a limit, a text counts with at most this multiple of the first one"""
 REPLAY_RATIO = 2.0
 """Earlier texts get up to this multiple of a late text's tokens beside it, so that the model does not forget them"""
+DIVERSITY_COST = 0.375
+"""Between rounds, each peer drifts towards its own text, and averaging cancels that part of its work. The run is longer
+by this multiple of the share outside its largest text: by a quarter for three equal texts. Fitted on banking77 with
+`scripts/bench.py own-data`, where shorter rounds and higher inner learning rates did not lower the loss"""
 MIN_REMAINING_ROUNDS = 2
 
 
@@ -68,18 +72,19 @@ def replan(run: RunConfig, before: TextPlan, texts: Sequence[RunText], *, tokens
         return TextPlan(_with_shares(texts, sizes), before.total_tokens)
     left, keys = max(1, before.total_tokens - tokens), {text.key for text in texts}
     earlier = {text.key if text.key in keys else text.holder: text for text in before.texts}
-    known, budgets = [], []
-    for text in texts:
-        old = earlier.get(text.key) or earlier.get(text.holder)
-        known.append(min(text.counted_tokens, old.counted_tokens) if old else 0)
-        budgets.append(left * old.share * known[-1] / old.counted_tokens if old and known[-1] else 0.0)
-    replay = epochs * min(sum(known), REPLAY_RATIO * (sum(sizes) - sum(known))) / max(1, sum(known))
+    olds = [earlier.get(text.key) or earlier.get(text.holder) for text in texts]
+    known = [min(size, old.counted_tokens) if old else 0 for size, old in zip(sizes, olds, strict=True)]
+    epochs_left = [left * old.share / max(1, old.counted_tokens) if old else 0.0 for old in olds]
+    replay = epochs * min(1.0, REPLAY_RATIO * (sum(sizes) - sum(known)) / max(1, sum(known)))
     budgets = [
-        max(budget, replay * old_size) + epochs * (size - old_size)
-        for budget, old_size, size in zip(budgets, known, sizes, strict=True)
+        max(planned / _stretch(before.texts), replay) * old_size + epochs * (size - old_size)
+        for planned, old_size, size in zip(epochs_left, known, sizes, strict=True)
     ]
-    length = max(round(sum(budgets)), MIN_REMAINING_ROUNDS * run.averaging.tokens_per_round)
-    return TextPlan(_with_shares(texts, budgets), min(MAX_TOKENS, tokens + length))
+    # what was trained before a late text came counts towards the stretch
+    stretched = min(_stretch(texts) * sum(budgets), _stretch(texts) * epochs * sum(sizes) - tokens)
+    shortest = left if sum(sizes) >= sum(text.counted_tokens for text in before.texts) > 0 else 0
+    length = max(sum(budgets), stretched, shortest, MIN_REMAINING_ROUNDS * run.averaging.tokens_per_round)
+    return TextPlan(_with_shares(texts, budgets), min(MAX_TOKENS, tokens + round(length)))
 
 
 def with_added_text(run: RunConfig, texts: Sequence[RunText], *, share: float, left: int) -> list[RunText]:
@@ -87,6 +92,11 @@ def with_added_text(run: RunConfig, texts: Sequence[RunText], *, share: float, l
     added = tokens_per_epoch(run, share * left)
     grown = [text.model_copy(update={"tokens": text.tokens + added}) if text.is_shared else text for text in texts]
     return _with_shares(grown, [(1 - share) * text.share + share * text.is_shared for text in texts])
+
+
+def _stretch(texts: Sequence[RunText]) -> float:
+    sizes = [text.counted_tokens for text in texts]
+    return 1 + DIVERSITY_COST * (1 - max(sizes) / sum(sizes)) if any(sizes) else 1.0
 
 
 def _with_shares(texts: Sequence[RunText], weights: Sequence[float]) -> list[RunText]:

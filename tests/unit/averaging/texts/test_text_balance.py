@@ -46,10 +46,17 @@ def test_only_new_private_runs_balance_texts():
 
 @pytest.mark.parametrize(
     ("size", "tokens", "expected"),
-    [(20_000, 0, [30_000, 60_000]), (20_000, 27_000, [30_000, 60_000]), (100, 27_000, [3000, 300])],
+    [(20_000, 0, [33_750, 67_500]), (20_000, 27_000, [30_000, 60_000]), (100, 27_000, [3011, 301])],
 )
 def test_a_text_gets_its_epochs_and_earlier_ones_are_read_beside_it(size, tokens, expected):
     assert budgets(replan(RUN, ALONE, [*ALONE.texts, text("ada", size)], tokens=tokens), tokens) == expected
+
+
+def test_equal_texts_get_equal_shares_in_whatever_order_they_arrive():
+    plan = ALONE
+    for tokens, name in (1000, "ada"), (4500, "bob"):
+        plan = replan(RUN, plan, [*plan.texts, text(name, 10_000)], tokens=tokens)
+    assert budgets(plan, 4500) == [36_000] * 3
 
 
 def test_a_length_that_the_user_chose_is_divided_by_size():
@@ -59,18 +66,18 @@ def test_a_length_that_the_user_chose_is_divided_by_size():
 
 def test_a_limit_bounds_a_claim_and_survives_another_one():
     plan, _ = limit_text(RUN, BOTH, "ada", 5000, tokens=0)
-    assert budgets(plan, 0) == [30_000, 15_000]
+    assert budgets(plan, 0) == [33_750, 16_875]
     texts = with_declarations(plan.texts, [text("ada", 10**12)], is_removed=lambda peer: False)
-    assert budgets(replan(RUN, plan, texts, tokens=0), 0) == [30_000, 15_000]
+    assert budgets(replan(RUN, plan, texts, tokens=0), 0) == [33_750, 16_875]
 
 
 def test_going_on_without_a_member_names_the_cost_and_can_be_undone():
-    plan, said = limit_text(RUN, BOTH, "ada", 0, tokens=45_000)
-    assert budgets(plan, 45_000) == [15_000, 0] and "30,000 tokens" in said and "forget" in said
-    assert budgets(limit_text(RUN, plan, "ada", 20_000, tokens=50_000)[0], 50_000) == [30_000, 60_000]
+    plan, said = limit_text(RUN, BOTH, "ada", 0, tokens=50_625)
+    assert budgets(plan, 50_625) == [15_000, 0] and "33,750 tokens" in said and "forget" in said
+    assert budgets(limit_text(RUN, plan, "ada", 20_000, tokens=55_000)[0], 55_000) == [30_000, 60_000]
     for member, words in ("owner", "no text left"), ("bob", "no member"):
         with pytest.raises(ConfigError, match=words):
-            limit_text(RUN, plan, member, 0, tokens=45_000)
+            limit_text(RUN, plan, member, 0, tokens=50_625)
 
 
 def test_the_list_keeps_absent_members_and_ignores_copies_and_removed_members():
