@@ -215,7 +215,8 @@ class Participant(Node):
     def start_training(self) -> None:
         began = time.monotonic()
         if self.averager is not None and self._peer_text is not None and (pacer := self._peer_text.pacer):
-            self.text_balance, self.averager.take_turn = TextBalance(self, self.averager, pacer), pacer.take_turn
+            self.averager.take_turn = pacer.take_turn
+            self.text_balance = TextBalance(self, self.averager, pacer, self.entry.folder)
             self._balancing = self.network.submit(self.text_balance.run_forever())
         if self.averager is not None and not self.collects:
             trainer, self._held = self._make_trainer(), None

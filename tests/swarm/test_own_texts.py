@@ -51,6 +51,7 @@ def test_the_run_grows_keeps_pace_and_waits_until_the_owner_goes_on(
         )
         ada.participant.start_training()
         wait(lambda: "does not count your text" in warnings(ada), "the warning of an absent owner")
+        wait(lambda: any(one.pace for one in owner.participant.network.directory.alive().values()), "the declaration")
         owner.participant.start_training()
         wait(lambda: ada.participant.averager.total_tokens() > 40_000_000, "a longer run")
         assert ada.participant.averager.total_tokens() == pytest.approx(67_500_000, rel=0.05)
@@ -78,6 +79,6 @@ def test_a_script_stops_waiting_with_an_error_that_names_the_member(tmp_path, ca
         swarm.wait_for(lambda: ada.last("progress", "tokens"), timeout_s=WAIT_S, what="the friend's steps")
         ada.process.terminate()
         assert owner.process.wait(WAIT_S) == 1
-        wait(lambda: "waits for ada" in str(owner.newest.get("error")), "the error")
+        wait(lambda: "waits for ada" in " ".join(" ".join(owner.stderr).split()), "the error")
     assert run_command.main(["texts", "--home", str(owner.home)]) == 0
     assert "33%" in capsys.readouterr().out.partition("\nada ")[2]

@@ -8,15 +8,19 @@ import logging
 import shlex
 import time
 from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Protocol
 
 from swarm.averaging.averager import Averager
 from swarm.averaging.state.control import MAX_TEXTS, NO_CHANGES, RunText, sign_amendment
 from swarm.averaging.texts.pacer import TextPacer
 from swarm.averaging.texts.plan import TextPlan, default_limit, replan, tokens_per_epoch, with_declarations
+from swarm.config import RunConfig
 from swarm.errors import SwarmError
-from swarm.events import Activity, Check, Warning
+from swarm.events import Activity, Bus, Check, Warning
+from swarm.network.network import Network
 from swarm.network.wire.records import Status
-from swarm.participant.node import Node, PeerPhase
+from swarm.train.loop.meter import TrainingMeter
 from swarm.train.storage.amendment_file import amendment_lock, load_amendment, next_amendment, save_amendment
 from swarm.units import format_count, printable
 
@@ -29,13 +33,24 @@ BALANCE_TOPIC = "texts"
 log = logging.getLogger(__name__)
 
 
+class BalancedNode(Protocol):
+    run: RunConfig
+    network: Network
+    bus: Bus
+
+    @property
+    def trainer(self) -> TrainingMeter | None: ...
+
+    def status(self) -> Status: ...
+
+
 class TextBalance:
     """On the network's event loop."""
 
-    def __init__(self, node: Node, averager: Averager, pacer: TextPacer) -> None:
+    def __init__(self, node: BalancedNode, averager: Averager, pacer: TextPacer, folder: Path) -> None:
         assert node.run.access is not None
-        self._node, self._averager, self._pacer = node, averager, pacer
-        self._owner, self._is_owner = node.run.access.owner, node.run.access.owner == node.keypair.peer_id
+        self._node, self._averager, self._pacer, self._folder = node, averager, pacer, folder
+        self._owner, self._is_owner = node.run.access.owner, node.run.access.owner == node.network.peer_id
         self._shown_texts: list[RunText] = []
         self._problem = self._shown_problem = ""
         self._problem_at = self._had_turn_at = self._nobody_missing_at = time.monotonic()
@@ -63,8 +78,8 @@ class TextBalance:
     async def _poll(self) -> None:
         node, pacer, directory = self._node, self._pacer, self._node.network.directory
         others = directory.alive()
-        everyone = {node.keypair.peer_id: node.status(), **others}
-        is_active = node.phase is PeerPhase.ACTIVE and not self._averager.is_complete()
+        everyone = {node.network.peer_id: node.status(), **others}
+        is_active = not everyone[node.network.peer_id].leaving and not self._averager.is_complete()
         if self._is_owner and is_active:
             self._list_declared(everyone)
         readers = {text.key: _readers(text, everyone) for text in self._texts()}
@@ -81,7 +96,7 @@ class TextBalance:
             await asyncio.gather(*map(directory.exchange_status, slowest[:ASKED_PEERS]))
 
     def _list_declared(self, statuses: Mapping[str, Status]) -> None:
-        node, averager, run, folder = self._node, self._averager, self._node.run, self._node.entry.folder
+        node, averager, run, folder = self._node, self._averager, self._node.run, self._folder
         before, listed, total = averager.context.amendments.newest, self._texts(), averager.total_tokens()
         if run.share_text and not listed:
             listed = [RunText(holder="", name="", tokens=tokens_per_epoch(run, total), num_bytes=0)]
@@ -100,9 +115,9 @@ class TextBalance:
             if stored is not None and averager.context.amendments.take(stored):
                 return  # `swarm run` was faster
             if before is None and total == averager.total_tokens():  # no round needs to contain this one
-                amendment = sign_amendment(node.keypair, run, NO_CHANGES, [], texts)
+                amendment = sign_amendment(averager.context.keypair, run, NO_CHANGES, [], texts)
             else:
-                amendment = next_amendment(node.keypair, run, before, total_tokens=total, texts=texts)
+                amendment = next_amendment(averager.context.keypair, run, before, total_tokens=total, texts=texts)
             averager.amendment_exchange.take(amendment)
             save_amendment(folder, amendment)
 
@@ -135,7 +150,7 @@ class TextBalance:
         if len(texts) > 1:
             sizes = ", ".join(f"{_names([text])} {format_count(text.counted_tokens)}" for text in texts)
             emit(Check("texts", f"{sizes} tokens; the run has {format_count(self._averager.total_tokens())}", 0.0))
-        if own is not None and own.holder != self._node.keypair.peer_id:
+        if own is not None and own.holder != self._node.network.peer_id:
             emit(Check("texts", f"yours has exactly the size of {_names([own])}'s, so it counts as a copy", 0.0))
 
     def _describe_absence(self, absent: list[RunText]) -> str:
