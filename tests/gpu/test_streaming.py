@@ -11,7 +11,7 @@ from swarm.config import PeerConfig
 from swarm.events import Check
 from swarm.model.base import streaming, tables
 from swarm.model.lora import adapters_off, frozen_tensors
-from swarm.train.holding import planner
+from swarm.train.holding import mode_selector
 from swarm.train.holding.held_model import build_held_model
 from swarm.train.holding.memory_modes import memory_modes
 from swarm.train.optim.inner import InnerOptimizer
@@ -125,6 +125,6 @@ def test_a_peer_trains_validates_is_scored_and_resumes(tmp_path, monkeypatch):
 
     counts, stream_blocks = [], streaming.stream_blocks
     monkeypatch.setattr(streaming, "stream_blocks", lambda *args: counts.append(len(args[0])) or stream_blocks(*args))
-    monkeypatch.setattr(planner.MemoryModeSelector, "_for_whole_model", only_streaming)
+    monkeypatch.setattr(mode_selector.MemoryModeSelector, "_for_whole_model", only_streaming)
     events = train_alone(tmp_path, "cuda", lora=True, is_streamed=True)
     assert counts == [2, 2] and any("2 layers streamed" in one.text for one in events if isinstance(one, Check))

@@ -16,14 +16,14 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from transformers import AutoTokenizer
-
 from benches import table as tables
 from benches.kept import Kept
 from benches.own_data.real import RealSwarm
 from benches.own_data.simulated import Person, TextSwarm
 from benches.public_tasks import TASKS, Pair, Task, task_folder
 from benches.tuning.speed_up import MODEL
+from transformers import AutoTokenizer
+
 from swarm.host.malloc import keep_freed_memory
 
 NAME = "own-data"

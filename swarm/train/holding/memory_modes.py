@@ -2,7 +2,7 @@
 
 Each peer chooses for itself; the others notice only how fast it is. It takes the fastest mode that fits: fewer
 sequences at once cost the least speed, then fewer bits, then recomputation, and last streaming a frozen base from main
-memory (planner.py). Adapters and their moments are small, so they stay in fp32. A precision that would be many times
+memory (mode_selector.py). Adapters and their moments are small, and stay in fp32. A precision that would be many times
 slower on this device is used only on request.
 """
 

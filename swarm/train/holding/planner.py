@@ -1,29 +1,18 @@
-"""Which fragments a peer holds at its start: those that the user chose, or the whole model if it fits, or a stage where
-the swarm needs it most (placement/placement.py).
-
-The plan counts all that training and averaging keep in memory. A peer with the whole model plans its own training and
-validation first, and gives what is left to the microbatches of other peers. Before it gives up the whole model, it
-streams as few layers of a frozen base as it must. A stage that is too large takes a mode with less memory
-(memory_modes.py) before it gives up its room for four microbatches, without which stages would take turns.
-"""
+"""Counts all that training and averaging keep in memory, for a part of the model in one memory mode."""
 
 from __future__ import annotations
 
 import bisect
 import math
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from itertools import count, groupby
 from typing import Any
-
-import torch
 
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.policy import max_bits
-from swarm.config import PeerConfig, RunConfig
-from swarm.errors import ConfigError, SwarmError
-from swarm.host.device import GPU_RESERVE, available_bytes, free_device_bytes, has_own_memory
+from swarm.config import RunConfig
+from swarm.errors import SwarmError
 from swarm.host.memory import (
     BF16_BYTES,
     FP32_BYTES,
@@ -31,14 +20,11 @@ from swarm.host.memory import (
     MemoryPlan,
     StageSize,
     Workload,
-    check_fits,
     plan_memory,
     sampling_bytes,
 )
 from swarm.host.retention import MINIMAL_RETENTION
-from swarm.model.base.cpu_panels import has_panel_kernel
 from swarm.model.chunked_loss import CHUNK_TARGETS, has_chunked_loss
-from swarm.model.compute.autocast import has_fast_bf16
 from swarm.model.compute.compact_rows import GPU_LENGTH_MULTIPLE, METAL_LENGTH_MULTIPLE, avoids_square_masks
 from swarm.model.compute.packed_mask import MASK_KEYS
 from swarm.model.compute.sliced_head import SLICE_ROWS
@@ -48,21 +34,15 @@ from swarm.model.objectives.sampling import cache_values
 from swarm.model.recompute import BlockForward, plain_forward
 from swarm.model.segment_support import longest_packed_row
 from swarm.model.skeleton import build_skeleton
-from swarm.network.wire.records import PieceLimits, Status
-from swarm.placement.placement import choose_stage
+from swarm.network.wire.records import PieceLimits
 from swarm.placement.placement_snapshot import (
-    NO_STAGE,
     FragmentCosts,
-    PlacedPeer,
-    PlacementSnapshot,
     StageSpan,
-    contains,
 )
-from swarm.train.holding import peer_snapshot
 from swarm.train.holding.base_placement import BaseSizes
 from swarm.train.holding.block_memory import BlockMeter, BlockSetting
 from swarm.train.holding.fragment_sizes import fragment_sizes
-from swarm.train.holding.memory_modes import MemoryMode, memory_modes
+from swarm.train.holding.memory_modes import MemoryMode
 from swarm.train.holding.microbatches import (
     GPU_FORWARD_TOKENS,
     MAX_IN_FLIGHT,
@@ -108,7 +88,7 @@ class HoldingPlan:
         kept = replace(  # a short run does not fill its history
             kept,
             leases=0,
-            results_bytes=min(kept.results_bytes, _result_bytes(run, values)),
+            results_bytes=min(kept.results_bytes, encoded_result_bytes(run, values)),
             own_contribution_values=min(kept.own_contribution_values, values // len(sizes)),
         )
         alone = replace(self.planner, memory_mode=replace(mode, retention=kept))
@@ -127,183 +107,6 @@ class HoldingPlan:
     def computed_by(self, forward: BlockForward) -> HoldingPlan:
         mode = replace(self.planner.memory_mode, block_forward=forward)
         return replace(self, planner=replace(self.planner, memory_mode=mode))
-
-
-def plan_holding(
-    run: RunConfig,
-    config: PeerConfig,
-    *,
-    device: torch.device,
-    statuses: Mapping[str, Status],
-    peer_id: str,
-    previous: StageSpan = NO_STAGE,
-    may_read_text: bool = True,
-) -> HoldingPlan:
-    """`previous`: as in `choose_stage`. Raises ConfigError if the requested fragments do not fit, and DoesNotFit."""
-    has_stages = any(0 < len(status.held()) < run.fragments for status in statuses.values())
-    base = replace(_planner_here(run, config, device), is_needed=has_stages)
-    modes = MemoryModeSelector(base, config, device=device)
-    everything = (0, run.fragments)
-    if run.objective.samples_answers:
-        return _plan_for_sampling(modes, everything, asked=config.fragment_span)
-    if config.fragment_span is not None:
-        plan = modes.best(config.fragment_span, "as set with --fragments")
-        check_fits(plan.memory_plan)
-        return plan
-    plan = modes.best(everything, "it fits")
-    if plan.memory_plan.fits:
-        return plan
-    speed = peer_snapshot.median_speed(run, statuses)
-    me = PlacedPeer(peer_id, NO_STAGE, NO_STAGE, {}, speed, first_allowed=0 if may_read_text else 1)
-    return _plan_stage(modes, peer_snapshot.snapshot_of_peers(run, statuses, base.fragments()), me, previous)
-
-
-def plan_chain(first: HoldingPlan, config: PeerConfig, device: torch.device) -> list[HoldingPlan]:
-    """The plans, in layer order, of a starter and of the friends with equal machines that it needs for the rest of the
-    model. Empty if a fragment needs a larger machine."""
-    modes, plans = MemoryModeSelector(first.planner, config, device=device), [first]
-    friend = PlacedPeer("friend", NO_STAGE, NO_STAGE, {}, 1.0)
-    while True:
-        peers = [replace(friend, peer_id=str(plan.fragment_span), target=plan.fragment_span) for plan in plans]
-        snapshot = PlacementSnapshot(peers, first.planner.fragments())
-        if not (gaps := snapshot.gaps(friend)).any():
-            return sorted(plans, key=lambda plan: plan.fragment_span)
-        plans.append(_plan_stage(modes, snapshot, friend))
-        if not gaps[slice(*plans[-1].fragment_span)].any():
-            return []
-
-
-def _planner_here(run: RunConfig, config: PeerConfig, device: torch.device) -> MemoryPlanner:
-    main_bytes = min(available_bytes(), config.max_memory or available_bytes())
-    gpu_limit = config.max_gpu_memory or config.max_memory
-    gpu_bytes = int((1 - GPU_RESERVE) * free_device_bytes(device, gpu_limit)) if has_own_memory(device) else 0
-    if device.type == "mps":
-        main_bytes = min(main_bytes, free_device_bytes(device, gpu_limit))
-    base = planner_of(run, on_gpu=has_own_memory(device), main_bytes=main_bytes, gpu_bytes=gpu_bytes)
-    return replace(base, spares=config.spare_disk != 0, validates=not config.no_validation)
-
-
-def _plan_stage(
-    modes: MemoryModeSelector, snapshot: PlacementSnapshot, me: PlacedPeer, previous: StageSpan = NO_STAGE
-) -> HoldingPlan:
-    compact = modes.most_compact()
-    if not (stages := compact.stage_speeds):
-        raise DoesNotFit(
-            "this model does not fit",
-            why="not even one fragment of it:\n" + compact.plan_span((0, 1), "").memory_plan.table(),
-            do="use a machine with more memory, allow more (--max-memory), or cut the model into more fragments",
-        )
-    if compact.work.on_gpu and not snapshot.gaps(me).any():
-        stages = {one: speed for one, speed in stages.items() if compact.concurrency(one) == STAGE_IN_FLIGHT} or stages
-    stage = choose_stage(snapshot, replace(me, stages=stages), previous=previous)
-    # a running peer can only switch recomputation on, so the rest of its mode must allow it to extend its stage
-    longest = max((one for one in stages if contains(one, stage)), key=lambda one: one[1] - one[0])
-    planner = modes.best(longest, "").planner.with_mode(recompute=False).for_stage(stage)
-    return planner.plan_span(stage, "its share, where the swarm needs it most")
-
-
-def _plan_for_sampling(
-    modes: MemoryModeSelector, everything: tuple[int, int], *, asked: tuple[int, int] | None
-) -> HoldingPlan:
-    why = "it learns from rewards, so each peer samples answers with the whole model"
-    if asked not in (None, everything):
-        raise ConfigError("--fragments does not apply to this run", why=why, do="leave it out")
-    plan = modes.best(everything, "it fits")
-    if not plan.memory_plan.fits:
-        raise DoesNotFit(
-            "this run needs the whole model, which does not fit",
-            why=f"{why}:\n{plan.memory_plan.table()}",
-            do="use a machine with more memory, or allow more (--max-memory)",
-        )
-    return plan
-
-
-class MemoryModeSelector:
-    """Tries the memory modes that this machine can use, from the fastest to the one that takes least memory."""
-
-    def __init__(
-        self,
-        planner: MemoryPlanner,
-        config: PeerConfig,
-        *,
-        device: torch.device,
-        problem: Callable[..., str] | None = None,
-        fast_bf16: bool | None = None,
-    ) -> None:
-        """`planner`: its own memory mode does not matter. `problem`, `fast_bf16`: as in `memory_modes`."""
-        run, has_flash = planner.run, has_fast_bf16(device) if fast_bf16 is None else fast_bf16
-        work = replace(planner.work, mask_keys=0) if config.compile else planner.work
-        self._planner = replace(planner, work=work, device_type=device.type, has_flash_attention=has_flash)
-        largest = max(size.num_parameters for size in planner.sizes)
-        round_bytes = _result_bytes(run, largest)
-        self._modes = memory_modes(run, config, device, round_bytes=round_bytes, problem=problem, fast_bf16=fast_bf16)
-        self._known: list[MemoryPlanner] = []
-        # the compiler can trace neither streaming nor panels, and Apple's GPU has no memory of its own to save
-        self._may_stream = device.type in ("cuda", "xpu") and bool(planner.base.blocks) and not config.compile
-        self._may_add_panels = device.type == "cpu" and bool(planner.base.panel_bytes) and not config.compile
-
-    def best(self, part: tuple[int, int], why: str) -> HoldingPlan:
-        """The plan for these fragments in the first mode in which they fit, or in the last one if they fit in none."""
-        is_whole = part == (0, len(self._planner.sizes))
-        for planner, least in self._for_whole_model() if is_whole else self._for_stage(part):
-            if planner.memory_of(range(*part), least).fits:
-                break
-        if is_whole and self._may_add_panels and not planner.memory_mode.uses_bf16 and has_panel_kernel():
-            faster = planner.with_mode(has_panels=True)
-            planner = faster if faster.memory_of(range(*part), least).fits else planner
-        return planner.plan_span(part, why, least=least)
-
-    def most_compact(self) -> MemoryPlanner:
-        """In the mode in which most fragments fit, or the one that takes the least memory if not even one does. For a
-        small model that is not the mode with the fewest bits, because 8-bit moments need a library of 70 MB."""
-        least = [replace(level[-1], validates=False) for level in self._levels()]
-        best = max(least, key=MemoryPlanner.longest)
-        return best if best.longest() else least[-1]
-
-    def _for_stage(self, stage: StageSpan) -> Iterator[tuple[MemoryPlanner, int]]:
-        """(planner, microbatches in flight) in the order of preference."""
-        for wanted in (STAGE_IN_FLIGHT, STAGE_IN_FLIGHT // 2, 0):
-            yield from ((one, one.least_in_flight) for one in self._all() if one.concurrency(stage) >= wanted)
-
-    def _for_whole_model(self) -> Iterator[tuple[MemoryPlanner, int]]:
-        """The same for the whole model. Room for a microbatch of others is worth a slower mode only if a peer that
-        needs it is there. Validation is given up last."""
-        if self._planner.is_needed:
-            yield from ((planner, 1) for planner in self._all())
-        for level in self._levels():
-            yield from ((planner, 1) for planner in level if planner.fills_device())
-            yield from ((planner, 0) for planner in level)
-        yield from self._streaming(validates=self._planner.validates)
-        if self._planner.validates:
-            yield from ((replace(planner, validates=False), 0) for planner in self._all())
-            yield from self._streaming(validates=False)
-
-    def _streaming(self, *, validates: bool) -> Iterator[tuple[MemoryPlanner, int]]:
-        """Only planners that fit. They use recomputation, which needs no further copies and saves more memory."""
-        everything = range(len(self._planner.sizes))
-        for least in (1, 0) if self._planner.is_needed else (0,):
-            for planner in self._all() if self._may_stream else ():
-                if planner.memory_mode.recompute:
-                    streaming = replace(planner, validates=validates).with_fewest_streamed(least)
-                    if streaming.memory_of(everything, least).fits:
-                        yield streaming, least
-
-    def _levels(self) -> Iterator[list[MemoryPlanner]]:
-        """All planners, grouped by precision and recomputation. Those of one group are about equally fast."""
-
-        def level(planner: MemoryPlanner) -> tuple[bool, int, bool]:
-            return planner.memory_mode.uses_bf16, planner.memory_mode.optimizer_bits, planner.memory_mode.recompute
-
-        return (list(group) for _, group in groupby(self._all(), level))
-
-    def _all(self) -> Iterator[MemoryPlanner]:
-        for number in count():
-            if number == len(self._known):
-                mode = next(self._modes, None)
-                if mode is None:
-                    return
-                self._known.append(replace(self._planner, memory_mode=mode))
-            yield self._known[number]
 
 
 @dataclass(frozen=True)
@@ -514,7 +317,7 @@ def _needs_square_masks(run: RunConfig, skeleton: Any) -> bool:
     return has_forks or not avoids_square_masks(skeleton) or (window is not None and window < run.train.sequence_length)
 
 
-def _result_bytes(run: RunConfig, values: int) -> int:
+def encoded_result_bytes(run: RunConfig, values: int) -> int:
     """Encoded size of round results with this number of values, assuming that a quarter of them has 8 bits."""
     bits = max_bits(run)
     return values * (3 * bits + max(8, bits)) // 32

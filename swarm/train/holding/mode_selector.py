@@ -1,0 +1,115 @@
+"""Chooses the memory mode (memory_modes.py) for a given part of the model.
+
+A peer with the whole model plans its own training and validation first, and gives what is left to the microbatches of
+other peers. Before it gives up the whole model, it streams as few layers of a frozen base as it must. A stage that is
+too large takes a mode with less memory before it gives up its room for four microbatches, without which stages would
+take turns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from itertools import count, groupby
+
+import torch
+
+from swarm.config import PeerConfig
+from swarm.model.base.cpu_panels import has_panel_kernel
+from swarm.model.compute.autocast import has_fast_bf16
+from swarm.placement.placement_snapshot import (
+    StageSpan,
+)
+from swarm.train.holding.memory_modes import memory_modes
+from swarm.train.holding.microbatches import (
+    STAGE_IN_FLIGHT,
+)
+from swarm.train.holding.planner import HoldingPlan, MemoryPlanner, encoded_result_bytes
+
+
+class MemoryModeSelector:
+    """Tries the memory modes that this machine can use, from the fastest to the one that takes least memory."""
+
+    def __init__(
+        self,
+        planner: MemoryPlanner,
+        config: PeerConfig,
+        *,
+        device: torch.device,
+        problem: Callable[..., str] | None = None,
+        fast_bf16: bool | None = None,
+    ) -> None:
+        """`planner`: its own memory mode does not matter. `problem`, `fast_bf16`: as in `memory_modes`."""
+        run, has_flash = planner.run, has_fast_bf16(device) if fast_bf16 is None else fast_bf16
+        work = replace(planner.work, mask_keys=0) if config.compile else planner.work
+        self._planner = replace(planner, work=work, device_type=device.type, has_flash_attention=has_flash)
+        largest = max(size.num_parameters for size in planner.sizes)
+        round_bytes = encoded_result_bytes(run, largest)
+        self._modes = memory_modes(run, config, device, round_bytes=round_bytes, problem=problem, fast_bf16=fast_bf16)
+        self._known: list[MemoryPlanner] = []
+        # the compiler can trace neither streaming nor panels, and Apple's GPU has no memory of its own to save
+        self._may_stream = device.type in ("cuda", "xpu") and bool(planner.base.blocks) and not config.compile
+        self._may_add_panels = device.type == "cpu" and bool(planner.base.panel_bytes) and not config.compile
+
+    def best(self, part: tuple[int, int], why: str) -> HoldingPlan:
+        """The plan for these fragments in the first mode in which they fit, or in the last one if they fit in none."""
+        is_whole = part == (0, len(self._planner.sizes))
+        for planner, least in self._for_whole_model() if is_whole else self._for_stage(part):
+            if planner.memory_of(range(*part), least).fits:
+                break
+        if is_whole and self._may_add_panels and not planner.memory_mode.uses_bf16 and has_panel_kernel():
+            faster = planner.with_mode(has_panels=True)
+            planner = faster if faster.memory_of(range(*part), least).fits else planner
+        return planner.plan_span(part, why, least=least)
+
+    def most_compact(self) -> MemoryPlanner:
+        """In the mode in which most fragments fit, or the one that takes the least memory if not even one does. For a
+        small model that is not the mode with the fewest bits, because 8-bit moments need a library of 70 MB."""
+        least = [replace(level[-1], validates=False) for level in self._levels()]
+        best = max(least, key=MemoryPlanner.longest)
+        return best if best.longest() else least[-1]
+
+    def _for_stage(self, stage: StageSpan) -> Iterator[tuple[MemoryPlanner, int]]:
+        """(planner, microbatches in flight) in the order of preference."""
+        for wanted in (STAGE_IN_FLIGHT, STAGE_IN_FLIGHT // 2, 0):
+            yield from ((one, one.least_in_flight) for one in self._all() if one.concurrency(stage) >= wanted)
+
+    def _for_whole_model(self) -> Iterator[tuple[MemoryPlanner, int]]:
+        """The same for the whole model. Room for a microbatch of others is worth a slower mode only if a peer that
+        needs it is there. Validation is given up last."""
+        if self._planner.is_needed:
+            yield from ((planner, 1) for planner in self._all())
+        for level in self._levels():
+            yield from ((planner, 1) for planner in level if planner.fills_device())
+            yield from ((planner, 0) for planner in level)
+        yield from self._streaming(validates=self._planner.validates)
+        if self._planner.validates:
+            yield from ((replace(planner, validates=False), 0) for planner in self._all())
+            yield from self._streaming(validates=False)
+
+    def _streaming(self, *, validates: bool) -> Iterator[tuple[MemoryPlanner, int]]:
+        """Only planners that fit. They use recomputation, which needs no further copies and saves more memory."""
+        everything = range(len(self._planner.sizes))
+        for least in (1, 0) if self._planner.is_needed else (0,):
+            for planner in self._all() if self._may_stream else ():
+                if planner.memory_mode.recompute:
+                    streaming = replace(planner, validates=validates).with_fewest_streamed(least)
+                    if streaming.memory_of(everything, least).fits:
+                        yield streaming, least
+
+    def _levels(self) -> Iterator[list[MemoryPlanner]]:
+        """All planners, grouped by precision and recomputation. Those of one group are about equally fast."""
+
+        def level(planner: MemoryPlanner) -> tuple[bool, int, bool]:
+            return planner.memory_mode.uses_bf16, planner.memory_mode.optimizer_bits, planner.memory_mode.recompute
+
+        return (list(group) for _, group in groupby(self._all(), level))
+
+    def _all(self) -> Iterator[MemoryPlanner]:
+        for number in count():
+            if number == len(self._known):
+                mode = next(self._modes, None)
+                if mode is None:
+                    return
+                self._known.append(replace(self._planner, memory_mode=mode))
+            yield self._known[number]

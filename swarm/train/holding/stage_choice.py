@@ -1,0 +1,120 @@
+"""Which fragments a peer holds at its start: those that the user chose, or the whole model if it fits, or a stage where
+the swarm needs it most (placement/placement.py)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+import torch
+
+from swarm.config import PeerConfig, RunConfig
+from swarm.errors import ConfigError
+from swarm.host.device import GPU_RESERVE, available_bytes, free_device_bytes, has_own_memory
+from swarm.host.memory import (
+    check_fits,
+)
+from swarm.network.wire.records import Status
+from swarm.placement.placement import choose_stage
+from swarm.placement.placement_snapshot import (
+    NO_STAGE,
+    PlacedPeer,
+    PlacementSnapshot,
+    StageSpan,
+    contains,
+)
+from swarm.train.holding import peer_snapshot
+from swarm.train.holding.microbatches import (
+    STAGE_IN_FLIGHT,
+)
+from swarm.train.holding.mode_selector import MemoryModeSelector
+from swarm.train.holding.planner import DoesNotFit, HoldingPlan, MemoryPlanner, planner_of
+
+
+def plan_holding(
+    run: RunConfig,
+    config: PeerConfig,
+    *,
+    device: torch.device,
+    statuses: Mapping[str, Status],
+    peer_id: str,
+    previous: StageSpan = NO_STAGE,
+    may_read_text: bool = True,
+) -> HoldingPlan:
+    """`previous`: as in `choose_stage`. Raises ConfigError if the requested fragments do not fit, and DoesNotFit."""
+    has_stages = any(0 < len(status.held()) < run.fragments for status in statuses.values())
+    base = replace(_planner_here(run, config, device), is_needed=has_stages)
+    modes = MemoryModeSelector(base, config, device=device)
+    everything = (0, run.fragments)
+    if run.objective.samples_answers:
+        return _plan_for_sampling(modes, everything, asked=config.fragment_span)
+    if config.fragment_span is not None:
+        plan = modes.best(config.fragment_span, "as set with --fragments")
+        check_fits(plan.memory_plan)
+        return plan
+    plan = modes.best(everything, "it fits")
+    if plan.memory_plan.fits:
+        return plan
+    speed = peer_snapshot.median_speed(run, statuses)
+    me = PlacedPeer(peer_id, NO_STAGE, NO_STAGE, {}, speed, first_allowed=0 if may_read_text else 1)
+    return _plan_stage(modes, peer_snapshot.snapshot_of_peers(run, statuses, base.fragments()), me, previous)
+
+
+def plan_chain(first: HoldingPlan, config: PeerConfig, device: torch.device) -> list[HoldingPlan]:
+    """The plans, in layer order, of a starter and of the friends with equal machines that it needs for the rest of the
+    model. Empty if a fragment needs a larger machine."""
+    modes, plans = MemoryModeSelector(first.planner, config, device=device), [first]
+    friend = PlacedPeer("friend", NO_STAGE, NO_STAGE, {}, 1.0)
+    while True:
+        peers = [replace(friend, peer_id=str(plan.fragment_span), target=plan.fragment_span) for plan in plans]
+        snapshot = PlacementSnapshot(peers, first.planner.fragments())
+        if not (gaps := snapshot.gaps(friend)).any():
+            return sorted(plans, key=lambda plan: plan.fragment_span)
+        plans.append(_plan_stage(modes, snapshot, friend))
+        if not gaps[slice(*plans[-1].fragment_span)].any():
+            return []
+
+
+def _planner_here(run: RunConfig, config: PeerConfig, device: torch.device) -> MemoryPlanner:
+    main_bytes = min(available_bytes(), config.max_memory or available_bytes())
+    gpu_limit = config.max_gpu_memory or config.max_memory
+    gpu_bytes = int((1 - GPU_RESERVE) * free_device_bytes(device, gpu_limit)) if has_own_memory(device) else 0
+    if device.type == "mps":
+        main_bytes = min(main_bytes, free_device_bytes(device, gpu_limit))
+    base = planner_of(run, on_gpu=has_own_memory(device), main_bytes=main_bytes, gpu_bytes=gpu_bytes)
+    return replace(base, spares=config.spare_disk != 0, validates=not config.no_validation)
+
+
+def _plan_stage(
+    modes: MemoryModeSelector, snapshot: PlacementSnapshot, me: PlacedPeer, previous: StageSpan = NO_STAGE
+) -> HoldingPlan:
+    compact = modes.most_compact()
+    if not (stages := compact.stage_speeds):
+        raise DoesNotFit(
+            "this model does not fit",
+            why="not even one fragment of it:\n" + compact.plan_span((0, 1), "").memory_plan.table(),
+            do="use a machine with more memory, allow more (--max-memory), or cut the model into more fragments",
+        )
+    if compact.work.on_gpu and not snapshot.gaps(me).any():
+        stages = {one: speed for one, speed in stages.items() if compact.concurrency(one) == STAGE_IN_FLIGHT} or stages
+    stage = choose_stage(snapshot, replace(me, stages=stages), previous=previous)
+    # a running peer can only switch recomputation on, so the rest of its mode must allow it to extend its stage
+    longest = max((one for one in stages if contains(one, stage)), key=lambda one: one[1] - one[0])
+    planner = modes.best(longest, "").planner.with_mode(recompute=False).for_stage(stage)
+    return planner.plan_span(stage, "its share, where the swarm needs it most")
+
+
+def _plan_for_sampling(
+    modes: MemoryModeSelector, everything: tuple[int, int], *, asked: tuple[int, int] | None
+) -> HoldingPlan:
+    why = "it learns from rewards, so each peer samples answers with the whole model"
+    if asked not in (None, everything):
+        raise ConfigError("--fragments does not apply to this run", why=why, do="leave it out")
+    plan = modes.best(everything, "it fits")
+    if not plan.memory_plan.fits:
+        raise DoesNotFit(
+            "this run needs the whole model, which does not fit",
+            why=f"{why}:\n{plan.memory_plan.table()}",
+            do="use a machine with more memory, or allow more (--max-memory)",
+        )
+    return plan
