@@ -68,6 +68,29 @@ def test_an_owner_who_stops_the_run_is_told_of_the_newer_model_and_gets_it(tmp_p
 
 
 @pytest.mark.slow
+def test_a_stop_of_an_open_run_does_not_replace_the_further_work_of_an_absent_friend(tmp_path):
+    with Swarm(tmp_path) as swarm:
+        owner, friend = leave_friend_alone(swarm, tmp_path)
+        friend.process.terminate()
+        wait_for_exit(swarm, friend)
+        further = digests(friend)
+        assert swarm_run(["stop", "--home", str(owner.home), "--join-timeout-s", "1"]) == 0
+        owner = start(swarm, 0, "--stay")
+        wait_for(swarm, lambda: "complete" in owner.newest)
+        friend = start(swarm, 1, "--stay")
+        wait_for(swarm, lambda: "complete" in friend.newest and "If you trust it" in " ".join(owner.warnings))
+        owner.process.terminate()
+        wait_for_exit(swarm, owner)
+        assert digests(friend) == further != digests(owner)
+
+        del friend.newest["complete"]
+        assert swarm_run(["stop", "--home", str(owner.home)]) == 0
+        wait_for(swarm, lambda: "complete" in friend.newest)
+        wait_for_exit(swarm, start(swarm, 0))
+    assert digests(owner) == digests(friend) == further
+
+
+@pytest.mark.slow
 def test_a_waiting_friend_unloads_the_model_and_trains_again_if_the_run_is_extended(tmp_path):
     checks = []
 

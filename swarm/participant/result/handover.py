@@ -93,7 +93,8 @@ class Handover:
             if error.summary != self._problem:
                 self._problem = error.summary
                 self._emit(Warning(f"the result of the run was not stored: {error.summary}. Free some disk space"))
-        if (served := self._network.endpoint.answered_bytes["chunk"]) != self._served_bytes:
+        answered = self._network.endpoint.answered_bytes
+        if (served := answered["chunk"] + answered["base"]) != self._served_bytes:
             self._served_bytes, self._progress_at = served, self._clock()
         if (status := partners.get(self.owner or "")) is not None and not exchanges_results(status):
             self._earlier_owner_has_it |= self._has_final_states(status)
@@ -133,6 +134,13 @@ class Handover:
         return self._run.is_private and not self._has_full_length(self.result)
 
     @property
+    def further_tokens(self) -> int:
+        """The tokens of the furthest result that overtakes the owner's, but comes from an untrusted peer; or 0."""
+        offers = [offer for peer_id, offer in self._exchange.offers.items() if not self._run.trusts(peer_id)]
+        total_tokens = self.server.total_tokens()
+        return max((one.tokens for one in offers if overtakes(one, self.result, total_tokens=total_tokens)), default=0)
+
+    @property
     def heard_peers(self) -> list[str]:
         return list(self._exchange.offers)
 
@@ -161,15 +169,15 @@ class Handover:
             is_trusted = self._run.trusts(peer_id)
             if self.is_owner and offer.final != own.final and self._has_full_length(own):
                 continue  # both sides of a split have completed the run, and the owner's model does not change
-            if self._replaces(offer, found[0], sender=peer_id, receiver=self._network.peer_id):
+            if self._replaces(offer, found[0], sender=peer_id):
                 scores = {} if is_trusted else {"final_score": None, "best_score": None}  # they are not signed
                 found.insert(0, offer.model_copy(update=scores))
         return found
 
-    def _replaces(self, offer: RunResult, own: RunResult, *, sender: str, receiver: str) -> bool:
-        """Whether `receiver` gives up its `own` result for the `offer` of `sender`."""
+    def _replaces(self, offer: RunResult, own: RunResult, *, sender: str) -> bool:
+        """Whether a peer gives up its `own` result for the `offer` of `sender`."""
         trusts, total_tokens = self._run.trusts, self.server.total_tokens()
-        if trusts(receiver) and overtakes(own, offer, total_tokens=total_tokens):
+        if overtakes(own, offer, total_tokens=total_tokens):
             return False
         is_further = trusts(sender) and overtakes(offer, own, total_tokens=total_tokens)
         return is_further or is_preferred(offer, own, is_trusted=trusts(sender))
@@ -275,7 +283,8 @@ class Handover:
             return False
         if not exchanges_results(status):
             return self._has_final_states(status)
-        if self._exchange.told.get(peer_id) is not own or (peer_id == self.owner and not own.signature):
+        is_signed = own.signature or (offer is not None and offer.amendment == own.amendment and offer.signature)
+        if self._exchange.told.get(peer_id) is not own or (peer_id == self.owner and not is_signed):
             return False
         if offer is None or offer.amendment != own.amendment:  # it is still joining, training or validating
             is_decided = bool(own.signature) or self.owner is None
@@ -283,8 +292,8 @@ class Handover:
             return is_decided and has_weights
         return not (
             any(offer.final[index] is None for index in self.server.held())
-            or self._replaces(offer, own, sender=peer_id, receiver=self._network.peer_id)
-            or self._replaces(own, offer, sender=self._network.peer_id, receiver=peer_id)
+            or self._replaces(offer, own, sender=peer_id)
+            or self._replaces(own, offer, sender=self._network.peer_id)
         )
 
     def _has_final_states(self, status: Status) -> bool:
