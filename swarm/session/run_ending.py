@@ -56,6 +56,7 @@ class RunEnding:
         self._shown: Activity | None = None
         self._is_deposited = False
         """the run's mailbox has the finished model"""
+        self._has_reported_further = False
 
     def save_last_checkpoint(self) -> None:
         """Wait for disk space rather than give up weights that may exist only in memory. Raises HomeError."""
@@ -77,6 +78,8 @@ class RunEnding:
     def end_run(self, scores: SharedScorecard, on_summary: Callable[[], object]) -> bool:
         """Agree on the result of a complete run, show the summary, and serve whoever needs the result. Returns whether
         the peer has to start again: to wait without its model in memory, or because the owner has continued the run."""
+        from swarm.participant.result.whole_base import fetch_whole_base  # imports torch
+
         peer, config = self._peer, self._config
         linger_s = RETURN_S if peer.handover is not None and len(peer.contributors()[0]) > 1 else 0.0
         self.save_last_checkpoint()
@@ -86,6 +89,8 @@ class RunEnding:
             self._bus.emit(self._summary([]))
             on_summary()
             return False
+        with contextlib.suppress(Interrupted, HomeError), self._stop.at_once():
+            fetch_whole_base(peer)
         until = time.monotonic() + linger_s
         self._serve(handover, lambda: time.monotonic() < until)
         self._score(handover, scores)
@@ -132,6 +137,7 @@ class RunEnding:
         with contextlib.suppress(Interrupted), self._stop.at_once():
             while True:
                 handover.poll()
+                self._report_further(handover)
                 awaited = handover.awaited_peers()
                 if handover.is_obsolete or not (awaited or goes_on()):
                     return
@@ -143,6 +149,18 @@ class RunEnding:
                 elif is_open_ended and self._shown is not None:
                     self._show(Activity("complete"))
                 time.sleep(IDLE_POLL_INTERVAL_S if is_open_ended and not awaited else HANDOVER_POLL_INTERVAL_S)
+
+    def _report_further(self, handover: Handover) -> None:
+        """Anyone can claim a further model in an open run, so its owner decides whether to take it."""
+        if handover.is_owner and not self._has_reported_further and (tokens := handover.further_tokens):
+            self._has_reported_further = True
+            stop = f"{start_words('run')} stop{home_option(self._peer.home)}"
+            self._bus.emit(
+                Warning(
+                    f"another peer reports {tokens:,} tokens, and your result has {handover.result.tokens:,}. If you"
+                    f" trust it, end this peer, and run `{stop}` and `{self._command()}` while theirs is running"
+                )
+            )
 
     def _absent(self, handover: Handover) -> str:
         if handover.is_owner:
@@ -169,11 +187,15 @@ class RunEnding:
         return [lacks, f"To hand it over, run `{self._command()}` while their peer is running."]
 
     def _summary(self, notes: list[str], card: Scorecard | None = None) -> Complete:
+        from swarm.participant.result.whole_base import missing_base_fragments  # imports torch
+
         peer, network = self._peer, self._peer.network
         assert peer.averager is not None
         is_whole = len(peer.averager.held()) == peer.run.fragments
         maddrs = [] if is_whole else [*network.maddrs[:1], *network.rendezvous.own_maddrs(located=True)]
         tokens, stays = peer.swarm_tokens(), self._config.stay
+        if is_whole and missing_base_fragments(peer):
+            notes = [*notes, "This peer lacks a part of the frozen base: export with --adapter or --base FOLDER."]
         return ending_of(peer.run, peer.home, tokens=tokens, swarm=maddrs, stays=stays, notes=notes, scorecard=card)
 
     def _name(self, peer_id: str | None) -> str:

@@ -56,8 +56,7 @@ def test_an_owner_without_memory_for_a_fragment_gets_the_result_and_its_score(tm
     card, *others = (read_scorecard(next(peer.home.glob("runs/*"))) for peer in peers)
     assert card.scores and card.measured_by == ("ada" if len(parts) == 1 else "owner") and others == [card] * len(parts)
     assert sorted(one.name for one in card.contributors) == ["ada", "bob"][: len(parts)]
-    adapter = ["--home", str(peers[1].home), "--adapter"]  # a stage has only its own part of a base from a folder
-    assert exported_digests(owner.home, capsys) == exported_digests(peers[1].home, capsys, *adapter) == card.digests
+    assert exported_digests(owner.home, capsys) == exported_digests(peers[1].home, capsys) == card.digests
 
 
 @pytest.mark.parametrize("lora", [{"rank": 2}, None])
@@ -99,3 +98,17 @@ def test_the_result_of_a_stopped_run_includes_the_spare_copies_of_a_stage_that_l
         handover = peer.retirement.retire()
         handover.poll()
         assert not handover.missing_fragments and load_result(peer.entry.folder, peer.run).weights[0] == digests
+
+
+def test_the_result_of_a_stopped_stage_does_not_include_initial_weights(tmp_path):
+    with peers_in_process() as make:
+        owner = joined(make, tmp_path / "owner", new_swarm=True, run=write_private_run(tmp_path))
+        owner.close()  # its checkpoint of fragment 1 becomes a spare copy
+        peer = (owner := joined(make, tmp_path / "owner", fragments="0:1")).participant
+        assert peer.status().spare(1).tokens == 0
+        peer.averager.trained(100)
+        peer.leave()
+        owner.close()
+        assert run_command.main(["stop", "--home", str(owner.home.path), "--join-timeout-s", "1"]) == 0
+        peer = joined(make, tmp_path / "owner", fragments="0:1").participant
+        assert peer.retirement.retire().missing_fragments == [1] and peer.swarm_tokens() == 100

@@ -57,6 +57,7 @@ class Retirement:
             spare
             for spare in StoredWeights(run, self._entry.folder).spares()
             if spare.fragment in missing
+            and (spare.tokens or not any(state.tokens for state in states))  # initial weights do not fit trained ones
             and spare.control.changes.rollback_number == changes.rollback_number
             and (changes.is_stopped or spare.tokens >= averager.total_tokens())
         ]
