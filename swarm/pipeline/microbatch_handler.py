@@ -43,7 +43,7 @@ from swarm.errors import NetworkError, PeerRefused
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire import records
-from swarm.network.wire.background_tasks import BackgroundTasks, cancel_and_wait
+from swarm.network.wire.background_tasks import BackgroundTasks, cancel_and_wait, shield
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.admission import Admission, FinishedMicrobatches, check_size, slots_per_origin
 from swarm.pipeline.compute import StageCompute
@@ -206,7 +206,7 @@ class MicrobatchHandler:
     async def _wait_for(self, entry: _Entry) -> Answer:
         entry.waiting += 1
         try:
-            return await asyncio.shield(entry.task)
+            return await shield(entry.task)
         except asyncio.CancelledError:
             if entry.task.cancelled():
                 raise PeerRefused("this peer has stopped working") from None
@@ -255,7 +255,7 @@ class MicrobatchHandler:
             await self._forget([key for key in self._entries if key[0] == origin and key[1] in settled])
 
         # The origin's call times out while a slow pass occupies the training thread, and its retry finds nothing to do
-        await asyncio.shield(settle(self._work(accumulate, urgency=VERDICT) if done else None))
+        await shield(settle(self._work(accumulate, urgency=VERDICT) if done else None))
         return missing
 
     # -- this peer's own microbatches -------------------------------------------------------------------------------
@@ -279,7 +279,7 @@ class MicrobatchHandler:
             segments=batch.num_segments,
         )
         entry = self._entries.get(request.key) or self._begin(request, lambda: (batch, None), is_own=True)
-        header, _ = await asyncio.shield(entry.task)
+        header, _ = await shield(entry.task)
         return records.parse(MicrobatchAnswer, header)
 
     async def infer_own(self, number: int, batch: Batch) -> MicrobatchAnswer:

@@ -17,7 +17,7 @@ from typing import Any
 import torch
 
 from swarm.averaging.commits.apply import Applier
-from swarm.averaging.commits.context import Context, ignore_exception
+from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import (
     BUSY_REASON,
     Commit,
@@ -38,6 +38,7 @@ from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
 from swarm.network.wire import records
+from swarm.network.wire.background_tasks import shield
 from swarm.network.wire.records import Status
 
 PUSH_RETRY_S = 0.5
@@ -257,11 +258,10 @@ class Member:
             current = _Current(proposal, now, now + self._patience_s(proposal))
             self._current = current
             contributing = self._context.spawn(self._contribute(current))
-            contributing.add_done_callback(ignore_exception)
             self._joined[proposal.id] = proposal.version, contributing
             if len(self._joined) > MAX_TAKEN:
                 del self._joined[next(iter(self._joined))]
-        return await asyncio.shield(self._joined[proposal.id][1])
+        return await shield(self._joined[proposal.id][1])
 
     async def _contribute(self, current: _Current) -> dict[str, Any]:
         """Contribute this peer's drift or, if a round has no room for all holders, its subgroup's average."""
@@ -290,8 +290,7 @@ class Member:
         await self.reducer.expect(subgroup)
         # a task of its own: the caller may give up waiting, and the contribution is still sent in full
         contributing = self._context.spawn(self._contribute_to(subgroup, current))
-        contributing.add_done_callback(ignore_exception)
-        return {"tokens": await asyncio.shield(contributing)}
+        return {"tokens": await shield(contributing)}
 
     async def _contribute_to(self, proposal: RoundProposal, current: _Current) -> int:
         """Send this peer's drift to the reducers and return its tokens. `proposal` is that of the current round or of a

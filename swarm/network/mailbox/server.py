@@ -32,7 +32,7 @@ from swarm.network.mailbox.store import (
 from swarm.network.transport.endpoint import Endpoint
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
-from swarm.network.wire.background_tasks import BackgroundTasks
+from swarm.network.wire.background_tasks import BackgroundTasks, shield
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.records import Strict, parse
 
@@ -173,7 +173,7 @@ class MailboxServer:
         work = asyncio.ensure_future(asyncio.to_thread(function, *args, **kwargs))
         work.add_done_callback(lambda _: self._disk.release())
         try:
-            return await asyncio.shield(work)
+            return await shield(work)
         except (HomeError, OSError) as error:  # its text has paths of this machine
             log.warning("the mailbox cannot use its disk: %s", error)
             raise PeerRefused("the disk of the mailbox is full or has failed") from None

@@ -6,12 +6,13 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Awaitable, Collection, Coroutine
-from typing import Any
+from typing import Any, TypeVar
 
 from swarm.errors import NetworkError
 
 CANCEL_ATTEMPTS, CANCEL_INTERVAL_S = 4, 1.0
 
+T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 
@@ -40,6 +41,13 @@ class BackgroundTasks:
 
     async def stop(self) -> None:
         await cancel_and_wait(self._tasks)
+
+
+def shield(awaitable: Awaitable[T]) -> asyncio.Future[T]:
+    """Like `asyncio.shield`, but an error that follows the caller's cancellation is not reported as unretrieved."""
+    work = asyncio.ensure_future(awaitable)
+    work.add_done_callback(lambda done: done.cancelled() or done.exception())
+    return asyncio.shield(work)
 
 
 async def cancel_and_wait(tasks: Collection[asyncio.Future[Any]]) -> None:

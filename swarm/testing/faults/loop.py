@@ -11,6 +11,7 @@ import asyncio
 import contextvars
 import heapq
 import random
+import weakref
 from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any
@@ -110,6 +111,7 @@ class StepLoop(asyncio.BaseEventLoop):
         self.processes: list[Process] = []
         self.problems: list[str] = []
         """Exceptions that were never retrieved"""
+        self.tasks: weakref.WeakSet[asyncio.Task[Any]] = weakref.WeakSet()
         self.set_exception_handler(_note)
 
     def time(self) -> float:
@@ -148,6 +150,7 @@ class StepLoop(asyncio.BaseEventLoop):
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
         task: asyncio.Task[Any] = asyncio.Task(coro, loop=self, **options)
+        self.tasks.add(task)
         if (process := _RUNNING.get()) is not None:
             process.tasks.append(task)
             if len(process.tasks) > process.max_tasks:
@@ -226,4 +229,7 @@ def play(scenario: Callable[[StepLoop], Coroutine[Any, Any, None]], rng: random.
                 task.cancel()
             loop.run_until_complete(asyncio.gather(*left, return_exceptions=True))
         loop.close()
+    for task in list(loop.tasks):
+        if task._log_traceback:  # asyncio would report it only if the garbage collector happened to run
+            _note(loop, {"message": "Task exception was never retrieved", "task": task, "exception": task.exception()})
     return loop
