@@ -67,8 +67,21 @@ class Synchroniser:
         newest = max((tip.tokens for tip in self._usual_tips(index, self.tips(index)).values()), default=-1)
         if newest <= applier.ledger.state.tokens and applier.start_is_valid:
             return False
-        await self.download(applier)
+        try:
+            await self.download(applier)
+        except StateError:
+            if newest < 0 or self.tips(index) or not await self._wait_for_holder(index):
+                raise
+            await self.download(applier)
         return True
+
+    async def _wait_for_holder(self, index: int) -> bool:
+        """Whether a holder returns. One is briefly absent while it is overloaded, or begins to serve the result."""
+        for _ in range(round(ATTEST_S / TIP_RETRY_S)):
+            await asyncio.sleep(TIP_RETRY_S)
+            if self.tips(index):
+                return True
+        return False
 
     async def download(self, applier: Applier, *, source: str | None = None) -> None:
         """Download the swarm's newest tip, or that of the peer `source`, and switch to it, keeping the drift; but only

@@ -16,7 +16,7 @@ import torch
 
 from swarm.averaging.commits import fork_choice
 from swarm.averaging.commits.amendments import amended_state
-from swarm.averaging.commits.context import Context, ignore_exception
+from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import CommitHistory, Reconciliation
 from swarm.averaging.commits.known_peers import KnownPeers
 from swarm.averaging.commits.messages import Commit
@@ -34,6 +34,7 @@ from swarm.averaging.state.roster import Roster
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, PeerRefused
 from swarm.events import Round
+from swarm.network.wire.background_tasks import shield
 
 CLAIM_LIMIT = 16
 """one contribution may claim at most this many times the run's tokens per round"""
@@ -135,9 +136,7 @@ class Applier:
         where no peer gives its result bytes. Then nothing has changed, and a later status leads to the next attempt.
         """
         # shielded: a round may be cancelled, but not between changing the ledger and adding the commit to the history
-        considering = self.context.spawn(self._try_apply(commit, began_at, source, backers, makes))
-        considering.add_done_callback(ignore_exception)
-        return await asyncio.shield(considering)
+        return await shield(self.context.spawn(self._try_apply(commit, began_at, source, backers, makes)))
 
     async def _try_apply(
         self, commit: Commit, began_at: float | None, source: str, backers: Collection[str], makes: str | None
@@ -186,7 +185,7 @@ class Applier:
             log.info("fragment %d: version %d has no majority of its contributors", self.fragment, proposal.version)
             return None
         is_final = finality.is_final(run, base, proposal.amendment)
-        if is_final and self._progress_of(commit, base) >= finality.max_closing_tokens(run, base):
+        if is_final and self._progress_of(commit, base) >= finality.max_closing_tokens(run, base, commit.contributions):
             return None
         if not proposal.has_right_bits(self.run_at(base), base.tokens):
             raise BadMessage("a commit of a round with other bits a value")
@@ -286,9 +285,11 @@ class Applier:
                     return False
                 self.start_is_valid = True
                 reconciliation = reconciliation or Reconciliation()
+                is_continuation = reconciliation.common == self.ledger.state.version
                 await self._change(partial(self._move_to, state, reconciliation))
                 self.history.switch_history(reconciliation, state.version, state.digest)
-                self.voters.on_history_switched()
+                if not is_continuation:  # or rounds would proceed without this peer, and it would fall behind again
+                    self.voters.on_history_switched()
         return True
 
     def _move_to(self, state: GlobalState, found: Reconciliation) -> int:

@@ -30,12 +30,6 @@ INLINE_VALUES = 100_000
 """arithmetic on fewer values takes less time than a change of threads: under a millisecond"""
 
 
-def ignore_exception(task: asyncio.Task[Any]) -> None:
-    """Done callback of a task whose error may stay unread, since its caller may have been cancelled."""
-    if not task.cancelled():
-        task.exception()
-
-
 class AtBoundary(Protocol):
     """Runs a function between two microbatches of the training thread (at once where nothing trains)."""
 

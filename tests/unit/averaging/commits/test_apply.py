@@ -40,6 +40,7 @@ from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused, StateE
 from swarm.events import Event, Round
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status, Tip
+from swarm.testing import simulated_swarm
 from swarm.train.loop.boundary import Boundary
 from tests.unit.averaging.feedback import with_feedback
 
@@ -484,6 +485,41 @@ def test_a_download_keeps_what_is_in_the_history_that_it_leads_to(peers: list[Pe
         assert a.ledger.state.tokens + sum(p.ledger.pending_tokens for p in peers) == sum(p.trained for p in peers)
 
     play(scene())
+
+
+@pytest.mark.parametrize(("number", "is_applied"), [(3, True), (4, False)])
+def test_a_long_last_round_of_an_earlier_release_is_applied_unless_it_is_stale(
+    make_run, keys, layout, number, is_applied
+):
+    async def scene() -> None:
+        run, swarm = make_run({"total_tokens": 1000, "warmup_tokens": 0}, format=number, tokens_per_round=100), {}
+        new, old, absent = peers = [Peer(run, key, layout, swarm) for key in keys[:3]]
+        new.train(500)
+        old.train(500)
+        await consider(commit_of(peers, [new, old]), *peers)
+        assert new.applier.is_final()
+        absent.train(500)
+        assert await consider(commit_of(peers, [absent]), new) == [False]
+        old.train(500)
+        assert await consider(commit_of(peers, [old], nonce=1), new) == [is_applied]
+
+    play(scene())
+
+
+def test_a_join_waits_for_a_holder_that_is_briefly_absent(peers: list[Peer]) -> None:
+    async def scene() -> None:
+        holder, late = peers[0], peers[1]
+        peers[2].dead = peers[3].dead = True
+        holder.train(10)
+        await consider(commit_of([holder], [holder]), holder)
+        joining = asyncio.ensure_future(synchroniser(late).sync_fragment(late.applier))
+        await asyncio.sleep(0)
+        holder.dead = True
+        await asyncio.sleep(5)
+        holder.dead = False
+        assert await joining and late.tip == holder.tip
+
+    simulated_swarm.play(scene())
 
 
 def test_download_without_holders_fails(peers: list[Peer]) -> None:
