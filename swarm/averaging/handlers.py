@@ -74,6 +74,7 @@ class RequestHandlers:
         endpoint.register_handler("open", self._on_open, rate=each_round)
         endpoint.register_handler("coming", self._on_coming, rate=each_round)
         endpoint.register_handler("push", self._on_push, rate=each_part, max_body=largest)
+        endpoint.register_handler("resend", self._on_resend, rate=each_part)
         endpoint.register_handler("reduce", self._on_reduce, rate=each_part)
         endpoint.register_handler("reduced", self._on_reduced, rate=each_part, max_body=largest)
         endpoint.register_handler("work", self._on_work, rate=each_part)
@@ -166,6 +167,10 @@ class RequestHandlers:
 
     async def _on_push(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         await self._fragment(header).rounds.member.reducer.receive_contribution(header, body, sender=link.peer_id)
+        return {}, b""
+
+    async def _on_resend(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
+        await self._fragment(header).rounds.member.resend(header, reducer=link.peer_id)
         return {}, b""
 
     async def _on_reduce(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:

@@ -61,6 +61,8 @@ class _Current:
     subgroups: list[RoundProposal] = field(default_factory=list)
     """those that this peer has led in this round, the newest last"""
     pushing: list[asyncio.Task[None]] = field(default_factory=list)
+    sent: dict[tuple[str, str, int], tuple[dict[str, Any], bytes]] = field(default_factory=dict)
+    """(reducer, proposal id, part) -> a push that has left this peer"""
     is_overdue: bool = False
     """its opener has timed out, and that was recorded"""
 
@@ -397,11 +399,18 @@ class Member:
                     await self.reducer.receive_contribution(header, data, sender=reducer)
                 else:
                     await self._context.notify(reducer, "push", header, data, 2 * proposal.push_s)
+                    current.sent[reducer, proposal.id, header["part"]] = header, data
                 return
             except PeerGone:  # the round can still succeed over a new link
                 await asyncio.sleep(PUSH_RETRY_S)
             except NetworkError:
                 return  # the opener sees that it is missing
+
+    async def resend(self, header: dict[str, Any], *, reducer: str) -> None:
+        """Repeat a push that its reducer lacks, but only once. Raises NetworkError."""
+        current, part = self._current, header.get("part")
+        if current and type(part) is int and (push := current.sent.pop((reducer, str(header.get("id")), part), None)):
+            await self._context.notify(reducer, "push", *push, current.proposal.push_s)
 
     def receive_result(self, header: dict[str, Any], data: bytes, *, sender: str) -> None:
         """Keep the result of a reducer until the commit that names it. Raises BadMessage where it does not fit the

@@ -10,6 +10,7 @@ worksheet.py keeps what a result was made from, for those who check it.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
 import math
 from collections.abc import Awaitable, Callable, Mapping
@@ -42,6 +43,8 @@ from swarm.errors import BadMessage, NetworkError, PeerRefused
 from swarm.network.wire import records
 from swarm.network.wire.timeouts import wait_for
 
+PUSH_WAITS = 4
+"""the wait for missing contributions has this many steps, between which their senders are asked for them"""
 PROPOSAL_KNOWN_S = 10.0
 """how long a contribution waits for its proposal, since the reducer may have to catch up first"""
 KEPT_PROPOSALS = 8
@@ -212,9 +215,19 @@ class PartReducer:
             received = gathered.received.get(index, {})
             return [member for member, tokens in wanted if member not in received or received[member].tokens != tokens]
 
-        if not await self._comes_to(lambda: not missing(), proposal.push_s):
-            return {"missing": missing()}
-        return (await self._reduce(gathered, index, wanted)).model_dump()
+        for attempt in range(PUSH_WAITS):
+            for member in missing() if attempt else ():
+                self._context.spawn(self._ask_to_resend(proposal.members[member], proposal, index))
+            if await self._comes_to(lambda: not missing(), proposal.push_s / PUSH_WAITS):
+                return (await self._reduce(gathered, index, wanted)).model_dump()
+        return {"missing": missing()}
+
+    async def _ask_to_resend(self, peer_id: str, proposal: RoundProposal, index: int) -> None:
+        """A push is not acknowledged, so its sender cannot know that a broken link has lost it."""
+        header = {"fragment": proposal.fragment, "id": proposal.id, "part": index}
+        if peer_id != self._context.keypair.peer_id:
+            with contextlib.suppress(NetworkError):
+                await self._send(peer_id, "resend", header, b"", proposal.push_s)
 
     async def _reduce(self, gathered: _Gathered, index: int, contributors: ContributorTokens) -> PartResult:
         async with gathered.reducing:

@@ -22,7 +22,7 @@ from tests.unit.averaging.partial import LAYOUTS, fragment_of, make_world, tip_i
 MakeRun = Callable[..., RunConfig]
 Scenario = Callable[[list[Peer]], Coroutine[Any, Any, None]]
 
-BY_FRAGMENT = ("push", "reduce", "reduced", "abort", "commits", "state", "chunk", "knows")
+BY_FRAGMENT = ("push", "resend", "reduce", "reduced", "abort", "commits", "state", "chunk", "knows")
 
 
 @pytest.fixture

@@ -149,8 +149,6 @@ def test_lost_and_late_messages_lose_nothing(
             check_truth(world)
             if waited_s >= 60 and any(peer.tip[0] for peer in world.peers.values()):
                 break
-            if waited_s == 100:  # at the higher rate, the wait for a round is a matter of luck: up to 13 minutes
-                world.loss = 0.05
             assert waited_s < 300, "a round succeeds in spite of the losses"
         world.loss = 0.0
         alive = await settle(world)
@@ -253,6 +251,20 @@ def test_a_simulated_swarm_is_the_same_each_time(
     play(scenario())
     play(scenario())
     assert tips[0] == tips[1]
+
+
+def test_an_unretrieved_exception_fails_a_scenario_even_if_its_task_is_not_collected() -> None:
+    tasks = []
+
+    async def fail() -> None:
+        raise ValueError("unread")
+
+    async def scenario() -> None:
+        tasks.append(asyncio.ensure_future(fail()))
+        await asyncio.sleep(1)
+
+    with pytest.raises(AssertionError, match=r"never retrieved.*unread"):
+        play(scenario())
 
 
 def test_unfinished_tasks_are_cancelled_with_their_scenario() -> None:
