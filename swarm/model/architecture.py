@@ -32,8 +32,9 @@ INVALID = (
 """The errors that transformers raises for invalid sizes."""
 
 
-def architecture(run: RunConfig) -> PreTrainedConfig:
-    """The config of the run's model, with the defaults of `transformers`.
+def architecture(run: RunConfig, *, dequantizes: str = "") -> PreTrainedConfig:
+    """The config of the run's model, with the defaults of `transformers`. `dequantizes`: a quantization method that the
+    caller can undo.
 
     Raises ConfigError for a folder or hub id that does not exist, an unknown model_type, impossible sizes, and models
     that are quantised, not causal language models, or need code from the hub; NetworkError if the hub is unreachable.
@@ -59,7 +60,8 @@ def architecture(run: RunConfig) -> PreTrainedConfig:
             why="a swarm trains models that predict the next token",
             do="use a decoder such as gptj, gpt_neox, llama or qwen3",
         )
-    if getattr(config, "quantization_config", None) is not None:
+    quantization = getattr(config, "quantization_config", None)
+    if quantization is not None and not (dequantizes and quantization.get("quant_method") == dequantizes):
         raise ConfigError(
             "the model's weights are quantised", why="they cannot be trained", do="start from its original weights"
         )

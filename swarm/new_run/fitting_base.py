@@ -35,6 +35,17 @@ def with_fitting_base(run: RunConfig, config: PeerConfig, say: Callable[[str], o
     return quantized
 
 
+def with_exact_base(run: RunConfig, config: PeerConfig, say: Callable[[str], object]) -> RunConfig:
+    """For a base with a merged adapter, whose changes are often below the resolution of bfloat16: fp32 if that fits."""
+    if (lora := run.model.lora) is None:
+        return run
+    exact = replace(run, model=replace(run.model, lora=replace(lora, base="fp32")))
+    if with_fitting_base(exact, config, lambda text: None) is exact:
+        return exact
+    say(f"a base in {lora.base} rounds away a part of the merged adapter. To keep all: --set model.lora.base=fp32")
+    return run
+
+
 def _saves_machines(run: RunConfig, quantized: RunConfig, config: PeerConfig) -> bool:
     device, _ = choose_device("cuda" if config.device == "all" else config.device, config.threads)
     needed = _machines_needed(run, config, device)

@@ -9,6 +9,7 @@ import hashlib
 from collections.abc import Callable
 from pathlib import Path
 
+from swarm.model.adapters.folder_kind import is_whole_model
 from swarm.new_run.chosen_text import with_tilde
 
 MERGED_MODELS = "models"
@@ -17,7 +18,7 @@ MERGED_MODELS = "models"
 
 def adapter_digest(folder: Path) -> str:
     """A short hash of the adapter in `folder`; empty if that holds a whole model, or no adapter that can be read."""
-    if (folder / "config.json").is_file():
+    if is_whole_model(folder):
         return ""
     digest = hashlib.sha256()
     try:
@@ -32,16 +33,20 @@ def adapter_digest(folder: Path) -> str:
 
 def merged_model_folder(source: str, home: Path, say: Callable[[str], object]) -> str | None:
     """The folder with the adapter `source` merged into its base; None if `source` is no adapter. Raises SwarmError."""
-    from swarm.model.adapters.peft_folder import find_adapter  # not at the top, since they import torch
+    from swarm.host.device import available_bytes  # not at the top, since they import torch
+    from swarm.model.adapters.peft_folder import find_adapter
     from swarm.model.export.hf_folder import MARKER, new_folder
 
     adapter = find_adapter(source)
     if adapter is None:
         return None
-    folder = home.expanduser().absolute() / MERGED_MODELS / f"merged-{adapter_digest(adapter.folder)}"
+    folder = home.expanduser().absolute() / MERGED_MODELS / f"adapted-{adapter_digest(adapter.folder)}"
     if not (folder / MARKER).is_file():
         say(f"merging the adapter into {adapter.base}")
-        model, tokenizer = adapter.merge_into(adapter.load_base()), adapter.load_tokenizer()
+        base, tokenizer = adapter.load_base(), adapter.load_tokenizer()
+        if not (fits_fp32 := 4 * base.num_parameters() < available_bytes()):
+            say("there is too little free memory to merge in fp32, so the adapter's smallest changes may be lost")
+        model = adapter.merge_into(base.float() if fits_fp32 else base)
         try:
             model.generation_config.validate(strict=True)
         except ValueError:  # older models set a temperature without sampling, which transformers refuses to save

@@ -112,14 +112,15 @@ def check_sharing_options(config: PeerConfig, run: RunConfig, file: str) -> None
 
 def run_from_model(config: PeerConfig, say: Callable[[str], object] = lambda text: None) -> tuple[RunConfig, TextSize]:
     """Return the new run that `config` describes, and the size of its text. Raises ConfigError."""
-    from swarm.new_run.fitting_base import with_fitting_base  # not at the top, since they import torch
+    from swarm.new_run.fitting_base import with_exact_base, with_fitting_base  # not at the top, since they import torch
     from swarm.new_run.settings import USUAL_SWARM, choose_settings
     from swarm.new_run.shared_model import shared_model_folder
 
     assert config.data is not None, "parse_peer_config asks for it"
     text = choose_text(config.data, all_files=config.all_files)
     upload = config.expected_upload or USUAL_SWARM.upload_bytes_per_s
-    model = merged_model_folder(str(config.model), Path(config.home), say) or options_of(config, text).model
+    merged = merged_model_folder(str(config.model), Path(config.home), say)
+    model = merged or options_of(config, text).model
     if config.share_model and not config.check:  # a preview does not need the weights
         model = shared_model_folder(model, given_settings(config).get("model.revision"), Path(config.home), say)
     run, size = choose_settings(
@@ -141,6 +142,7 @@ def run_from_model(config: PeerConfig, say: Callable[[str], object] = lambda tex
     )
     if not any(key in ("model.lora", "model.lora.base") for key in given_settings(config)):
         run = with_fitting_base(run, config, say)
+        run = with_exact_base(run, config, say) if merged else run
     access = AccessConfig(join="invite" if config.private else "open")  # an open run needs an owner, too
     return dataclasses.replace(run, access=access, share_text=config.share_text), size
 

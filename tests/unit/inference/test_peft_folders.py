@@ -1,11 +1,12 @@
 """Adapters that PEFT or swarm has written can be used like models."""
 
 import json
+from pathlib import Path
 
 import peft
 import pytest
 import torch
-from transformers import AutoModelForCausalLM
+from transformers import AutoModelForCausalLM, AutoTokenizer, BitsAndBytesConfig
 
 from swarm.cli import chat, evaluate, export
 from swarm.errors import ConfigError
@@ -17,16 +18,16 @@ from tests.unit.inference.support import adapted, make_home, make_weights
 IDS = list(range(1, 20))
 
 
-def peft_adapter(folder, base, *, rows=None, **options):
+def peft_adapter(folder, base, *, rows=None, saves_rows=True, **options):
     """Saves an adapter with random values, and returns PEFT's logits for `IDS`."""
-    model = AutoModelForCausalLM.from_pretrained(base)
+    model = AutoModelForCausalLM.from_pretrained(base, dtype=torch.float32)
     if rows:
         model.resize_token_embeddings(rows, mean_resizing=False)
     model = peft.get_peft_model(model, peft.LoraConfig(task_type="CAUSAL_LM", r=2, **options)).eval()
     with torch.no_grad():
         for parameter in filter(lambda one: one.requires_grad, model.parameters()):
             parameter += 0.1 * torch.randn_like(parameter)
-        model.save_pretrained(folder, save_embedding_layers=bool(rows))
+        model.save_pretrained(folder, save_embedding_layers=bool(rows) and saves_rows)
         return model(torch.tensor([IDS])).logits[0, -1]
 
 
@@ -43,6 +44,9 @@ def logits(path, **options):
         {"target_modules": ["lm_head", "q_proj"]},
         {"target_modules": ["embed_tokens"], "rows": 270},
         {"trainable_token_indices": [2, 3]},
+        {"trainable_token_indices": [264, 265], "rows": 266},
+        {"trainable_token_indices": [264, 265], "rows": 266, "saves_rows": False},
+        {"layer_replication": [(0, 2), (1, 2)]},
         {"trainable_token_indices": {"embed_tokens": [2, 3], "lm_head": [2, 3, 2]}},
     ],
 )
@@ -94,3 +98,31 @@ def test_an_unusable_adapter_is_explained(tmp_path):
     (folder / "adapter_model.safetensors").rename(folder / "adapter_model.bin")
     with pytest.raises(ConfigError, match=r"no adapter_model\.safetensors"):
         logits(folder)
+
+
+@pytest.mark.ci
+def test_an_adapter_beside_the_config_of_its_base_answers_and_stops_as_in_peft(tmp_path, monkeypatch):
+    with small_hub(tmp_path, monkeypatch) as hub:
+        model, folder = chat_model(base := tmp_path / "base"), hub.add("models", "ada/adapter")
+        tokenizer, expected = AutoTokenizer.from_pretrained(base), peft_adapter(folder, base)
+        stops = {*tokenizer.added_tokens_decoder}
+        (base / "generation_config.json").write_text(json.dumps({"eos_token_id": [*stops]}))
+        model.config.save_pretrained(folder)
+        tokenizer.save_pretrained(folder)
+        for path in (folder, Path("ada/adapter")):
+            with open_model(path, device="cpu", say=print) as target:
+                torch.testing.assert_close(target.model.next_logits(IDS), expected, atol=1e-4, rtol=1e-4)
+                assert target.prompt_format.stops == stops
+
+
+@pytest.mark.ci
+def test_a_base_in_4_bits_is_dequantized(tmp_path):
+    pytest.importorskip("bitsandbytes")
+    chat_model(tmp_path / "plain", hidden_size=64)
+    nf4, base = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4"), tmp_path / "base"
+    model = AutoModelForCausalLM.from_pretrained(tmp_path / "plain", quantization_config=nf4, device_map="cpu")
+    model.save_pretrained(base)
+    AutoTokenizer.from_pretrained(tmp_path / "plain").save_pretrained(base)
+    model.dequantize(torch.float32).save_pretrained(tmp_path / "rounded")  # 4-bit kernels may compute in bfloat16
+    expected = peft_adapter(tmp_path / "adapter", tmp_path / "rounded")
+    torch.testing.assert_close(logits(tmp_path / "adapter", base=str(base)), expected, atol=1e-4, rtol=1e-4)

@@ -13,8 +13,9 @@ from tests.unit.inference.export.chat_models import chat_model
 from tests.unit.inference.test_peft_folders import IDS, peft_adapter
 
 
-def test_a_run_starts_from_the_adapted_model_and_another_adapter_starts_another_run(asked, tmp_path):
-    chat_model(tmp_path / "base", tie_word_embeddings=True)
+def test_a_run_starts_from_the_adapted_model_and_another_adapter_starts_another_run(asked, tmp_path, monkeypatch):
+    monkeypatch.setattr("swarm.new_run.settings.FP32_BASE_PARAMETERS", 0)  # as for a larger model
+    chat_model(tmp_path / "base", tie_word_embeddings=True).bfloat16().save_pretrained(tmp_path / "base")
     (tmp_path / "base/generation_config.json").write_text('{"temperature": 0.6}')
     expected = peft_adapter(tmp_path / "adapter", tmp_path / "base", modules_to_save=["lm_head"])
     config = dataclasses.replace(asked, model="adapter", lora=True)
