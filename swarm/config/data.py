@@ -144,6 +144,7 @@ class SourceConfig:
     """System message for the chats, pairs and prompts that have none. Needs format 4"""
 
     is_legacy = False  # not a key: see `LegacySource`
+    is_before_format_5 = False  # not a key: see `Format4Source`
 
     def __eq__(self, other: object) -> bool:
         """Sources are compared by their settings."""
@@ -154,7 +155,17 @@ class ConcatenatedSource(SourceConfig):
     """The `data` of a run without phases. Its documents are joined in the order of their names, over all patterns."""
 
 
-class LegacySource(SourceConfig):
+class Format4Source(SourceConfig):
+    """A source whose run is older than the rules that format 5 has added for splits, nested rows and column names."""
+
+    is_before_format_5 = True
+
+
+class Format4ConcatenatedSource(ConcatenatedSource, Format4Source):
+    pass
+
+
+class LegacySource(Format4Source):
     """A source of a run before format 4. Its peers may run an earlier release, and its checkpoints hold positions in
     the rows. So its rows are read and held out by the rules of that release."""
 
@@ -167,7 +178,8 @@ class LegacyConcatenatedSource(ConcatenatedSource, LegacySource):
 
 def source_to_read(source: DataConfig | SourceConfig, *, run_format: int, is_concatenated: bool) -> SourceConfig:
     """The source as the class that tells readers which rules apply."""
-    kinds = (SourceConfig, ConcatenatedSource) if run_format >= 4 else (LegacySource, LegacyConcatenatedSource)
+    older = (Format4Source, Format4ConcatenatedSource) if run_format == 4 else (LegacySource, LegacyConcatenatedSource)
+    kinds = (SourceConfig, ConcatenatedSource) if run_format >= 5 else older
     return kinds[is_concatenated](**vars(source))
 
 

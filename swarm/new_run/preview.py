@@ -4,6 +4,7 @@ started, and nothing is written outside the Hugging Face cache."""
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import tempfile
 import textwrap
 from collections.abc import Callable, Generator, Iterator
@@ -98,10 +99,12 @@ def _text(run: RunConfig, files: LocalFiles, config: PeerConfig) -> Generator[st
         yield from _item("text", f"{texts}; {trained}")
     warnings: list[str] = []
     for source in run.named_sources().values():
-        if shards := find_eval_shards(source, files=files, warn=warnings.append):
+        if shards := find_eval_shards(dataclasses.replace(source, streaming=True), files=files, warn=warnings.append):
             count = sum(bool(sample.text) for shard in shards for sample in shard.samples())
             names = ", ".join(shard.name for shard in shards[:MAX_SHOWN]) + (", ..." if shards[MAX_SHOWN:] else "")
-            yield from _item("held out", f"{count:,} more in {names}, for validation")
+            yield from _item(
+                "held out", f"{'at least ' if source.hub else ''}{count:,} more in {names}, for validation"
+            )
     unreadable = _read_all(run, files, warnings.append)
     with tempfile.TemporaryDirectory() as cache:
         stream = open_text(

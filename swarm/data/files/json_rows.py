@@ -7,7 +7,8 @@ import codecs
 import io
 import json
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ from typing import Any
 from swarm.data.files.file_content import MAX_ROW_BYTES, not_utf8, open_utf8, too_large
 from swarm.data.files.file_offsets import FilePosition
 from swarm.data.files.file_rows import Pick, Row
+from swarm.data.files.named_splits import split_named
 from swarm.data.text.row_formats import OtherFormat
 from swarm.errors import ConfigError
 
@@ -28,7 +30,7 @@ _SPREAD = re.compile(rb'(```\w*\s*)?(\[|\{\s*("[^"]*":\s*[\[{]\s*)?\n)')
 _Values = Iterator[tuple[str, int, Any]]
 
 
-def read_json(path: Path, pick: Pick, position: FilePosition) -> Iterator[Row]:
+def read_json(path: Path, pick: Pick, position: FilePosition, *, is_before_format_5: bool = False) -> Iterator[Row]:
     """Empty lines count for the row numbers but are skipped. Raises ConfigError if a list is damaged after some rows,
     and the errors of `open_utf8`."""
     picked: tuple[Sequence[str], Sequence[str]] | None = None
@@ -40,13 +42,15 @@ def read_json(path: Path, pick: Pick, position: FilePosition) -> Iterator[Row]:
             picked = fields, pick(fields, where)
         return picked[1]
 
+    rows_inside = partial(_rows_inside, pick=pick_if_new, is_before_format_5=is_before_format_5)
     with open_utf8(path) as lines:
         start = lines.peek().lstrip()
         values = _read_list(path, lines) if _SPREAD.match(start) else _read_lines(path, lines, position)
-        for where, number, value in values if position.row else _unwrap(values, path, pick_if_new, position):
+        for where, number, value in values if position.row else _unwrap(values, path, rows_inside, position):
             try:
                 if isinstance(value, ConfigError):
                     raise value
+                value = value if is_before_format_5 else _with_keys(value)
                 fields = list(value) if isinstance(value, dict) else [f"none, it is a {type(value).__name__}"]
                 pick_if_new(fields, where)
             except ConfigError as error:
@@ -55,20 +59,20 @@ def read_json(path: Path, pick: Pick, position: FilePosition) -> Iterator[Row]:
                 yield where, number, value
 
 
-def _unwrap(values: _Values, path: Path, pick: Pick, position: FilePosition) -> _Values:
+def _unwrap(values: _Values, path: Path, rows_inside: Callable[[Any], Any], position: FilePosition) -> _Values:
     """The values, or the rows inside the first one where that is a whole table."""
     first = list(islice(values, 1))
-    rows = _rows_inside(first[0][2], pick) if first and isinstance(first[0][2], dict) else None
+    rows = rows_inside(first[0][2]) if first and isinstance(first[0][2], dict) else None
     if rows is None:
         yield from chain(first, values)
         return
-    others = (_rows_inside(value, pick) or [value] if isinstance(value, dict) else [value] for _, _, value in values)
+    others = (rows_inside(value) or [value] if isinstance(value, dict) else [value] for _, _, value in values)
     for number, row in enumerate(chain(rows, chain.from_iterable(others))):
         position.reset()
         yield f"{path}, row {number}", number, row
 
 
-def _rows_inside(table: dict[str, Any], pick: Pick) -> list[Any] | None:
+def _rows_inside(table: dict[str, Any], pick: Pick, is_before_format_5: bool) -> list[Any] | None:
     """The rows of {"data": [row, ..]}, {id: row}, or pandas' default {column: {index: value}}; otherwise None."""
     columns = list(table.values())
     are_objects = bool(columns) and all(isinstance(column, dict) and column for column in columns)
@@ -81,10 +85,33 @@ def _rows_inside(table: dict[str, Any], pick: Pick) -> list[Any] | None:
     if isinstance(table.get("columns"), list) and isinstance(table.get("data"), list):  # pandas' orient="split"
         names = [str(name) for name in table["columns"]]
         return [dict(zip(names, row, strict=False)) if isinstance(row, list) else row for row in table["data"]]
+    if not is_before_format_5 and (rows := _listed_rows(table, pick)):
+        return rows
     lists = [column for column in columns if isinstance(column, list) and column and isinstance(column[0], dict)]
     if len(lists) == 1 and _is_row(lists[0][0], pick):
         return lists[0]
     return columns if are_objects and _is_row(columns[0], pick) else None
+
+
+def _listed_rows(table: dict[str, Any], pick: Pick) -> list[Any]:
+    """The rows of one list, or of a list for each split. The keys beside the lists become columns of every row."""
+    lists = {key: [*map(_with_keys, items)] for key, items in table.items() if isinstance(items, list) and items}
+    lists = {key: items for key, items in lists.items() if isinstance(items[0], dict)}
+    splits = {key: items for key, items in lists.items() if split_named(key)}
+    others = {key: value for key, value in table.items() if key not in lists}
+    lists = splits or {key: items for key, items in lists.items() if _is_row(others | items[0], pick)}
+    shared = {key: value for key, value in table.items() if key not in lists}
+    rows = [
+        shared | row | ({"split": key} if splits else {}) if isinstance(row, dict) else row
+        for key, items in lists.items()
+        for row in items
+    ]
+    return rows if splits or len(lists) == 1 else []
+
+
+def _with_keys(row: Any) -> Any:
+    """A row that is a list has the columns 0, 1 and so on."""
+    return {str(index): cell for index, cell in enumerate(row)} if isinstance(row, list) else row
 
 
 def _squad_questions(table: dict[str, Any]) -> list[dict[str, Any]]:

@@ -60,6 +60,14 @@ def read_samples(
         raise explain(path, error) from None
 
 
+def has_validation_rows(path: Path, source: SourceConfig) -> bool:
+    """Whether a table has a validation split beside the split of `source`."""
+    with contextlib.suppress(OSError, UnicodeError, csv.Error):  # reading the samples reports it
+        reader = RowReader(source, lambda pick: ROW_READERS[ending(path)](path, pick, FilePosition()))
+        return "validation" in reader.splits
+    return False
+
+
 def _is_own_structure(path: Path, source: SourceConfig) -> bool:
     """Whether a .json file has the structure of its format (task_files.py), and not rows."""
     if begins_with(path, b"["):
@@ -81,5 +89,7 @@ def _read_rows(
 ) -> Iterator[Sample | ConfigError]:
     if read is read_csv:
         read = partial(read_csv, is_always_quoted=source.is_legacy)
+    elif read is read_json:
+        read = partial(read_json, is_before_format_5=source.is_before_format_5)
     reader = RowReader(source, lambda pick: read(path, pick, FilePosition()))
     return reader.samples(read(path, reader.pick, position), name, note, on_joined=position.reset)

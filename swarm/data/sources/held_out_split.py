@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from swarm.config import SourceConfig
@@ -82,10 +83,15 @@ class HeldOutRule:
 
     @classmethod
     def of(
-        cls, source: SourceConfig, *, files: LocalFiles | None = None, warn: Callable[[str], None] = lambda text: None
+        cls,
+        source: SourceConfig,
+        *,
+        cache: Path | None = None,
+        files: LocalFiles | None = None,
+        warn: Callable[[str], None] = lambda text: None,
     ) -> HeldOutRule:
         """Raises the errors of `find_eval_shards`."""
-        shards = find_eval_shards(source, files=files, warn=warn)
+        shards = find_eval_shards(source, cache=cache, files=files, warn=warn)
         return cls(source.held_out_percent, source.is_legacy or source.stdlib, shards)
 
     def excludes(self, sample: Sample) -> bool:

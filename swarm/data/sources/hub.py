@@ -9,6 +9,7 @@ files, too. A malicious run could thus read local files, or hosts that only this
 
 from __future__ import annotations
 
+import contextlib
 import os
 import zlib
 from collections.abc import Callable, Iterator
@@ -25,6 +26,7 @@ from datasets.packaged_modules.parquet.parquet import ParquetConfig
 from swarm.config import SourceConfig
 from swarm.data.base.sample import Sample
 from swarm.data.files.file_rows import Pick, Row
+from swarm.data.files.named_splits import split_named
 from swarm.data.files.text_cache import stamp_of
 from swarm.data.sources.row_reader import RowReader
 from swarm.data.text.cell_values import Note, without_nulls
@@ -65,21 +67,7 @@ def open_rows(source: SourceConfig, cache: Path | None) -> list[Iterator[dict[st
     Raises ConfigError if there is no such data set, subset or split, if it has a loading script, or if it names files
     that are not on the hub; NetworkError if the hub cannot be reached.
     """
-    hub, subset = str(source.hub), source.subset
-    files: list[str] | dict[str, str] | None = source.files or None
-    if source.revision == PARQUET and subset is not None and not files:
-        files = converted_files(subset, source.split)
-        subset = None
-    try:
-        builder = load_dataset_builder(
-            hub,
-            subset,
-            revision=source.revision,
-            data_files=files,
-            cache_dir=None if cache is None else str(cache),
-        )
-        if not _is_local(hub):
-            _check_files(hub, builder)
+    with _opened(source, cache) as builder:
         if source.streaming:
             if isinstance(builder.config, ParquetConfig):
                 _read_wanted_columns(builder, source)
@@ -90,14 +78,37 @@ def open_rows(source: SourceConfig, cache: Path | None) -> list[Iterator[dict[st
                 found = builder.as_dataset(split=source.split)
             except DatasetGenerationError:  # one file is damaged: the others can be read by themselves
                 found = builder.as_streaming_dataset(split=source.split)
+    if isinstance(found, IterableDataset):
+        return [found.shard(num_shards=found.num_shards, index=index) for index in range(found.num_shards)]
+    return [found]
+
+
+def validation_split(source: SourceConfig, cache: Path | None) -> str | None:
+    """The name of the data set's validation split, if it has one. Raises the errors of `open_rows`."""
+    with _opened(source, cache) as builder:
+        names = builder.config.data_files or builder.info.splits or ()  # offline, only the latter are known
+    return min((str(name) for name in names if split_named(name) == "validation"), default=None)
+
+
+@contextlib.contextmanager
+def _opened(source: SourceConfig, cache: Path | None) -> Iterator[DatasetBuilder]:
+    """Also explains the library's errors while the builder is used."""
+    hub, subset = str(source.hub), source.subset
+    files: list[str] | dict[str, str] | None = source.files or None
+    if source.revision == PARQUET and subset is not None and not files:
+        files = converted_files(subset, source.split)
+        subset = None
+    try:
+        folder = None if cache is None else str(cache)
+        builder = load_dataset_builder(hub, subset, revision=source.revision, data_files=files, cache_dir=folder)
+        if not _is_local(hub):
+            _check_files(hub, builder)
+        yield builder
     except (DatasetNotFoundError, ValueError, RuntimeError, NotImplementedError) as error:
         raise _refused(source, error) from None
     except (OSError, EOFError) as error:
         answer = find_hub_answer(error) or HubAnswer(one_line(error), "check the internet connection", may_pass=True)
         raise answer.error(f"cannot load the data set {hub!r} from the hub") from None
-    if isinstance(found, IterableDataset):
-        return [found.shard(num_shards=found.num_shards, index=index) for index in range(found.num_shards)]
-    return [found]
 
 
 def converted_files(subset: str, split: str) -> dict[str, str]:

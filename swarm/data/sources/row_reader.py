@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cached_property
 from itertools import chain, islice
 
 from swarm.config import SourceConfig
 from swarm.data.base.sample import Sample
 from swarm.data.files.file_rows import Pick, Row
+from swarm.data.files.named_splits import is_split_column, split_named
 from swarm.data.text.cell_values import Note, cell_text, is_verdict_column, normalise_key
 from swarm.data.text.chat_columns import LABELS
 from swarm.data.text.layouts import join_trees
 from swarm.data.text.row_formats import Columns, find_columns, to_sample
 from swarm.errors import ConfigError
 
-LABELS_SEARCHED = 100_000
+ROWS_SEARCHED = 100_000
 
 
 class RowReader:
@@ -24,10 +26,14 @@ class RowReader:
         self._source, self._read_again = source, read_again
         self._is_verdict: dict[str, bool] = {}
         self._columns: Columns | None = None
+        self._split_column = ""
 
     def pick(self, fields: Sequence[str], where: str) -> list[str]:
         """A `Pick`. The rows that follow are read by these columns."""
         source, named = self._source, self._source.columns
+        column = next(filter(is_split_column, fields), "")
+        self._split_column = column if column and self.splits else ""
+        fields = [name for name in fields if name != column] if self._split_column else fields
 
         def find() -> Columns:
             return find_columns(
@@ -39,6 +45,7 @@ class RowReader:
                 named=named,
                 system_prompt=source.system_prompt,
                 is_legacy=source.is_legacy,
+                is_before_format_5=source.is_before_format_5,
             )
 
         self._columns = find()
@@ -46,7 +53,18 @@ class RowReader:
         if normalise_key(label) in LABELS and not self._holds_verdicts(label):
             named = {**named, "label": ""}
             self._columns = find()
-        return self._columns.names()
+        return [*self._columns.names(), *filter(None, [self._split_column])]
+
+    @cached_property
+    def splits(self) -> set[str]:
+        """The splits that a column of a local file names. Empty if all its rows are read: as with the names of files,
+        a split counts only beside a training split."""
+        if self._source.is_before_format_5 or self._source.hub is not None:
+            return set()
+        if not list(self._cells(is_split_column, 1)):  # most files need not be read further
+            return set()
+        found = {*map(split_named, {*map(str, self._cells(is_split_column, ROWS_SEARCHED))})}
+        return found if "train" in found else set()
 
     def samples(
         self, rows: Iterable[Row], name: str, note: Note, *, on_joined: Callable[[], None] = lambda: None
@@ -63,7 +81,18 @@ class RowReader:
                 sample = to_sample(self._columns, row, where, name=f"{name}#{number}", task=name, note=note)
             except ConfigError as error:
                 sample = error
-            yield sample
+            yield sample if isinstance(sample, ConfigError) or self._is_wanted(row, note) else sample._replace(text="")
+
+    def _is_wanted(self, row: dict[str, object], note: Note) -> bool:
+        """Whether the row is in the split of the source. Without a validation split, the next best stands for it."""
+        if not self._split_column:
+            return True
+        named = split_named(self._source.split) or "train"
+        wanted = next(one for one in (named, "test", "train") if one in self.splits)
+        found = split_named(row.get(self._split_column)) or "train"
+        if found != wanted:
+            note(f"rows outside the {wanted} split are left out")
+        return found == wanted
 
     def _with_joined_trees(self, rows: Iterator[Row], on_joined: Callable[[], None]) -> Iterator[Row]:
         for first in rows:
@@ -79,16 +108,18 @@ class RowReader:
                 yield f"{first[0].rpartition(',')[0]}, message {cell_text(tree.get('message_id'))[:40]}", number, tree
 
     def _holds_verdicts(self, column: str) -> bool:
-        def pick(fields: Sequence[str], where: str) -> list[str]:
-            if column not in fields:
-                raise ConfigError(f"{where}: no field {column!r}")
-            return [column]
-
-        def labels() -> Iterator[object]:
-            with contextlib.suppress(ConfigError):  # reading the samples reports it
-                rows = islice(self._read_again(pick), LABELS_SEARCHED)
-                yield from (row.get(column) for _, _, row in rows if isinstance(row, dict))
-
         if column not in self._is_verdict:
-            self._is_verdict[column] = is_verdict_column(labels())
+            self._is_verdict[column] = is_verdict_column(self._cells(lambda name: name == column, ROWS_SEARCHED))
         return self._is_verdict[column]
+
+    def _cells(self, matches: Callable[[str], bool], num_rows: int) -> Iterator[object]:
+        """The first cells of the column whose name `matches`."""
+
+        def pick(fields: Sequence[str], where: str) -> list[str]:
+            if not (found := list(filter(matches, fields))):
+                raise ConfigError(f"{where}: no such field")
+            return found
+
+        with contextlib.suppress(ConfigError):  # reading the samples reports it
+            rows = islice(self._read_again(pick), num_rows)
+            yield from (row[name] for _, _, row in rows if isinstance(row, dict) for name in row if matches(name))

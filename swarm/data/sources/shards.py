@@ -10,6 +10,7 @@ import re
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,13 +20,13 @@ from swarm.data.base.sample import Sample
 from swarm.data.files.file_content import ending
 from swarm.data.files.file_offsets import FilePosition, KnownOffsets
 from swarm.data.files.local_files import LocalFiles
-from swarm.data.files.named_splits import NamedPath, SplitFiles, divide_files
+from swarm.data.files.named_splits import NamedPath, SplitFiles, divide_files, split_named
 from swarm.data.files.saved_datasets import keep_data_files
 from swarm.data.files.stdlib import standard_library
 from swarm.data.files.task_files import task_paths
 from swarm.data.files.text_cache import TextCache, stamp_of
 from swarm.data.files.text_documents import is_long_document
-from swarm.data.sources.file_samples import ROW_READERS, read_samples
+from swarm.data.sources.file_samples import ROW_READERS, has_validation_rows, read_samples
 from swarm.data.sources.left_out import MAX_SHOWN, LeftOut
 from swarm.data.text.cell_values import Note
 from swarm.data.text.row_formats import is_scored_task
@@ -35,6 +36,9 @@ from swarm.host.installation import require
 FIRST_ROWS, FIRST_PARTS = 4_096, 16
 """A streamed shard is read from a random row below the first limit, so that peers that start with the same shard read
 different parts. The second limit is for one long document, whose rows have megabytes."""
+SEARCHED_FILES, STREAMED_EVAL_ROWS = 8, 2_500
+"""Limits on the tables that are searched for validation rows, and on the files and rows of a streamed validation
+split, which is read before training begins."""
 _TEST_SPLIT = re.compile(r"(^|[/_.-])(test|valid|validation|dev|eval)[/_.-]")
 
 
@@ -89,18 +93,48 @@ def find_shards(
 
 
 def find_eval_shards(
-    source: SourceConfig, *, warn: Callable[[str], None] = lambda text: None, files: LocalFiles | None = None
+    source: SourceConfig,
+    *,
+    cache: Path | None = None,
+    warn: Callable[[str], None] = lambda text: None,
+    files: LocalFiles | None = None,
 ) -> list[Shard] | None:
-    """The validation files of a source: its `eval_files`, or else those of its `files` that are named so. None if it
-    holds out a part of its own samples instead. Arguments and errors are those of `find_shards`."""
-    if source.is_legacy or source.stdlib or source.hub is not None:
+    """The validation data of a source: its `eval_files`, or else the files, rows or hub split that are named so. None
+    if it holds out a part of its own samples instead. Arguments and errors are those of `find_shards`."""
+    if source.is_legacy or source.stdlib:
         return None
-    files, source = files or LocalFiles(), replace(source, streaming=False)
+    files = files or LocalFiles()
+    finds_split = not source.is_before_format_5 and "validation" not in map(split_named, source.split.split("+"))
+    if source.hub is not None:
+        return _hub_eval_shards(source, cache, warn, files) if finds_split and not source.files else None
     if source.eval_files:
         paths = _eval_paths(source, files)
-    elif not (paths := [path for split in _divided_files(source, files) for path in split.validation]):
-        return None
+    else:
+        splits = _divided_files(source, files)
+        paths = [file for split in splits for file in split.validation]
+        tables = [file for split in splits for file in split.train if finds_split and ending(file[1]) in ROW_READERS]
+        if not (paths := paths or [file for file in tables[:SEARCHED_FILES] if has_validation_rows(file[1], source)]):
+            return None
+    source = replace(source, streaming=False, split="validation")
     return _as_shards(_local_files(paths, source), source, cache=None, warn=lambda text: warn(f"validation: {text}"))
+
+
+def _hub_eval_shards(
+    source: SourceConfig, cache: Path | None, warn: Callable[[str], None], files: LocalFiles
+) -> list[Shard] | None:
+    require("datasets", f"the data set {source.hub}")
+    from swarm.data.sources import hub
+
+    if not files.may_replace_hub:
+        hub.check_leads_to_hub(source)
+    if (split := hub.validation_split(source, cache)) is None:
+        return None
+    shards = find_shards(replace(source, split=split), cache=cache, warn=lambda text: warn(f"validation: {text}"))
+    return [*map(_beginning, shards[:SEARCHED_FILES])] if source.streaming else shards
+
+
+def _beginning(shard: Shard) -> Shard:
+    return Shard(shard.name, lambda: islice(shard.samples(), STREAMED_EVAL_ROWS))
 
 
 def _local_files(paths: list[NamedPath], source: SourceConfig) -> list[ShardFile]:
@@ -139,8 +173,9 @@ def _as_shards(
 
 
 def cache_settings(source: SourceConfig) -> dict[str, object]:
-    """What the caches of a source depend on. Those of a legacy source keep their names, since they can be large."""
-    return {key: value for key, value in vars(source).items() if not (source.is_legacy and key in FORMAT_4_KEYS)}
+    """What the caches of a source depend on. Those of an older run keep their names, since they can be large."""
+    settings = {key: value for key, value in vars(source).items() if not (source.is_legacy and key in FORMAT_4_KEYS)}
+    return settings if source.is_before_format_5 else settings | {"run_format": 5}
 
 
 def _from_beginning(
@@ -190,7 +225,7 @@ def _divided_files(
         if source.is_legacy or len(matches) == len(patterns):  # files that are named one by one are all meant
             splits.append(SplitFiles(keep_data_files(matches, source.split), [], []))
         else:
-            splits.append(divide_files(matches, source.split))
+            splits.append(divide_files(matches, source.split, whole_words=source.is_before_format_5))
     return splits
 
 
@@ -199,7 +234,7 @@ def _eval_paths(source: SourceConfig, files: LocalFiles) -> list[NamedPath]:
     if not source.eval_files:
         return []
     found = files.find_eval(source.eval_files, all_files=source.all_files)
-    split = divide_files(found)
+    split = divide_files(found, whole_words=source.is_before_format_5)
     is_each_named = len(found) == len(source.eval_files)
     return found if is_each_named else split.validation or split.test or split.train
 

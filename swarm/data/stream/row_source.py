@@ -84,9 +84,9 @@ class SampleSource:
             return self._found()
 
     def rule(self) -> HeldOutRule:
-        """Raises ConfigError for validation files that are missing."""
+        """Raises ConfigError for validation files that are missing, and the errors of `shards`."""
         if self._rule is None:
-            self._rule = HeldOutRule.of(self.source, files=self._files, warn=self.warn)
+            self._rule = HeldOutRule.of(self.source, cache=self._cache, files=self._files, warn=self.warn)
         return self._rule
 
     def check_first_sample(self) -> None:

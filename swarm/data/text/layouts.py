@@ -42,6 +42,10 @@ class Derived(NamedTuple):
     """Raises ConfigError for a row that does not have the layout."""
 
 
+def same_column(name: str) -> Derived:
+    return Derived((name,), lambda row, note: row.get(name))
+
+
 def derive_layout(fields: Sequence[str], format_name: str) -> dict[str, Derived]:
     """The usual columns that these `fields` stand for, by name."""
     return next(filter(None, (layout(fields, format_name) for layout in _LAYOUTS)), {})
@@ -142,14 +146,10 @@ def _questions_on_a_story(fields: Sequence[str], format_name: str) -> dict[str, 
 
 def _contest(fields: Sequence[str], format_name: str) -> dict[str, Derived]:
     """Two answers, and a column that says which is better."""
-
-    def column(name: str) -> Derived:
-        return Derived((name,), lambda row, note: row.get(name))
-
     if FreeColumns(fields, {}).take(*CHOSEN):
         return {}
     if {"response_j", "response_k"} <= {*fields}:  # stack-exchange-paired
-        return {"chosen": column("response_j"), "rejected": column("response_k")}
+        return {"chosen": same_column("response_j"), "rejected": same_column("response_k")}
     for *names, winner in _CONTESTS:
         if all(reads := tuple(find_field(str(name), fields) for name in names)):
             derived = {
@@ -157,7 +157,7 @@ def _contest(fields: Sequence[str], format_name: str) -> dict[str, Derived]:
                 for place, name in enumerate(("chosen", "rejected"))
             }
             question = "" if find_field("prompt", fields) else FreeColumns(fields, {}).take("history", "context")
-            return derived | ({"prompt": column(question)} if question else {})
+            return derived | ({"prompt": same_column(question)} if question else {})
     return {}
 
 

@@ -32,6 +32,7 @@ from swarm.data.text.post_training_rows import (
     to_pair,
     to_prompt,
 )
+from swarm.data.text.spellings import derive_spellings
 from swarm.errors import ConfigError
 
 TASK_NAME_COLUMNS = ("task_name", "_task_name", "task", "dataset")
@@ -125,6 +126,7 @@ def find_columns(
     named: Mapping[str, str] | None = None,
     system_prompt: str = "",
     is_legacy: bool = False,
+    is_before_format_5: bool = False,
 ) -> Columns:
     """The columns to read of rows that have these `fields`. `where` names the file or row in errors. The keywords are
     those of a `SourceConfig`, whose `columns` are `named`.
@@ -134,7 +136,9 @@ def find_columns(
         chat = find_legacy_columns(fields, format_name, text_field=text_field, prompt_field=prompt_field)
         columns = _find_columns(format_name, fields, where, text_field, prompt_field, chat)
     else:
-        columns = _find_derived_columns(format_name, fields, where, text_field, prompt_field, named or {})
+        columns = _find_derived_columns(
+            format_name, fields, where, text_field, prompt_field, named or {}, is_before_format_5
+        )
     if columns.chat is not None:
         chat = replace(columns.chat, default_system=system_prompt)
         columns = replace(columns, chat=chat, kept=tuple(fields) if format_name == "prompts" else ())
@@ -150,6 +154,7 @@ def _find_derived_columns(
     text_field: str,
     prompt_field: str | None,
     named: Mapping[str, str],
+    is_before_format_5: bool,
 ) -> Columns:
     """`_find_columns` among the file's own columns, the nested ones that the run names, and those of its layout."""
     parts = {"answer" if part == "chosen" else part: name for part, name in named.items()}
@@ -159,6 +164,9 @@ def _find_derived_columns(
         is_chat = normalise_key(text_field) in (*CHATS, GEMINI_MESSAGES) and prompt_field is None
         parts.setdefault("messages" if is_chat else "answer", text_field)
     derived = {} if parts.keys() & {"messages", "answer"} else derive_layout(fields, format_name)
+    if not (derived or is_before_format_5):
+        taken = {find_field(name, fields) for name in parts.values()}
+        derived = {name: one for name, one in derive_spellings(fields).items() if taken.isdisjoint(one.reads)}
     consumed = {name for one in derived.values() for name in one.reads}
     for part, path in parts.items():
         nested = derive_nested(path, fields, is_required=part in _REQUIRED_PARTS)

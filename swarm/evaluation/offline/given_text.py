@@ -128,7 +128,7 @@ def read_given_text(
         text_field=text_field or SourceConfig.text_field,
     )
     model = ModelConfig(source="any/model")
-    (found,) = with_found_formats(RunConfig("given", model, sources={"given": plain}, format=4)).sources.values()
+    (found,) = with_found_formats(RunConfig("given", model, sources={"given": plain}, format=5)).sources.values()
     sources = [replace(found, format="pairs") if found.format == "chat" and not named and holds_pairs(found) else found]
     for own in [] if run is None else run.named_sources().values():
         is_alike = own.format in CHAT_FORMATS and found.format == "chat"

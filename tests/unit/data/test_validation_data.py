@@ -23,6 +23,7 @@ from swarm.data.stream.held_out_data import held_out_chats, sample_held_out
 from swarm.data.stream.row_source import SampleSource
 from swarm.data.stream.sample_reader import ChunkCursor, ReadSettings
 from swarm.errors import ConfigError
+from tests.hub_support import small_hub
 
 ROWS = {
     "text": lambda prompt, answer: {"text": prompt},
@@ -224,3 +225,48 @@ def test_task_with_the_prompt_chat_stays_a_task():
     task = Sample("french#0", "cat", "chat", "french")
     assert [one.kind for one in (task, Sample("a", "{}", CHAT), Sample("a", "text"))] == ["task", "chat", "text"]
     assert content_key(task, of_opening=True) == content_key(task._replace(prompt="Chat"), of_opening=True)
+
+
+SPLITS = {"train": range(6), "dev": range(6, 9), "test": range(9, 12)}
+
+
+def check_splits_count_from_format_5_on(source, before, **options):
+    new, old = (run_of(source, number).named_sources()["a"] for number in (5, 4))
+    assert sides(new, **options) == ({*SPLITS["train"]}, {*SPLITS["dev"]})
+    assert set.union(*sides(old, **options)) == {*before}
+
+
+@pytest.mark.parametrize("spell", ["{}set.jsonl".format, lambda name: f"shelves{name.title()}_raw.jsonl"])
+def test_the_name_of_a_split_may_be_joined_to_another_word(tmp_path, spell):
+    for name, numbers in SPLITS.items():
+        write(tmp_path / spell(name), numbers)
+    check_splits_count_from_format_5_on(SourceConfig("chat", files=[str(tmp_path)]), range(12))
+
+
+@pytest.mark.parametrize("streaming", [False, True])
+def test_a_column_may_name_the_split_of_each_row(tmp_path, streaming):
+    lines = [f"<{number}>,Here.,{name}" for name, numbers in SPLITS.items() for number in numbers]
+    (file := tmp_path / "all.csv").write_text("\n".join(["question,answer,Split", *lines]))
+    source = SourceConfig("chat", files=[str(file)], streaming=streaming)
+    check_splits_count_from_format_5_on(source, range(12))
+    file.write_text("\n".join(["question,answer,Split", *lines[6:]]))
+    assert set.union(*sides(source)) == {*range(6, 12)}, "without a training split, all rows are meant"
+
+
+def test_a_json_file_may_have_a_list_for_each_split(tmp_path):
+    lists = {name: [[f"<{number}>", "Here."] for number in numbers] for name, numbers in SPLITS.items()}
+    (file := tmp_path / "all.json").write_text(json.dumps(lists, indent=1))
+    source, warnings = SourceConfig("chat", files=[str(file)], prompt_field="0", text_field="1"), []
+    assert sides(source, warn=warnings.append) == ({*SPLITS["train"]}, {*SPLITS["dev"]})
+    assert any("outside the train split are left out (6 times in 12 rows)" in warning for warning in warnings)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("streaming", [False, True])
+def test_a_data_set_on_the_hub_is_validated_on_its_validation_split(tmp_path, monkeypatch, streaming):
+    with small_hub(tmp_path, monkeypatch) as hub:
+        folder = hub.add("datasets", "ada/shelves")
+        for name, numbers in SPLITS.items():
+            write(folder / f"{name}.jsonl", numbers)
+        source = SourceConfig("chat", hub="ada/shelves", streaming=streaming)
+        check_splits_count_from_format_5_on(source, SPLITS["train"], cache=tmp_path / "own")

@@ -292,3 +292,32 @@ def test_quoted_tsv_is_unquoted(read, tmp_path, texts, quoting, width):
     with (tmp_path / "written").open("w", newline="") as file:
         csv.writer(file, delimiter="\t", quoting=quoting).writerows([text, "id"][:width] for text in ["text", *texts])
     assert read((tmp_path / "written").read_text(), name="a.tsv") == texts
+
+
+@pytest.mark.parametrize(
+    ("row", "before", "now"),
+    [
+        ({"instruction": "I", "instances": [{"input": "Q", "output": "B"}]}, "Q", "I\nQ"),
+        ({"Question": "Q", "A": "x", "B": 0, "C": "", "Answer": "B"}, "Q", "Q\nA. x\nB. 0"),
+        ({"question": "Q", "option2": "y", "option1": "x", "answer": "B"}, "Q", "Q\n1. x\n2. y"),
+        ({"article": "P", "question": "Q", "endings": ["x", "y"], "answer": "B"}, "Q", "Q\nP\nA. x\nB. y"),
+        ({"question": "Q", "context": "C", "article": "P", "b": 1, "d": 2, "answer": "B"}, "Q\nC", "Q\nC"),
+    ],
+)
+def test_instructions_choices_and_passages_are_asked_from_format_5_on(read, row, before, now):
+    assert [said(one) for one in read([row], run_format=4)] == [[before, "B"]]
+    assert [said(one) for one in read([row], run_format=5)] == [[now, "B"]]
+    assert bool(read.warnings) == (before == now)
+
+
+def test_unused_keys_beside_a_list_of_rows_are_reported(read):
+    assert len(read([{"hint": [["H"]], "data": [{"input": "Q", "output": "A"}]}], run_format=5)) == 1
+    assert read.warnings == ["the column 'hint' is ignored"]
+
+
+@pytest.mark.parametrize("names", [("response_chosen", "response_rejected"), ("Good Answer", "Bad Answer")])
+def test_opposite_names_are_a_pair(read, names):
+    rows = [{"question": "Q", "score_chosen": 2, "score_rejected": 1, names[0]: "A", names[1]: "B"}]
+    assert read(rows, run_format=5) and holds_pairs(read.source)
+    (pair,) = read(rows, "pairs", run_format=5)
+    assert (said(pair), said(pair["rejected"])) == (["Q", "A"], ["Q", "B"])
