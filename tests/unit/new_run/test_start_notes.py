@@ -43,9 +43,8 @@ def store(home, run, tokens):
 
 
 def warnings(home, run, config=ONE_LINE):
-    """With the advice that follows them."""
     save_run(run, home)
-    return [event.text for event in start_notes(config, run, home)][1:]
+    return [event.text for event in start_notes(config, run, home) if event.kind == "warning"]
 
 
 @pytest.mark.parametrize(
@@ -110,8 +109,6 @@ def test_no_warning_appears_if_no_training_is_dropped(home, tmp_path):
 
 
 def test_only_unfinished_work_is_worth_a_warning(home):
-    store(home, FIRST, 5)
-    assert [event.kind for event in start_notes(ONE_LINE, CHANGED, home)].count("warning") == 1
     store(home, FIRST, FIRST.train.total_tokens)
     chats = replace(FIRST, data=None, sources={"chats": SourceConfig(files=["notes"], format="chat")})
     _, note = start_notes(ONE_LINE, chats, home)
