@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from swarm.config import PeerConfig, RunConfig
 from swarm.data.files.local_files import FROM_NETWORK, FilesBelow, LocalFiles
+from swarm.data.files.member_files import MemberFiles
 from swarm.data.shared.manifest import file_sources
 from swarm.data.shared.shared_files import SharedFiles
 from swarm.errors import ConfigError, SwarmError
@@ -31,6 +32,8 @@ if TYPE_CHECKING:  # these import transformers, which a user's own loop does not
 DATA_FILE, TRUSTED_FILE = "data.txt", "joined-through.txt"
 """in a run's folder: the folder that the run may read text files in, or `STARTED_HERE`; and the ids of the peers in the
 join command"""
+COLUMNS_FILE = "data-columns.json"
+"""in a run's folder: the columns that the join command has named"""
 STARTED_HERE = "started here"
 STAMP_FILE = "base-stamp.json"
 """in a run's folder: how the model's folder looked when the run made its own copy"""
@@ -176,6 +179,12 @@ def choose_files(run: RunConfig, folder: Path, config: PeerConfig, *, is_resumed
     """The files of this machine that the run may read: all that it names, if it was started here, or those below the
     folder of `config.data`. Which of the two is saved in the run's `folder` for the next start.
     `is_resumed`: the run is from the home folder, and not from the swarm."""
+    parts = dict(named.split("=", 1) for named in config.column)
+    named = {"text_field": config.text_field, "prompt_field": config.prompt_field, "columns": parts}
+    if columns := {key: value for key, value in named.items() if value}:
+        atomic_write(folder / COLUMNS_FILE, json.dumps(columns).encode())
+    elif config.data is not None and config.initial_peers:
+        (folder / COLUMNS_FILE).unlink(missing_ok=True)
     if config.data is not None:
         atomic_write(folder / DATA_FILE, os.fsencode(os.path.abspath(os.path.expanduser(config.data))))
     elif config.new_swarm:
@@ -190,8 +199,15 @@ def noted_files(run: RunConfig, folder: Path) -> LocalFiles | None:
     file, local = folder / DATA_FILE, None
     if file.is_file():
         noted = os.fsdecode(file.read_bytes())
-        local = LocalFiles() if noted == STARTED_HERE else FilesBelow(run, Path(noted))
+        local = LocalFiles() if noted == STARTED_HERE else _files_below(run, folder, Path(noted))
     return SharedFiles(run, folder / TEXT_FOLDER, local=local) if run.text_digest else local
+
+
+def _files_below(run: RunConfig, folder: Path, data: Path) -> FilesBelow:
+    """Runs before format 5 read the same files as before, since their checkpoints hold positions in them."""
+    with contextlib.suppress(OSError, ValueError):
+        return MemberFiles(run, data, json.loads((folder / COLUMNS_FILE).read_bytes()))
+    return MemberFiles(run, data, {}) if run.format >= 5 else FilesBelow(run, data)
 
 
 def noted_folder(folder: Path) -> str | None:

@@ -67,6 +67,8 @@ def _check_new_run(config: PeerConfig, need: _Requirement) -> None:
     for key in MODEL_OPTIONS:
         if config.model is not None or getattr(config, key) == getattr(PeerConfig(), key):
             continue
+        if key in ("text_field", "prompt_field", "column") and config.data is not None and not config.new_swarm:
+            continue  # they describe this member's own files
         is_run_key = key in ALL_RUN_KEYS and key != "lora"
         if is_run_key and not config.new_swarm:
             origin = need.named(key) if need.sources[key] == "flag" else need.sources[key].partition(" ")[2]

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import dropwhile, islice, takewhile
 from pathlib import Path
 
-from swarm.config import RunConfig
+from swarm.config import RunConfig, SourceConfig
 from swarm.data.files.file_filter import Exclusion, FileFilter, describe_excluded
 from swarm.errors import ConfigError
 from swarm.units import format_bytes, printable
@@ -35,6 +35,8 @@ class LocalFiles:
 
     may_replace_hub = True
     """Whether `hub` may name a local folder."""
+    may_lack_eval_files = False
+    """Whether rows are held out if the run's `eval_files` are not here."""
     _if_none = "check `files` in the run config"
     _to_include = "to read them, use --all-files, or all_files: true in the run config"
     _waived_if_empty = frozenset({Exclusion.IGNORED, Exclusion.IGNORED_ABOVE, Exclusion.OUTSIDE})
@@ -88,6 +90,10 @@ class LocalFiles:
     def find_eval(self, patterns: Sequence[str], *, all_files: bool = False) -> list[tuple[str, Path]]:
         """As `find`, for the `eval_files` of a run."""
         return self.find(patterns, all_files=all_files)
+
+    def readings(self, source: SourceConfig) -> list[SourceConfig]:
+        """The source with each set of columns that these files may have, the preferred one first."""
+        return [source]
 
     def find_folder(self, name: str) -> Path | None:
         """The folder with this name, or None if it does not exist."""

@@ -6,6 +6,7 @@ are asked for.
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -39,6 +40,7 @@ different parts. The second limit is for one long document, whose rows have mega
 SEARCHED_FILES, STREAMED_EVAL_ROWS = 8, 2_500
 """Limits on the tables that are searched for validation rows, and on the files and rows of a streamed validation
 split, which is read before training begins."""
+PROBED_ROWS = 20
 _TEST_SPLIT = re.compile(r"(^|[/_.-])(test|valid|validation|dev|eval)[/_.-]")
 
 
@@ -89,7 +91,7 @@ def find_shards(
         parts = hub.find_parts(source, cache)
         found = [ShardFile(name, stamp, partial(_from_beginning, read)) for name, stamp, read in parts]
         return _as_shards(found, source, cache=None, warn=warn, max_tried=hub.MAX_TRIED)
-    return _as_shards(_local_files(find_paths(source, files, warn), source), source, cache=cache, warn=warn)
+    return _as_shards(_local_files(find_paths(source, files, warn), source, files), source, cache=cache, warn=warn)
 
 
 def find_eval_shards(
@@ -107,16 +109,16 @@ def find_eval_shards(
     finds_split = not source.is_before_format_5 and "validation" not in map(split_named, source.split.split("+"))
     if source.hub is not None:
         return _hub_eval_shards(source, cache, warn, files) if finds_split and not source.files else None
-    if source.eval_files:
-        paths = _eval_paths(source, files)
-    else:
+    paths = _eval_paths(source, files)
+    if not paths and (files.may_lack_eval_files or not source.eval_files):
         splits = _divided_files(source, files)
         paths = [file for split in splits for file in split.validation]
         tables = [file for split in splits for file in split.train if finds_split and ending(file[1]) in ROW_READERS]
         if not (paths := paths or [file for file in tables[:SEARCHED_FILES] if has_validation_rows(file[1], source)]):
             return None
     source = replace(source, streaming=False, split="validation")
-    return _as_shards(_local_files(paths, source), source, cache=None, warn=lambda text: warn(f"validation: {text}"))
+    found = _local_files(paths, source, files)
+    return _as_shards(found, source, cache=None, warn=lambda text: warn(f"validation: {text}"))
 
 
 def _hub_eval_shards(
@@ -137,11 +139,25 @@ def _beginning(shard: Shard) -> Shard:
     return Shard(shard.name, lambda: islice(shard.samples(), STREAMED_EVAL_ROWS))
 
 
-def _local_files(paths: list[NamedPath], source: SourceConfig) -> list[ShardFile]:
+def _local_files(paths: list[NamedPath], source: SourceConfig, files: LocalFiles) -> list[ShardFile]:
+    readings = files.readings(source)
+    first = readings[0]
+    columns = "" if first == source else repr((first.text_field, first.prompt_field, first.columns))
     return [
-        ShardFile(name, stamp_of(path), partial(read_samples, path, name, source), _first_rows(path, source))
+        ShardFile(name, stamp_of(path) + columns, partial(_read_file, path, name, readings), _first_rows(path, source))
         for name, path in paths
     ]
+
+
+def _read_file(
+    path: Path, name: str, readings: list[SourceConfig], position: FilePosition, note: Note
+) -> Iterator[Sample | ConfigError]:
+    """By the first of `readings` whose columns the file has."""
+    for source in readings if len(readings) > 1 and ending(path) in ("", *ROW_READERS) else ():
+        with contextlib.suppress(ConfigError):
+            if any(isinstance(one, Sample) for one in islice(read_samples(path, name, source), PROBED_ROWS)):
+                return read_samples(path, name, source, position, note)
+    return read_samples(path, name, readings[0], position, note)
 
 
 def _as_shards(
@@ -198,7 +214,7 @@ def find_paths(
             do="name other files with --eval-data (eval_files), or leave it out to hold out a part of the data",
         )
     unused = [name for split in splits for name, _ in split.test]
-    if source.eval_files:
+    if source.eval_files and (validation or not files.may_lack_eval_files):
         unused += [name for split in splits for name, path in split.validation if path.resolve() not in validation]
     if unused := [name for name in unused if not any(path.match(name) for path in validation)]:
         warn(f"not trained on, and kept for `swarm evaluate --data`: {_some(unused)}")

@@ -82,6 +82,7 @@ def _usable_shards(
         raise ConfigError(
             error.what,
             why=f"{error.why}; {why}" if error.why else why,
-            do="put such files into the folder, or name another one: --data FOLDER",
+            do="put such files into the folder, or name another one: --data FOLDER. If only your columns differ, name "
+            "them with --prompt-field and --text-field",
         ) from None
     return shards

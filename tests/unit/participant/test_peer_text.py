@@ -4,10 +4,12 @@ import dataclasses
 
 import pytest
 
+from swarm.config import PeerConfig
 from swarm.data.files.local_files import FilesBelow, LocalFiles
+from swarm.data.stream.row_source import SampleSource
 from swarm.errors import ConfigError
 from swarm.events import Check
-from swarm.participant.run_folder import join_command_note
+from swarm.participant.run_folder import choose_files, join_command_note
 from swarm.participant.text.text_found import check_text_found, own_shards
 from swarm.participant.text.text_watch import PassCounter, TextWatch
 from tests.unit.data.task_sets import run_over
@@ -81,3 +83,35 @@ def test_many_passes_are_told_whenever_they_have_doubled():
     for _ in range(445):
         counter.count(100)
     assert [event.text.split(") ")[1].split(",")[0] for event in events] == ["5 times", "10 times", "20 times"]
+
+
+def members_rows(folder, patterns, **options):
+    """The rows in `folder`/data by side, in a run whose owner has named columns and a validation file."""
+    source = {"format": "chat", "files": patterns, "prompt_field": "ask", "text_field": "tag", "held_out_percent": 20}
+    run = dataclasses.replace(run_over({"chats": source}), format=5)
+    source = dataclasses.replace(run.named_sources()["chats"], eval_files=["/srv/checks.jsonl"])
+    files = choose_files(run, folder, PeerConfig(data=str(folder / "data"), **options))
+    return [(row.sample.text, row.is_held_out) for row in SampleSource("chats", source, files=files).split()]
+
+
+@pytest.mark.parametrize("pattern", ["/srv/rows.jsonl", "/srv/*.jsonl", "{data}/rows.jsonl"])
+@pytest.mark.parametrize(
+    ("header", "options"),
+    [("ask,tag", {}), ("question,answer", {}), ("x,y", {"prompt_field": "x", "column": ["answer=y"]})],
+)
+def test_a_members_file_names_and_columns_may_differ(tmp_path, pattern, header, options):
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data" / "mine.csv").write_text(f"{header}\n" + "".join(f"Cow {n}?,Muh\n" for n in range(40)))
+    patterns = [pattern.format(data=tmp_path / "data")]
+    rows = members_rows(tmp_path, patterns, initial_peers=["owner"], **options)
+    assert len(rows) == 40 and "Cow 0?" in rows[0][0] and "Muh" in rows[0][0]
+    assert {is_held_out for _, is_held_out in rows} == {False, True}
+    assert members_rows(tmp_path, patterns) == rows, "a resumed peer remembers its columns"
+
+
+def test_a_users_whole_folder_is_not_read_in_place_of_a_missing_file(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path / "data"))
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data" / "diary.csv").write_text("question,answer\nPIN?,0042\n")
+    with pytest.raises(ConfigError, match="no file matches"):
+        members_rows(tmp_path, ["/srv/rows.jsonl"])
