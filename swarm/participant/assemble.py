@@ -22,6 +22,7 @@ from swarm.participant.mover import Mover, MoverContext
 from swarm.participant.node import Node
 from swarm.participant.report import no_work_warning
 from swarm.participant.run_folder import RunChoice
+from swarm.participant.text.own_text import NOT_READ, has_own_text
 from swarm.participant.text.text_found import check_text_found
 from swarm.participant.text.training_text import LazyText
 from swarm.train.holding.base_cache import BaseCache
@@ -77,6 +78,7 @@ class PartBuilder:
                 peer_id=network.peer_id,
                 folder=entry.folder,
                 may_read_text=entry.files.problem() is None,
+                has_own_text=entry.run.trusts(network.peer_id) and has_own_text(entry.run, entry.files),
             )
 
         def announce(plan: HoldingPlan | None) -> Mapping[str, Status]:
@@ -95,6 +97,8 @@ class PartBuilder:
     def build(self, plan: HoldingPlan, held: HeldModel | None, device: torch.device) -> tuple[HoldingPlan, HeldModel]:
         """Build the planned part, or the first fragment of it. `held`: the part that a new run has built already."""
         entry, network = self._entry, self._network
+        if plan.fragment_span[0] > 0 and has_own_text(entry.run, entry.files):
+            self._emit(Warning(NOT_READ))
         if held is None:
             part = first_part(
                 entry.run, plan, entry.folder, statuses=network.directory.alive(), peer_id=network.peer_id
@@ -164,4 +168,5 @@ def set_up_stage(
         target=plan.fragment_span,
         may_move=node.config.fragment_span is None and not run.averaging.method.is_lockstep,
         may_read_text=node.entry.files.problem() is None,
+        has_own_text=run.trusts(network.peer_id) and has_own_text(run, node.entry.files),
     )

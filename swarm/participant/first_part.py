@@ -33,13 +33,21 @@ def plan_part(
     peer_id: str,
     folder: Path | None = None,
     may_read_text: bool = True,
+    has_own_text: bool = False,
 ) -> HoldingPlan:
     """Plan which fragments this peer holds, and prepare the process for as little or as much memory as that leaves.
     `statuses`: of the other peers that are alive. `folder`: of the run, if the peer may have taken part in it before.
     Raises DoesNotFit."""
     previous = NO_STAGE if folder is None else newest_span(folder / "checkpoints")
     plan = plan_holding(
-        run, config, device=device, statuses=statuses, peer_id=peer_id, previous=previous, may_read_text=may_read_text
+        run,
+        config,
+        device=device,
+        statuses=statuses,
+        peer_id=peer_id,
+        previous=previous,
+        may_read_text=may_read_text,
+        has_own_text=has_own_text,
     )
     limit_device_memory(device, config.max_gpu_memory or config.max_memory)
     if plan.planner.memory_mode.retention.name == MINIMAL_RETENTION.name:

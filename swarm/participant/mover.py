@@ -83,6 +83,7 @@ class Mover:
         target: StageSpan,
         may_move: bool,
         may_read_text: bool = True,
+        has_own_text: bool = False,
     ) -> None:
         """`me`: the peer's id; `fragments`: those held now; `serving`: the stage of them that is served; `target`: the
         stage to load. `may_move`: to other targets later; False where the owner chose the fragments. `may_read_text`:
@@ -94,7 +95,7 @@ class Mover:
         self._placement, self._snapshot = PlacementState(), PlacementSnapshot([], context.planner.fragments())
         self._load_s = FIRST_LOAD_S
         self._last_warning = ""
-        self._first_allowed = 0 if may_read_text else 1
+        self._first_allowed, self._has_own_text = 0 if may_read_text else 1, has_own_text
         self._has_declined = False
 
     async def run_forever(self) -> None:
@@ -158,7 +159,13 @@ class Mover:
         self._snapshot = peer_snapshot.snapshot_of_peers(context.run, statuses, fragments, like=self._snapshot)
         speed = context.serving.chain.stage_runner.speed or peer_snapshot.median_speed(context.run, statuses)
         return self._snapshot, PlacedPeer(
-            self._me, self.serving, self.target, context.planner.stage_speeds, speed, first_allowed=self._first_allowed
+            self._me,
+            self.serving,
+            self.target,
+            context.planner.stage_speeds,
+            speed,
+            first_allowed=self._first_allowed,
+            has_own_text=self._has_own_text,
         )
 
     def _decide(self, snapshot: PlacementSnapshot, me: PlacedPeer) -> None:

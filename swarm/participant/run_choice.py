@@ -21,6 +21,7 @@ from swarm.averaging.state.rules import rules_of
 from swarm.config import SPOKEN_FORMATS, AccessConfig, PeerConfig, RunConfig, load_run
 from swarm.config.reader import load_yaml
 from swarm.data.files.local_files import FilesBelow, LocalFiles, no_such_folder
+from swarm.data.shared.manifest import file_sources
 from swarm.data.sources.found_format import with_found_formats
 from swarm.data.text.tokenizer import BYTES, load_tokenizer
 from swarm.data.text.tokenizer_files import files_digest, read_tokenizer_files
@@ -130,8 +131,11 @@ def choose_run(
 
 def _plan_start(run: RunConfig, config: PeerConfig, device: torch.device, peer_id: str) -> HoldingPlan | None:
     """None if the starter trains nothing."""
+    if config.role != "trainer":
+        return None
+    has_own_text = bool(file_sources(run)) and not run.share_text
     try:
-        return plan_part(run, config, device, statuses={}, peer_id=peer_id) if config.role == "trainer" else None
+        return plan_part(run, config, device, statuses={}, peer_id=peer_id, has_own_text=has_own_text)
     except DoesNotFit as error:
         if run.share_text:
             return None

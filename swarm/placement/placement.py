@@ -100,7 +100,10 @@ def choose_stage(snapshot: PlacementSnapshot, me: PlacedPeer, *, previous: Stage
     gaps = snapshot.gaps(me)
     if previous in me.stages and gaps[slice(*previous)].any():
         return previous
-    options = np.array(best_covering(gaps, _allowed(me) or longest_stages(me.stages)))
+    stages = _allowed(me) or longest_stages(me.stages)
+    if me.has_own_text and (gaps[0] or not gaps.any()):
+        stages = [stage for stage in stages if stage[0] == 0] or stages
+    options = np.array(best_covering(gaps, stages))
     longest = _stage(options, _best(snapshot.placement_values(me, options), options, me.peer_id))
     return equal_share(longest, gaps, me.stages, snapshot.fragments)
 
@@ -204,6 +207,8 @@ def _extension(snapshot: PlacementSnapshot, me: PlacedPeer) -> Claim | None:
 
 def _gainful(snapshot: PlacementSnapshot, me: PlacedPeer, *, load_s: float) -> Claim | None:
     """The stage with the largest gain after the cost of loading it, if that is enough."""
+    if me.has_own_text and me.target[0] == 0:
+        return None
     options, worths, before = _prospects(snapshot, me, _allowed(me) or [me.target])
     overlap = np.minimum(options[:, 1], me.target[1]) - np.maximum(options[:, 0], me.target[0])
     missing = options[:, 1] - options[:, 0] - np.maximum(overlap, 0)

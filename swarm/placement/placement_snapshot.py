@@ -71,6 +71,8 @@ class PlacedPeer:
     claim: Claim | None = None
     first_allowed: int = 0
     """the lowest fragment that it may move to"""
+    has_own_text: bool = False
+    """no other peer can read its text, for which it needs fragment 0"""
 
 
 class PlacementSnapshot:

@@ -10,6 +10,8 @@ from typing import Any
 import pytest
 
 from swarm.errors import ConfigError
+from swarm.events import Warning
+from swarm.participant.text.own_text import NOT_READ
 from swarm.pipeline import microbatch_codec
 from tests.swarm.support import peers_in_process, wait_until, write_run
 
@@ -71,3 +73,12 @@ def test_a_run_from_elsewhere_reads_only_the_folder_that_its_newcomer_names(
         assert all(text in RECIPE * 3 for text in received)
         assert {*opened} == {"other/books.txt", "me/recipes/recipes.txt"}
         newcomer.close()  # first, because it would wait for the other
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("fragments", ["0:1", "1:2"])
+def test_an_owner_without_fragment_0_is_warned_before_training(tmp_path: Path, fragments: str) -> None:
+    with peers_in_process() as make:
+        owner = make(tmp_path / "owner", new_swarm=True, run=str(write_run(tmp_path)), fragments=fragments)
+        owner.join()
+    assert (Warning(NOT_READ) in owner.events) == (fragments == "1:2")

@@ -25,6 +25,7 @@ from swarm.events import Check, Event, Warning
 from swarm.host.home import atomic_write
 from swarm.network.network import Network
 from swarm.network.wire.records import MAX_TEXT_READINGS, MAX_TOKENS, DeclaredText, TextReading, TextStatus
+from swarm.participant.text.own_text import OWN_TEXT_FOLDER, OWN_TEXT_NOTE
 from swarm.participant.text.text_exchange import FETCH_POLL_S, TextFetcher, TextSender
 from swarm.participant.text.text_found import own_shards
 from swarm.participant.text.text_origin import is_text_origin
@@ -32,8 +33,6 @@ from swarm.participant.text.training_text import open_shared_stream
 from swarm.train.storage.spare_disk import text_budget_bytes
 from swarm.units import format_bytes
 
-OWN_TEXT_FOLDER, OWN_TEXT_NOTE = "own-text", "made-from.json"
-"""in a run's folder: the chunks of the text that this peer adds, which no other peer is sent; and in that folder"""
 EARLY_TEXT_BYTES = 4_000_000
 """are fetched while the peer joins. The rest waits until it trains, so that the model comes first"""
 STALLED_TEXT_S, TEXT_STATUS_S = 60.0, 0.2

@@ -40,6 +40,7 @@ def plan_holding(
     peer_id: str,
     previous: StageSpan = NO_STAGE,
     may_read_text: bool = True,
+    has_own_text: bool = False,
 ) -> HoldingPlan:
     """`previous`: as in `choose_stage`. Raises ConfigError if the requested fragments do not fit, and DoesNotFit."""
     has_stages = any(0 < len(status.held()) < run.fragments for status in statuses.values())
@@ -56,7 +57,9 @@ def plan_holding(
     if plan.memory_plan.fits:
         return plan
     speed = peer_snapshot.median_speed(run, statuses)
-    me = PlacedPeer(peer_id, NO_STAGE, NO_STAGE, {}, speed, first_allowed=0 if may_read_text else 1)
+    me = PlacedPeer(
+        peer_id, NO_STAGE, NO_STAGE, {}, speed, first_allowed=0 if may_read_text else 1, has_own_text=has_own_text
+    )
     return _plan_stage(modes, peer_snapshot.snapshot_of_peers(run, statuses, base.fragments()), me, previous)
 
 

@@ -52,6 +52,14 @@ def joiner(name: str = "new", *, room: int, speed: float = 1.0, sizes=(1,) * 8) 
 # ---- where a newcomer goes ----
 
 
+@pytest.mark.parametrize("name", "abcdef")
+def test_a_peer_with_its_own_text_takes_fragment_0_unless_it_has_to_fill_a_gap(name: str) -> None:
+    me = replace(joiner(name, room=4), has_own_text=True)
+    first, last = (replace(joiner(str(stage), room=4), target=stage) for stage in ((0, 4), (4, 8)))
+    stages = [choose_stage(snapshot(*others), me) for others in ([], [first], [first, last])]
+    assert stages == [(0, 4), (4, 8), (0, 4)]
+
+
 def test_the_first_peer_takes_what_fits_and_the_next_ones_what_is_left() -> None:
     first = joiner("a", room=4)
     stage = choose_stage(snapshot(), first)

@@ -1,0 +1,52 @@
+"""A peer's own text: its files in a run that shares none, or those that it adds to a shared text."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from pathlib import Path
+
+from swarm.config import RunConfig
+from swarm.data.files.local_files import LocalFiles
+from swarm.data.shared.chunk_store import ChunkStore
+from swarm.data.shared.manifest import file_sources
+from swarm.data.shared.shared_files import SharedFiles
+
+OWN_TEXT_FOLDER, OWN_TEXT_NOTE = "own-text", "made-from.json"
+"""in a run's folder: the chunks of the text that this peer adds, which no other peer is sent; and in that folder"""
+NOT_READ = (
+    "your text is not trained on or scored, since only peers with fragment 0 read text. To use it, start with more "
+    "memory, or with --fragments 0:N. Peers with later fragments can then read it"
+)
+
+
+def has_own_text(run: RunConfig, files: LocalFiles) -> bool:
+    if isinstance(files, SharedFiles):
+        return files.local is not None and bool(_added_digest(files.folder.parent))
+    return bool(file_sources(run)) and files.problem() is None
+
+
+def own_validation_files(run: RunConfig, files: LocalFiles) -> LocalFiles | None:
+    """The files with this peer's own held-out rows. None if it validates on the same rows as all others."""
+    if not has_own_text(run, files):
+        return None
+    if not isinstance(files, SharedFiles):
+        return files
+    digest, folder = _added_digest(files.folder.parent, with_held_out=True), files.folder.parent / OWN_TEXT_FOLDER
+    return SharedFiles(replace(run, text_digest=digest), folder, local=files.local) if digest else None
+
+
+def has_private_scores(run: RunConfig, folder: Path) -> bool:
+    """Whether the scores and samples in a run's `folder` may be of rows that other peers do not have."""
+    return bool(_added_digest(folder, with_held_out=True) if run.share_text else file_sources(run))
+
+
+def _added_digest(folder: Path, *, with_held_out: bool = False) -> str:
+    """The digest of what this peer has added to a shared text; empty if nothing."""
+    try:
+        digest: str = json.loads((folder / OWN_TEXT_FOLDER / OWN_TEXT_NOTE).read_bytes())["digest"]
+    except (OSError, ValueError, KeyError, TypeError):
+        return ""
+    store = ChunkStore.open(folder / OWN_TEXT_FOLDER, digest)
+    sources = store.manifest.sources.values() if store is not None else ()
+    return digest if any(source.held_out or not with_held_out for source in sources) else ""
