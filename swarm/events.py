@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any, ClassVar
 
 
@@ -214,6 +214,25 @@ class Validation(Event):
     def score(self) -> tuple[str, float]:
         """Name and value of the figure by which the model is judged."""
         return ("loss", self.loss) if self.reward is None else ("reward", self.reward)
+
+    def totals(self) -> Validation:
+        """A copy that tells nothing about single rows."""
+        return replace(self, samples=[], rows={})
+
+
+@dataclass(frozen=True)
+class MemberScore(Event):
+    """At the owner of a private run: a member's newest validation on that member's own text."""
+
+    kind: ClassVar[str] = "member_score"
+    peer_id: str
+    """The member's id"""
+    name: str
+    """The member's name"""
+    totals: dict[str, Any]
+    """The figures of the member's `validation` event, such as `swarm_tokens`, `loss`, `right` and `questions`"""
+    text: str
+    """The same for the user"""
 
 
 @dataclass(frozen=True)

@@ -97,7 +97,8 @@ class ValidationSet:
         losses, answers = self.for_validation
         if result is None or result.held_out == self.digest:
             return self.for_validation
-        return Subset(losses[: len(result.rows["loss"])], answers[: len(result.rows["reward"])])
+        _, num_losses, num_answers = result.held_out.split("-")
+        return Subset(losses[: int(num_losses)], answers[: int(num_answers)])
 
     def _within(self, tokens: int) -> Subset:
         """All sequences of text, and as many other examples as have about this many tokens."""

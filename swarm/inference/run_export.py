@@ -14,6 +14,7 @@ from transformers import PreTrainedTokenizerBase
 
 from swarm.averaging.state.credit import mean_credit
 from swarm.config import RunConfig, canonical_json, run_from_json
+from swarm.data.shared.manifest import file_sources
 from swarm.data.text.tokenizer import BYTES, load_tokenizer
 from swarm.errors import ConfigError
 from swarm.inference import exported_tokenizer
@@ -130,6 +131,9 @@ def model_card_facts(
 ) -> model_card.ModelCardFacts:
     run, prompt_format = found.run, prompt_format_of_run(found.run, tokenizer, embedding_rows(model))
     card = found.scorecard or Scorecard()
+    is_chat = card.samples[0].is_chat if card.samples else prompt_format.is_chat
+    if card.own_rows or (file_sources(run) and not run.share_text):
+        card = card.model_copy(update={"samples": []})  # they quote a text that was not shared
     contributors = [one.model_dump() for one in card.contributors] or contributor_rows(
         mean_credit([state.credit for state in found.states]), found.chosen_names
     )
@@ -151,7 +155,7 @@ def model_card_facts(
         amendments=found.states[0].control.described_amendments(),
         results=scorecard_markdown(card),
         example_prompt=card.samples[0].prompt if card.samples else "",
-        is_chat=card.samples[0].is_chat if card.samples else prompt_format.is_chat,
+        is_chat=is_chat,
     )
 
 

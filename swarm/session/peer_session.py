@@ -49,6 +49,7 @@ from swarm.ui.page import Page, page_key
 from swarm.ui.trackers import TrackerView, check_trackers, open_tracker
 
 if TYPE_CHECKING:
+    from swarm.evaluation.online.score_exchange import ScoreExchange
     from swarm.evaluation.online.shared_scorecard import SharedScorecard
     from swarm.evaluation.online.validator import Validator
     from swarm.participant.participant import Participant
@@ -271,6 +272,7 @@ class PeerSession:
 
     def _train(self, peer: Participant, on_ready: Callable[[], object]) -> tuple[str, int]:
         """Train until the peer leaves. Returns the reason for leaving, and the exit code."""
+        from swarm.evaluation.online.score_exchange import ScoreExchange
         from swarm.evaluation.online.shared_scorecard import SharedScorecard
         from swarm.evaluation.online.validator import Validator
         from swarm.new_run.start_notes import start_notes
@@ -281,12 +283,13 @@ class PeerSession:
             for note in start_notes(self._config, peer.run, self._home, has_group=has_group):
                 self._bus.emit(note)
         ending, scores = RunEnding(peer, peer.config, self._bus, self._stop), SharedScorecard(peer)
+        members = ScoreExchange(peer)
         if peer.is_complete():
             if peer.config.stay:
                 peer.start_averaging()
             if peer.handover is None:
                 with contextlib.closing(Validator(peer, scores.evaluator)) as validator:
-                    self._validate_final_weights(validator)
+                    self._validate_final_weights(validator, members)
             return self._end_run(peer, ending, scores)
         peer.start()
         reason, pause = None, ""
@@ -307,7 +310,7 @@ class PeerSession:
             ending.save_last_checkpoint()
             if reason:
                 reason = peer.leave_reason() or reason  # with the tokens of the last round
-                self._validate_final_weights(validator)
+                self._validate_final_weights(validator, members)
         if peer.is_complete():
             return self._end_run(peer, ending, scores)
         deposit_work(peer)
@@ -317,9 +320,10 @@ class PeerSession:
             return reason or TOLD_TO_STOP, 0
         return f"paused {pause}", PAUSED
 
-    def _validate_final_weights(self, validator: Validator) -> None:
+    def _validate_final_weights(self, validator: Validator, members: ScoreExchange) -> None:
         with contextlib.suppress(Interrupted), self._stop.at_once():
             validator.finish()
+            members.wait_for_final_scores()
 
     def _shut_down(self, peer: Participant, step: Callable[[], None]) -> None:
         run_or_exit(step, save=peer.write_checkpoint, report=lambda error: _report(error, self._config))

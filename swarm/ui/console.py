@@ -17,7 +17,19 @@ from collections.abc import Callable
 from typing import Protocol, TextIO
 
 from swarm.errors import ConfigError
-from swarm.events import Activity, Check, Complete, Event, Left, Progress, Ready, Round, Validation, Warning
+from swarm.events import (
+    Activity,
+    Check,
+    Complete,
+    Event,
+    Left,
+    MemberScore,
+    Progress,
+    Ready,
+    Round,
+    Validation,
+    Warning,
+)
 from swarm.ui.blocks import ending_block, join_block
 from swarm.ui.journal import json_line
 from swarm.ui.status import (
@@ -168,6 +180,8 @@ class PlainView:
             self._write(f"held out, after {event.swarm_tokens:,} tokens: {validation_line(event)}")
             for line in sample_lines(event):
                 self._write(line)
+        elif isinstance(event, MemberScore):
+            self._write(f"held out, {event.text}")
         elif isinstance(event, Complete):
             self._write_status()
             self._write(f"\n{ending_block(event)}")

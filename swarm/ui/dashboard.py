@@ -196,6 +196,7 @@ def page_data(
         "friend": friend_line(ready) if ready else None,
         "maddrs": ready.maddrs if ready else [],
         "validations": [result.as_json() for result in status.validations],
+        "member_scores": [score.as_json() for score in status.members],
         "held_out_age": age_of(status.validations[-1]) if status.validations else "",
         "counted": status.counted_share,
         "complete": status.complete and status.complete.as_json(),

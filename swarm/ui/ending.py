@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from swarm.config import RunConfig
@@ -11,7 +12,7 @@ from swarm.events import Complete
 from swarm.host.home import Home
 from swarm.host.program import default_home, start_words
 from swarm.train.storage.validation_record import ValidationRecord, change_of, read_validations
-from swarm.ui.status import validation_line
+from swarm.ui.status import member_line, validation_line
 from swarm.ui.time_saved import time_saved_lines
 
 if TYPE_CHECKING:
@@ -49,6 +50,8 @@ def ending_of(
         if len(scorecard.contributors) > 1:
             summary += time_saved_lines(home.run_folder(run.run_id), tokens=tokens, fragments=run.fragments)
     result = load_result(home.run_folder(run.run_id), run)
+    chosen_tokens = min(tip.tokens for tip in result.best) if result is not None and result.best else tokens
+    summary += _member_summary(home.run_folder(run.run_id), record, chosen_tokens)
     has_best = bool(result.best) if result is not None else record is not None and record.prefers_best
     if has_best and not swarm:
         summary.append("Later weights did worse, so the command below exports the best checkpoint.")
@@ -67,6 +70,18 @@ def ending_of(
     summary += notes
     summary.append("The model can repeat its training text; its card names files, peers and rows.")
     return Complete(summary, steps, None if scorecard is None else scorecard.model_dump())
+
+
+def _member_summary(folder: Path, record: ValidationRecord | None, tokens: int) -> list[str]:
+    """For each other text, the totals that were measured closest to these `tokens`."""
+    from swarm.train.storage.member_scores import read_member_scores  # imports torch
+
+    lines = [
+        f"  {member_line(member.name, min(member.results, key=lambda one: abs(one.swarm_tokens - tokens)))}"
+        for member in read_member_scores(folder).values()
+        if member.curve and not (record and member.has_text_of(record))
+    ]
+    return lines and ["On each member's own held-out rows:", *lines]
 
 
 def held_out_summary(record: ValidationRecord) -> list[str]:

@@ -9,13 +9,15 @@ from swarm.train.storage.scorecard import ComparedAnswers, ComparedScore, Scorec
 from swarm.units import printable
 
 WIDTH, CARD_CHARS, SHOWN_SAMPLES, SHOWN_CONTRIBUTORS = 79, 200, 2, 6
+OTHER_ROWS = "measured on another peer's rows"
 LABELS = ("original", "trained")
 
 
 def verdict_line(card: Scorecard) -> str:
     """The verdict of a scorecard, with the score that has decided it."""
     deciding = next((score for score in card.scores if card.verdict and score.verdict == card.verdict), card.scores[0])
-    return score_line(deciding.model_copy(update={"verdict": _one_line(card.verdict, 30) or deciding.verdict}))
+    line = score_line(deciding.model_copy(update={"verdict": _one_line(card.verdict, 30) or deciding.verdict}))
+    return f"{line}  {OTHER_ROWS}" if OTHER_ROWS in card.warnings else line
 
 
 def score_line(score: ComparedScore) -> str:

@@ -11,12 +11,25 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-from swarm.events import Activity, Check, Complete, Event, Left, Progress, Ready, Round, Validation, Warning
+from swarm.events import (
+    Activity,
+    Check,
+    Complete,
+    Event,
+    Left,
+    MemberScore,
+    Progress,
+    Ready,
+    Round,
+    Validation,
+    Warning,
+)
 from swarm.train.storage.validation_record import change_of, extend_curve
 from swarm.units import format_bytes, format_count, format_time_left, printable
 
 KEPT_ROUNDS = 8
 KEPT_WARNINGS = 4
+SHOWN_MEMBERS = 4
 COUNTED_ROUNDS = 20
 WARNING_SHOWN_S = 600.0
 """How long a warning without a topic, which reports a past event, stays visible"""
@@ -40,6 +53,8 @@ class UiState:
     activity: Activity = field(default_factory=lambda: Activity("starting"))
     validations: tuple[Validation, ...] = ()
     """the curve of the held-out loss"""
+    members: tuple[MemberScore, ...] = ()
+    """the newest score of each member"""
     counted: tuple[float, ...] = ()
     """`Round.counted` of the last rounds to which this peer contributed"""
     complete: Complete | None = None
@@ -79,6 +94,8 @@ def apply_event(status: UiState, event: Event, now: float = 0.0) -> UiState:
         return replace(status, activity=event)
     if isinstance(event, Validation):
         return replace(status, validations=extend_curve(status.validations, event))
+    if isinstance(event, MemberScore):
+        return replace(status, members=tuple({one.peer_id: one for one in (*status.members, event)}.values()))
     if isinstance(event, Complete):
         return replace(status, complete=event, activity=Activity("complete"))
     if isinstance(event, Left):
@@ -142,7 +159,8 @@ def answer_rows(status: UiState) -> list[tuple[str, str]]:
     score = "  ".join(score_fields(status.validations, status.complete))
     is_there = status.left is None and status.activity.state not in ("paused", "stopped", "complete")
     helpers = helpers_line(status.progress) if status.progress is not None and is_there else ""
-    return [(label, text) for label, text in (("held out", score), ("helping", helpers)) if text]
+    members = [("member", one.text) for one in status.members[:SHOWN_MEMBERS] if status.complete is None]
+    return [(label, text) for label, text in (("held out", score), *members, ("helping", helpers)) if text]
 
 
 def activity_line(activity: Activity) -> str:
@@ -160,6 +178,10 @@ def outlook_fields(status: UiState) -> list[str]:
 def validation_line(result: Validation) -> str:
     name, value = result.score
     return f"{name} {value:.3f}" + (f", {right_line(result)}" if result.questions else "")
+
+
+def member_line(name: str, result: Validation) -> str:
+    return f"{printable(name)}: {validation_line(result)} at {format_count(result.swarm_tokens)} tokens"
 
 
 def right_line(result: Validation) -> str:

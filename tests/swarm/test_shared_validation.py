@@ -52,4 +52,5 @@ def test_a_friend_measures_only_what_the_owner_does_not(tmp_path, monkeypatch, c
     assert record.newest.swarm_tokens == record.best.swarm_tokens == tokens and record.newest.loss < record.first.loss
     assert (sets[-1] in measurers) == (case != "shared") == bool(record.newest.samples), "the text is not shared"
     if case == "shared":
+        assert not record.newest.rows, "naming the digest gives only the totals"
         assert record.newest.loss == [one for one in owner.events if isinstance(one, Validation)][-1].loss

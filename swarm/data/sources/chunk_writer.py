@@ -12,6 +12,7 @@ import os
 import tempfile
 from array import array
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import IO
 
@@ -73,21 +74,29 @@ def write_shared_text(
 
 
 def write_own_text(run: RunConfig, folder: Path, shards: dict[str, list[Shard]], shared: ChunkStore) -> str:
-    """The same for the text that a peer adds to a shared one, by source. Nothing of it is held out. Copies of shared
-    files and of held-out prompts are left out, since training on those would spoil the measurements of all peers."""
+    """The same for the text that a peer adds to a shared one, by source. Copies of shared files and of held-out
+    prompts are left out, since training on those would spoil the measurements of all peers."""
     sources = {}
     for name, found in shards.items():
         known = {content_key(sample) for sample in shared.held_out(name) or []}
         copies = set(shared.manifest.sources[name].files)
-        with SampleSpool(folder) as train:
-            for shard in found:
-                if file_digest(shard.samples()) not in copies:
-                    for sample in shard.samples():
-                        if sample.text and content_key(sample) not in known:
-                            train.add(sample)
+        new, key = (
+            [shard.samples for shard in found if file_digest(shard.samples()) not in copies],
+            f"{run.seed}/{name}",
+        )
+        # before format 5 nothing is held out, and stored positions depend on that
+        rule = HeldOutRule(run.named_sources()[name].held_out_percent, eval_shards=None if run.format >= 5 else [])
+        with SampleSpool(folder) as train, SampleSpool(folder) as held_out:
+            for sample, is_held_out, _ in split_samples([partial(_without, known, read) for read in new], rule):
+                (held_out if is_held_out else train).add(sample)
             if len(train):
-                sources[name] = SharedSource(train=train.write_chunks(f"{run.seed}/{name}"), samples=len(train))
+                chunks = train.write_chunks(key)
+                sources[name] = SharedSource(train=chunks, held_out=held_out.write_sample(key), samples=len(train))
     return _write_manifest(folder, TextManifest(sources=sources))
+
+
+def _without(known: set[bytes], read: Callable[[], Iterator[Sample]]) -> Iterator[Sample]:
+    return (sample for sample in read() if sample.text and content_key(sample) not in known)
 
 
 def _write_source(

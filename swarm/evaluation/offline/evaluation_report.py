@@ -40,7 +40,7 @@ def markdown(report: Mapping[str, Any]) -> str:
     found = []
     if "comparison" in report:
         card, how = _comparison(report)
-        found += [scorecard_markdown(card, **how), ""]
+        found += [scorecard_markdown(card.model_copy(update={"samples": []}), **how), ""]  # the rows may be private
     for title, columns, rows in tables(report):
         found += [f"**{title}**", "", "| " + " | ".join(columns) + " |", "|-|" + "-:|" * (len(columns) - 1)]
         found += ["| " + " | ".join(cell.replace("|", "\\|") for cell in row) + " |" for row in rows]

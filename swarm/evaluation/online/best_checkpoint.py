@@ -23,6 +23,7 @@ from swarm.units import format_count
 OVERFITTING = "overfitting"
 """The topic of the warning"""
 KEPT = "That checkpoint is kept, so you can stop here and export it with --best"
+OTHER_TEXTS = "It may still improve on your friends' texts, and the result is chosen on all of them"
 RECOVERED = Warning("the model is no longer worse on held-out text than before", OVERFITTING, is_over=True)
 
 

@@ -40,6 +40,7 @@ from swarm.model.objectives.training_loss import loss_of
 from swarm.model.skeleton import build_skeleton, share_tensors
 from swarm.participant.node import PeerPhase
 from swarm.participant.participant import Participant
+from swarm.participant.text.own_text import own_validation_files
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.storage.scorecard import Scorecard
 
@@ -78,7 +79,8 @@ class Evaluator:
         peer, entry = self._peer, self._peer.entry
         if peer.run.objective.samples_answers and peer.reward is None:
             raise ConfigError("this peer has not loaded the run's reward")
-        return ValidationSet(peer.run, files=entry.files, base=entry.base_folder, cache=peer.home.path / "cache")
+        files = own_validation_files(peer.run, entry.files) or entry.files
+        return ValidationSet(peer.run, files=files, base=entry.base_folder, cache=peer.home.path / "cache")
 
     @functools.cached_property
     def original(self) -> Measurement:

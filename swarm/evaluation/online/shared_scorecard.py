@@ -1,7 +1,7 @@
-"""Gives each peer of a complete run the same scorecard.
+"""Gives each peer of a complete run a scorecard, which is the same for all peers with the same held-out rows.
 
-The owner measures the result, and the others ask for its scorecard. They measure it themselves if the owner is away.
-One that cannot, for want of memory or text, takes the scorecard of any peer that the run trusts.
+The owner measures the result, and the others ask for its scorecard. They measure it themselves if the owner is away or
+has other rows. One that cannot, for want of memory or text, takes the scorecard of any peer that the run trusts.
 """
 
 from __future__ import annotations
@@ -23,8 +23,10 @@ from swarm.network.wire.records import Tip
 from swarm.participant.participant import Participant
 from swarm.participant.result.result_exchange import exchanges_results
 from swarm.participant.result.stored_weights import StoredWeights
+from swarm.participant.text.own_text import has_private_scores, own_validation_files
 from swarm.train.storage.scorecard import MAX_CONTRIBUTORS, Contributor, Scorecard, read_scorecard, write_scorecard
 from swarm.ui.contributors import contributor_rows
+from swarm.ui.scorecard_text import OTHER_ROWS
 
 SCORECARD_CALLS, MAX_SCORECARD_BYTES, CALL_S = CallRate(10.0, burst=20), 128 * 1024, 10.0
 POLL_S, MAX_ASKED = 0.25, 3
@@ -48,6 +50,8 @@ class SharedScorecard:
         self._is_fallback = peer.collects and peer.run.share_text and peer.run.is_private
         """An owner that trains nothing measures only if no friend does"""
         self._tips: Sequence[Tip | None] = ()
+        self._own_rows: str | None = None
+        """As in `Scorecard`; None until the rows are read"""
         self._served: set[str] = set()
         peer.network.endpoint.register_handler("scorecard", self._on_request, rate=SCORECARD_CALLS)
 
@@ -73,6 +77,7 @@ class SharedScorecard:
         if not peer.config.no_validation:
             peer.bus.emit(Activity("waiting", "for the scores of the finished model; Ctrl+C cuts them short"))
         try:
+            self._own_rows = self._digest_of_own_rows()
             if self._fetch(self._partners()[:MAX_ASKED] if self._is_fallback else [self._owner or ""], digests):
                 return
             has_measured = self._will_measure and self._measure()
@@ -84,8 +89,14 @@ class SharedScorecard:
         if has_measured:
             self._linger()
         else:
-            trusted = [one for one in self._partners() if one != self._owner and peer.run.trusts(one)]
-            self._fetch(trusted[:MAX_ASKED], digests)
+            trusted = [one for one in self._partners() if peer.run.trusts(one)]
+            self._fetch(sorted(trusted, key=lambda one: one != self._owner)[:MAX_ASKED], digests)
+
+    def _digest_of_own_rows(self) -> str:
+        if own_validation_files(self._peer.run, self._peer.entry.files) is not None:
+            with contextlib.suppress(SwarmError, OSError):  # measuring reports it
+                return self.evaluator.held_out.digest
+        return ""
 
     def _measure(self) -> bool:
         peer = self._peer
@@ -108,6 +119,7 @@ class SharedScorecard:
 
     def _keep_scores(self, found: Scorecard) -> None:
         known = {key: getattr(self.card, key) for key in ("tokens", "digests", "contributors")}
+        known["own_rows"] = self._own_rows
         warnings = found.warnings + [WORSE] * (found.verdict == "worse")
         self._keep(found.model_copy(update={**known, "warnings": warnings, "measured_by": self._peer.name}))
 
@@ -139,8 +151,13 @@ class SharedScorecard:
                     header, body = network.run(
                         network.endpoint.call(peer_id, "scorecard", deadline_s=CALL_S, max_answer=MAX_SCORECARD_BYTES)
                     )
-                    if body and (card := Scorecard.model_validate_json(body)).digests == digests:
-                        self._keep(card)
+                    card = Scorecard.model_validate_json(body) if body else None
+                    has_other_rows = (card.own_rows if card else header.get("own_rows")) not in (None, self._own_rows)
+                    if has_other_rows and self._will_measure:
+                        break
+                    if card is not None and card.digests == digests:
+                        warnings = [one for one in card.warnings if one != OTHER_ROWS] + [OTHER_ROWS] * has_other_rows
+                        self._keep(card.model_copy(update={"warnings": warnings}))
                         return True
                     is_coming = header.get("pending") or (header.get("fallback") and not self._will_measure)
                     if not is_coming or time.monotonic() > deadline:
@@ -157,10 +174,9 @@ class SharedScorecard:
     async def _on_request(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         is_pending, card = self._will_measure and self._peer.is_complete(), self.card
         if card is None or not card.scores:
-            return {"fallback" if self._is_fallback else "pending": is_pending}, b""
+            return {"fallback" if self._is_fallback else "pending": is_pending, "own_rows": self._own_rows}, b""
         if len(self._served) < 10_000:
             self._served.add(link.peer_id)
-        run = self._peer.run
-        is_private = not run.share_text and any(one.files and one.hub is None for one in run.named_sources().values())
+        is_private = has_private_scores(self._peer.run, self._peer.entry.folder)
         shown = card.model_copy(update={"samples": []}) if is_private else card  # samples quote this peer's text
         return {"pending": is_pending}, shown.model_dump_json().encode()

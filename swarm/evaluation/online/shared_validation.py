@@ -40,8 +40,9 @@ class SharedResult(Strict):
 class SharedValidation:
     """Answers other peers from its creation on. `fetch` must not be called on the network's thread."""
 
-    def __init__(self, run: RunConfig, network: Network) -> None:
-        self._run, self._network = run, network
+    def __init__(self, run: RunConfig, network: Network, *, is_private: bool = False) -> None:
+        """`is_private`: other peers get only totals, since the digest does not prove that they have the rows."""
+        self._run, self._network, self._is_private = run, network, is_private
         self.held_out: str | None = None
         """Digest of this peer's validation set, once it is read"""
         self.first: Validation | None = None
@@ -105,5 +106,6 @@ class SharedValidation:
         return {"pending": is_validating}, shown.model_dump_json().encode()
 
     def _shown(self, result: Validation) -> Validation:
-        """Samples quote this peer's text."""
+        if self._is_private:
+            return result.totals()
         return result if self._run.share_text else dataclasses.replace(result, samples=[])

@@ -25,6 +25,7 @@ from swarm.evaluation.online.time_budget import SHORTEST_S, TimeBudget
 from swarm.evaluation.validation_set import MILESTONES, ValidationSet
 from swarm.events import Check, Validation
 from swarm.participant.participant import Participant
+from swarm.participant.text.own_text import own_validation_files
 from swarm.train.loop.stage import StageTrainer
 from swarm.train.storage.validation_record import ValidationRecord, change_of, extend_curve, is_better
 
@@ -41,6 +42,7 @@ class StageValidator:
         self._peer, self._trainer, self._closed = peer, trainer, threading.Event()
         self._budget, self._last_s = budget, 0.0
         self._shared = SharedValidation(peer.run, peer.network)
+        self._own_files = own_validation_files(peer.run, peer.entry.files)
         self._record: ValidationRecord | None = None
         self._is_overfitting = False
         self._thread = threading.Thread(target=self._run, name="validation", daemon=True)
@@ -54,7 +56,7 @@ class StageValidator:
         peer, measured = self._peer, -1
         try:
             while not self._closed.wait(POLL_S):
-                milestone, measurer = MILESTONES * peer.swarm_tokens() // peer.run.train.total_tokens, self._measurer()
+                milestone, measurer = MILESTONES * peer.swarm_tokens() // self._budget.total_tokens, self._measurer()
                 with contextlib.suppress(NetworkError):  # a stage is missing or busy
                     if measurer == peer.network.peer_id:
                         if milestone != measured and (self._record is None or self._budget.allows(self._last_s)):
@@ -71,20 +73,23 @@ class StageValidator:
                 self._peer.bus.emit(Check("held out", f"the model is not measured here: {reason}", 0.0))
 
     def _measurer(self) -> str | None:
-        """The owner, or else the peer with the lowest id. None while a stage is missing, since waiting would use up the
-        time budget."""
+        """This peer if it reads its own text, or the owner, or else the peer with the lowest id. None while a stage
+        is missing, since waiting would use up the time budget."""
         peer, access = self._peer, self._peer.run.access
         spans = {peer_id: range(*one.serving) for peer_id, one in peer.alive_statuses.items() if one.serving}
         if not all(any(index in span for span in spans.values()) for index in range(peer.run.fragments)):
             return None
         first = [peer_id for peer_id, span in spans.items() if 0 in span]
+        if self._own_files is not None and peer.network.peer_id in first:
+            return peer.network.peer_id
         owner = access.owner if access is not None else None
         return min(first, key=lambda peer_id: (peer_id != owner, peer_id), default=None)
 
     @functools.cached_property
     def _held_out(self) -> ValidationSet:
         entry, cache = self._peer.entry, self._peer.home.path / "cache"
-        return ValidationSet(self._peer.run, files=entry.files, base=entry.base_folder, cache=cache, is_packed=True)
+        files = self._own_files or entry.files
+        return ValidationSet(self._peer.run, files=files, base=entry.base_folder, cache=cache, is_packed=True)
 
     def _follow(self, peer_id: str) -> None:
         with contextlib.suppress(ValueError):
@@ -135,7 +140,7 @@ class StageValidator:
         return None
 
     def _publish(self, result: Validation) -> None:
-        totals = replace(result, rows={})  # the other peers need not have this text
+        totals = result.totals()  # the other peers need not have this text
         self._shared.first = self._shared.first or totals
         self._shared.newest = SharedResult(result=totals, digests=[])
         self._peer.bus.emit(result)

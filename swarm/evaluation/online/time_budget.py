@@ -31,6 +31,12 @@ class TimeBudget:
         peer.bus.listen(self._on_event)
 
     @property
+    def total_tokens(self) -> int:
+        """The length of the run, which its owner can change."""
+        averager = self._peer.averager
+        return averager.total_tokens() if averager is not None else self._peer.run.train.total_tokens
+
+    @property
     def validation_s(self) -> float:
         return min(LONGEST_VALIDATION_S, max(SHORTEST_S, VALIDATION_SHARE * self._run_s))
 
@@ -73,7 +79,7 @@ class TimeBudget:
     @property
     def _run_s(self) -> float:
         """The duration of the whole run. It is estimated from the highest speed, since scoring lowers the speed."""
-        expected_s = self._peer.run.train.total_tokens / self.tokens_per_s if self.tokens_per_s else math.inf
+        expected_s = self.total_tokens / self.tokens_per_s if self.tokens_per_s else math.inf
         return max(expected_s, self._clock() - self._began)
 
     def _on_event(self, event: Event) -> None:

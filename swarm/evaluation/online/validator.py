@@ -20,7 +20,14 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import HomeError, SwarmError, one_line
 from swarm.evaluation.dataset import Subset
 from swarm.evaluation.measurement import Measurement
-from swarm.evaluation.online.best_checkpoint import RECOVERED, is_overfitting, keep_if_best, overfitting_warning
+from swarm.evaluation.online.best_checkpoint import (
+    KEPT,
+    OTHER_TEXTS,
+    RECOVERED,
+    is_overfitting,
+    keep_if_best,
+    overfitting_warning,
+)
 from swarm.evaluation.online.evaluator import Evaluator
 from swarm.evaluation.online.shared_validation import SharedResult, SharedValidation
 from swarm.evaluation.online.stage_validator import StageValidator
@@ -30,9 +37,11 @@ from swarm.host.malloc import trim_heaps
 from swarm.host.memory import MemoryPlan
 from swarm.participant.participant import Participant
 from swarm.participant.run_folder import noted_folder
+from swarm.participant.text.own_text import has_private_scores
 from swarm.train.loop.stage import StageTrainer
 from swarm.train.loop.trainer import lower_thread_priority
 from swarm.train.storage.checkpoint import BEST_FOLDER, load_newest
+from swarm.train.storage.member_scores import read_member_scores
 from swarm.train.storage.scorecard import MAX_SAMPLES
 from swarm.train.storage.validation_record import ValidationRecord, change_of, read_validations, write_validations
 
@@ -114,7 +123,8 @@ class Validator:
         self._milestone = self._milestone_of(self._start)
         self._waiting: deque[_Snapshot | None] = deque(maxlen=max(2, self._room - 1))
         """milestones that are not measured yet. None: the newest weights, if there is no memory to keep older ones"""
-        self._shared = SharedValidation(participant.run, participant.network)
+        is_private = has_private_scores(participant.run, participant.entry.folder)
+        self._shared = SharedValidation(participant.run, participant.network, is_private=is_private)
         participant.bus.listen(self._on_event)
         self._has_ended.clear()
         self._thread.start()
@@ -147,7 +157,7 @@ class Validator:
         return _Snapshot(self._peer.averager.states(), round(time.time(), 1))
 
     def _milestone_of(self, snapshot: _Snapshot) -> int:
-        return MILESTONES * snapshot.tokens // self._peer.run.train.total_tokens
+        return MILESTONES * snapshot.tokens // self._budget.total_tokens
 
     def _on_event(self, event: Event) -> None:
         """Notes the weights at a milestone as soon as its round is applied. The last one is left to `finish`."""
@@ -254,7 +264,7 @@ class Validator:
     def _fetch(self, snapshot: _Snapshot, *, is_last: bool) -> SharedResult | None:
         """Another peer's result in place of one for these weights. Commits of different fragments arrive in any order,
         so the weights of a milestone may differ slightly between peers. Only the final ones have to be the same."""
-        total = self._peer.run.train.total_tokens
+        total = self._budget.total_tokens
         if is_last and not self._peer.is_complete():  # the others train on
             return None
         tokens = snapshot.tokens if is_last else self._milestone_of(snapshot) * total // MILESTONES
@@ -325,7 +335,9 @@ class Validator:
             self._written_at = time.monotonic()
         if is_overfitting(record) != self._is_overfitting:
             self._is_overfitting = not self._is_overfitting
-            emit(overfitting_warning(record) if self._is_overfitting else RECOVERED)
+            has_other_texts = read_member_scores(self._peer.entry.folder) and len(self._peer.contributors()[0]) > 1
+            advice = OTHER_TEXTS if has_other_texts else KEPT
+            emit(overfitting_warning(record, advice) if self._is_overfitting else RECOVERED)
 
     def _check_open(self) -> None:
         if self._is_closed or self._should_stop():

@@ -29,6 +29,7 @@ from swarm.host.home import atomic_write, sync_folder
 from swarm.network.wire import records
 from swarm.participant.contributor_book import NAMES_FILE, learnt_names, read_names
 from swarm.participant.mailbox.snapshot import SNAPSHOT_FILE_NAME, StateProgress
+from swarm.participant.text.own_text import has_private_scores
 from swarm.participant.text.text_origin import TEXT_FOLDER
 from swarm.train.storage import state_file
 from swarm.train.storage.amendment_file import load_amendment
@@ -101,7 +102,8 @@ def stage_state(folder: Path, run: RunConfig, newest: CheckpointSummary, stage: 
     _link_folder(newest.path, stage / "checkpoint")
     best = all_checkpoints(folder / BEST_FOLDER)
     (stage / "notes").mkdir()
-    for name in (NAMES_FILE, VALIDATION_FILE, SCORECARD_FILE) if run.text_digest else (NAMES_FILE,):
+    shares_scores = run.text_digest and not has_private_scores(run, folder)
+    for name in (NAMES_FILE, VALIDATION_FILE, SCORECARD_FILE) if shares_scores else (NAMES_FILE,):
         with contextlib.suppress(FileNotFoundError):
             shutil.copyfile(folder / name, stage / "notes" / name)
     if best and (stage / "notes" / VALIDATION_FILE).is_file():
@@ -120,6 +122,9 @@ def install_state(folder: Path, run: RunConfig, stage: Path) -> tuple[int, Path 
     lost = sum(max(0, count - theirs.credit.get(one, 0)) for one, count in own.credit.items()) if own else 0
     left = keep_checkpoint(folder, own.path) if own is not None and lost else None
     (folder / RESULT_FILE).unlink(missing_ok=True)  # this peer's proposal, for the weights that are replaced
+    if has_private_scores(run, folder):
+        for name in (VALIDATION_FILE, SCORECARD_FILE):
+            (stage / "notes" / name).unlink(missing_ok=True)
     if (record := stage / "notes" / VALIDATION_FILE).is_file():
         older = all_checkpoints(folder / BEST_FOLDER)
         if (stage / "best").is_dir():

@@ -23,6 +23,7 @@ from swarm.participant.result.result_server import ResultServer
 from swarm.participant.result.stored_weights import FINAL_FOLDER, StoredWeights
 from swarm.train.storage.checkpoint import BEST_FOLDER, Checkpoint, all_checkpoints
 from swarm.train.storage.left_histories import export_command
+from swarm.train.storage.member_scores import read_member_scores
 from swarm.train.storage.result_file import (
     RunResult,
     is_preferred,
@@ -169,6 +170,10 @@ class Handover:
             is_trusted = self._run.trusts(peer_id)
             if self.is_owner and offer.final != own.final and self._has_full_length(own):
                 continue  # both sides of a split have completed the run, and the owner's model does not change
+            if self.is_owner and offer.best and not offer.signature and read_member_scores(self._folder):
+                offer = offer.model_copy(
+                    update={"best": [], "best_score": None}
+                )  # it was chosen on one text of several
             if self._replaces(offer, found[0], sender=peer_id):
                 scores = {} if is_trusted else {"final_score": None, "best_score": None}  # they are not signed
                 found.insert(0, offer.model_copy(update=scores))

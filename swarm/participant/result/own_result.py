@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 
 from swarm.averaging.state.global_state import GlobalState
@@ -12,6 +11,7 @@ from swarm.config import RunConfig
 from swarm.errors import StateError
 from swarm.network.wire.records import Tip
 from swarm.train.storage import checkpoint, state_file
+from swarm.train.storage.member_scores import is_best_for_all, read_member_scores
 from swarm.train.storage.result_file import RunResult, load_result
 from swarm.train.storage.validation_record import ValidationRecord, read_validations
 
@@ -32,18 +32,19 @@ def propose_result(run: RunConfig, folder: Path, states: Sequence[GlobalState], 
     if record is None or not states:
         return result
     # other peers get only the totals, since they need not have this text
-    scores = {"final_score": replace(record.newest, rows={})} if record.newest.swarm_tokens == result.tokens else {}
+    scores = {"final_score": record.newest.totals()} if record.newest.swarm_tokens == result.tokens else {}
     best = _best_tips(folder) if is_best_the_result(folder, record, states) else []
     if len(best) != run.fragments or min(tip.tokens for tip in best) != record.best.swarm_tokens:
         return result.model_copy(update=scores)
-    return result.model_copy(update={**scores, "best": best, "best_score": replace(record.best, rows={})})
+    return result.model_copy(update={**scores, "best": best, "best_score": record.best.totals()})
 
 
 def is_best_the_result(folder: Path, record: ValidationRecord, newest: Sequence[GlobalState]) -> bool:
     """Whether the best checkpoint in a run's folder is clearly better than the `newest` states, and may replace them.
     An old measurement, as of a peer that was away, says nothing about them."""
     is_recent = record.newest.swarm_tokens >= RECENT_SHARE * min(state.tokens for state in newest)
-    return record.prefers_best and is_recent and not is_best_rolled_back(folder, newest[0])
+    is_better = is_best_for_all(record, read_member_scores(folder), newest[0].credit)
+    return is_better and is_recent and not is_best_rolled_back(folder, newest[0])
 
 
 def is_best_rolled_back(folder: Path, current: GlobalState) -> bool:

@@ -61,6 +61,8 @@ class Scorecard(_Record):
     digests: Annotated[list[Text], Field(max_length=MAX_FRAGMENTS)] = []
     """Of the measured weights, by fragment"""
     measured_by: Text = ""
+    own_rows: Text = ""
+    """Digest of the rows, if they are from that peer's own text"""
     scores: Annotated[list[ComparedScore], Field(max_length=16)] = []
     """The most telling one first"""
     verdict: Text = ""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 import shutil
+from dataclasses import replace
 
 import pytest
 import torch
@@ -193,12 +194,14 @@ def test_the_card_has_the_scorecard_of_its_weights_and_an_example_that_runs(fold
     digests = [state.digest for state in from_folder(run_folder, say=print).states]
     sample = ComparedAnswers(prompt="Is `7` odd?", expected="yes", before="Hm", after="yes", is_chat=True)
 
-    def card(digests):
+    def card(digests, *, share_text=True):
         write_scorecard(run_folder, Scorecard(digests=digests, samples=[sample]))
-        run_export.export_run(from_folder(run_folder, say=print), tmp_path / "out")
+        found = from_folder(run_folder, say=print)
+        run_export.export_run(replace(found, run=replace(found.run, share_text=share_text)), tmp_path / "out")
         return (tmp_path / "out" / "README.md").read_text()
 
     assert "## Results" not in card(["other weights"])
+    assert "odd?" not in card(digests, share_text=False)
     text, names = card(digests), {}
     assert "| `yes` | `Hm` | `yes` |" in text
     code = text.split("```python\n")[1].split("\n```")[0].replace('"."', repr(str(tmp_path / "out")))

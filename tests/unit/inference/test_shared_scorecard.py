@@ -4,16 +4,18 @@ import asyncio
 import concurrent.futures
 import contextlib
 import queue
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
-from swarm.config import PeerConfig
+from swarm.config import AccessConfig, PeerConfig
 from swarm.data.files.local_files import LocalFiles
 from swarm.errors import PeerRefused
 from swarm.evaluation import generation
 from swarm.evaluation.online import shared_scorecard, stage_validator
 from swarm.evaluation.online.evaluator import Evaluator
+from swarm.evaluation.online.score_exchange import ScoreExchange
 from swarm.evaluation.online.shared_scorecard import SharedScorecard
 from swarm.evaluation.online.time_budget import TimeBudget
 from swarm.evaluation.online.validator import Validator
@@ -26,6 +28,7 @@ from swarm.train.holding.planner import planner_of
 from swarm.train.storage.scorecard import read_scorecard
 from swarm.train.storage.validation_record import read_validations
 from swarm.ui.ending import ending_of
+from swarm.ui.scorecard_text import OTHER_ROWS, verdict_line
 from tests.unit.inference.support import adapted, make_home, make_weights, moved
 from tests.unit.post_training.support import write_rows
 
@@ -56,6 +59,7 @@ def make_peer(folder, weights, handlers, name, *, fragments=None, has_model=True
         config=PeerConfig(device="cpu", threads=1),
         reward=None,
         trainer=None,
+        averager=SimpleNamespace(states=lambda: weights.states, total_tokens=lambda: weights.run.train.total_tokens),
         home=SimpleNamespace(path=folder),
         plan=plan if has_model else None,
         collects=False,
@@ -91,6 +95,11 @@ def test_the_scores_are_the_same_from_memory_from_disk_and_from_the_owner(tmp_pa
     assert told == card.model_copy(update={"samples": []}), "this run does not share its text"
     alone = finish(SharedScorecard(make_peer(tmp_path / "cy", weights, {}, "Cy", has_model=False)), weights)
     assert alone == card.model_copy(update={"measured_by": "Cy"})
+    (tmp_path / "text.txt").write_text("Another text altogether. " * 500)
+    own = finish(SharedScorecard(make_peer(tmp_path / "di", weights, live, "Di")), weights)
+    assert own.measured_by == "Di" and own.scores != card.scores
+    foreign = finish(SharedScorecard(make_peer(tmp_path / "ed", weights, live, "Ed", fragments=1)), weights)
+    assert foreign.scores == card.scores and OTHER_ROWS in verdict_line(foreign)
     with Home.open(tmp_path / "ada") as home:
         ending = ending_of(weights.run, home, tokens=9, scorecard=card)
     assert ending.result == card.model_dump() and "Trained by Ada 75.0 %, Bo 25.0 %." in ending.summary
@@ -121,7 +130,6 @@ def test_runs_with_preferences_and_rewards_are_measured_against_their_base(tmp_p
     assert [score.name for score in card.scores] == names and None not in [score.before for score in card.scores]
     assert {sample.expected for sample in card.samples} == {"yes"}
 
-    peer.averager = SimpleNamespace(states=lambda: weights.states)
     with contextlib.closing(Validator(peer)) as validator:
         validator.finish()
     first, newest = read_validations(peer.entry.folder).curve
@@ -143,7 +151,6 @@ def test_the_scorecard_reuses_the_validations_answers_for_the_same_weights_only(
     )
     peer, asked, generate = make_peer(tmp_path / "ada", weights, {}, "Ada"), [], generation._decode
     evaluator = Evaluator(peer)
-    peer.averager = SimpleNamespace(states=lambda: weights.states)
     with contextlib.closing(Validator(peer, evaluator)) as validator:
         validator.finish()
     monkeypatch.setattr(generation, "_decode", lambda *args: asked.append(args) or generate(*args))
@@ -195,3 +202,14 @@ def test_a_run_in_stages_is_measured_at_its_milestones_and_warned_of_overfitting
         seen = [events.get(timeout=60) for _ in range(7)]
     assert [one.loss if isinstance(one, Validation) else one.is_over for one in seen] == [5, 2, 3, 3.5, False, 1, True]
     assert "at 20k tokens (loss 2.000, now 3.500)" in seen[4].text
+
+
+@pytest.mark.parametrize("join", ["open", "invite"])
+def test_the_owner_accepts_scores_only_in_a_private_run(tmp_path, join):
+    owner, handlers = "12D3KooWDpJ7As7BWAwRMfu1VU2WCqNjvq387JEYKDBj4kx6nXTN", []
+    peer = make_peer(tmp_path / "ada", make_weights(tmp_path), {}, owner)
+    peer.run = replace(peer.run, format=5, access=AccessConfig(owner=owner, join=join))
+    peer.network.submit = lambda coroutine: coroutine.close()
+    peer.network.endpoint.register_handler = lambda method, *_, **__: handlers.append(method)
+    ScoreExchange(peer)
+    assert handlers == (["scores"] if join == "invite" else [])

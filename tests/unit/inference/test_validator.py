@@ -168,7 +168,7 @@ class Peer:
         self.entry, self.reward = SimpleNamespace(folder=tmp_path, files=LocalFiles(), base_folder=None), None
         self.plan = planner_of(self.run, on_gpu=False, main_bytes=10**10, gpu_bytes=0).plan_span((0, 2), "")
         self.tensors, self.alive_statuses = tensors_of(weights.held), dict.fromkeys(range(others + 1))
-        self.averager = SimpleNamespace(states=lambda: self._states)
+        self.averager = SimpleNamespace(states=lambda: self._states, total_tokens=lambda: self.run.train.total_tokens)
         self.network = SimpleNamespace(
             peer_id="me",
             endpoint=SimpleNamespace(register_handler=lambda *_, **__: None),

@@ -99,7 +99,6 @@ def test_a_late_peer_its_scorecard_and_evaluate_agree_on_a_real_model(tmp_path, 
     model = {**adapted(tmp_path / "base")["model"], "lora": {"rank": 2, "base": "fp32"}}
     weights = chat_run(tmp_path, rows, model=model)
     peer = make_peer(tmp_path / "ada", weights, {}, "Ada")
-    peer.averager = SimpleNamespace(states=lambda: weights.states)
     with contextlib.closing(Validator(peer)) as validator:
         validator.finish()
     curve, evaluator = read_validations(peer.entry.folder).curve, Evaluator(peer)

@@ -9,6 +9,7 @@ from swarm.evaluation.online.best_checkpoint import keep_if_best
 from swarm.events import Validation
 from swarm.inference.global_weights import from_folder
 from swarm.participant.result.own_result import propose_result
+from swarm.train.storage.member_scores import MemberScores, write_member_scores
 from tests.unit.inference.support import make_home, make_weights, moved
 
 
@@ -53,3 +54,34 @@ def test_a_rollback_resets_the_best_checkpoint(weights, tmp_path):
     keep_if_best(tmp_path, Validation(500, 1.0), states_at(weights, 500), run=weights.run)
     record = keep_if_best(tmp_path, Validation(900, 2.0), states_at(weights, 900, rolled_back_to=0), run=weights.run)
     assert record.best.swarm_tokens == 900
+
+
+@pytest.mark.parametrize(
+    ("adas_losses", "text", "expected"),
+    [
+        pytest.param({500: 4.0, 1000: 1.0}, "hers", 1000, id="she gains more than the owner loses"),
+        pytest.param({500: 1.2, 1000: 1.0}, "hers", 500, id="she gains less"),
+        pytest.param({450: 1.1, 550: 1.0, 1000: 2.0}, "hers", 500, id="both overfit"),
+        pytest.param({0: 6.0, 800: 1.0, 1000: 1.0}, "hers", 1000, id="she joins late"),
+        pytest.param({800: 1.0, 1000: 1.0}, "hers", 1000, id="she joins late and lacks the original"),
+        pytest.param({500: 1.0, 900: 1.0}, "hers", 1000, id="she is absent at the end"),
+        pytest.param({}, "hers", 1000, id="she does not validate"),
+        pytest.param(None, "hers", 1000, id="she has trained while the owner was away"),
+        pytest.param({200: 5.0}, "mine-9-9", 500, id="she has a copy of the text"),
+    ],
+)
+def test_the_result_is_chosen_on_the_rows_of_all_members(weights, tmp_path, adas_losses, text, expected):
+    def curve(losses, text):
+        return [Validation(at, loss, targets=500, held_out=text, samples=[{"prompt": "PIN"}]) for at, loss in losses]
+
+    me, ada = "M" * 30, "A" * 30
+    final = [dataclasses.replace(state, credit={me: 500, ada: 500}) for state in states_at(weights, 1000)]
+    folder = make_home(tmp_path, dataclasses.replace(weights, states=final))
+    best, newest = curve([(500, 1.0), (1000, 2.0)], "mine")
+    keep_if_best(folder, best, states_at(weights, 500), run=weights.run)
+    keep_if_best(folder, newest, None, run=weights.run)
+    others = {} if adas_losses is None else {ada: MemberScores.of("Ada", curve(adas_losses.items(), text))}
+    write_member_scores(folder, {me: MemberScores.of("Bo", [best, newest]), **others})
+    result = propose_result(weights.run, folder, final, amendment=0)
+    assert (result.best or result.final)[0].tokens == expected and "PIN" not in result.model_dump_json()
+    assert from_folder(tmp_path, say=print, which="auto").tokens == expected
