@@ -35,6 +35,7 @@ from swarm.inference.model_placement import (
 )
 from swarm.inference.prompt_format import CAUSAL, make_prompt_format, prompt_format_of_run
 from swarm.inference.swarm_model import SwarmModel
+from swarm.inference.trained_template import with_trained_template
 from swarm.model.adapters.peft_folder import PeftAdapter, find_adapter
 from swarm.model.architecture import architecture, hub_error, max_positions
 from swarm.model.export.hf_folder import RUN_FILE
@@ -200,7 +201,7 @@ def _live(observer: Observer, say: Callable[[str], None]) -> OpenedModel:
 
 def _checkpoint(found: GlobalWeights, place: Placer) -> OpenedModel:
     run, model = found.run, place(partial(checkpoint_model, found))
-    tokenizer, vocabulary = load_tokenizer(run, base=found.base), embedding_rows(model)
+    tokenizer, vocabulary = with_trained_template(load_tokenizer(run, base=found.base), found), embedding_rows(model)
     return OpenedModel(
         f"{'the best' if found.is_best else 'a'} checkpoint of {run.run_id} after {found.tokens:,} tokens",
         LocalModel(model),

@@ -22,6 +22,7 @@ from swarm.inference.global_weights import GlobalWeights, Say
 from swarm.inference.merged_weights import default_dtype, plain_weights
 from swarm.inference.prompt_format import prompt_format_of_run
 from swarm.inference.system_prompt import system_prompt_of, with_default_system
+from swarm.inference.trained_template import with_trained_template
 from swarm.model.architecture import architecture
 from swarm.model.export import export_settings, model_card
 from swarm.model.export.disk_space import check_disk_space
@@ -181,4 +182,4 @@ def _tokenizer(found: GlobalWeights, model: CausalModel) -> PreTrainedTokenizerB
     tokenizer = exported_tokenizer.exported_tokenizer(
         found.run, model_type=str(model.config.model_type), rows=embedding_rows(model), base=found.base
     )
-    return with_default_system(tokenizer, system_prompt_of(found.run, found.files))
+    return with_default_system(with_trained_template(tokenizer, found), system_prompt_of(found.run, found.files))

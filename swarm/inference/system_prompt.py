@@ -6,6 +6,7 @@ import contextlib
 import copy
 import itertools
 import json
+from typing import Any
 
 from transformers import PreTrainedTokenizerBase
 
@@ -13,7 +14,6 @@ from swarm.config import RunConfig
 from swarm.config.data import CHAT_FORMATS
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.stream.row_source import SampleSource
-from swarm.data.text.messages import Message
 from swarm.data.text.template_traits import TemplateTraits
 from swarm.errors import SwarmError
 
@@ -36,19 +36,20 @@ def system_prompt_of(run: RunConfig, files: LocalFiles | None = None) -> str:
     prompts = (sources[name].system_prompt for name in sorted(mixture, key=mixture.__getitem__, reverse=True))
     if (prompt := next(filter(None, prompts), "")) or files is None:
         return prompt
-    firsts = [chat[0]["content"] if chat and chat[0]["role"] == "system" else "" for chat in first_chats(run, files)]
+    chats = [row.get("messages") for row in first_rows(run, files)]
+    firsts = [chat[0]["content"] if chat and chat[0]["role"] == "system" else "" for chat in chats]
     return firsts[0] if len(firsts) > 1 and len(set(firsts)) == 1 else ""
 
 
-def first_chats(run: RunConfig, files: LocalFiles) -> list[list[Message]]:
+def first_rows(run: RunConfig, files: LocalFiles) -> list[dict[str, Any]]:
     """The first chats of each source of the last phase, as far as this machine has them without a download."""
-    chats: list[list[Message]] = []
+    chats: list[dict[str, Any]] = []
     for name in run.all_phases()[-1].mixture if files.problem() is None else ():
         source = SampleSource(name, run.named_sources()[name], files=files)
         if source.source.format in CHAT_FORMATS and (source.is_shared or source.source.hub is None):
             with contextlib.suppress(SwarmError):  # the data may have moved
                 rows = itertools.islice(source.split(), INSPECTED_CHATS)
-                chats += [json.loads(row.sample.text).get("messages", []) for row in rows]
+                chats += [json.loads(row.sample.text) for row in rows]
     return chats
 
 

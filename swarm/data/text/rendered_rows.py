@@ -34,7 +34,7 @@ class RenderedRows:
         *given, last = chat["messages"]
         is_one_turn = [message["role"] for message in given if message["role"] != "system"] == ["user"]
         is_one_turn = is_one_turn and last["role"] == "assistant"
-        if is_one_turn and (split := self._split(given[-1]["content"], last["content"])):
+        if is_one_turn and (split := self.split(given[-1]["content"], last["content"])):
             self._note("prompts that already have the chat template are used as they are")
             return {"prompt": split[0], "completion": without_end(split[1], self._tokenizer)}
         if any(_ANY_TEMPLATE.match(message["content"]) for message in given if message["role"] == "user"):
@@ -44,7 +44,7 @@ class RenderedRows:
             )
         return {**chat, "messages": [self._without_stop(message) for message in chat["messages"]]}
 
-    def _split(self, question: str, answer: str) -> tuple[str, str] | None:
+    def split(self, question: str, answer: str) -> tuple[str, str] | None:
         """(prompt, completion) if the assistant's header ends the question or begins the answer."""
         text = question + answer
         for header in self._headers:

@@ -22,6 +22,7 @@ from swarm.config.data import CHAT_FORMATS
 from swarm.data.base.sample import Ids
 from swarm.data.text.chat_template import plain_template
 from swarm.data.text.chat_tokens import EncodedText, encode_continuation
+from swarm.data.text.completion_template import original_template
 from swarm.data.text.tokenizer_files import files_digest, has_tokenizer_of, read_tokenizer_files, tokenizer_folder
 from swarm.errors import ConfigError, one_line
 from swarm.host.gated_models import local_copy_or
@@ -44,6 +45,7 @@ def load_tokenizer(run: RunConfig, *, rows: int | None = None, base: str | None 
     Raises ConfigError if the folder or hub id does not exist, has no tokenizer, has no end-of-text token, or has more
     tokens than `rows`; NetworkError if the hub is unreachable."""
     tokenizer = byte_tokenizer() if run.tokenizer == BYTES else _load(run, base)
+    tokenizer.chat_template = original_template(tokenizer.chat_template) or tokenizer.chat_template
     has_chats = any(source.format in CHAT_FORMATS for source in run.sources.values())
     if has_chats and not tokenizer.chat_template:
         tokenizer.chat_template = plain_template(start=bool(start_ids(tokenizer)))

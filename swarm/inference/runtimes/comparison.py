@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from swarm.data.stream.held_out_data import held_out_chats
+from swarm.data.text.completion_template import original_template
 from swarm.data.text.messages import Message
 from swarm.errors import SwarmError
 from swarm.inference.conversation import chat_prompt_ids
@@ -46,6 +47,8 @@ def probe_prompts(target: OpenedModel, count: int) -> list[ProbePrompt]:
             for chats in held_out_chats(target.run, most=4 * count, files=target.files).values():
                 found += [chat["prompt"] if "completion" in chat else _question(chat["messages"]) for chat in chats]
     found = [prompt for prompt in found if prompt and len(str(prompt)) <= LONGEST_PROBE_CHARS]
+    if original_template(target.tokenizer.chat_template):  # users ask through the template, so that is compared
+        found = [[{"role": "user", "content": one}] if isinstance(one, str) else one for one in found]
     if target.prompt_format.is_chat:
         found += [[{"role": "user", "content": question}] for question in GENERAL_QUESTIONS]
     else:

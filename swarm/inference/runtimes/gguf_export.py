@@ -10,6 +10,7 @@ from pathlib import Path
 
 import torch
 
+from swarm.data.text.completion_template import GO_TEMPLATE
 from swarm.data.text.messages import REASONING
 from swarm.data.text.template_fitting import END_THINK
 from swarm.data.text.template_traits import TemplateTraits
@@ -22,7 +23,8 @@ from swarm.inference.runtimes.llama_server import find_llama_program
 from swarm.inference.runtimes.ollama_model import OllamaModel
 from swarm.inference.runtimes.ollama_template import go_template
 from swarm.inference.runtimes.quantization import QUANTIZATIONS, QUANTIZER_PROGRAM, quantize_gguf
-from swarm.inference.system_prompt import first_chats
+from swarm.inference.system_prompt import first_rows
+from swarm.inference.trained_template import with_trained_template
 from swarm.model.architecture import architecture
 from swarm.model.export.disk_space import check_disk_space
 from swarm.model.export.gguf_file import find_converter, write_gguf
@@ -126,7 +128,9 @@ class GgufExport:
 
     def _template_for(self, model: OllamaModel) -> str | None:
         """None where Ollama does better with the file's own template. That lacks the tools which training adds."""
-        messages = [message for chat in first_chats(self._found.run, self._found.files) for message in chat]
+        if with_trained_template(self._tokenizer, self._found) is not self._tokenizer:
+            return GO_TEMPLATE
+        messages = [one for row in first_rows(self._found.run, self._found.files) for one in row.get("messages", ())]
         thinks, runs_jinja = (
             any(one.get(REASONING) or END_THINK in one["content"] for one in messages),
             model.runs_jinja(),
