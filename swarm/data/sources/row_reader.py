@@ -81,7 +81,7 @@ class RowReader:
                 sample = to_sample(self._columns, row, where, name=f"{name}#{number}", task=name, note=note)
             except ConfigError as error:
                 sample = error
-            yield sample if isinstance(sample, ConfigError) or self._is_wanted(row, note) else sample._replace(text="")
+            yield sample if isinstance(sample, ConfigError) or self._is_wanted(row, note) else Sample(sample.name, "")
 
     def _is_wanted(self, row: dict[str, object], note: Note) -> bool:
         """Whether the row is in the split of the source. Without a validation split, the next best stands for it."""

@@ -10,7 +10,7 @@ import pytest
 
 from swarm.config import DataConfig, ModelConfig, RunConfig, SourceConfig, canonical_json
 from swarm.data.base.sample import CHAT, Sample
-from swarm.data.files.local_files import FilesBelow
+from swarm.data.files.local_files import FilesBelow, LocalFiles
 from swarm.data.files.named_splits import divide_files
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.shared.manifest import TextManifest
@@ -19,9 +19,11 @@ from swarm.data.sources.added_text import write_new_text
 from swarm.data.sources.chunk_writer import write_own_text, write_shared_text
 from swarm.data.sources.held_out_split import content_key
 from swarm.data.sources.shards import find_shards
+from swarm.data.sources.text_size import measure_text
 from swarm.data.stream.held_out_data import held_out_chats, sample_held_out
 from swarm.data.stream.row_source import SampleSource
 from swarm.data.stream.sample_reader import ChunkCursor, ReadSettings
+from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError
 from tests.hub_support import small_hub
 
@@ -258,6 +260,7 @@ def test_a_json_file_may_have_a_list_for_each_split(tmp_path):
     (file := tmp_path / "all.json").write_text(json.dumps(lists, indent=1))
     source, warnings = SourceConfig("chat", files=[str(file)], prompt_field="0", text_field="1"), []
     assert sides(source, warn=warnings.append) == ({*SPLITS["train"]}, {*SPLITS["dev"]})
+    assert measure_text(run_of(source, 5), byte_tokenizer(), LocalFiles()).documents == 6
     assert any("outside the train split are left out (6 times in 12 rows)" in warning for warning in warnings)
 
 
