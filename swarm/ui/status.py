@@ -122,7 +122,7 @@ def trend_of(results: Sequence[Validation]) -> str:
 
 def score_fields(results: Sequence[Validation], complete: Complete | None = None) -> list[str]:
     """The first and the newest held-out result, such as `better`, `loss 6.052 -> 0.476`. For a complete run,
-    the deciding score and the loss of its scorecard, which all peers share."""
+    the deciding score and the loss of its scorecard."""
     if complete is not None and complete.result and complete.result.get("scores"):
         from swarm.train.storage.scorecard import Scorecard  # imports pydantic, which a start should not wait for
         from swarm.ui.scorecard_text import verdict_line
