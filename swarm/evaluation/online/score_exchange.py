@@ -34,9 +34,12 @@ class ScoreExchange:
         self._peer, self._folder = peer, peer.entry.folder
         self._members, self._writing = read_member_scores(self._folder), asyncio.Lock()
         self._curve: tuple[Validation, ...] = ()
+        self._all_heard_at = 0.0
+        """When the members that were waiting for this owner's return have sent their first scores"""
         if peer.run.access is None or not peer.run.is_private:
             return
         if peer.run.access.owner == peer.network.peer_id:
+            self._all_heard_at = time.monotonic() + 2 * RETRY_S
             for peer_id, scores in self._members.items():
                 self._show(peer_id, scores)
             peer.network.endpoint.register_handler("scores", self._on_scores, rate=CALLS, max_body=MAX_SCORES_BYTES)
@@ -48,7 +51,9 @@ class ScoreExchange:
 
     def wait_for_final_scores(self) -> None:
         """Call it on the main thread, before the result is chosen."""
-        deadline = time.monotonic() + FINAL_SCORES_S
+        deadline, record = time.monotonic() + FINAL_SCORES_S, read_validations(self._folder)
+        if record is not None and record.prefers_best:
+            time.sleep(max(0.0, self._all_heard_at - time.monotonic()))
         if self._peer.is_complete() and self._lacks_final_scores():
             self._peer.bus.emit(Activity("waiting", "for the scores of your friends; Ctrl+C goes on without them"))
             while self._lacks_final_scores() and time.monotonic() < deadline:
