@@ -24,7 +24,7 @@ from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Failed, Left, Warni
 from swarm.host.download_progress import redirect_download_progress
 from swarm.host.first_command import record_first_command
 from swarm.host.home import Home
-from swarm.host.program import quiet_libraries
+from swarm.host.program import print_error, quiet_libraries
 from swarm.host.saved_run import saved_run
 from swarm.network.nat.first_contact import lacks_network
 from swarm.new_run.early_checks import check_early
@@ -115,7 +115,7 @@ def run_and_report(config: PeerConfig, on_ready: Callable[[], object] = lambda: 
 def _report(error: SwarmError, config: PeerConfig) -> int:
     if config.verbose:
         traceback.print_exc()
-    print(error, file=sys.stderr)
+    print_error(error)
     if config.ui == "json":
         kind = next(cls.__name__ for cls in type(error).__mro__ if cls.__module__ == SwarmError.__module__)
         with contextlib.suppress(OSError):  # the reader may have gone
