@@ -29,11 +29,13 @@ from swarm.host.program import default_home
 from swarm.network.discovery import join
 from swarm.network.discovery.peer_count import PeerCount
 from swarm.network.discovery.record_tree import MAX_NEIGHBOURS
+from swarm.network.nat.relay_choice import chosen_relay
 from swarm.network.network import Network
 from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.maddr import peer_id_of
 from swarm.network.wire.records import Status, Tip
+from swarm.network.wire.relay_address import relay_in
 from swarm.network.wire.timeouts import wait_for
 from swarm.participant.access_file import guest_ticket
 
@@ -88,6 +90,7 @@ class Observer:
         self._recount_at = 0.0
         self.notes: list[str] = []
         """notes for the user about the fetched states"""
+        self._relay = chosen_relay(home or default_home(), relay_in(initial_peers))
         self._network = Network(Keypair(secrets.token_bytes(32)))
         self._network.membership.ticket = guest_ticket(home or default_home(), run_id, self._network.peer_id)
         try:
@@ -178,6 +181,7 @@ class Observer:
             initial_peers=initial_peers,
             observe=True,
             join_timeout_s=timeout_s,
+            relay=self._relay,
         )
         run = await join.find_run(network.endpoint, network.dht, answered, run_id=run_id, deadline_s=timeout_s)
         await network.enter(run)

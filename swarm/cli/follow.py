@@ -26,6 +26,7 @@ from swarm.errors import BadMessage, ConfigError
 from swarm.host.home import Home
 from swarm.host.program import guarded
 from swarm.network.transport.without_torch import skip_hivemind_init
+from swarm.network.wire.relay_address import relay_in
 from swarm.session.peer_options import parse_peer_config
 from swarm.session.verbs import line_arguments, split_operands, verb_parser
 from swarm.units import parse_bytes
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
     from swarm.session.group.following import Following
 
 _SHOWN = ("name", "hours", "data", "device", "max_memory", "max_upload", "home")
-_NOT_REMEMBERED = ("home", "name", "ui", "verbose")
+_NOT_REMEMBERED = ("home", "name", "ui", "verbose", "relay")
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -121,7 +122,11 @@ def _accept(invited: PeerConfig, home: Home, stored: Following | None) -> Follow
         ticket.check_dates(now)
     except BadMessage as error:
         raise ConfigError("cannot follow with this invitation", why=error.summary, do=error.do) from None
-    new = Following(ticket=encode(ticket.grant(Keypair(secret), "peer", me, date=now)), boards=invited.initial_peers)
+    new = Following(
+        ticket=encode(ticket.grant(Keypair(secret), "peer", me, date=now)),
+        boards=invited.initial_peers,
+        relay=relay_in(invited.initial_peers),
+    )
     is_same_owner = old is not None and old.owner == ticket.owner
     return new.model_copy(update={"consent": stored.consent}) if stored is not None and is_same_owner else new
 

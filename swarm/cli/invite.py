@@ -1,10 +1,11 @@
-"""swarm invite: print the command with which a friend joins your run.
+"""swarm invite: print the message with which a friend joins your run.
 
     swarm invite                          for one person, within a week
     swarm invite ada                      the same, with a name for their peer
     swarm invite ada --group              for all your runs: see swarm follow
     swarm invite --uses 20 --expires 30d  for 20 people
     swarm invite --role delegate          for someone who may invite others
+    swarm invite ada --relay public       for a friend in another network
     swarm invite ada --wormhole public    a short code to read out
 
 Anyone who has the command can use it, so send it only to the person that it is for. Your friend joins through your
@@ -19,16 +20,24 @@ import sys
 import textwrap
 import time
 from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
 
 from swarm.config import RunConfig
+from swarm.config.relay import RELAY
 from swarm.errors import ConfigError
 from swarm.host.first_command import began_with_peer
 from swarm.host.home import Home
-from swarm.host.installation import CHECKOUT, install_and_join
-from swarm.host.program import CommandParser, guarded, print_stderr, start
+from swarm.host.program import CommandParser, confirm, default_home, guarded, print_stderr, start
+from swarm.network.nat.relay_choice import relay_notice, store_relay, stored_relay
+from swarm.network.wire.relay_address import PUBLIC_RELAYS
 from swarm.session.spoken_code import add_wormhole_option, send_by_code
 from swarm.units import DURATIONS, parse_quantity
 
+if TYPE_CHECKING:
+    from swarm.participant.inviting import FriendMessage
+
+_RULE = "-" * 79
 MAX_DURATION_S = 3660 * 86400.0
 """ten years"""
 MAX_INVITED = 50_000
@@ -51,6 +60,7 @@ def run(options: argparse.Namespace) -> int:
     if options.wormhole is not None and options.uses > 1:
         raise ConfigError("a code is for one person", why=f"--uses is {options.uses}", do="leave out one of the two")
     home = Home.open(options.home, exclusive=False)
+    _choose_relay(home, options.relay)
     until = time.time() + options.expires
     if options.group:
         return _invite_to_group(home, until, options)
@@ -62,7 +72,7 @@ def run(options: argparse.Namespace) -> int:
         join, is_short = line.command, options.short or sys.stdout.isatty()
         if not is_short and began_with_peer(home.run_folder(config.run_id), config):
             join = join.replace("swarm join", "python -m swarm.peer", 1)
-        print_line(join, config, options.name, is_short=is_short)
+        print_line(join, config, options.name, is_short=is_short, folder=home.path)
     if line.ticket_id is None:
         print("This run is open: anyone who has the line can join, and pass it on.", file=sys.stderr)
         return 0
@@ -73,6 +83,7 @@ def run(options: argparse.Namespace) -> int:
 def _invite_to_group(home: Home, until: float, options: argparse.Namespace) -> int:
     from swarm.network.access.invitation_word import encode_invitation
     from swarm.network.wire.maddr import who_can_join
+    from swarm.participant.inviting import friend_message
     from swarm.session.group.group_invitation import group_invitation
 
     if options.role != "member" or options.run_id is not None:
@@ -84,12 +95,9 @@ def _invite_to_group(home: Home, until: float, options: argparse.Namespace) -> i
     if options.wormhole is not None:
         _send_code(join, options)
     else:
-        print_stderr(f"Send this line to {options.name or 'your friend'}:\n")
-        print(join, flush=True)
+        _print_message(friend_message(join, invitation.maddrs, home.path, None), options.name, for_scripts=join)
     access = "Members can join all runs that you start or resume without --no-group, and get their shared text."
-    for note in filter(None, [access, who_can_join(invitation.maddrs)]):
-        print_stderr(f"\n{textwrap.fill(note, 79, break_on_hyphens=False)}")
-    print_stderr("")
+    _print_notes([access, who_can_join(invitation.maddrs)])
     _print_terms(options, until, f"You withdraw it with:\nswarm group remove {ticket_id}")
     return 0
 
@@ -109,36 +117,52 @@ def _send_code(join: str, options: argparse.Namespace, *, needs_text: bool = Fal
     print_stderr("\nThe invitation has arrived.")
 
 
-def print_line(join: str, config: RunConfig, name: str | None = None, *, is_short: bool = False) -> None:
-    """Print the join command on stdout, and what else the friend needs on stderr. `is_short`: as one word."""
+def _choose_relay(home: Home, choice: str | None) -> None:
+    """Store `--relay`. Without it, ask once if the invitation would work only in the local network."""
+    from swarm.network.wire.maddr import maddr_scope, who_can_join
+
+    is_local = who_can_join(home.join_maddrs) and any(map(maddr_scope, home.join_maddrs))
+    is_watched = sys.stdin.isatty() and sys.stdout.isatty() and sys.stderr.isatty()
+    if choice is None and is_local and is_watched and not stored_relay(home.path):
+        problem = "Friends outside your network cannot reach this machine, unless you allow a relay."
+        _print_notes([f"{problem} {relay_notice(PUBLIC_RELAYS)} Your answer is remembered; --relay changes it."])
+        choice = PUBLIC_RELAYS if confirm("Use these relays?") else "off"
+    store_relay(home.path, choice)
+
+
+def print_line(
+    join: str, config: RunConfig, name: str | None = None, *, is_short: bool = False, folder: Path | None = None
+) -> None:
+    """Print the message with this join command. `is_short`: as one word. `folder`: for the file to attach."""
     from swarm.network.access.invitation_word import shortened
     from swarm.participant.invitation import with_name
-    from swarm.participant.inviting import invitation_notes, needs_own_text
+    from swarm.participant.inviting import friend_message, invitation_notes
 
-    notes, join = invitation_notes(join, config), with_name(join, name)
-    join = shortened(join) if is_short else join
-    data = " --data FOLDER" if needs_own_text(config) else ""
+    line = shortened(with_name(join, name)) if is_short else with_name(join, name)
+    message = friend_message(line, shlex.split(join), folder or default_home().expanduser(), config)
+    _print_message(message, name, for_scripts=line)
+    _print_notes(invitation_notes(join, config))
+
+
+def _print_message(message: FriendMessage, name: str | None, *, for_scripts: str) -> None:
+    """Only the join command goes to stdout. Scripts add their own options, so they get it without a placeholder."""
     if sys.stdout.isatty():
-        print(f"Send this line to {name or 'your friend'}:\n", file=sys.stderr, flush=True)
-    # scripts take the line apart, or add their own options, so they get it without the placeholder
-    print(join + (data if sys.stdout.isatty() else ""), flush=True)
-    for note in notes:
-        print(f"\n{textwrap.fill(note, 79, break_on_hyphens=False)}", file=sys.stderr)
-    print(f"\n{_how_to_install(install_and_join(join + data))}\n", file=sys.stderr)
+        print_stderr(f"Send this message to {name or 'your friend'}:")
+    print_stderr(f"{_RULE}\n{message.opening}\n")
+    print(message.line if sys.stdout.isatty() else for_scripts, flush=True)
+    print_stderr("".join(f"\n{paragraph}\n" for paragraph in message.details) + _RULE)
+    _print_notes(message.sender_notes)
 
 
-def _how_to_install(command: str) -> str:
-    if command.startswith("git clone"):
-        return f"For someone who has not installed swarm:\n\n{command}"
-    if (CHECKOUT / "scripts" / "install").is_file():
-        return (
-            f"Someone who has not installed swarm needs a copy of {CHECKOUT}.\nIn that folder, "
-            "`scripts/install join` in place of `swarm join` installs it and joins."
-        )
-    return (
-        "Someone who has not installed swarm first installs the same package as you did.\nWith its wheel and the "
-        "project's install script: sh install WHEEL"
-    )
+def _print_notes(notes: list[str]) -> None:
+    for note in filter(None, notes):
+        print_stderr(textwrap.fill(note, 79, break_on_hyphens=False, break_long_words=False) + "\n")
+
+
+def relay_choice(text: str) -> str:
+    if not RELAY.is_valid(text):
+        raise argparse.ArgumentTypeError(f"must be {RELAY.must_be}")
+    return text
 
 
 def person_name(text: str) -> str:
@@ -175,6 +199,9 @@ def make_parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--group", action="store_true", help="invite to your group, which has all your runs")
     parser.add_argument("--short", action="store_true", help="print the one-word form also into a pipe or a file")
+    parser.add_argument(
+        "--relay", type=relay_choice, help="for friends in other networks: public, a URL, or off; it is remembered"
+    )
     add_wormhole_option(parser, "pass the invitation by a spoken code")
     parser.add_argument("--run-id", metavar="ID", help="which run, if there are several")
     parser.add_home()

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from swarm.config.data import BUILTIN_REWARDS, COLUMN_PARTS, REWARD_CHOICES, REWARD_FILE
 from swarm.config.hours import parse_hours
 from swarm.config.option import Group, Value, choice, count, declared_options, matching, option, positive
+from swarm.config.relay import RELAY
 from swarm.units import format_bytes, parse_bytes, parse_count, parse_rate
 
 MAX_FRAGMENTS = 256
@@ -175,7 +176,7 @@ class PeerConfig:
     """peak learning rate, such as 2e-4 (default: chosen for the model)"""
     epochs: float | None = option(None, MODEL, positive("N", 1000))
     """passes over the text for a peer alone, such as 3 or 0.5 (default: chosen for the text)"""
-    text_field: str | None = option(None, MODEL, _FIELD)
+    text_field: str | None = option(None, MODEL, _FIELD, alias="--answer-field")
     """column or key that holds the text; with --prompt-field, the answer"""
     prompt_field: str | None = option(None, MODEL, _FIELD)
     """column or key that holds the prompt, which is excluded from the loss"""
@@ -226,6 +227,9 @@ class PeerConfig:
     text_timeout_s: float | None = option(None, RUN, positive("SECONDS", 10**9))
     """stop after waiting this long for a member whose text the run needs (default: 600 in a script, no limit on a
     terminal or in a service)"""
+    relay: str | None = option(None, MACHINE, RELAY)
+    """reach a run's peers in other networks through an iroh relay: public (run by iroh's makers), a URL, or off; it is
+    remembered (default: the relay in your invitation, if any)"""
 
     def without_model(self) -> PeerConfig:
         """Without the options that a new run file is made from."""

@@ -11,11 +11,16 @@ import re
 import shlex
 import subprocess
 import sys
+import tarfile
 from pathlib import Path
+from typing import Any
+from urllib.parse import unquote, urlsplit
 
 from swarm.errors import ConfigError
 
 CHECKOUT = Path(__file__).resolve().parents[2]
+ARCHIVE = "my-swarm.tar.gz"
+_INSTALLED_FILES = "swarm/**/* peers/**/*.yaml scripts/install setup.cfg pyproject.toml README.md LICENSE".split()
 
 
 def require(package: str, purpose: str, *, distribution: str = "") -> None:
@@ -24,7 +29,7 @@ def require(package: str, purpose: str, *, distribution: str = "") -> None:
     if importlib.util.find_spec(package) is None:
         raise ConfigError(
             f"{purpose} needs the package {distribution or package}",
-            why="it is an optional dependency",
+            why="it is not installed",
             do=install_command(distribution or package),
         )
 
@@ -50,8 +55,13 @@ def install_and_join(join: str, run: object = None) -> str:
     """The join command for a machine without this program or Python. If the origin of this copy is unknown, the command
     is meant to be run in the folder of a copy. `run` is ignored: callers of earlier releases pass it."""
     command = as_invitation(join).replace("swarm join", "scripts/install join", 1)
-    url = shareable_url(_origin())
+    url = public_url()
     return f"git clone {url} my-swarm; my-swarm/{command}" if url else command
+
+
+def public_url() -> str:
+    """Where others can clone this program; empty if that is unknown."""
+    return shareable_url(_origin())
 
 
 def shareable_url(remote: str) -> str:
@@ -60,11 +70,36 @@ def shareable_url(remote: str) -> str:
     return f"https://{match[1] or match[2]}/{match[3]}" if match else ""
 
 
+def installable_copy(folder: Path) -> Path | None:
+    """A file from which a friend can install this program: its wheel, or an archive of its source, which is written to
+    `folder`. None if the installation's source is gone."""
+    source, archive = _source(), folder / ARCHIVE
+    if source.suffix == ".whl" and source.is_file():
+        return source
+    if (source / "scripts" / "install").is_file():
+        with contextlib.suppress(OSError), tarfile.open(archive, "w:gz", compresslevel=1) as packed:
+            for file in sorted(file for pattern in _INSTALLED_FILES for file in source.glob(pattern)):
+                if file.is_file() and file.suffix != ".pyc":
+                    packed.add(file, "my-swarm" / file.relative_to(source))
+            return archive
+    return None
+
+
 def _origin() -> str:
-    with contextlib.suppress(OSError, ValueError, subprocess.TimeoutExpired, importlib.metadata.PackageNotFoundError):
-        if (CHECKOUT / ".git").exists():
-            command = ["git", "-C", str(CHECKOUT), "config", "remote.origin.url"]
+    with contextlib.suppress(OSError, subprocess.TimeoutExpired):
+        if ((source := _source()) / ".git").exists():
+            command = ["git", "-C", str(source), "config", "remote.origin.url"]
             return subprocess.run(command, capture_output=True, text=True, timeout=5, check=False).stdout
-        noted = json.loads(importlib.metadata.distribution("swarm-train").read_text("direct_url.json") or "{}")
-        return str(noted["url"]) if "vcs_info" in noted else ""
-    return ""
+    return str(noted["url"]) if "vcs_info" in (noted := _direct_url()) else ""
+
+
+def _source() -> Path:
+    """The checkout that runs, or else the local folder or wheel that was installed."""
+    url = urlsplit(_direct_url().get("url", ""))
+    return Path(unquote(url.path)) if url.scheme == "file" and not (CHECKOUT / "setup.cfg").exists() else CHECKOUT
+
+
+def _direct_url() -> dict[str, Any]:
+    with contextlib.suppress(OSError, ValueError, importlib.metadata.PackageNotFoundError):
+        return dict(json.loads(importlib.metadata.distribution("swarm-train").read_text("direct_url.json") or "{}"))
+    return {}

@@ -34,6 +34,7 @@ from swarm.network.nat.forwarded_links import ForwardedLinks
 from swarm.network.nat.forwarder import RENDEZVOUS_CAPACITY, RUN_PEER_CAPACITY, Forwarder
 from swarm.network.nat.hole_punching import HolePuncher
 from swarm.network.nat.port_mapping import PortMapping
+from swarm.network.nat.relayed_links import RelayedLinks
 from swarm.network.nat.rendezvous import RENDEZVOUS_PROTOCOL, RendezvousLinks, serve_pings
 from swarm.network.transport.body_budget import MAX_BYTES, BodyBudget
 from swarm.network.transport.connection_limits import raise_open_file_limit
@@ -86,6 +87,7 @@ class Network:
         """for introductions by rendezvous peers outside the run"""
         self.forwarder: Forwarder
         self.forwarded_links: ForwardedLinks
+        self.relayed_links: RelayedLinks
         self.notices: RemovalNotices
         self.mailbox: MailboxServer
         self.has_notices = self.has_directory = False
@@ -130,6 +132,7 @@ class Network:
         introduce: bool = True,
         rendezvous: Sequence[str] = (),
         connect: Callable[[], Awaitable[list[str]]] | None = None,
+        relay: str = "",
     ) -> list[str]:
         """Start the daemon and join the DHT; returns the peer ids that answered.
 
@@ -137,6 +140,7 @@ class Network:
         `introduce`: help peers behind routers to connect with each other, and forward their links.
         `rendezvous`: addresses of rendezvous peers, besides those that `initial_peers` lead through.
         `connect`: links to the initial peers by rules of its own, and returns the ids of those that answered.
+        `relay`: for links that nothing else can carry (nat/relayed_links.py).
         """
         daemon = await self._start_daemon(folder, listen, announce, accept_incoming=not observe)
         # first, so that it stops after the links that it forwards
@@ -148,6 +152,9 @@ class Network:
         self.forwarded_links = self._own(
             ForwardedLinks(self.endpoint, self.rendezvous, identity, find_forwarders=self._find_forwarders)
         )
+        self.relayed_links = self._own(RelayedLinks(self.keypair, identity, self._forwarded_maddrs))
+        self.relayed_links.attach(self.endpoint)
+        await self.relayed_links.use(relay)
         visible = await self._serve(daemon, capacity=RUN_PEER_CAPACITY if introduce else 0, observe=observe)
         listening = [address for address in map(host_and_port, visible) if address is not None]
         inside = min(listening, key=lambda address: ":" in address[0], default=None)  # IPv6 addresses change every day
@@ -293,6 +300,9 @@ class Network:
         if self.has_directory and peer_id in self.directory.known():
             return self.directory.forwarders_of(peer_id, rendezvous=self.rendezvous)
         return [forwarder for forwarder, _ in forwarders_in(maddrs) if forwarder in self.rendezvous]
+
+    def _forwarded_maddrs(self, peer_id: str) -> list[str]:
+        return self.directory.forwarded_maddrs(peer_id) if self.has_directory else []
 
     async def refresh_addresses(self) -> None:
         """Update `maddrs`, because a laptop moves from one network to another."""

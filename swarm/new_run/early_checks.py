@@ -10,6 +10,7 @@ from swarm.data.files.local_files import FilesBelow, LocalFiles, no_such_folder
 from swarm.errors import ConfigError, did_you_mean
 from swarm.host.installation import require
 from swarm.host.presets import run_file
+from swarm.network.nat.relay_choice import require_iroh
 from swarm.new_run.chosen_text import choose_text
 from swarm.new_run.from_model import check_sharing_options
 from swarm.units import format_bytes, is_path
@@ -19,6 +20,7 @@ LITTLE_TEXT_BYTES = 20_000
 
 def check_early(config: PeerConfig) -> str:
     """Return a warning or "". Raises ConfigError for an invalid run file, and for missing files and folders."""
+    require_iroh(config.relay)
     if config.open_port:
         require("miniupnpc", "--open-port")
     if config.model is not None:

@@ -26,12 +26,14 @@ from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.network.discovery import join
 from swarm.network.nat import reachability
+from swarm.network.nat.own_relay import OwnRelay
 from swarm.network.nat.reachability import Reachability
 from swarm.network.network import Network
 from swarm.network.transport.endpoint import Endpoint
 from swarm.network.wire.interfaces import listen_choices
 from swarm.network.wire.maddr import host_and_port, is_forwarded, located_forwarders, peer_id_of, ranked
 from swarm.network.wire.records import Status
+from swarm.network.wire.relay_address import is_relayed, through_relay
 from swarm.participant.access_file import load_access, prepare_membership, save_changes
 from swarm.participant.mailbox.base_files import has_model_files
 from swarm.participant.mailbox.run_key import can_use_mailbox
@@ -117,6 +119,7 @@ def enter_swarm(
     run = run or network.run(connection.find_run(run_id))
     folder = save_run(run, home)
     save_rendezvous(folder, network.rendezvous.maddrs)
+    connection.own_relay.save(folder)
     network.run(network.enter(run, load_access(folder)))
     save_changes(folder, network.membership)
     base_folder = resolve_base_folder(run, folder, choice.base_folder)
@@ -158,6 +161,8 @@ class SwarmConnection:
         self._linking: list[asyncio.Task[None]] = []
         """tasks are kept here, because an event loop does not keep them alive"""
         self._forwarders = OwnForwarders(network)
+        self.own_relay: OwnRelay
+        self._relaying: asyncio.Task[None] | None = None
         self._found = reachability.judge([], port=0)
         self._judged = frozenset[str](), 0
         """this peer's addresses when that was found out, and how far away the farthest peer was that was asked"""
@@ -194,6 +199,7 @@ class SwarmConnection:
         known = [maddr for maddrs in self._book.known_peers().values() for maddr in maddrs] if is_resumed else []
         self._initial_maddrs = list(dict.fromkeys([*wanted, *known]))
         self._needs_peers = bool(wanted) and not has_state
+        self.own_relay = OwnRelay(config, home, run_id if run is None else run.run_id, self._emit)
         attempts = [config.listen] if config.listen else list(listen_choices(home.listen_port))
         for attempt, listen in enumerate(attempts):
             try:
@@ -206,6 +212,7 @@ class SwarmConnection:
                         introduce=not config.no_introductions,
                         rendezvous=rendezvous,
                         connect=functools.partial(self._dial, wanted, listen, run_id),
+                        relay=self.own_relay.relay,
                     )
                 )
                 break
@@ -230,6 +237,7 @@ class SwarmConnection:
     async def _dial(self, wanted: list[str], listen: list[str], run_id: str | None) -> list[str]:
         """Link to the first peers, and return their ids. `wanted`: the addresses in the join command."""
         endpoint, maddrs = self._network.endpoint, self._initial_maddrs
+        self._relaying = asyncio.create_task(self.own_relay.stay_online(self._network.relayed_links))
         if self._config.mdns == "on":
             self._nearby = NearbyPeers(self._network, listen, maddrs, run_id)
         if self._mailbox is not None:
@@ -239,11 +247,15 @@ class SwarmConnection:
             maddrs += [maddr for maddr in self._mailbox.online_members.values() if maddr not in maddrs]
         if not self._needs_peers or self._can_start_from_mailbox():
             return await join.try_once(endpoint, maddrs, named=wanted) if maddrs else []
-        if not self._waits:
-            return await join.connect(endpoint, maddrs, deadline_s=self._config.join_timeout_s)
-        with contextlib.suppress(NobodyAnswers):
-            return await join.connect(endpoint, maddrs, deadline_s=join.FIRST_TRY_S)
-        self._emit(Activity("waiting", WAITING))
+        try:
+            deadline_s = join.FIRST_TRY_S if self._waits else self._config.join_timeout_s
+            return await join.connect(endpoint, maddrs, deadline_s=deadline_s)
+        except NobodyAnswers as error:
+            advice = await self.own_relay.join_advice(self._network.relayed_links)
+            if not self._waits:
+                error.do = advice or error.do
+                raise
+        self._emit(Activity("waiting", f"for the peer that invited you; {advice}" if advice else WAITING))
         answered = await join.connect(endpoint, maddrs, deadline_s=math.inf)
         self._emit(Activity("starting"))
         return answered
@@ -374,14 +386,17 @@ class SwarmConnection:
         return [*direct[:1], *self._forwarders.maddrs, *direct[1:]]
 
     def join_maddrs(self) -> list[str]:
-        """Addresses through which a newcomer can join: this peer's, also through its rendezvous peers, or those of
-        public peers if others cannot reach this one."""
+        """Addresses through which a newcomer can join: this peer's, also through its rendezvous peers and its relay,
+        or those of public peers if others cannot reach this one."""
         forwarded = self._network.rendezvous.own_maddrs(located=True)
+        if relay := self._network.relayed_links.relay:
+            forwarded.append(through_relay(self._network.peer_id, relay))
         if forwarded or self._found.reach in (reachability.PUBLIC, ""):
             return [*self._network.maddrs, *forwarded]
         alive = self._network.directory.alive()
         public = [s.maddrs for s in alive.values() if s.reach == reachability.PUBLIC and s.maddrs]
-        return [ranked(maddrs)[0] for maddrs in public] or self._network.maddrs
+        best = (ranked(maddrs)[0] for maddrs in public)
+        return [maddr for maddr in best if not is_relayed(maddr)] or self._network.maddrs
 
     async def refresh_reachability(self) -> bool:
         """Keep up with a network that changes; called every few seconds. Returns whether the answer to "can other peers
@@ -471,8 +486,9 @@ class AddressBook:
         """Save the addresses of each of these peers. From the event loop, which does not wait for the disk."""
         for maddrs in peers:
             self._new += [maddr for maddr in ranked(maddrs) if not is_forwarded(maddr)][:ADDRESSES_PER_PEER]
-            # a forwarder with a location would count as a rendezvous peer that the user has named
-            self._new += [maddr for maddr in maddrs if is_forwarded(maddr) and not located_forwarders([maddr])][:1]
+            # a forwarder or relay with a location would count as one that the user has named
+            for prefix in ("/p2p/", "/p2p-circuit/"):
+                self._new += [maddr for maddr in maddrs if is_forwarded(maddr) and maddr.startswith(prefix)][:1]
         if self._new and (self._writing is None or self._writing.done()):
             self._writing = asyncio.create_task(self._write())
 

@@ -10,8 +10,10 @@ from swarm.errors import BadMessage, ConfigError
 from swarm.host.home import Home
 from swarm.host.installation import as_invitation
 from swarm.network.access.tickets import MAX_RELEASED_USES, GrantKind, encode
+from swarm.network.nat.relay_choice import chosen_relay, stored_relay
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.maddr import join_command
+from swarm.network.wire.relay_address import is_relayed, through_relay
 from swarm.participant.access_file import own_ticket
 from swarm.participant.mailbox.run_key import invitation_secret
 
@@ -27,8 +29,9 @@ def invite_line(home: Home, run: RunConfig, *, until: float, role: GrantKind = "
     """`until`: when the ticket expires, in seconds since 1970. Raises ConfigError if this peer may not invite."""
     if not home.join_maddrs:
         raise ConfigError("no one can join through this peer yet", why="it has no address", do="start it once")
+    maddrs = invitation_maddrs(home, stored_relay(home.run_folder(run.run_id, make=False)))
     if run.access is None or run.access.join == "open":
-        return FriendLine(as_invitation(join_command(home.join_maddrs, others=home.address_book)))
+        return FriendLine(as_invitation(join_command(maddrs, others=home.address_book)))
     if uses > MAX_RELEASED_USES and run.lowest_format < 3:
         raise ConfigError(
             f"an invitation to this run is for at most {MAX_RELEASED_USES} people",
@@ -45,8 +48,14 @@ def invite_line(home: Home, run: RunConfig, *, until: float, role: GrantKind = "
         raise ConfigError(
             f"you cannot invite {role}s to {run.run_id}", why=f"only {who} can", do=f"ask its owner, {run.access.owner}"
         ) from None
-    command = join_command(home.join_maddrs, others=home.address_book, ticket=encode(invitation, key))
+    command = join_command(maddrs, others=home.address_book, ticket=encode(invitation, key))
     return FriendLine(as_invitation(command), invited)
+
+
+def invitation_maddrs(home: Home, invited: str = "") -> list[str]:
+    """The peer's addresses with the relay that is chosen now, which the peer may not have noticed yet."""
+    maddrs, relay = [one for one in home.join_maddrs if not is_relayed(one)], chosen_relay(home.path, invited)
+    return [*maddrs, through_relay(Keypair(home.key_bytes()).peer_id, relay)] if relay else maddrs
 
 
 def with_name(command: str, name: str | None) -> str:

@@ -1,4 +1,4 @@
-"""The forwarders through which other peers can reach this one: its rendezvous peers, and public peers of its run."""
+"""The forwarders through which others can reach this peer: rendezvous peers, a relay, and public peers of its run."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from swarm.host.home import Home, atomic_write
 from swarm.network.nat.reachability import OUTBOUND, PUBLIC, PUNCHED
 from swarm.network.network import Network
 from swarm.network.wire.maddr import is_forwarded, ranked, through
+from swarm.network.wire.relay_address import through_relay
 from swarm.units import maddr_problem
 
 RENDEZVOUS_FILE = "rendezvous.txt"
@@ -33,7 +34,8 @@ class OwnForwarders:
     @property
     def maddrs(self) -> list[str]:
         """This peer's forwarded addresses, for its status."""
-        return [*self._network.rendezvous.own_maddrs(located=False), *self._in_run.values()]
+        relayed = [through_relay(self._network.peer_id)] if self._network.relayed_links.relay else []
+        return [*self._network.rendezvous.own_maddrs(located=False), *relayed, *self._in_run.values()]
 
     def update(self, reach: str) -> None:
         """Keep the forwarders that are still linked, and replace the others. Each peer ranks the candidates in its own

@@ -87,6 +87,7 @@ def _replace_process(config: PeerConfig) -> NoReturn:
     """Replace this process by one that waits for the end of the pause. Nothing else frees the memory of torch and the
     GPU's driver."""
     signal.pthread_sigmask(signal.SIG_BLOCK, STOPS)  # until the new program can answer them
+    config = dataclasses.replace(config, relay=None)  # the home folder has it, or a newer choice
     command = peer_options.peer_command(restart.resume_config(config))
     os.execve(command[0], command, peer_options.without_settings(os.environ))
 

@@ -123,7 +123,8 @@ def test_the_result_the_friends_and_an_invitation_fit_a_laptop(browser, tmp_path
         tab.get_by_label("name of the friend").fill("Ada & L")
         tab.get_by_role("button", name="Create invitation").click()
         expect(tab.locator("#join")).to_contain_text("swarm join 1")
-        invitation = decode_invitation(tab.locator("#join").text_content().split()[2])
+        expect(tab.locator("#join")).to_contain_text("scripts/install join 1")
+        invitation = decode_invitation(tab.locator("#join").text_content().partition("swarm join")[2].split()[0])
         assert invitation.name == "Ada & L" and decode(invitation.ticket)[0].run_id == run.run_id
         expect(tab.get_by_role("heading", level=1)).to_have_text("some/model-135M")
         expect(tab.locator("#result")).to_contain_text("Yes 0 \u2192 41of 50 answers right5.000 \u2192 0.500")

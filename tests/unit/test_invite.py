@@ -240,7 +240,7 @@ def test_the_line_asks_for_text_only_where_it_is_not_shared(tmp_path, capsys, mo
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
     assert invite.main(["Ada L", "--home", str(folder)]) == 0
     shown = capsys.readouterr()
-    assert shown.err.startswith("Send this line to Ada L:\n") and "Send this" not in piped.err
+    assert shown.err.startswith("Send this message to Ada L:\n") and "Send this" not in piped.err
     friend = join_config(shlex.split(shown.out))
     assert (friend.name, friend.data) == ("Ada L", None if share_text else "FOLDER") and friend.ticket
     assert "a name is for one person" in refused(capsys, invite, "ada", "--uses", "2", "--home", folder)
@@ -248,7 +248,7 @@ def test_the_line_asks_for_text_only_where_it_is_not_shared(tmp_path, capsys, mo
 
 def test_an_installed_wheel_does_not_point_to_a_script_that_it_lacks(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr("swarm.host.installation._origin", lambda: "")
-    monkeypatch.setattr(invite, "CHECKOUT", tmp_path)
+    monkeypatch.setattr("swarm.host.installation._source", lambda: tmp_path)
     assert invite.main(["--home", str(make_home(tmp_path)[0])]) == 0
     said = capsys.readouterr().err
-    assert "scripts/" not in said and "installs the same package" in said
+    assert "scripts/" not in said and "the package that I installed" in said

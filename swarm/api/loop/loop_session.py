@@ -44,8 +44,8 @@ T = TypeVar("T")
 
 JOIN_VARIABLE = "SWARM_JOIN"
 PEER_OPTIONS = (
-    "home name run_id listen announce open_port rendezvous mdns no_introductions max_upload join_timeout_s".split()
-)
+    "home name run_id listen announce open_port rendezvous relay mdns no_introductions max_upload join_timeout_s"
+).split()
 """The options of `swarm peer` that apply to a script"""
 FINITE_CHECK_S = 5.0
 MAX_SHOWN_LOSS = 1e6

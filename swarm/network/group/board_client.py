@@ -13,13 +13,16 @@ from swarm.errors import PeerGone
 from swarm.network.access.membership import Membership
 from swarm.network.group.board import GROUP_PROTOCOL, MAX_POST_BYTES, Letters, Roll
 from swarm.network.group.letters import MAX_LETTER_BYTES, Card
+from swarm.network.nat.relayed_links import RelayedLinks
 from swarm.network.transport.body_budget import BodyBudget
 from swarm.network.transport.daemon import Daemon
 from swarm.network.transport.endpoint import Endpoint
+from swarm.network.transport.tls import TlsIdentity
 from swarm.network.wire.frames import parse_json
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.maddr import best_maddrs, is_forwarded, located_forwarders
 from swarm.network.wire.records import parse
+from swarm.network.wire.relay_address import is_relayed
 
 BOARD_CALL_S = 15.0
 
@@ -27,7 +30,8 @@ BOARD_CALL_S = 15.0
 def board_maddrs(join_maddrs: list[str], owner: str) -> list[str]:
     """Where members wait: at the owner's rendezvous peers, or else at its own peer."""
     own = [maddr for maddr in join_maddrs if maddr.endswith(f"/{owner}") and not is_forwarded(maddr)]
-    return list(dict.fromkeys(located_forwarders(join_maddrs)))[:4] or best_maddrs(own)
+    relayed = filter(is_relayed, join_maddrs)
+    return list(dict.fromkeys(located_forwarders(join_maddrs)))[:4] or [*best_maddrs(own), *relayed]
 
 
 def by_peer(maddrs: Iterable[str]) -> dict[str, list[str]]:
@@ -39,7 +43,7 @@ def by_peer(maddrs: Iterable[str]) -> dict[str, list[str]]:
 
 
 @contextlib.asynccontextmanager
-async def outgoing_endpoint(folder: Path) -> AsyncIterator[Endpoint]:
+async def outgoing_endpoint(folder: Path, relay: str = "") -> AsyncIterator[Endpoint]:
     """An endpoint that listens nowhere. It has a temporary identity, since the user's peer may be running."""
 
     async def as_given(peer_id: str, maddrs: list[str]) -> list[str]:
@@ -59,10 +63,14 @@ async def outgoing_endpoint(folder: Path) -> AsyncIterator[Endpoint]:
         membership=Membership(),
         protocol=GROUP_PROTOCOL,
     )
+    relayed = RelayedLinks(keypair, TlsIdentity(keypair, daemon.folder))
+    relayed.attach(endpoint)
     try:
+        await relayed.use(relay)
         yield endpoint
     finally:
         await endpoint.stop()
+        await relayed.stop()
         await daemon.stop()
 
 

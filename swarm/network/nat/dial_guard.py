@@ -18,7 +18,7 @@ import socket
 from collections.abc import Iterable, Sequence
 
 from swarm.network.wire.interfaces import IpAddress, interface_addresses
-from swarm.network.wire.maddr import host_and_port, host_of, host_scope, maddr_scope
+from swarm.network.wire.maddr import host_and_port, host_of, host_scope, is_forwarded, maddr_scope
 from swarm.network.wire.timeouts import wait_for
 
 MIN_PORT = 1024
@@ -59,7 +59,7 @@ async def look_up(maddrs: Iterable[str]) -> list[str]:
     found: list[str] = []
     for maddr in maddrs:
         parts = maddr.split("/")
-        if len(parts) < 5 or not parts[1].startswith("dns"):
+        if len(parts) < 5 or not parts[1].startswith("dns") or is_forwarded(maddr):
             found.append(maddr)
             continue
         loop = asyncio.get_running_loop()

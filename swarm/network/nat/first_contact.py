@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from swarm.events import Warning
 from swarm.network.wire.interfaces import interface_addresses, usable_addresses
+from swarm.network.wire.relay_address import is_relayed
 
 FIRST_CONTACT_S, FIRST_CONTACTS = 4.0, 8
 _TOPIC = "initial peers"
@@ -54,7 +55,7 @@ def warn_if_unreachable(maddrs: Sequence[str], emit: Callable[[Warning], None], 
 def _problem(maddr: str) -> str:
     _, kind, host, transport, port, *_ = maddr.split("/")
     try:
-        if transport == "tcp" and kind != "dnsaddr":
+        if transport == "tcp" and kind != "dnsaddr" and not is_relayed(maddr):
             socket.create_connection((host, int(port)), FIRST_CONTACT_S).close()
     except ConnectionRefusedError:
         return f"{host} refuses connections to port {port}"

@@ -101,7 +101,7 @@ class ForwardedLinks:
         except NetworkError as error:
             raise PeerGone(error.what, why=error.why) from None
         link = await self._endpoint.greet(peer_id, stream, stream, through(forwarder, peer_id))
-        self._background.spawn(self._go_direct(link))
+        self._background.spawn(go_direct(self._endpoint, link))
         return link
 
     async def _on_offer(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
@@ -119,7 +119,7 @@ class ForwardedLinks:
             attaching = self._attach(forwarder, offer.token, offer.peer_id, is_server=True)
             stream = await wait_for(attaching, ATTACH_S)
             if link := self._endpoint.accept(offer.peer_id, stream, stream, through(forwarder, offer.peer_id)):
-                await self._go_direct(link)
+                await go_direct(self._endpoint, link)
         except asyncio.TimeoutError:
             pass  # the asker has its own timeout
         finally:
@@ -127,23 +127,20 @@ class ForwardedLinks:
 
     async def _attach(self, forwarder: str, token: str, peer_id: str, *, is_server: bool) -> TlsStream:
         reader, writer, _ = await open_stream(self._endpoint.p2p, forwarder, [], FORWARD_PROTOCOL)
-        try:
-            writer.write(bytes.fromhex(token))
-            return await self._identity.secure(reader, writer, peer_id, is_server=is_server)
-        except BaseException:
-            writer.transport.abort()
-            raise
-
-    async def _go_direct(self, link: Link) -> None:
-        """Try to connect directly for as long as this forwarded link is open."""
-        slowness = 1.5 if self._endpoint.peer_id > link.peer_id else 1.0
-        for pause_s in itertools.chain(GO_DIRECT_S, itertools.repeat(GO_DIRECT_S[-1])):
-            with contextlib.suppress(asyncio.TimeoutError):
-                await wait_for(link.closed.wait(), slowness * pause_s)
-                return
-            if link.greeted and self._endpoint.direct_link(link.peer_id) is None:
-                with contextlib.suppress(NetworkError):
-                    await self._endpoint.dial_directly(link.peer_id, [])
+        writer.write(bytes.fromhex(token))
+        return await self._identity.secure(reader, writer, peer_id, is_server=is_server)
 
     async def stop(self) -> None:
         await self._background.stop()
+
+
+async def go_direct(endpoint: Endpoint, link: Link) -> None:
+    """Try to connect directly for as long as this forwarded link is open."""
+    slowness = 1.5 if endpoint.peer_id > link.peer_id else 1.0
+    for pause_s in itertools.chain(GO_DIRECT_S, itertools.repeat(GO_DIRECT_S[-1])):
+        with contextlib.suppress(asyncio.TimeoutError):
+            await wait_for(link.closed.wait(), slowness * pause_s)
+            return
+        if link.greeted and endpoint.direct_link(link.peer_id) is None:
+            with contextlib.suppress(NetworkError):
+                await endpoint.dial_directly(link.peer_id, [])

@@ -72,7 +72,7 @@ class Endpoint:
         self._on_link_closed: list[Callable[[str], None]] = []
         self._on_dialled: list[Callable[[str], None]] = []
         self.membership = membership
-        self.p2p, self._clock, self._protocol = daemon.p2p, clock, protocol
+        self.p2p, self._clock, self.protocol = daemon.p2p, clock, protocol
         self.hints: dict[str, int] = {}
         """sent with each hello (greeting.py)"""
         self.dial: Callable[[str, list[str]], Coroutine[Any, Any, Link]] = self.dial_directly
@@ -92,7 +92,7 @@ class Endpoint:
         self._background = BackgroundTasks()
 
     async def start(self) -> None:
-        await self.p2p.add_binary_stream_handler(self._protocol, self._on_stream)
+        await self.p2p.add_binary_stream_handler(self.protocol, self._on_stream)
 
     def register_handler(
         self,
@@ -300,7 +300,7 @@ class Endpoint:
             raise
 
     async def _open_link(self, peer_id: str, maddrs: list[str]) -> Link:
-        return await self.greet(peer_id, *await open_stream(self.p2p, peer_id, maddrs, self._protocol))
+        return await self.greet(peer_id, *await open_stream(self.p2p, peer_id, maddrs, self.protocol))
 
     async def greet(self, peer_id: str, reader: ByteReader, writer: ByteWriter, observed_maddr: str) -> Link:
         """Create a link from an authenticated stream that this peer has opened. Raises PeerGone or PeerRefused."""

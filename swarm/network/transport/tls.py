@@ -41,9 +41,18 @@ class TlsIdentity:
     async def secure(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer_id: str, *, is_server: bool
     ) -> TlsStream:
-        """Run the handshake with `peer_id`. The caller sets the deadline, and closes the stream after a failure.
+        """Run the handshake with `peer_id`. The caller sets the deadline. After a failure the stream is closed.
 
         Raises PeerGone if the stream ends or the other end is not that peer."""
+        try:
+            return await self._handshake(reader, writer, peer_id, is_server)
+        except BaseException:
+            writer.transport.abort()
+            raise
+
+    async def _handshake(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer_id: str, is_server: bool
+    ) -> TlsStream:
         try:
             mine = self._certificate.public_bytes(serialization.Encoding.DER)
             writer.write(len(mine).to_bytes(2, "big") + mine)

@@ -21,6 +21,7 @@ from swarm.errors import ConfigError
 from swarm.host.sensors import is_behind_wsl_nat
 from swarm.network.wire.interfaces import interface_addresses
 from swarm.network.wire.keys import MAX_PEER_ID_CHARACTERS
+from swarm.network.wire.relay_address import is_relayed, relay_in, through_relay
 
 EXAMPLE = "/ip4/203.0.113.7/tcp/31337/p2p/12D3KooW..."
 MAX_MADDR_CHARACTERS = 400
@@ -146,7 +147,7 @@ def best_maddrs(maddrs: list[str]) -> list[str]:
 
 def join_command(maddrs: list[str], *, others: Sequence[str] = (), ticket: str = "") -> str:
     """The command with which another person joins. It has this peer's best addresses, and those through its
-    rendezvous peers.
+    rendezvous peers and its relay.
 
     `others`: addresses of more peers, the best first. One that reaches as far is added, in case this peer is away."""
     direct, forwarded = [one for one in maddrs if not is_forwarded(one)], [one for one in maddrs if is_forwarded(one)]
@@ -160,6 +161,8 @@ def join_command(maddrs: list[str], *, others: Sequence[str] = (), ticket: str =
         for via in rendezvous
         if via.endswith(f"/{forwarder.peer_id}")
     ]
+    if relay := relay_in(maddrs):
+        more = [through_relay(one.rpartition("/")[2], relay) for one in others if is_relayed(one)] + more
     more = [one for one in more if one not in maddrs]
     words = ["python", "-m", "swarm.peer", "--initial-peers", *chosen, *forwarded, *more[:1]]
     return shlex.join([*words, "--ticket", ticket] if ticket else words)
@@ -173,6 +176,8 @@ def _network_of(maddr: str) -> tuple[int, bool, str]:
 
 def who_can_join(maddrs: Sequence[str]) -> str:
     """A hint on who cannot reach these addresses and how to fix that; empty if they are public."""
+    if relay_in(maddrs):
+        return ""
     maddrs = [*maddrs, *located_forwarders(maddrs)]
     public = [maddr for maddr in maddrs if maddr_scope(maddr) == 3]
     if any(not maddr.startswith("/ip6") for maddr in public):
@@ -183,11 +188,11 @@ def who_can_join(maddrs: Sequence[str]) -> str:
     if local and is_behind_wsl_nat() and local <= {str(ip) for name, ip in interface_addresses() if name == "eth0"}:
         return (
             "This works only on this machine, because WSL2 has a network of its own. Turn on mirrored networking and "
-            "add its firewall rule (docs/networking.md), or name a rendezvous peer with --rendezvous."
+            "add its firewall rule (docs/networking.md), or use a relay: swarm invite --relay public."
         )
     if local:
         return (
-            "This works only in your own network or VPN. For friends elsewhere: add --open-port, forward a port, turn "
-            "on IPv6, share a VPN such as Tailscale, or name a rendezvous peer on a public machine with --rendezvous."
+            "This works only in your own network or VPN. For friends elsewhere, swarm invite in a terminal offers a "
+            "relay (--relay). docs/networking.md has other ways, such as --open-port and --rendezvous."
         )
     return "This works only on this machine: it listens on no network interface."

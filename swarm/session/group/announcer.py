@@ -119,6 +119,7 @@ class Announcer:
             return
         if self._endpoint is None:
             self._endpoint = await self._network.add_endpoint(GROUP_PROTOCOL, self._board.serve)
+            self._network.relayed_links.attach(self._endpoint)
             self._emit(Check("group", "this run is announced to your group; swarm group lists its members", 0.0))
             if needs_own_text(self._run):
                 self._emit(Warning("this run does not share its text, so only members who gave --data take part"))

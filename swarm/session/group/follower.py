@@ -25,8 +25,10 @@ from swarm.host.home import Home
 from swarm.host.program import LAUNCHD_VARIABLE
 from swarm.network.access.invitation_word import decode_invitation
 from swarm.network.group.letters import Letter, write_card
+from swarm.network.nat.relay_choice import chosen_relay, relay_notice, store_relay
 from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.keys import Keypair, friendly_name
+from swarm.network.wire.relay_address import is_relayed, through_relay
 from swarm.session import restart
 from swarm.session.group.following import (
     Following,
@@ -86,6 +88,8 @@ class Follower:
             name = home.remembered_name(config.name) or friendly_name(keypair.peer_id)
             shutil.rmtree(self._home / WORK_FOLDER, ignore_errors=True)
             (self._home / WORK_FOLDER).mkdir(mode=0o700, exist_ok=True)
+        store_relay(self._home, config.relay)
+        self._relay = chosen_relay(self._home, config.relay or following.relay)
         card = write_card(keypair, following.ticket, name)
         self._poller = LetterPoller(keypair, card, following.boards, following.letter, self._on_letter)
 
@@ -93,8 +97,12 @@ class Follower:
         """Raises SwarmError; NotAdmitted if the owner refuses this member."""
         for topic, text in describe_consent(self._following.consent, self._config).items():
             self._emit(Check(topic, text, 0.0))
-        use_mdns = self._config.mdns == "on"
-        self._polling = asyncio.create_task(self._poller.run_forever(self._home / WORK_FOLDER, use_mdns=use_mdns))
+        if self._relay:
+            self._emit(Check("relay", relay_notice(self._relay), 0.0))
+        polling = self._poller.run_forever(
+            self._home / WORK_FOLDER, use_mdns=self._config.mdns == "on", relay=self._relay
+        )
+        self._polling = asyncio.create_task(polling)
         try:
             while not self._stop.asked and (letter := await self._wait_for_run()) is not None:
                 await self._take_part(letter)
@@ -203,12 +211,16 @@ class Follower:
 
     def _start_peer(self, letter: Letter) -> subprocess.Popen[bytes]:
         invitation, config = decode_invitation(letter.invitation), self._config
+        # the member has agreed to at most one relay, whichever one the letter names
+        direct = [maddr for maddr in invitation.maddrs if not is_relayed(maddr)]
+        relayed = [through_relay(one.rpartition("/")[2], self._relay) for one in invitation.maddrs if is_relayed(one)]
         config = dataclasses.replace(
             config,
-            initial_peers=invitation.maddrs,
+            initial_peers=direct + relayed if self._relay else direct,
             ticket=invitation.ticket or None,
             run_id=letter.run_id,
             restart=False,
+            relay=None,
             wait_for_owner="no" if config.wait_for_owner == "no" else "yes",
             join_timeout_s=max(config.join_timeout_s, JOIN_TIMEOUT_S),
         )

@@ -56,6 +56,8 @@ class Following(Strict):
     """the run and start of a letter that needs nothing more"""
     hub_bytes: dict[str, int] = {}
     """run -> how much the hub cache grew while this peer took part; only the last run"""
+    relay: str = ""
+    """the one in the invitation; a letter cannot replace it"""
 
 
 def load_following(home: Path) -> Following | None:

@@ -10,6 +10,7 @@ from swarm.network.group.board_client import board_maddrs
 from swarm.network.group.letters import MAX_MEMBERS
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.maddr import located_forwarders
+from swarm.participant.invitation import invitation_maddrs
 from swarm.session.group.owned_group import OwnedGroup
 
 
@@ -18,11 +19,11 @@ def group_invitation(home: Home, *, name: str, until: float, uses: int) -> tuple
     if uses > MAX_MEMBERS:
         raise ConfigError(f"a group has at most {MAX_MEMBERS} members", do="invite a crowd to one run, without --group")
     keypair, group = Keypair(home.key_bytes()), OwnedGroup(home.path)
-    if not (boards := board_maddrs(home.join_maddrs, keypair.peer_id)):
+    if not (boards := board_maddrs(invitation_maddrs(home), keypair.peer_id)):
         raise ConfigError(
             "members could not reach you yet",
             why="your peer has no address at which they can wait",
-            do="start a run first; behind a router, with --rendezvous",
+            do="start a run first; behind a router, with --relay or --rendezvous",
         )
     ticket = group.invite(keypair, until=until, uses=uses)
     group.remember_rendezvous(located_forwarders(home.join_maddrs))

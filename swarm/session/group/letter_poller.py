@@ -44,13 +44,13 @@ class LetterPoller:
     def is_connected(self) -> bool:
         return time.monotonic() - self._answered_at < RECONNECT_S
 
-    async def run_forever(self, folder: Path, *, use_mdns: bool) -> None:
+    async def run_forever(self, folder: Path, *, use_mdns: bool, relay: str = "") -> None:
         """`folder`: for the daemon's sockets. Raises NetworkError if the daemon cannot start."""
         mdns = Mdns(self._on_nearby, sought=[peer_secret(self._owner)])
         browsing = [asyncio.create_task(mdns.run_forever())] if use_mdns else []
         try:
             while True:
-                async with outgoing_endpoint(folder) as endpoint:
+                async with outgoing_endpoint(folder, relay) as endpoint:
                     await self._poll_until_silent(endpoint)
         finally:
             await cancel_and_wait(browsing)

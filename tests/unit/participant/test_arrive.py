@@ -129,6 +129,7 @@ def arriving(
         maddrs=[],
         endpoint=Endpoint(dead),
         rendezvous=NO_RENDEZVOUS,
+        relayed_links=SimpleNamespace(relay=""),
     )
     made = SwarmConnection(SimpleNamespace(), SimpleNamespace(), network)  # type: ignore[arg-type]
     made._answered = list(answered)
@@ -257,6 +258,7 @@ def test_lone_peer_keeps_dialling_its_address_book() -> None:
         directory=directory,
         refresh_addresses=lambda: asyncio.sleep(0),
         rendezvous=NO_RENDEZVOUS,
+        relayed_links=SimpleNamespace(relay=""),
         maddrs=["/ip4/192.168.1.5/tcp/7"],
         endpoint=Endpoint(()),
     )
@@ -291,6 +293,7 @@ def test_reachability_is_probed_again_after_changes(monkeypatch: pytest.MonkeyPa
         maddrs=addresses[0],
         refresh_addresses=refresh_addresses,
         rendezvous=NO_RENDEZVOUS,
+        relayed_links=SimpleNamespace(relay=""),
     )
     made = SwarmConnection(SimpleNamespace(), SimpleNamespace(), network)  # type: ignore[arg-type]
 

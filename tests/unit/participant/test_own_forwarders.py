@@ -22,6 +22,7 @@ def forwarders(alive, *, rendezvous=(), linked=True):
             endpoint=endpoint,
             directory=SimpleNamespace(alive=lambda: alive),
             rendezvous=RendezvousLinks(endpoint, rendezvous),
+            relayed_links=SimpleNamespace(relay=""),
         )
     )
 
