@@ -90,7 +90,7 @@ class PartChecker:
             seen = _Before(
                 before.contributor_history,
                 self._trust.believed(claimed, version=proposal.version),
-                result_size.size_limit(self._applier.run_at(before), before, claimed.values()),
+                result_size.size_limit(self._applier.run_at(before), before, claimed.values(), proposal.members),
                 result_size.empty_below(before),
             )
             self._checking = self._context.spawn(self._check(commit, part, seen))

@@ -244,7 +244,7 @@ class PartReducer:
             claimed = {proposal.members[member]: count for member, count in contributors}
             tokens = self.trust.believed(claimed, version=proposal.version)
             state, run = self._applier.ledger.state, self._applier.run
-            max_size = result_size.size_limit(run, state, claimed.values())
+            max_size = result_size.size_limit(run, state, claimed.values(), proposal.members)
             limit = math.inf if proposal.party_of else max_size
             # the history does not know all peers of a crowded round
             warm = {} if proposal.crowded else contributor_history.warmth(state.contributor_history, tokens, run)

@@ -302,7 +302,7 @@ class Ledger:
         self._work.absorb(contribution.absorbed_values(), contribution.tokens)
         self._count(-contribution.tokens)
         self._unsettled.pop(contribution.proposal_id, None)
-        if isinstance(contribution, SentContribution) and contribution.quantisation_error is not None:
+        if isinstance(contribution, SentContribution):
             self._feedback = contribution.quantisation_error
 
     def _release(self, contribution: Contribution) -> None:

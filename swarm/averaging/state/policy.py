@@ -8,6 +8,7 @@ import math
 import statistics
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
+from swarm.averaging.state.rules import rules_of
 from swarm.config import AveragingConfig, RunConfig
 
 PARTS_PER_REDUCER = 4
@@ -129,12 +130,12 @@ def round_bits(run: RunConfig, tokens: int, *, crowded: bool = False, alone: boo
     quantisation error through error feedback. In a run of 35 rounds with 1 bit, 4 cost a seventeenth of the bytes and
     improve the loss by 0.2 % (eight peers, one seed). A `crowded` round has at least 4, since no peer keeps the
     quantisation error of the subgroups' averages. A peer that is `alone` in a round of an adaptive run sends nothing,
-    so it keeps 8.
+    so it keeps 8, and a training script all 32.
     """
     if crowded:
         return max(run.averaging.bits, run.averaging.last_bits, CROWDED_BITS)
     if alone and run.averaging.adaptive:
-        return max(run.averaging.bits, LONE_BITS)
+        return 32 if run.loop and rules_of(run).trusts_scripts else max(run.averaging.bits, LONE_BITS)
     return max(run.averaging.bits, run.averaging.last_bits) if is_last_round(run, tokens) else run.averaging.bits
 
 

@@ -13,7 +13,7 @@ Sizes are computed from maxima, order statistics and exactly rounded sums, so th
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 import torch
 
@@ -56,10 +56,12 @@ def usual_size(before: float, peaks: torch.Tensor) -> float:
     return max(SIZE_DECAY * before, float(changed.median()) if len(changed) else 0.0)
 
 
-def size_limit(run: RunConfig, state: GlobalState, tokens: Iterable[int]) -> float:
-    """The largest size of an average of contributions with these `tokens`, in the round that follows `state`."""
+def size_limit(run: RunConfig, state: GlobalState, tokens: Iterable[int], members: Collection[str] = ()) -> float:
+    """The largest size of an average of contributions with these `tokens`, in a round of `members` after `state`."""
     if not rules_of(run).bounds_results or run.is_buffer_fragment(state.fragment):  # no learning rate moves buffers
         return math.inf
+    if run.loop and rules_of(run).trusts_scripts and members and all(map(run.trusts, members)):
+        return math.inf  # a script's optimizer can take steps of any length, whatever its learning rate was at first
     train = run.train
     rate = train.learning_rate * max(1.0, train.embedding_rate)
     if run.averaging.adaptive:

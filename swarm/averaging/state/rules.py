@@ -35,6 +35,8 @@ class FormatRules:
     """the chunks of a state that a commit has made are hashed with BLAKE3 instead of SHA-256 (global_state.py)"""
     balances_texts: bool = False
     """a private, adaptive run lists its members' texts, and reads each in proportion to its size (averaging/texts/)"""
+    trusts_scripts: bool = False
+    """in the run of a training script, a round of one peer is exact, and a round of trusted peers has no size limit"""
 
 
 FORMAT_RULES = {
@@ -54,7 +56,7 @@ FORMAT_RULES = {
 FORMAT_RULES[4] = replace(
     FORMAT_RULES[3], has_final_versions=True, limits_speed_up=True, bounds_whitening=True, hashes_with_blake3=True
 )
-FORMAT_RULES[5] = replace(FORMAT_RULES[4], balances_texts=True)
+FORMAT_RULES[5] = replace(FORMAT_RULES[4], balances_texts=True, trusts_scripts=True)
 _SYNC_RULES = {
     number: FormatRules(
         signs_work=rules.signs_work,

@@ -98,7 +98,10 @@ def write_all_fp32(parameter: torch.Tensor, values: torch.Tensor) -> None:
 
 def add_fp32(parameter: torch.Tensor, change: torch.Tensor, start: int = 0) -> None:
     """Add `change`, fp32 on the parameter's device, to the values from `start` on in the flattened parameter."""
-    write_fp32(parameter, start, read_fp32(parameter, start, start + change.numel()).add_(change.reshape(-1)))
+    if parameter.dtype == torch.float64:  # which a detour through fp32 would round
+        parameter.detach().view(-1)[start : start + change.numel()].add_(change.reshape(-1))
+    else:
+        write_fp32(parameter, start, read_fp32(parameter, start, start + change.numel()).add_(change.reshape(-1)))
 
 
 def value_ranges(values: torch.Tensor) -> Iterator[tuple[int, int]]:

@@ -454,6 +454,15 @@ def test_only_one_commit_can_be_taken_back(peer: tuple[Ledger, dict[str, torch.n
         ledger.undo_commit()
 
 
+def test_an_exact_round_uses_up_the_error_feedback(peer: tuple[Ledger, dict[str, torch.nn.Parameter]]) -> None:
+    ledger, _ = peer
+    for version, error in enumerate([QuantisedVector.of(draw(1)), None], start=1):
+        ledger.contribute(str(version), version)
+        ledger.mark_sent(str(version), lambda: draw(2), error)
+        ledger.apply(replace(ledger.state, version=version), str(version), included=True)
+        assert ledger.unfinished().feedback is error
+
+
 def test_with_little_memory_nothing_of_the_last_version_is_kept(layout: FragmentLayout) -> None:
     state = initial_state(0, draw(0), 1)
     parameters = {name: torch.nn.Parameter(v.clone()) for name, v in layout.views(state.weights)}
