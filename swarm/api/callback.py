@@ -30,7 +30,7 @@ class TrainerCallback(transformers.TrainerCallback):
     shuffles its data differently, and the trainer stops when the run is complete.
 
     Args:
-        **options: The keyword arguments of `swarm.Optimizer`, except `steps` and `scheduler`.
+        **options: The keyword arguments of `swarm.Optimizer`, except `steps`, `start_step` and `scheduler`.
     """
 
     def __init__(self, **options: Any) -> None:
@@ -54,7 +54,7 @@ class TrainerCallback(transformers.TrainerCallback):
         optimizer, scheduler = parts["optimizer"], getattr(parts["lr_scheduler"], "scheduler", parts["lr_scheduler"])
         counts_steps = isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau)
         options = {"steps": state.max_steps, "scheduler": scheduler if counts_steps else None, **self._options}
-        session = self._session = Optimizer(parts["model"], optimizer, **options)._session
+        session = self._session = Optimizer(parts["model"], optimizer, start_step=state.global_step, **options)._session
         # in place of two callbacks around the step, between which an exception would leave the weights locked
         step = getattr(optimizer.step, "local_step", optimizer.step)  # an earlier train() may have wrapped it
         optimizer.step = update_wrapper(partial(session.step, step), step)  # with the scheduler's mark on it

@@ -11,14 +11,15 @@ from torch.optim.lr_scheduler import LRScheduler
 from swarm.api.loop.loop_run import draft_run
 from swarm.api.loop.loop_session import LoopSession, peer_config
 from swarm.api.loop.shared_tensors import SharedTensors
+from swarm.errors import ConfigError
 
 
 class Optimizer(torch.optim.Optimizer):
     """Wraps an optimizer, and averages the model with the other peers of a run while the loop trains. Experimental.
 
     The constructor starts a run, resumes the one that the same script has started, or joins a friend's. It loads the
-    run's newest weights into the model. Except at the start of a run, it also seeds the global random generators of
-    torch, NumPy and Python, so that peers draw different batches.
+    run's newest weights into the model. Unless the owner starts the run or continues alone from its own checkpoint, it
+    also seeds the global random generators of torch, NumPy and Python, so that peers draw different batches.
 
     Use it as a context manager, or call `finish` after the loop.
 
@@ -27,6 +28,7 @@ class Optimizer(torch.optim.Optimizer):
         optimizer: Its optimizer, whose state stays local.
         steps: The optimizer steps that the loop would take alone. With friends, the run is complete after fewer.
         scheduler: A scheduler of `optimizer` that the loop steps after each optimizer step. It follows the swarm.
+        start_step: How many of `steps` a checkpoint from before the run has taken. Default: the scheduler's count.
         join: An invitation. Default: the variable `SWARM_JOIN`; without it, a run is started or resumed.
         run_name: Name of a new run. Default: the class of the model.
         private: Whether a new run admits only invited peers.
@@ -49,6 +51,7 @@ class Optimizer(torch.optim.Optimizer):
         *,
         steps: int,
         scheduler: LRScheduler | None = None,
+        start_step: int | None = None,
         join: str | None = None,
         run_name: str | None = None,
         private: bool = True,
@@ -60,7 +63,9 @@ class Optimizer(torch.optim.Optimizer):
         self.optimizer: torch.optim.Optimizer = optimizer.optimizer if isinstance(optimizer, Optimizer) else optimizer
         config, tensors = peer_config(join, options), SharedTensors(model, self.optimizer)
         draft = draft_run(tensors, name=run_name, steps=steps, round_steps=steps_per_round, private=private)
-        self._session = LoopSession(config, tensors, draft, scheduler, progress=progress)
+        if start_step is not None and (type(start_step) is not int or start_step < 0):
+            raise ConfigError("start_step must be a non-negative integer", why=f"got {start_step!r}")
+        self._session = LoopSession(config, tensors, draft, scheduler, start_step=start_step, progress=progress)
 
     def step(  # type: ignore[override]
         self, closure: Callable[[], Any] | None = None, *, loss: torch.Tensor | float | None = None
@@ -73,13 +78,17 @@ class Optimizer(torch.optim.Optimizer):
             loss: The loss of this step, for `swarm monitor` and `swarm status`.
 
         Raises:
-            SwarmError: The owner has removed this peer, or its network daemon has ended.
+            SwarmError: The run cannot share this step, the owner has removed this peer, or its daemon has ended.
         """
-        if self._session.schedule is not None:
-            self._session.schedule.check_stepped()
-        return self._session.step(
-            self.optimizer.step if closure is None else lambda: self.optimizer.step(closure), loss
-        )
+        session, optimizer = self._session, self.optimizer
+        step = optimizer.step if closure is None else lambda: optimizer.step(closure)
+        if hasattr(optimizer, "gradient_state") and not optimizer.gradient_state.sync_gradients:
+            return step()  # accelerate is accumulating gradients, so this is no step
+        if session.schedule is not None and not getattr(optimizer, "step_was_skipped", False):
+            session.schedule.check_stepped()
+        was_finished = session.is_finished
+        result = session.step(step, loss)
+        return closure() if was_finished and closure is not None else result  # Lightning requires the call
 
     def finish(self, *, wait: bool = False) -> None:
         """Hand over the last steps, leave the run, and load its newest weights into the model. Safe to call twice.
@@ -110,7 +119,7 @@ class Optimizer(torch.optim.Optimizer):
 
     @property
     def seed(self) -> int | None:
-        """This peer's seed, for samplers with a generator of their own. None at the peer that begins a run."""
+        """This peer's seed, for samplers with a generator of their own. None if it keeps the script's seed."""
         return self._session.seed
 
     def __enter__(self) -> Optimizer:
@@ -127,6 +136,13 @@ class Optimizer(torch.optim.Optimizer):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         self.optimizer.load_state_dict(state_dict)
+
+    def __eq__(self, other: object) -> bool:
+        """Equal to the wrapped optimizer, since Lightning and accelerate find a scheduler's optimizer by comparison."""
+        return other is self or other is self.optimizer
+
+    def __hash__(self) -> int:
+        return hash(self.optimizer)
 
     def __getattr__(self, name: str) -> Any:
         if name == "optimizer":  # an instance that was created without its constructor, as by copy

@@ -38,16 +38,17 @@ class FrozenSample:
 
     def is_close(self, content: bytes) -> bool:
         """Whether another sample's `content` differs only by rounding."""
-        if len(content) != len(self.content):
-            return False
+        return len(content) == len(self.content) and not any(self.differing(content))
+
+    def differing(self, content: bytes) -> Iterator[str]:
+        """The names of the parameters that differ by more than rounding in a `content` of the same length."""
         start = 0
         for name, values in self._values.items():
             theirs = np.frombuffer(content, values.dtype, len(values), start + len(name))
-            is_close = np.allclose(values, theirs, rtol=BF16_SPACING, atol=FP16_SUBNORMAL_SPACING)
+            is_close = np.allclose(values, theirs, rtol=BF16_SPACING, atol=FP16_SUBNORMAL_SPACING, equal_nan=True)
             if not (content.startswith(name, start) and is_close):
-                return False
+                yield name.decode()
             start += len(name) + values.nbytes
-        return True
 
 
 def check_and_share(own: FrozenSample, digest: str, network: Network, run_folder: Path) -> None:

@@ -5,17 +5,22 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 import torch
 
 from swarm.api.loop.frozen_sample import check_and_share
-from swarm.api.loop.loop_run import check_same_model, stored_or_new_run
+from swarm.api.loop.local_parameters import LocalParameters
+from swarm.api.loop.loop_run import RUN_KEY, STEP_KEY, check_same_model, new_run, stored_run
 from swarm.api.loop.shared_tensors import SharedTensors
+from swarm.api.loop.weight_copies import WeightCopies
 from swarm.averaging.averager import Averager
+from swarm.averaging.state.ledger import Ledger
+from swarm.averaging.state.result_size import size_limit, size_of
 from swarm.config import PeerConfig, RunConfig
-from swarm.events import Bus, Warning
+from swarm.errors import ConfigError
+from swarm.events import Bus, Event, Round, Warning
 from swarm.host.home import Home
 from swarm.host.retention import FULL_RETENTION
 from swarm.participant.leave import FINAL_ROUND_S
@@ -48,7 +53,16 @@ class LoopNode(Node):
         self.meter = TrainingMeter()
         self._tensors, self._optimizer, self._draft = tensors, tensors.optimizer, draft
         self._starts = tensors.initial_states()
-        self._was_written, self._discards = False, 0
+        self.script_weights = list(self._starts.values())
+        """what the script has loaded into the model; kept until its first step"""
+        group = self._optimizer.param_groups[0]
+        # an optimizer that has completed its run is being used for another one
+        self._restored_id = group.get(RUN_KEY) if group.get(STEP_KEY, 0) < draft.train.total_tokens else None
+        self.is_resumed, self._discards = False, 0
+        self._copies: WeightCopies | None = None
+        """None unless a round has written to the weights since the last `apply_rounds`"""
+        self._unused_rounds: list[Round] = []
+        bus.listen(self._on_event)
         self._steps_since_restart: int | None = None
         """None while the optimizer's state fits the weights"""
         super().__init__(config, home, bus, on_run=on_run)
@@ -56,7 +70,8 @@ class LoopNode(Node):
     def _choose_run(self) -> RunChoice:
         if self.config.initial_peers or self.config.run_id:
             return RunChoice(resumed_run(self.config, self.home), None)
-        run = stored_or_new_run(self._draft, self._starts, self.home, self.network.peer_id)
+        stored = stored_run(self._draft, self.home, self._restored_id)
+        run, self.is_resumed = stored or new_run(self._draft, self._starts, self.network.peer_id), stored is not None
         is_owner = run.access is not None and run.access.owner == self.network.peer_id
         self.config = dataclasses.replace(self.config, new_swarm=is_owner)
         return RunChoice(run, None)
@@ -65,9 +80,12 @@ class LoopNode(Node):
         tensors, states = self._tensors, self._starts
         check_same_model(self.run, tensors.config)
         assert self.run.loop is not None
-        check_and_share(tensors.frozen, self.run.loop.frozen_digest, self.network, self.entry.folder)
+        self.local = LocalParameters(tensors, self.entry.folder, self.bus)
+        is_restored = self._optimizer.param_groups[0].get(RUN_KEY) == self.run.run_id
+        if not (is_restored and self.local.file.exists()):  # else its checkpoint has changed frozen parameters
+            check_and_share(tensors.frozen, self.run.loop.frozen_digest, self.network, self.entry.folder)
         own_rate, rate = self._draft.train.learning_rate, self.run.train.learning_rate
-        if not 1 / MAX_RATE_RATIO <= own_rate / rate <= MAX_RATE_RATIO:
+        if not is_restored and not 1 / MAX_RATE_RATIO <= own_rate / rate <= MAX_RATE_RATIO:
             self.bus.emit(Warning(f"the learning rate is {own_rate:g} here and {rate:g} in the run; use the same one"))
         valid = {
             index: [state.digest] == self.run.initial_digests[index : index + 1] for index, state in states.items()
@@ -77,20 +95,40 @@ class LoopNode(Node):
         assert self.averager is not None
         self.rounds = self.averager
         self.write_checkpoint()  # the initial weights may be on no other disk
-        self.rounds.context.watch_writes(self._before_write)
         self._begin_training(self.meter)
+        self.rounds.context.watch_writes(self._before_write)
         tensors.write_model()
-        if self.swarm_tokens() and not self._optimizer.state:
-            self._steps_since_restart = 0
         self.start_averaging()
+
+    def continue_from(self, step: int, *, was_loaded: bool) -> bool:
+        """Reconcile the run with a script that has restored `step`: the one that is further provides the weights.
+        Returns whether that is the script. `was_loaded`: it has overwritten the weights that it got from the run."""
+        if was_loaded:
+            self._tensors.read_model()
+            self.script_weights = list(self._tensors.initial_states().values())
+        ahead = step * self.rounds.total_tokens() // self._draft.train.total_tokens - self.trained_steps()
+        self._steps_since_restart = 0 if ahead < 0 and not (step or self._optimizer.state) else None
+        leads = ahead >= 0 and not (self.others_train() or self.is_complete())
+        self.local.load(keep_values=leads)
+        if leads and ahead:
+            with self.locked():
+                self._tensors.load(self.script_weights)
+                self.rounds.trained(ahead)
+        elif was_loaded and not leads:
+            self._discard(Ledger.discard_stale_work)
+        return leads
+
+    @contextlib.contextmanager
+    def locked(self) -> Iterator[None]:
+        """Keeps rounds away from weights and counts. Halfway through a commit, its steps are not counted at all."""
+        ledgers = self.rounds.ledgers().values()
+        with _holding([*(ledger.weights_lock for ledger in ledgers), *(ledger.lock for ledger in ledgers)]):
+            yield
 
     @contextlib.contextmanager
     def stepping(self) -> Iterator[None]:
         """Wraps an optimizer step. Afterwards the model receives what rounds have changed."""
-        with contextlib.ExitStack() as stack:
-            stack.enter_context(self._scaled_rate())
-            for index in self.rounds.held():
-                stack.enter_context(self.rounds.weights_lock(index))
+        with self._scaled_rate(), _holding(map(self.rounds.weights_lock, self.rounds.held())):
             yield
             self._tensors.read_model()
             self.rounds.trained(1)
@@ -105,22 +143,26 @@ class LoopNode(Node):
         if self._steps_since_restart is not None:
             self._steps_since_restart += 1
             factor *= ramp(self._steps_since_restart, self.run.train.ramp_steps)
-        rates = [(group, group["lr"]) for group in self._optimizer.param_groups if group.get("lr") is not None]
+        groups = [group for group in self._optimizer.param_groups if factor != 1 and group.get("lr") is not None]
+        rates = [(group, group["lr"], group["lr"] * factor) for group in groups]
         try:
-            for group, rate in rates:
-                group["lr"] = rate * factor
+            for group, _, scaled in rates:
+                group["lr"] = scaled
             yield
         finally:
-            for group, rate in rates:
-                group["lr"] = rate
+            for group, rate, scaled in rates:
+                if group["lr"] is scaled:  # else the optimizer or its closure has set a new one
+                    group["lr"] = rate
 
     def apply_rounds(self, *, wait_s: float = 0.0) -> None:
         """Write to the model what rounds have changed. The model must be unchanged since the last step."""
         self.boundary.run_pending(wait_s=wait_s)
-        if not self._was_written:
+        self.check_accepted()
+        if self._copies is None:
             return
-        self._was_written = False
         self._tensors.write_model()
+        self._copies.follow()
+        self._copies = None
         if (discards := sum(ledger.num_discards for ledger in self.rounds.ledgers().values())) != self._discards:
             self._discards, self._steps_since_restart = discards, 0
             self._optimizer.state.clear()  # its moments belong to weights that were discarded
@@ -129,18 +171,45 @@ class LoopNode(Node):
         """No round accepts weights that are not finite, so this peer would never contribute again."""
         if not all(bool(one.detach().sum(dtype=torch.float32).isfinite()) for one in self._tensors.parameters.values()):
             self.bus.emit(Warning("training has diverged: weights are not finite. Continuing from the swarm's weights"))
-            for ledger in self.rounds.ledgers().values():
-                ledger.discard_drift()
-                ledger.write_pending_updates()
-            self.apply_rounds()
+            self._discard(Ledger.discard_drift)
+
+    def _discard(self, discard: Callable[[Ledger], object]) -> None:
+        for ledger in self.rounds.ledgers().values():
+            discard(ledger)
+            ledger.write_pending_updates()
+        self.apply_rounds()
+
+    def _on_event(self, event: Event) -> None:
+        if isinstance(event, Round) and event.counted == 0:
+            self._unused_rounds.append(event)
+
+    def check_accepted(self) -> None:
+        """Raises ConfigError if a round has left out this peer's work for its size. The run would end untrained."""
+        while self._unused_rounds:
+            unused = self._unused_rounds.pop()
+            ledger = self.rounds.ledgers()[unused.fragment]
+            if size_of(ledger.unfinished().drift) > size_limit(self.run, ledger.state, [unused.tokens]):
+                raise ConfigError(
+                    "the run does not accept steps as large as this script's",
+                    why=f"they are out of proportion to its learning rate of {self.run.train.learning_rate:g}",
+                    do="unless training has diverged, start a private run with another run_name",
+                )
+
+    def write_checkpoint(self) -> str | None:
+        self.boundary.submit(self.local.save)
+        return super().write_checkpoint()
 
     def _before_write(self, fragment: int) -> None:
-        self._was_written = True
+        self._copies = self._copies or WeightCopies(self._optimizer)
+
+    def trained_steps(self) -> int:
+        """The run's committed steps, and this peer's pending ones."""
+        with self.locked():
+            return min(ledger.state.tokens + ledger.pending_tokens for ledger in self.rounds.ledgers().values())
 
     def awaits_last_round(self) -> bool:
         """Whether the steps that this peer has taken complete the run, once they are committed."""
-        trained = min(ledger.state.tokens + ledger.pending_tokens for ledger in self.rounds.ledgers().values())
-        return trained >= self.rounds.total_tokens()
+        return self.trained_steps() >= self.rounds.total_tokens()
 
     def wait_while(self, condition: Callable[[], bool], *, timeout_s: float = FINAL_ROUND_S) -> None:
         """Follow the rounds without training, at most until it is time to leave."""
@@ -148,5 +217,18 @@ class LoopNode(Node):
         while condition() and self.leave_reason() is None and time.monotonic() < deadline:
             self.apply_rounds(wait_s=POLL_S)
 
+    def is_alone(self) -> bool:
+        """Whether no other peer trains the model, or has ever done so."""
+        me = {self.network.peer_id}
+        return not self.others_train() and all(state.credit.keys() <= me for state in self.rounds.states())
+
     def others_train(self) -> bool:
         return any(status.held() and not status.leaving for status in self.network.directory.alive().values())
+
+
+@contextlib.contextmanager
+def _holding(locks: Iterable[contextlib.AbstractContextManager[object]]) -> Iterator[None]:
+    with contextlib.ExitStack() as stack:
+        for lock in locks:
+            stack.enter_context(lock)
+        yield

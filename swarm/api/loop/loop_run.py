@@ -20,6 +20,10 @@ from swarm.train.storage.checkpoint import all_checkpoints
 
 FEWEST_ROUND_STEPS, MOST_ROUND_STEPS, USUAL_ROUNDS = 4, 50, 50
 MAX_DECLARED_RATE = 10.0
+DRAWN_SEED = 2**30
+"""Seeds from here on come from torch, a clock or swarm itself, and so do not tell experiments apart"""
+RUN_KEY, STEP_KEY = "swarm_run", "swarm_step"
+"""Keys of the optimizer's first parameter group. With them, a script's own checkpoint names its run and its step"""
 
 
 def peak_rate(optimizer: torch.optim.Optimizer) -> float:
@@ -46,6 +50,7 @@ def draft_run(
         name=class_name if name is None else name,
         model=ModelConfig(),
         loop=loop,
+        seed=min(torch.initial_seed(), DRAWN_SEED),
         fragments=len(tensors.fragments),
         format=SPOKEN_FORMATS[1],
         access=AccessConfig(join="invite" if private else "open"),
@@ -61,15 +66,26 @@ def draft_run(
     )
 
 
-def stored_or_new_run(draft: RunConfig, states: Mapping[int, GlobalState], home: Home, peer_id: str) -> RunConfig:
-    """The newest run with these settings in the home folder, or else a new one that starts from `states`. Initial
-    weights are not compared, since a script without a seed draws others at each start."""
-    assert draft.access is not None
-    for run in saved_runs(home.path):
-        access = run.access and dataclasses.replace(run.access, owner=None)
-        is_same = run.loop and dataclasses.replace(run, nonce="", initial_digests=[], access=access) == draft
-        if is_same and all_checkpoints(home.run_folder(run.run_id) / "checkpoints"):
+def stored_run(draft: RunConfig, home: Home, restored_id: str | None) -> RunConfig | None:
+    """The run whose checkpoint the script has restored, or else the newest one with its settings. Initial weights are
+    not compared, since a script without a seed draws others at each start."""
+    for run in sorted(saved_runs(home.path), key=lambda run: run.run_id != restored_id):
+        if run.loop is None or not all_checkpoints(home.run_folder(run.run_id) / "checkpoints"):
+            continue
+        is_other_seed = run.format >= 5 and run.seed != draft.seed and max(run.seed, draft.seed) < DRAWN_SEED
+        has_same_start = (run.train, run.loop) == (draft.train, draft.loop) and not is_other_seed
+        if _settings(run) == _settings(draft) and (has_same_start or run.run_id == restored_id):
             return run
+    return None
+
+
+def _settings(run: RunConfig) -> tuple[object, ...]:
+    """What a checkpoint cannot change, unlike the learning rate, the seed and frozen parameters."""
+    return run.name, run.is_private, run.train.total_tokens, run.averaging, run.loop and run.loop.shapes_digest
+
+
+def new_run(draft: RunConfig, states: Mapping[int, GlobalState], peer_id: str) -> RunConfig:
+    assert draft.access is not None
     return dataclasses.replace(
         draft,
         nonce=secrets.token_hex(8),

@@ -21,11 +21,12 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from swarm.api.keywords import in_python_terms, keyword_arguments
 from swarm.api.loop.loop_node import POLL_S, LoopNode
-from swarm.api.loop.messages import Messages
+from swarm.api.loop.loop_run import DRAWN_SEED, RUN_KEY, STEP_KEY
+from swarm.api.loop.messages import Messages, complete_error, replaced_error
 from swarm.api.loop.schedule import SwarmSchedule
 from swarm.api.loop.shared_tensors import SharedTensors
 from swarm.config import PeerConfig, RunConfig
-from swarm.errors import ConfigError, did_you_mean
+from swarm.errors import ConfigError, SwarmError, did_you_mean
 from swarm.events import TOLD_TO_STOP, Bus, Left, Warning
 from swarm.host.home import Home
 from swarm.host.stay_awake import stay_awake
@@ -47,12 +48,14 @@ PEER_OPTIONS = (
     "home name run_id listen announce open_port rendezvous relay mdns no_introductions max_upload join_timeout_s"
 ).split()
 """The options of `swarm peer` that apply to a script"""
-FINITE_CHECK_S = 5.0
+VALUES_CHECK_S = 5.0
 MAX_SHOWN_LOSS = 1e6
 """A status has room for losses from 0 to this"""
 
 _OPEN: dict[tuple[int, Path], LoopSession] = {}
 """By process id and home folder. The workers of a DataLoader are forks, and must not close their parent's session"""
+_COMPLETED: set[str] = set()
+"""The runs that this process has seen complete. If it trains one again, it means another experiment"""
 
 
 class LoopSession:
@@ -65,6 +68,7 @@ class LoopSession:
         draft: RunConfig,
         scheduler: LRScheduler | None,
         *,
+        start_step: int | None,
         progress: bool,
     ) -> None:
         """`draft`: the settings of the run that this script would start."""
@@ -72,18 +76,26 @@ class LoopSession:
         self.schedule = None if scheduler is None else SwarmSchedule(scheduler)
         self.is_finished, self._closing = False, threading.RLock()
         self._steps, self._is_asked_to_stop, self._polled_at = steps, False, -math.inf
-        self._checked_at = -math.inf
+        self._checked_at, self._start_step, self._writes = -math.inf, start_step, 0
+        self._refusal: SwarmError | None = None
+        """why no step can be taken any more"""
         self._bus, self._dashboard, self._messages = Bus(), Dashboard(), Messages(progress)
         self._stack, self._key = contextlib.ExitStack(), (os.getpid(), Path(config.home).expanduser().absolute())
         if earlier := _OPEN.get(self._key):  # as when a notebook's cell runs again
+            earlier._refusal = replaced_error()
             earlier.close()
         try:
             self.node = self._open(config, draft)
             self._dashboard.watch(self.node)
-            self.seed = self._own_seed()
+            leads = self._reconcile(was_loaded=False)
+            self.seed = None if leads and self.node.config.new_swarm else self._reseed()
             if self.node.is_complete():
+                if self.node.is_resumed and self.node.run.run_id in _COMPLETED:
+                    self._refusal = complete_error(self.node.run.run_id)
                 self._messages.complete_already()
                 self.finish()
+            elif self.node.is_resumed and self._group.get(RUN_KEY) != self.node.run.run_id:
+                self._messages.resumed(self.node.run.run_id)
         except BaseException:
             self.close()
             raise
@@ -110,12 +122,22 @@ class LoopSession:
         own = {"lines": self._dashboard.lines(), "pid": os.getpid(), "pause": "", "limits": {}}
         return self._dashboard.document() | own
 
-    def _own_seed(self) -> int | None:
-        """Peers that run the same script with the same seed would draw the same batches, and a peer that resumes would
-        repeat its first ones. Only the peer that begins a run keeps the script's random numbers."""
-        if self.node.config.new_swarm and not self.node.swarm_tokens():
-            return None
+    def _reconcile(self, *, was_loaded: bool) -> bool:
+        """`LoopNode.continue_from` the step of the script's own checkpoint, which is 0 if it has restored none."""
+        self._group, step = self._tensors.optimizer.param_groups[0], self._start_step
+        if self._group.get(RUN_KEY) == self.node.run.run_id:
+            step = self._group[STEP_KEY]
+        elif step is None and self.schedule is not None:
+            step = self.schedule.own_position()
+        leads = self.node.continue_from(step if step and step < self._steps else 0, was_loaded=was_loaded)
+        self._writes = self._tensors.num_writes()
+        return leads
+
+    def _reseed(self) -> int:
+        """Peers that run the same script with the same seed would draw the same batches, and a peer that resumes
+        without a checkpoint of its own would repeat its first ones."""
         seed = int.from_bytes(hashlib.sha256(f"{self.node.network.peer_id} {self.digest}".encode()).digest()[:4], "big")
+        seed |= DRAWN_SEED
         torch.manual_seed(seed)
         np.random.seed(seed)
         random.seed(seed)
@@ -129,7 +151,8 @@ class LoopSession:
     def position(self) -> int:
         """How far the swarm is, in this script's `steps`."""
         rounds = self.node.rounds
-        return min(self._steps, rounds.estimated_tokens() * self._steps // rounds.total_tokens())
+        with self.node.locked():
+            return min(self._steps, rounds.estimated_tokens() * self._steps // rounds.total_tokens())
 
     def invite(self, uses: int) -> str:
         until = time.time() + 7 * DURATIONS["d"]
@@ -137,17 +160,45 @@ class LoopSession:
 
     def step(self, optimizer_step: Callable[[], T], loss: torch.Tensor | float | None = None) -> T | None:
         """Call `optimizer_step` unless the session has finished, and finish it if the run is complete."""
+        if self._refusal is not None:
+            raise self._refusal
+        if self.node.script_weights and not self.is_finished:
+            self._before_first_step()
         if self.schedule is not None:
             self.schedule.move_to(min(self.position, self._steps - 1))
         if self.is_finished:
             self._messages.step_after_end()
             return None
-        with self.node.stepping():
-            result = optimizer_step()
-        if self.node.awaits_last_round() or time.monotonic() - self._polled_at >= POLL_S:
-            self.record_loss(loss)  # not at each step, since reading it waits for a GPU
-            self._poll()
+        try:
+            with self.node.stepping():
+                result = optimizer_step()
+            self._after_step(loss)
+        except SwarmError as error:
+            self._refusal = error
+            self.close()
+            raise
         return result
+
+    def _before_first_step(self) -> None:
+        """Lightning, like many scripts, restores its checkpoint after it has built the optimizer."""
+        was_loaded = self._tensors.num_writes() != self._writes
+        if was_loaded or self._tensors.optimizer.param_groups[0] is not self._group:
+            self._reconcile(was_loaded=was_loaded)
+        self.node.script_weights.clear()
+
+    def _after_step(self, loss: torch.Tensor | float | None) -> None:
+        """Values are not read at each step, since that waits for a GPU. Powers of two cover a loop that ends soon."""
+        node, now, is_last = self.node, time.monotonic(), self.node.awaits_last_round()
+        reads_values = is_last or node.meter.tokens.bit_count() == 1 or now - self._checked_at >= VALUES_CHECK_S
+        node.local.check(compare_values=reads_values, is_alone=node.is_alone)
+        if reads_values:
+            node.discard_if_diverged()
+            self._checked_at = time.monotonic()
+        if is_last or now - self._polled_at >= POLL_S:
+            self.record_loss(loss)
+            self._poll()
+        self._tensors.optimizer.param_groups[0].update({RUN_KEY: node.run.run_id, STEP_KEY: self.position})
+        self._writes = self._tensors.num_writes()
 
     def record_loss(self, loss: torch.Tensor | float | None) -> None:
         value = loss.item() if isinstance(loss, torch.Tensor) else loss
@@ -156,37 +207,33 @@ class LoopSession:
 
     def _poll(self) -> None:
         node = self.node
-        if node.awaits_last_round() or time.monotonic() - self._checked_at >= FINITE_CHECK_S:
-            node.discard_if_diverged()
-            self._checked_at = time.monotonic()
-        try:
-            node.wait_while(node.awaits_last_round)
-            node.wait_while(lambda: not (node.rounds.may_train() or self._is_asked_to_stop), timeout_s=math.inf)
-            is_over = self._is_asked_to_stop or node.leave_reason() is not None
-        except Exception:
-            self.close()
-            raise
+        node.wait_while(node.awaits_last_round)
+        node.wait_while(lambda: not (node.rounds.may_train() or self._is_asked_to_stop), timeout_s=math.inf)
         self._polled_at = time.monotonic()
-        if is_over:
+        if self._is_asked_to_stop or node.leave_reason() is not None:
             self.finish()
 
     def finish(self, *, wait: bool = False) -> None:
         """Hand over the last steps, leave, and load the swarm's newest weights into the model."""
         if self.is_finished:
             return
-        node = self.node
+        node, was_edited = self.node, self._tensors.num_writes() != self._writes
         try:
             node.discard_if_diverged()
             if wait:
                 node.rounds.leaving = True  # its last steps go into a round now
                 node.wait_while(lambda: node.others_train() and not self._is_asked_to_stop, timeout_s=math.inf)
             node.leave()
+            node.check_accepted()
             deposit_work(node)
             problem = node.write_checkpoint()
             self._bus.emit(Left("the run is complete" if node.is_complete() else TOLD_TO_STOP))
         finally:
             self.close()
-        self._tensors.load(node.rounds.states())
+        if is_complete := node.rounds.is_complete():
+            _COMPLETED.add(node.run.run_id)
+        if is_complete or not (was_edited and node.is_alone()):  # early stopping may have loaded better weights
+            self._tensors.load(node.rounds.states())
         self._messages.finished(node.rounds, problem)
 
     def close(self) -> None:

@@ -6,6 +6,7 @@ import sys
 
 from swarm.averaging.averager import Averager
 from swarm.config.loop import HOW_TO_JOIN_LOOP
+from swarm.errors import ConfigError
 from swarm.events import Activity, Check, Event, Ready, Round, Warning
 from swarm.host.installation import as_invitation
 from swarm.units import printable
@@ -36,6 +37,9 @@ class Messages:
     def complete_already(self) -> None:
         self._warn("this run is complete, so the model gets its final weights. To train again, pass another run_name")
 
+    def resumed(self, run_id: str) -> None:
+        self._warn(f"resuming the run {run_id}. For other data or initial weights, pass another run_name")
+
     def step_after_end(self) -> None:
         self._warn("this peer has left its run, so step() changes nothing. End the loop when is_finished is true")
 
@@ -56,6 +60,19 @@ class Messages:
         if text not in self._warned:
             self._warned.add(text)
             _print(f"warning: {text}")
+
+
+def complete_error(run_id: str) -> ConfigError:
+    why = "an earlier training with the same settings has completed it, and the model has its weights"
+    return ConfigError(f"the run {run_id} cannot be trained again", why=why, do="give each experiment its own run_name")
+
+
+def replaced_error() -> ConfigError:
+    return ConfigError(
+        "this optimizer has left its run",
+        why="a newer swarm.Optimizer uses the same home folder",
+        do="wrap only one optimizer, with a torch.nn.ModuleList of all models, or give each its own home",
+    )
 
 
 def _in_steps(text: str) -> str:

@@ -50,9 +50,9 @@ class SharedTensors:
         ]
         shapes = sorted((_shared_name(name), tuple(one.shape)) for name, one in (trained | buffers).items())
         values = sum(one.numel() for one in trained.values())
-        self.frozen = FrozenSample(
-            {_shared_name(name): one for name, one in model.named_parameters() if not one.requires_grad}
-        )
+        self.unshared = {_shared_name(name): one for name, one in model.named_parameters() if not one.requires_grad}
+        self.frozen = FrozenSample(self.unshared)
+        self._names: dict[torch.Tensor, str] = {one: _shared_name(name) for name, one in model.named_parameters()}
         self.config = LoopConfig(
             model=f"{type(model).__name__[:60]} with {values:,} trained values in {len(trained)} tensors",
             shapes_digest=hashlib.sha256(repr(shapes).encode()).hexdigest()[:32],
@@ -63,6 +63,28 @@ class SharedTensors:
     def initial_states(self) -> dict[int, GlobalState]:
         """The present weights as version 0. An adaptive run has no outer momentum."""
         return {f.index: initial_state(f.index, fragment_layout(f).flatten(self.parameters), 0) for f in self.fragments}
+
+    def stepped_unshared(self) -> list[str]:
+        """The unshared parameters that the optimizer has just stepped. Raises ConfigError if it has a new one."""
+        stepped = (one for group in self.optimizer.param_groups for one in group["params"] if one.grad is not None)
+        return [name for name in map(self._name_of, stepped) if name in self.unshared]
+
+    def changed_unshared(self) -> list[str]:
+        """The unshared parameters whose sample has changed. Raises ConfigError if the model has a new parameter."""
+        for name, parameter in self._model.named_parameters():
+            if parameter.requires_grad:
+                self._name_of(parameter, f"the parameter {name}")
+        return list(self.frozen.differing(FrozenSample(self.unshared).content))
+
+    def _name_of(self, parameter: torch.Tensor, what: str = "a parameter of the optimizer") -> str:
+        if parameter not in self._names:
+            why, do = "it would be neither shared nor stored", "build the whole model first"
+            raise ConfigError(f"{what} was added or replaced after the optimizer was wrapped", why=why, do=do)
+        return self._names[parameter]
+
+    def num_writes(self) -> int:
+        """Grows when the model's parameters are changed in place, as by `load_state_dict`."""
+        return sum(one._version for one, name in self._names.items() if name not in self.unshared)
 
     def read_model(self) -> None:
         """Call it after training has changed the model."""

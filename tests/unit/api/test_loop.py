@@ -16,10 +16,12 @@ from swarm.api.loop.frozen_sample import FrozenSample
 from swarm.api.loop.loop_run import check_same_model, draft_run, peak_rate
 from swarm.api.loop.schedule import SwarmSchedule
 from swarm.api.loop.shared_tensors import SharedTensors
-from swarm.averaging.state import outer_step, result_size
+from swarm.api.loop.weight_copies import WeightCopies
+from swarm.averaging.state import outer_step, policy, result_size
 from swarm.averaging.state.layout import fragment_layout
-from swarm.config import canonical_json, load_run, run_from_json
+from swarm.config import AccessConfig, canonical_json, load_run, run_from_json
 from swarm.errors import ConfigError
+from swarm.network.wire.keys import Keypair
 
 ROOT = Path(__file__).parents[3]
 
@@ -57,6 +59,19 @@ def test_a_round_cannot_make_a_variance_negative_and_reaches_a_replaced_buffer()
     assert model[1].running_var.tolist() == [0.0625] * 4
 
 
+def test_master_weights_move_with_a_round_and_moments_do_not():
+    model = nn.Linear(8, 8)
+    optimizer = torch.optim.Adam(model.parameters())
+    model(torch.ones(8)).sum().backward()
+    optimizer.step()
+    state = optimizer.state[model.weight]
+    state["master"], moment = model.weight.detach().double(), state["exp_avg"].clone()
+    copies = WeightCopies(optimizer)
+    model.weight.detach().add_(1)
+    copies.follow()
+    torch.testing.assert_close((state["master"].float(), state["exp_avg"]), (model.weight, moment))
+
+
 def test_masks_counters_and_caches_stay_local():
     model = nn.Linear(2, 2)
     model.register_buffer("mask", torch.tensor([0.0, -torch.inf]))
@@ -81,6 +96,17 @@ def test_buffers_take_the_plain_mean_of_unequal_peers_whatever_its_size():
     after = outer_step.advance(run, buffers, tokens, average, torch.zeros(0))
     torch.testing.assert_close(buffers.weights - after.weights, torch.ones_like(average))
     assert result_size.size_limit(run, weights, [20]) < result_size.size_limit(run, buffers, [20]) == torch.inf
+
+
+def test_only_strangers_and_older_formats_limit_a_scripts_steps():
+    private, state = run_of(cnn()), shared(cnn()).initial_states()[0]
+    owner, other = (Keypair(bytes([number] * 32)).peer_id for number in range(2))
+    public = dataclasses.replace(private, access=AccessConfig(join="open", owner=owner))
+    older = dataclasses.replace(private, format=4)
+    rounds = [(private, [owner, other]), (public, [owner]), (public, [owner, other]), (older, [owner])]
+    limits = [result_size.size_limit(run, state, [4], members) for run, members in rounds]
+    assert limits == [torch.inf, torch.inf, 6.4, 6.4]
+    assert [policy.round_bits(run, 0, alone=len(members) == 1) for run, members in rounds] == [4, 32, 4, 8]
 
 
 def test_the_loop_is_part_of_a_runs_id_only_if_it_has_one():
@@ -144,6 +170,7 @@ def test_a_model_of_several_processes_is_refused(kind):
         ({"optimizer": torch.optim.SGD}, "must be a torch.optim.Optimizer"),
         ({"steps": 0}, "steps must be a positive integer"),
         ({"steps_per_round": 2.5}, "steps_per_round must be a positive integer"),
+        ({"start_step": -1}, "start_step must be a non-negative integer"),
         ({"run_name": "My Run"}, "name must be"),
         ({"hom": "x"}, "did you mean home"),
         ({"join": "hello"}, "not a join command"),
@@ -195,6 +222,20 @@ def test_a_scheduler_of_epochs_or_of_a_metric_is_refused():
     schedule = SwarmSchedule(lr_scheduler.StepLR(optimizer, 1))
     schedule.move_to(0)
     with pytest.raises(ConfigError, match="was not stepped"):
+        schedule.check_stepped()
+
+
+def test_a_scheduler_of_batches_is_left_alone_until_it_has_to_follow():
+    optimizer = torch.optim.SGD(nn.Linear(1, 1).parameters(), 0.1)
+    schedule = SwarmSchedule(scheduler := lr_scheduler.StepLR(optimizer, 1))
+    for position in [*range(20), 25]:
+        assert scheduler.last_epoch == 2 * min(position, 20)
+        schedule.check_stepped()
+        schedule.move_to(position)
+        optimizer.step()
+        scheduler.step()
+        scheduler.step()
+    with pytest.raises(ConfigError, match="was not stepped once"):
         schedule.check_stepped()
 
 

@@ -1,0 +1,67 @@
+"""Parameters that were frozen when the optimizer was wrapped, and that the script changes nevertheless.
+
+Rounds do not carry them, so each peer stores its own. That is right for a moving average of the shared weights, and for
+unfrozen layers as long as one peer trains alone.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from pathlib import Path
+
+import safetensors.torch
+from torch import nn
+
+from swarm.api.loop.shared_tensors import SharedTensors
+from swarm.errors import ConfigError, HomeError, StateError
+from swarm.events import Bus, Warning
+from swarm.host.home import atomic_write
+
+_HOW_TO_SHARE = "to share layers that train later, freeze them after the optimizer is wrapped"
+
+
+class LocalParameters:
+    """Use it on the training thread."""
+
+    def __init__(self, tensors: SharedTensors, run_folder: Path, bus: Bus) -> None:
+        self.file = run_folder / "local-parameters.safetensors"
+        self._tensors, self._bus = tensors, bus
+        self._changed: dict[str, nn.Parameter] = {}
+        self._trained = ""
+        """the name of one of them that was unfrozen, even if it is frozen again"""
+
+    def check(self, *, compare_values: bool, is_alone: Callable[[], bool]) -> None:
+        """Call it after each step. Raises ConfigError if the peers' models would differ."""
+        tensors = self._tensors
+        names = tensors.stepped_unshared() + (tensors.changed_unshared() if compare_values else [])
+        new = {name: tensors.unshared[name] for name in names if name not in self._changed}
+        self._trained = self._trained or next((name for name in names if tensors.unshared[name].requires_grad), "")
+        if self._trained and not is_alone():
+            why = "it was frozen when the optimizer was wrapped, so each peer would end with another model"
+            raise ConfigError(f"the parameter {self._trained} is trained but not shared", why=why, do=_HOW_TO_SHARE)
+        if new:
+            self._changed |= new
+            text = f"frozen parameters such as {min(self._changed)} have changed, and are stored at this peer only"
+            self._bus.emit(Warning(f"{text}; {_HOW_TO_SHARE}"))
+            self.save()
+
+    def save(self) -> None:
+        values = {name: one.detach().to("cpu", copy=True).contiguous() for name, one in self._changed.items()}
+        try:
+            if values:
+                atomic_write(self.file, safetensors.torch.save(values, {"trained": self._trained}))
+        except HomeError as error:
+            self._bus.emit(Warning(f"the changed frozen parameters were not stored: {error.summary}"))
+
+    def load(self, *, keep_values: bool) -> None:
+        """`keep_values`: the script has restored newer ones itself."""
+        try:
+            with contextlib.suppress(FileNotFoundError), safetensors.safe_open(self.file, framework="pt") as file:
+                self._trained, names = file.metadata()["trained"], file.keys()
+                self._changed = {name: self._tensors.unshared[name] for name in names}
+                for name in [] if keep_values else names:
+                    self._changed[name].detach().copy_(file.get_tensor(name))
+        except (OSError, KeyError, safetensors.SafetensorError) as error:
+            do = "delete it to continue with the script's frozen parameters"
+            raise StateError(f"cannot read {self.file}", why=str(error), do=do) from None

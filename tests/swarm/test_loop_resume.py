@@ -1,0 +1,129 @@
+"""Which run a training script continues and from where, and what it is refused while it trains."""
+
+import pytest
+import torch
+from torch import nn
+
+import swarm
+from swarm.errors import ConfigError
+from tests.swarm.loop_support import INPUTS, LOOPBACK, STEPS, TARGETS, Loop, Recipe, assert_same_weights
+
+pytestmark = pytest.mark.ci
+
+
+def run_until(step, folder, loop, **options):
+    with loop.wrap(folder, **options):
+        return loop.train(step)
+
+
+def num_runs(folder):
+    return len(list(folder.glob("runs/*/run.json")))
+
+
+@pytest.mark.parametrize("restores_first", [True, False])
+@pytest.mark.parametrize("stored_step", [0, 20, 30, 45])
+def test_the_further_of_the_scripts_checkpoint_and_the_run_continues(stored_step, restores_first, folder):
+    recipe = Recipe(optimizer="sgd")
+    checkpoint, plain = Loop(recipe).train(30).checkpoint(), Loop(recipe).train()
+    if stored_step:
+        run_until(stored_step, folder, Loop(recipe))
+    loop = Loop(recipe).restore(checkpoint) if restores_first else Loop(recipe)
+    with loop.wrap(folder) as optimizer:
+        if not restores_first:
+            loop.restore(checkpoint)
+        loop.step = max(30, stored_step)
+        optimizer.step(lambda: loop.loss(loop.step).backward())
+        loop.scheduler.step()
+        optimizer.zero_grad()
+        loop.step += 1
+        assert loop.train().step == STEPS and optimizer.is_finished and num_runs(folder) == 1
+    assert_same_weights(loop.model, plain.model)
+
+
+@pytest.mark.parametrize("freezing", ["moving average", "at first"])
+def test_changed_rates_and_frozen_parameters_survive_a_stop(freezing, folder, capsys):
+    recipe = Recipe(schedule="by hand", freezing=freezing)
+    stopped = run_until(30, folder, Loop(recipe))
+    assert "are stored at this peer only" in capsys.readouterr().err
+    assert_same_weights(run_until(0, folder, Loop(recipe)).model, stopped.model)
+    restored = run_until(STEPS, folder, Loop(recipe).restore(stopped.checkpoint()))
+    assert (num_runs(folder), restored.optimizer.position, restored.optimizer.seed) == (1, STEPS, None)
+    assert_same_weights(restored.model, Loop(recipe).train().model)
+
+
+def test_another_experiment_does_not_get_the_first_ones_model(folder, capsys):
+    run_until(30, folder, Loop())
+    assert_same_weights(run_until(STEPS, folder, Loop(seed=1)).model, Loop(seed=1).train().model)
+    assert run_until(STEPS, folder, Loop()).step == 30 and "pass another run_name" in capsys.readouterr().err
+    with pytest.raises(ConfigError, match="its own run_name"), Loop().wrap(folder) as next_fold:
+        next_fold.step()
+
+
+def test_weights_that_early_stopping_has_loaded_stay(folder):
+    best, loop = Loop().train(10), Loop()
+    with loop.wrap(folder) as optimizer:
+        loop.train(20)
+        node = optimizer._session.node
+        node.wait_while(lambda: not node.swarm_tokens())
+        loop.model.load_state_dict(best.model.state_dict())
+    assert_same_weights(loop.model, best.model)
+
+
+def test_a_replaced_optimizer_and_a_new_layer_are_refused(folder):
+    first, second = Loop(), Loop()
+    with first.wrap(folder), second.wrap(folder, run_name="second"):
+        with pytest.raises(ConfigError, match="uses the same home folder"):
+            first.take_step()
+        second.layers[2] = nn.Linear(32, 1)
+        with pytest.raises(ConfigError, match=r"layers\.2\.weight was added or replaced"):
+            second.take_step()
+
+
+def test_steps_that_a_run_leaves_out_are_an_error(folder, monkeypatch):
+    monkeypatch.setattr("swarm.api.loop.loop_run.SPOKEN_FORMATS", (1, 4))
+    with pytest.raises(ConfigError, match="does not accept steps as large"):
+        run_until(STEPS, folder, Loop(Recipe(schedule="by hand")))
+
+
+def test_a_trainer_continues_from_a_checkpoint_without_swarm(folder):
+    import transformers
+
+    class Model(nn.Linear):
+        def forward(self, inputs, labels):
+            return {"loss": nn.functional.mse_loss(super().forward(inputs), labels)}
+
+    def train(*callbacks, checkpoint=None):
+        options = {"max_steps": STEPS, "save_steps": 30, "learning_rate": 0.02, "use_cpu": True, "disable_tqdm": True}
+        settings = transformers.TrainingArguments(folder / "out", gradient_accumulation_steps=2, **options)
+        rows = [{"inputs": inputs, "labels": labels} for inputs, labels in zip(INPUTS, TARGETS, strict=True)]
+        trainer = transformers.Trainer(Model(8, 1), settings, train_dataset=rows, callbacks=list(callbacks))
+        trainer.train(checkpoint)
+        return trainer.model
+
+    plain, callback = train(), swarm.TrainerCallback(home=folder / "home", listen=LOOPBACK)
+    assert_same_weights(train(callback, checkpoint=str(folder / "out" / "checkpoint-30")), plain)
+    assert callback._session.position == STEPS
+
+
+def test_lightning_resumes_with_a_scheduler_and_may_step_past_the_end(folder):
+    import pytorch_lightning as lightning
+
+    class Module(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.loop = Loop()
+            self.model = self.loop.model
+
+        def training_step(self, batch):
+            return self.loop.loss(self.global_step % STEPS)
+
+        def configure_optimizers(self):
+            return [self.loop.wrap(folder / "home")], [{"scheduler": self.loop.scheduler, "interval": "step"}]
+
+    for steps, checkpoint in [(30, None), (STEPS + 2, folder / "last.ckpt")]:
+        options = {"logger": False, "enable_progress_bar": False, "enable_checkpointing": False}
+        trainer, module = lightning.Trainer(max_steps=steps, accelerator="cpu", **options), Module()
+        trainer.fit(module, torch.utils.data.DataLoader(range(30)), ckpt_path=checkpoint)
+        trainer.save_checkpoint(folder / "last.ckpt")
+    assert module.loop.optimizer.is_finished and num_runs(folder / "home") == 1
+    assert_same_weights(module.model, Loop().train().model)
