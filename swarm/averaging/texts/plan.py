@@ -25,6 +25,9 @@ DIVERSITY_COST = 0.375
 """Between rounds, each peer drifts towards its own text, and averaging cancels that part of its work. The run is longer
 by this multiple of the share outside its largest text: by a quarter for three equal texts. Fitted on banking77 with
 `scripts/bench.py own-data`, where shorter rounds and higher inner learning rates did not lower the loss"""
+EMPHASIS_POWER, MAX_EMPHASIS = 1 / 3, 1.5
+"""A smaller text is read more often, by this power of the ratio of sizes. In pooled rows, its higher loss would give it
+larger gradients than the others; each peer's own AdamW normalizes that away"""
 MIN_REMAINING_ROUNDS = 2
 
 
@@ -74,14 +77,15 @@ def replan(run: RunConfig, before: TextPlan, texts: Sequence[RunText], *, tokens
     earlier = {text.key if text.key in keys else text.holder: text for text in before.texts}
     olds = [earlier.get(text.key) or earlier.get(text.holder) for text in texts]
     known = [min(size, old.counted_tokens) if old else 0 for size, old in zip(sizes, olds, strict=True)]
-    epochs_left = [left * old.share / max(1, old.counted_tokens) if old else 0.0 for old in olds]
+    epochs_left = [left * old.share / max(1, _emphasized(old, before.texts)) if old else 0.0 for old in olds]
     replay = epochs * min(1.0, REPLAY_RATIO * (sum(sizes) - sum(known)) / max(1, sum(known)))
+    weights = [_emphasized(text, texts) for text in texts]
     budgets = [
-        max(planned / _stretch(before.texts), replay) * old_size + epochs * (size - old_size)
-        for planned, old_size, size in zip(epochs_left, known, sizes, strict=True)
+        weight / max(1, size) * (max(planned / _stretch(before.texts), replay) * old_size + epochs * (size - old_size))
+        for planned, old_size, size, weight in zip(epochs_left, known, sizes, weights, strict=True)
     ]
     # what was trained before a late text came counts towards the stretch
-    stretched = min(_stretch(texts) * sum(budgets), _stretch(texts) * epochs * sum(sizes) - tokens)
+    stretched = min(_stretch(texts) * sum(budgets), _stretch(texts) * epochs * sum(weights) - tokens)
     shortest = left if sum(sizes) >= sum(text.counted_tokens for text in before.texts) > 0 else 0
     length = max(sum(budgets), stretched, shortest, MIN_REMAINING_ROUNDS * run.averaging.tokens_per_round)
     return TextPlan(_with_shares(texts, budgets), min(MAX_TOKENS, tokens + round(length)))
@@ -92,6 +96,11 @@ def with_added_text(run: RunConfig, texts: Sequence[RunText], *, share: float, l
     added = tokens_per_epoch(run, share * left)
     grown = [text.model_copy(update={"tokens": text.tokens + added}) if text.is_shared else text for text in texts]
     return _with_shares(grown, [(1 - share) * text.share + share * text.is_shared for text in texts])
+
+
+def _emphasized(text: RunText, texts: Sequence[RunText]) -> float:
+    ratio = max(other.counted_tokens for other in texts) / max(1, text.counted_tokens)
+    return text.counted_tokens * min(MAX_EMPHASIS, math.pow(ratio, EMPHASIS_POWER))
 
 
 def _stretch(texts: Sequence[RunText]) -> float:
