@@ -172,6 +172,12 @@ class Averager:
         fragment = self._fragments.get(index)
         return fragment.ledger.weights_lock if fragment is not None else nullcontext()
 
+    def discard_drift(self) -> None:
+        """Give up what is in no commit, except for fragments that are in a round."""
+        for fragment in self._ready():
+            if fragment.ledger.pending_tokens and not self._scheduler.is_in_round(fragment):
+                fragment.applier.discard_surplus()
+
     def states(self) -> list[GlobalState]:
         """The states of the fragments held, in their order in the run."""
         return [fragment.ledger.state for fragment in self._ready()]

@@ -215,7 +215,6 @@ class Participant(Node):
     def start_training(self) -> None:
         began = time.monotonic()
         if self.averager is not None and self._peer_text is not None and (pacer := self._peer_text.pacer):
-            self.averager.take_turn = pacer.take_turn
             self.text_balance = TextBalance(self, self.averager, pacer, self.entry.folder)
             self._balancing = self.network.submit(self.text_balance.run_forever())
         if self.averager is not None and not self.collects:

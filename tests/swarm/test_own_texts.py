@@ -54,18 +54,35 @@ def test_the_run_grows_keeps_pace_and_waits_until_the_owner_goes_on(
         wait(lambda: any(one.pace for one in owner.participant.network.directory.alive().values()), "the declaration")
         owner.participant.start_training()
         wait(lambda: ada.participant.averager.total_tokens() > 40_000_000, "a longer run")
-        assert ada.participant.averager.total_tokens() == pytest.approx(67_500_000, rel=0.05)
+        assert ada.participant.averager.total_tokens() == pytest.approx(73_000_000, rel=0.05)
         wait(lambda: read(owner, ada)[1] > 8 * ROUND, "steps on both texts")
         ada.participant.leave()
         wait(lambda: "swarm run without ada" in warnings(owner), "the warning of an absent friend")
         first, second = read(owner, ada)
-        assert first == pytest.approx(2 * second, abs=4 * ROUND)
+        assert first == pytest.approx(2 ** (2 / 3) * second, abs=4 * ROUND)
         ada.close()
         assert run_command.main(["without", "ada", "--home", str(owner.home.path)]) == 0
         assert "forget" in capsys.readouterr().out
         tokens = owner.participant.trainer.tokens
         wait(lambda: owner.participant.trainer.tokens > tokens + 4 * ROUND, "steps without the friend")
         assert owner.participant.averager.total_tokens() == pytest.approx(40_000_000, rel=0.05)
+
+
+def test_no_round_is_committed_without_a_friend_who_has_crashed(tmp_path):
+    file, data = write_texts(tmp_path)
+    with peers_in_process() as make:
+        owner = joined(make, tmp_path / "owner", new_swarm=True, run=file)
+        ada = joined(make, tmp_path / "friend", **invitation_of(owner) | {"data": data})
+        for peer in ada, owner:
+            peer.participant.start_training()
+        averager = owner.participant.averager
+        wait(lambda: all(len(state.credit) == 2 for state in averager.states()), "rounds with both texts")
+        ada.close()
+        wait(lambda: "the run waits for" in warnings(owner) and not any(averager.pending()), "the discarded lead")
+        assert all(len(commits[-1].proposal.members) == 2 for commits in averager.commits(averager.states()).values())
+        tokens = averager.swarm_tokens()
+        joined(make, tmp_path / "friend").participant.start_training()
+        wait(lambda: averager.swarm_tokens() > tokens + 4 * ROUND, "rounds after the return")
 
 
 def test_a_script_stops_waiting_with_an_error_that_names_the_member(tmp_path, capsys):
@@ -81,4 +98,4 @@ def test_a_script_stops_waiting_with_an_error_that_names_the_member(tmp_path, ca
         assert owner.process.wait(WAIT_S) == 1
         wait(lambda: "waits for ada" in " ".join(" ".join(owner.stderr).split()), "the error")
     assert run_command.main(["texts", "--home", str(owner.home)]) == 0
-    assert "33%" in capsys.readouterr().out.partition("\nada ")[2]
+    assert "39%" in capsys.readouterr().out.partition("\nada ")[2]

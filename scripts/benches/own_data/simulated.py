@@ -102,8 +102,12 @@ class TextSwarm(ClockedSwarm):
 
     def _step(self, member: Member) -> None:
         name, pacer = member.peer.name, self._pacers[member.peer.name]
-        pacer.update(self._plan.texts, {other: one.report() for other, one in self._pacers.items() if other != name})
-        member.is_leaving = bool(self._absent)  # all that is pending is committed, as after `max_round_s`
+        pacer.update(
+            self._plan.texts,
+            {other: one.report() for other, one in self._pacers.items() if other != name},
+            self._absent,
+        )
+        member.is_leaving = name in self._absent
         if name in self._absent or not pacer.take_turn():
             self._after(member.plan.step_s / 2, partial(self._step, member))
             return

@@ -107,7 +107,7 @@ class Applier:
         return finality.is_final(self.context.run, state, self.context.amendments.next_for(state))
 
     def discard_surplus(self) -> None:
-        """Discard what was trained on the final version."""
+        """Discard what no commit will take, such as what was trained on the final version."""
         self.ledger.discard_stale_work()
         self._drift_age.reset()
         self.context.schedule_at_boundary(self.ledger.write_pending_updates)

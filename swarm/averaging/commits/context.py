@@ -51,6 +51,8 @@ class Context:
     """16 hex digits that make a proposal unlike any other"""
     chance: random.Random = field(default_factory=random.SystemRandom)
     """decides what this peer checks, so it must be unpredictable"""
+    lacks_text: Callable[[Collection[str]], bool] = lambda failed: False
+    """whether a round without these peers would leave out a text that is due (averaging/texts/pacer.py)"""
     results: ResultStore = field(init=False)
     amendments: KnownAmendments = field(init=False)
     colleagues: Colleagues = field(init=False, default_factory=Colleagues)

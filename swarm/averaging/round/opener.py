@@ -134,6 +134,9 @@ class Opener:
         silent = replies.silent & set(self._context.directory.alive())
         if replies.busy or self._applier.voters.stops_round(proposal.members, silent):
             return None, set()
+        is_rollback = self._applier.ledger.state.control.is_rolled_back_by(proposal.amendment)
+        if not is_rollback and self._context.lacks_text(failed):
+            return None, set()
         contributors = contributors_of(replies.tokens)
         if _tokens(contributors) < self._at_least:
             return None, set()  # it went into a commit after they had told of it

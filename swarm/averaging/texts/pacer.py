@@ -2,8 +2,10 @@
 
 This is weighted fair queueing (Demers, Keshav, Shenker 1989). Reading n tokens advances a text's virtual time by
 n / share. The run's clock is the lowest of these times, and a text may be read until it is one round ahead of it.
-A fast peer therefore waits for a slow one, and all wait for an absent one. Since a round adds up the drifts, each text
-then weighs as much as its share.
+A fast peer thus waits for a slow one. Since a round adds up the drifts, each text then weighs as much as its share.
+
+While no live peer has a text that is due, nobody trains, and the lead is not committed: at the peak learning rate, a
+single round without a text can cost it a third of its accuracy.
 
 Nothing is stored: a peer that returns takes the clock from the others, who have waited for it.
 """
@@ -12,7 +14,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from swarm.averaging.state.control import RunText
 from swarm.config import RunConfig
@@ -23,7 +25,7 @@ class TextPacer:
     """One peer's view. Texts are named by `DeclaredText.key`. Any thread may call any method."""
 
     def __init__(self, run: RunConfig) -> None:
-        self._run, self._lock = run, threading.Lock()
+        self._run, self._lock = run, threading.RLock()
         self.own: DeclaredText | None = None
         """None if this peer has no text of its own, or has not opened it"""
         self._shares: dict[str, float] = {}
@@ -32,9 +34,11 @@ class TextPacer:
         self._read = Counter[str]()
         self._reports: Mapping[str, TextPace] = {}
         self._current = SHARED_TEXT
+        self._leaving: Collection[str] = ()
 
-    def update(self, texts: Sequence[RunText], reports: Mapping[str, TextPace]) -> None:
-        """`texts`: those that the run lists; `reports`: the newest one of each other live peer, by peer id."""
+    def update(self, texts: Sequence[RunText], reports: Mapping[str, TextPace], leaving: Collection[str] = ()) -> None:
+        """`texts`: those that the run lists; `reports`: the newest one of each other live peer, by peer id;
+        `leaving`: those of them that have stopped training."""
         with self._lock:
             self._shares = {text.key: text.share for text in texts}
             for peer_id, report in reports.items():
@@ -45,7 +49,7 @@ class TextPacer:
                 self._clock = max(self._clock, report.clock)
                 for key in report.times.keys() & self._shares.keys() - set(self._held()):
                     self._times[key] = max(self._time(key), report.times[key])
-            self._reports = reports
+            self._reports, self._leaving = reports, leaving
             self._advance_clock()
 
     def take_turn(self) -> bool:
@@ -76,12 +80,20 @@ class TextPacer:
             return TextPace(own=self.own, clock=self._clock, times=times, read=dict(self._read))
 
     def lagging(self) -> list[str]:
-        """The texts that keep this peer from its next step, the one that is furthest behind first. At a peer that
-        reads none, these are the texts that hold up the clock."""
+        """The texts that keep this peer from its next step, the one that is furthest behind first."""
         with self._lock:
-            needed = min((self._time(key) - self._lead() for key in self._held()), default=self._clock + 1)
+            needed = min(map(self._time, self._held()), default=0.0) - self._lead()
             behind = [key for key, share in self._shares.items() if share and self._time(key) < needed]
             return sorted(behind, key=self._time)
+
+    def missing(self, without: Collection[str] = ()) -> list[str]:
+        """The texts that are due, and that no live peer apart from those in `without` has. A single text is never
+        missing, since nothing else is trained in its place."""
+        with self._lock:
+            owns = [self.own, *(report.own for peer_id, report in self._reports.items() if peer_id not in without)]
+            present = {SHARED_TEXT, *(own.key for own in owns if own is not None)}
+            keys, horizon = [key for key, share in self._shares.items() if share], self._clock + 2 * self._lead()
+            return [key for key in keys if len(keys) > 1 and key not in present and self._time(key) <= horizon]
 
     def _held(self) -> list[str]:
         """Its own text comes first, since other peers can read the shared one in its place."""
@@ -91,6 +103,8 @@ class TextPacer:
     def _due(self) -> str | None:
         if self._run.share_text and not self._shares:
             return SHARED_TEXT
+        if self.missing(self._leaving):
+            return None
         return next((key for key in self._held() if self._time(key) - self._lead() <= self._clock), None)
 
     def _lead(self) -> float:

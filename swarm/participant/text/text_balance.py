@@ -7,7 +7,7 @@ import asyncio
 import logging
 import shlex
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Protocol
 
@@ -51,6 +51,9 @@ class TextBalance:
         assert node.run.access is not None
         self._node, self._averager, self._pacer, self._folder = node, averager, pacer, folder
         self._owner, self._is_owner = node.run.access.owner, node.run.access.owner == node.network.peer_id
+        averager.take_turn, averager.context.lacks_text = pacer.take_turn, self._lacks_text
+        self._others: Mapping[str, Status] = {}
+        self._asked: dict[str, asyncio.Task[None]] = {}
         self._shown_texts: list[RunText] = []
         self._problem = self._shown_problem = ""
         self._problem_at = self._had_turn_at = self._nobody_missing_at = time.monotonic()
@@ -65,7 +68,7 @@ class TextBalance:
     async def run_forever(self) -> None:
         while True:
             try:
-                await self._poll()
+                self._poll()
             except Exception:  # training would stop for good without this loop
                 log.exception("cannot balance the run's texts")
                 await asyncio.sleep(WARN_S)
@@ -75,9 +78,9 @@ class TextBalance:
         newest = self._averager.context.amendments.newest
         return newest.texts if newest is not None else []
 
-    async def _poll(self) -> None:
+    def _poll(self) -> None:
         node, pacer, directory = self._node, self._pacer, self._node.network.directory
-        others = directory.alive()
+        others = self._others = directory.alive()
         everyone = {node.network.peer_id: node.status(), **others}
         is_active = not everyone[node.network.peer_id].leaving and not self._averager.is_complete()
         if self._is_owner and is_active:
@@ -86,14 +89,22 @@ class TextBalance:
         # seats change only with rounds, so waiting for a peer that has none would never end
         unseated = {key for key, peers in readers.items() if peers and all(everyone[p].stands_by for p in peers)}
         texts = [text for text in self._texts() if text.key not in unseated]
-        pacer.update(texts, {peer_id: status.pace for peer_id, status in others.items() if status.pace})
-        lagging = [text for key in pacer.lagging() for text in texts if text.key == key]
-        absent = [text for text in lagging if not text.is_shared and not readers[text.key]]
+        leaving = [peer_id for peer_id, status in others.items() if status.leaving]
+        pacer.update(texts, {peer_id: status.pace for peer_id, status in others.items() if status.pace}, leaving)
+        absent = [text for key in pacer.missing(leaving) for text in texts if text.key == key]
         if is_active:
             self._report(absent, has_owner=self._owner in everyone)
-        if pacer.must_wait() and pacer.report().times and not absent:
-            slowest = [peer_id for text in lagging for peer_id in readers[text.key] if peer_id in others]
-            await asyncio.gather(*map(directory.exchange_status, slowest[:ASKED_PEERS]))
+        if self._lacks_text(()):
+            self._averager.discard_drift()
+        if not absent:
+            for peer_id in [one for key in pacer.lagging() for one in readers[key] if one in others][:ASKED_PEERS]:
+                if peer_id not in self._asked or self._asked[peer_id].done():
+                    self._asked[peer_id] = self._averager.context.spawn(directory.exchange_status(peer_id))
+
+    def _lacks_text(self, failed: Collection[str]) -> bool:
+        averager = self._averager
+        gone = self._others.keys() - self._node.network.directory.alive().keys()
+        return bool(self._pacer.missing({*failed, *gone})) and not (averager.leaving or averager.is_complete())
 
     def _list_declared(self, statuses: Mapping[str, Status]) -> None:
         node, averager, run, folder = self._node, self._averager, self._node.run, self._folder
@@ -176,7 +187,7 @@ def _readers(text: RunText, statuses: Mapping[str, Status]) -> list[str]:
     return [
         peer_id
         for peer_id, status in statuses.items()
-        if (pace := status.pace) and not status.leaving and (text.is_shared or (pace.own and pace.own.key == text.key))
+        if (pace := status.pace) and (text.is_shared or (pace.own and pace.own.key == text.key))
     ]
 
 

@@ -35,7 +35,7 @@ def budgets(plan, tokens):
 
 
 ALONE = TextPlan([text("owner", 10_000)], 30_000)
-BOTH = replan(RUN, ALONE, [*ALONE.texts, text("ada", 20_000)], tokens=0)
+BOTH = replan(RUN, ALONE, [*ALONE.texts, text("ada", 10_000)], tokens=0)
 
 
 def test_only_new_private_runs_balance_texts():
@@ -46,7 +46,7 @@ def test_only_new_private_runs_balance_texts():
 
 @pytest.mark.parametrize(
     ("size", "tokens", "expected"),
-    [(20_000, 0, [33_750, 67_500]), (20_000, 27_000, [30_000, 60_000]), (100, 27_000, [3011, 301])],
+    [(20_000, 0, [42_522, 67_500]), (20_000, 27_000, [37_798, 60_000]), (100, 27_000, [3011, 452])],
 )
 def test_a_text_gets_its_epochs_and_earlier_ones_are_read_beside_it(size, tokens, expected):
     assert budgets(replan(RUN, ALONE, [*ALONE.texts, text("ada", size)], tokens=tokens), tokens) == expected
@@ -61,30 +61,30 @@ def test_equal_texts_get_equal_shares_in_whatever_order_they_arrive():
 
 def test_a_length_that_the_user_chose_is_divided_by_size():
     fixed = dataclasses.replace(RUN, train=TrainConfig(total_tokens=30_000))
-    assert budgets(replan(fixed, ALONE, BOTH.texts, tokens=0), 0) == [10_000, 20_000]
+    assert budgets(replan(fixed, ALONE, [*ALONE.texts, text("ada", 20_000)], tokens=0), 0) == [10_000, 20_000]
 
 
 def test_a_limit_bounds_a_claim_and_survives_another_one():
     plan, _ = limit_text(RUN, BOTH, "ada", 5000, tokens=0)
-    assert budgets(plan, 0) == [33_750, 16_875]
+    assert budgets(plan, 0) == [33_750, 21_261]
     texts = with_declarations(plan.texts, [text("ada", 10**12)], is_removed=lambda peer: False)
-    assert budgets(replan(RUN, plan, texts, tokens=0), 0) == [33_750, 16_875]
+    assert budgets(replan(RUN, plan, texts, tokens=0), 0) == [33_750, 21_261]
 
 
 def test_going_on_without_a_member_names_the_cost_and_can_be_undone():
-    plan, said = limit_text(RUN, BOTH, "ada", 0, tokens=50_625)
-    assert budgets(plan, 50_625) == [15_000, 0] and "33,750 tokens" in said and "forget" in said
-    assert budgets(limit_text(RUN, plan, "ada", 20_000, tokens=55_000)[0], 55_000) == [30_000, 60_000]
+    plan, said = limit_text(RUN, BOTH, "ada", 0, tokens=35_625)
+    assert budgets(plan, 35_625) == [15_000, 0] and "17,812 tokens" in said and "forget" in said
+    assert budgets(limit_text(RUN, plan, "ada", 10_000, tokens=45_000)[0], 45_000) == [30_000, 30_000]
     for member, words in ("owner", "no text left"), ("bob", "no member"):
         with pytest.raises(ConfigError, match=words):
-            limit_text(RUN, plan, member, 0, tokens=50_625)
+            limit_text(RUN, plan, member, 0, tokens=35_625)
 
 
 def test_the_list_keeps_absent_members_and_ignores_copies_and_removed_members():
     def holders(*declared, removed=""):
         return [one.holder for one in with_declarations(BOTH.texts, declared, is_removed=removed.__eq__)]
 
-    copy = text("ada", 20_000, holder="bob")
+    copy = text("ada", 10_000, holder="bob")
     assert holders() == holders(copy) == ["owner", "ada"]
     assert holders(BOTH.texts[1], removed="ada") == ["owner"] and holders(copy, removed="ada") == ["owner", "bob"]
     assert len(holders(*(text(f"m{size}", size) for size in range(1, 100)))) == MAX_TEXTS
@@ -135,10 +135,11 @@ def test_weights_follow_shares_whatever_the_speeds_and_the_number_of_copies(seed
 def test_the_lead_over_an_absent_member_is_bounded_and_a_restart_repeats_nothing():
     owner, ada = map(pacer_of, BOTH.texts)
     train([owner, ada], BOTH.texts, [1, 8])
-    assert train([owner], BOTH.texts, [1])["owner"] <= 2 * ROUND
-    assert owner.lagging() == [ada.own.key]
+    assert train([owner, ada], BOTH.texts, [1, 0])["owner"] <= 2 * (ROUND + STEP)
+    assert not owner.missing() and owner.lagging() == owner.missing([str(id(ada))]) == [ada.own.key]
+    assert not train([owner], BOTH.texts, [1]) and owner.missing() == [ada.own.key]
     read = train([owner, pacer_of(ada.own)], BOTH.texts, [1, 8], turns=1000)
-    assert read["ada"] / read["owner"] == pytest.approx(2, rel=0.1)
+    assert read["ada"] / read["owner"] == pytest.approx(1, rel=0.1)
 
 
 def test_an_unshared_text_is_not_read_until_the_run_lists_it():
