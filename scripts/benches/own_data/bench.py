@@ -18,6 +18,7 @@ from typing import Any
 import torch
 from benches import table as tables
 from benches.kept import Kept
+from benches.own_data.flower import train_flower
 from benches.own_data.real import RealSwarm
 from benches.own_data.simulated import Person, TextSwarm
 from benches.public_tasks import TASKS, Pair, Task, task_folder
@@ -35,7 +36,10 @@ FRIENDS, LEAVER, SMALL_ROWS = 3, 2, 300
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("data", type=Path, help="folder with the public data sets (docs/benchmarks.md)")
     parser.add_argument("--model", default=MODEL, help=f"folder or hub id ({MODEL})")
-    parser.add_argument("--cases", nargs="+", choices=CASES, default=CASES)
+    parser.add_argument("--cases", nargs="*", choices=CASES, default=list(CASES))
+    parser.add_argument(
+        "--flower", nargs="+", default=[], metavar="RATE:ROUNDS:EPOCHS", help="also FedAvg; flower.py has its setup"
+    )
     parser.add_argument("--tasks", nargs=FRIENDS, choices=list(TASKS), help="one for each friend")
     parser.add_argument("--rows", type=int, help="of each friend, at most")
     parser.add_argument("--test-rows", type=int, help="of each friend, at most")
@@ -74,6 +78,13 @@ def play(options: argparse.Namespace, tasks: Sequence[Task], case: str, seed: in
         return {"right": [one.right for one in found], "loss": [one.loss for one in found]}
 
     tokenizer, people = AutoTokenizer.from_pretrained(options.model), people_of(case, *(task.train for task in tasks))
+    if case.startswith("flower "):
+        rate, rounds, epochs = case.removeprefix("flower ").split(":")
+        clients = [task.train for task in tasks]
+        result = train_flower(
+            options.model, clients, rate=float(rate), rounds=int(rounds), epochs=int(epochs), seed=seed
+        )
+        return {"bytes": result.bytes_sent, "seconds": result.seconds} | scores(result.model)
     settings, figures = {"share_text": case == "shared", "seed": seed}, {}
     with contextlib.ExitStack() as stack:
         if options.real:
@@ -102,7 +113,7 @@ def measure(options: argparse.Namespace) -> dict[str, list[dict[str, Any]]]:
     tasks, folder = friends_tasks(options), options.out.absolute().with_suffix("")
     sizes, found = [(len(task.train), len(task.test)) for task in tasks], {}
     for seed in range(1 if options.quick else options.seeds):
-        for case in options.cases:
+        for case in [*options.cases, *(f"flower {one}" for one in options.flower)]:
             key = f"{options.model} {options.tasks} {sizes} {options.real} {case} {seed}"
             if (figures := Kept(folder).figures(key)) is None:
                 shutil.rmtree(work := folder / f"{case}-{seed}", ignore_errors=True)  # of an interrupted attempt

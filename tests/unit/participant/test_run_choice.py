@@ -102,8 +102,8 @@ def started(file: Path, home: Home) -> RunConfig:
 @pytest.mark.parametrize(
     ("line", "format"),
     [
-        ("", 4),
-        ("averaging: {adaptive: true}", 4),
+        ("", 5),
+        ("averaging: {adaptive: true}", 5),
         ("format: 3", 3),
         ("format: 2", 2),
         ("format: 1", 1),
@@ -120,13 +120,13 @@ def test_a_new_run_has_the_newest_format_and_an_owner_unless_its_file_names_an_o
         assert started(file, home) == new
 
 
-@pytest.mark.parametrize(("is_ready_made", "format"), [(False, 1), (False, 3), (True, 1), (True, 2)])
+@pytest.mark.parametrize(("is_ready_made", "format"), [(False, 1), (False, 3), (False, 4), (True, 1), (True, 2)])
 def test_command_resumes_a_run_stored_by_a_release(tmp_path: Path, is_ready_made: bool, format: int) -> None:
     (tmp_path / "run.yaml").write_text(PLAIN_FILE)
     file = run_file(None) if is_ready_made else tmp_path / "run.yaml"
     stored = dataclasses.replace(load_run(file), format=format, nonce="0" * 16 if format > 1 else "")
-    stored = dataclasses.replace(stored, access=AccessConfig(STARTER)) if format == 3 else stored
+    stored = dataclasses.replace(stored, access=AccessConfig(STARTER)) if format >= 3 else stored
     with Home.open(tmp_path / "home") as home:
-        assert started(file, home).format == (3 if is_ready_made else 4)
+        assert started(file, home).format == (3 if is_ready_made else 5)
         save_run(stored, home)
         assert started(file, home) == stored
