@@ -46,7 +46,7 @@ def merged_model_folder(source: str, home: Path, say: Callable[[str], object]) -
         base, tokenizer = adapter.load_base(), adapter.load_tokenizer()
         if not (fits_fp32 := 4 * base.num_parameters() < available_bytes()):
             say("there is too little free memory to merge in fp32, so the adapter's smallest changes may be lost")
-        model = adapter.merge_into(base.float() if fits_fp32 else base)
+        model = adapter.merge_into(base.float() if fits_fp32 else base)  # type: ignore[no-untyped-call]
         try:
             model.generation_config.validate(strict=True)
         except ValueError:  # older models set a temperature without sampling, which transformers refuses to save
