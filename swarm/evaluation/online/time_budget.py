@@ -45,8 +45,10 @@ class TimeBudget:
         return min(LONGEST_SCORECARD_S, max(SHORTEST_S, TOTAL_SHARE * self._run_s - self.spent_s))
 
     def allows(self, seconds: float) -> bool:
-        """Whether there is time for a validation of this length during training."""
-        return self.spent_s + seconds <= max(SHORTEST_S, TRAINING_SHARE * (self._clock() - self._began))
+        """Whether there is time for a validation of this length during training. A short one may overdraw the budget,
+        or a run of ten minutes would have no result between the original's and the last."""
+        budget_s = SHORTEST_S + TRAINING_SHARE * (self._clock() - self._began)
+        return self.spent_s + max(0.0, seconds - SHORTEST_S) <= budget_s
 
     @contextlib.contextmanager
     def spending(self, what: str, *, blocks_training: bool = False) -> Iterator[Callable[[int, int], None]]:

@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+from types import SimpleNamespace
 
 import pytest
 
@@ -12,7 +13,7 @@ from swarm.evaluation.online.evaluator import Evaluator
 from swarm.evaluation.online.shared_scorecard import SharedScorecard
 from swarm.evaluation.online.time_budget import TimeBudget
 from swarm.evaluation.online.validator import Validator
-from swarm.events import Activity, Progress
+from swarm.events import Activity, Bus, Progress
 from swarm.participant.node import PeerPhase
 from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.meter import TrainingMeter
@@ -123,3 +124,15 @@ def test_a_model_may_think_only_if_the_row_has_a_thought(thought):
     (example,) = make_dataset({"rows": rows}, [], tokenizer, length=256).examples
     assert example.reference == "yes" and (example.max_tokens > 1_024) == bool(thought)
     assert tokenizer.decode(list(example.prompt)).endswith("</think>\n\n") == (not thought)
+
+
+def test_a_run_of_ten_minutes_has_results_on_its_way():
+    now, measured = [0.0], []
+    budget = TimeBudget(SimpleNamespace(bus=Bus(), trainer=None), clock=lambda: now[-1])
+    for tenth in range(10):
+        if budget.allows(20.0):
+            measured.append(tenth)
+            with budget.spending("the model"):
+                now.append(now[-1] + 20.0)
+        now.append(now[-1] + 60.0)
+    assert measured == [0, 1, 2, 7]
