@@ -62,7 +62,7 @@ def run_file(folder, *, lora=False, layers=2):
     model = {"config": {**LLAMA, "num_hidden_layers": layers}} | ({"lora": {"rank": 4}} if lora else {})
     train = {"batch_sequences": 2, "warmup_tokens": 0, "total_tokens": 80_000}
     averaging = {"tokens_per_round": 256}
-    return str(write_run(folder, model=model, format=3, fragments=layers, train=train, averaging=averaging))
+    return str(write_run(folder, model=model, fragments=layers, train=train, averaging=averaging))
 
 
 def events_of(peer, kind):

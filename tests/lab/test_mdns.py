@@ -57,7 +57,7 @@ def test_peers_meet_after_both_have_changed_address_and_port(homes, folder, caps
 
     move("192.168.1")
     with lab_support.running([*homes.at("router"), sys.executable, "-c", RECORD, "192.168.1.1", str(folder / "heard")]):
-        file = write_run(folder, name="secret-diary", format=4, access={"join": "invite"}, share_text=True)
+        file = write_run(folder, name="secret-diary", access={"join": "invite"}, share_text=True)
         owner = start("home", 4001, "--new-swarm", "--run", str(file), "--name", "grace")
         homes.until(lambda: "ready" in owner.newest, "the owner")
         assert invite.main(["--home", str(owner.home)]) == 0

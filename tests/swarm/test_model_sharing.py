@@ -6,6 +6,7 @@ import pytest
 import torch
 
 from swarm.cli import export
+from swarm.config import SPOKEN_FORMATS
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError, PeerRefused
 from swarm.events import Check
@@ -24,7 +25,7 @@ def make(monkeypatch):
         yield make
 
 
-def start(make, folder, *, base="nf4", format=2, **options):
+def start(make, folder, *, base="nf4", format=SPOKEN_FORMATS[1], **options):
     changes = adapted(folder / "model")
     changes["model"]["lora"]["base"] = base
     run = write_run(folder, **changes, tokenizer=str(folder / "model"), format=format)
@@ -101,7 +102,7 @@ def test_a_starter_sends_the_fragments_that_it_does_not_hold(make, folder):
 @pytest.mark.ci
 @pytest.mark.parametrize("is_old_home", [False, True])
 def test_a_run_outlives_the_folder_of_its_model(make, folder, is_old_home):
-    first, home = start(make, folder, format=4), ["--home", str(folder / "first")]
+    first, home = start(make, folder), ["--home", str(folder / "first")]
     first.close()
     if is_old_home:
         shutil.rmtree(first.participant.entry.base_folder)
@@ -132,7 +133,7 @@ def test_a_starter_without_room_for_a_copy_is_warned(make, folder, monkeypatch):
 def test_runs_share_the_undamaged_fragments_of_a_base_until_the_last_is_deleted(make, folder):
     changes, runs = adapted(folder / "model"), []
     for name in ("one", "two"):
-        first = make(folder / "first", new_swarm=True, run=str(write_run(folder, **changes | {"name": name}, format=4)))
+        first = make(folder / "first", new_swarm=True, run=str(write_run(folder, **changes | {"name": name})))
         first.join()
         first.participant.start_averaging()
         friend = make(folder / "friend", initial_peers=first.maddrs)
@@ -159,7 +160,7 @@ def test_a_starter_reads_the_other_fragments_again_only_if_their_folder_has_chan
         assert peer.participant.run.run_id == first.participant.run.run_id
         return [event for event in peer.events if isinstance(event, Check) and "checked part 2" in event.text]
 
-    first = start(make, folder, format=4, fragments="0:1")
+    first = start(make, folder, fragments="0:1")
     first.close()
     assert not restart()
     (folder / "model" / "model.safetensors").touch()

@@ -10,7 +10,16 @@ from swarm.averaging.state.control import NO_CHANGES
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.outer_step import learning_rate
 from swarm.cli.run import main
-from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, SourceConfig, TrainConfig
+from swarm.config import (
+    SPOKEN_FORMATS,
+    AccessConfig,
+    AveragingConfig,
+    DataConfig,
+    ModelConfig,
+    RunConfig,
+    SourceConfig,
+    TrainConfig,
+)
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.stream.shared_stream import SharedStream
@@ -44,7 +53,7 @@ class Owner:
                     "name": "mine",
                     "model": ModelConfig(config=MODEL),
                     "fragments": 1,
-                    "format": 3,
+                    "format": SPOKEN_FORMATS[1],
                     "share_text": True,
                     "sources": {"rows": SourceConfig(files=[str(self.file)], held_out_percent=10.0)},
                     "access": AccessConfig(self.key.peer_id),

@@ -9,7 +9,7 @@ import torch
 from swarm.averaging.state.control import NO_CONTROL
 from swarm.averaging.state.global_state import GlobalState
 from swarm.cli.run import main
-from swarm.config import AccessConfig, DataConfig, ModelConfig, RunConfig
+from swarm.config import SPOKEN_FORMATS, AccessConfig, DataConfig, ModelConfig, RunConfig
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.model.export.model_card import ModelCardFacts, render_model_card
@@ -18,7 +18,11 @@ from swarm.train.storage.amendment_file import load_amendment
 from swarm.train.storage.checkpoint import Checkpoint, write_checkpoint
 
 RUN = RunConfig(
-    name="mine", model=ModelConfig(config={"model_type": "gptj"}), data=DataConfig(stdlib=True), fragments=1, format=3
+    name="mine",
+    model=ModelConfig(config={"model_type": "gptj"}),
+    data=DataConfig(stdlib=True),
+    fragments=1,
+    format=SPOKEN_FORMATS[1],
 )
 
 

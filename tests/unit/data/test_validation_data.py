@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from swarm.config import DataConfig, ModelConfig, RunConfig, SourceConfig, canonical_json
+from swarm.config import SPOKEN_FORMATS, DataConfig, ModelConfig, RunConfig, SourceConfig, canonical_json
 from swarm.data.base.sample import CHAT, Sample
 from swarm.data.files.local_files import FilesBelow, LocalFiles
 from swarm.data.files.named_splits import divide_files
@@ -47,7 +47,7 @@ def numbers_in(samples):
     return {int((sample.prompt + sample.text).split("<")[1].split(">")[0]) for sample in samples}
 
 
-def run_of(source, run_format=4, **more):
+def run_of(source, run_format=SPOKEN_FORMATS[1], **more):
     return RunConfig("a", ModelConfig(config={"model_type": "llama"}), sources={"a": source}, format=run_format, **more)
 
 

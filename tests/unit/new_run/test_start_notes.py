@@ -11,6 +11,7 @@ import pytest
 
 from swarm.cli import export
 from swarm.config import (
+    SPOKEN_FORMATS,
     AccessConfig,
     DataConfig,
     ModelConfig,
@@ -25,7 +26,9 @@ from swarm.host.saved_run import save_run
 from swarm.new_run.start_notes import start_notes
 from swarm.session.peer_options import parse_peer_config
 
-FIRST = RunConfig(name="notes", model=ModelConfig(source="ada/model"), data=DataConfig(files=["notes"]), format=3)
+FIRST = RunConfig(
+    name="notes", model=ModelConfig(source="ada/model"), data=DataConfig(files=["notes"]), format=SPOKEN_FORMATS[1]
+)
 CHANGED = replace(FIRST, train=TrainConfig(learning_rate=1e-4))
 ONE_LINE = PeerConfig(new_swarm=True, model="ada/model", data="notes")
 

@@ -4,7 +4,7 @@ import dataclasses
 
 import pytest
 
-from swarm.config import PeerConfig
+from swarm.config import SPOKEN_FORMATS, PeerConfig
 from swarm.data.files.local_files import FilesBelow, LocalFiles
 from swarm.data.stream.row_source import SampleSource
 from swarm.errors import ConfigError
@@ -24,7 +24,7 @@ def test_a_friend_without_text_learns_what_to_bring_or_to_ask_for():
     assert all(words in caught.value.do for words in ("--data FOLDER", '{"messages": [', "--share-text"))
     assert "--fragments" not in caught.value.do, "such a peer would get no work"
     assert join_command_note(CHATS) == "They add --data FOLDER (chats of their own; this run shares none)"
-    assert join_command_note(dataclasses.replace(CHATS, format=3, share_text=True)) == ""
+    assert join_command_note(dataclasses.replace(CHATS, format=SPOKEN_FORMATS[1], share_text=True)) == ""
 
 
 @pytest.mark.parametrize(

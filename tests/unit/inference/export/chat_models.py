@@ -7,6 +7,7 @@ import pytest
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
+from swarm.config import SPOKEN_FORMATS
 from swarm.participant.run_folder import DATA_FILE, STARTED_HERE
 from tests.unit.data.chat_support import letter_tokenizer
 from tests.unit.inference.support import make_home, make_weights
@@ -68,7 +69,7 @@ def chat_home(folder, *, source=None, **model):
         tokenizer=str(base),
         data=None,
         sources={"chats": chats},
-        format=4,
+        format=SPOKEN_FORMATS[1],
         train={"sequence_length": 128},
     )
     (make_home(folder / "home", weights) / DATA_FILE).write_text(STARTED_HERE)
