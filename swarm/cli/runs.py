@@ -27,6 +27,7 @@ from swarm.host.disk_use import folder_bytes
 from swarm.host.home import Home
 from swarm.host.program import CommandParser, confirm, guarded, print_stderr
 from swarm.host.saved_run import find_run_id, saved_run, saved_runs, stored_run_ids
+from swarm.new_run.unused_models import freed_with_run
 from swarm.session.control_socket import NotRunning, ask_peer
 from swarm.train.storage.validation_record import read_validations
 from swarm.ui.journal import json_safe
@@ -89,7 +90,7 @@ def list_runs(home: Path, chosen: Sequence[str] = ()) -> list[dict[str, Any]]:
 
 
 def delete_run(home: Path, run_id: str, *, is_confirmed: bool) -> int:
-    size = format_bytes(folder_bytes(_run_folders(home, run_id), exclusive=True))
+    size = format_bytes(folder_bytes([*_run_folders(home, run_id), *freed_with_run(home, run_id)[0]], exclusive=True))
     _refuse_if_running(home, run_id)
     if not (is_confirmed or sys.stdin.isatty()):
         raise ConfigError(f"{run_id} was not deleted", why="there is no terminal to ask on", do="add --yes")
@@ -110,7 +111,10 @@ def delete_run(home: Path, run_id: str, *, is_confirmed: bool) -> int:
             locked = None
             _refuse_if_running(home, run_id)
         try:
-            for folder in _run_folders(home, run_id):
+            models, run_files = freed_with_run(home, run_id)
+            for file in run_files:
+                file.unlink()
+            for folder in [*_run_folders(home, run_id), *models]:
                 shutil.rmtree(folder)
         except OSError as error:
             raise HomeError(f"cannot delete all of {run_id}", why=one_line(error), do="check permissions") from None

@@ -10,6 +10,8 @@ from swarm.config import RunConfig, canonical_json, run_from_json
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.home import Home, atomic_write
 
+DISPOSABLE_MARKER = ".swarm-disposable"
+"""In a model folder that is deleted with its last run. An exported adapter needs its base, so that removes the mark"""
 RECEIVED_FOLDER = "received-from-peers"
 """name of a subfolder of the run's folder; the name distinguishes it from an ordinary model folder"""
 

@@ -17,6 +17,7 @@ from swarm.config import RunConfig, canonical_json, run_from_json
 from swarm.data.shared.manifest import file_sources
 from swarm.data.text.tokenizer import BYTES, load_tokenizer
 from swarm.errors import ConfigError
+from swarm.host.saved_run import DISPOSABLE_MARKER
 from swarm.inference import exported_tokenizer
 from swarm.inference.global_weights import GlobalWeights, Say
 from swarm.inference.merged_weights import default_dtype, plain_weights
@@ -96,6 +97,8 @@ def export_adapter(found: GlobalWeights, out: Path, *, say: Say = lambda text: N
     base = run.model.source
     if base is None and found.base is not None and not is_received(found.base):
         base = str(Path(found.base).expanduser().resolve())
+        with contextlib.suppress(OSError):
+            Path(base, DISPOSABLE_MARKER).unlink()
     if base is None:
         say(
             "the base model is neither on the hub nor in a folder here, so adapter_config.json has no"

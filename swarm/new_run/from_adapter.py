@@ -9,6 +9,7 @@ import hashlib
 from collections.abc import Callable
 from pathlib import Path
 
+from swarm.host.saved_run import DISPOSABLE_MARKER
 from swarm.model.adapters.folder_kind import is_whole_model
 from swarm.new_run.chosen_text import with_tilde
 
@@ -52,6 +53,7 @@ def merged_model_folder(source: str, home: Path, say: Callable[[str], object]) -
         except ValueError:  # older models set a temperature without sampling, which transformers refuses to save
             model.generation_config.do_sample = True
         with new_folder(folder) as fresh:
+            (fresh / DISPOSABLE_MARKER).touch()
             model.save_pretrained(fresh)
             tokenizer.save_pretrained(fresh)
     return with_tilde(str(folder))

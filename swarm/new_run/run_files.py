@@ -104,7 +104,7 @@ def options_of(config: PeerConfig, text: ChosenText) -> RunOptions:
 def list_run_files(home: Path, name: str) -> list[RunFile]:
     """The files for texts of this name, in the order in which they were written."""
     numbered = _numbered_files(home, name)
-    return [RunFile(path, _read_inputs(path)) for path in sorted(numbered, key=numbered.__getitem__)]
+    return [RunFile(path, read_inputs(path)) for path in sorted(numbered, key=numbered.__getitem__)]
 
 
 def given_epochs(home: Path, run: RunConfig) -> float | None:
@@ -143,7 +143,7 @@ def add_run_file(
     inputs = StoredInputs(options, text.num_bytes, "" if is_edited else _digest(written), _stamp(text, options))
     document = vars(inputs) | {"options": {key: getattr(options, key) for key in _DECIDING}}
     # the inputs first: without their run file they are ignored, so a crash between the two writes does no harm
-    atomic_write(_inputs_path(path), json.dumps(document, indent=1).encode())
+    atomic_write(inputs_path(path), json.dumps(document, indent=1).encode())
     atomic_write(path, written)
     return RunFile(path, inputs)
 
@@ -215,17 +215,17 @@ def _settings(run: RunConfig) -> tuple[object, ...]:
     return run.name, run.model.lora, run.named_sources(), run.train, run.averaging, is_private(run)
 
 
-def _read_inputs(run_file: Path) -> StoredInputs | None:
+def read_inputs(run_file: Path) -> StoredInputs | None:
     """None if they are missing or damaged."""
     try:
-        document = json.loads(_inputs_path(run_file).read_bytes())
+        document = json.loads(inputs_path(run_file).read_bytes())
         inputs: StoredInputs = dataclass_from_dict(StoredInputs, document, origin="", at="")
     except (OSError, ValueError, ConfigError):
         return None
     return inputs
 
 
-def _inputs_path(run_file: Path) -> Path:
+def inputs_path(run_file: Path) -> Path:
     return run_file.with_suffix(".inputs.json")
 
 

@@ -16,6 +16,7 @@ from huggingface_hub.errors import RemoteEntryNotFoundError
 
 from swarm.data.text.tokenizer_files import TOKENIZER_FILES
 from swarm.errors import ConfigError
+from swarm.host.saved_run import DISPOSABLE_MARKER
 from swarm.model.architecture import hub_error, is_folder
 from swarm.model.export.hf_folder import MARKER, new_folder
 from swarm.model.safetensors_reader import INDEX, ONE, SafetensorsCheckpoint, download_weights
@@ -42,6 +43,7 @@ def shared_model_folder(source: str, revision: str | None, home: Path, say: Call
         if missing := [name for name in weights if name not in files]:
             raise ConfigError(f"cannot load the weights of {source}", why=f"{missing[0]} is in its index, but missing")
         with new_folder(folder) as fresh:
+            (fresh / DISPOSABLE_MARKER).touch()
             for name, path in files.items():
                 _link_or_copy(path.resolve(), fresh / name)
     return with_tilde(str(folder))

@@ -1,14 +1,21 @@
 """`--model` takes a PEFT adapter, and the run starts from the adapted model."""
 
 import dataclasses
+from pathlib import Path
 
+import pytest
 import torch
 
+from swarm.cli import export
+from swarm.cli.runs import delete_run
 from swarm.config import load_run
 from swarm.host.home import Home
+from swarm.host.saved_run import save_run
 from swarm.new_run.early_checks import check_early
 from swarm.new_run.from_model import write_run_file
 from swarm.participant.run_choice import complete_run, draft_run
+from swarm.participant.run_folder import resolve_base_folder
+from swarm.train.storage.checkpoint import Checkpoint, write_checkpoint
 from tests.unit.inference.export.chat_models import chat_model
 from tests.unit.inference.test_peft_folders import IDS, peft_adapter
 
@@ -28,3 +35,29 @@ def test_a_run_starts_from_the_adapted_model_and_another_adapter_starts_another_
         assert write_run_file(config, home, print).run == file
         peft_adapter(tmp_path / "adapter", tmp_path / "base")
         assert load_run(write_run_file(config, home, print).run).model.source != load_run(file).model.source
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("needed_by", [None, "an adapter", "an edited run file"])
+def test_a_merged_model_is_deleted_with_its_last_run(asked, tmp_path, needed_by):
+    chat_model(tmp_path / "base")
+    peft_adapter(tmp_path / "adapter", tmp_path / "base")
+    config = dataclasses.replace(asked, model="adapter", lora=True, home=str(tmp_path / "home"))
+    Home.open(config.home).close()
+    home = Home.open(config.home, exclusive=False)
+    file = Path(write_run_file(config, home, print).run)
+    first, held = complete_run(draft_run(str(file)))
+    second, [model] = dataclasses.replace(first, nonce="0" * 16), home.path.glob("models/adapted-*")
+    for run in (first, second):
+        save_run(run, home)
+    if needed_by == "an adapter":
+        folder = home.run_folder(first.run_id)
+        resolve_base_folder(first, folder, str(model))
+        write_checkpoint(folder / "checkpoints", Checkpoint([*held.states.values()]), num_fragments=first.fragments)
+        assert export.main(["out", "--adapter", "--home", config.home, "--run-id", first.run_id]) == 0
+    elif needed_by:
+        file.write_text(file.read_text() + "# mine\n")
+    assert delete_run(home.path, first.run_id, is_confirmed=True) == 0 and model.exists()
+    assert delete_run(home.path, second.run_id, is_confirmed=True) == 0
+    assert model.exists() == file.exists() == bool(needed_by)
+    assert write_run_file(config, home, print).run == str(file) and model.exists()

@@ -506,6 +506,23 @@ def test_a_long_last_round_of_an_earlier_release_is_applied_unless_it_is_stale(
     play(scene())
 
 
+@pytest.mark.parametrize("has_forked", [False, True])
+def test_a_peer_abstains_after_a_download_only_if_it_has_left_its_history(peers: list[Peer], has_forked: bool) -> None:
+    async def scene() -> None:
+        late, *others = peers
+        if has_forked:
+            late.train(1)
+            await consider(commit_of([late], [late]), late)
+        others[0].train(10)
+        await consider(commit_of(others, others[:1]), *others)
+        del late.applier.voters.abstains
+        late.applier.voters.poll(0.0)
+        await synchroniser(late).download(late.applier)
+        assert late.tip == others[0].tip and late.applier.voters.abstains() == has_forked
+
+    play(scene())
+
+
 def test_a_join_waits_for_a_holder_that_is_briefly_absent(peers: list[Peer]) -> None:
     async def scene() -> None:
         holder, late = peers[0], peers[1]

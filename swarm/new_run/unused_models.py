@@ -1,0 +1,28 @@
+"""Finds the model folders that `--model` has made in a home folder, and that only one run still needs."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+
+from swarm.host.saved_run import DISPOSABLE_MARKER
+from swarm.new_run.from_adapter import MERGED_MODELS
+from swarm.new_run.run_files import RUN_FILES, RunFile, inputs_path, read_inputs
+
+
+def freed_with_run(home: Path, run_id: str) -> tuple[list[Path], list[Path]]:
+    """The folders, and the run files that name them. The command that has made both would make them again."""
+    folders, files = [], []
+    for folder in (one for one in home.glob(f"{MERGED_MODELS}/*") if any(one.rglob(DISPOSABLE_MARKER))):
+        with contextlib.suppress(OSError):  # in doubt, the model stays
+            runs = {path.parent.name for path in _mentions(folder, home, "runs/*/run.json", "runs/*/base.txt")}
+            found = [RunFile(path, read_inputs(path)) for path in _mentions(folder, home, f"{RUN_FILES}/*.yaml")]
+            if runs == {run_id} and all(file.inputs and not file.is_edited for file in found):
+                folders.append(folder)
+                files += [path for file in found for path in (file.path, inputs_path(file.path))]
+    return folders, files
+
+
+def _mentions(folder: Path, home: Path, *patterns: str) -> list[Path]:
+    """The folder's name has a digest, so it is found however its path is written."""
+    return [path for pattern in patterns for path in home.glob(pattern) if folder.name.encode() in path.read_bytes()]
