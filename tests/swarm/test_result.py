@@ -75,9 +75,9 @@ def test_a_stop_of_an_open_run_does_not_replace_the_further_work_of_an_absent_fr
         wait_for_exit(swarm, friend)
         further = digests(friend)
         assert swarm_run(["stop", "--home", str(owner.home), "--join-timeout-s", "1"]) == 0
-        owner = start(swarm, 0, "--stay")
+        owner = start(swarm, 0, "--stay", "--no-validation")
         wait_for(swarm, lambda: "complete" in owner.newest)
-        friend = start(swarm, 1, "--stay")
+        friend = start(swarm, 1, "--stay", "--no-validation")
         wait_for(swarm, lambda: "complete" in friend.newest and "If you trust it" in " ".join(owner.warnings))
         owner.process.terminate()
         wait_for_exit(swarm, owner)
@@ -86,7 +86,7 @@ def test_a_stop_of_an_open_run_does_not_replace_the_further_work_of_an_absent_fr
         del friend.newest["complete"]
         assert swarm_run(["stop", "--home", str(owner.home)]) == 0
         wait_for(swarm, lambda: "complete" in friend.newest)
-        wait_for_exit(swarm, start(swarm, 0))
+        wait_for_exit(swarm, start(swarm, 0, "--no-validation"))
     assert digests(owner) == digests(friend) == further
 
 

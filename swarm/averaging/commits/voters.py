@@ -239,7 +239,7 @@ class Voters:
         against = weigh(weights, there - ours)
         if not against or against < weigh(weights, ours):  # as in `accept`, a tie refuses a commit
             return False
-        if self._outvoted[:2] != (state.digest, tip.digest):
+        if self._outvoted[:2] != (state.digest, tip.digest) or self._outvoted[2] == -math.inf:  # before the first poll
             self._outvoted = state.digest, tip.digest, self._looked_at
         return self._looked_at - self._outvoted[2] >= REFUSAL_S
 

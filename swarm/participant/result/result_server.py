@@ -70,6 +70,10 @@ class ResultServer(Averager):
     def pending(self) -> list[int]:
         return [0] * len(self.tips())
 
+    def abstains(self) -> list[int]:
+        """After an early stop, or its votes would take a friend who has trained further back to its versions (F5)."""
+        return [state.fragment for state in self._final if state.tokens < self.total_tokens()]
+
     def is_complete(self) -> bool:
         return True
 

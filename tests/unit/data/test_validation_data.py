@@ -208,7 +208,7 @@ def test_shared_own_and_added_text_have_no_held_out_prompt(tmp_path, has_eval_fi
         held_out_percent=20,
         eval_files=[write(tmp_path / "b.jsonl", range(70, 90))] if has_eval_files else [],
     )
-    run = run_of(source, share_text=True)
+    run = run_of(source, 4, share_text=True)  # in later formats, own text has held-out rows of its own
     run = replace(run, text_digest=write_shared_text(run, tmp_path / "shared"))
     store = ChunkStore.open(tmp_path / "shared", run.text_digest)
     held_out = numbers_in(SharedFiles(run, tmp_path / "shared").held_out("a"))

@@ -43,15 +43,13 @@ def test_a_merged_model_is_deleted_with_its_last_run(asked, tmp_path, needed_by)
     chat_model(tmp_path / "base")
     peft_adapter(tmp_path / "adapter", tmp_path / "base")
     config = dataclasses.replace(asked, model="adapter", lora=True, home=str(tmp_path / "home"))
-    Home.open(config.home).close()
-    home = Home.open(config.home, exclusive=False)
-    file = Path(write_run_file(config, home, print).run)
-    first, held = complete_run(draft_run(str(file)))
-    second, [model] = dataclasses.replace(first, nonce="0" * 16), home.path.glob("models/adapted-*")
-    for run in (first, second):
-        save_run(run, home)
+    with Home.open(config.home) as home:
+        file = Path(write_run_file(config, home, print).run)
+        first, held = complete_run(draft_run(str(file)))
+        second, [model] = dataclasses.replace(first, nonce="0" * 16), home.path.glob("models/adapted-*")
+        folder = save_run(first, home)
+        save_run(second, home)
     if needed_by == "an adapter":
-        folder = home.run_folder(first.run_id)
         resolve_base_folder(first, folder, str(model))
         write_checkpoint(folder / "checkpoints", Checkpoint([*held.states.values()]), num_fragments=first.fragments)
         assert export.main(["out", "--adapter", "--home", config.home, "--run-id", first.run_id]) == 0
