@@ -251,7 +251,9 @@ class SwarmConnection:
             deadline_s = join.FIRST_TRY_S if self._waits else self._config.join_timeout_s
             return await join.connect(endpoint, maddrs, deadline_s=deadline_s)
         except NobodyAnswers as error:
-            advice = await self.own_relay.join_advice(self._network.relayed_links)
+            advice = (
+                "" if error.why == join.HAS_NO_RUN else await self.own_relay.join_advice(self._network.relayed_links)
+            )
             if not self._waits:
                 error.do = advice or error.do
                 raise

@@ -50,7 +50,7 @@ RUNS_KEY = "swarm/runs"
 CONFIG_TTL_S = 360.0
 CONFIG_COPIES = 5
 """The peers with the lowest ids, this many, keep a run's config in the DHT; the others only check that it is there"""
-_HAS_NO_RUN = "it answers, but not as a peer of a run; it is probably a rendezvous peer"
+HAS_NO_RUN = "it answers, but not as a peer of a run; it is probably a rendezvous peer"
 
 log = logging.getLogger(__name__)
 
@@ -89,11 +89,11 @@ async def connect(endpoint: Endpoint, maddrs: list[str], *, deadline_s: float) -
         if answered:
             check_clock([endpoint.skews_s[peer_id] for peer_id in answered if peer_id in endpoint.skews_s])
             return answered
-        has_no_run = len(reasons) == len(set(maddrs)) and set(reasons.values()) == {_HAS_NO_RUN}
+        has_no_run = len(reasons) == len(set(maddrs)) and set(reasons.values()) == {HAS_NO_RUN}
         if has_no_run and loop.time() > began + FIRST_TRY_S:  # a peer that is just starting answers the same
             raise NobodyAnswers(
                 "the peer at this address is in no run",
-                why=_HAS_NO_RUN,
+                why=HAS_NO_RUN,
                 do="join with the whole line that a peer of the run prints, or start a run through it: "
                 "swarm start MODEL DATA --rendezvous ADDRESS",
             )
@@ -164,7 +164,7 @@ def _reason_for(maddr: str, text: str) -> str:
     lines = [line for line in lines if line.startswith(FORWARDING_FAILED) == is_forwarded(maddr)] or lines
     address = maddr.partition("/p2p/")[0]
     reason = ([line for line in lines if f"[{address}]" in line] or lines)[-1]
-    return _HAS_NO_RUN if WRONG_PROTOCOL in reason and not is_forwarded(maddr) else reason[:300]
+    return HAS_NO_RUN if WRONG_PROTOCOL in reason and not is_forwarded(maddr) else reason[:300]
 
 
 def check_clock(skews_s: Collection[float], *, is_last: bool = False) -> None:
