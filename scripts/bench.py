@@ -27,7 +27,7 @@ from benches.scale import count, many, seats
 from benches.soak import bench as soak
 from benches.systems import own_loop
 from benches.throughput import compare as throughput
-from benches.tuning import first_tune, real_size, reunion, speed_up
+from benches.tuning import first_tune, real_size, relayed, reunion, speed_up
 from experiments import EXPERIMENTS
 
 from swarm.host.program import guarded, start
@@ -35,6 +35,7 @@ from swarm.host.program import guarded, start
 BENCHES = (
     speed_up,
     real_size,
+    relayed,
     own_data,
     first_tune,
     own_loop,

@@ -71,19 +71,24 @@ class Trial:
         for name, options in zip(NAMES[1:], people[1:], strict=False):
             line = shlex.split(self._type("invite", name))
             self._start(*line[line.index("join") :], *options)
-        self._wait(lambda: not owner.is_running())
+        last_owner = self._while_training(owner)
+        self._wait(lambda: not last_owner.is_running())
         ended = time.monotonic()
         if not json.loads(self._type("export", str(self._folder / "export"), "--json"))["is_complete"]:
-            raise DidNotFinish("the export is incomplete", why=owner.how_it_ended())
+            raise DidNotFinish("the export is incomplete", why=last_owner.how_it_ended())
         moments = {
             "owner_ready": owner.of("ready")[0][0],
-            "all_ready": max(peer.of("ready")[0][0] for peer in self.peers if peer.is_ready()),
-            "last_round": owner.of("round")[-1][0],
+            "all_ready": max(peer.of("ready")[0][0] for peer in self.peers[: len(people)] if peer.is_ready()),
+            "last_round": (last_owner.of("round") or owner.of("round"))[-1][0],
             "owner_ended": ended,
             "exported": time.monotonic(),
         }
         self._wait(lambda: not any(peer.is_running() for peer in self.peers))
         return {name: round(at - owner.began, 1) for name, at in moments.items()}
+
+    def _while_training(self, owner: Peer) -> Peer:
+        """Called once all friends are started. Returns the owner's process that ends the run."""
+        return owner
 
     def close(self) -> None:
         """Ends all processes, and writes each peer's events with the seconds since the first command."""
@@ -91,15 +96,17 @@ class Trial:
             self._lab.crash(peer.host)
             peer.wait()
             lines = (f"{at - self.peers[0].began:.2f} {json.dumps(event)}\n" for at, event in peer.lines)
-            (self._folder / f"{NAMES[peer.number]}.log").write_text("".join(lines))
+            with (self._folder / f"{NAMES[peer.number]}.log").open("a") as log:
+                log.writelines(lines)
 
-    def _start(self, *words: str) -> Peer:
-        number = len(self.peers)
+    def _start(self, *words: str, number: int | None = None) -> Peer:
+        """On the next host. `number`: of a person who has been there before."""
+        host, number = self._lab.hosts[len(self.peers)], len(self.peers) if number is None else number
         program = ["benches.tuning.paced_peer", str(self._tokens_per_s)] if self._tokens_per_s else ["swarm"]
         argv = [sys.executable, "-m", *program, *words]
         argv += ["--home", str(self._folder / NAMES[number]), "--ui", "json", "--threads", "1"]
         errors = self._folder / f"{NAMES[number]}.err"
-        self.peers.append(Peer.start(self._lab, number, self._lab.hosts[number], _offline(argv), errors=errors))
+        self.peers.append(Peer.start(self._lab, number, host, _offline(argv), errors=errors))
         return self.peers[-1]
 
     def _type(self, *words: str) -> str:
@@ -117,7 +124,7 @@ class Trial:
             for peer in self.peers:
                 if peer.process.poll():
                     raise DidNotFinish(f"the peer of {NAMES[peer.number]} failed", why=peer.how_it_ended())
-            owner = self.peers[0]
+            owner = next(filter(Peer.is_running, self.peers), self.peers[0])
             last_round = next((at for at, event in reversed(owner.lines) if event["event"] == "round"), owner.began)
             if time.monotonic() - last_round > self._stall_s:
                 raise DidNotFinish(f"no round for {self._stall_s:.0f} s", why=owner.where())
