@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import gc
 import io
 import json
 import multiprocessing
@@ -31,7 +30,6 @@ ALSO_LOADED = (
     "swarm.session.run_survey",
     "swarm.inference.run_export",
     "swarm.new_run.settings",
-    "transformers.models.auto.modeling_auto",
     "transformers.models.llama.modeling_llama",
 )
 """Modules that each command would otherwise import, which takes longer than its part of a story"""
@@ -196,7 +194,6 @@ def _slowed_swarm(pace_file: Path, patch: Patch, always_forks: bool, arguments: 
 
         return call
 
-    gc.freeze()  # or each fork would scan, and thereby copy, the objects of all libraries
     finish_with_parent()
     os.chdir(pace_file.parent)
     torch.autograd.backward = slowed(torch.autograd.backward, 1.0)

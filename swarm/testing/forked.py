@@ -8,6 +8,7 @@ two hundred peers. Python's fork server imports them once, so a peer starts in t
 from __future__ import annotations
 
 import contextlib
+import gc
 import io
 import os
 import signal
@@ -19,7 +20,8 @@ from multiprocessing.connection import Connection
 
 from swarm.session.restart import PRELOADED_MODULES
 
-LOADED = ["swarm.peer", *PRELOADED_MODULES]
+_TINY_MODEL_MODULES = ["transformers.models.auto.modeling_auto", "transformers.models.gptj.modeling_gptj"]
+LOADED = ["swarm.peer", *PRELOADED_MODULES, *_TINY_MODEL_MODULES]
 
 _context = get_context("forkserver")
 _context.set_forkserver_preload(LOADED)
@@ -91,6 +93,7 @@ def _run(
     out: Connection,
     err: Connection,
 ) -> None:
+    gc.freeze()  # or each fork would scan, and thereby copy, the objects of all libraries
     for end, number in ((out, 1), (err, 2)):
         os.dup2(end.fileno(), number)
         end.close()
