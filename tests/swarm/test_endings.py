@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import functools
 import json
+import os
 import threading
 
 import pytest
@@ -18,6 +19,8 @@ from tests.swarm.support import GPTJ, QUICK, Swarm, write_run
 from tests.swarm.test_result import digests, exported, wait_for, wait_for_exit
 
 TOTAL_TOKENS = 3_000
+ENDINGS = int(os.environ.get("ENDINGS", "1"))
+"""Repetitions of the usual ending, to find rare hangs"""
 pytestmark = pytest.mark.ci
 
 
@@ -54,7 +57,7 @@ def start_stages(swarm, folder, mains):
     return swarm.peers
 
 
-@pytest.mark.parametrize("last", [forked.peer, peer_with_a_stuck_task])
+@pytest.mark.parametrize("last", [*[forked.peer] * ENDINGS, peer_with_a_stuck_task])
 def test_four_stages_end_with_the_same_model(tmp_path, last):
     with Swarm(tmp_path) as swarm:
         peers = start_stages(swarm, tmp_path, [*[forked.peer] * 3, last])
