@@ -2,7 +2,7 @@
 
     Dentist on the third of May at quarter to five in the afternoon  ->  05-03 16:45 Dentist
 
-The format is learned in a few steps, and dates and times take the rest of the run. `--test` prints unseen chats.
+Spoken dates and times make it harder than learning a format. `--test` prints unseen chats.
 """
 
 import argparse

@@ -12,6 +12,8 @@ from swarm.participant.participant import Participant
 
 VALIDATION_SHARE, TRAINING_SHARE, TOTAL_SHARE = 0.02, 0.07, 0.13
 """Of a run's duration: for one validation, for all before the last one, and for all scoring"""
+OVERDRAWN_SHARE = 0.1
+"""What the validations before the last one may take in a short run"""
 SHORTEST_S, LONGEST_VALIDATION_S, LONGEST_SCORECARD_S = 30.0, 300.0, 900.0
 QUIET_S, STATUS_S = 5.0, 15.0
 """When a measurement first appears in the status, and how often its progress is updated"""
@@ -48,7 +50,8 @@ class TimeBudget:
         """Whether there is time for a validation of this length during training. A short one may overdraw the budget,
         or a run of ten minutes would have no result between the original's and the last."""
         budget_s = SHORTEST_S + TRAINING_SHARE * (self._clock() - self._began)
-        return self.spent_s + max(0.0, seconds - SHORTEST_S) <= budget_s
+        limit_s = max(SHORTEST_S, OVERDRAWN_SHARE * self._run_s)
+        return self.spent_s + seconds <= min(limit_s, budget_s + min(seconds, SHORTEST_S))
 
     @contextlib.contextmanager
     def spending(self, what: str, *, blocks_training: bool = False) -> Iterator[Callable[[int, int], None]]:

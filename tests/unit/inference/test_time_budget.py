@@ -126,7 +126,8 @@ def test_a_model_may_think_only_if_the_row_has_a_thought(thought):
     assert tokenizer.decode(list(example.prompt)).endswith("</think>\n\n") == (not thought)
 
 
-def test_a_run_of_ten_minutes_has_results_on_its_way():
+def test_a_run_of_ten_minutes_has_results_on_its_way(monkeypatch):
+    monkeypatch.setattr(TimeBudget, "_run_s", 600.0)
     now, measured = [0.0], []
     budget = TimeBudget(SimpleNamespace(bus=Bus(), trainer=None), clock=lambda: now[-1])
     for tenth in range(10):
@@ -135,4 +136,4 @@ def test_a_run_of_ten_minutes_has_results_on_its_way():
             with budget.spending("the model"):
                 now.append(now[-1] + 20.0)
         now.append(now[-1] + 60.0)
-    assert measured == [0, 1, 2, 7]
+    assert measured == [0, 1, 2]
