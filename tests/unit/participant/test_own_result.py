@@ -1,6 +1,7 @@
 """When the best checkpoint replaces the final weights, for the proposed result and for an export."""
 
 import dataclasses
+from unittest.mock import Mock
 
 import pytest
 
@@ -9,6 +10,7 @@ from swarm.config import SPOKEN_FORMATS
 from swarm.evaluation.online.best_checkpoint import keep_if_best
 from swarm.events import Validation
 from swarm.inference.global_weights import from_folder
+from swarm.participant.result.handover import Handover
 from swarm.participant.result.own_result import propose_result
 from swarm.train.storage.member_scores import MemberScores, write_member_scores
 from tests.unit.inference.support import make_home, make_weights, moved
@@ -86,3 +88,15 @@ def test_the_result_is_chosen_on_the_rows_of_all_members(weights, tmp_path, adas
     result = propose_result(weights.run, folder, final, amendment=0)
     assert (result.best or result.final)[0].tokens == expected and "PIN" not in result.model_dump_json()
     assert from_folder(tmp_path, say=print, which="auto").tokens == expected
+
+
+@pytest.mark.parametrize("has_other_text", [False, True])
+def test_an_owner_takes_a_friends_best_checkpoint_only_if_all_have_the_same_text(weights, tmp_path, has_other_text):
+    final = states_at(weights, 1000)
+    own = propose_result(weights.run, tmp_path, final, amendment=0)
+    keep_if_best(tmp_path, Validation(500, 1.0), states_at(weights, 500), run=weights.run)
+    keep_if_best(tmp_path, Validation(1000, 2.0), None, run=weights.run)
+    exchange = Mock(offers={"ada": propose_result(weights.run, tmp_path, final, amendment=0)})
+    write_member_scores(tmp_path, {"cy": MemberScores.of("Cy", [])} if has_other_text else {})
+    owner = Mock(result=own, is_owner=True, _exchange=exchange, _run=Mock(fragments=2), _folder=tmp_path)
+    assert bool(Handover._candidates(owner, {})[0].best) != has_other_text
