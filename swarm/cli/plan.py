@@ -82,7 +82,7 @@ def plan(options: argparse.Namespace) -> dict[str, Any]:
         scaled_to,
     )
     from swarm.forecast.outlook import describe_peers
-    from swarm.train.holding.planner import planner_of
+    from swarm.train.holding.memory_planner import planner_of
 
     if found is not None and run.averaging.method.is_lockstep:
         raise ConfigError(

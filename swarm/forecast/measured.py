@@ -25,7 +25,7 @@ from swarm.model.model_builder import CausalModel
 from swarm.model.objectives.training_loss import loss_of
 from swarm.model.skeleton import build_skeleton
 from swarm.pipeline.pieces import cut
-from swarm.train.holding.planner import HoldingPlan
+from swarm.train.holding.memory_planner import HoldingPlan
 
 MEASURE_S = 1.0
 MAX_WIDTH, MAX_TOKENS, MLP_RATIO = 2048, 2048, 4

@@ -23,9 +23,9 @@ from swarm.model.model_builder import CausalModel
 from swarm.model.objectives.training_loss import loss_of
 from swarm.model.skeleton import build_skeleton
 from swarm.pipeline import microbatch_codec
+from swarm.train.holding.memory_planner import HoldingPlan, MemoryPlanner
 from swarm.train.holding.microbatches import microbatch_sequences
 from swarm.train.holding.mode_selector import MemoryModeSelector
-from swarm.train.holding.planner import HoldingPlan, MemoryPlanner
 from swarm.train.optim import muon
 
 PUBLISHED_DDP_BYTES, PUBLISHED_BYTES = 633e12, 12.7e12

@@ -25,8 +25,8 @@ from swarm.forecast.hardware import HardwareSpec
 from swarm.forecast.needs import Costs
 from swarm.forecast.round_time import TCP_OVER_PAYLOAD, RoundTime, round_time
 from swarm.forecast.topology import Line, LineTopology
+from swarm.train.holding.memory_planner import HoldingPlan
 from swarm.train.holding.microbatches import own_in_flight
-from swarm.train.holding.planner import HoldingPlan
 
 STREAM_SHARE = 0.75
 """Share of a line's rate that streaming microbatches reach: 0.70 and 0.79 were measured on home-100

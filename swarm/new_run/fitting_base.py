@@ -10,8 +10,8 @@ import torch
 
 from swarm.config import PeerConfig, RunConfig
 from swarm.host.device import choose_device
-from swarm.train.holding.planner import DoesNotFit, planner_of
-from swarm.train.holding.stage_choice import plan_chain, plan_holding
+from swarm.train.holding.memory_planner import DoesNotFit, planner_of
+from swarm.train.holding.planner import plan_chain, plan_holding
 from swarm.units import format_bytes
 
 FRIEND_BASE_BYTES = 4_000_000_000

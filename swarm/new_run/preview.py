@@ -41,9 +41,9 @@ from swarm.participant.post_training import describe_objective, find_reward
 from swarm.participant.text.training_text import open_text
 from swarm.train.holding.device_check import measure_precision
 from swarm.train.holding.held_model import build_held_model
+from swarm.train.holding.memory_planner import DoesNotFit, HoldingPlan, planner_of
 from swarm.train.holding.model_details import previewed_run
-from swarm.train.holding.planner import DoesNotFit, HoldingPlan, planner_of
-from swarm.train.holding.stage_choice import plan_chain, plan_holding
+from swarm.train.holding.planner import plan_chain, plan_holding
 from swarm.train.optim.grpo import NO_SIGNAL_WARNING
 from swarm.units import format_bytes, format_count, format_ratio, format_time_left, printable
 

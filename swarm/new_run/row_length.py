@@ -13,7 +13,7 @@ from swarm.host.device import total_gpu_bytes
 from swarm.host.memory import FP32_BYTES
 from swarm.model.architecture import max_positions
 from swarm.model.objectives.sampling import cache_values
-from swarm.train.holding.planner import planner_of
+from swarm.train.holding.memory_planner import planner_of
 
 USUAL_LIMIT, HIGHEST_LIMIT = 1024, 32_768
 """Rows exceed the usual limit only for examples that need it, since attention gets slower with the length"""

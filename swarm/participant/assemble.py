@@ -28,8 +28,8 @@ from swarm.participant.text.training_text import LazyText
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.fragment_tensors import split_fragments
 from swarm.train.holding.held_model import HeldModel, build_held_model, slow_base_note
+from swarm.train.holding.memory_planner import HoldingPlan
 from swarm.train.holding.model_sharing import ModelReceiver
-from swarm.train.holding.planner import HoldingPlan
 from swarm.train.loop.serving import start_pipeline_service
 from swarm.train.loop.stage import StageTrainer
 from swarm.train.optim.optimizers import OptimizerSet

@@ -32,7 +32,7 @@ from swarm.placement.placement_snapshot import NO_STAGE, Claim, PlacedPeer, Plac
 from swarm.placement.stage_transition import next_fragment, stage_to_serve
 from swarm.train.holding import peer_snapshot
 from swarm.train.holding.fragment_tensors import FragmentTensors, build_fragment, join_fragments
-from swarm.train.holding.planner import MemoryPlanner
+from swarm.train.holding.memory_planner import MemoryPlanner
 from swarm.train.loop.serving import PipelineService
 from swarm.train.loop.stage import StageTrainer
 from swarm.train.optim.optimizers import OptimizerSet

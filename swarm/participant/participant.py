@@ -47,8 +47,8 @@ from swarm.participant.text.text_origin import sharing_checks
 from swarm.participant.text.training_text import LazyText
 from swarm.train.holding.device_check import choose_checked_device
 from swarm.train.holding.held_model import CPU, HeldModel, matches_start
+from swarm.train.holding.memory_planner import DoesNotFit, HoldingPlan
 from swarm.train.holding.model_sharing import HeldTensors, ModelSender, tensors_of
-from swarm.train.holding.planner import DoesNotFit, HoldingPlan
 from swarm.train.loop.trainer import Trainer
 from swarm.train.loop.whole import WholeModelTrainer
 from swarm.train.storage.result_file import RESULT_FILE

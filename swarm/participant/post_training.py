@@ -17,7 +17,7 @@ from swarm.errors import ConfigError
 from swarm.events import Warning
 from swarm.host.home import atomic_write
 from swarm.participant.text.training_text import vocabulary_of
-from swarm.train.holding.stage_choice import plan_holding
+from swarm.train.holding.planner import plan_holding
 
 REWARD_NOTE = "reward.txt"
 """in a run's folder: the reward file and function that the user has named"""

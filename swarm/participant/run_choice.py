@@ -52,9 +52,9 @@ from swarm.participant.text.text_origin import prepare_shared_text
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.held_model import CPU, HeldModel, build_held_model, check_model
 from swarm.train.holding.kept_model import keep_model
+from swarm.train.holding.memory_planner import DoesNotFit, HoldingPlan
 from swarm.train.holding.model_details import run_to_start
 from swarm.train.holding.model_sharing import store_extras
-from swarm.train.holding.planner import DoesNotFit, HoldingPlan
 from swarm.train.storage.checkpoint import NOT_HELD, Checkpoint, all_checkpoints, write_checkpoint
 from swarm.train.storage.state_file import spill_state
 from swarm.units import is_path

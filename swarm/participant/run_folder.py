@@ -27,7 +27,7 @@ from swarm.units import is_path
 
 if TYPE_CHECKING:  # these import transformers, which a user's own loop does not need
     from swarm.train.holding.held_model import HeldModel
-    from swarm.train.holding.planner import HoldingPlan
+    from swarm.train.holding.memory_planner import HoldingPlan
 
 DATA_FILE, TRUSTED_FILE = "data.txt", "joined-through.txt"
 """in a run's folder: the folder that the run may read text files in, or `STARTED_HERE`; and the ids of the peers in the

@@ -15,7 +15,7 @@ from swarm.errors import SwarmError
 from swarm.host.memory import PROGRAM_BYTES
 from swarm.model.model_builder import embed_local_config
 from swarm.session.local_swarm import LocalPeer
-from swarm.train.holding.stage_choice import plan_holding
+from swarm.train.holding.planner import plan_holding
 from tests.swarm.support import Swarm
 from tests.swarm.test_faults import Watch, assert_gone, kill
 from tests.swarm.test_stages import four_fragments

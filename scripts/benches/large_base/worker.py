@@ -32,7 +32,7 @@ from swarm.model.skeleton import build_skeleton, named_tensors, skeleton_from_co
 from swarm.participant.participant import Participant
 from swarm.participant.run_choice import complete_run, draft_run
 from swarm.testing.gpu.meter import meter
-from swarm.train.holding import mode_selector, stage_choice
+from swarm.train.holding import mode_selector, planner
 from swarm.train.holding.base_cache import BaseCache
 
 BATCH_SEQUENCES, ANSWER_TOKENS = 8, 4
@@ -160,8 +160,8 @@ def train(job: Job, *, may_stream: bool = True) -> dict[str, Any]:
         max_gpu_memory=job.gpu_limit_bytes,
         listen=["/ip4/127.0.0.1/tcp/0"],
     )
-    with mock.patch.object(stage_choice, "available_bytes", lambda: job.main_limit_bytes):  # it may have less
-        full = stage_choice.plan_holding(job.full_run(), config, device=GPU, statuses={}, peer_id="nobody")
+    with mock.patch.object(planner, "available_bytes", lambda: job.main_limit_bytes):  # it may have less
+        full = planner.plan_holding(job.full_run(), config, device=GPU, statuses={}, peer_id="nobody")
     if full.fragment_span != (0, job.all_blocks):
         raise SwarmError("the whole model does not fit by the plan", why=full.description)
     mode, losses = full.planner.memory_mode, []

@@ -31,7 +31,7 @@ from swarm.forecast.needs import costs_of
 from swarm.host.device import choose_device
 from swarm.host.device_timing import TIMED_TOKENS, TIMED_WIDTH, product_seconds
 from swarm.session.local_swarm import LocalPeer, LocalSwarm
-from swarm.train.holding.stage_choice import plan_holding
+from swarm.train.holding.planner import plan_holding
 from swarm.units import format_bytes, parse_bytes
 
 PEERS = 4

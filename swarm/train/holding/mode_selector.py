@@ -21,10 +21,10 @@ from swarm.placement.placement_snapshot import (
     StageSpan,
 )
 from swarm.train.holding.memory_modes import memory_modes
+from swarm.train.holding.memory_planner import HoldingPlan, MemoryPlanner, encoded_result_bytes
 from swarm.train.holding.microbatches import (
     STAGE_IN_FLIGHT,
 )
-from swarm.train.holding.planner import HoldingPlan, MemoryPlanner, encoded_result_bytes
 
 
 class MemoryModeSelector:

@@ -31,8 +31,8 @@ from swarm.pipeline.routing import Router
 from swarm.pipeline.work_queue import WorkQueue
 from swarm.train.holding.held_model import HeldModel
 from swarm.train.holding.memory_modes import NextMode
+from swarm.train.holding.memory_planner import HoldingPlan
 from swarm.train.holding.microbatches import microbatch_sequences
-from swarm.train.holding.planner import HoldingPlan
 from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.stage_steps import StageSteps, make_steps
 from swarm.train.optim.inner import InnerOptimizer

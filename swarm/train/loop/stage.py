@@ -20,7 +20,7 @@ from swarm.data.base.text_stream import TextClosed, TextStream
 from swarm.errors import PeerRefused
 from swarm.network.network import Network
 from swarm.pipeline.origin import Origin
-from swarm.train.holding.planner import MemoryPlanner
+from swarm.train.holding.memory_planner import MemoryPlanner
 from swarm.train.loop.serving import PipelineService
 from swarm.train.loop.trainer import DRAIN_S, Trainer
 

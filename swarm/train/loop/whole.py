@@ -18,7 +18,7 @@ from swarm.data.rewards.rollouts import RolloutSampler
 from swarm.events import Warning
 from swarm.network.network import Network
 from swarm.train.holding.held_model import HeldModel
-from swarm.train.holding.planner import HoldingPlan
+from swarm.train.holding.memory_planner import HoldingPlan
 from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.serving import start_pipeline_service
 from swarm.train.loop.stage_steps import STANDBY_POLL_S, TURN_POLL_S, scale_gradients, target_density

@@ -10,8 +10,8 @@ from swarm.host.device import GPU_RESERVE
 from swarm.model.skeleton import build_skeleton
 from swarm.train.holding.block_memory import BlockMeter, BlockSetting
 from swarm.train.holding.held_model import build_held_model
+from swarm.train.holding.memory_planner import planner_of
 from swarm.train.holding.mode_selector import MemoryModeSelector
-from swarm.train.holding.planner import planner_of
 from tests.seeds import slow
 
 LENGTH = 64

@@ -24,10 +24,10 @@ from swarm.network.wire.records import Status, Tip
 from swarm.new_run.fitting_base import with_fitting_base
 from swarm.participant.first_part import uncontested_plan
 from swarm.train.holding.memory_modes import MemoryMode, bfloat16_problem, memory_modes
+from swarm.train.holding.memory_planner import HoldingPlan, planner_of
 from swarm.train.holding.microbatches import MAX_IN_FLIGHT
 from swarm.train.holding.mode_selector import MemoryModeSelector
-from swarm.train.holding.planner import HoldingPlan, planner_of
-from swarm.train.holding.stage_choice import plan_chain, plan_holding
+from swarm.train.holding.planner import plan_chain, plan_holding
 
 CPU = torch.device("cpu")
 GPTJ: dict[str, Any] = {
@@ -218,7 +218,7 @@ def test_fewer_bits_where_only_they_fit(monkeypatch) -> None:
         train=TrainConfig(sequence_length=64, batch_sequences=4),
     )
     monkeypatch.setattr("swarm.train.holding.memory_modes.cpu_bf16_slowdown", lambda: 1.0)
-    monkeypatch.setattr("swarm.train.holding.stage_choice.available_bytes", lambda: 10**12)
+    monkeypatch.setattr("swarm.train.holding.planner.available_bytes", lambda: 10**12)
     found = {}
     for gigabytes in (2, 3, 4, 5, 6, 8, 16):
         config = {"fragments": "1:3", "max_memory": gigabytes * 1000 * MB}
@@ -409,7 +409,7 @@ def test_the_base_of_a_new_run_is_quantised_only_if_that_lets_the_whole_model_fi
     model = ModelConfig(config=qwen3, lora=LoraConfig(base="bf16"))
     run, said = RunConfig("test", model, DataConfig(stdlib=True), fragments=4), []
     for gigabytes, base in (16, "bf16"), (6, "nf4"):
-        monkeypatch.setattr("swarm.train.holding.stage_choice.available_bytes", lambda free=gigabytes * 10**9: free)
+        monkeypatch.setattr("swarm.train.holding.planner.available_bytes", lambda free=gigabytes * 10**9: free)
         assert with_fitting_base(run, PeerConfig(device="cpu"), said.append).model.lora.base == base
     assert len(said) == 1 and "nf4" in said[0]
 
@@ -443,7 +443,7 @@ def test_newcomer_plans_again_when_another_has_chosen_the_same_gap(monkeypatch):
 
 
 def test_base_that_ordinary_machines_cannot_hold_is_quantized_by_a_large_one(monkeypatch):
-    monkeypatch.setattr("swarm.train.holding.stage_choice.available_bytes", lambda: 10**12)
+    monkeypatch.setattr("swarm.train.holding.planner.available_bytes", lambda: 10**12)
     model = ModelConfig(config={**GPTJ, "n_embd": 8192}, lora=LoraConfig(base="bf16"))
     run, said = dataclasses.replace(run_with(), model=model), []
     assert with_fitting_base(run, PeerConfig(device="cpu"), said.append).model.lora.base == "nf4"

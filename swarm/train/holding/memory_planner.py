@@ -1,0 +1,323 @@
+"""Counts all that training and averaging keep in memory, for a part of the model in one memory mode."""
+
+from __future__ import annotations
+
+import bisect
+import math
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Any
+
+from swarm.averaging.state import outer_step
+from swarm.averaging.state.policy import max_bits
+from swarm.config import RunConfig
+from swarm.errors import SwarmError
+from swarm.host.memory import (
+    BF16_BYTES,
+    FP32_BYTES,
+    BlockBytes,
+    MemoryPlan,
+    StageSize,
+    Workload,
+    plan_memory,
+    sampling_bytes,
+)
+from swarm.host.retention import MINIMAL_RETENTION
+from swarm.model.chunked_loss import CHUNK_TARGETS, has_chunked_loss
+from swarm.model.compute.compact_rows import GPU_LENGTH_MULTIPLE, METAL_LENGTH_MULTIPLE, avoids_square_masks
+from swarm.model.compute.packed_mask import MASK_KEYS
+from swarm.model.compute.sliced_head import SLICE_ROWS
+from swarm.model.fragments import fragments_of
+from swarm.model.lora import is_adapted
+from swarm.model.objectives.sampling import cache_values
+from swarm.model.recompute import BlockForward, plain_forward
+from swarm.model.segment_support import longest_packed_row
+from swarm.model.skeleton import build_skeleton
+from swarm.network.wire.records import PieceLimits
+from swarm.placement.placement_snapshot import (
+    FragmentCosts,
+    StageSpan,
+)
+from swarm.train.holding.base_placement import BaseSizes
+from swarm.train.holding.block_memory import BlockMeter, BlockSetting
+from swarm.train.holding.fragment_sizes import fragment_sizes
+from swarm.train.holding.memory_modes import MemoryMode
+from swarm.train.holding.microbatches import (
+    GPU_FORWARD_TOKENS,
+    MAX_IN_FLIGHT,
+    STAGE_IN_FLIGHT,
+    microbatch_sequences,
+    own_in_flight,
+)
+from swarm.train.optim.muon import largest_stack
+
+MEASURE_ABOVE_BYTES = 100_000_000
+"""if the upper bound of a step's activations is smaller, measuring them would change nothing"""
+RECOMPUTE_SPEED = 0.7
+"""relative speed with recomputation, which adds a pass to the two or three of a step"""
+
+
+class DoesNotFit(SwarmError):
+    """This machine cannot train any part of the run."""
+
+
+@dataclass(frozen=True)
+class HoldingPlan:
+    fragment_span: tuple[int, int]
+    """fragments [first, end)"""
+    max_in_flight: int
+    """microbatches, its own and those of others, that the peer has memory for at once"""
+    memory_plan: MemoryPlan
+    description: str
+    """which fragments, and why"""
+    planner: MemoryPlanner
+    """Plans the stages that the peer may move to later"""
+    spares_fit: bool = True
+    """False: there is no memory left for spare copies of other fragments. They never make a stage smaller"""
+
+    @property
+    def needed(self) -> MemoryPlan:
+        """The part of `memory_plan` that the peer's own training takes. The rest is used only on demand: by further
+        microbatches, and by old versions that newcomers download."""
+        mode, is_whole = self.planner.memory_mode, self.fragment_span == (0, len(self.planner.sizes))
+        run, kept, sizes = self.planner.run, mode.retention, self.planner.sizes[slice(*self.fragment_span)]
+        values = math.ceil(run.train.total_tokens / run.averaging.tokens_per_round) * sum(
+            size.num_parameters for size in sizes
+        )
+        kept = replace(  # a short run does not fill its history
+            kept,
+            leases=0,
+            results_bytes=min(kept.results_bytes, encoded_result_bytes(run, values)),
+            own_contribution_values=min(kept.own_contribution_values, values // len(sizes)),
+        )
+        alone = replace(self.planner, memory_mode=replace(mode, retention=kept))
+        return alone.memory_of(range(*self.fragment_span), 0 if is_whole else 1)
+
+    @property
+    def prompts_at_once(self) -> int:
+        """Prompts whose answers can be sampled together, in a run that learns from rewards."""
+        work = replace(self.planner.work, uses_bf16=self.planner.memory_mode.uses_bf16)
+        return max(1, sampling_bytes(self.needed, on_gpu=work.on_gpu) // max(1, work.cache_bytes))
+
+    @property
+    def memory_summary(self) -> str:
+        return f"needs {self.needed.summary}"
+
+    def computed_by(self, forward: BlockForward) -> HoldingPlan:
+        mode = replace(self.planner.memory_mode, block_forward=forward)
+        return replace(self, planner=replace(self.planner, memory_mode=mode))
+
+
+@dataclass(frozen=True)
+class MemoryPlanner:
+    """What fits into the memory that was free when this peer started, in one memory mode."""
+
+    sizes: Sequence[StageSize]
+    """Size of each fragment"""
+    work: Workload
+    run: RunConfig
+    main_bytes: int
+    gpu_bytes: int
+    memory_mode: MemoryMode
+    spares: bool = True
+    """whether this peer may keep spare copies of fragments that it does not hold"""
+    least_in_flight: int = 1
+    """microbatches that a stage of its own choice has room for"""
+    validates: bool = True
+    """with the whole model, room is kept to measure it on held-out text"""
+    is_needed: bool = False
+    """other peers hold parts of the model, and so need this one to compute their microbatches"""
+    device_type: str = "cpu"
+    has_flash_attention: bool = False
+    block_meter: BlockMeter | None = None
+    base: BaseSizes = field(default_factory=BaseSizes)
+
+    def with_mode(self, **changes: Any) -> MemoryPlanner:
+        return replace(self, memory_mode=replace(self.memory_mode, **changes))
+
+    def with_fewest_streamed(self, in_flight: int) -> MemoryPlanner:
+        """Streams the fewest layers with which the whole model fits into the GPU, or all of them."""
+
+        def fits(layers: int) -> bool:
+            plan = self.with_mode(streamed_layers=layers).memory_of(range(len(self.sizes)), in_flight)
+            return plan.gpu_bytes <= plan.gpu_limit_bytes
+
+        counts = range(1, self.base.streamable_layers + 1)
+        return self.with_mode(streamed_layers=counts[bisect.bisect_left(counts[:-1], True, key=fits)])
+
+    def plan_span(self, part: tuple[int, int], why: str, *, least: int = 1) -> HoldingPlan:
+        """Plan the fragments [first, end) of `part`, with as many microbatches in flight as fit, but at least `least`.
+        `why` goes into the description."""
+        in_flight = max(self.max_in_flight(range(*part)), least)
+        plan = self.memory_of(range(*part), in_flight)
+        is_whole = part == (0, len(self.sizes))
+        which = "the whole model" if is_whole else f"{part[1] - part[0]} of the model's {len(self.sizes)} parts"
+        text = f"{which}: {why}; {self.memory_mode.description}"
+        if is_whole or not self.spares:
+            return HoldingPlan(part, in_flight, plan, text, self)
+        with_spares = self.memory_of(range(*part), in_flight, spares=True)
+        if with_spares.fits:
+            return HoldingPlan(part, in_flight, with_spares, text, self)
+        return HoldingPlan(part, in_flight, plan, f"{text}; no memory for spare copies", self, spares_fit=False)
+
+    def max_in_flight(self, held: Collection[int]) -> int:
+        """Microbatches that fit into memory at the same time, beside these fragments; 0: not even one."""
+        in_flight = MAX_IN_FLIGHT
+        while in_flight and not self.memory_of(held, in_flight).fits:
+            in_flight //= 2
+        return in_flight
+
+    def fills_device(self) -> bool:
+        """Whether a forward pass has enough tokens that more would not make training much faster."""
+        at_once = self.memory_mode.forward_sequences
+        return not (self.work.on_gpu and at_once) or at_once * self.work.sequence_length >= GPU_FORWARD_TOKENS
+
+    def piece_limits(self, held: Collection[int], in_flight: int) -> PieceLimits | None:
+        """None if the run cuts no microbatches, if this peer has no memory for the graph of a whole one, or if it
+        would compile its blocks again for each length."""
+        mode, work = self.memory_mode, self.work
+        is_sliced = 0 < mode.forward_sequences < work.microbatch_sequences and not mode.keeps_parts
+        if not self.run.averaging.adaptive or is_sliced or mode.block_forward is not plain_forward:
+            return None
+        # Even a short piece has gradients of its own. They replace its activations, and their sum is one more copy.
+        free = sampling_bytes(self.memory_of(held, in_flight, spares=self.spares), on_gpu=work.on_gpu)
+        value_bytes = FP32_BYTES + BF16_BYTES * (mode.autocast or mode.uses_bf16)
+        copies = free // (value_bytes * sum(self.sizes[index].num_parameters for index in held))
+        return PieceLimits(
+            count=in_flight and min(MAX_IN_FLIGHT, in_flight + max(0, copies - 1)),
+            tokens=in_flight * work.microbatch_sequences * work.sequence_length,
+            multiple={"cpu": 1, "mps": METAL_LENGTH_MULTIPLE}.get(self.device_type, GPU_LENGTH_MULTIPLE),
+        )
+
+    def concurrency(self, stage: StageSpan) -> int:
+        """How many microbatches or pieces a stage can have in flight: `STAGE_IN_FLIGHT`, half of that, 1 or 0."""
+        for wanted in (STAGE_IN_FLIGHT, STAGE_IN_FLIGHT // 2, 1):
+            whole = own_in_flight(self.run, wanted)
+            if not self.memory_of(range(*stage), whole).fits:
+                continue
+            if whole == wanted or ((pieces := self.piece_limits(range(*stage), whole)) and pieces.count >= wanted):
+                return wanted
+        return 0
+
+    def for_stage(self, stage: StageSpan) -> MemoryPlanner:
+        """This planner, with recomputation if that allows more microbatches in flight."""
+        return max(self, self._recomputing, key=lambda planner: planner.concurrency(stage))
+
+    @cached_property
+    def stage_speeds(self) -> dict[StageSpan, float]:
+        """Every stage that fits, with the peer's estimated speed there as a fraction of its best."""
+        speeds = {}
+        for stage in self._recomputing.fitting():
+            planner = self.for_stage(stage)
+            busy_share = (1 + planner.concurrency(stage) / STAGE_IN_FLIGHT) / 2
+            speeds[stage] = busy_share * (RECOMPUTE_SPEED if planner.memory_mode.recompute else 1.0)
+        return speeds
+
+    @cached_property
+    def _recomputing(self) -> MemoryPlanner:
+        return self.with_mode(recompute=True)
+
+    def fragments(self) -> FragmentCosts:
+        return FragmentCosts(tuple(float(size.num_blocks) for size in self.sizes))
+
+    def longest(self) -> int:
+        """The most consecutive fragments that fit."""
+        return max((end - first for first, end in self.fitting()), default=0)
+
+    def fitting(self) -> Iterator[tuple[int, int]]:
+        """All stages [first, end) that fit with `least_in_flight` microbatches."""
+        for first in range(len(self.sizes)):
+            for end in range(first + 1, len(self.sizes) + 1):
+                if not self.memory_of(range(first, end), self.least_in_flight).fits:
+                    break
+                yield first, end
+
+    def memory_of(self, held: Collection[int], in_flight: int, *, spares: bool = False) -> MemoryPlan:
+        sizes, mode = [self.sizes[index] for index in held], self.memory_mode
+        is_whole = len(sizes) == len(self.sizes)
+        returns_memory = mode.retention.name == MINIMAL_RETENTION.name  # see participant/first_part.py
+        is_sliced = self.device_type == "cpu" and self.work.adapters and not mode.uses_bf16
+        work = replace(
+            self.work,
+            microbatches_in_flight=in_flight,
+            uses_bf16=mode.uses_bf16,
+            retention=mode.retention,
+            optimizer_bits=mode.optimizer_bits,
+            recompute=mode.recompute,
+            forward_sequences=mode.forward_sequences,
+            batch_sequences=self.run.train.batch_sequences if is_whole else 0,
+            autocast=mode.autocast,
+            keeps_parts=mode.keeps_parts,
+            block=self._block,
+            validates=self.validates and is_whole,
+            keeps_heap=self.device_type == "cpu" and self._block is not None and not returns_memory,
+            chunk_targets=mode.chunk_targets,
+            uses_fp16=mode.uses_fp16,
+            lm_head_slice=SLICE_ROWS if is_sliced else 0,
+            spare_values=max(size.num_parameters for size in self.sizes) if spares else 0,
+            panel_bytes=self.base.panel_bytes if mode.has_panels and is_whole else 0,
+            streamed=self.base.streamed(mode.streamed_layers if is_whole else 0),
+        )
+        size = sum(sizes[1:], start=sizes[0])
+        return plan_memory(size, work, main_limit_bytes=self.main_bytes, gpu_limit_bytes=self.gpu_bytes)
+
+    @cached_property
+    def _block(self) -> BlockBytes | None:
+        mode, work, blocks = self.memory_mode, self.work, sum(size.num_blocks for size in self.sizes)
+        bound = work.block_bytes.kept * blocks * self.run.train.batch_sequences
+        if self.block_meter is None or bound < MEASURE_ABOVE_BYTES:
+            return None
+        return self.block_meter.measure(
+            BlockSetting(
+                work.sequence_length,
+                work.masked,
+                mode.uses_bf16,
+                mode.autocast,
+                self.device_type,
+                self.has_flash_attention,
+            )
+        )
+
+
+def planner_of(run: RunConfig, *, on_gpu: bool, main_bytes: int, gpu_bytes: int) -> MemoryPlanner:
+    """In the default memory mode. Builds only the model's skeleton: names and shapes, no weights."""
+    whole = build_skeleton(run)
+    text_config, fragments = whole.config.get_text_config(), fragments_of(run, whole)
+    hidden = ([tensor.shape for tensor in fragment.tensors if tensor.is_hidden_matrix] for fragment in fragments)
+    phase = run.all_phases()[0]
+    sampled_tokens = phase.group_size * run.train.sequence_length if phase.spec.samples_answers else 0
+    work = Workload(
+        hidden_size=text_config.hidden_size,
+        num_heads=getattr(text_config, "num_attention_heads", 0),
+        sequence_length=run.train.sequence_length,
+        microbatch_sequences=microbatch_sequences(run),
+        microbatches_per_step=run.train.batch_sequences // microbatch_sequences(run),
+        averaging_bits=max_bits(run),
+        buffers=outer_step.num_buffers(run),
+        is_sync=not run.averaging.method.has_inner_steps,
+        on_gpu=on_gpu,
+        masked=run.is_mixture,
+        mask_keys=0 if _needs_square_masks(run, whole) else MASK_KEYS,
+        muon_values=max(map(largest_stack, hidden)) if run.train.optimizer == "muon" else 0,
+        loss_tokens=CHUNK_TARGETS if has_chunked_loss(whole) else 0,
+        adapters=is_adapted(whole),
+        cache_values=sampled_tokens and sampled_tokens * cache_values(whole.config),
+    )
+    sizes = fragment_sizes(run, whole, fragments)
+    base = BaseSizes.of(whole, is_tied=bool(sizes[-1].tied_bytes))
+    return MemoryPlanner(
+        sizes, work, run, main_bytes, gpu_bytes, MemoryMode(), block_meter=BlockMeter(whole), base=base
+    )
+
+
+def _needs_square_masks(run: RunConfig, skeleton: Any) -> bool:
+    has_forks = not run.objective.is_supervised
+    window = longest_packed_row(skeleton.config)
+    return has_forks or not avoids_square_masks(skeleton) or (window is not None and window < run.train.sequence_length)
+
+
+def encoded_result_bytes(run: RunConfig, values: int) -> int:
+    """Encoded size of round results with this number of values, assuming that a quarter of them has 8 bits."""
+    bits = max_bits(run)
+    return values * (3 * bits + max(8, bits)) // 32
