@@ -312,8 +312,9 @@ class Participant(Node):
         super().leave()
         if isinstance(self.averager, Collector):
             self.averager.write_checkpoint()
-        if self.shared_text is not None and not self.is_complete():
-            self.shared_text.warn_before_leaving()
+        for text in self.shared_text, self.text_balance:
+            if text is not None and not self.is_complete():
+                text.warn_before_leaving()
 
     def close(self) -> None:
         if self.shared_text is not None:

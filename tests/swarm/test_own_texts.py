@@ -57,6 +57,7 @@ def test_the_run_grows_keeps_pace_and_waits_until_the_owner_goes_on(
         assert ada.participant.averager.total_tokens() == pytest.approx(73_000_000, rel=0.05)
         wait(lambda: read(owner, ada)[1] > 8 * ROUND, "steps on both texts")
         ada.participant.leave()
+        assert "the run needs your text" in warnings(ada)
         wait(lambda: "swarm run without ada" in warnings(owner), "the warning of an absent friend")
         first, second = read(owner, ada)
         assert first == pytest.approx(2 ** (2 / 3) * second, abs=4 * ROUND)

@@ -171,9 +171,8 @@ class Handover:
             if self.is_owner and offer.final != own.final and self._has_full_length(own):
                 continue  # both sides of a split have completed the run, and the owner's model does not change
             if self.is_owner and offer.best and not offer.signature and read_member_scores(self._folder):
-                offer = offer.model_copy(
-                    update={"best": [], "best_score": None}
-                )  # it was chosen on one text of several
+                # its best checkpoint was chosen on one text of several
+                offer = offer.model_copy(update={"best": [], "best_score": None})
             if self._replaces(offer, found[0], sender=peer_id):
                 scores = {} if is_trusted else {"final_score": None, "best_score": None}  # they are not signed
                 found.insert(0, offer.model_copy(update=scores))

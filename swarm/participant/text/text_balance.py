@@ -65,6 +65,12 @@ class TextBalance:
         what = f"this peer has waited {timeout_s:.0f} s for another member, and stops"
         return SwarmError(what, why=self._problem, do="the same command resumes; --text-timeout-s sets the limit")
 
+    def warn_before_leaving(self) -> None:
+        """If the others cannot go on without this peer."""
+        own, texts = self._pacer.own, {text.key: text for text in self._texts() if text.share}
+        if own is not None and own.key in texts and len(texts) > 1 and not _readers(texts[own.key], self._others):
+            self._node.bus.emit(Warning("the run needs your text, so the others wait until you start this peer again"))
+
     async def run_forever(self) -> None:
         while True:
             try:
