@@ -44,6 +44,7 @@ COMMAND_GROUPS = {
     "Models": ("chat", "evaluate"),
     "Setup": ("demo", "doctor", "identity", "completion"),
 }
+RARE_COMMANDS = tuple(command for group in COMMAND_GROUPS.values() for command in group)
 """`swarm --help` describes the main commands, and only names these"""
 
 
