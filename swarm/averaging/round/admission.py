@@ -111,7 +111,8 @@ def invitees(context: Context, state: GlobalState, holders: Sequence[str], statu
     guests = [p for p in current if p not in listed and statuses[p].pending[fragment : fragment + 1] > [0]]
     if roster.rounds:
         seated = {peer_id for other in _other_rosters(context, fragment).values() for peer_id in other.peers}
-        guests.sort(key=lambda peer_id: (peer_id not in seated, lot(state.digest, peer_id)))
+        waiting = {peer_id: statuses[peer_id].pending[fragment] for peer_id in seated.intersection(guests)}
+        guests.sort(key=lambda peer_id: (-waiting.get(peer_id, 0), lot(state.digest, peer_id)))
         del guests[max(0, min(guest_places(context.run.averaging.seats), policy.MAX_MEMBERS - 1 - len(invited))) :]
     return invited.union(guests)
 
