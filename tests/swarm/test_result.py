@@ -83,8 +83,11 @@ def test_a_stop_of_an_open_run_does_not_replace_the_further_work_of_an_absent_fr
         wait_for_exit(swarm, owner)
         assert digests(friend) == further != digests(owner)
 
-        del friend.newest["complete"]
         assert swarm_run(["stop", "--home", str(owner.home)]) == 0
+        wait_for(swarm, lambda: "left" in friend.newest)
+        friend.process.kill()  # it would restart by itself, but a fork saves the imports
+        friend.process.wait()
+        friend = start(swarm, 1, "--stay", "--no-validation")
         wait_for(swarm, lambda: "complete" in friend.newest)
         wait_for_exit(swarm, start(swarm, 0, "--no-validation"))
     assert digests(owner) == digests(friend) == further
