@@ -80,10 +80,8 @@ def write_own_text(run: RunConfig, folder: Path, shards: dict[str, list[Shard]],
     for name, found in shards.items():
         known = {content_key(sample) for sample in shared.held_out(name) or []}
         copies = set(shared.manifest.sources[name].files)
-        new, key = (
-            [shard.samples for shard in found if file_digest(shard.samples()) not in copies],
-            f"{run.seed}/{name}",
-        )
+        new = [shard.samples for shard in found if file_digest(shard.samples()) not in copies]
+        key = f"{run.seed}/{name}"
         # before format 5 nothing is held out, and stored positions depend on that
         rule = HeldOutRule(run.named_sources()[name].held_out_percent, eval_shards=None if run.format >= 5 else [])
         with SampleSpool(folder) as train, SampleSpool(folder) as held_out:

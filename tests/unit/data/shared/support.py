@@ -23,9 +23,8 @@ def numbered(count, mark="#"):
 
 
 def share(run, folder):
-    run = dataclasses.replace(
-        run, format=SPOKEN_FORMATS[1], share_text=True, text_digest=write_shared_text(run, folder)
-    )
+    run = dataclasses.replace(run, format=SPOKEN_FORMATS[1], share_text=True)
+    run = dataclasses.replace(run, text_digest=write_shared_text(run, folder))
     return run, ChunkStore.open(folder, run.text_digest)
 
 
