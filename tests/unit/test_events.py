@@ -31,6 +31,7 @@ ONE_OF_EACH = [
     events.Activity(state="paused", text="until 22:00"),
     events.Validation(swarm_tokens=1, loss=2.0, samples=[{"prompt": "a", "text": "b"}]),
     events.Complete(summary=["done"], next_steps={"try it": "swarm chat"}),
+    events.MemberScore(peer_id="12D3", name="Ada", totals={"loss": 2.0}, text="loss 2.0"),
     Left(reason="finished"),
     events.Failed(type="ConfigError", what="there is no file"),
 ]  # fmt: skip

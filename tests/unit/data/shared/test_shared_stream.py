@@ -80,9 +80,9 @@ def test_own_text_is_read_as_often_as_the_shared_one_and_in_at_most_half_of_the_
 def test_copies_of_shared_files_and_held_out_rows_are_not_added(tmp_path):
     run, store = share_numbered(tmp_path, 300)
     assert own_text(run, store, tmp_path / "copy", numbered(300)).manifest.sources == {}
-    own = own_text(run, store, tmp_path / "longer", numbered(310))
-    kept = own.manifest.sources["rows"].samples + len(own.held_out("rows") or [])
-    assert kept == 310 - len(store.held_out("rows")) < 310
+    own = own_text(run, store, tmp_path / "longer", numbered(900))
+    kept = own.manifest.sources["rows"].samples + len(own.held_out("rows"))
+    assert kept == 900 - len(store.held_out("rows")) < 900
 
 
 def test_sources_keep_their_shares_in_each_phase_also_those_that_are_not_shared(tmp_path):
