@@ -81,6 +81,10 @@ class Voters:
         """This peer has just come from another history."""
         self._away_until = self._looked_at + ABSTAIN_S
 
+    def abstain(self) -> None:
+        """This peer only follows the fragment for a spare copy, so it must not count against a commit."""
+        self._asleep_until = math.inf
+
     def abstains(self) -> bool:
         return self._looked_at < max(self._asleep_until, self._away_until)
 

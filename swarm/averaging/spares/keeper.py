@@ -179,6 +179,7 @@ class SpareKeeper:
         ledger = Ledger(state, NoDrift(), self._quiet.retention)
         history = self.copies.history(index).copy()
         applier = Applier(self._quiet, fragment=index, layout=self._layouts[index], ledger=ledger, history=history)
+        applier.voters.abstain()
         for source in self._ranked(index, ahead)[:SOURCES]:
             try:
                 before = None
