@@ -79,7 +79,6 @@ def test_own_text_is_read_as_often_as_the_shared_one_and_in_at_most_half_of_the_
 
 def test_copies_of_shared_files_and_held_out_rows_are_not_added(tmp_path):
     run, store = share_numbered(tmp_path, 300)
-    run = dataclasses.replace(run, format=4)  # in later formats, own text has held-out rows of its own
     assert own_text(run, store, tmp_path / "copy", numbered(300)).manifest.sources == {}
     own = own_text(run, store, tmp_path / "longer", numbered(900))
     kept = own.manifest.sources["rows"].samples + len(own.held_out("rows"))
