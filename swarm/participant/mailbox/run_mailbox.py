@@ -30,7 +30,7 @@ from swarm.participant.mailbox.run_key import can_use_mailbox, load_run_key
 from swarm.participant.mailbox.snapshot import MAX_SNAPSHOT_FILES, RunCipher, RunSnapshot, SnapshotFile, StateProgress
 from swarm.participant.mailbox.snapshot_files import STATE_GROUPS, is_final, newest_checkpoint
 from swarm.participant.text.text_origin import TEXT_FOLDER
-from swarm.train.storage.amendment_file import load_amendment, save_amendment
+from swarm.train.storage.amendment_file import load_amendment, save_if_newer
 from swarm.train.storage.left_histories import export_command
 from swarm.train.storage.state_file import free_bytes
 from swarm.units import format_bytes, format_count, printable
@@ -147,11 +147,20 @@ class RunMailbox:
         return snapshot.progress.is_ahead_of(StateProgress(rollback=rollback, tokens=tokens))
 
     async def _look(self) -> None:
-        network, self.is_reachable = self._network, False
+        """`is_reachable` keeps its value meanwhile, since other threads read it."""
+        try:
+            self.is_reachable = await self._read_index()
+        except BaseException:
+            self.is_reachable = False
+            raise
+
+    async def _read_index(self) -> bool:
+        """Returns False if there is no mailbox."""
+        network = self._network
         key = load_run_key(self._folder, network.keypair, owner=network.membership.owner)
         client = self._client = self._client or MailboxClient(network.rendezvous, network.membership)
         if not await client.find():
-            return
+            return False
         (self._folder / MAILBOX_MARKER).touch()
         if key is None:
             raise SwarmError("this peer has no key for it; start it once with the line that invited you")
@@ -167,7 +176,6 @@ class RunMailbox:
                 network.notices.pass_on()
         if box.snapshot is not None and box.snapshot.is_withdrawn and network.peer_id != network.membership.owner:
             raise SwarmError("the owner has deleted this run")
-        self.is_reachable = True
         if box.generation != generation and not is_first:
             self._changed_at = time.monotonic()
         if box.generation != generation and box.rejection:
@@ -175,6 +183,7 @@ class RunMailbox:
         if is_first:
             kept = f"has {format_count(box.snapshot.progress.tokens)} tokens" if box.snapshot else "is empty"
             self._emit(Check("mailbox", f"at {client.host}, for taking turns, {kept}; its content is encrypted", 0.0))
+        return True
 
     async def _exchange(self, run: RunConfig, *, is_last: bool) -> bool:
         if not can_use_mailbox(run):
@@ -209,8 +218,8 @@ class RunMailbox:
                 await self._download(files)
 
     def _take_amendment(self, snapshot: RunSnapshot) -> None:
-        if snapshot.amendment is not None and _is_newer(snapshot.amendment, load_amendment(self._folder)):
-            save_amendment(self._folder, snapshot.amendment)
+        if snapshot.amendment is not None:
+            save_if_newer(self._folder, snapshot.amendment)
 
     async def _collect_text(self, run: RunConfig, files: Mapping[str, SnapshotFile], max_bytes: float) -> None:
         folder = self._folder / TEXT_FOLDER
