@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from swarm.config import RunConfig
+from swarm.errors import HomeError
 from swarm.events import Complete
 from swarm.host.home import Home
 from swarm.host.program import default_home, start_words
@@ -47,7 +48,7 @@ def ending_of(
         summary += held_out_summary(record)
     if scorecard is not None:
         summary += scorecard_lines(scorecard)
-        if len(scorecard.contributors) > 1:
+        if len(scorecard.contributors) > 1 and not _has_several_texts(home.run_folder(run.run_id)):
             summary += time_saved_lines(home.run_folder(run.run_id), tokens=tokens, fragments=run.fragments)
     result = load_result(home.run_folder(run.run_id), run)
     chosen_tokens = min(tip.tokens for tip in result.best) if result is not None and result.best else tokens
@@ -70,6 +71,16 @@ def ending_of(
     summary += notes
     summary.append("The model can repeat its training text; its card names files, peers and rows.")
     return Complete(summary, steps, None if scorecard is None else scorecard.model_dump())
+
+
+def _has_several_texts(folder: Path) -> bool:
+    """No peer could have trained such a run alone, and each was slowed to the pace of the others."""
+    from swarm.train.storage.amendment_file import load_amendment  # imports torch
+
+    try:
+        return (amendment := load_amendment(folder)) is not None and len(amendment.texts) > 1
+    except HomeError:
+        return False
 
 
 def _member_summary(folder: Path, record: ValidationRecord | None, tokens: int) -> list[str]:
