@@ -47,8 +47,8 @@ def tokens_per_epoch(run: RunConfig, run_tokens: float) -> int:
     return math.ceil(run_tokens / (run.train.epochs or DEFAULT_EPOCHS))
 
 
-def default_limit(run: RunConfig) -> int:
-    return min(MAX_TOKENS, DEFAULT_LIMIT_RATIO * tokens_per_epoch(run, run.train.total_tokens))
+def default_limit(run: RunConfig, owner_tokens: int) -> int:
+    return min(MAX_TOKENS, DEFAULT_LIMIT_RATIO * max(owner_tokens, tokens_per_epoch(run, run.train.total_tokens)))
 
 
 def with_declarations(

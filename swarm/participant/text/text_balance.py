@@ -117,8 +117,9 @@ class TextBalance:
         before, listed, total = averager.context.amendments.newest, self._texts(), averager.total_tokens()
         if run.share_text and not listed:
             listed = [RunText(holder="", name="", tokens=tokens_per_epoch(run, total), num_bytes=0)]
+        limit = default_limit(run, self._pacer.own.tokens if self._pacer.own else 0)
         declared = [
-            RunText(**status.pace.own.model_dump(), holder=peer_id, name=status.name, limit=default_limit(run))
+            RunText(**status.pace.own.model_dump(), holder=peer_id, name=status.name, limit=limit)
             for peer_id, status in statuses.items()
             if status.pace is not None and status.pace.own is not None and not status.pace.own.is_shared
         ]
@@ -154,13 +155,10 @@ class TextBalance:
             self._nobody_missing_at = now
         if not (absent or (pacer.must_wait() and (pacer.own or pacer.report().times))):
             self._had_turn_at = now
+        awaited = _names(absent) or ("the other texts to catch up" if listed or not problem else "the owner")
+        is_waiting = now - self._had_turn_at > SHOW_WAIT_S
         if node.trainer is not None:
-            awaited = (
-                _names(absent) if absent else "the other texts to catch up" if listed or not problem else "the owner"
-            )
-            node.trainer.waiting = (
-                Activity("waiting", f"for {awaited}") if now - self._had_turn_at > SHOW_WAIT_S else None
-            )
+            node.trainer.waiting = Activity("waiting", f"for {awaited}") if is_waiting else None
 
     def _announce(self, texts: list[RunText], own: RunText | None) -> None:
         emit = self._node.bus.emit

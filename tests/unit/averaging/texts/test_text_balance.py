@@ -8,7 +8,14 @@ import pytest
 
 from swarm.averaging.state.control import MAX_TEXTS, NO_CHANGES, RunText, sign_amendment
 from swarm.averaging.texts.pacer import TextPacer
-from swarm.averaging.texts.plan import TextPlan, balances_texts, replan, with_added_text, with_declarations
+from swarm.averaging.texts.plan import (
+    TextPlan,
+    balances_texts,
+    default_limit,
+    replan,
+    with_added_text,
+    with_declarations,
+)
 from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.errors import BadMessage, ConfigError
 from swarm.network.wire.keys import Keypair
@@ -62,6 +69,10 @@ def test_equal_texts_get_equal_shares_in_whatever_order_they_arrive():
 def test_a_length_that_the_user_chose_is_divided_by_size():
     fixed = dataclasses.replace(RUN, train=TrainConfig(total_tokens=30_000))
     assert budgets(replan(fixed, ALONE, [*ALONE.texts, text("ada", 20_000)], tokens=0), 0) == [10_000, 20_000]
+
+
+def test_the_default_limit_follows_the_owners_text_even_if_the_run_reads_little_of_it():
+    assert [default_limit(RUN, tokens) for tokens in (0, 10**7)] == [10**6, 10**9]
 
 
 def test_a_limit_bounds_a_claim_and_survives_another_one():
