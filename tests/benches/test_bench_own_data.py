@@ -7,7 +7,7 @@ from benches.public_tasks import Task
 
 
 def test_a_slow_friend_lengthens_the_run_and_is_not_clipped(tmp_path):
-    rows = [[(f"{word} number {number}", word) for number in range(40)] for word in ("river", "house", "bird")]
+    rows = [[(f"{word} number {number}", word) for number in range(40)] for word in ("river", "garden", "bird")]
     tasks, options = [Task(one, one[:2]) for one in rows], argparse.Namespace(model=bench.MODEL, real=None)
     found = {}
     for case in "pooled", "fast-owner":

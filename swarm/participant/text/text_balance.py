@@ -166,7 +166,8 @@ class TextBalance:
             sizes = ", ".join(f"{_names([text])} {format_count(text.counted_tokens)}" for text in texts)
             emit(Check("texts", f"{sizes} tokens; the run has {format_count(self._averager.total_tokens())}", 0.0))
         if own is not None and own.holder != self._node.network.peer_id:
-            emit(Check("texts", f"yours has exactly the size of {_names([own])}'s, so it counts as a copy", 0.0))
+            note = f"yours has exactly the size of {_names([own])}'s, so it counts as a copy"
+            emit(Check("texts", f"{note}. If it is not one, add or remove a row and start again", 0.0))
 
     def _describe_absence(self, absent: list[RunText]) -> str:
         text = f"the run waits for {_names(absent)}, whose text the model would forget if the others went on"
