@@ -15,7 +15,7 @@ import torch
 
 from swarm.averaging.reduce.reduce import reduce_part
 from swarm.averaging.reduce.trust import Trust
-from swarm.averaging.state import contributor_history, outer_step, policy
+from swarm.averaging.state import contributor_history, outer_step, policy, result_size
 from swarm.averaging.state.contribution import KeptShare, KeptShares
 from swarm.averaging.state.drift import Drift
 from swarm.averaging.state.global_state import GlobalState
@@ -234,9 +234,11 @@ def average(
     trust = trust or Trust(run.averaging, fragment=index, emit=print, trusts=run.trusts)
     trust.record(counts, version=version)
     warm = contributor_history.warmth(state.contributor_history, believed, run)
+    plausible = result_size.plausible_below(run, result_size.size_limit(run, state, counts.values()))
     results, kept = [], dict.fromkeys(names, KeptShares())
     for (start, end, reducer), values in zip(parts, decoded, strict=True):
-        fine, weighting = layout.fine_in(start, end), trust.judge(values, believed, warm, claimed=counts)
+        fine = layout.fine_in(start, end)
+        weighting = trust.judge(values, believed, warm, claimed=counts, plausible_below=plausible)
         feedbacks, key = holders[reducer].feedback, (index, start, end)
         feedback = feedbacks.get(key, torch.zeros((end - start) * quantise.BLOCK_VALUES))
         data, feedbacks[key], _ = reduce_part(values, believed, feedback, num_fine=fine, bits=bits, weighting=weighting)

@@ -14,7 +14,7 @@ import torch
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.reduce import robust
 from swarm.averaging.reduce.robust import MIN_FOR_DIRECTION, RobustWeighting
-from swarm.averaging.state import policy, scaling, standing
+from swarm.averaging.state import policy, result_size, scaling, standing
 from swarm.config import AveragingConfig
 from swarm.events import Event, Warning
 
@@ -149,10 +149,12 @@ class Trust:
         peers: Mapping[str, int] | None = None,
         claimed: Mapping[str, int] | None = None,
         empty_below: float = 0.0,
+        plausible_below: float = 0.0,
     ) -> RobustWeighting:
         """The weighting of these contributions. Changes nothing, so it may run in another thread. `warmth`: see
         `policy.counted`; `peers`: the number of peers of whose work each contribution is the mean; `claimed`: the
-        tokens that the commit will name, by default the believed ones; `empty_below`: see `result_size.empty_below`.
+        tokens that the commit will name, by default the believed ones; `empty_below`: see `result_size.empty_below`;
+        `plausible_below`: see `result_size.plausible_below`.
 
         An adaptive run gives all drifts the same factor, since a drift already grows with its tokens. Their sum is
         divided by the parallelism, so the result is about as long as the drift of the fastest peer (scaling.py)."""
@@ -164,7 +166,7 @@ class Trust:
         }
         major = self._compared(with_work)
         if len(major) == len(contributions):
-            return self._compare(contributions, believed, warmth, peers, claimed)
+            return self._compare(contributions, believed, warmth, peers, claimed, plausible_below)
         nothing = dict.fromkeys(contributions, 0.0)
         if not major:
             return RobustWeighting(nothing, nothing)
@@ -186,6 +188,7 @@ class Trust:
         warmth: Mapping[str, float],
         peers: Mapping[str, int] | None,
         claimed: Mapping[str, int],
+        plausible_below: float = 0.0,
     ) -> RobustWeighting:
         adaptive, trusted = self._averaging.adaptive, [peer_id for peer_id in believed if self._trusts(peer_id)]
         shares = policy.contribution_shares(dict.fromkeys(believed, 1) if adaptive else believed, warmth, trusted)
@@ -195,6 +198,9 @@ class Trust:
             if self._averaging.robust
             else robust.plain(shares)
         )
+        large = weighting.too_large if plausible_below else ()
+        if large and all(result_size.size_of(contributions[peer_id]) < plausible_below for peer_id in large):
+            weighting = robust.plain(shares)
         if not adaptive:
             return weighting
         included = [claimed[peer_id] for peer_id, kept in weighting.kept.items() if kept]

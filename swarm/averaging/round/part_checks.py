@@ -145,7 +145,8 @@ class PartChecker:
                 peer_id: compress.decompress_values(sent, num_blocks, fine, bits)
                 for peer_id, sent in work.contributions.items()
             }
-            weighting = self._trust.judge(values, work.believed, warm, work.peers, claimed, before.empty_below)
+            bounds = before.empty_below, result_size.plausible_below(self._context.run, before.size_limit)
+            weighting = self._trust.judge(values, work.believed, warm, work.peers, claimed, *bounds)
             feedback = torch.zeros(num_blocks * BLOCK_VALUES) if work.feedback is None else work.feedback.read()
             made, left, weighting = reduce_part(
                 values, work.believed, feedback, num_fine=fine, bits=bits, weighting=weighting, limit=before.size_limit

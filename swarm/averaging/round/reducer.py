@@ -255,7 +255,8 @@ class PartReducer:
                 if limit < math.inf and result_size.size_of(feedback) > result_size.MAX_FEEDBACK_SHARE * limit:
                     before, feedback = None, feedback.zero_()
                 fine = self._layout.fine_in(*span)
-                verdict = self.trust.judge(values, tokens, warm, peers, claimed, result_size.empty_below(state))
+                bounds = result_size.empty_below(state), result_size.plausible_below(run, max_size)
+                verdict = self.trust.judge(values, tokens, warm, peers, claimed, *bounds)
                 data, left, verdict = reduce_part(
                     values, tokens, feedback, num_fine=fine, bits=proposal.bits, weighting=verdict, limit=limit
                 )

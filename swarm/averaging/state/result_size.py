@@ -70,6 +70,12 @@ def size_limit(run: RunConfig, state: GlobalState, tokens: Iterable[int], member
     return max(RESULT_GROWTH * state.control.result_size, STEP_REACH * rate * math.sqrt(steps))
 
 
+def plausible_below(run: RunConfig, limit: float) -> float:
+    """The size up to which a contribution counts even if the others are far smaller, given the round's `size_limit`.
+    Where members bring different texts, the others may simply have learned theirs."""
+    return limit if run.is_private and run.train.epochs and limit < math.inf else 0.0
+
+
 def empty_below(state: GlobalState) -> float:
     """A contribution whose largest magnitude is at most this value times the root of its tokens is empty."""
     tokens = max((entry.tokens for entry in state.contributor_history), default=1)

@@ -140,3 +140,10 @@ def test_warnings_about_contributors_are_bounded() -> None:
         values[f"liar-{number}"] *= 1e6
         judged(reducer, values)
     assert len(heard) <= 4 * MAX_MEMBERS + 1
+
+
+@pytest.mark.parametrize(("plausible_below", "kept"), [(0.0, 0.0), (1.0, 0.0), (10.0, 1.0)])
+def test_a_member_who_still_learns_counts_beside_others_who_have_converged(plausible_below, kept):
+    values = {name: one * (1 if name == "c" else 1e-4) for name, one in contributions("a", "b", "c").items()}
+    reducer = Trust(AveragingConfig(adaptive=True), fragment=0, emit=print, trusts=lambda peer_id: True)
+    assert reducer.judge(values, dict.fromkeys(values, 100), {}, plausible_below=plausible_below).kept["c"] == kept
