@@ -168,7 +168,8 @@ def test_peer_life_cycle_from_first_start_to_sigkill(folder: Path) -> None:
             for event in events:
                 fields = CONTRACT[event["event"]]
                 assert all(isinstance(event[name], kind) for name, kind in fields.items()), event
-                assert not any(isinstance(value, bool) for name, value in event.items() if name != "is_over"), event
+                flags = {name for name, value in event.items() if isinstance(value, bool)}
+                assert flags <= {"is_over", "can_invite"}, event
             kinds = [event["event"] for event in events]
             assert kinds.count("ready") == kinds.count("left") == 1 and kinds[-1] == "left"
             checks = [e["name"] for e in ears.of(peer, "check")]
