@@ -169,7 +169,7 @@ def test_peer_life_cycle_from_first_start_to_sigkill(folder: Path) -> None:
                 fields = CONTRACT[event["event"]]
                 assert all(isinstance(event[name], kind) for name, kind in fields.items()), event
                 flags = {name for name, value in event.items() if isinstance(value, bool)}
-                assert flags <= {"is_over", "can_invite"}, event
+                assert flags <= {"is_over", "can_invite", "ranks_pairs"}, event
             kinds = [event["event"] for event in events]
             assert kinds.count("ready") == kinds.count("left") == 1 and kinds[-1] == "left"
             checks = [e["name"] for e in ears.of(peer, "check")]
