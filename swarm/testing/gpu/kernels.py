@@ -181,6 +181,8 @@ def _on_device(values: torch.Tensor) -> torch.Tensor:
     """The same memory as a tensor on the device: a DLPack capsule whose device is overwritten."""
     if meter.kind == "mps" and values.dtype == torch.float64:
         raise TypeError("Cannot convert a MPS Tensor to float64 dtype as the MPS framework doesn't support float64.")
+    if meter.kind == "xpu" and not values.numel():  # torch finds an XPU device by the data pointer, which would be null
+        return _on_device(values.new_empty(1)).as_strided(values.shape, values.stride())
     storage = values.untyped_storage()
     weakref.finalize(storage, meter.free, meter.allocate(storage.nbytes())).atexit = False
     capsule = _C._to_dlpack(values.detach())
