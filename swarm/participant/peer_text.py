@@ -21,6 +21,7 @@ from swarm.events import Check, Event, Warning
 from swarm.network.network import Network
 from swarm.network.wire.records import DeclaredText
 from swarm.participant.arrive import SwarmEntry
+from swarm.participant.text.own_text import has_own_text
 from swarm.participant.text.shared_text import SharedText
 from swarm.participant.text.text_origin import is_text_origin
 from swarm.participant.text.text_watch import PassCounter, TextWatch
@@ -28,6 +29,7 @@ from swarm.participant.text.training_text import open_text, vocabulary_of
 
 SMALL_TEXT_BYTES = 5_000_000
 """Passes are counted only over smaller texts, since the text has to be read once more to measure it"""
+NO_BALANCE = "an open run weights each text by its peer's speed, so the model can neglect one; a private run does not"
 NO_TURNS = "members with different texts must be online together, and cannot take turns through the mailbox"
 
 
@@ -105,6 +107,8 @@ class PeerText:
     def _declare_text(self) -> None:
         entry, pacer = self._entry, self.pacer
         if pacer is None:
+            if entry.run.train.epochs and not entry.run.is_private and has_own_text(entry.run, entry.files):
+                self._emit(Check("texts", NO_BALANCE, 0.0))
             return
         if self.shared is not None:
             pacer.own = self.shared.declared_text()

@@ -44,7 +44,7 @@ def _is_patient(config: PeerConfig) -> bool:
 
 
 def text_timeout_s(config: PeerConfig) -> float:
-    """How long the peer waits for an absent member whose text the run needs."""
+    """How long the peer waits for a member whose text the run needs."""
     return config.text_timeout_s or (math.inf if _is_patient(config) else SCRIPT_TEXT_TIMEOUT_S)
 
 

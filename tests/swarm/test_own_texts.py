@@ -4,6 +4,7 @@ import pytest
 
 from swarm.cli import invite
 from swarm.cli import run as run_command
+from swarm.participant.peer_text import NO_BALANCE
 from swarm.participant.text import text_balance
 from tests.swarm.support import Swarm, peers_in_process, wait_until, write_run
 from tests.swarm.test_collector import joined
@@ -84,6 +85,30 @@ def test_no_round_is_committed_without_a_friend_who_has_crashed(tmp_path):
         tokens = averager.swarm_tokens()
         joined(make, tmp_path / "friend").participant.start_training()
         wait(lambda: averager.swarm_tokens() > tokens + 4 * ROUND, "rounds after the return")
+
+
+def test_a_friend_who_is_online_but_takes_no_steps_is_named_and_the_wait_has_a_limit(tmp_path, monkeypatch):
+    monkeypatch.setattr(text_balance, "STALL_S", 1.0)
+    monkeypatch.setattr(text_balance, "WARN_S", 0.0)
+    file, data = write_texts(tmp_path)
+    with peers_in_process() as make:
+        owner = joined(make, tmp_path / "owner", new_swarm=True, run=file)
+        ada = joined(make, tmp_path / "friend", **invitation_of(owner) | {"data": data}, name="ada")
+        for peer in ada, owner:
+            peer.participant.start_training()
+        balance = owner.participant.text_balance
+        with monkeypatch.context() as stuck:
+            stuck.setattr(ada.participant.averager, "take_turn", lambda: False)
+            wait(lambda: balance.overdue(1.0), "the end of the wait")
+            assert "waits for ada" in warnings(owner) and "is online" in warnings(owner)
+        wait(lambda: balance.overdue(0.0) is None, "further steps")
+
+
+def test_an_open_run_says_that_it_does_not_balance_texts(tmp_path):
+    file, _ = write_texts(tmp_path, access={"join": "open"})
+    with peers_in_process() as make:
+        owner = joined(make, tmp_path / "owner", new_swarm=True, run=file)
+        assert NO_BALANCE in [event.text for event in owner.events if event.kind == "check"]
 
 
 def test_a_script_stops_waiting_with_an_error_that_names_the_member(tmp_path, capsys):

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import shlex
 import time
 from collections.abc import Collection, Iterable, Mapping
@@ -28,6 +29,8 @@ POLL_S, SINGLE_TEXT_POLL_S = 0.1, 0.5
 ASKED_PEERS = 3
 """A peer that waits asks this many of the slowest for their status, since heartbeats are rarer than fast steps"""
 SHOW_WAIT_S, WARN_S = 2.0, 5.0
+STALL_S = 120.0
+"""A member who is online, but has not taken a step that is due for this long, is reported like an absent one"""
 BALANCE_TOPIC = "texts"
 
 log = logging.getLogger(__name__)
@@ -56,11 +59,12 @@ class TextBalance:
         self._asked: dict[str, asyncio.Task[None]] = {}
         self._shown_texts: list[RunText] = []
         self._problem = self._shown_problem = ""
-        self._problem_at = self._had_turn_at = self._nobody_missing_at = time.monotonic()
+        self._problem_at = self._had_turn_at = self._advanced_at = time.monotonic()
+        self._clock, self._blocked_at = 0.0, math.inf
 
     def overdue(self, timeout_s: float) -> SwarmError | None:
-        """The error for a peer that has waited for an absent member this long. Any thread may call it."""
-        if not self._problem or time.monotonic() - self._nobody_missing_at < timeout_s:
+        """The error for a peer that has waited for another member this long. Any thread may call it."""
+        if time.monotonic() - self._blocked_at < timeout_s:
             return None
         what = f"this peer has waited {timeout_s:.0f} s for another member, and stops"
         return SwarmError(what, why=self._problem, do="the same command resumes; --text-timeout-s sets the limit")
@@ -99,13 +103,23 @@ class TextBalance:
         pacer.update(texts, {peer_id: status.pace for peer_id, status in others.items() if status.pace}, leaving)
         absent = [text for key in pacer.missing(leaving) for text in texts if text.key == key]
         if is_active:
-            self._report(absent, has_owner=self._owner in everyone)
+            self._report(absent or self._stalled(), has_owner=self._owner in everyone)
+        else:
+            self._blocked_at = math.inf
         if self._lacks_text(()):
             self._averager.discard_drift()
         if not absent:
             for peer_id in [one for key in pacer.lagging() for one in readers[key] if one in others][:ASKED_PEERS]:
                 if peer_id not in self._asked or self._asked[peer_id].done():
                     self._asked[peer_id] = self._averager.context.spawn(directory.exchange_status(peer_id))
+
+    def _stalled(self) -> list[RunText]:
+        """The text that is furthest behind, if this peer has waited long for a step on it."""
+        pacer, now = self._pacer, time.monotonic()
+        if (clock := pacer.report().clock) != self._clock or not pacer.must_wait():
+            self._clock, self._advanced_at = clock, now
+        keys = pacer.lagging()[:1] if now - self._advanced_at > STALL_S else []
+        return [text for text in self._texts() if text.key in keys]
 
     def _lacks_text(self, failed: Collection[str]) -> bool:
         averager = self._averager
@@ -151,8 +165,8 @@ class TextBalance:
         if problem != self._shown_problem and (not problem or now - self._problem_at >= WARN_S):
             self._shown_problem = problem
             node.bus.emit(Warning(problem or "the run has all of its texts", BALANCE_TOPIC, is_over=not problem))
-        if node.trainer is None or not (absent or (problem and pacer.must_wait() and not has_owner)):
-            self._nobody_missing_at = now
+        is_blocked = node.trainer is not None and (absent or (problem and pacer.must_wait() and not has_owner))
+        self._blocked_at = min(self._blocked_at, now) if is_blocked else math.inf
         if not (absent or (pacer.must_wait() and (pacer.own or pacer.report().times))):
             self._had_turn_at = now
         awaited = _names(absent) or ("the other texts to catch up" if listed or not problem else "the owner")
@@ -171,6 +185,8 @@ class TextBalance:
 
     def _describe_absence(self, absent: list[RunText]) -> str:
         text = f"the run waits for {_names(absent)}, whose text the model would forget if the others went on"
+        if not self._pacer.missing([peer_id for peer_id, status in self._others.items() if status.leaving]):
+            text += ". That peer is online, but does not train on it"
         if not self._is_owner:
             return text
         command = f"swarm run without {shlex.quote(_names(absent[:1]))}"
