@@ -209,6 +209,8 @@ def _gainful(snapshot: PlacementSnapshot, me: PlacedPeer, *, load_s: float) -> C
     """The stage with the largest gain after the cost of loading it, if that is enough."""
     if me.has_own_text and me.target[0] == 0:
         return None
+    if me.has_own_text and (claim := _return_to_text(snapshot, me)):
+        return claim
     options, worths, before = _prospects(snapshot, me, _allowed(me) or [me.target])
     overlap = np.minimum(options[:, 1], me.target[1]) - np.maximum(options[:, 0], me.target[0])
     missing = options[:, 1] - options[:, 0] - np.maximum(overlap, 0)
@@ -217,6 +219,13 @@ def _gainful(snapshot: PlacementSnapshot, me: PlacedPeer, *, load_s: float) -> C
     if gains[best] < MIN_GAIN or _stage(options, best) == me.target:
         return None
     return Claim(_stage(options, best), float(gains[best]))
+
+
+def _return_to_text(snapshot: PlacementSnapshot, me: PlacedPeer) -> Claim | None:
+    """Only a stage with fragment 0 reads text. A peer that has filled a gap elsewhere takes one once it is replaced."""
+    settled = [peer.target for peer in snapshot.peers if peer.peer_id != me.peer_id and peer.serving == peer.target]
+    needed = set(range(*me.target)).difference(*(range(*stage) for stage in settled))
+    return next((Claim(one, MIN_GAIN) for one in _allowed(me) if one[0] == 0 and needed <= set(range(*one))), None)
 
 
 def _allowed(me: PlacedPeer) -> list[StageSpan]:

@@ -332,6 +332,13 @@ def test_of_all_who_see_a_gap_exactly_one_goes_and_within_seconds() -> None:
     assert claim.heals and claim.stage == (4, 8) and second <= 3 * HEAL_S
 
 
+def test_peers_with_their_own_text_move_to_fragment_0_except_the_last_holder_of_a_stage() -> None:
+    stages = {"a": (0, 4), "b": (4, 8), "c": (4, 8), "d": (4, 8)}
+    swarm = Simulated(named(replace(holder(name, stage), has_own_text=True) for name, stage in stages.items()))
+    assert len(swarm.run(1800)) == 2
+    assert sorted(targets(swarm)) == [(0, 4)] * 3 + [(4, 8)]
+
+
 def test_two_gaps_are_healed_by_two() -> None:
     small = [holder(f"small-{i}", (0, 2), speed=2) for i in range(4)] + [holder("mid", (2, 6))]
     swarm = Simulated(named([*small, replace(small[0], peer_id="late")][:5] + [holder("x", (2, 5))]))
