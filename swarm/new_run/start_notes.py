@@ -114,8 +114,9 @@ def _restart_notes(
         f"this is a new run: it does not use the {format_count(tokens)} tokens that {earlier.run_id} has trained, and "
         f"{reinvite}. Changed: {_changes(earlier, run)}"
     )
-    yield Warning(f"to resume the earlier run, stop this one and run `{start_words('peer')} {where}`")
-    yield Warning(f"to continue from its weights, run `{start_words('export')} {folder} {where}`, then {then}")
+    yield Check("resume", f"to resume the earlier run, stop this one and run `{start_words('peer')} {where}`", 0.0)
+    export = f"{start_words('export')} {folder} {where}"
+    yield Check("continue", f"to continue from its weights, run `{export}`, then {then}", 0.0)
 
 
 def _changes(earlier: RunConfig, run: RunConfig) -> str:

@@ -30,6 +30,7 @@ FIRST = RunConfig(
     name="notes", model=ModelConfig(source="ada/model"), data=DataConfig(files=["notes"]), format=SPOKEN_FORMATS[1]
 )
 CHANGED = replace(FIRST, train=TrainConfig(learning_rate=1e-4))
+ADVICE = "resume", "continue"
 ONE_LINE = PeerConfig(new_swarm=True, model="ada/model", data="notes")
 
 
@@ -46,8 +47,9 @@ def store(home, run, tokens):
 
 
 def warnings(home, run, config=ONE_LINE):
+    """The warning, and the advice that follows it."""
     save_run(run, home)
-    return [event.text for event in start_notes(config, run, home) if event.kind == "warning"]
+    return [event.text for event in start_notes(config, run, home) if event.kind == "warning" or event.name in ADVICE]
 
 
 @pytest.mark.parametrize(
@@ -66,6 +68,7 @@ def test_the_start_says_who_can_join(home, changes, said):
 def test_a_changed_run_says_what_is_not_used_and_gives_commands_that_parse(home):
     store(home, FIRST, 73_000)
     what, resume, go_on = warnings(home, CHANGED)
+    assert [event.kind for event in start_notes(ONE_LINE, CHANGED, home)].count("warning") == 1
     assert f"does not use the 73k tokens that {FIRST.run_id} has trained" in what
     assert what.endswith("Changed: train.learning_rate 0.001 -> 0.0001")
     resumed = parse_peer_config(shlex.split(re.search("swarm peer (.*)`", resume)[1]), {})
