@@ -34,7 +34,6 @@ WANTED_STEPS, MOST_PASSES = 200, 3.0
 """one pass over the data, or more until the run has this many steps"""
 PAIRS_PER_STEP, PROMPTS_PER_STEP, PROMPTS_MEASURED = 3, 4, 2_000
 ANSWER_ROOM, SHORTEST_PROMPT_ROW, ROW_MULTIPLE = 1.25, 128, 64
-HELD_OUT_ROWS, MOST_HELD_OUT_PERCENT = 50, 15
 WORKED_COLUMNS = ("solution", "response")
 
 
@@ -48,13 +47,6 @@ def with_objective(run: RunConfig, *, reward: RewardSource | None, may_use_pairs
     if may_use_pairs and source.format == "chat" and holds_pairs(source):
         return replace(run, sources={"pairs": replace(source, format="pairs")}, phases=[PhaseConfig(objective="dpo")])
     return run
-
-
-def with_enough_held_out(run: RunConfig, rows: int) -> RunConfig:
-    """A pair or a prompt gives one figure, where a text gives one per token. So more of a small file is held out."""
-    ((name, source),) = run.sources.items()
-    percent = min(MOST_HELD_OUT_PERCENT, max(source.held_out_percent, round(100 * HELD_OUT_ROWS / max(1, rows))))
-    return replace(run, sources={name: replace(source, held_out_percent=float(percent))})
 
 
 def choose_passes(steps_per_pass: float) -> float:

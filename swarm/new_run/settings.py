@@ -42,13 +42,14 @@ from swarm.new_run.post_training import (
     PAIRS_PER_STEP,
     PROMPTS_PER_STEP,
     choose_passes,
-    with_enough_held_out,
     with_objective,
     with_prompt_rows,
 )
 from swarm.new_run.row_length import row_limit
 
 HELD_OUT_PERCENT = 5.0
+HELD_OUT_ANSWERS, HELD_OUT_REWARDS = (30, 10), (50, 15)
+"""Rows to hold out of a small file, and the highest percentage: for supervised runs, and for pairs or prompts"""
 USUAL_SEQUENCE, SHORTEST_SEQUENCE = 256, 64
 """Rows are shortened to the usual length to give a run enough steps, and further only for a tiny text"""
 ESTIMATE_MARGIN = 1.1
@@ -176,8 +177,8 @@ def choose_settings(
 
     run = run if source is None else with_prompt_rows(run, tokenizer, source, longest_row=longest_row)
     size = measure_text(run, tokenizer, LocalFiles())
-    run = run if run.objective.is_supervised else with_enough_held_out(run, size.documents)
     has_examples = any(one.format != "text" for one in run.sources.values())
+    run = _with_enough_held_out(run, size.documents) if has_examples else run
     most = longest_row(ESTIMATE_MARGIN * size.usual_longest if has_examples else 0)
     train = _steps_for(run, size, most=most, epochs=epochs, given=given)
     if rules_of(run).balances_texts and not given.keys() & {"train.total_tokens", "phases", "phases.tokens"}:
@@ -188,6 +189,14 @@ def choose_settings(
     run = with_settings(run, given, without=("averaging",))
     averaging = choose_rounds(run, expected.upload_bytes_per_s, chosen_bits=given.get("averaging.bits"))
     return with_settings(replace(run, averaging=averaging), given), size
+
+
+def _with_enough_held_out(run: RunConfig, rows: int) -> RunConfig:
+    """A row gives one score, where a text gives one per token. So more of a small file is held out."""
+    ((name, source),) = run.sources.items()
+    wanted, most = HELD_OUT_ANSWERS if run.objective.is_supervised else HELD_OUT_REWARDS
+    percent = min(most, max(source.held_out_percent, round(100 * wanted / max(1, rows))))
+    return replace(run, sources={name: replace(source, held_out_percent=float(percent))})
 
 
 def choose_rate(*, layers: int, width: int, lora: bool) -> float:

@@ -53,6 +53,16 @@ def test_a_wrong_setting_is_refused_at_once(options, message):
         parse(options)
 
 
+@pytest.mark.parametrize(
+    ("rows", "settings", "percent"), [(100, [], 10), (600, [], 5), (100, ["held_out_percent=2"], 2)]
+)
+def test_more_rows_of_a_small_file_are_held_out(asked, tmp_path, rows, settings, percent):
+    file = tmp_path / "rows.csv"
+    file.write_text("prompt,completion\n" + "".join(f"What follows {n}?,It is {n + 1}.\n" for n in range(rows)))
+    [source] = load_run(start(replace(asked, data=str(file), set=settings))[0]).sources.values()
+    assert source.held_out_percent == percent
+
+
 def test_the_other_settings_adapt_to_those_that_are_given(asked):
     settings = ["total_tokens=64k", "held_out_percent=20", "bits=8"]
     asked = replace(asked, lora=True, rank=4, sequence_length=32, batch_size=3, seed=7, set=settings)
