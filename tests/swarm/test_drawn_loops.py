@@ -74,3 +74,12 @@ def test_with_a_friend_the_first_step_of_an_unshared_layer_is_refused(folder):
         with pytest.raises(ConfigError, match=r"layers\.0\.weight is trained but not shared"):
             friend.train()
     assert friend.step == 10
+
+
+def test_a_friend_cannot_join_once_the_owner_has_trained_an_unshared_layer(folder):
+    owner, friend = Loop(Recipe(freezing="at first")), Loop(Recipe(freezing="at first"))
+    with owner.wrap(folder / "a") as first:
+        owner.train(20)
+        with pytest.raises(ConfigError, match=r"layers\.0\.weight is trained but not shared"):
+            friend.wrap(folder / "b", join=first.invite())
+        assert owner.train().step == STEPS

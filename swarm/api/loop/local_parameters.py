@@ -9,15 +9,21 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import safetensors.torch
 from torch import nn
 
 from swarm.api.loop.shared_tensors import SharedTensors
-from swarm.errors import ConfigError, HomeError, StateError
+from swarm.errors import ConfigError, HomeError, NetworkError, StateError
 from swarm.events import Bus, Warning
 from swarm.host.home import atomic_write
+from swarm.network.network import Network
+from swarm.network.transport.incoming_requests import Answer
+from swarm.network.wire.call_rates import CallRate
+from swarm.units import printable
 
+ASK_DEADLINE_S = 10.0
 _HOW_TO_SHARE = "to share layers that train later, freeze them after the optimizer is wrapped"
 
 
@@ -38,13 +44,20 @@ class LocalParameters:
         new = {name: tensors.unshared[name] for name in names if name not in self._changed}
         self._trained = self._trained or next((name for name in names if tensors.unshared[name].requires_grad), "")
         if self._trained and not is_alone():
-            why = "it was frozen when the optimizer was wrapped, so each peer would end with another model"
-            raise ConfigError(f"the parameter {self._trained} is trained but not shared", why=why, do=_HOW_TO_SHARE)
+            raise _not_shared(self._trained)
         if new:
             self._changed |= new
             text = f"frozen parameters such as {min(self._changed)} have changed, and are stored at this peer only"
             self._bus.emit(Warning(f"{text}; {_HOW_TO_SHARE}"))
             self.save()
+
+    def serve(self, network: Network) -> None:
+        """Answer `check_shared`."""
+
+        async def answer(*_: Any) -> Answer:
+            return {"name": self._trained}, b""
+
+        network.endpoint.register_handler("unshared_parameter", answer, rate=CallRate(0.1, burst=8))
 
     def save(self) -> None:
         values = {name: one.detach().to("cpu", copy=True).contiguous() for name, one in self._changed.items()}
@@ -65,3 +78,17 @@ class LocalParameters:
         except (OSError, KeyError, safetensors.SafetensorError) as error:
             do = "delete it to continue with the script's frozen parameters"
             raise StateError(f"cannot read {self.file}", why=str(error), do=do) from None
+
+
+def check_shared(network: Network, owner: str) -> None:
+    """Raises ConfigError if the owner has trained a parameter that this peer would not receive."""
+    if owner in network.directory.alive():
+        with contextlib.suppress(NetworkError):  # peers of earlier releases lack this method
+            header, _ = network.run(network.endpoint.call(owner, "unshared_parameter", deadline_s=ASK_DEADLINE_S))
+            if name := header.get("name"):
+                raise _not_shared(printable(str(name)))
+
+
+def _not_shared(name: str) -> ConfigError:
+    why = "it was frozen when the optimizer was wrapped, so each peer would end with another model"
+    return ConfigError(f"the parameter {name} is trained but not shared", why=why, do=_HOW_TO_SHARE)

@@ -11,7 +11,7 @@ from pathlib import Path
 import torch
 
 from swarm.api.loop.frozen_sample import check_and_share
-from swarm.api.loop.local_parameters import LocalParameters
+from swarm.api.loop.local_parameters import LocalParameters, check_shared
 from swarm.api.loop.loop_run import RUN_KEY, STEP_KEY, check_same_model, new_run, stored_run
 from swarm.api.loop.shared_tensors import SharedTensors
 from swarm.api.loop.weight_copies import WeightCopies
@@ -79,8 +79,11 @@ class LoopNode(Node):
     def _load(self, choice: RunChoice) -> None:
         tensors, states = self._tensors, self._starts
         check_same_model(self.run, tensors.config)
-        assert self.run.loop is not None
+        assert self.run.loop is not None and self.run.access is not None
         self.local = LocalParameters(tensors, self.entry.folder, self.bus)
+        self.local.load(keep_values=True)
+        self.local.serve(self.network)
+        check_shared(self.network, self.run.access.owner or "")
         is_restored = self._optimizer.param_groups[0].get(RUN_KEY) == self.run.run_id
         if not (is_restored and self.local.file.exists()):  # else its checkpoint has changed frozen parameters
             check_and_share(tensors.frozen, self.run.loop.frozen_digest, self.network, self.entry.folder)
