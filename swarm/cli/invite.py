@@ -53,7 +53,6 @@ def run(options: argparse.Namespace) -> int:
     from swarm.host.saved_run import saved_run  # imported here, because --help must not wait for hivemind
     from swarm.network.access.invitation_word import shortened
     from swarm.participant.invitation import invite_line, with_name
-    from swarm.participant.inviting import needs_own_text
 
     if options.name is not None and options.uses > 1:
         raise ConfigError("a name is for one person", why=f"--uses is {options.uses}", do="leave out one of the two")
@@ -67,7 +66,7 @@ def run(options: argparse.Namespace) -> int:
     config = saved_run(home, options.run_id)
     line = invite_line(home, config, until=until, role=options.role, uses=options.uses)
     if options.wormhole is not None:
-        _send_code(shortened(with_name(line.command, options.name)), options, needs_text=needs_own_text(config))
+        _send_code(shortened(with_name(line.command, options.name)), options, home, config)
     else:
         join, is_short = line.command, options.short or sys.stdout.isatty()
         if not is_short and began_with_peer(home.run_folder(config.run_id), config):
@@ -93,7 +92,7 @@ def _invite_to_group(home: Home, until: float, options: argparse.Namespace) -> i
     invitation, ticket_id = group_invitation(home, name=options.name or "", until=until, uses=options.uses)
     join = f"swarm join {encode_invitation(invitation)}"
     if options.wormhole is not None:
-        _send_code(join, options)
+        _send_code(join, options, home, None)
     else:
         _print_message(friend_message(join, invitation.maddrs, home.path, None), options.name, for_scripts=join)
     access = "Members can join all runs that you start or resume without --no-group, and get their shared text."
@@ -107,11 +106,13 @@ def _print_terms(options: argparse.Namespace, until: float, withdrawal: str) -> 
     print_stderr(f"For {people}, until {time.strftime('%Y-%m-%d %H:%M', time.localtime(until))}. {withdrawal}")
 
 
-def _send_code(join: str, options: argparse.Namespace, *, needs_text: bool = False) -> None:
+def _send_code(join: str, options: argparse.Namespace, home: Home, config: RunConfig | None) -> None:
+    from swarm.participant.inviting import friend_message
+
     def show(code: str) -> None:
-        print_stderr(f"Tell {options.name or 'your friend'} to run this while you wait:\n")
-        data = " --data FOLDER" if needs_text and sys.stdout.isatty() else ""
-        print(shlex.join(["swarm", "join", code, "--wormhole", options.wormhole]) + data, flush=True)
+        line = shlex.join(["swarm", "join", code, "--wormhole", options.wormhole])
+        _print_message(friend_message(line, home.join_maddrs, home.path, config), options.name, for_scripts=line)
+        print_stderr(f"Waiting until {options.name or 'your friend'} runs it.")
 
     send_by_code(join, server=options.wormhole, on_code=show)
     print_stderr("\nThe invitation has arrived.")

@@ -24,6 +24,7 @@ from swarm.session.peer_options import parse_peer_config
 from swarm.session.peer_session import launch
 from swarm.session.spoken_code import add_wormhole_option, is_spoken_code, receive_by_code
 from swarm.session.verbs import line_arguments, split_operands, verb_parser
+from swarm.units import printable
 
 _SHOWN = ("initial_peers", "ticket", "name", "data", "device", "max_memory", "max_upload", "hours", "home")
 _PROGRAMS = (["swarm", "join"], ["swarm", "peer"], ["python", "-m", "swarm.peer"])
@@ -38,19 +39,22 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _join(arguments: Sequence[str]) -> int:
-    invitation, options, follows = _read(arguments)
+    line, options, follows = _read(arguments)
+    invitation = [] if line is None else line_arguments(line)
     if not follows and not is_for_group(invitation):
         return launch(parse_peer_config([*invitation, *options], os.environ, command="join"))
     if not follows and sys.stdin.isatty() and sys.stderr.isatty():
+        from swarm.network.access.invitation_word import sender_in  # slow for --help
+
         print_stderr(_FOLLOWING)
-        follows = confirm("Follow the person who invited you?")
+        follows = confirm(f"Follow {printable(sender_in(line or '')) or 'the person who invited you'}?")
     if not follows:
         print_stderr("note: taking part in the group's current or next run only; --follow takes part in all")
     return follow_group(invitation, options, once=not follows)
 
 
-def _read(arguments: Sequence[str]) -> tuple[list[str], list[str], bool]:
-    """The invitation as options of `swarm peer`, the user's own options, and whether --follow was given."""
+def _read(arguments: Sequence[str]) -> tuple[str | None, list[str], bool]:
+    """The invitation if there is one, the user's own options, and whether --follow was given."""
     words = list(arguments)
     note_altered_line(words)
     for program in _PROGRAMS:  # a whole command was pasted after `swarm join`
@@ -60,8 +64,7 @@ def _read(arguments: Sequence[str]) -> tuple[list[str], list[str], bool]:
     line = operands[0] if len(operands) == 1 else shlex.join(operands)
     if own.wormhole is not None or is_spoken_code(line):
         line = receive_by_code(line, server=own.wormhole)
-    invitation = line_arguments(line) if line or operands else []
-    return invitation, options, own.follow
+    return line if line or operands else None, options, own.follow
 
 
 def _own_parser() -> argparse.ArgumentParser:

@@ -160,8 +160,9 @@ class Home:
 
     def remembered_name(self, given: str | None) -> str | None:
         """Store and return `given`; if it is None, return the stored name."""
-        with self._mutex, contextlib.suppress(DiskFull):
-            self._update("name", given or self._state["name"])
+        if given:
+            with self._mutex, contextlib.suppress(DiskFull):
+                self._update("name", given)
         name: str | None = self._state["name"]
         return name
 

@@ -10,7 +10,7 @@ import sys
 import pytest
 from base58 import b58decode, b58encode
 
-from swarm.cli import invite
+from swarm.cli import invite, join
 from swarm.errors import ConfigError
 from swarm.network.access import invitation_word
 from swarm.network.access.invitation_word import Invitation, decode_invitation, encode_invitation, shortened
@@ -50,6 +50,20 @@ def test_a_word_holds_the_whole_invitation(invitation, length):
     word = encode_invitation(invitation)
     assert decode_invitation(word) == invitation and re.fullmatch("1[A-Za-z0-9]+", word) and len(word) <= length
     assert shortened(shlex.join(["swarm", "join", *invitation.arguments()])) == f"swarm join {word}"
+
+
+@pytest.mark.parametrize(
+    ("name", "sender", "asked"), [("ada", "bo", "bo"), ("", "bo", "bo"), ("ada", "", "the person")]
+)
+def test_the_question_whether_to_follow_names_the_sender(name, sender, asked, monkeypatch):
+    word, questions = encode_invitation(invitation := Invitation([DIRECT], TICKET, name, sender)), []
+    assert decode_invitation(word) == invitation
+    for stream in sys.stdin, sys.stderr:
+        monkeypatch.setattr(stream, "isatty", lambda: True)
+    monkeypatch.setattr(join, "is_for_group", lambda _: True)
+    monkeypatch.setattr(join, "follow_group", lambda *_, once: 0)
+    monkeypatch.setattr(join, "confirm", questions.append)
+    assert join.main([word]) == 0 and questions[0].startswith(f"Follow {asked}")
 
 
 @pytest.mark.parametrize(

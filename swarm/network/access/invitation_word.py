@@ -7,6 +7,7 @@ invitation is derived from its secret.
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import hashlib
 import io
@@ -48,6 +49,8 @@ class Invitation:
     """an unused invitation as in tickets.py; empty for an open run"""
     name: str = ""
     """for the friend's peer"""
+    sender: str = ""
+    """the name of the inviting peer"""
 
     def arguments(self) -> list[str]:
         """The equivalent options of `swarm peer`."""
@@ -78,13 +81,23 @@ def is_invitation_word(text: str) -> bool:
     return len(text) >= MIN_WORD_LENGTH and re.fullmatch("[0-9][0-9A-Za-z]+", text) is not None
 
 
+def sender_in(line: str) -> str:
+    """The name of whoever has written the invitation in a pasted line; empty if it has none."""
+    for word in filter(is_invitation_word, re.findall(r"\w+", line)):
+        with contextlib.suppress(ConfigError):
+            return decode_invitation(word).sender
+    return ""
+
+
 def encode_invitation(invitation: Invitation) -> str:
     writer = _Writer()
     for maddr in invitation.maddrs:
         writer.address(maddr)
     if invitation.ticket:
         writer.ticket(*decode(invitation.ticket))
-    if invitation.name:
+    if invitation.sender:  # as a first name record, since earlier releases refuse new tags and keep only the last name
+        writer.text(_Tag.NAME, invitation.sender)
+    if invitation.sender or invitation.name:
         writer.text(_Tag.NAME, invitation.name)
     return WORD_VERSION + b58encode(writer.data + _checksum(writer.data)).decode()
 
@@ -161,18 +174,18 @@ class _Reader:
         self._keys: list[str] = []
 
     def invitation(self) -> Invitation:
-        addresses, ticket, name = "", "", ""
+        addresses = ticket = name = sender = ""
         while tag := self._stream.read(1):
             if tag[0] == _Tag.TICKET:
                 ticket = self._ticket()
             elif tag[0] == _Tag.NAME:
-                name = self._text()
+                sender, name = name, self._text()
             else:
                 addresses += self._address_part(tag[0])
         maddrs = re.findall(r"/.+?/p2p/\w+\b(?!/p2p-circuit)", addresses)
         if not maddrs or "".join(maddrs) != addresses:
             raise ValueError("an incomplete address")
-        return Invitation(maddrs, ticket, name)
+        return Invitation(maddrs, ticket, name, sender)
 
     def _address_part(self, tag: int) -> str:
         if tag in (_Tag.IP4, _Tag.IP6):

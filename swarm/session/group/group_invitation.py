@@ -8,7 +8,7 @@ from swarm.network.access.invitation_word import Invitation
 from swarm.network.access.tickets import decode
 from swarm.network.group.board_client import board_maddrs
 from swarm.network.group.letters import MAX_MEMBERS
-from swarm.network.wire.keys import Keypair
+from swarm.network.wire.keys import Keypair, friendly_name
 from swarm.network.wire.maddr import located_forwarders
 from swarm.participant.invitation import invitation_maddrs
 from swarm.session.group.owned_group import OwnedGroup
@@ -27,4 +27,5 @@ def group_invitation(home: Home, *, name: str, until: float, uses: int) -> tuple
         )
     ticket = group.invite(keypair, until=until, uses=uses)
     group.remember_rendezvous(located_forwarders(home.join_maddrs))
-    return Invitation(boards, ticket, name), decode(ticket)[0].holder
+    sender = home.remembered_name(None) or friendly_name(keypair.peer_id)
+    return Invitation(boards, ticket, name, sender), decode(ticket)[0].holder
