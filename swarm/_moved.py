@@ -108,7 +108,7 @@ _RENAMED = {
     "session.option_table": "config.peer",
     "testing.faults.books": "testing.faults.invariants",
     "testing.faults.story": "testing.faults.scenario",
-    "train.life.address_book": "participant.arrive",
+    "train.life.address_book": "participant.address_book",
     "train.life.join_line": "participant.join_command",
     "train.life.lazy_text": "participant.text.training_text",
     "train.life.own_status": "participant.node",

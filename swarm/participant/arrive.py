@@ -20,7 +20,7 @@ from typing import Any
 
 from swarm.config import PeerConfig, RunConfig
 from swarm.data.files.local_files import LocalFiles
-from swarm.errors import ConfigError, HomeError, JoinError, NetworkError, NobodyAnswers
+from swarm.errors import JoinError, NetworkError, NobodyAnswers
 from swarm.events import Activity, Event, Warning
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
@@ -31,10 +31,11 @@ from swarm.network.nat.reachability import Reachability
 from swarm.network.network import Network
 from swarm.network.transport.endpoint import Endpoint
 from swarm.network.wire.interfaces import listen_choices
-from swarm.network.wire.maddr import host_and_port, is_forwarded, located_forwarders, peer_id_of, ranked
+from swarm.network.wire.maddr import host_and_port, located_forwarders, peer_id_of, ranked
 from swarm.network.wire.records import Status
 from swarm.network.wire.relay_address import is_relayed, through_relay
 from swarm.participant.access_file import load_access, prepare_membership, save_changes
+from swarm.participant.address_book import AddressBook
 from swarm.participant.mailbox.base_files import has_model_files
 from swarm.participant.mailbox.run_key import can_use_mailbox
 from swarm.participant.mailbox.run_mailbox import RunMailbox
@@ -62,8 +63,6 @@ RENDEZVOUS_S = 3.0
 REMEMBER_S = 600.0
 """how often the peers that are alive are put in front of the address book: otherwise newcomers would push out the peers
 that stay"""
-ADDRESSES_PER_PEER = 3
-"""Cap that keeps one peer from filling the address book. The most widely reachable addresses are kept"""
 WAITING = "for the peer that invited you: ask them to start it"
 
 
@@ -465,37 +464,3 @@ def covers(statuses: Iterable[Status], num_fragments: int) -> bool:
     fragment would take the initial weights for the newest state."""
     held = {fragment for status in statuses for fragment in status.held()}
     return held.issuperset(range(num_fragments))
-
-
-class AddressBook:
-    """Addresses of all peers that this one has ever met: written while it runs, read when it resumes or is alone."""
-
-    def __init__(self, home: Home, *, me: str) -> None:
-        self._home, self._me = home, me
-        self._new: list[str] = []
-        self._writing: asyncio.Task[None] | None = None
-
-    def known_peers(self) -> dict[str, list[str]]:
-        """Peer id -> full addresses. The peer that was met last comes first."""
-        others: dict[str, list[str]] = {}
-        for maddr in self._home.address_book:
-            with contextlib.suppress(ConfigError):
-                if peer_id_of(maddr) != self._me and not located_forwarders([maddr]):
-                    others.setdefault(peer_id_of(maddr), []).append(maddr)
-        return others
-
-    def remember(self, peers: Iterable[list[str]]) -> None:
-        """Save the addresses of each of these peers. From the event loop, which does not wait for the disk."""
-        for maddrs in peers:
-            self._new += [maddr for maddr in ranked(maddrs) if not is_forwarded(maddr)][:ADDRESSES_PER_PEER]
-            # a forwarder or relay with a location would count as one that the user has named
-            for prefix in ("/p2p/", "/p2p-circuit/"):
-                self._new += [maddr for maddr in maddrs if is_forwarded(maddr) and maddr.startswith(prefix)][:1]
-        if self._new and (self._writing is None or self._writing.done()):
-            self._writing = asyncio.create_task(self._write())
-
-    async def _write(self) -> None:
-        while self._new:
-            new, self._new = self._new, []
-            with contextlib.suppress(HomeError):  # a full disk; a peer can do without the address book
-                await asyncio.to_thread(self._home.remember, new)

@@ -7,7 +7,7 @@ from swarm.config import PeerConfig
 from swarm.host.home import Home
 from swarm.network.nat.rendezvous import RendezvousLinks
 from swarm.network.wire.maddr import through
-from swarm.participant.arrive import AddressBook
+from swarm.participant.address_book import AddressBook
 from swarm.participant.own_forwarders import OwnForwarders, named_rendezvous, save_rendezvous
 from tests.swarm.network_support import RUN, key_of, status
 
