@@ -2,8 +2,8 @@
 
 cost         CPU seconds per MB of a link through iroh
 alone        the owner alone
-limited      three peers, each with 5 Mbit/s to and from the relay
-interrupted  three peers. The relay restarts; the owner leaves halfway, and returns from another network
+interrupted  three peers, each with 5 Mbit/s to and from the relay. The relay restarts; the owner leaves halfway, and
+             returns from another network
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from benches.tuning.real_swarm import Trial, first_layers
 NAME = "relay"
 HELP = "README's run through a relay, and the CPU time of a relayed link"
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-PARTS = ("cost", "alone", "limited", "interrupted")
+PARTS = ("cost", "alone", "interrupted")
 RELAY_RESTARTS_AT, OWNER_LEAVES_AT, OWNER_RETURNS_AT = 0.3, 0.5, 0.6
 """shares of the run"""
 
@@ -84,8 +84,7 @@ def score(export: Path, count: int | None) -> dict[str, float]:
 
 
 def measure_run(options: argparse.Namespace, part: str, logs: Path) -> dict[str, Any]:
-    up, down = ("5mbit", "5mbit") if part == "limited" else ("20mbit", "100mbit")
-    topology = homes("owner", "ada", "bob", "elsewhere", up=up, down=down)
+    topology = homes("owner", "ada", "bob", "elsewhere", up="5mbit", down="5mbit")
     with common.workspace() as folder, common.lab(topology, name=f"relay{os.getpid()}") as lab:
         AutoTokenizer.from_pretrained(MODEL), AutoModelForCausalLM.from_pretrained(MODEL)  # fills the cache
         model = first_layers(MODEL, 1, folder / "model") if options.quick else MODEL
