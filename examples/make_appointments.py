@@ -9,7 +9,7 @@ import argparse
 import json
 import random
 
-TRAIN_ROWS, TEST_ROWS = 800, 500
+TRAIN_ROWS, TEST_ROWS = 500, 500
 MONTHS = "January February March April May June July August September October November December"
 DAYS = """first second third fourth fifth sixth seventh eighth ninth tenth eleventh twelfth thirteenth fourteenth
 fifteenth sixteenth seventeenth eighteenth nineteenth twentieth twenty-first twenty-second twenty-third twenty-fourth

@@ -41,7 +41,7 @@ RELAY_RESTARTS_AT, OWNER_LEAVES_AT, OWNER_RETURNS_AT = 0.3, 0.5, 0.6
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS), help="what to measure (all)")
-    parser.add_argument("--speed", type=float, default=100.0, metavar="TOKENS_PER_S", help="of each peer (100)")
+    parser.add_argument("--speed", type=float, default=60.0, metavar="TOKENS_PER_S", help="of each peer (60)")
 
 
 class RelayedTrial(Trial):
