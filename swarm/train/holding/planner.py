@@ -3,6 +3,7 @@ the swarm needs it most (placement/placement.py)."""
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping
 from dataclasses import replace
 
@@ -51,6 +52,10 @@ def plan_holding(
         return _plan_for_sampling(modes, everything, asked=config.fragment_span)
     if config.fragment_span is not None:
         plan = modes.best(config.fragment_span, "as set with --fragments")
+        if not plan.memory_plan.fits and config.weights == "auto":
+            with contextlib.suppress(ConfigError):  # the run or the device has no bfloat16
+                halved = MemoryModeSelector(base, replace(config, weights="bf16"), device=device)
+                plan = halved.best(config.fragment_span, "--fragments needs bfloat16, which is very slow here")
         check_fits(plan.memory_plan)
         return plan
     plan = modes.best(everything, "it fits")
