@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 import yaml
-from bench import BENCHES
+from bench import MODULES
 from experiments.tuning import recipe
 from make_small_data import FOLDER, write
 
@@ -52,7 +52,7 @@ def test_benchmark_is_registered_with_its_options() -> None:
     parser = argparse.ArgumentParser()
     recipe.add_arguments(parser)
     options = parser.parse_args(["--tokens", "1000"])
-    assert "recipe" in BENCHES and options.tokens == 1000
+    assert "recipe" in MODULES and options.tokens == 1000
     assert options.examples > 0 and options.sequences > 0 and options.limit > 60
 
 

@@ -62,11 +62,11 @@ def test_the_only_holder_of_the_middle_is_killed_and_a_newcomer_with_an_empty_ho
     with Swarm(tmp_path, on_event=watch) as swarm:
         first, victim, last = start(swarm, three_fragments(tmp_path))
         swarm.wait_for(
-            lambda: all(1 in spares(peer) and spares(peer)[1].version >= 2 for peer in (first, last)),
+            lambda: set(spares(last)) == {0, 1} and spares(last)[1].version >= 2,
             timeout_s=120,
-            what="spare copies of the middle, at a version of their own",
+            what="spare copies of the other fragments",
         )
-        assert set(spares(first)) == {1, 2} and set(spares(last)) == {0, 1}, "what they do not hold"
+        assert not spares(first), "the starter of an open run takes no weights from strangers"
         children = kill(victim)
         at_death = watch.newest[1]
         newcomer = swarm.start_peer(

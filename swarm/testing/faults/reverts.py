@@ -61,7 +61,7 @@ REVERTS: dict[str, Callable[[], AbstractContextManager[object]]] = {
     "few-reducers": lambda: mock.patch.object(Member, "_distrusts", _expects_all_to_reduce),
     "committee": lambda: mock.patch.object(Voters, "committee", lambda voters, state, holders: list(holders)),
     "result-size": lambda: mock.patch.dict(
-        rules.FORMAT_RULES, {3: replace(rules.FORMAT_RULES[3], bounds_results=False)}
+        rules.FORMAT_RULES, {number: replace(one, bounds_results=False) for number, one in rules.FORMAT_RULES.items()}
     ),
     "used-tokens": lambda: mock.patch.object(standing, "counted_tokens", lambda run, state, claimed, used: claimed),
     "negligible-keys": lambda: mock.patch.object(standing, "negligible", lambda tokens, tokens_per_round: set()),
