@@ -11,11 +11,11 @@ from tests.swarm.support import GPTJ, Swarm, write_run
 from tests.swarm.test_faults import Watch, assert_gone, kill, ready, rounds_go_on
 
 
-def start(swarm: LocalSwarm, run: Path, stages: list[str]) -> None:
-    first = swarm.start_peer("--new-swarm", "--run", str(run), "--fragments", stages[0])
+def start(swarm: LocalSwarm, run: Path, stages: list[str], *more: str) -> None:
+    first = swarm.start_peer("--new-swarm", "--run", str(run), "--fragments", stages[0], *more)
     swarm.wait_for(lambda: "ready" in first.newest, timeout_s=60, what="the first peer")
     for stage in stages[1:]:
-        swarm.start_peer("--initial-peers", *first.last("ready", "maddrs"), "--fragments", stage)
+        swarm.start_peer("--initial-peers", *first.last("ready", "maddrs"), "--fragments", stage, *more)
     swarm.wait_for(lambda: all("ready" in peer.newest for peer in swarm.peers), timeout_s=60, what="the others")
 
 
@@ -74,7 +74,8 @@ def test_three_stages_with_two_holders_each_learn_and_outlive_their_peers(tmp_pa
 def test_a_peer_that_fits_the_first_fragment_trains_through_whole_peers(tmp_path: Path) -> None:
     watch = Watch()
     with Swarm(tmp_path, on_event=watch) as swarm:
-        start(swarm, four_fragments(tmp_path), ["auto", "0:1", "2:4"])
+        # on busy cores, the first validation would take the whole wait, since training has a lower priority
+        start(swarm, four_fragments(tmp_path), ["auto", "0:1", "2:4"], "--no-validation")
         _, small, tail = swarm.peers
         swarm.wait_for(lambda: set(watch.newest) == {0, 1, 2, 3}, timeout_s=90, what="a round of every fragment")
         swarm.wait_for(lambda: small.last("progress", "tokens") > 2_000, timeout_s=60, what="the small peer's tokens")
