@@ -8,9 +8,10 @@ the living peers on each side.
 - Token counts are claims, so a peer only follows a side on which it knows at least half as many peers as its own side
   has. Keys that have never trained with it do not count, however many there are.
 - From format 3 on, keys that have trained next to nothing count on neither side.
+- A peer does not count those that it has caught lying on its own side, where they could keep the swarm split.
 
-The two sides never both decide to move. Both stay if the winning side consists mostly of peers that joined after the
-fork; the user is then told (catch_up/departure.py).
+Two sides that count alike never both decide to move. Both stay if the winning side consists mostly of peers that joined
+after the fork; the user is then told (catch_up/departure.py).
 """
 
 from __future__ import annotations

@@ -21,6 +21,7 @@ tokens again.
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -267,7 +268,7 @@ class Voters:
         run = self._context.run
         trained = long_forks.trained_with(run, state, found.commits, self._me).union(self._context.colleagues)
         sides = long_forks.Sides(
-            here=here | {self._me},
+            here={self._me, *itertools.filterfalse(self._context.reputation.is_caught, here)},
             there=there,
             worked_here={entry.peer_id for entry in state.contributor_history if entry.version > common},
             known=there if run.is_private else there & {*trained, *self._context.trusted},
