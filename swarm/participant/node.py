@@ -27,7 +27,7 @@ from swarm.averaging.catch_up.tips import attested_tokens
 from swarm.averaging.commits.context import Context
 from swarm.averaging.state.credit import Credit
 from swarm.config import SPOKEN_FORMATS, PeerConfig
-from swarm.errors import NetworkError, SwarmError
+from swarm.errors import HomeError, NetworkError, SwarmError
 from swarm.events import Activity, Bus, Check, Warning
 from swarm.host.device import available_bytes
 from swarm.host.home import Home
@@ -48,6 +48,7 @@ from swarm.participant.restore import LocalWeights, restore_state
 from swarm.participant.run_folder import RunChoice, noted_folder
 from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.meter import TrainingMeter
+from swarm.train.storage.amendment_file import save_if_newer
 from swarm.train.storage.autosave import Autosave
 from swarm.train.storage.paused import PausedState
 from swarm.units import format_bytes
@@ -341,6 +342,9 @@ class Node(ABC):
             if (averager := self.averager) is not None:
                 with contextlib.suppress(Exception):
                     self.network.run(averager.stop(), timeout_s=10)
+                if (amendment := averager.context.amendments.newest) is not None:  # it may have just arrived
+                    with contextlib.suppress(HomeError, OSError):
+                        save_if_newer(self.entry.folder, amendment)
                 if self._will_resume() and self._paused and self.trainer:  # no contribution can be sent any more
                     self.write_checkpoint()  # a commit may have arrived since the last one
                     self._paused.save(averager.ledgers(), self.trainer.fragment_optimizers(), self._data_position())

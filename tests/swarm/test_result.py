@@ -6,7 +6,8 @@ import pytest
 
 from swarm.cli.run import main as swarm_run
 from swarm.inference.global_weights import from_home
-from tests.swarm.support import QUICK, Swarm, own_ports, write_run
+from swarm.train.storage.amendment_file import load_amendment, next_amendment
+from tests.swarm.support import QUICK, Swarm, own_ports, peers_in_process, write_run
 
 pytestmark = pytest.mark.ci
 
@@ -108,6 +109,16 @@ def test_a_waiting_friend_unloads_the_model_and_trains_again_if_the_run_is_exten
         stopped_at = exported(friend).tokens
         assert swarm_run(["set", "--total-tokens", "200M", "--home", str(owner.home)]) == 0
         wait_for(swarm, lambda: friend.last("progress", "swarm_tokens") > stopped_at)
+
+
+def test_an_amendment_that_arrives_just_before_the_end_is_stored(tmp_path):
+    with peers_in_process() as make:
+        peer = make(tmp_path / "home", new_swarm=True, run=str(write_run(tmp_path)))
+        peer.join()
+        node = peer.participant
+        amendment = next_amendment(node.keypair, node.run, None, total_tokens=10**9)
+        node.averager.context.amendments.take(amendment)
+    assert load_amendment(node.entry.folder) == amendment
 
 
 def test_each_stage_ends_with_the_whole_model(tmp_path):
