@@ -28,7 +28,11 @@ def test_the_killed_peer_is_back_as_itself(tmp_path: Path) -> None:
         swarm.wait_for(lambda: "ready" in first.newest, timeout_s=STEP_S, what="the first peer")
         ready = first.newest["ready"]
         other = swarm.start_peer("--initial-peers", *ready["maddrs"])
-        swarm.wait_for(lambda: len(other.tips) == 2, timeout_s=STEP_S, what="rounds of both")
+        swarm.wait_for(  # after its return, it follows only a peer with which it has trained
+            lambda: any(len(file.read_text().split()) == 2 for file in first.home.glob("runs/*/colleagues.txt")),
+            timeout_s=STEP_S,
+            what="rounds of both",
+        )
         killed = child_of(first)
         del first.newest["ready"]
         os.kill(killed, signal.SIGKILL)

@@ -30,11 +30,11 @@ def unpack_release(folder):
 
 
 def summary(output):
-    """(run id, where the state came from, warnings) in a peer's JSON events."""
+    """(run id, where the state came from, warnings with their advice) in a peer's JSON events."""
     events = [json.loads(line) for line in output.splitlines() if line.startswith("{")]
     [run_id] = [event["run_id"] for event in events if event["event"] == "ready"]
     [state] = [event["text"] for event in events if event.get("name") == "state"]
-    return run_id, state, [event["text"] for event in events if event["event"] == "warning"]
+    return run_id, state, [one["text"] for one in events if one["event"] == "warning" or one.get("name") == "continue"]
 
 
 @pytest.mark.slow
@@ -70,8 +70,8 @@ def test_a_released_run_is_resumed_and_a_changed_one_can_go_on_from_its_weights(
     assert run_id != first and f"that {first} has trained" in warnings[0]
     assert warnings[0].endswith("Changed: train.learning_rate 5e-05 -> 0.0001")
 
-    assert export.main(shlex.split(re.search("swarm export (.*)`", warnings[2])[1])) == 0
-    assert f"set model.source to ./{first} in the run file" in warnings[2] and warnings[2].endswith(file.name)
+    assert export.main(shlex.split(re.search("swarm export (.*)`", warnings[1])[1])) == 0
+    assert f"set model.source to ./{first} in the run file" in warnings[1] and warnings[1].endswith(file.name)
     file.write_text(re.sub("source: .*", f"source: ./{first}", file.read_text()))
     continued, _, warnings = start(["--new-swarm", "--run", str(file), *common])
     assert continued not in (first, run_id) and not warnings

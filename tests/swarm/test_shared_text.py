@@ -16,6 +16,7 @@ from swarm.errors import ConfigError, JoinError
 from swarm.evaluation.validation_set import ValidationSet
 from swarm.events import Activity, Check, Ready, Warning
 from swarm.participant.text import shared_text, text_watch
+from swarm.participant.text.text_origin import TEXT_FOLDER
 from tests.swarm.support import peers_in_process, wait_until, write_run
 from tests.swarm.test_invited_run import ask_everything
 from tests.unit.data.task_sets import write_jsonl
@@ -140,7 +141,9 @@ def test_a_wrong_chunk_is_refused_and_fetched_from_another_peer(make, tmp_path):
     misled = make(tmp_path / "friend", initial_peers=first.maddrs, data=None, join_timeout_s=5.0)
     with pytest.raises(JoinError, match="no peer has sent the shared text") as caught:
         misled.join()
-    assert "does not match its digest" in caught.value.why and chunks_of(misled).num_present == 0
+    run = first.participant.run
+    chunks = ChunkStore.open(misled.home.run_folder(run.run_id) / TEXT_FOLDER, run.text_digest)
+    assert "does not match its digest" in caught.value.why and chunks.num_present == 0
     assert len([text for text in said(misled, Warning) if "not asked again" in text]) == 1
     misled.close()
 

@@ -57,7 +57,8 @@ class BlockMeter:
         self._known: dict[BlockSetting, BlockBytes | None] = {}
 
     def measure(self, setting: BlockSetting) -> BlockBytes | None:
-        """None if the blocks differ from each other or do not run on the meta device, as with routed experts."""
+        """None if the blocks differ from each other or do not run on the meta device, as with routed experts, and with
+        families whose rows are unpacked (model/support/unpacking.py)."""
         if setting not in self._known:
             try:
                 self._known[setting] = self._measure(setting)

@@ -18,7 +18,7 @@ LENGTH = 64
 SETTING = BlockSetting(LENGTH, False, uses_bf16=False, autocast=False, device_type="cpu", has_flash_attention=False)
 SMALL = {"hidden_size": 64, "num_attention_heads": 4, "vocab_size": 300, "bos_token_id": 1, "eos_token_id": 2}
 GROUPED = {"intermediate_size": 160, "num_key_value_heads": 2}
-FAMILIES = {"llama": GROUPED, "qwen3": {**GROUPED, "head_dim": 16}, "gptj": {"rotary_dim": 8}, "gpt2": {}, "opt": {}}
+FAMILIES = {"llama": GROUPED, "qwen3": {**GROUPED, "head_dim": 16}, "gptj": {"rotary_dim": 8}, "gpt2": {}, "phi": {}}
 
 
 def run_of(config, *, lora=False, length=LENGTH, fragments=1):
@@ -48,7 +48,7 @@ def saved_bytes(run):
         slow("llama", False),
         slow("qwen3", True),
         slow("gptj", False),
-        slow("opt", False),
+        slow("phi", False),
     ],
 )
 def test_a_block_keeps_what_was_measured(family, lora):
