@@ -109,6 +109,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
         with common.workspace() as sockets:
             cost = measure_cost(sockets, mbit, is_direct=path == "direct", seconds=1 if options.quick else 5)
         costs[f"{path}, {mbit} Mbit/s"] = cost
+        print(f"  {path}, {mbit} Mbit/s: {cost}", flush=True)
     for part in (part for part in options.parts if part != "cost"):
         if (figures := Kept(folder).figures(key := f"{part} {options.speed} {options.quick}")) is None:
             Kept(folder).keep(key, figures := measure_run(options, part, folder / f"logs-{part}"))
