@@ -7,7 +7,7 @@ unfrozen layers as long as one peer trains alone.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -52,7 +52,9 @@ class LocalParameters:
             self.save()
 
     def serve(self, network: Network) -> None:
-        """Answer `check_shared`."""
+        """Answer `check_shared`, also before `load`."""
+        with contextlib.suppress(FileNotFoundError), self._open() as file:
+            self._trained = file.metadata()["trained"]
 
         async def answer(*_: Any) -> Answer:
             return {"name": self._trained}, b""
@@ -69,12 +71,19 @@ class LocalParameters:
 
     def load(self, *, keep_values: bool) -> None:
         """`keep_values`: the script has restored newer ones itself."""
+        with contextlib.suppress(FileNotFoundError), self._open() as file:
+            self._trained, names = file.metadata()["trained"], file.keys()
+            self._changed = {name: self._tensors.unshared[name] for name in names}
+            for name in [] if keep_values else names:
+                self._changed[name].detach().copy_(file.get_tensor(name))
+
+    @contextlib.contextmanager
+    def _open(self) -> Iterator[safetensors.safe_open]:
         try:
-            with contextlib.suppress(FileNotFoundError), safetensors.safe_open(self.file, framework="pt") as file:
-                self._trained, names = file.metadata()["trained"], file.keys()
-                self._changed = {name: self._tensors.unshared[name] for name in names}
-                for name in [] if keep_values else names:
-                    self._changed[name].detach().copy_(file.get_tensor(name))
+            with safetensors.safe_open(self.file, framework="pt") as file:
+                yield file
+        except FileNotFoundError:
+            raise
         except (OSError, KeyError, safetensors.SafetensorError) as error:
             do = "delete it to continue with the script's frozen parameters"
             raise StateError(f"cannot read {self.file}", why=str(error), do=do) from None

@@ -81,7 +81,6 @@ class LoopNode(Node):
         check_same_model(self.run, tensors.config)
         assert self.run.loop is not None and self.run.access is not None
         self.local = LocalParameters(tensors, self.entry.folder, self.bus)
-        self.local.load(keep_values=True)
         self.local.serve(self.network)
         check_shared(self.network, self.run.access.owner or "")
         is_restored = self._optimizer.param_groups[0].get(RUN_KEY) == self.run.run_id
