@@ -133,8 +133,8 @@ def test_a_whole_swarm_that_was_switched_off_comes_back(tmp_path: Path, together
 def test_a_damaged_newest_checkpoint_costs_its_rounds_and_no_more(tmp_path: Path, damage: str) -> None:
     with peers_in_process() as make:
         [peer] = start_swarm(make, tmp_path, 1)
+        older = versions(peer)  # first, because rounds continue while the checkpoint is written
         peer.participant.write_checkpoint()
-        older = versions(peer)
         wait_for_rounds([peer])
         leave(peer)
         newest = versions(peer)
