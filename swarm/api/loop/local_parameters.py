@@ -78,7 +78,7 @@ class LocalParameters:
                 self._changed[name].detach().copy_(file.get_tensor(name))
 
     @contextlib.contextmanager
-    def _open(self) -> Iterator[safetensors.safe_open]:
+    def _open(self) -> Iterator[Any]:
         try:
             with safetensors.safe_open(self.file, framework="pt") as file:
                 yield file
