@@ -112,6 +112,7 @@ def test_the_dht_answers_and_stores_for_people_of_the_run_only(nets):
 @pytest.mark.parametrize(
     "run", [INVITED_RUN, dataclasses.replace(RUN, access=AccessConfig(owner=OWNER.peer_id))], ids=["invite", "open"]
 )
+@pytest.mark.ci
 def test_removed_peer_is_refused_and_told_also_after_returning(nets, run):
     owner, friend, other = swarm(nets, "owner", "friend", "other", run=run)
     assert owner.run(owner.notices.remove(OWNER, friend.peer_id)) >= 1

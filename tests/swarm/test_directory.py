@@ -25,6 +25,7 @@ from tests.swarm.network_support import (
 )  # fmt: skip
 
 
+@pytest.mark.ci
 def test_peers_learn_of_each_other_through_those_between_them(nets):
     """C has met B only, and B tells it of A (the DHT is not asked)."""
     a, b, c = nets.start("a"), nets.start("b"), nets.start("c")
@@ -57,6 +58,7 @@ def test_separate_dhts_merge_when_their_peers_meet(nets):
         assert network.run(network.dht.entries(name)) == {other.peer_id: "here"}
 
 
+@pytest.mark.ci
 def test_a_dht_whose_calls_have_all_timed_out_gives_no_count_and_recovers(nets, monkeypatch):
     monkeypatch.setattr(directories, "DHT_TTL_S", 2.0)
     a, b = nets.start("a"), nets.start("b")
@@ -191,6 +193,7 @@ def contacts(prefix, count):
     return [{"peer_id": key_of(f"{prefix} {n}"), "maddrs": ["/ip4/127.0.0.1/tcp/1"]} for n in range(count)]
 
 
+@pytest.mark.ci
 def test_one_stranger_cannot_flood_the_directory(nets, monkeypatch):
     monkeypatch.setattr(peer_table, "MAX_HEARSAY", 20)
     a, b, c = nets.start("a"), nets.start("b"), nets.start("c")

@@ -101,6 +101,7 @@ class IdleKeys:
 
 
 @pytest.mark.parametrize("count", some([10, 200], always=1))
+@pytest.mark.ci
 def test_a_friend_joins_among_idle_keys(tmp_path: Path, count: int) -> None:
     run = write_run(tmp_path, format=2)
     with peers_in_process() as make:

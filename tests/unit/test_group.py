@@ -96,6 +96,7 @@ def test_second_member_needs_a_valid_invitation(invitation, removed, reason):
     assert bool(refusal_of(card_of(ADA).verified_ticket(), roster, removed)) == (ADA.peer_id in removed)
 
 
+@pytest.mark.ci
 def test_the_owner_invites_members_through_a_rendezvous_peer_and_removes_one(folder, nets, capsys):
     rendezvous, (path, run) = nets.make("rendezvous"), make_home(folder / "owner")
     rendezvous.run(rendezvous.start_as_rendezvous(folder=folder, listen=LOOPBACK, announce=[]))

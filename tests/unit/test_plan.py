@@ -70,6 +70,7 @@ def test_plan_reports_how_many_peers_a_run_can_use(
     assert f"can use {useful} peers for each fragment" in text and words in text
 
 
+@pytest.mark.ci
 def test_gpt_j_on_the_usual_machines(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     found = planned("--run", run_file(tmp_path), capsys=capsys)
     assert found["trained_parameters"] == GPT_J and found["rounds"] == 541
@@ -137,6 +138,7 @@ def test_stages_send_hidden_states_on_and_gradients_back(tmp_path: Path, capsys:
         assert peer["pipeline_bytes"] == 1e6 * ((forward if end < 4 else 0) + (back if first > 0 else 0))
 
 
+@pytest.mark.ci
 def test_text_report_is_short_and_has_the_key_figures(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert plan.main(["--run", run_file(tmp_path), "--memory", "6GB+28GB", "24GB+56GB"]) == 0
     text = capsys.readouterr().out

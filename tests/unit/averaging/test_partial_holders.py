@@ -158,6 +158,7 @@ def test_a_parted_swarm_comes_together_and_loses_nothing(make_run: MakeRun, keys
 
 
 @pytest.mark.parametrize("holds", [(1, 2), slow((0,)), slow((0, 1, 2))])
+@pytest.mark.ci
 def test_a_newcomer_takes_over_the_fragments_that_it_holds_and_no_others(
     make_run: MakeRun, keys: list[Keypair], holds: tuple[int, ...]
 ) -> None:

@@ -291,6 +291,7 @@ def test_unfinished_tasks_are_cancelled_with_their_scenario() -> None:
     assert ended == ["first", "second"] and all(task.cancelled() for task in tasks)
 
 
+@pytest.mark.ci
 def test_surplus_peers_contribute_through_subgroups(
     make_run: Callable[..., RunConfig],
     layout: FragmentLayout,

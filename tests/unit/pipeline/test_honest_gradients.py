@@ -112,6 +112,7 @@ class Holders:
         slow(torch.bfloat16, 1000),
     ],
 )
+@pytest.mark.ci
 def test_honest_peers_are_not_blamed(dtype: torch.dtype, count: int) -> None:
     holders, events, cosines = Holders(dtype), list[Event](), list[float]()
     rng = torch.Generator().manual_seed(0)

@@ -50,6 +50,7 @@ def test_pairs_are_learnt_as_preferences_only_with_adapters_and_in_new_runs(aske
     assert file_of(asked) == stored and not load_run(stored).phases
 
 
+@pytest.mark.ci
 def test_rows_and_answers_follow_the_data_the_model_and_the_memory(asked, tmp_path):
     def chosen(row, *, positions=4096, **options):
         model = save_model(tmp_path / str(positions), positions=positions)

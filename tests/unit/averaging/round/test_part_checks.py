@@ -188,6 +188,7 @@ def test_a_part_of_all_results_is_checked(make_world, monkeypatch):
 
 
 @pytest.mark.parametrize("seed", seeds(100, always=1))
+@pytest.mark.ci
 def test_a_liar_is_found_within_ten_times_as_many_results_as_it_takes_for_one_check(make_world, seed):
     async def scenario():
         world = make_world()

@@ -113,6 +113,7 @@ def states_of(peer: Peer, fragment: int) -> GlobalState:
     return state
 
 
+@pytest.mark.ci
 def test_every_fragment_comes_to_be_on_two_disks_and_stays_fresh(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path
 ) -> None:
@@ -141,6 +142,7 @@ def test_every_fragment_comes_to_be_on_two_disks_and_stays_fresh(
     play(scenario())
 
 
+@pytest.mark.ci
 def test_a_copy_is_downloaded_once_and_then_follows_the_rounds(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path
 ) -> None:
@@ -192,6 +194,7 @@ def test_when_the_only_holder_dies_the_next_one_goes_on_from_the_newest_copy(
     play(scenario())
 
 
+@pytest.mark.ci
 def test_a_peer_that_is_placed_on_the_lost_fragment_goes_on_from_its_own_copy(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path
 ) -> None:
@@ -213,6 +216,7 @@ def test_a_peer_that_is_placed_on_the_lost_fragment_goes_on_from_its_own_copy(
     play(scenario())
 
 
+@pytest.mark.ci
 def test_another_peer_that_is_placed_there_downloads_it(make_run: MakeRun, keys: list[Keypair], tmp_path: Path) -> None:
     async def scenario() -> None:
         world, peers = make_spared(make_run, keys, tmp_path, seed=4)

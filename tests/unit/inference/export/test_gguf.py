@@ -141,6 +141,7 @@ def test_mistakes_are_explained_before_anything_is_written(command, tmp_path, mo
             assert code == 2 and expected in said and not (tmp_path / "out").exists()
 
 
+@pytest.mark.ci
 def test_the_converter_is_called_and_its_error_is_passed_on(command, tmp_path):
     script = tmp_path / "convert_hf_to_gguf.py"
     script.write_text("import os, sys; open(sys.argv[3], 'w').write('GGUF' + str(os.listdir(sys.argv[1])))")

@@ -36,6 +36,7 @@ def test_invariants_hold_with_two_places_per_round(group: int) -> None:
 
 
 @pytest.mark.parametrize("group", seeds(GROUPS, always=1))
+@pytest.mark.ci
 def test_invariants_hold_in_older_formats(group: int) -> None:
     for seed in range(group, COUNT, GROUPS):
         format = OLDER_FORMATS[seed % len(OLDER_FORMATS)]
