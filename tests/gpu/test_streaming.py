@@ -127,5 +127,5 @@ def test_a_peer_trains_validates_is_scored_and_resumes(tmp_path, monkeypatch):
     monkeypatch.setattr(streaming, "stream_blocks", lambda *args: counts.append(len(args[0])) or stream_blocks(*args))
     monkeypatch.setattr(mode_selector.MemoryModeSelector, "_for_whole_model", only_streaming)
     events = train_alone(tmp_path, "cuda", lora=True, is_streamed=True)
-    assert counts[-2:] == [2, 2]  # earlier calls are from the check of the device
+    assert counts == [3, 3, 2, 2]  # the first two are from the check of the device
     assert any("2 layers streamed" in one.text for one in events if isinstance(one, Check))
