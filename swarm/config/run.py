@@ -44,7 +44,7 @@ MAX_RUN_CONFIG_BYTES = 8_000
 """a run config travels in one DHT record, and records over 10 kB break the DHT"""
 MAX_EXTRAS_BYTES = 2**34
 
-SPOKEN_FORMATS = (1, 5)
+SPOKEN_FORMATS = (1, 6)
 """The oldest and the newest format that this version speaks. A format is everything that peers must do alike: messages,
 codec, outer step and the rules of a round. Rounds use the newest one that all holders of a fragment speak, but
 formats from 3 on only in runs that require them"""
@@ -171,7 +171,7 @@ class RunConfig:
     """SHA-256 of each fragment at version 0, so that a peer that joins can check it. Filled in by the peer that starts
     the run"""
     format: int = 1
-    """Oldest format that peers may speak. A new run whose file names none gets the newest, 5. See
+    """Oldest format that peers may speak. A new run whose file names none gets the newest, 6. See
     [what each one adds](compatibility.md#formats)"""
     base_digests: list[str] = field(default_factory=list)
     """Digest of each fragment's frozen base, for runs with `model.lora`. Filled in by the peer that starts the run"""
@@ -345,7 +345,7 @@ def load_run(path: str | Path) -> RunConfig:
         keys = ("adaptive", "seats", "min_round_s")
         if document.get("share_text") or (isinstance(averaging, dict) and any(map(averaging.get, keys))):
             document = {**document, "format": 3}
-        for older in (document, {**document, "format": 4}):
+        for older in (document, {**document, "format": 4}, {**document, "format": 5}):
             with contextlib.suppress(ConfigError):
                 return run_from_dict(older, origin=str(path))
         document = {**document, "format": SPOKEN_FORMATS[1]}

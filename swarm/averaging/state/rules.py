@@ -1,62 +1,12 @@
-"""What each format requires of peers. Code asks these rules instead of comparing format numbers."""
+"""Which rules of its format (config/formats.py) hold in the rounds of a run."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
-
 from swarm.config import RunConfig
+from swarm.config.formats import FORMAT_RULES, FormatRules, rules_of_format
 
+__all__ = ["FORMAT_RULES", "FormatRules", "rules_of", "rules_of_format"]
 
-@dataclass(frozen=True)
-class FormatRules:
-    signs_work: bool = False
-    """members sign their contributions, and reducers list what they averaged so that others can check it"""
-    is_protected: bool = False
-    """commits need the votes of recent contributors; the run has a nonce and digests of its tokenizer and base"""
-    holds_back: bool = False
-    """the share of a contribution that reducers leave out stays in its peer's drift"""
-    bounds_results: bool = False
-    """every holder refuses a result that is too large (result_size.py)"""
-    requires_standing: bool = False
-    """reducing, votes and the token count depend on what a peer has contributed (standing.py)"""
-    is_amendable: bool = False
-    """the owner can change the run while it trains (control.py)"""
-    allows_rollback: bool = False
-    """the run can return to earlier weights, by an amendment or after it has diverged"""
-    has_seats: bool = False
-    """only a bounded number of peers train a fragment at a time (roster.py)"""
-    has_final_versions: bool = False
-    """no commit follows the one that ends the run, unless the owner continues it (finality.py)"""
-    limits_speed_up: bool = False
-    """the speed-up of an adaptive run shrinks if its rounds are long or it has few steps (scaling.py)"""
-    bounds_whitening: bool = False
-    """an adaptive run whitens narrow groups of columns, and less the shorter the run is (whitening.py)"""
-    hashes_with_blake3: bool = False
-    """the chunks of a state that a commit has made are hashed with BLAKE3 instead of SHA-256 (global_state.py)"""
-    balances_texts: bool = False
-    """a private, adaptive run lists its members' texts, and reads each in proportion to its size (averaging/texts/)"""
-    trusts_scripts: bool = False
-    """in the run of a training script, a round of one peer is exact, and a round of trusted peers has no size limit"""
-
-
-FORMAT_RULES = {
-    1: FormatRules(),
-    2: FormatRules(signs_work=True, is_protected=True),
-    3: FormatRules(
-        signs_work=True,
-        is_protected=True,
-        holds_back=True,
-        bounds_results=True,
-        requires_standing=True,
-        is_amendable=True,
-        allows_rollback=True,
-        has_seats=True,
-    ),
-}
-FORMAT_RULES[4] = replace(
-    FORMAT_RULES[3], has_final_versions=True, limits_speed_up=True, bounds_whitening=True, hashes_with_blake3=True
-)
-FORMAT_RULES[5] = replace(FORMAT_RULES[4], balances_texts=True, trusts_scripts=True)
 _SYNC_RULES = {
     number: FormatRules(
         signs_work=rules.signs_work,
@@ -67,11 +17,6 @@ _SYNC_RULES = {
     for number, rules in FORMAT_RULES.items()
 }
 """`sync` runs want the exact mean of all gradients, and have neither drift nor a contributor history"""
-
-
-def rules_of_format(number: int) -> FormatRules:
-    """The rules of a round's messages. A format that is newer than this version has at least the newest known rules."""
-    return FORMAT_RULES[min(number, max(FORMAT_RULES))]
 
 
 def rules_of(run: RunConfig) -> FormatRules:
