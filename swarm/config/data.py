@@ -14,6 +14,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
+from swarm.config.formats import FORMAT_RULES
 from swarm.config.objectives import OBJECTIVE_SPECS, ObjectiveSpec
 from swarm.config.reader import need
 
@@ -143,6 +144,7 @@ class SourceConfig:
     system_prompt: str = ""
     """System message for the chats, pairs and prompts that have none. Needs format 4"""
 
+    rules = FORMAT_RULES[max(FORMAT_RULES)]  # not a key: the reading rules, see `source_to_read`
     is_legacy = False  # not a key: see `LegacySource`
     is_before_format_5 = False  # not a key: see `Format4Source`
 
@@ -155,7 +157,17 @@ class ConcatenatedSource(SourceConfig):
     """The `data` of a run without phases. Its documents are joined in the order of their names, over all patterns."""
 
 
-class Format4Source(SourceConfig):
+class Format5Source(SourceConfig):
+    """A source of a run of format 5 or older, to which no later reading rule applies."""
+
+    rules = FORMAT_RULES[5]
+
+
+class Format5ConcatenatedSource(ConcatenatedSource, Format5Source):
+    pass
+
+
+class Format4Source(Format5Source):
     """A source whose run is older than the rules that format 5 has added for splits, nested rows and column names."""
 
     is_before_format_5 = True
@@ -178,9 +190,12 @@ class LegacyConcatenatedSource(ConcatenatedSource, LegacySource):
 
 def source_to_read(source: DataConfig | SourceConfig, *, run_format: int, is_concatenated: bool) -> SourceConfig:
     """The source as the class that tells readers which rules apply."""
-    older = (Format4Source, Format4ConcatenatedSource) if run_format == 4 else (LegacySource, LegacyConcatenatedSource)
-    kinds = (SourceConfig, ConcatenatedSource) if run_format >= 5 else older
-    return kinds[is_concatenated](**vars(source))
+    kinds: dict[int, tuple[type[SourceConfig], type[SourceConfig]]] = {
+        3: (LegacySource, LegacyConcatenatedSource),
+        4: (Format4Source, Format4ConcatenatedSource),
+        5: (Format5Source, Format5ConcatenatedSource),
+    }
+    return kinds.get(max(3, run_format), (SourceConfig, ConcatenatedSource))[is_concatenated](**vars(source))
 
 
 @dataclass(frozen=True)

@@ -37,6 +37,12 @@ class FormatRules:
     """in the run of a training script, a round of one peer is exact, and a round of trusted peers has no size limit"""
     scales_long_runs: bool = False
     """a long adaptive run on all weights has outer momentum, and a critical batch size that grows with its length"""
+    holds_out_by_size: bool = False
+    """the held-out share of plain text is a share of its size, and long documents are split (held_out_split.py)"""
+    uses_document_separator: bool = False
+    """documents end with the separator of the model's pretraining, even if `eos_token` is the end of a turn"""
+    detects_layouts: bool = False
+    """files are also read in legacy encodings and without a header or roles, and PDFs are read with PDFium"""
 
 
 FORMAT_RULES = {
@@ -60,6 +66,9 @@ FORMAT_RULES[5] = replace(FORMAT_RULES[4], balances_texts=True, trusts_scripts=T
 FORMAT_RULES[6] = replace(
     FORMAT_RULES[5],
     scales_long_runs=True,
+    holds_out_by_size=True,
+    uses_document_separator=True,
+    detects_layouts=True,
 )
 
 

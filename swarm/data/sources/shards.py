@@ -191,7 +191,9 @@ def _as_shards(
 def cache_settings(source: SourceConfig) -> dict[str, object]:
     """What the caches of a source depend on. Those of an older run keep their names, since they can be large."""
     settings = {key: value for key, value in vars(source).items() if not (source.is_legacy and key in FORMAT_4_KEYS)}
-    return settings if source.is_before_format_5 else settings | {"run_format": 5}
+    if source.is_before_format_5:
+        return settings
+    return settings | {"run_format": 6 if source.rules.holds_out_by_size else 5}
 
 
 def _from_beginning(
