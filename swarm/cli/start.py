@@ -62,6 +62,8 @@ def start_config(arguments: Sequence[str]) -> PeerConfig:
             do="swarm start MODEL DATA. For several files, name their folder, or put a pattern in quotes: 'texts/*.md'",
         )
     words += ["--new-swarm", *map("=".join, zip(missing, operands, strict=True))]
+    if "--from-scratch" in flags:
+        flags.add("--full")
     words += [_OPPOSITES[flag][0] for flag in ("--full", "--open") if flag not in flags]
     config = parse_peer_config(words, os.environ, command="start")
     # these flags override SWARM_* variables and the config file

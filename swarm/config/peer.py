@@ -230,6 +230,8 @@ class PeerConfig:
     relay: str | None = option(None, MACHINE, RELAY)
     """reach a run's peers in other networks through an iroh relay: public (run by iroh's makers), a URL, or off; it is
     remembered (default: the relay in your invitation, if any)"""
+    from_scratch: bool = option(False, MODEL)
+    """train all weights from random values; only the model's architecture and tokenizer are used"""
 
     def without_model(self) -> PeerConfig:
         """Without the options that a new run file is made from."""

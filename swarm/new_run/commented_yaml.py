@@ -20,6 +20,7 @@ COMMENTS = {
     "name": "the run's id begins with it",
     "format": "version of the protocol that peers must speak",
     "model.source": "a folder, or an id on the Hugging Face hub",
+    "model.config": "the architecture; the weights start random",
     "model.lora": "small adapters are trained, and the model itself is frozen",
     "model.lora.rank": "more can learn more, and costs more memory and traffic",
     "model.lora.alpha": "scale of the adapters: twice the rank is usual",
@@ -86,7 +87,7 @@ def commented_yaml(run: RunConfig, *, file: str, text_tokens: int = 0) -> str:
 #   swarm peer --new-swarm --run {printable(path, max_chars=5000)}
 #
 # With --check it shows what the run would do, and starts nothing. All peers of a run share these settings, so a changed
-# file starts a new run from the weights in model.source. docs/reference/run-file.md lists all keys.
+# file starts a new run from the initial weights. docs/reference/run-file.md lists all keys.
 """
     entries = ["".join(f"{line}\n" for line in _lines(key, value, "", comments)) for key, value in _entries(run, "")]
     sections = [entry for entry in entries if "\n " in entry]
@@ -108,7 +109,7 @@ def _lines(key: str, value: Any, at: str, comments: dict[str, str]) -> Iterator[
     inner: list[tuple[str, Any]] = []
     if dataclasses.is_dataclass(value):
         inner = list(_entries(value, f"{at}{key}."))
-    elif at + key == "sources":
+    elif at + key in ("sources", "model.config"):
         inner = list(value.items())
     line = f"{indent}{_scalar(key)}:" if inner else f"{indent}{_scalar(key)}: {_flow(value)}"
     if comment and len(line) > COMMENT_COLUMN:

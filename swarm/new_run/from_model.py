@@ -15,7 +15,7 @@ from swarm.events import Check, Warning
 from swarm.host.home import Home
 from swarm.new_run.chosen_text import ChosenText, choose_text, with_tilde
 from swarm.new_run.commented_yaml import commented_yaml
-from swarm.new_run.from_adapter import merged_model_folder
+from swarm.new_run.from_adapter import adapter_digest, merged_model_folder
 from swarm.new_run.overrides import given_settings
 from swarm.new_run.run_files import (
     RunFile,
@@ -119,10 +119,13 @@ def run_from_model(config: PeerConfig, say: Callable[[str], object] = lambda tex
     assert config.data is not None, "parse_peer_config asks for it"
     text = choose_text(config.data, all_files=config.all_files)
     upload = config.expected_upload or USUAL_SWARM.upload_bytes_per_s
-    merged = merged_model_folder(str(config.model), Path(config.home), say)
+    if config.from_scratch and adapter_digest(Path(str(config.model)).expanduser()):
+        raise ConfigError("--from-scratch needs a model", why=f"{config.model} is an adapter", do="name its base model")
+    merged = None if config.from_scratch else merged_model_folder(str(config.model), Path(config.home), say)
     model = merged or options_of(config, text).model
     if config.share_model and not config.check:  # a preview does not need the weights
-        model = shared_model_folder(model, given_settings(config).get("model.revision"), Path(config.home), say)
+        revision = given_settings(config).get("model.revision")
+        model = shared_model_folder(model, revision, Path(config.home), say, with_weights=not config.from_scratch)
     run, size = choose_settings(
         text,
         model,
@@ -139,6 +142,7 @@ def run_from_model(config: PeerConfig, say: Callable[[str], object] = lambda tex
         eval_data=config.eval_data,
         columns=dict(named.split("=", 1) for named in config.column),
         system_prompt=config.system_prompt or "",
+        from_scratch=config.from_scratch,
     )
     if not any(key in ("model.lora", "model.lora.base") for key in given_settings(config)):
         run = with_fitting_base(run, config, say)

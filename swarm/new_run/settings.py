@@ -37,6 +37,7 @@ from swarm.model.architecture import architecture
 from swarm.model.objectives.training_loss import loss_of, prepare_for_loss
 from swarm.model.skeleton import build_skeleton
 from swarm.new_run.chosen_text import ChosenText, choose_eval_files
+from swarm.new_run.from_scratch import with_random_weights
 from swarm.new_run.overrides import with_settings
 from swarm.new_run.post_training import (
     PAIRS_PER_STEP,
@@ -119,6 +120,7 @@ def choose_settings(
     eval_data: str | None = None,
     columns: dict[str, str] | None = None,
     system_prompt: str = "",
+    from_scratch: bool = False,
 ) -> tuple[RunConfig, TextSize]:
     """A run that trains this model on this text, and how much text it is. `memory_bytes`: what the starter may use; by
     default all of its GPU, or else of its main memory. `reward`: the value of --reward. `given`: values that the user
@@ -153,12 +155,15 @@ def choose_settings(
     if not run.phases and any(one.format not in ("text", "chat") for one in run.sources.values()):
         run = replace(run, phases=[PhaseConfig(objective="answers")])  # as for chats, which need no objective
     run = with_settings(run, given, without=("train", "averaging", "phases"))
+    if from_scratch:
+        run = with_random_weights(run)
+        given = {key: value for key, value in given.items() if key != "model.revision"}
     if "phases.objective" in given:  # the defaults below depend on it
         run = with_settings(run, {"phases.objective": given["phases.objective"]})
     config = architecture(run)
     text_config = config.get_text_config()
     tokenizer = load_tokenizer(run, rows=text_config.vocab_size)
-    skeleton = build_skeleton(replace(run, model=ModelConfig(source=model), phases=[]))
+    skeleton = build_skeleton(replace(run, model=replace(run.model, lora=None), phases=[]))
     prepare_for_loss(skeleton, loss_of(run))
     parameters = sum(parameter.numel() for parameter in skeleton.parameters())
     base = choose_base(parameters, is_bf16=config.dtype == torch.bfloat16, memory_bytes=memory_bytes or _memory_bytes())

@@ -25,7 +25,9 @@ from swarm.new_run.chosen_text import with_tilde
 from swarm.new_run.from_adapter import MERGED_MODELS
 
 
-def shared_model_folder(source: str, revision: str | None, home: Path, say: Callable[[str], object]) -> str:
+def shared_model_folder(
+    source: str, revision: str | None, home: Path, say: Callable[[str], object], *, with_weights: bool = True
+) -> str:
     """The folder with this revision of the hub model `source`; `source` itself if it is a folder. Raises SwarmError."""
     if is_folder(source):
         return source
@@ -33,12 +35,15 @@ def shared_model_folder(source: str, revision: str | None, home: Path, say: Call
     if config is None:
         raise ConfigError(f"there is no model in {source}", why="it has no config.json", do="check the id")
     commit = config.parent.name
-    folder = home.expanduser().absolute() / MERGED_MODELS / f"hub-{commit[:12]}" / source.rpartition("/")[2]
+    version = f"hub-{commit[:12]}" + ("" if with_weights else "-config")
+    folder = home.expanduser().absolute() / MERGED_MODELS / version / source.rpartition("/")[2]
     say(f"everyone you invite receives a copy of {source}: check that its licence allows that")
     if not (folder / MARKER).is_file():
-        download_weights(source, revision=commit)
-        weights = sorted(set(SafetensorsCheckpoint(source, revision=commit).file_of.values()))
-        names = [*TOKENIZER_FILES, *PROCESSOR_FILES, *([] if weights == [ONE] else [INDEX]), *weights]
+        weights = []
+        if with_weights:
+            download_weights(source, revision=commit)
+            weights = sorted(set(SafetensorsCheckpoint(source, revision=commit).file_of.values()))
+        names = [*TOKENIZER_FILES, *PROCESSOR_FILES, *([] if weights in ([], [ONE]) else [INDEX]), *weights]
         files = {name: path for name in names if (path := _download(source, name, commit)) is not None}
         if missing := [name for name in weights if name not in files]:
             raise ConfigError(f"cannot load the weights of {source}", why=f"{missing[0]} is in its index, but missing")

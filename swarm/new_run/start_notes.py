@@ -107,6 +107,7 @@ def _restart_notes(
     folder = f"./{earlier.run_id}"
     if config.model is not None:
         then = f"repeat this command with {folder} as its model"
+        then += ", and with --full in place of --from-scratch" if config.from_scratch else ""
     else:
         file = with_tilde(str(run_file(config.run)))
         then = f"set model.source to {folder} in the run file, and start that with --new-swarm --run {file}"

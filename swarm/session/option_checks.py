@@ -78,6 +78,13 @@ def _check_new_run(config: PeerConfig, need: _Requirement) -> None:
         if key == "new_data" and config.run:
             do = "to start again on other text, change the name in the run file"
         need(False, key, "is only for --model", why=why, do=do)
+    need(
+        not (config.from_scratch and config.lora),
+        "from_scratch",
+        "cannot be used together with --lora",
+        why="adapters need a pretrained model",
+        do="leave out one of the two",
+    )
     given_settings(config)
     for key in SHARING_OPTIONS:
         need(
