@@ -284,13 +284,14 @@ class PeerSession:
             for note in start_notes(self._config, peer.run, self._home, has_group=has_group):
                 self._bus.emit(note)
         ending, scores = RunEnding(peer, peer.config, self._bus, self._stop), SharedScorecard(peer)
-        members = ScoreExchange(peer)
+        members = ScoreExchange(peer.entry, peer.network, self._bus)
+        members.start(peer.name, reads_text=peer.plan is None or peer.plan.fragment_span[0] == 0)
         if peer.is_complete():
             if peer.config.stay:
                 peer.start_averaging()
             if peer.handover is None:
                 with contextlib.closing(Validator(peer, scores.evaluator)) as validator:
-                    self._validate_final_weights(validator, members)
+                    self._validate_final_weights(peer, validator, members)
             return self._end_run(peer, ending, scores)
         peer.start()
         reason, pause = None, ""
@@ -311,7 +312,7 @@ class PeerSession:
             ending.save_last_checkpoint()
             if reason:
                 reason = peer.leave_reason() or reason  # with the tokens of the last round
-                self._validate_final_weights(validator, members)
+                self._validate_final_weights(peer, validator, members)
         if peer.is_complete():
             return self._end_run(peer, ending, scores)
         deposit_work(peer)
@@ -321,10 +322,10 @@ class PeerSession:
             return reason or TOLD_TO_STOP, 0
         return f"paused {pause}", PAUSED
 
-    def _validate_final_weights(self, validator: Validator, members: ScoreExchange) -> None:
+    def _validate_final_weights(self, peer: Participant, validator: Validator, members: ScoreExchange) -> None:
         with contextlib.suppress(Interrupted), self._stop.at_once():
             validator.finish()
-            members.wait_for_final_scores()
+            members.wait_for_final_scores(peer.swarm_tokens() if peer.is_complete() else None)
 
     def _shut_down(self, peer: Participant, step: Callable[[], None]) -> None:
         run_or_exit(step, save=peer.write_checkpoint, report=lambda error: _report(error, self._config))

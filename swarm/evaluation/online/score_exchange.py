@@ -9,74 +9,105 @@ import time
 from typing import Any
 
 from swarm.errors import HomeError, NetworkError
-from swarm.events import Activity, Event, MemberScore, Validation
+from swarm.events import Activity, Bus, Event, MemberScore, Validation
+from swarm.network.network import Network
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.frames import parse_json
 from swarm.network.wire.records import parse
-from swarm.participant.participant import Participant
+from swarm.participant.arrive import SwarmEntry
 from swarm.participant.text.own_text import has_own_text, own_validation_files
 from swarm.train.storage.member_scores import MemberScores, read_member_scores, write_member_scores
 from swarm.train.storage.validation_record import extend_curve, read_validations
 from swarm.ui.status import member_line
 
-CALLS, CALL_S, MAX_SCORES_BYTES = CallRate(10.0, burst=20), 10.0, 64 * 1024
-POLL_S, RETRY_S = 0.25, 2.0
+CALLS = CallRate(10.0, burst=20)
+CALL_S = 10.0
+MAX_SCORES_BYTES = 64 * 1024
+POLL_S = 0.25
+RETRY_S = 2.0
 FINAL_SCORES_S = 60.0
 """How long the owner waits for members that are measuring the final weights"""
 
 
 class ScoreExchange:
-    """Works from its creation until the peer's network stops. Does nothing in an open run, where anyone could lie."""
+    """Works from `start` until the network stops. Does nothing in an open run, where anyone could lie."""
 
-    def __init__(self, peer: Participant) -> None:
-        self._peer, self._folder = peer, peer.entry.folder
-        self._members, self._writing = read_member_scores(self._folder), asyncio.Lock()
+    def __init__(self, entry: SwarmEntry, network: Network, bus: Bus) -> None:
+        self._run = entry.run
+        self._folder = entry.folder
+        self._files = entry.files
+        self._network = network
+        self._bus = bus
+        self._members: dict[str, MemberScores] = {}
+        self._writing = asyncio.Lock()
         self._curve: tuple[Validation, ...] = ()
         self._all_heard_at = 0.0
         """When the members that were waiting for this owner's return have sent their first scores"""
-        if peer.run.access is None or not peer.run.is_private:
-            return
-        if peer.run.access.owner == peer.network.peer_id:
-            self._all_heard_at = time.monotonic() + 2 * RETRY_S
-            for peer_id, scores in self._members.items():
-                self._show(peer_id, scores)
-            peer.network.endpoint.register_handler("scores", self._on_scores, rate=CALLS, max_body=MAX_SCORES_BYTES)
-        if has_own_text(peer.run, peer.entry.files) and not (peer.plan and peer.plan.fragment_span[0] > 0):
-            if own_validation_files(peer.run, peer.entry.files) is not None:
-                self._curve = record.curve if (record := read_validations(self._folder)) else ()
-                peer.bus.listen(self._on_event)
-            self._sending = peer.network.submit(self._send_forever(peer.run.access.owner or ""))
 
-    def wait_for_final_scores(self) -> None:
-        """Call it on the main thread, before the result is chosen."""
-        deadline, record = time.monotonic() + FINAL_SCORES_S, read_validations(self._folder)
+    def start(self, name: str, *, reads_text: bool) -> None:
+        """`name` is this peer's. `reads_text` is False for the later stages of a pipeline."""
+        access = self._run.access
+        if access is None or access.owner is None or not self._run.is_private:
+            return
+        self._members = read_member_scores(self._folder)
+        if access.owner == self._network.peer_id:
+            self._start_receiving()
+        if reads_text and has_own_text(self._run, self._files):
+            self._start_sending(name, access.owner)
+
+    def wait_for_final_scores(self, final_tokens: int | None) -> None:
+        """Call it on the main thread, before the result is chosen. `final_tokens` is None if the run is incomplete."""
+        deadline = time.monotonic() + FINAL_SCORES_S
+        record = read_validations(self._folder)
         if record is not None and record.prefers_best:
             time.sleep(max(0.0, self._all_heard_at - time.monotonic()))
-        if self._peer.is_complete() and self._lacks_final_scores():
-            self._peer.bus.emit(Activity("waiting", "for the scores of your friends; Ctrl+C goes on without them"))
-            while self._lacks_final_scores() and time.monotonic() < deadline:
-                time.sleep(POLL_S)
+        if final_tokens is None or not self._lacks_scores(final_tokens):
+            return
+        self._bus.emit(Activity("waiting", "for the scores of your friends; Ctrl+C goes on without them"))
+        while self._lacks_scores(final_tokens) and time.monotonic() < deadline:
+            time.sleep(POLL_S)
 
-    def _lacks_final_scores(self) -> bool:
-        peer, members = self._peer, self._members
-        return any(
-            totals.swarm_tokens < peer.swarm_tokens()
-            for peer_id, status in peer.network.directory.alive().items()
-            if peer_id in members and len(status.held()) == peer.run.fragments and not status.is_dormant
-            for totals in members[peer_id].curve[-1:]
-        )
+    def _start_receiving(self) -> None:
+        self._all_heard_at = time.monotonic() + 2 * RETRY_S
+        for peer_id, scores in self._members.items():
+            self._show(peer_id, scores)
+        self._network.endpoint.register_handler("scores", self._on_scores, rate=CALLS, max_body=MAX_SCORES_BYTES)
+
+    def _start_sending(self, name: str, owner: str) -> None:
+        """A member without held-out rows sends an empty curve, which tells the owner that a text is not measured."""
+        if own_validation_files(self._run, self._files) is not None:
+            record = read_validations(self._folder)
+            self._curve = record.curve if record else ()
+            self._bus.listen(self._on_event)
+        self._sending = self._network.submit(self._send_forever(name, owner))
+
+    def _lacks_scores(self, tokens: int) -> bool:
+        """Whether a live member that validates the whole model has not yet reported on the one with these tokens."""
+        for peer_id, status in self._network.directory.alive().items():
+            scores = self._members.get(peer_id)
+            can_measure = len(status.held()) == self._run.fragments and not status.is_dormant
+            if can_measure and scores and scores.curve and scores.curve[-1].swarm_tokens < tokens:
+                return True
+        return False
 
     def _on_event(self, event: Event) -> None:
-        if isinstance(event, Validation) and math.isfinite(event.loss):
+        if not isinstance(event, Validation) or not math.isfinite(event.loss):
+            return
+        lacks_answers = self._curve and self._curve[0].questions and not event.questions
+        if not lacks_answers:  # such a result is no candidate for the best checkpoint
             self._curve = extend_curve(self._curve, event)
 
-    async def _send_forever(self, owner: str) -> None:
-        network, stored, sent = self._peer.network, None, None
+    async def _send_forever(self, name: str, owner: str) -> None:
+        network = self._network
+        stored = None
+        sent = None
         while True:
-            if (curve := self._curve) is not stored:
-                await self._store(network.peer_id, MemberScores.of(self._peer.name, stored := curve))
+            curve = self._curve  # another thread replaces it
+            if curve is not stored:
+                await self._store(network.peer_id, await asyncio.to_thread(MemberScores.of, name, curve))
+                stored = curve
             if curve is not sent and owner in network.directory.alive():
                 try:
                     body = self._members[network.peer_id].model_dump_json().encode()
@@ -100,6 +131,7 @@ class ScoreExchange:
             self._members = members
 
     def _show(self, peer_id: str, scores: MemberScores) -> None:
-        if scores.curve and peer_id != self._peer.network.peer_id:
-            text = member_line(scores.name, scores.results[-1])
-            self._peer.bus.emit(MemberScore(peer_id, scores.name, scores.curve[-1].model_dump(), text))
+        if scores.curve and peer_id != self._network.peer_id:
+            newest = scores.curve[-1]
+            text = member_line(scores.name, newest.result)
+            self._bus.emit(MemberScore(peer_id, scores.name, newest.model_dump(exclude={"paired"}), text))

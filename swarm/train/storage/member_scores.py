@@ -14,9 +14,25 @@ from pydantic import Field, TypeAdapter
 from swarm.events import Validation
 from swarm.host.home import atomic_write
 from swarm.network.wire.records import Strict, TokenCount
-from swarm.train.storage.validation_record import MAX_CURVE_POINTS, ValidationRecord, is_clearly_better
+from swarm.train.storage.validation_record import MAX_CURVE_POINTS, PairedResults, ValidationRecord
+from swarm.train.storage.verdict import METRICS, PairedTotals, paired_totals
 
 MEMBER_SCORES_FILE = "member-scores.json"
+
+
+_Rows = Annotated[int, Field(ge=0, le=1_000_000)]
+
+
+class _PairedTotals(Strict):
+    """`PairedTotals` as a message."""
+
+    rows: _Rows
+    before: float
+    after: float
+    squares: Annotated[float, Field(ge=0)]
+    rose: _Rows
+    fell: _Rows
+    is_binary: bool
 
 
 class Totals(Strict):
@@ -30,6 +46,17 @@ class Totals(Strict):
     ranks_pairs: bool
     reward: float | None
     reward_error: float
+    paired: Annotated[dict[str, _PairedTotals], Field(max_length=len(METRICS), exclude_if=lambda one: not one)] = {}
+    """By metric, this result compared with the member's newest one. Earlier releases do not send it"""
+
+    @classmethod
+    def of(cls, result: Validation, newest: Validation) -> Totals:
+        totals = paired_totals(result.rows, newest.rows)
+        return cls(**vars(result), paired={metric: _PairedTotals(**vars(one)) for metric, one in totals.items()})
+
+    @property
+    def result(self) -> Validation:
+        return Validation(**self.model_dump(exclude={"paired"}))
 
 
 class MemberScores(Strict):
@@ -40,16 +67,27 @@ class MemberScores(Strict):
 
     @classmethod
     def of(cls, name: str, results: Sequence[Validation]) -> MemberScores:
-        curve = [Totals(**vars(result)) for result in results]
+        curve = [Totals.of(result, results[-1]) for result in results]
         return cls(name=name, held_out=results[-1].held_out if results else "", curve=curve)
 
     @property
     def results(self) -> list[Validation]:
-        return [Validation(**totals.model_dump()) for totals in self.curve]
+        return [totals.result for totals in self.curve]
 
     def has_text_of(self, record: ValidationRecord) -> bool:
-        """The part of a digest after the dash only says for how many rows there was time."""
-        return self.held_out.partition("-")[0] == record.held_out.partition("-")[0]
+        return _text_of(self.held_out) == _text_of(record.held_out)
+
+    def compare(self, best_tokens: int, newest_tokens: int) -> PairedResults | None:
+        """This member's results for the models with these tokens, or None if it has not measured both."""
+        points = [one for one in self.curve if one.paired] or self.curve
+        before = [one for one in points if one.swarm_tokens <= best_tokens]
+        after = [one for one in points if one.swarm_tokens >= best_tokens]
+        if not before or not after or after[-1].swarm_tokens < newest_tokens:
+            return None
+        # members rarely measure the very same weights, so the worse of the two nearest results stands in
+        best = max(before[-1], after[0], key=lambda one: one.loss if one.reward is None else -one.reward)
+        totals = {metric: PairedTotals(**one.model_dump()) for metric, one in best.paired.items()}
+        return PairedResults(best.result, after[-1].result, totals)
 
 
 _BY_PEER_ID = TypeAdapter(dict[str, MemberScores])
@@ -70,34 +108,19 @@ def write_member_scores(folder: Path, members: dict[str, MemberScores]) -> None:
 def is_best_for_all(record: ValidationRecord, members: dict[str, MemberScores], contributors: Collection[str]) -> bool:
     """Whether the best checkpoint of `record` is clearly better than its newest weights on all members' rows together.
     It is not if a score is missing, since the newest weights have trained longest on every text."""
-    others = [member.results for member in members.values() if not member.has_text_of(record)]
+    others = [member for member in members.values() if not member.has_text_of(record)]
     is_on_own_text = len(others) < len(members)
     if is_on_own_text and not members.keys() >= set(contributors):
         return False
-    if not others:
-        return record.prefers_best
-    at, best, newest = record.best.swarm_tokens, [record.best], [record.newest]
-    for results in others:
-        before = [result for result in results if result.swarm_tokens <= at]
-        after = [result for result in results if result.swarm_tokens >= at]
-        if not (before and after) or after[-1].swarm_tokens < record.newest.swarm_tokens:
-            return False
-        # members rarely measure the very same weights, so the worse of the two nearest results stands in
-        best.append(max(before[-1], after[0], key=lambda one: one.loss if one.reward is None else -one.reward))
-        newest.append(after[-1])
-    is_candidate = 0 < at < record.newest.swarm_tokens and not record.misses_added_text
-    return is_candidate and is_clearly_better(_pooled(best), _pooled(newest))
+    texts = {}  # by digest, so that the rows of two members with the same file count once
+    for member in others:
+        if results := member.compare(record.best.swarm_tokens, record.newest.swarm_tokens):
+            texts[_text_of(member.held_out)] = results
+    if any(_text_of(member.held_out) not in texts for member in others):
+        return False
+    return record.prefers_best_with(list(texts.values()))
 
 
-def _pooled(results: Sequence[Validation]) -> Validation:
-    targets, questions = sum(one.targets for one in results), sum(one.questions for one in results)
-    reward = sum((one.reward or 0.0) * one.questions for one in results) / max(1, questions)
-    return Validation(
-        swarm_tokens=results[0].swarm_tokens,
-        loss=sum(one.loss * one.targets for one in results) / max(1, targets),
-        targets=targets,
-        right=sum(one.right for one in results),
-        questions=questions,
-        reward=None if results[0].reward is None else reward,
-        reward_error=max(one.reward_error for one in results),
-    )
+def _text_of(held_out: str) -> str:
+    """The part of a digest after the dash only says for how many rows there was time."""
+    return held_out.partition("-")[0]

@@ -6,20 +6,45 @@ from __future__ import annotations
 import dataclasses
 import json
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from swarm.events import Validation
 from swarm.host.home import atomic_write
-from swarm.train.storage.verdict import CLEAR_LOSS_SHARE, LEVEL, TOO_FEW_ROWS, UNCLEAR, verdict_of
+from swarm.train.storage.verdict import (
+    CLEAR_LOSS_SHARE,
+    LEVEL,
+    TOO_FEW_ROWS,
+    UNCLEAR,
+    PairedTotals,
+    paired_totals,
+    verdict_of,
+    verdict_of_texts,
+)
 
 VALIDATION_FILE = "validation.json"
 MAX_CURVE_POINTS = 200
 RESULTS_WITH_SAMPLES = 12
 """the newest results that keep their samples; the first one always does"""
+RESULTS_WITH_ROWS = 50
+"""Any result may have to be compared with the final one (member_scores.py). The limit keeps the file small"""
 MOST_CANDIDATES = 10
 """further results are so close to these that they add little chance of a lucky one"""
+
+
+@dataclass(frozen=True)
+class PairedResults:
+    """Two results on the same text."""
+
+    earlier: Validation
+    later: Validation
+    totals: Mapping[str, PairedTotals]
+    """By metric. Empty for results of earlier releases, which have no scores of single rows"""
+
+    @classmethod
+    def of(cls, earlier: Validation, later: Validation) -> PairedResults:
+        return cls(earlier, later, paired_totals(earlier.rows, later.rows))
 
 
 @dataclass(frozen=True)
@@ -38,21 +63,58 @@ class ValidationRecord:
     @property
     def prefers_best(self) -> bool:
         """Whether there is a best checkpoint that is clearly better than the newest weights that were measured."""
-        return not self.misses_added_text and self.best.swarm_tokens > 0 and self.is_worse_than_best(self.newest)
+        return self.prefers_best_with(())
 
-    def is_worse_than_best(self, result: Validation) -> bool:
+    def prefers_best_with(self, other_texts: Sequence[PairedResults]) -> bool:
+        """Like `prefers_best`, on this text together with others on which the same two models were measured."""
+        is_candidate = not self.misses_added_text and 0 < self.best.swarm_tokens != self.newest.swarm_tokens
+        return is_candidate and self.is_worse_than_best(self.newest, other_texts)
+
+    def is_worse_than_best(self, result: Validation, other_texts: Sequence[PairedResults] = ()) -> bool:
         """The best of many results is partly luck, so the level is lowered as for correlated tests. If there are too
-        few rows for a verdict, a choice must still be made, and the totals make it."""
+        few rows for a verdict, a choice must still be made, and the means make it."""
         candidates = min(MOST_CANDIDATES, max(1, len(self.curve) - 2))
-        change = change_of(self.best, result, level=LEVEL / math.sqrt(candidates))
-        return change == "worse" or (change == TOO_FEW_ROWS and is_clearly_better(self.best, result))
+        texts = [PairedResults.of(self.best, result), *other_texts]
+        change = _change_on(texts, LEVEL / math.sqrt(candidates))
+        if change == TOO_FEW_ROWS:
+            change = _change_of_means(texts)
+        return change == "worse"
 
 
 def change_of(earlier: Validation, later: Validation, *, level: float = LEVEL) -> str:
-    """The verdict on the later of two results on the same rows. Those of earlier releases have only totals."""
-    if earlier.rows and later.rows:
-        return verdict_of(earlier.rows, later.rows, level=level)
-    return "worse" if is_clearly_better(earlier, later) else "better" if is_clearly_better(later, earlier) else UNCLEAR
+    """The verdict on the later of two results on the same rows."""
+    return _change_on([PairedResults.of(earlier, later)], level)
+
+
+def _change_on(texts: Sequence[PairedResults], level: float) -> str:
+    if all(text.totals for text in texts):
+        return verdict_of_texts([text.totals for text in texts], level=level)
+    return _change_of_means(texts)
+
+
+def _change_of_means(texts: Sequence[PairedResults]) -> str:
+    earlier = _as_one_text([text.earlier for text in texts])
+    later = _as_one_text([text.later for text in texts])
+    if is_clearly_better(earlier, later):
+        return "worse"
+    return "better" if is_clearly_better(later, earlier) else UNCLEAR
+
+
+def _as_one_text(results: Sequence[Validation]) -> Validation:
+    """The result that one model would have on the rows of all these texts."""
+    if len(results) == 1:
+        return results[0]
+    targets = sum(one.targets for one in results)
+    questions = sum(one.questions for one in results)
+    loss = sum(one.loss * one.targets for one in results) / max(1, targets)
+    merged = Validation(results[0].swarm_tokens, loss, sum(one.right for one in results), questions, targets=targets)
+    if results[0].reward is None or not questions:
+        return merged
+    reward = sum((one.reward or 0.0) * one.questions for one in results) / questions
+    within_texts = [one.reward_error * one.questions for one in results]
+    between_texts = [((one.reward or 0.0) - reward) * math.sqrt(one.questions) for one in results]
+    error = math.hypot(*within_texts, *between_texts) / questions
+    return dataclasses.replace(merged, reward=reward, reward_error=error)
 
 
 def is_better(earlier: Validation, later: Validation) -> bool:
@@ -95,12 +157,28 @@ def extend_curve(curve: Sequence[Validation], result: Validation) -> tuple[Valid
     points = [one for one in curve if one.held_out == result.held_out and one.swarm_tokens < result.swarm_tokens]
     points.append(result)
     if len(points) > MAX_CURVE_POINTS:
-        inner = range(1, len(points) - 1)
-        del points[min(inner, key=lambda index: points[index + 1].swarm_tokens - points[index - 1].swarm_tokens)]
+        del points[_densest(points, range(len(points)))]
     for index in [index for index, one in enumerate(points) if index and one.samples][:-RESULTS_WITH_SAMPLES]:
         points[index] = dataclasses.replace(points[index], samples=[])
-    points[1:-2] = [dataclasses.replace(one, rows={}) for one in points[1:-2]]  # no verdict needs them
+    with_rows = [index for index, one in enumerate(points) if one.rows]
+    if len(with_rows) > RESULTS_WITH_ROWS:
+        index = _densest(points, with_rows[:-1])  # the warning of overfitting needs the last two
+        points[index] = dataclasses.replace(points[index], rows={})
     return tuple(points)
+
+
+def _densest(points: Sequence[Validation], indices: Sequence[int]) -> int:
+    """The one of `indices` whose neighbors are closest to each other. It is never the first or the last."""
+    neighbors = zip(indices, indices[1:], indices[2:], strict=False)
+    gaps = {index: points[after].swarm_tokens - points[before].swarm_tokens for before, index, after in neighbors}
+    return min(gaps, key=gaps.__getitem__)
+
+
+def shown_curve(curve: Sequence[Validation]) -> list[Validation]:
+    """The curve for a status, which is requested often: only the first and the last two results keep their rows."""
+    points = list(curve)
+    points[1:-2] = [dataclasses.replace(one, rows={}) for one in points[1:-2]]
+    return points
 
 
 def read_validations(folder: Path) -> ValidationRecord | None:

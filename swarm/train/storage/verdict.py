@@ -1,10 +1,13 @@
-"""Whether one model is better than another on the same rows. Every view and the choice of the export use this rule."""
+"""Whether one model is better than another on the same rows. Every view and the choice of the export use this rule.
+
+The rule needs only sums over the rows. Those of several texts can be added, so members need not reveal their rows.
+"""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from statistics import fmean
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Literal
 
 ScoreVerdict = Literal["better", "worse", "within noise", ""]
@@ -18,18 +21,70 @@ FEWEST_ROWS = 10
 UNCLEAR, TOO_FEW_ROWS = "no clear change", "too few rows to tell"
 
 
-def verdict_of(before: RowScores, after: RowScores, *, level: float = LEVEL) -> str:
-    """The first of `METRICS` that has changed significantly decides.
+@dataclass(frozen=True)
+class PairedTotals:
+    """Sums of one metric over the rows on which two models were both measured."""
 
-    The loss cannot overrule the answers of a task that is mostly solved, since a classifier's loss rises with its
-    confidence while its accuracy improves."""
-    old, new = (fmean(values or [0.0]) for values in paired(before, after, "reward"))
-    contradiction = "" if max(old, new) < 0.5 or old == new else "worse" if new > old else "better"
+    rows: int = 0
+    before: float = 0.0
+    after: float = 0.0
+    squares: float = 0.0
+    """Sum of the squared differences"""
+    rose: int = 0
+    """Rows in which the second model has the higher value"""
+    fell: int = 0
+    is_binary: bool = True
+    """Whether every value is 0 or 1"""
+
+    @classmethod
+    def of(cls, before: Sequence[float], after: Sequence[float]) -> PairedTotals:
+        differences = [new - old for old, new in zip(before, after, strict=True)]
+        return cls(
+            rows=len(differences),
+            before=sum(before),
+            after=sum(after),
+            squares=sum(difference * difference for difference in differences),
+            rose=sum(difference > 0 for difference in differences),
+            fell=sum(difference < 0 for difference in differences),
+            is_binary={*before, *after} <= {0, 1},
+        )
+
+    def __add__(self, other: PairedTotals) -> PairedTotals:
+        return PairedTotals(
+            rows=self.rows + other.rows,
+            before=self.before + other.before,
+            after=self.after + other.after,
+            squares=self.squares + other.squares,
+            rose=self.rose + other.rose,
+            fell=self.fell + other.fell,
+            is_binary=self.is_binary and other.is_binary,
+        )
+
+
+NO_ROWS = PairedTotals()
+
+
+def paired_totals(before: RowScores, after: RowScores) -> dict[str, PairedTotals]:
+    """The totals of each metric for which both models have rows."""
+    totals = {metric: PairedTotals.of(*paired(before, after, metric)) for metric in METRICS}
+    return {metric: one for metric, one in totals.items() if one.rows}
+
+
+def verdict_of(before: RowScores, after: RowScores, *, level: float = LEVEL) -> str:
+    """The verdict on the second model, for a single text."""
+    return verdict_of_texts([paired_totals(before, after)], level=level)
+
+
+def verdict_of_texts(texts: Sequence[Mapping[str, PairedTotals]], *, level: float = LEVEL) -> str:
+    """The verdict on the rows of all texts together. The first of `METRICS` that has changed significantly decides."""
+    totals = {metric: sum((text.get(metric, NO_ROWS) for text in texts), NO_ROWS) for metric in METRICS}
     for metric in METRICS:
-        verdict = judge_metric(before, after, metric, level=level)
-        if verdict != "within noise" and (metric, verdict) != ("loss", contradiction):
+        verdict = _judge(totals[metric], metric, level)
+        if metric == "loss" and _contradicts_answers(verdict, totals["reward"]):
+            continue
+        if verdict != "within noise":
             return verdict
-    return UNCLEAR if max(len(paired(before, after, metric)[0]) for metric in METRICS) >= FEWEST_ROWS else TOO_FEW_ROWS
+    return UNCLEAR if max(one.rows for one in totals.values()) >= FEWEST_ROWS else TOO_FEW_ROWS
 
 
 def paired(before: RowScores, after: RowScores, metric: str) -> tuple[list[float], list[float]]:
@@ -40,25 +95,41 @@ def paired(before: RowScores, after: RowScores, metric: str) -> tuple[list[float
 
 
 def judge_metric(before: RowScores, after: RowScores, metric: str, *, level: float = LEVEL) -> ScoreVerdict:
-    old, new = paired(before, after, metric)
-    gains = [second - first for first, second in zip(old, new, strict=True)]
-    if metric != "loss":
-        return judge(gains, is_binary={*old, *new} <= {0, 1}, level=level)
-    if not math.isfinite(sum(new)):
-        return "worse"
-    is_small = abs(sum(gains)) <= CLEAR_LOSS_SHARE * abs(sum(old))
-    return "within noise" if is_small else judge([-gain for gain in gains], level=level)
+    return _judge(PairedTotals.of(*paired(before, after, metric)), metric, level)
 
 
-def judge(gains: Sequence[float], *, is_binary: bool = False, level: float = LEVEL) -> ScoreVerdict:
-    """`gains`: by how much the second model is better in each row. Rows that are right or wrong get McNemar's exact
-    test, and others a paired t-test."""
-    if len(gains) < 2 or not any(gains):
-        return "within noise"
+def _contradicts_answers(loss_verdict: ScoreVerdict, rewards: PairedTotals) -> bool:
+    """The loss cannot overrule the answers of a task that is mostly solved, since a classifier's loss rises with its
+    confidence while its accuracy improves."""
+    if max(rewards.before, rewards.after) < rewards.rows / 2 or math.isclose(rewards.before, rewards.after):
+        return False
+    return loss_verdict == ("worse" if rewards.after > rewards.before else "better")
+
+
+def _judge(totals: PairedTotals, metric: str, level: float) -> ScoreVerdict:
+    gain = totals.after - totals.before
+    if metric == "loss":
+        gain = -gain
+        if not math.isfinite(totals.after):
+            return "worse"
+        if abs(gain) <= CLEAR_LOSS_SHARE * abs(totals.before):
+            return "within noise"
+    if _p_value(totals, is_binary=totals.is_binary and metric != "loss") < level:
+        return "better" if gain > 0 else "worse"
+    return "within noise"
+
+
+def _p_value(totals: PairedTotals, *, is_binary: bool) -> float:
+    """Rows that are right or wrong get McNemar's exact test, and others a paired t-test."""
+    changed_rows = totals.rose + totals.fell
+    if totals.rows < 2 or not changed_rows:
+        return 1.0
     from scipy import stats  # takes a second, which a command that only shows results should not wait for
 
     if is_binary:
-        chance = stats.binomtest(sum(gain > 0 for gain in gains), sum(gain != 0 for gain in gains)).pvalue
-    else:  # the test is undefined without variance
-        chance = 0.0 if math.isclose(min(gains), max(gains)) else stats.ttest_1samp(gains, 0.0).pvalue
-    return "within noise" if not chance < level else "better" if sum(gains) > 0 else "worse"
+        return float(stats.binomtest(totals.rose, changed_rows).pvalue)
+    mean = (totals.after - totals.before) / totals.rows
+    variance_of_mean = (totals.squares / totals.rows - mean * mean) / (totals.rows - 1)
+    if variance_of_mean <= 0:  # every row has changed by the same amount, for which the test is undefined
+        return 0.0
+    return float(2 * stats.t.sf(abs(mean) / math.sqrt(variance_of_mean), totals.rows - 1))

@@ -211,5 +211,6 @@ def test_the_owner_accepts_scores_only_in_a_private_run(tmp_path, join):
     peer.run = replace(peer.run, format=5, access=AccessConfig(owner=owner, join=join))
     peer.network.submit = lambda coroutine: coroutine.close()
     peer.network.endpoint.register_handler = lambda method, *_, **__: handlers.append(method)
-    ScoreExchange(peer)
+    entry = SimpleNamespace(run=peer.run, folder=peer.entry.folder, files=peer.entry.files)
+    ScoreExchange(entry, peer.network, peer.bus).start("Ada", reads_text=True)
     assert handlers == (["scores"] if join == "invite" else [])

@@ -27,7 +27,7 @@ from swarm.evaluation.validation_set import ValidationSet, held_out_examples
 from swarm.events import Validation
 from swarm.train.storage.scorecard import ComparedAnswers, Scorecard
 from swarm.train.storage.validation_record import ValidationRecord, read_validations, write_validations
-from swarm.train.storage.verdict import TOO_FEW_ROWS, UNCLEAR, judge
+from swarm.train.storage.verdict import TOO_FEW_ROWS, UNCLEAR, judge_metric
 from swarm.ui.scorecard_text import scorecard_markdown, verdict_line
 from swarm.ui.status import score_fields, trend_of
 from tests.unit.inference.support import GPTJ, adapted, make_weights
@@ -67,7 +67,10 @@ def chat_run(folder, rows, **changes):
 
 
 def test_paired_tests_need_enough_consistent_rows():
-    assert [judge([1] * won + [0] * 30, is_binary=True) for won in (5, 6)] == ["within noise", "better"]
+    def judge(gains):
+        return judge_metric({"reward": [0] * len(gains)}, {"reward": gains}, "reward")
+
+    assert [judge([1] * won + [0] * 30) for won in (5, 6)] == ["within noise", "better"]
     assert judge([0.3]) == judge([0.0, 0.0]) == "within noise" and judge([-1.0, -1.1, -0.9]) == "worse"
 
 
