@@ -21,7 +21,7 @@ model:
 
 tokenizer: bytes
 fragments: 4
-format: 2
+format: 2  # the recorded experiments were measured with these rules
 seed: 0
 
 data:

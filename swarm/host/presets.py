@@ -29,6 +29,10 @@ def run_file(name_or_file: str | Path | None) -> Path:
     return known[path.stem]
 
 
+def is_preset(file: Path) -> bool:
+    return file.resolve().parent == run_file(None).resolve().parent
+
+
 def preset_path(relative: str, *, package: Path = _PACKAGE) -> Path:
     """The path of a preset, such as "runs/demo.yaml". Raises ConfigError, which lists all presets, if there is no such
     file."""

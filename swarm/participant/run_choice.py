@@ -28,7 +28,7 @@ from swarm.data.text.tokenizer_files import files_digest, read_tokenizer_files
 from swarm.errors import ConfigError, SwarmError
 from swarm.events import Check, Event, Warning
 from swarm.host.home import Home, atomic_write
-from swarm.host.presets import run_file
+from swarm.host.presets import is_preset, run_file
 from swarm.host.saved_run import saved_run, saved_runs
 from swarm.model.architecture import architecture, check_positions, is_folder
 from swarm.model.model_builder import embed_local_config
@@ -59,6 +59,8 @@ from swarm.train.storage.checkpoint import NOT_HELD, Checkpoint, all_checkpoints
 from swarm.train.storage.state_file import spill_state
 from swarm.units import is_path
 
+_KEYS_AS_WRITTEN = ("name", "data", "phases", "fragments", "seed", "train", "averaging", "pipeline", "share_text")
+"""The keys of a preset that its starter does not fill in"""
 _Digests = dict[int, tuple[str, str]]
 """fragment -> the digests of its initial state and of its frozen base, if it has one"""
 
@@ -91,7 +93,7 @@ def choose_run(
         if stored is not None and stored.access is not None and stored.access.owner == peer_id:
             _keep_model(stored, home, config.base, None, emit)  # earlier releases made no copy
         return RunChoice(stored, config.base)
-    draft = draft_run(config.run, config.base, home=home.path)
+    draft = draft_run(config.run, config.base, home=home.path, peer_id=peer_id)
     files = LocalFiles() if config.data is None else FilesBelow(draft.run, Path(config.data))
     run = run_to_start(draft.run, run_file(config.run), home.path, folder=draft.weights_from, files=files, emit=emit)
     draft = dataclasses.replace(draft, run=with_owner(run, peer_id))
@@ -175,11 +177,14 @@ def _keep_model(
         emit(Warning(f"this run needs {source or run.tokenizer} unchanged, since it has no copy: {error.summary}"))
 
 
-def draft_run(file: str | None, base: str | None = None, *, home: Path | None = None) -> RunDraft:
+def draft_run(file: str | None, base: str | None = None, *, home: Path | None = None, peer_id: str = "") -> RunDraft:
     """Read and check a run file (the demo run without one). `base`: folder of the frozen base model, where the run file
-    does not name it. With the `home` folder in which it starts, the run is pinned to hub commits.
+    does not name it. With the `home` folder in which `peer_id` starts it, the run is pinned to hub commits.
     Raises ConfigError."""
-    draft = dataclasses.replace(with_found_formats(load_run(run_file(file))), text_digest="")
+    draft = load_run(run_file(file))
+    if home is not None and is_preset(run_file(file)):
+        draft = _with_stored_format(draft, home, peer_id)
+    draft = dataclasses.replace(with_found_formats(draft), text_digest="")
     if home is not None:
         draft = with_hub_revisions(draft, run_file(file), home)
     base = None if base == FROM_PEERS else base  # there are none yet
@@ -195,6 +200,19 @@ def draft_run(file: str | None, base: str | None = None, *, home: Path | None = 
     load_tokenizer(run, rows=architecture(run).get_text_config().vocab_size)  # the run is unusable without it
     run = _with_tokenizer_digest(run)
     return RunDraft(run, base, base or (source if run.model.source is None else None))
+
+
+def _with_stored_format(preset: RunConfig, home: Path, peer_id: str) -> RunConfig:
+    """Presets move to the newest format with each release. If this peer has started one before, it keeps that run's
+    format, so that the same command resumes the run."""
+    for stored in saved_runs(home):
+        is_own = stored.access in (None, AccessConfig(owner=peer_id))
+        if is_own and all(getattr(stored, key) == getattr(preset, key) for key in _KEYS_AS_WRITTEN):
+            earlier = dataclasses.replace(preset, format=stored.format)
+            pinned = dataclasses.replace(earlier, tokenizer_revision=stored.tokenizer_revision)
+            if _with_tokenizer_digest(pinned).tokenizer_digest == stored.tokenizer_digest:
+                return earlier
+    return preset
 
 
 def complete_run(
@@ -252,11 +270,8 @@ def as_started_here(run: RunConfig, home: Home, *, file: Path, peer_id: str) -> 
     of its own: without one, a peer that comes back from an earlier run of the same file would replace the new model.
     """
     forms = [run]
-    if file.resolve().parent == run_file(None).resolve().parent:  # ready-made files had older formats in each release
-        forms += [dataclasses.replace(run, format=2), dataclasses.replace(run, format=1, tokenizer_digest="")]
     if stored := _stored_run(home, forms):
         return stored
-    forms = [run]
     if "format" not in load_yaml(file):  # each release since format 3 has chosen its own newest one
         formats = range(SPOKEN_FORMATS[1], max(run.format, 3) - 1, -1)
         forms = [_with_tokenizer_digest(dataclasses.replace(run, format=number)) for number in formats]

@@ -8,14 +8,16 @@ from pathlib import Path
 import pytest
 import torch
 
-from swarm.config import AccessConfig, PeerConfig, RunConfig, load_run, run_from_dict
+from swarm.config import SPOKEN_FORMATS, AccessConfig, PeerConfig, RunConfig, load_run, run_from_dict
 from swarm.data.files.local_files import FilesBelow, LocalFiles
 from swarm.errors import ConfigError
 from swarm.host.home import Home
 from swarm.host.presets import run_file
 from swarm.host.saved_run import save_run
+from swarm.network.wire.keys import Keypair
 from swarm.network.wire.maddr import peer_id_of
-from swarm.participant.run_choice import as_started_here, choose_run
+from swarm.participant import hub_revisions, run_choice
+from swarm.participant.run_choice import as_started_here, choose_run, complete_run, draft_run
 from swarm.participant.run_folder import choose_files, trusted_peers
 
 STARTS, RESUMES = PeerConfig(new_swarm=True), PeerConfig()
@@ -102,8 +104,8 @@ def started(file: Path, home: Home) -> RunConfig:
 @pytest.mark.parametrize(
     ("line", "format"),
     [
-        ("", 5),
-        ("averaging: {adaptive: true}", 5),
+        ("", SPOKEN_FORMATS[1]),
+        ("averaging: {adaptive: true}", SPOKEN_FORMATS[1]),
         ("format: 3", 3),
         ("format: 2", 2),
         ("format: 1", 1),
@@ -120,13 +122,52 @@ def test_a_new_run_has_the_newest_format_and_an_owner_unless_its_file_names_an_o
         assert started(file, home) == new
 
 
-@pytest.mark.parametrize(("is_ready_made", "format"), [(False, 1), (False, 3), (False, 4), (True, 1), (True, 2)])
-def test_command_resumes_a_run_stored_by_a_release(tmp_path: Path, is_ready_made: bool, format: int) -> None:
-    (tmp_path / "run.yaml").write_text(PLAIN_FILE)
-    file = run_file(None) if is_ready_made else tmp_path / "run.yaml"
-    stored = dataclasses.replace(load_run(file), format=format, nonce="0" * 16 if format > 1 else "")
-    stored = dataclasses.replace(stored, access=AccessConfig(STARTER)) if format >= 3 else stored
+@pytest.mark.parametrize("format", [1, 3, 4, 5])
+def test_command_resumes_a_run_stored_by_a_release(tmp_path, format):
+    (file := tmp_path / "run.yaml").write_text(PLAIN_FILE)
+    stored = as_released(load_run(file), format)
     with Home.open(tmp_path / "home") as home:
-        assert started(file, home).format == (3 if is_ready_made else 5)
+        assert started(file, home).format == SPOKEN_FORMATS[1]
         save_run(stored, home)
         assert started(file, home) == stored
+
+
+def as_released(run, format):
+    access = AccessConfig(STARTER) if format >= 3 else None
+    return dataclasses.replace(run, format=format, nonce="0" * 16 if format > 1 else "", access=access)
+
+
+@pytest.mark.parametrize("released_id", ["demo-814eb383861e", "gpt-jt-66ca0dd90440", "gpt-jt-small-177896b7652d"])
+def test_presets_differ_from_the_released_ones_only_by_the_newest_format(released_id):
+    """Any other change would start a new run where the same command used to resume one."""
+    preset = load_run(run_file(released_id.rpartition("-")[0]))
+    assert preset.format == SPOKEN_FORMATS[1]
+    assert dataclasses.replace(preset, format=3).run_id == released_id
+
+
+@pytest.mark.parametrize("format", [1, 2, 3])
+def test_command_resumes_the_demo_of_a_release(tmp_path, format):
+    stored = as_released(complete_run(draft_run(None))[0], format)
+    with Home.open(tmp_path) as home:
+        save_run(stored, home)
+        assert choose_run(STARTS, home, torch.device("cpu"), peer_id=STARTER).run == stored
+
+
+@pytest.mark.parametrize("change", [{"seed": 1}, {"access": AccessConfig(Keypair(b"x" * 32).peer_id)}])
+def test_another_stored_demo_does_not_lower_the_format_of_a_new_one(tmp_path, change):
+    with Home.open(tmp_path) as home:
+        save_run(dataclasses.replace(as_released(load_run(run_file(None)), 3), **change), home)
+        assert draft_run(None, home=home.path, peer_id=STARTER).run.format == SPOKEN_FORMATS[1]
+
+
+def test_stored_preset_with_a_hub_model_is_not_pinned_afterwards(tmp_path, monkeypatch):
+    for name in ("check_has_safetensors", "check_model", "load_tokenizer"):
+        monkeypatch.setattr(run_choice, name, lambda *args, **kwargs: None)
+    monkeypatch.setattr(run_choice, "with_found_formats", lambda run: run)
+    monkeypatch.setattr(run_choice, "read_tokenizer_files", lambda *args: {"tokenizer.json": b"{}"})
+    monkeypatch.setattr(hub_revisions, "hf_hub_download", lambda repository, name, revision: f"{'a' * 40}/{name}")
+    with Home.open(tmp_path) as home:
+        assert draft_run("gpt-jt", home=home.path, peer_id=STARTER).run.model.revision == "a" * 40
+        save_run(stored := as_released(draft_run("gpt-jt").run, 3), home)
+        draft = draft_run("gpt-jt", home=home.path, peer_id=STARTER)
+        assert as_started_here(draft.run, home, file=run_file("gpt-jt"), peer_id=STARTER) == stored
