@@ -104,7 +104,7 @@ def held_out_tokens(
     source = SampleSource("data", run.named_sources()["data"], cache=cache, files=files)
     held = held_out_data.sample_held_out(source, chars=max_chars)
     parts = ((found.sample.text, found.is_first) for found in held)
-    return join_tokens(tokenise_parts(parts, tokenizer, is_legacy=source.source.is_legacy))
+    return join_tokens(tokenise_parts(parts, tokenizer, source.source))
 
 
 def losses(

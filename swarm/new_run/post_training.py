@@ -8,7 +8,6 @@ import math
 import statistics
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from itertools import islice
 from typing import Any
 
 import torch
@@ -16,6 +15,7 @@ import torch
 from swarm.config import PhaseConfig, RunConfig, TrainConfig
 from swarm.config.data import COPYING_REWARDS
 from swarm.data.base.batch import Batch
+from swarm.data.base.spread_sample import spread_sample
 from swarm.data.examples.answer_rows import Continuation
 from swarm.data.examples.post_training import AnswerEncoder
 from swarm.data.files.local_files import LocalFiles
@@ -62,7 +62,7 @@ def with_prompt_rows(
     prompts or the reward cannot be used."""
     (source,), (phase,), encoder = run.sources.values(), run.phases, AnswerEncoder(tokenizer)
     samples = (sample for shard in find_shards(source, files=LocalFiles()) for sample in shard.samples() if sample.text)
-    records = [json.loads(sample.text) for sample in islice(samples, PROMPTS_MEASURED)]
+    records = [json.loads(sample.text) for sample in spread_sample(samples, PROMPTS_MEASURED)]
     records = [record for record in records if record["answer"] or reward.path is not None]
     with contextlib.closing(Reward(reward)) as scorer:
         scorer.start()

@@ -33,6 +33,11 @@ class Sample(NamedTuple):
         return "chat" if (self.prompt, self.task) == (CHAT, "") else "task" if self.prompt else "text"
 
 
+def utf8_size(text: str) -> int:
+    """Across scripts, bytes predict the number of tokens better than characters do."""
+    return len(text) if text.isascii() else len(text.encode("utf-8", "surrogatepass"))
+
+
 class TrainingExample(NamedTuple):
     tokens: Ids
     """int32 [n], with n from 2 to the length of a row"""

@@ -34,17 +34,19 @@ class WordedExamples:
         tokenizer: PreTrainedTokenizerBase,
         *,
         length: int,
+        end: int,
         warn: Callable[[str], None],
         is_legacy: bool,
     ) -> None:
         self._objective, self._tokenizer, self._length, self._is_legacy = objective, tokenizer, length, is_legacy
         self._warn, self._has_warned = warn, False
+        self._end = str(tokenizer.convert_ids_to_tokens(end))
 
     def make(self, groups: Sequence[SampleGroup], rng: np.random.RandomState) -> Iterator[TrainingExample]:
         """Warns once about tasks that are too long. Documents continue in further rows."""
         texts = [render_prompt_and_answer(group, rng) for group in groups]
         if not self._is_legacy:
-            texts = [(asked, without_end(answer, self._tokenizer)) for asked, answer in texts]
+            texts = [(asked, without_end(answer, self._tokenizer, self._end)) for asked, answer in texts]
         # the prompt of a document is empty, and its text may begin with the start token
         heads = [asked or ("" if self._is_legacy else answer) for asked, answer in texts]
         tails = [(asked, answer if head == asked else "") for (asked, answer), head in zip(texts, heads, strict=True)]
@@ -86,4 +88,4 @@ def make_example_maker(
         return ChatExamples(
             tokenizer, length=length, end=special.end, train_on_inputs=train_on_inputs, warn=warn, is_legacy=is_legacy
         )
-    return WordedExamples(learnt, tokenizer, length=length, warn=warn, is_legacy=is_legacy)
+    return WordedExamples(learnt, tokenizer, length=length, end=special.end, warn=warn, is_legacy=is_legacy)

@@ -19,7 +19,7 @@ from swarm.data.base.sample import Sample
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.shared.manifest import MAX_FILE_DIGESTS, SharedSource, TextChunk
 from swarm.data.sources.chunk_writer import SampleSpool, file_digest, sample_content, shared_pieces
-from swarm.data.sources.held_out_split import content_key
+from swarm.data.sources.held_out_split import content_key, split_document
 from swarm.data.sources.shards import Shard
 from swarm.errors import ConfigError
 
@@ -39,9 +39,11 @@ class NewText:
     """rows whose prompt is held out, and lines of plain text that only the held-out text has"""
 
 
-def write_new_text(folder: Path, shards: list[Shard], store: ChunkStore, *, source: str, key: str) -> NewText:
+def write_new_text(
+    folder: Path, shards: list[Shard], store: ChunkStore, *, source: str, key: str, held_out_percent: float = 0
+) -> NewText:
     """Write to `folder`, as chunks, the samples of `shards` that `store` does not have in this source. `key` seeds
-    their order. Raises ConfigError and DiskFull."""
+    their order; `held_out_percent` is that of the source. Raises ConfigError and DiskFull."""
     known, found, digests = _KnownText(store, source), NewText(), set()
     with SampleSpool(folder) as spool:
         for shard in shards:
@@ -49,7 +51,8 @@ def write_new_text(folder: Path, shards: list[Shard], store: ChunkStore, *, sour
             if digest in known.files:
                 found.known_files += 1
                 continue
-            for piece in (piece for sample in shard.samples() if sample.text for piece in shared_pieces(sample)):
+            samples = (sample for sample in shard.samples() if sample.text)
+            for piece in (piece for sample in samples for piece in known.pieces_of(sample, held_out_percent)):
                 if piece in known:
                     found.known_samples += 1
                     continue
@@ -86,6 +89,12 @@ class _KnownText:
             self.held_out_lines.difference_update(_long_lines(sample))
         np.frombuffer(hashes, np.uint64).sort()
         self._hashes = hashes
+
+    def pieces_of(self, sample: Sample, held_out_percent: float) -> list[Sample]:
+        """Its `shared_pieces`. Of a known document that was split for validation, those that the store has."""
+        parts = split_document(sample, held_out_percent) if held_out_percent and not sample.prompt else []
+        trained = [piece for part, is_held in parts if not is_held for piece in shared_pieces(part)]
+        return trained if trained and all(piece in self for piece in trained) else shared_pieces(sample)
 
     def __contains__(self, sample: Sample) -> bool:
         index = bisect.bisect_left(self._hashes, value := _hash(sample))

@@ -82,8 +82,10 @@ def write_own_text(run: RunConfig, folder: Path, shards: dict[str, list[Shard]],
         copies = set(shared.manifest.sources[name].files)
         new = [shard.samples for shard in found if file_digest(shard.samples()) not in copies]
         key = f"{run.seed}/{name}"
+        source = run.named_sources()[name]
         # before format 5 nothing is held out, and stored positions depend on that
-        rule = HeldOutRule(run.named_sources()[name].held_out_percent, eval_shards=None if run.format >= 5 else [])
+        eval_shards: list[Shard] | None = [] if source.is_before_format_5 else None
+        rule = HeldOutRule(source.held_out_percent, eval_shards=eval_shards, by_size=source.rules.holds_out_by_size)
         with SampleSpool(folder) as train, SampleSpool(folder) as held_out:
             for sample, is_held_out, _ in split_samples([partial(_without, known, read) for read in new], rule):
                 (held_out if is_held_out else train).add(sample)

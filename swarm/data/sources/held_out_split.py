@@ -1,7 +1,8 @@
 """Splits text into a training set and a held-out set, on which no peer trains.
 
 The side of a sample depends only on the SHA-256 of its prompt, or of its text if it has none. So all peers agree on it
-without communication, whichever files they have and in whatever order, and all copies of a prompt are on one side."""
+without communication, whichever files they have and in whatever order, and all copies of a prompt are on one side.
+A long document is split by position instead, and a small text is corrected as a whole (held_out_balance.py)."""
 
 from __future__ import annotations
 
@@ -15,18 +16,25 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from swarm.config import SourceConfig
-from swarm.data.base.sample import Sample
+from swarm.data.base.sample import Sample, utf8_size
 from swarm.data.files.local_files import LocalFiles
+from swarm.data.sources.held_out_balance import Side, balanced_sides, hash_rank
 from swarm.data.sources.shards import Shard, find_eval_shards
 
 HELD_OUT_PIECES, SHORTEST_PIECE_CHARS = 32, 500
 """The most pieces that are held out of a split document, and their minimum length."""
 LONG_DOCUMENT_CHARS = 2**26
 """Longer documents have more pieces instead of larger ones."""
+WHOLE_DOCUMENT_BYTES = 2**15
+"""A longer document is split, since it could decide the held-out share alone."""
+BALANCED_BYTES = 2**25
+BALANCED_DOCUMENTS = 2**17
+"""In a text that is larger than either, the hashes alone give the right share."""
 SHORT_ANSWER_CHARS = 100
 """Unrelated chats may open with the same greeting, instruction or example, to which the answer is short."""
 UNEVEN_ROWS, UNEVEN_FACTOR = 20, 2
 """Chance alone does not hold out this many rows more than this multiple of the wanted share."""
+UNEVEN_CHARS = 2**15
 
 ReadSamples = Callable[[], Iterable[Sample]]
 
@@ -68,7 +76,7 @@ def _digest(text: str) -> bytes:
 
 
 def _is_among(digest: bytes, percent: float) -> bool:
-    return int.from_bytes(digest, "big") % 10_000 < percent * 100
+    return hash_rank(digest) < percent * 100
 
 
 @dataclass(frozen=True)
@@ -80,6 +88,8 @@ class HeldOutRule:
     """For legacy sources, and for the standard library, whose files differ a little between versions of Python."""
     eval_shards: Sequence[Shard] | None = None
     """The validation files. If there are any, they take the place of `percent`."""
+    by_size: bool = False
+    """Whether `percent` is a share of the size of plain text, instead of the number of its documents."""
 
     @classmethod
     def of(
@@ -92,7 +102,14 @@ class HeldOutRule:
     ) -> HeldOutRule:
         """Raises the errors of `find_eval_shards`."""
         shards = find_eval_shards(source, cache=cache, files=files, warn=warn)
-        return cls(source.held_out_percent, source.is_legacy or source.stdlib, shards)
+        by_size = source.rules.holds_out_by_size and not source.stdlib and shards is None
+        return cls(source.held_out_percent, source.is_legacy or source.stdlib, shards, by_size)
+
+    def pieces(self, sample: Sample) -> list[tuple[Sample, bool]]:
+        """The parts of a non-empty sample, each with whether it is excluded from training."""
+        if self.by_size and not sample.prompt and utf8_size(sample.text) > WHOLE_DOCUMENT_BYTES:
+            return split_document(sample, self.percent)
+        return [(sample, self.excludes(sample))]
 
     def excludes(self, sample: Sample) -> bool:
         """Whether a non-empty sample is held out, or is a copy of one in the validation files."""
@@ -114,25 +131,78 @@ def split_samples(
 ) -> Iterator[SplitSample]:
     """Assign each non-empty sample to a side. Each of `shards` yields its samples when called.
 
-    If that leaves a side of plain text empty (one long file, a handful of rows), each document is split instead. Pieces
-    from all over it are held out under the same name, since its end alone may be a licence or an index."""
+    Without `rule.by_size`, documents are split only if a side of plain text would be empty otherwise."""
     if rule.eval_shards is not None:
         yield from rule.eval_samples()
         yield from _without_copies(shards, rule, warn)
+    elif rule.by_size and (sides := _corrected_sides(shards, rule)) is not None:
+        yield from _warn_if_uneven(_split_by_size(shards, rule, sides), rule.percent, warn)
     elif (lengths := _document_chars(shards, rule)) is not None:
         yield from _split_documents(shards, lengths, rule.percent)
     elif rule.by_name or not all(found.is_held_out for found in _mark_documents(shards, rule.excludes)):
-        held = total = 0
-        for found in _mark_documents(shards, rule.excludes):
-            held, total = held + (found.is_held_out and found.is_first), total + found.is_first
-            yield found
-        if held > UNEVEN_ROWS + UNEVEN_FACTOR * total * rule.percent / 100:
-            warn(
-                f"{held:,} of {total:,} rows are held out, because many have the same prompt or text. To train on "
-                "them, name other rows for validation: --eval-data FILE"
-            )
+        yield from _warn_if_uneven(_mark_documents(shards, rule.excludes), rule.percent, warn)
     else:  # as with many answers to a single prompt
         yield from _mark_documents(shards, lambda sample: False)
+
+
+def split_document(sample: Sample, percent: float) -> list[tuple[Sample, bool]]:
+    """(piece, whether it is held out). Pieces come from all over it, since its end may be a license or an index."""
+    pieces = _cut_pieces(sample.text, start=0, length=len(sample.text), percent=percent)
+    return [(sample._replace(text=text), is_held) for text, is_held in pieces]
+
+
+def _corrected_sides(shards: Sequence[ReadSamples], rule: HeldOutRule) -> dict[bytes, Side] | None:
+    """See `balanced_sides`. None for rows with prompts, which cannot be split."""
+    sizes: dict[bytes, int] = {}
+    num_bytes = 0
+    for sample in (sample for read in shards for sample in read() if sample.text):
+        if sample.prompt:
+            return None
+        size = utf8_size(sample.text)
+        num_bytes += size
+        sizes[content_key(sample)] = size
+        if num_bytes > BALANCED_BYTES or len(sizes) > BALANCED_DOCUMENTS:
+            return {}
+    return balanced_sides(sizes, largest_whole=WHOLE_DOCUMENT_BYTES, percent=rule.percent)
+
+
+def _split_by_size(shards: Sequence[ReadSamples], rule: HeldOutRule, sides: dict[bytes, Side]) -> Iterator[SplitSample]:
+    for read in shards:
+        last = None
+        for sample in (sample for sample in read() if sample.text):
+            side = sides.get(content_key(sample)) if sides else None
+            if side is None:
+                pieces = rule.pieces(sample)
+            elif side is Side.BOTH:
+                pieces = split_document(sample, rule.percent)
+            else:
+                pieces = [(sample, side is Side.HELD_OUT)]
+            for piece, is_held in pieces:
+                yield SplitSample(piece, is_held, (sample.name, is_held) != last)
+                last = sample.name, is_held
+
+
+def _warn_if_uneven(
+    samples: Iterable[SplitSample], percent: float, warn: Callable[[str], None]
+) -> Iterator[SplitSample]:
+    rows: Counter[bool] = Counter()
+    chars: Counter[bool] = Counter()
+    last = None
+    for found in samples:
+        rows[found.is_held_out] += found.sample.name != last
+        last = found.sample.name
+        chars[found.is_held_out] += len(found.sample.prompt) + len(found.sample.text)
+        yield found
+    most = UNEVEN_FACTOR * percent / 100
+    advice = "To train on them, name other rows for validation: --eval-data FILE"
+    if rows[True] > UNEVEN_ROWS + most * rows.total():
+        warn(
+            f"{rows[True]:,} of {rows.total():,} rows are held out, because many have the same prompt or text. {advice}"
+        )
+    elif chars[True] > UNEVEN_CHARS + most * chars.total():
+        warn(
+            f"{100 * chars[True] // chars.total()} % of the text is held out, because some rows are very long. {advice}"
+        )
 
 
 def _mark_documents(shards: Sequence[ReadSamples], holds_out: Callable[[Sample], bool]) -> Iterator[SplitSample]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from array import array
+from collections.abc import Iterator
 from typing import NamedTuple
 
 import numpy as np
@@ -11,13 +12,16 @@ from jinja2 import TemplateError
 from transformers import PreTrainedTokenizerBase
 
 from swarm.config import RunConfig
+from swarm.data.base.sample import Sample, utf8_size
+from swarm.data.base.spread_sample import spread_sample
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.sources.shards import find_shards
 from swarm.data.text.chat_template import ChatTemplate
-from swarm.data.text.tokenizer import tokenise_texts
+from swarm.data.text.tokenizer import start_ids, tokenise_texts
 
 SAMPLE_CHARS = 1_000_000
-"""Number of characters that are tokenised. Their ratio of tokens to characters is applied to the rest."""
+"""So many characters from all over the text are tokenized. Their ratio of tokens to bytes is applied to the rest."""
+EXCERPT_CHARS = 1_000
 USUAL_SHARE = 0.99
 MESSAGES_KEPT_TOGETHER = 32
 """A chat with more messages can be divided between its turns, and needs no row for all of them."""
@@ -35,31 +39,55 @@ class TextSize(NamedTuple):
 
 def measure_text(run: RunConfig, tokenizer: PreTrainedTokenizerBase, files: LocalFiles) -> TextSize:
     """The size of all local sources of the run. Raises ConfigError for text that cannot be read."""
-    sample_chars = sample_tokens = 0
-    lengths, needs = array("Q"), array("Q")
-    template = ChatTemplate(tokenizer) if tokenizer.chat_template else None
-    for source in run.named_sources().values():
-        if source.hub is not None:
-            continue
-        for shard in find_shards(source, files=files):
-            for sample in shard.samples():
-                text = sample.prompt + sample.text
-                if text:
-                    messages = text.count('"role": ') if sample.kind == "chat" and source.format == "chat" else 1
-                    lengths.append(len(text))
-                    needs.append(len(text) * MESSAGES_KEPT_TOGETHER // max(MESSAGES_KEPT_TOGETHER, messages))
-                if sample_chars < SAMPLE_CHARS:
-                    part = text if sample.kind == "chat" else text[:SAMPLE_CHARS]
-                    written = _written_chat(sample.text, template) if sample.kind == "chat" else part
-                    measured = written[:SAMPLE_CHARS]
-                    sample_chars += len(part) * len(measured) // max(1, len(written))
-                    sample_tokens += len(tokenise_texts([measured], tokenizer)[0]) + 1  # and the end of the text
+    lengths = array("Q")
+    needs = array("Q")
+
+    def read() -> Iterator[Sample]:
+        for source in run.named_sources().values():
+            shards = find_shards(source, files=files) if source.hub is None else []
+            for sample in (sample for shard in shards for sample in shard.samples()):
+                if size := utf8_size(sample.prompt + sample.text):
+                    messages = sample.text.count('"role": ') if source.format == "chat" else 1
+                    lengths.append(size)
+                    needs.append(size * MESSAGES_KEPT_TOGETHER // max(MESSAGES_KEPT_TOGETHER, messages))
+                    yield from _excerpts(sample)
+
+    excerpts = spread_sample(read(), SAMPLE_CHARS, size=lambda excerpt: len(excerpt.text))
     documents = len(lengths)
     if run.objective.samples_answers:  # each prompt counts as one row
         return TextSize(documents, documents * run.train.sequence_length, run.train.sequence_length)
-    tokens_per_char = sample_tokens / max(1, sample_chars)
-    chars = sum(lengths), max(lengths, default=0), np.quantile(needs or [0], USUAL_SHARE, method="higher")
-    return TextSize(documents, *(round(float(count) * tokens_per_char) for count in chars))
+    total = sum(lengths)
+    markers = documents * (1 + len(start_ids(tokenizer)))
+    ratio = _tokens_per_byte(excerpts, tokenizer) + markers / max(1, total)
+    sizes = total, max(lengths, default=0), np.quantile(needs or [0], USUAL_SHARE, method="higher")
+    return TextSize(documents, *(round(float(size) * ratio) for size in sizes))
+
+
+def _excerpts(sample: Sample) -> Iterator[Sample]:
+    """Short parts, cut between words, so that no document fills the sample alone. A chat can only be rendered whole."""
+    if sample.kind == "chat":
+        yield sample
+        return
+    text = sample.prompt + sample.text
+    start = 0
+    while start < len(text):
+        end = start + EXCERPT_CHARS
+        end = max(end, text.find(" ", end, end + EXCERPT_CHARS))
+        yield Sample(sample.name, text[start:end])
+        start = end
+
+
+def _tokens_per_byte(excerpts: list[Sample], tokenizer: PreTrainedTokenizerBase) -> float:
+    """Without the tokens that start and end a text."""
+    template = ChatTemplate(tokenizer) if tokenizer.chat_template else None
+    start = str(tokenizer.bos_token) if start_ids(tokenizer) else ""
+    size = tokens = 0
+    for excerpt in excerpts:
+        written = _written_chat(excerpt.text, template) if excerpt.kind == "chat" else excerpt.text
+        measured = written[:SAMPLE_CHARS]
+        size += utf8_size(excerpt.prompt + excerpt.text) * len(measured) // max(1, len(written))
+        tokens += len(tokenise_texts([measured.removeprefix(start)], tokenizer, starts=False)[0])
+    return tokens / max(1, size)
 
 
 def _written_chat(text: str, template: ChatTemplate | None) -> str:

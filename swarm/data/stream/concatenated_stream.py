@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from transformers import PreTrainedTokenizerBase
 
-from swarm.config import RunConfig
+from swarm.config import RunConfig, SourceConfig
 from swarm.data.base.batch import Batch
 from swarm.data.base.sample import Ids
 from swarm.data.base.seeded_rng import seeded_rng, shuffled_numbers
@@ -27,6 +27,7 @@ from swarm.data.files.text_cache import CachedFile
 from swarm.data.files.text_documents import split_text
 from swarm.data.sources.held_out_split import SplitSample
 from swarm.data.stream.row_source import SampleSource
+from swarm.data.text.special_tokens import document_separator
 from swarm.data.text.tokenizer import has_end, is_byte_tokenizer, start_ids, tokenise_texts
 from swarm.errors import ConfigError, NetworkError, StateError
 
@@ -69,14 +70,18 @@ def join_tokens(blocks: Iterable[Ids]) -> torch.Tensor:
 
 
 def tokenise_parts(
-    parts: Iterable[tuple[str, bool]], tokenizer: PreTrainedTokenizerBase, *, is_legacy: bool = False
+    parts: Iterable[tuple[str, bool]], tokenizer: PreTrainedTokenizerBase, source: SourceConfig | None = None
 ) -> Iterator[Ids]:
-    """Yield the token ids of the documents, each followed by the end-of-text token, in blocks of uint16 or int32.
+    """Yield the token ids of the documents, each followed by the separator, in blocks of uint16 or int32.
 
     Each of `parts` is (text, whether it starts a document). A document that has its start or end token gets no second
-    one, except with `is_legacy`."""
+    one, except in a legacy `source`."""
+    is_legacy = source is not None and source.is_legacy
+    separator = document_separator(tokenizer, source)
+    separator_name = str(tokenizer.convert_ids_to_tokens(separator))
     dtype = np.uint16 if token_dtype(tokenizer) == torch.uint16 else np.int32
-    end, start = np.array([tokenizer.eos_token_id], dtype=dtype), np.array(start_ids(tokenizer), dtype=dtype)
+    end = np.array([separator], dtype=dtype)
+    start = np.array(start_ids(tokenizer), dtype=dtype)
     needs_end = False
     for batch in _batches(parts):
         block: list[Ids] = []
@@ -87,7 +92,7 @@ def tokenise_parts(
             if is_first and (is_legacy or ids[:1].tolist() != start.tolist()):
                 block.append(start)
             block.append(ids.astype(dtype))
-            needs_end = is_legacy or not has_end(text, tokenizer)
+            needs_end = is_legacy or not has_end(text, tokenizer, separator_name)
         yield np.concatenate(block)
     if needs_end:
         yield end
@@ -264,7 +269,7 @@ def open_data(
     if store.path(_ENDING).exists():
         return open_file(store.path(_ENDING))
     parts = ((text.sample.text, text.is_first) for text in read_split(samples) if not text.is_held_out)
-    blocks, first = tokenise_parts(parts, tokenizer, is_legacy=samples.source.is_legacy), list[Ids]()
+    blocks, first = tokenise_parts(parts, tokenizer, source=samples.source), list[Ids]()
     while sum(map(len, first)) < (PREFIX_CHARS if is_byte_tokenizer(tokenizer) else PREFIX_CHARS // 4):
         if (block := next(blocks, None)) is None:
             return make_stream(join_tokens(first))

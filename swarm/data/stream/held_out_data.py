@@ -79,7 +79,8 @@ def held_out_rows(
         samples = [found.sample for found in sample_held_out(stock, count=sequences + 1, chars=enough + 1)]
         chosen = group_samples(samples, rng, shots=source.shots, room_chars=settings.room_chars)
         length = run.train.sequence_length
-        maker = make_example_maker(source.format, wanted, tokenizer, special, length=length, is_legacy=source.is_legacy)
+        tokens = special.for_source(source, tokenizer)
+        maker = make_example_maker(source.format, wanted, tokenizer, tokens, length=length, is_legacy=source.is_legacy)
         rows = pack_rows(maker.make(chosen, rng), length=length, pad=special.end)
         if rows:
             found[name] = to_batch([rows[index] for index in sorted(rng.permutation(len(rows))[:sequences])])

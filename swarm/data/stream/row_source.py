@@ -175,7 +175,7 @@ class RowSource:
             samples.source.format,
             objective,
             tokenizer,
-            special,
+            special.for_source(samples.source, tokenizer),
             length=length,
             warn=samples.warn,
             train_on_inputs=samples.source.train_on_inputs,

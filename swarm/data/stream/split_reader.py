@@ -92,13 +92,13 @@ class ChunkRows:
             source.format,
             run.all_phases()[phase].objective,
             tokenizer,
-            special,
+            special.for_source(source, tokenizer),
             length=self._length,
             warn=warn,
             train_on_inputs=source.train_on_inputs,
             is_legacy=source.is_legacy,
         )
-        self._is_legacy = source.is_legacy
+        self._source = source
         self._order: tuple[int, list[TextChunk]] = -1, []
         self._cache: OrderedDict[tuple[int, str], _Rows] = OrderedDict()
         self._making = threading.Lock()
@@ -138,7 +138,7 @@ class ChunkRows:
     def _windows(self, samples: list[Sample], rng: np.random.RandomState) -> _Windows:
         """Concatenate the documents into a ring and cut it from a random offset, so that no token is dropped."""
         parts = ((samples[index].text, True) for index in rng.permutation(len(samples)))
-        tokens = np.concatenate(list(tokenise_parts(parts, self._tokenizer, is_legacy=self._is_legacy)))
+        tokens = np.concatenate(list(tokenise_parts(parts, self._tokenizer, self._source)))
         shape = -(-len(tokens) // self._length), self._length
         windows = np.resize(np.roll(tokens, rng.randint(len(tokens))), shape)
         return _Windows(windows[rng.permutation(len(windows))])

@@ -8,14 +8,29 @@ tokenizer has tokens with the names of the modes, as that of an exported model d
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from transformers import PreTrainedTokenizerBase
+
+from swarm.config import SourceConfig
 
 S2S, NLU, NLG = MODES = ("[S2S]", "[NLU]", "[NLG]")
 """UL2's modes (https://arxiv.org/abs/2205.05131): continue a text; short masked spans; long or many masked spans"""
 UNUSED_TOKEN_PATTERN = re.compile(r"<\|?(extratoken|extra_id|sentinel)_\d+\|?>")
 """Matches tokens that no text uses: reserved ones, and those that `names` creates."""
+DOCUMENT_SEPARATORS = ("<|endoftext|>", "<|end_of_text|>", "<eos>", "<EOS_TOKEN>", "</s>")
+
+
+def document_separator(tokenizer: PreTrainedTokenizerBase, source: SourceConfig | None = None) -> int:
+    """The token that ends a document. Many chat models name the end of a turn as their `eos_token`, but still have the
+    separator of their pretraining. With a `source`, the token that ends its samples."""
+    applies = source is None or (source.format == "text" and source.rules.uses_document_separator)
+    if applies and tokenizer.eos_token not in DOCUMENT_SEPARATORS and tokenizer.chat_template:
+        added = tokenizer.get_added_vocab()
+        for name in DOCUMENT_SEPARATORS:
+            if name in added:
+                return added[name]
+    return int(tokenizer.eos_token_id)
 
 
 @dataclass(frozen=True)
@@ -44,6 +59,9 @@ class SpecialTokens:
         if len(named) < len(MODES):
             return cls(tokenizer.eos_token_id)
         return cls(tokenizer.eos_token_id, named, tuple(spare))
+
+    def for_source(self, source: SourceConfig, tokenizer: PreTrainedTokenizerBase) -> SpecialTokens:
+        return replace(self, end=document_separator(tokenizer, source))
 
     @property
     def names(self) -> dict[int, str]:

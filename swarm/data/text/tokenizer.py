@@ -174,14 +174,15 @@ def tokenise_texts(
     return [np.asarray(one if one[:1] == before and not is_legacy else before + one, dtype=np.int32) for one in ids]
 
 
-def has_end(text: str, tokenizer: PreTrainedTokenizerBase) -> bool:
-    """Whether the text ends with the end-of-text token, apart from white space."""
-    return text[-100:].rstrip().endswith(str(tokenizer.eos_token)) and not is_byte_tokenizer(tokenizer)
+def has_end(text: str, tokenizer: PreTrainedTokenizerBase, end: str = "") -> bool:
+    """Whether the text ends with the token `end` (default: `eos_token`), apart from white space."""
+    return text[-100:].rstrip().endswith(end or str(tokenizer.eos_token)) and not is_byte_tokenizer(tokenizer)
 
 
-def without_end(text: str, tokenizer: PreTrainedTokenizerBase) -> str:
-    """For a text to which the end-of-text token is about to be added."""
-    return (text.rstrip().removesuffix(str(tokenizer.eos_token)) or text) if has_end(text, tokenizer) else text
+def without_end(text: str, tokenizer: PreTrainedTokenizerBase, end: str = "") -> str:
+    """For a text to which the token `end` is about to be added."""
+    end = end or str(tokenizer.eos_token)
+    return (text.rstrip().removesuffix(end) or text) if has_end(text, tokenizer, end) else text
 
 
 def tokenise_answers(pairs: Sequence[tuple[str, str]], tokenizer: PreTrainedTokenizerBase) -> list[Ids]:

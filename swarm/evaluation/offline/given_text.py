@@ -32,6 +32,7 @@ from swarm.evaluation.accepted_answers import rows_with_lists, with_accepted_ans
 from swarm.evaluation.dataset import Row
 from swarm.new_run.chosen_text import choose_text
 
+OPENING_CHARS = 2_000
 MAX_SEARCHED_ROWS = 200_000
 """Of each training source, for copies of the given rows"""
 
@@ -60,7 +61,7 @@ class GivenText:
         if not texts:
             return []
         parts = ((one.text, not index or one.name != texts[index - 1].name) for index, one in enumerate(texts))
-        tokens = join_tokens(tokenise_parts(parts, tokenizer))
+        tokens = join_tokens(tokenise_parts(parts, tokenizer, self.source))
         return [Batch(window.long()[None]) for window in torch.split(tokens, length) if len(window) > 1]
 
     def count_trained(self, run: RunConfig, files: LocalFiles) -> int:
@@ -73,8 +74,13 @@ class GivenText:
             if source.files and source.hub is None:
                 with contextlib.suppress(SwarmError):
                     found = islice(SampleSource(name, source, files=local).split(), MAX_SEARCHED_ROWS)
-                    trained |= {content_key(one.sample) for one in found if not one.is_held_out}
-        return sum(content_key(sample) in trained for sample in self.samples)
+                    trained |= {_opening_key(one.sample) for one in found if not one.is_held_out}
+        return sum(_opening_key(sample) in trained for sample in self.samples)
+
+
+def _opening_key(sample: Sample) -> bytes:
+    """A long document is trained on in pieces, so only its beginning is compared."""
+    return content_key(sample if sample.prompt else sample._replace(text=sample.text[:OPENING_CHARS]))
 
 
 def is_run_text(run: RunConfig, files: LocalFiles, data: str) -> bool:
@@ -128,7 +134,7 @@ def read_given_text(
         text_field=text_field or SourceConfig.text_field,
     )
     model = ModelConfig(source="any/model")
-    (found,) = with_found_formats(RunConfig("given", model, sources={"given": plain}, format=5)).sources.values()
+    (found,) = with_found_formats(RunConfig("given", model, sources={"given": plain}, format=6)).sources.values()
     sources = [replace(found, format="pairs") if found.format == "chat" and not named and holds_pairs(found) else found]
     for own in [] if run is None else run.named_sources().values():
         is_alike = own.format in CHAT_FORMATS and found.format == "chat"

@@ -70,7 +70,14 @@ class TextAddition:
             do = f"add text in the form of the run's: {needed_form(source)}"
             raise ConfigError(error.what, why=error.why, do=do) from None
         key = f"{self._run.seed}/{self._source}/{len(self._store.additions.parts)}"
-        self._found = write_new_text(self._draft, self._shards, self._store, source=self._source, key=key)
+        self._found = write_new_text(
+            self._draft,
+            self._shards,
+            self._store,
+            source=self._source,
+            key=key,
+            held_out_percent=source.held_out_percent,
+        )
         return self._found
 
     def plan(

@@ -9,6 +9,7 @@ import pytest
 import torch
 from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
+from swarm.config.data import LegacySource
 from swarm.data.base.sample import Sample
 from swarm.data.examples.example_maker import make_example_maker
 from swarm.data.examples.few_shot import SampleGroup
@@ -42,7 +43,7 @@ def test_a_document_has_one_start_and_one_end_token(text):
 
 def test_a_run_of_format_3_keeps_its_tokens():
     assert made(Sample("a", "<s>a</s>"), is_legacy=True) == ["<s><s>a</s></s>"]
-    ids = np.concatenate([*tokenise_parts([("<s>a</s>", True)], TOKENIZER, is_legacy=True)])
+    ids = np.concatenate([*tokenise_parts([("<s>a</s>", True)], TOKENIZER, LegacySource())])
     assert TOKENIZER.decode(ids) == "<s><s>a</s></s>"
 
 

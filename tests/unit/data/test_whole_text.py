@@ -1,0 +1,120 @@
+"""The held-out share, the token estimate and the separator of texts with documents of all sizes and scripts."""
+
+import json
+import random
+
+import numpy as np
+import pytest
+from tokenizers import Tokenizer, models, pre_tokenizers
+from transformers import PreTrainedTokenizerFast
+
+from swarm.config import DataConfig, ModelConfig, PhaseConfig, RunConfig, SourceConfig
+from swarm.config.data import source_to_read
+from swarm.data.base.sample import Sample
+from swarm.data.base.spread_sample import spread_sample
+from swarm.data.files.local_files import LocalFiles
+from swarm.data.shared.chunk_store import ChunkStore
+from swarm.data.sources.added_text import write_new_text
+from swarm.data.sources.chunk_writer import write_shared_text
+from swarm.data.sources.held_out_split import HeldOutRule, split_samples
+from swarm.data.sources.shards import find_shards
+from swarm.data.sources.text_size import measure_text
+from swarm.data.stream.concatenated_stream import tokenise_parts
+from swarm.data.stream.held_out_data import held_out_rows
+from swarm.data.stream.row_source import SampleSource
+
+WORDS = ("extraordinary ", "river ", "שם ", "河 ")
+
+
+def word_tokenizer():
+    """Each word is one token, so tokens can be counted without it. Their number per byte differs by a factor of 3.5."""
+    core = Tokenizer(models.WordLevel({"?": 0, "<|endoftext|>": 1, "<|im_end|>": 2}, unk_token="?"))
+    core.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+    core.add_special_tokens(["<|endoftext|>", "<|im_end|>"])
+    return PreTrainedTokenizerFast(tokenizer_object=core, eos_token="<|im_end|>", chat_template="{{ messages }}")
+
+
+def documents(seed):
+    """From 100 bytes to 10 MB."""
+    rng = random.Random(seed)
+    count, exponent = [(4, 7), (12, 7), (30, 5), (10, 4), (80, 4.5), (300, 3)][seed % 6]
+    sizes = [10 ** rng.uniform(2, exponent) for _ in range(count)]
+    words = rng.choices(WORDS, k=count)
+    return [f"{rng.random()}" + word * int(size / len(word.encode())) for size, word in zip(sizes, words, strict=True)]
+
+
+def run_on(folder, texts, **settings):
+    folder.mkdir(exist_ok=True)
+    for number, text in enumerate(texts):
+        (folder / f"{number:03d}.md").write_text(text, encoding="utf-8")
+    return RunConfig(name="a", model=ModelConfig(source="a/b"), data=DataConfig(files=[str(folder)]), **settings)
+
+
+def held_out(texts, percent):
+    samples = [Sample(str(number), text) for number, text in enumerate(texts)]
+    found = list(split_samples([lambda: samples], HeldOutRule(percent, by_size=True)))
+    assert "".join(one.sample.text for one in found) == "".join(texts)
+    return sorted(one.sample.text for one in found if one.is_held_out)
+
+
+def count_tokens(texts):
+    return sum(text.count(" ") for text in texts)
+
+
+@pytest.mark.parametrize("percent", [1, 5])
+def test_held_out_share_of_tokens_is_within_a_factor_of_two(percent):
+    for seed in range(60):
+        texts = documents(seed)
+        held = held_out(texts, percent)
+        assert 0.5 < count_tokens(held) / count_tokens(texts) / (percent / 100) < 2, seed
+        assert held == held_out(texts[::-1], percent)
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 7, 13))])
+def test_token_estimate_does_not_depend_on_the_order_of_files(tmp_path, seed):
+    texts = documents(seed)
+    for order in (texts, texts[::-1]):
+        size = measure_text(run_on(tmp_path, order), word_tokenizer(), LocalFiles())
+        assert size.tokens == pytest.approx(count_tokens(texts), rel=0.04)
+
+
+def test_sample_covers_sorted_and_alternating_rows():
+    chosen = np.array(spread_sample(range(12_800), 200))
+    assert len(chosen) == 200
+    assert all(40 <= count <= 60 for groups in (chosen // 3200, chosen % 4) for count in np.bincount(groups))
+
+
+def test_short_documents_stay_whole():
+    for seed in range(30):
+        texts = [f"Note {number} of {seed}." for number in range(60)]
+        assert set(held_out(texts, 5)) < set(texts)
+
+
+@pytest.mark.parametrize(("run_format", "share"), [(5, 1.0), (6, 0.04)])
+def test_book_is_held_out_whole_only_in_a_stored_run(tmp_path, run_format, share):
+    editions = (Sample("", f"{number} " + "river " * 20_000) for number in range(999))
+    book = next(filter(HeldOutRule(4).excludes, editions)).text
+    source = run_on(tmp_path, [book, "Buy milk.", "Call."], format=run_format).named_sources()["data"]
+    said = []
+    held = sum(len(sample.text) for sample in SampleSource("data", source, warn=said.append).held_out())
+    assert held / len(book) == pytest.approx(share, rel=0.05)
+    assert any("99 % of the text is held out" in text for text in said) == (run_format == 5)
+
+
+def test_split_document_is_not_added_again(tmp_path):
+    book = " ".join(map(str, range(30_000)))
+    run = run_on(tmp_path / "text", [book], format=6)
+    store = ChunkStore.open(tmp_path / "shared", write_shared_text(run, tmp_path / "shared"))
+    (tmp_path / "more.json").write_text(json.dumps([{"text": book}, {"text": "New."}]))
+    shards = find_shards(SourceConfig(files=[str(tmp_path / "more.json")]))
+    assert write_new_text(tmp_path / "new", shards, store, source="data", key="", held_out_percent=4).text.samples == 1
+
+
+@pytest.mark.parametrize(("run_format", "separator"), [(5, 2), (6, 1)])
+def test_documents_end_with_the_separator_of_pretraining(tmp_path, run_format, separator):
+    tokenizer = word_tokenizer()
+    source = source_to_read(DataConfig(), run_format=run_format, is_concatenated=True)
+    parts = [("a", True), ("b" + tokenizer.decode([separator]), True)]
+    assert np.concatenate([*tokenise_parts(parts, tokenizer, source)]).tolist() == [0, separator] * 2
+    run = run_on(tmp_path, [f"note {number}" for number in range(100)], format=run_format, phases=[PhaseConfig()])
+    assert held_out_rows(run, tokenizer, vocabulary=3)["data"].tokens[0, :3].tolist() == [0, 0, separator]
