@@ -4,7 +4,7 @@
     swarm chat my-model --prompt "Who are you?"      one answer
     swarm chat --initial-peers /ip4/203.0.113.7/...  a swarm that is training
 
-A model that was trained on chats uses its tokenizer's chat template. Any other model continues one text that consists
+A chat model is asked in its tokenizer's chat template. Any other model continues one text that consists
 of your lines and its answers, as every model does with --plain. /new starts over, and Ctrl+C ends an answer.
 A live swarm computes each token with its peers. That is slow, but nothing is downloaded. Peers that hold the first or
 the last fragment see your text.
@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     from swarm.inference.opened_model import OpenedModel
 
 DEFAULT_ANSWER_TOKENS = 160
+"""for plain text, which rarely ends by itself"""
+CHAT_ANSWER_TOKENS = 1024
 CHAT_HELP = "/new: clear the history   /quit (or Ctrl+D): exit   Ctrl+C: stop an answer"
 
 
@@ -58,8 +60,14 @@ def run(options: argparse.Namespace) -> int:
         choose = make_token_sampler(
             asked.prompt_format, temperature=temperature, top_k=options.top_k, seed=options.seed
         )
+        usual_tokens = CHAT_ANSWER_TOKENS if asked.prompt_format.is_chat else DEFAULT_ANSWER_TOKENS
         conversation = Conversation(
-            asked, choose=choose, max_tokens=options.max_tokens, stop_at_newline=options.stop_at_newline
+            asked,
+            choose=choose,
+            max_tokens=options.max_tokens or usual_tokens,
+            stop_at_newline=options.stop_at_newline,
+            context_length=options.context_length,
+            warn=print_stderr,
         )
         if options.prompt is not None:
             print_answer(conversation, asked, options, options.prompt, goes_on=True)
@@ -124,16 +132,19 @@ def print_answer(
                     "text": text,
                     **({"reasoning": conversation.thought} if conversation.thought else {}),
                     "tokens": len(conversation.ids),
+                    "finish_reason": "length" if conversation.cut_reason else "stop",
                     "seconds": round(seconds, 2),
                 }
             ),
             flush=True,
         )
-        return
-    screen.show(text, is_all=True)
+    else:
+        screen.show(text, is_all=True)
     if conversation.thought and not text:
-        print_stderr("the model has not got beyond its thought; a larger --max-tokens gives it more room")
-    if goes_on:
+        print_stderr("the model has not got beyond its thought")
+    if conversation.cut_reason:
+        print_stderr(conversation.cut_reason)
+    if goes_on and not options.json:
         print_stderr(f"{len(conversation.ids)} tokens in {seconds:.1f} s")
 
 
@@ -179,9 +190,11 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--max-tokens",
         type=positive,
-        default=DEFAULT_ANSWER_TOKENS,
         metavar="N",
-        help=f"maximum number of new tokens ({DEFAULT_ANSWER_TOKENS})",
+        help=f"maximum number of new tokens ({CHAT_ANSWER_TOKENS} in a chat, {DEFAULT_ANSWER_TOKENS} for plain text)",
+    )
+    parser.add_argument(
+        "--context-length", type=positive, metavar="N", help="tokens of prompt and answer (the model's)"
     )
     parser.add_argument("--stop-at-newline", action="store_true", help="end each answer at its first newline")
     parser.add_argument(

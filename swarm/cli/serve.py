@@ -39,13 +39,8 @@ def run(options: argparse.Namespace) -> int:
         from swarm.inference.serving.app import is_loopback_host, make_app
         from swarm.inference.serving.result_page import ResultPage
 
-        trained = target.prompt_format.sequence_length
-        longest = max(target.max_positions or 0, trained)
-        context_length = options.context_length or min(longest, USUAL_CONTEXT_LENGTH)
-        if context_length > longest:
-            raise ConfigError(
-                "--context-length is too large", why=f"the model has {longest:,} positions", do="leave it out"
-            )
+        usual = min(target.longest_context, USUAL_CONTEXT_LENGTH)
+        context_length = target.check_context(options.context_length or usual)
         host, port = listener.getsockname()[:2]
         is_local = is_loopback_host(host)
         name = options.name or (options.target.resolve().name if target.run is None else target.run.name)

@@ -2,12 +2,13 @@
 Any other model continues a text that consists of the whole conversation.
 
 The user's lines and the model's answers follow each other. The oldest are forgotten if they and the next answer would
-not fit into the model's sequence length. Input and output are in swarm/cli/chat.py.
+not fit into the context. Input and output are in swarm/cli/chat.py.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from dataclasses import replace
 
 from swarm.data.text.chat_template import ChatTemplate
 from swarm.data.text.messages import Message
@@ -18,10 +19,23 @@ from swarm.inference.reply_parser import ReplyParser
 
 class Conversation:
     def __init__(
-        self, target: OpenedModel, *, choose: TokenSampler, max_tokens: int, stop_at_newline: bool = False
+        self,
+        target: OpenedModel,
+        *,
+        choose: TokenSampler,
+        max_tokens: int,
+        stop_at_newline: bool = False,
+        context_length: int | None = None,
+        warn: Callable[[str], None] = lambda text: None,
     ) -> None:
-        """`max_tokens`: longest answer. At most half of the model's sequence length is kept free for it."""
-        self._target, self._choose, self._max_tokens = target, choose, max_tokens
+        """`max_tokens`: the longest answer. `context_length`: by default the model's. `warn` is told of each cut."""
+        self._target = target
+        self._choose = choose
+        self._max_tokens = max_tokens
+        self._warn = warn
+        self._context = target.check_context(context_length or target.trained_context)
+        self._format = replace(target.prompt_format, sequence_length=self._context)
+        self._room = max(1, self._context - len(self._format.leading_ids))
         self._stop = "\n" if stop_at_newline else None
         self._template = ChatTemplate(target.tokenizer) if target.prompt_format.is_chat else None
         self._parser = ReplyParser(target.tokenizer)
@@ -30,6 +44,8 @@ class Conversation:
         """token ids of the last answer"""
         self.thought = ""
         """what a reasoning model wrote before that answer"""
+        self.cut_reason = ""
+        """why that answer was cut off, and what avoids it; empty if it is complete"""
 
     @property
     def turns(self) -> list[tuple[str, str]]:
@@ -43,11 +59,15 @@ class Conversation:
         """Yields the whole answer so far after each token. It is added to the history even if the caller stops early.
         `goes_on`: a model without a chat template continues the line itself instead of starting a new one."""
         asked = line if goes_on or self._template is not None else line + "\n"
-        self.ids, text = [], ""
+        self.ids = []
+        self.thought = self.cut_reason = text = ""
         prompt = self._prompt(asked)
+        limit = self._max_tokens
+        if self._template is not None:  # plain text can continue without its beginning, but a chat cannot
+            limit = min(limit, self._room - len(prompt) + 1)
         try:
             for token in generate_tokens(
-                self._target.model, prompt, self._target.prompt_format, choose=self._choose, max_tokens=self._max_tokens
+                self._target.model, prompt, self._format, choose=self._choose, max_tokens=limit
             ):
                 self.ids.append(token)
                 text = self._answer(prompt, is_final=False)
@@ -56,6 +76,10 @@ class Conversation:
                     yield text
                     return
                 yield text
+            if len(self.ids) == self._max_tokens:
+                self.cut_reason = f"the answer was cut off after {limit:,} tokens. For a longer one, raise --max-tokens"
+            elif len(self.ids) == limit:
+                self.cut_reason = self._full_context("the answer was cut off", "Type /new, or ask a shorter question")
             if (final := self._answer(prompt, is_final=True)) != text:
                 yield (text := final)
         finally:
@@ -68,15 +92,27 @@ class Conversation:
         return content.lstrip()  # some templates write a space before an answer
 
     def _prompt(self, asked: str) -> list[int]:
-        """Token ids of the history and the new line. Drops the oldest turns until these fit."""
-        prompt_format = self._target.prompt_format
-        room = prompt_format.sequence_length - len(prompt_format.leading_ids)
-        room -= min(self._max_tokens, room // 2)
-        while True:
-            ids = self._written(asked)
-            if len(ids) <= room or not self._turns:
-                return ids[-room:]
+        """Token ids of the history and the new line. Old turns make room for the answer, but the line itself is cut
+        only if it fills the whole context."""
+        room = self._room - min(self._max_tokens, self._room // 2)
+        num_turns = len(self._turns)
+        while len(ids := self._written(asked)) > room and self._turns:
             del self._turns[0]
+        if dropped := num_turns - len(self._turns):
+            what = "the oldest turn was" if dropped == 1 else f"the {dropped} oldest turns were"
+            self._warn(self._full_context(f"{what} forgotten", "A lower --max-tokens leaves more room"))
+        if len(ids) < self._room:
+            return ids
+        # the system prompt and most instructions are at the beginning of a chat
+        head = 0 if self._template is None else room // 2
+        what = f"{len(ids) - room:,} tokens were cut from the {'middle' if head else 'beginning'} of the prompt"
+        self._warn(self._full_context(what, "Send it in parts"))
+        return ids[:head] + ids[head - room :]
+
+    def _full_context(self, what: str, advice: str) -> str:
+        if self._context < self._target.longest_context:
+            advice = f"--context-length allows up to {self._target.longest_context:,}"
+        return f"{what}, because the context has {self._context:,} tokens. {advice}"
 
     def _written(self, asked: str) -> list[int]:
         tokenizer = self._target.tokenizer

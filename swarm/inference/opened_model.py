@@ -33,7 +33,7 @@ from swarm.inference.model_placement import (
     place_model,
     plain_model,
 )
-from swarm.inference.prompt_format import CAUSAL, make_prompt_format, prompt_format_of_run
+from swarm.inference.prompt_format import CAUSAL, is_pretrained, make_prompt_format, prompt_format_of_run
 from swarm.inference.swarm_model import SwarmModel
 from swarm.inference.trained_template import with_trained_template
 from swarm.model.adapters.peft_folder import PeftAdapter, find_adapter
@@ -48,6 +48,8 @@ from swarm.train.storage.scorecard import Scorecard, read_scorecard
 
 SEQUENCE_LENGTH_DEFAULT = 1024
 """sequence length for a model whose config gives no maximum"""
+UNLIMITED_CONTEXT = 2**15
+"""the context of such a model in a chat"""
 LOAD_ERRORS = (OSError, ValueError, KeyError, TypeError, RuntimeError, ImportError)
 
 Placer = Callable[[ModelBuilder], PreTrainedModel]
@@ -75,6 +77,23 @@ class OpenedModel:
     max_positions: int | None = None
     """the architecture's context length, if known; it may exceed the sequence length of the training"""
     scorecard: Scorecard | None = None
+
+    @property
+    def longest_context(self) -> int:
+        return max(self.max_positions or UNLIMITED_CONTEXT, self.prompt_format.sequence_length)
+
+    @property
+    def trained_context(self) -> int:
+        """A model that started from random weights has learned no position beyond the length of its rows."""
+        is_new = self.run is not None and not is_pretrained(self.run)
+        return self.prompt_format.sequence_length if is_new else self.longest_context
+
+    def check_context(self, num_tokens: int) -> int:
+        """Returns `num_tokens`. Raises ConfigError if the model cannot read so many."""
+        if num_tokens > self.longest_context:
+            why = f"the model has {self.longest_context:,} positions"
+            raise ConfigError("--context-length is too large", why=why, do="leave it out")
+        return num_tokens
 
     def prompt_format_up_to(self, num_tokens: int) -> PromptFormat:
         """The prompt format with a context of `num_tokens`, as far as the model has positions."""
@@ -195,6 +214,7 @@ def _live(observer: Observer, say: Callable[[str], None]) -> OpenedModel:
         prompt_format_of_run(run, tokenizer, vocabulary),
         run,
         files=FilesBelow(run, None),
+        max_positions=model.max_positions,
         metadata={"run_id": run.run_id},
     )
 

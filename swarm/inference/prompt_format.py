@@ -1,12 +1,13 @@
 """The prompt format of a run's model, which follows from the objective of its last phase.
 
 After a prefix objective the tokens of a prompt see each other, as in GPT-JT. After UL2 a prompt also begins with the
-token for continuing a text ([S2S]). Without it the model may take the prompt for a text with hidden spans. If the phase
-had chats, prompts are rendered with the tokenizer's chat template.
+token for continuing a text ([S2S]). Without it the model may take the prompt for a text with hidden spans. Any other
+model is asked in its chat template, if it has learned one in the run or before it.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 from transformers import PreTrainedTokenizerBase
@@ -15,10 +16,11 @@ from swarm.config import RunConfig
 from swarm.config.data import CHAT_FORMATS, PhaseConfig
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.text.chat_template import ChatTemplate
-from swarm.data.text.special_tokens import SpecialTokens
+from swarm.data.text.special_tokens import SpecialTokens, document_separator
 from swarm.data.text.stop_tokens import stop_ids
 from swarm.inference.generation import PromptFormat
 from swarm.inference.system_prompt import system_prompt_of
+from swarm.units import is_path
 
 CAUSAL = "causal"
 
@@ -57,15 +59,29 @@ def prompt_format_of_run(
     run: RunConfig, tokenizer: PreTrainedTokenizerBase, vocabulary: int, files: LocalFiles | None = None
 ) -> PromptFormat:
     """The prompt format after the run's last phase. `files`: its text, which may have a system prompt."""
-    phase, sources = run.all_phases()[-1], run.named_sources()
-    return make_prompt_format(
+    phase = run.all_phases()[-1]
+    knows_template = is_pretrained(run) or any(source.format in CHAT_FORMATS for source in run.sources.values())
+    found = make_prompt_format(
         tokenizer,
         sequence_length=run.train.sequence_length,
         objective=phase.objective,
         vocabulary=vocabulary,
-        is_chat=any(sources[name].format in CHAT_FORMATS for name in phase.mixture),
+        is_chat=knows_template and not phase.spec.has_prefix,
         system_prompt=system_prompt_of(run, files),
     )
+    return replace(found, stops=found.stops | separators_of_run(run, tokenizer))
+
+
+def is_pretrained(run: RunConfig) -> bool:
+    """Whether the run started from a trained model. Otherwise its model knows nothing but the run's rows.
+
+    A run from a model folder has no `source`, and names that folder only as its tokenizer."""
+    return run.model.source is not None or run.model.lora is not None or is_path(run.tokenizer)
+
+
+def separators_of_run(run: RunConfig, tokenizer: PreTrainedTokenizerBase) -> set[int]:
+    """The tokens with which the model has learned to end a text."""
+    return {document_separator(tokenizer, source) for source in run.named_sources().values()}
 
 
 def special_tokens_of(tokenizer: PreTrainedTokenizerBase, vocabulary: int) -> SpecialTokens:

@@ -21,7 +21,7 @@ from swarm.host.saved_run import DISPOSABLE_MARKER
 from swarm.inference import exported_tokenizer
 from swarm.inference.global_weights import GlobalWeights, Say
 from swarm.inference.merged_weights import default_dtype, plain_weights
-from swarm.inference.prompt_format import prompt_format_of_run
+from swarm.inference.prompt_format import prompt_format_of_run, separators_of_run
 from swarm.inference.system_prompt import system_prompt_of, with_default_system
 from swarm.inference.trained_template import with_trained_template
 from swarm.model.architecture import architecture
@@ -70,6 +70,8 @@ def export_run(
         generation["eos_token_id"] = export_settings.stop_tokens(
             generation.get("eos_token_id"), prompt_format.end_of_turn
         )
+    for separator in separators_of_run(run, tokenizer) - {tokenizer.eos_token_id}:
+        generation["eos_token_id"] = export_settings.stop_tokens(generation.get("eos_token_id"), separator)
     export(
         weights,
         _tokenizer(found, model),

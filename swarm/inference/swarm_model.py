@@ -40,6 +40,8 @@ class SwarmModel:
         self._shape = ModelShape.of(
             self._run, hidden=config.hidden_size, vocabulary=config.vocab_size, positions=max_positions(config)
         )
+        self.max_positions = min(self._shape.max_length, self._shape.max_tokens)
+        """The longest text that peers accept."""
         observer.ask_everybody()
         self._client = self._network.run(self._start())
 

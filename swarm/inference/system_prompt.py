@@ -6,6 +6,7 @@ import contextlib
 import copy
 import itertools
 import json
+from collections.abc import Iterator
 from typing import Any
 
 from transformers import PreTrainedTokenizerBase
@@ -17,7 +18,8 @@ from swarm.data.stream.row_source import SampleSource
 from swarm.data.text.template_traits import TemplateTraits
 from swarm.errors import SwarmError
 
-INSPECTED_CHATS = 2000
+INSPECTED_CHATS = 100_000
+"""Bounds the time that it takes to open a checkpoint."""
 _ADD = (
     "{%% if messages[0]['role'] not in ['system', 'developer'] %%}"
     "{%% set messages = [{'role': 'system', 'content': %s}] + messages %%}{%% endif %%}"
@@ -36,21 +38,20 @@ def system_prompt_of(run: RunConfig, files: LocalFiles | None = None) -> str:
     prompts = (sources[name].system_prompt for name in sorted(mixture, key=mixture.__getitem__, reverse=True))
     if (prompt := next(filter(None, prompts), "")) or files is None:
         return prompt
-    chats = [row.get("messages") for row in first_rows(run, files)]
-    firsts = [chat[0]["content"] if chat and chat[0]["role"] == "system" else "" for chat in chats]
-    return firsts[0] if len(firsts) > 1 and len(set(firsts)) == 1 else ""
+    chats = (row.get("messages") for row in chat_rows(run, files))
+    firsts = (chat[0]["content"] if chat and chat[0]["role"] == "system" else "" for chat in chats)
+    prompt = next(firsts, "")
+    return prompt if prompt and next(firsts, "") == prompt and all(other == prompt for other in firsts) else ""
 
 
-def first_rows(run: RunConfig, files: LocalFiles) -> list[dict[str, Any]]:
-    """The first chats of each source of the last phase, as far as this machine has them without a download."""
-    chats: list[dict[str, Any]] = []
+def chat_rows(run: RunConfig, files: LocalFiles) -> Iterator[dict[str, Any]]:
+    """The chats of each source of the last phase, as far as this machine has them without a download."""
     for name in run.all_phases()[-1].mixture if files.problem() is None else ():
         source = SampleSource(name, run.named_sources()[name], files=files)
         if source.source.format in CHAT_FORMATS and (source.is_shared or source.source.hub is None):
             with contextlib.suppress(SwarmError):  # the data may have moved
-                rows = itertools.islice(source.split(), INSPECTED_CHATS)
-                chats += [json.loads(row.sample.text) for row in rows]
-    return chats
+                for row in itertools.islice(source.split(), INSPECTED_CHATS):
+                    yield json.loads(row.sample.text)
 
 
 def with_default_system(tokenizer: PreTrainedTokenizerBase, prompt: str) -> PreTrainedTokenizerBase:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from itertools import chain
 
 from transformers import PreTrainedTokenizerBase
 
@@ -12,17 +13,19 @@ from swarm.data.text.completion_template import completion_template
 from swarm.data.text.rendered_rows import RenderedRows
 from swarm.data.text.tokenizer import start_ids
 from swarm.inference.global_weights import GlobalWeights
-from swarm.inference.system_prompt import first_rows
+from swarm.inference.system_prompt import chat_rows
 
 
 def with_trained_template(tokenizer: PreTrainedTokenizerBase, found: GlobalWeights) -> PreTrainedTokenizerBase:
     """The tokenizer, or a copy with the `completion_template` if no row of the run had the chat template. Where this
     machine lacks the rows, the samples of the scorecard stand for them."""
-    rows = [(row.get("prompt"), row.get("completion", "")) for row in first_rows(found.run, found.files)]
+    rows = ((row.get("prompt"), row.get("completion", "")) for row in chat_rows(found.run, found.files))
+    samples = []
     if found.scorecard is not None and {one.format for one in found.run.sources.values()} == {"chat"}:
-        rows += [(None if one.is_chat else one.prompt, one.expected) for one in found.scorecard.samples]
+        samples = [(None if one.is_chat else one.prompt, one.expected) for one in found.scorecard.samples]
     rendered = RenderedRows(tokenizer, ChatTemplate(tokenizer), ignore_note)
-    if not rows or any(prompt is None or rendered.split(prompt, answer) for prompt, answer in rows):
+    had_template = (prompt is None or rendered.split(prompt, answer) for prompt, answer in chain(samples, rows))
+    if next(had_template, True) or any(had_template):
         return tokenizer
     changed = copy.copy(tokenizer)
     changed.chat_template = completion_template(tokenizer.get_chat_template(), start=bool(start_ids(tokenizer)))

@@ -23,7 +23,7 @@ from swarm.inference.runtimes.llama_server import find_llama_program
 from swarm.inference.runtimes.ollama_model import OllamaModel
 from swarm.inference.runtimes.ollama_template import go_template
 from swarm.inference.runtimes.quantization import QUANTIZATIONS, QUANTIZER_PROGRAM, quantize_gguf
-from swarm.inference.system_prompt import first_rows
+from swarm.inference.system_prompt import chat_rows
 from swarm.inference.trained_template import with_trained_template
 from swarm.model.architecture import architecture
 from swarm.model.export.disk_space import check_disk_space
@@ -130,7 +130,7 @@ class GgufExport:
         """None where Ollama does better with the file's own template. That lacks the tools which training adds."""
         if with_trained_template(self._tokenizer, self._found) is not self._tokenizer:
             return GO_TEMPLATE
-        messages = [one for row in first_rows(self._found.run, self._found.files) for one in row.get("messages", ())]
+        messages = (one for row in chat_rows(self._found.run, self._found.files) for one in row.get("messages", ()))
         thinks, runs_jinja = (
             any(one.get(REASONING) or END_THINK in one["content"] for one in messages),
             model.runs_jinja(),

@@ -37,6 +37,8 @@ class PromptEncoder:
                     return ids
                 size = f"{len(ids):,} tokens"
         message = f"the prompt has {size}, and the maximum context length is {self.context_length:,} tokens: shorten it"
+        if self.context_length < self.target.longest_context:
+            message += f", or start swarm serve with --context-length {self.target.longest_context}"
         raise RequestError(message, param="messages" if is_chat else "prompt", code="context_length_exceeded")
 
     def room_after(self, prompt: list[int]) -> int:

@@ -7,16 +7,19 @@ from typing import Any
 
 import pytest
 
+from swarm.config import DataConfig, ModelConfig, PhaseConfig, RunConfig
 from swarm.data.text.tokenizer import byte_tokenizer
+from swarm.errors import ConfigError
 from swarm.inference.conversation import Conversation
 from swarm.inference.generation import PromptFormat, ids_to_text, make_token_sampler
 from swarm.inference.opened_model import OpenedModel
+from swarm.inference.prompt_format import prompt_format_of_run
 from tests.unit.inference.test_generation import Parrot, reads_out
 
 
 def conversation(says: Parrot, *, length: int = 64, max_tokens: int = 20, mark: int = 0, **how: Any) -> Conversation:
     manner = PromptFormat(sequence_length=length, end=256, num_tokens=257, leading_ids=(299,) * mark)
-    target = OpenedModel("a parrot", says, byte_tokenizer(), 300, manner)
+    target = OpenedModel("a parrot", says, byte_tokenizer(), 300, manner, max_positions=length)
     return Conversation(target, choose=make_token_sampler(manner), max_tokens=max_tokens, **how)
 
 
@@ -94,3 +97,52 @@ def test_interrupted_answer_is_remembered() -> None:
 
 def test_characters_of_several_bytes_come_whole() -> None:
     assert list(conversation(reads_out("漢")).reply("?"))[-1] == "漢"
+
+
+def tuned_on_documents(parrot, *, source="some/model", objective="causal", max_tokens=300, **options):
+    """(a conversation with a model of 1,000 positions after a run with rows of 128 tokens, its warnings)"""
+    tokenizer = byte_tokenizer()
+    tokenizer.chat_template = "{% for m in messages %}[{{ m.content }}]{% endfor %}"
+    model = ModelConfig(source=source, config={"model_type": "llama"})
+    run = RunConfig(name="a", model=model, data=DataConfig(stdlib=True), phases=[PhaseConfig(objective=objective)])
+    form = prompt_format_of_run(run, tokenizer, 300)
+    target = OpenedModel("a parrot", parrot, tokenizer, 300, form, run, max_positions=1000)
+    said = []
+    return Conversation(
+        target, choose=make_token_sampler(form), max_tokens=max_tokens, warn=said.append, **options
+    ), said
+
+
+def test_pretrained_model_reads_the_whole_question_in_its_template():
+    parrot = reads_out("yes")
+    talk, said = tuned_on_documents(parrot)
+    question = "Translate: " + "word " * 180
+    assert list(talk.reply(question))[-1] == "yes"
+    assert shown(parrot) == f"[{question}]" and not said and not talk.cut_reason
+
+
+@pytest.mark.parametrize("options", [{"source": None}, {"objective": "prefix"}])
+def test_new_or_bidirectional_model_continues_the_text(options):
+    parrot = reads_out("yes")
+    list(tuned_on_documents(parrot, **options)[0].reply("Hi"))
+    assert shown(parrot) == "Hi\n"
+
+
+def test_cuts_of_the_prompt_are_reported():
+    parrot = reads_out("yes")
+    talk, said = tuned_on_documents(parrot, context_length=100)
+    list(talk.reply("Hi"))
+    again(parrot, "no")
+    list(talk.reply("Shorten: " + "x" * 200 + " Thanks"))
+    assert shown(parrot).startswith("[Shorten: x") and shown(parrot).endswith("x Thanks]")
+    assert "oldest turn" in said[0] and "168 tokens were cut from the middle" in said[1]
+    assert all("--context-length allows up to 1,000" in text for text in said)
+    with pytest.raises(ConfigError, match="too large"):
+        tuned_on_documents(parrot, context_length=1001)
+
+
+@pytest.mark.parametrize("option", ["max_tokens", "context_length"])
+def test_cut_answer_names_its_limit(option):
+    talk, _ = tuned_on_documents(reads_out("x" * 50), **{option: 20})
+    list(talk.reply("Hi"))
+    assert "--" + option.replace("_", "-") in talk.cut_reason
