@@ -1,6 +1,11 @@
 #!/usr/bin/env python3
 """A swarm of N real peers on this machine."""
 
+import sys
+from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parents[1]))  # for a Python outside of .venv
+
 from swarm.host.program import start
 from swarm.session.local_swarm import main, make_parser
 

@@ -1,6 +1,11 @@
 #!/usr/bin/env python3
 """The command `swarm demo`."""
 
+import sys
+from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parents[1]))  # for a Python outside of .venv
+
 from swarm.cli.demo import main, make_parser
 from swarm.host.program import start
 

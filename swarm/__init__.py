@@ -9,6 +9,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from swarm._moved import MovedModuleFinder
+from swarm.host.environment import restart_in_environment
 from swarm.host.torch_companions import hide_mismatched_companions
 from swarm.version import VERSION
 
@@ -30,6 +31,7 @@ _LAZY = {
     "start": "api.launch",
 }
 
+restart_in_environment()
 sys.meta_path.insert(0, MovedModuleFinder())
 hide_mismatched_companions()
 

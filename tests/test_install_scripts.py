@@ -1,31 +1,96 @@
-"""The scripts that install swarm, on mocked machines. Nothing is downloaded: uv, curl and pip are mocks."""
+"""The scripts that install swarm, on mocked machines. uv is real but offline, and installs empty packages."""
 
-import os
+import configparser
 import shutil
 import subprocess
 import sys
+import zipfile
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+from uv import find_uv_bin
 
 ROOT = Path(__file__).parent.parent
-UV = '[ "$2" = dir ] && echo "$HOME/.local/bin" || echo "uv $*" >> "$HOME/calls"'
-TOOLS = ("sh", "bash", "awk", "sed", "grep", "cat", "dirname", "mkdir", "cp", "cksum", "tail", "rm")
+TOOLS = "sh bash awk sed grep cat dirname mkdir cp mv cksum tail rm env mktemp paste printenv tee tr git".split()
+PINS = "torch==2.13.0\nhivemind==1.0\n"
+PROJECT = '[build-system]\nrequires = []\nbuild-backend = "backend"\nbackend-path = ["."]\n'
+WHEEL = "swarm_train-1.0-py3-none-any.whl"
+BACKEND = f"""
+import shutil
+def build_wheel(folder, *arguments, **options):
+    shutil.copy("{WHEEL}", folder)
+    return "{WHEEL}"
+build_editable = build_wheel
+"""
+PROGRAM = """
+import os, sys
+def main():
+    print("swarm", *sys.argv[1:], "in", os.getcwd())
+if __name__ == "__main__":
+    main()
+"""
 RADEON, RYZEN = ("0x1002", "0x744c", 2**34), ("0x1002", "0x1638", 2**29)
 ARC, UHD = ("0x8086", "0xe20b", 0), ("0x8086", "0x9bc4", 0)
 
 
+def make_wheel(folder, name, version, *, metadata="", files=None):
+    folder.mkdir(parents=True, exist_ok=True)
+    info = f"{name}-{version}.dist-info"
+    files = {
+        f"{info}/METADATA": f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n{metadata}",
+        f"{info}/WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
+        **(files or {}),
+    }
+    files[f"{info}/RECORD"] = "".join(f"{path},,\n" for path in [*files, f"{info}/RECORD"])
+    with zipfile.ZipFile(folder / f"{name}-{version}-py3-none-any.whl", "w") as wheel:
+        for path, text in files.items():
+            wheel.writestr(path, text)
+
+
+def make_checkout(folder):
+    """A project with the real scripts, whose `swarm` prints its arguments."""
+    requirements = ["torch", "hivemind", "datasets; extra == 'all'"]
+    metadata = "Provides-Extra: all\n" + "".join(f"Requires-Dist: {one}\n" for one in requirements)
+    files = {
+        "swarm.py": PROGRAM,
+        "swarm_train-1.0.dist-info/entry_points.txt": "[console_scripts]\nswarm = swarm:main\n",
+        "swarm_train-1.0.data/data/share/swarm-train/constraints.txt": PINS,
+    }
+    make_wheel(folder, "swarm_train", "1.0", metadata=metadata, files=files)
+    for name in ("scripts/install", "scripts/setup", "scripts/start", "scripts/join", "setup.cfg", "swarm/version.py"):
+        (folder / name).parent.mkdir(exist_ok=True)
+        shutil.copy(ROOT / name, folder / name)
+    for name, text in {"pyproject.toml": PROJECT, "backend.py": BACKEND, "constraints.txt": PINS}.items():
+        (folder / name).write_text(text)
+    return folder
+
+
 class Machine:
-    """A home folder, and a PATH with nothing but mocks and the basic tools."""
+    """A home folder, a local package index, and a PATH with nothing but mocks and the basic tools."""
 
     def __init__(self, home):
         self.home = home
+        self.checkout = make_checkout(home / "my checkout")
         self.program("uname", "echo Linux")
         self.program("nvidia-smi", "exit 9")
-        self.program("uv", UV)
-        self.program("swarm", 'echo "swarm $*" >> "$HOME/calls"', folder=".local/bin")
+        self.program("python3", '[ "$3" = config ] && cat "$HOME/pip-settings"')  # only its pip is usable
+        (home / "pip-settings").write_text(f"global.index-url='{home.as_uri()}/index'\n")
+        (home / "bin" / "uv").symlink_to(find_uv_bin())
+        self.python = home / "bin" / f"python3.{sys.version_info.minor}"
+        self.python.symlink_to(Path(sys.executable).resolve())
         for name in TOOLS:
             (home / "bin" / name).symlink_to(shutil.which(name))
+        for name in ("hivemind", "datasets", "bitsandbytes", "pip"):
+            self.publish("index", name, "1.0", "2.0")
+        self.publish("index", "torch", "2.13.0", "2.14.1")
+
+    def publish(self, index, name, *versions):
+        folder = self.home / index / name
+        for version in versions:
+            make_wheel(folder, name, version)
+        (folder / "index.html").write_text("".join(f'<a href="{one.name}">x</a>' for one in folder.glob("*.whl")))
 
     def program(self, name, text, folder="bin"):
         file = self.home / folder / name
@@ -40,15 +105,28 @@ class Machine:
             for name, value in zip(("vendor", "device", "mem_info_vram_total"), card, strict=True):
                 (folder / name).write_text(f"{value}\n")
 
-    def run(self, script, *arguments):
-        environ = {"HOME": self.home, "PATH": self.home / "bin", "DRM_FOLDER": self.home / "drm"}
-        environ["SWARM_VENV"] = self.home / "venv"
-        command = [ROOT / "scripts" / script, *arguments]
-        return subprocess.run(command, env=environ, cwd=self.home, capture_output=True, text=True)
+    def run(self, script, *arguments, code=0, **variables):
+        """Returns the output."""
+        environ = {
+            "HOME": self.home,
+            "PATH": self.home / "bin",
+            "DRM_FOLDER": self.home / "drm",
+            "SWARM_VENV": self.home / "venv",
+            "SWARM_TORCH_INDEX": (self.home / "builds").as_uri(),
+            "UV_OFFLINE": "1",
+            "UV_PYTHON_DOWNLOADS": "never",
+            "UV_COMPILE_BYTECODE": "0",
+        }
+        command = [self.checkout / "scripts" / script, *arguments]
+        done = subprocess.run(command, env=environ | variables, cwd=self.home, capture_output=True, text=True)
+        assert done.returncode == code, done.stdout + done.stderr
+        return done.stdout + done.stderr
 
     @property
-    def calls(self):
-        return (self.home / "calls").read_text().splitlines() if (self.home / "calls").exists() else []
+    def installed(self):
+        environments = ("venv", ".local/share/uv/tools/swarm-train")
+        found = [one for name in environments for one in self.home.glob(f"{name}/lib/*/site-packages/*.dist-info")]
+        return dict(one.stem.split("-") for one in found)
 
 
 @pytest.fixture
@@ -73,26 +151,32 @@ def machine(tmp_path):
 def test_the_build_of_torch_suits_the_gpu(machine, nvidia, cards, build):
     machine.program("nvidia-smi", f"echo '{nvidia}'")
     machine.add_cards(cards)
-    assert machine.run("install").returncode == 0
-    assert """--with torch==2.13.*; sys_platform == "linux" """ in machine.calls[0]
-    backend = "" if build == "default" else f"--torch-backend {build} "
-    assert machine.calls[0].endswith(f"<3.14 {backend}swarm-train[all] @ {ROOT.as_uri()}")
+    assert machine.run("install", "--print-torch") == f"{build}\n"
 
 
-@pytest.mark.parametrize(
-    "system, is_arm, words",
-    [
-        ("Darwin", 1, ""),
-        ("Darwin", 0, "Intel Macs"),
-        ("MINGW64_NT-10.0", 0, "wsl --install"),
-    ],
-)
-def test_only_supported_systems_get_an_installation(machine, system, is_arm, words):
+@pytest.mark.parametrize("system, words", [("Darwin", "Intel Macs"), ("MINGW64_NT-10.0", "wsl --install")])
+def test_unsupported_systems_are_refused(machine, system, words):
     machine.program("uname", f"echo {system}")
-    machine.program("sysctl", f"echo {is_arm}")
-    done = machine.run("install")
-    assert words in done.stderr and bool(done.returncode) == bool(words) == (not machine.calls)
-    assert "--torch-backend" not in "".join(machine.calls)
+    assert words in machine.run("install", code=1) and not machine.installed
+
+
+def test_apple_silicon_gets_the_default_build(machine):
+    machine.program("uname", "echo Darwin")
+    machine.program("sysctl", "echo 1")
+    machine.publish("builds", "torch", "2.13.0+cpu")
+    machine.run("install")
+    assert machine.installed["torch"] == "2.13.0"
+
+
+@pytest.mark.parametrize("kind", ["folder", "wheel", "git"])
+def test_install_uses_the_pins_of_its_source_and_joins(machine, kind):
+    if kind == "git":
+        for command in ("init", "add .", "-c user.name=test -c user.email=test@example.org commit -m test"):
+            subprocess.run(["git", *command.split()], cwd=machine.checkout, check=True, capture_output=True)
+    source = {"folder": "my checkout", "wheel": f"my checkout/{WHEEL}", "git": machine.checkout.as_uri()}[kind]
+    machine.publish("builds", "torch", "2.13.0+cpu", "2.14.1+cpu")
+    assert "swarm join word --name ada" in machine.run("install", "--light", source, "join", "word", "--name", "ada")
+    assert machine.installed == {"swarm_train": "1.0", "hivemind": "1.0", "torch": "2.13.0+cpu", "pip": "2.0"}
 
 
 @pytest.mark.parametrize(
@@ -101,67 +185,113 @@ def test_only_supported_systems_get_an_installation(machine, system, is_arm, wor
         ("https://git.example/ada/swarm", "git+https://git.example/ada/swarm"),
         ("git+https://git.example/swarm@v1", "git+https://git.example/swarm@v1"),
         ("git@git.example:ada/swarm.git", "git+ssh://git@git.example/ada/swarm.git"),
-        ("my copy.whl", "{home}/my%20copy.whl"),
     ],
 )
-def test_install_takes_a_git_url_or_a_wheel_and_joins(machine, source, url):
-    (machine.home / "my copy.whl").touch()
-    assert machine.run("install", "--light", source, "join", "word", "--name", "ada").returncode == 0
-    assert machine.calls[0].endswith(f" swarm-train @ {url.format(home=machine.home.as_uri())}")
-    assert machine.calls[1:] == ["uv tool update-shell", "swarm join word --name ada"]
+def test_remote_sources_and_the_build_are_passed_to_uv(machine, source, url):
+    (machine.home / "bin" / "uv").unlink()
+    machine.program("uv", 'echo "torch==2.13.0+rocm7.2 $*"; [ "$1" = pip ]')
+    output = machine.run("install", source, code=1, PYTHON=sys.executable, SWARM_TORCH_INDEX="")
+    assert f"swarm-train[all] @ {url}\n" in output and "--torch-backend=cpu" in output
 
 
 @pytest.mark.parametrize("arguments", [["swarm-train"], ["absent.whl"], ["--torch"], ["--gpu"], [".", "word"]])
 def test_wrong_arguments_install_nothing(machine, arguments):
-    done = machine.run("install", *arguments)
-    assert done.returncode == 1 and arguments[-1] in done.stderr and not machine.calls
+    assert arguments[-1] in machine.run("install", *arguments, code=1) and not machine.installed
 
 
-def test_uv_is_installed_if_it_is_missing(machine):
-    os.rename(machine.home / "bin" / "uv", machine.home / "uv")
-    assert "uv cannot be downloaded" in machine.run("install").stderr
-    machine.program("curl", """echo 'cp "$HOME/uv" "$UV_INSTALL_DIR"'""")
-    assert machine.run("install").returncode == 0 and machine.calls[0].startswith("uv tool install")
+def test_a_missing_or_old_uv_is_replaced_by_a_download(machine):
+    (machine.home / "bin" / "uv").rename(machine.home / "uv")
+    machine.program("uv", "exit 2")
+    assert "uv cannot be downloaded" in machine.run("install", code=1)
+    machine.program("curl", """echo 'mkdir -p "$UV_UNMANAGED_INSTALL"; mv "$HOME/uv" "$UV_UNMANAGED_INSTALL"'""")
+    machine.run("install")
+    assert "datasets" in machine.installed
 
 
 def test_a_failed_installation_does_not_join(machine):
-    machine.program("uv", "exit 2")
-    done = machine.run("install", "join", "word")
-    assert done.returncode == 1 and "installing failed" in done.stderr and not machine.calls
+    shutil.rmtree(machine.home / "index" / "hivemind")
+    output = machine.run("install", "join", "word", code=1)
+    assert "installing failed" in output and "hivemind" in output and "swarm join" not in output
 
 
-@pytest.mark.parametrize("installed, is_kept", [("2.14.1+rocm7.2", True), ("2.12.0+rocm7.2", False)])
-def test_setup_chooses_the_build_again_if_the_installed_version_is_not_allowed(machine, installed, is_kept):
-    metadata = machine.home / "site" / "torch-0.dist-info" / "METADATA"
-    metadata.parent.mkdir(parents=True)
-    metadata.write_text(f"Name: torch\nVersion: {installed}\n")
-    python = f'[ "$2" = pip ] && echo "$*" >> "$HOME/calls" || PYTHONPATH="$HOME/site" exec "{sys.executable}" "$@"'
-    machine.program("python", python, folder="venv/bin")
+@pytest.mark.parametrize("script", ["install", "setup"])
+def test_without_a_supported_python_the_advice_works(machine, script):
+    machine.python.unlink()
+    machine.program("python", "exit 1", folder="venv/bin")  # left by a failed installation on an older Python
+    (machine.home / "venv" / "pyvenv.cfg").touch()
+    assert "export PYTHON=" in machine.run(script, code=1) and not machine.installed
+    assert "is not Python 3.11" in machine.run(script, code=1, PYTHON="python3")
+    machine.run(script, PYTHON=sys.executable)
+    assert "swarm_train" in machine.installed
+
+
+def test_the_configuration_of_pip_is_used(machine):
+    make_wheel(machine.home / "wheels", "torch", "2.13.0+cpu")
+    machine.publish("extra", "pip", "3.0")
+    machine.publish("extra", "hivemind", "3.0")
+    (machine.home / "limits.txt").write_text("datasets<2\n")
+    with (machine.home / "pip-settings").open("a") as settings:
+        print("global.extra-index-url='file:///overridden'", "global.timeout='7.5'", sep="\n", file=settings)
+        print(f"install.extra-index-url='\\nfile:///absent\\n{machine.home.as_uri()}/extra'", file=settings)
+        print(f"global.constraint='{machine.home}/limits.txt'", file=settings)
+    machine.run("setup", PIP_FIND_LINKS="absent ~/wheels")
+    expected = {"swarm_train": "1.0", "torch": "2.13.0+cpu", "pip": "3.0", "hivemind": "1.0", "datasets": "1.0"}
+    assert machine.installed == expected
+
+
+@pytest.mark.parametrize("before, after", [("2.14.1+own", "2.14.1+own"), ("2.12.0+own", "2.13.0+rocm7.2")])
+def test_setup_chooses_the_build_again_only_if_the_installed_version_is_not_allowed(machine, before, after):
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", machine.home / "venv"], check=True)
+    make_wheel(machine.home, "torch", before)
+    shutil.unpack_archive(next(machine.home.glob("*.whl")), next(machine.home.glob("venv/lib/*/site-packages")), "zip")
+    machine.publish("builds", "torch", "2.13.0+rocm7.2")
     machine.add_cards([RADEON])
-    assert machine.run("setup", "light").returncode == 0
-    *torch, rest = machine.calls
-    assert rest.endswith("-e . bitsandbytes")
-    assert [call.rpartition("/")[2] for call in torch] == ([] if is_kept else ["rocm7.2"])
+    machine.run("setup", "light")
+    assert machine.installed["torch"] == after and "bitsandbytes" in machine.installed
 
 
-@pytest.mark.parametrize("command", ["start", "join"])
-@pytest.mark.parametrize("prefix, package", [([], "."), (["all"], ".[all]")])
-def test_start_and_join_install_once_and_run_in_the_callers_folder(machine, command, prefix, package):
-    machine.program("python", 'echo "$PWD: $*" >> "$HOME/calls"', folder="venv/bin")
-    for _ in range(2):
-        assert machine.run(command, *prefix, "--name", "ada").returncode == 0
-    *_, install, first, second = machine.calls
-    assert install.endswith(f"install -e {package}")
-    assert first == second == f"{machine.home}: -m swarm {command} --name ada"
+@pytest.mark.parametrize("command, prefix", [("start", []), ("join", ["all"])])
+def test_start_and_join_install_once_and_run_in_the_callers_folder(machine, command, prefix):
+    first, second = (machine.run(command, *prefix, "--name", "ada") for _ in range(2))
+    assert second == f"swarm {command} --name ada in {machine.home}\n" and second in first
+    assert ("datasets" in machine.installed) == bool(prefix)
 
 
-def test_setup_tries_the_gpu_build_again_until_its_index_answers(machine):
-    pip = 'echo "$*" >> "$HOME/calls"; case "$*" in *rocm*) [ -f "$HOME/online" ] ;; esac'
-    machine.program("python", f'[ "$2" = pip ] || exit 1\n{pip}', folder="venv/bin")
+def test_setup_tries_the_gpu_build_again_until_its_index_has_it(machine):
     machine.add_cards([RADEON])
-    for is_online, attempts in [(False, 1), (False, 2), (True, 3), (True, 3)]:
-        if is_online:
-            (machine.home / "online").touch()
-        assert machine.run("setup", "light").returncode == 0
-        assert sum("rocm" in call for call in machine.calls) == attempts
-    assert "--retries 5" in machine.calls[0] and "--upgrade" in machine.calls[-1]
+    assert "--torch default" in machine.run("install", "--torch", "rocm7.2", code=1)
+    assert "taking the default build" in machine.run("setup", "light")
+    assert "trying again" in machine.run("setup", "light") and machine.installed["torch"] == "2.13.0"
+    machine.publish("builds", "torch", "2.13.0+rocm7.2")
+    machine.run("setup", "light")
+    assert machine.installed["torch"] == "2.13.0+rocm7.2" and machine.run("setup", "light") == ""
+
+
+def test_every_requirement_is_pinned_to_an_allowed_version():
+    settings = configparser.ConfigParser()
+    settings.read(ROOT / "setup.cfg")
+    extras = [text for name, text in settings["options.extras_require"].items() if name != "bench"]
+
+    def applicable(text):
+        found = [Requirement(line) for line in text.splitlines() if line and not line.startswith("#")]
+        return [one for one in found if one.marker is None or one.marker.evaluate()]
+
+    text = (ROOT / "constraints.txt").read_text()
+    pins = {one.name: str(one.specifier).removeprefix("==") for one in applicable(text)}
+    for one in applicable("\n".join([settings["options"]["install_requires"], *extras])):
+        name = canonicalize_name(one.name)
+        assert name in pins and pins[name] in one.specifier, f"run scripts/lock for {one}"
+    assert "://" not in text and "+" not in text, "pins must hold for every index and every build of torch"
+
+
+@pytest.mark.parametrize("arguments", [["-m", "swarm.peer", "--home", "a"], ["scripts/monitor.py", "--once"]])
+def test_programs_of_a_checkout_find_their_environment(machine, arguments):
+    def run(*arguments):
+        environ = {"PATH": "", "SWARM_VENV": machine.home / "venv"}
+        return subprocess.run([sys.executable, "-S", *arguments], cwd=ROOT, env=environ, capture_output=True, text=True)
+
+    assert "scripts/setup" in run(*arguments).stderr
+    for name in ("python", "swarm"):
+        machine.program(name, 'echo "$@"', folder="venv/bin")
+    assert run(*arguments).stdout.split() == ["-S", *arguments]
+    assert run("-c", "import swarm; print('imported')").stdout == "imported\n"

@@ -6,6 +6,8 @@ on:
     branches: [main]
   pull_request:
   workflow_dispatch:
+  schedule:
+    - cron: "17 4 * * 1"
 
 permissions:
   contents: read
@@ -25,7 +27,19 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.12"
+      - name: Move to the newest allowed versions
+        if: github.event_name == 'schedule'
+        run: pip install uv && scripts/lock --upgrade
       - run: scripts/test -m "not lab and not other_share"
+      - run: scripts/lock --check
+
+  install:
+    runs-on: ubuntu-22.04 # its own Python is too old
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+      - run: scripts/install --light && ~/.local/bin/swarm doctor
+      - run: scripts/quickstart
 
   macos:
     runs-on: macos-15

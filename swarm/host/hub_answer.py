@@ -11,8 +11,9 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from swarm.errors import ConfigError, NetworkError, SwarmError, one_line
+from swarm.host.installation import hf_command
 
-LOG_IN = "log in with `hf auth login`, or set HF_TOKEN"
+LOG_IN = f"log in with `{hf_command()} auth login`, or set HF_TOKEN"
 REFUSALS = {
     "GatedRepo": (
         "it is gated: its authors must grant you access",

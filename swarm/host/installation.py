@@ -9,6 +9,7 @@ import importlib.util
 import json
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -17,10 +18,11 @@ from typing import Any
 from urllib.parse import unquote, urlsplit
 
 from swarm.errors import ConfigError
+from swarm.host.environment import CHECKOUT
 
-CHECKOUT = Path(__file__).resolve().parents[2]
 ARCHIVE = "my-swarm.tar.gz"
-_INSTALLED_FILES = "swarm/**/* peers/**/*.yaml scripts/install setup.cfg pyproject.toml README.md LICENSE".split()
+_PROJECT_FILES = ("scripts/install", "constraints.txt", "setup.cfg", "pyproject.toml", "README.md", "LICENSE")
+"""what an installable copy needs beside the package; a wheel has them as data_files (setup.cfg)"""
 
 
 def require(package: str, purpose: str, *, distribution: str = "") -> None:
@@ -35,13 +37,22 @@ def require(package: str, purpose: str, *, distribution: str = "") -> None:
 
 
 def install_command(package: str) -> str:
-    """The command that adds a package to this installation. Environments made by uv and pipx have no pip."""
+    """The command that adds a package to this installation. Environments made by uv or pipx may have no pip."""
     if (Path(sys.prefix) / "pipx_metadata.json").is_file():
         return shlex.join(["pipx", "inject", Path(sys.prefix).name, package])
     # not importlib.util.find_spec: setuptools takes that for an import of pip, and then fails to import itself
     if importlib.machinery.PathFinder.find_spec("pip") is None:
         return shlex.join(["uv", "pip", "install", "--python", sys.executable, package])
-    return shlex.join([sys.executable, "-m", "pip", "install", package])
+    command = [sys.executable, "-m", "pip", "install", package]
+    if (constraints := Path(sys.prefix) / "swarm-constraints.txt").is_file():  # left by scripts/install
+        command += ["-c", str(constraints)]
+    return shlex.join(command)
+
+
+def hf_command() -> str:
+    """How the user starts the hub's command, which is installed with swarm but is often not on the PATH."""
+    script = Path(sys.executable).with_name("hf")
+    return "hf" if shutil.which("hf") or not script.is_file() else shlex.quote(str(script))
 
 
 def as_invitation(join: str) -> str:
@@ -71,18 +82,27 @@ def shareable_url(remote: str) -> str:
 
 
 def installable_copy(folder: Path) -> Path | None:
-    """A file from which a friend can install this program: its wheel, or an archive of its source, which is written to
-    `folder`. None if the installation's source is gone."""
-    source, archive = _source(), folder / ARCHIVE
-    if source.suffix == ".whl" and source.is_file():
-        return source
-    if (source / "scripts" / "install").is_file():
-        with contextlib.suppress(OSError), tarfile.open(archive, "w:gz", compresslevel=1) as packed:
-            for file in sorted(file for pattern in _INSTALLED_FILES for file in source.glob(pattern)):
-                if file.is_file() and file.suffix != ".pyc":
-                    packed.add(file, "my-swarm" / file.relative_to(source))
-            return archive
+    """Write an archive of this program to `folder`, from which a friend can install it. None if that fails."""
+    if (project := _project_folder()) is None:
+        return None
+    files = {name: project / name for name in _PROJECT_FILES}
+    for file in [*CHECKOUT.glob("swarm/**/*"), *project.glob("peers/**/*.yaml")]:
+        if file.is_file() and file.suffix != ".pyc":
+            files[str(file.relative_to(CHECKOUT)).replace("swarm/presets/", "peers/")] = file
+    with contextlib.suppress(OSError), tarfile.open(folder / ARCHIVE, "w:gz", compresslevel=1, dereference=True) as tar:
+        for name, file in sorted(files.items()):
+            entry = tar.gettarinfo(file, f"my-swarm/{name}")
+            entry.mode = 0o755 if name == "scripts/install" else 0o644
+            with file.open("rb") as content:
+                tar.addfile(entry, content)
+        return folder / ARCHIVE
     return None
+
+
+def _project_folder() -> Path | None:
+    """The checkout, or else the data files of the installed wheel, which are in or above site-packages."""
+    candidates = [CHECKOUT, *(prefix / "share" / "swarm-train" for prefix in (CHECKOUT, *CHECKOUT.parents))]
+    return next((one for one in candidates if (one / "scripts" / "install").is_file()), None)
 
 
 def _origin() -> str:

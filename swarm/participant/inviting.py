@@ -74,17 +74,13 @@ def friend_message(line: str, maddrs: list[str], folder: Path, run: RunConfig | 
 def _install_steps(join: str, folder: Path) -> tuple[list[str], Path | None]:
     """How to install swarm and run `join`, and the file that this needs. Without `join`, the package is installed for
     the friend's own script."""
+    opening = "If you have not installed swarm" if join else "If your script's environment lacks swarm"
     if url := public_url():
-        command = install_and_join(join) if join else f"pip install git+{url}"
-        return ["If you have not installed swarm:", command], None
+        return [f"{opening}:", install_and_join(join) if join else f"pip install git+{url}"], None
     if (file := installable_copy(folder)) is None:
-        return ["If you have not installed swarm, ask me for the package that I installed."], None
-    command = f"pip install ./{file.name}"
-    if join:
-        command = (
-            f"tar xf {ARCHIVE}; my-swarm/{install_and_join(join)}" if file.name == ARCHIVE else f"{command}; {join}"
-        )
-    return ["If you have not installed swarm, run this in the folder of the attached file:", command], file
+        return [f"{opening}, ask me for the package that I installed."], None
+    command = f"tar xf {ARCHIVE}; my-swarm/{install_and_join(join)}" if join else f"pip install ./{ARCHIVE}"
+    return [_wrapped(f"{opening}, run this in the folder of the attached file:"), command], file
 
 
 def _wrapped(text: str) -> str:

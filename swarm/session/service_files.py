@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from swarm.errors import SwarmError, one_line
+from swarm.host.installation import hf_command
 from swarm.host.program import FINAL_EXIT_CODES, LAUNCHD_VARIABLE
 from swarm.host.sensors import is_wsl
 
@@ -94,7 +95,9 @@ def service_notes(platform: str) -> list[str]:
     else:
         notes = ["To let it run while you are logged out: loginctl enable-linger"]
     if os.environ.get("HF_TOKEN"):
-        notes.append("The service does not get HF_TOKEN. For a gated or private model, run `hf auth login`.")
+        notes.append(
+            f"The service does not get HF_TOKEN. For a gated or private model, run `{hf_command()} auth login`."
+        )
     return notes
 
 

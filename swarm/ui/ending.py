@@ -11,6 +11,7 @@ from swarm.config import RunConfig
 from swarm.errors import HomeError
 from swarm.events import Complete
 from swarm.host.home import Home
+from swarm.host.installation import hf_command
 from swarm.host.program import default_home, start_words
 from swarm.train.storage.validation_record import ValidationRecord, change_of, read_validations
 from swarm.ui.status import member_line, validation_line
@@ -62,7 +63,7 @@ def ending_of(
         "try it": f"{start_words('chat')} {out}",
         "serve it": f"{start_words('serve')} {out}",
         "in Ollama": f"{start_words('export')} --ollama {out}{source}",
-        "share it": f"hf upload --private {out} {out}",
+        "share it": f"{hf_command()} upload --private {out} {out}",
         "train on": f"{start_words('start')} {out} FOLDER{where}",
     }
     if swarm:

@@ -15,6 +15,7 @@ from pathlib import Path
 import pyte
 import pytest
 
+from swarm.host.installation import installable_copy
 from tests.unit.inference.support import adapted
 
 ROOT = Path(__file__).parents[2]
@@ -25,11 +26,8 @@ pytestmark = [pytest.mark.ci, pytest.mark.timeout(3 * WAIT_S)]
 
 def install_wheel(folder):
     """Builds from a copy, so that the checkout gets no build folder. Dependencies are those of this environment."""
-    source, pip = folder / "source", [sys.executable, "-m", "pip", "--quiet"]
-    for name in ("swarm", "peers"):
-        shutil.copytree(ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__"))
-    for name in ("setup.cfg", "pyproject.toml", "README.md", "LICENSE"):
-        shutil.copy(ROOT / name, source)
+    source, pip = folder / "my-swarm", [sys.executable, "-m", "pip", "--quiet"]
+    shutil.unpack_archive(installable_copy(folder), folder)
     subprocess.run([*pip, "wheel", "--no-deps", "--wheel-dir", folder, source], check=True)
     subprocess.run([*pip, "install", "--no-deps", "--target", folder / "site", *folder.glob("*.whl")], check=True)
     return folder / "site"

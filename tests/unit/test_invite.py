@@ -248,7 +248,7 @@ def test_the_line_asks_for_text_only_where_it_is_not_shared(tmp_path, capsys, mo
 
 def test_an_installed_wheel_does_not_point_to_a_script_that_it_lacks(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr("swarm.host.installation._origin", lambda: "")
-    monkeypatch.setattr("swarm.host.installation._source", lambda: tmp_path)
+    monkeypatch.setattr("swarm.host.installation._project_folder", lambda: None)
     assert invite.main(["--home", str(make_home(tmp_path)[0])]) == 0
     said = capsys.readouterr().err
     assert "scripts/" not in said and "the package that I installed" in said

@@ -22,7 +22,7 @@ from typing import Any
 from benches import table as tables
 
 from swarm.errors import SwarmError
-from swarm.host.installation import CHECKOUT
+from swarm.host.environment import CHECKOUT
 
 COLUMNS, LINES, LIMIT_S = 80, 24, 900.0
 LOSS = r"loss \d\.\d+  "

@@ -1,7 +1,7 @@
 """The timeout that all coroutines of the package use. A lint rule in pyproject.toml bans those of asyncio.
 
 Before Python 3.12, `asyncio.wait_for` loses a cancellation that arrives together with the result, so a cancelled loop
-runs forever. On Python 3.10, anyio and async-timeout lose one that arrives together with the timeout.
+runs forever. `asyncio.timeout` misbehaves in a cancelled task before Python 3.11.3, and Debian 12 has 3.11.2.
 """
 
 from __future__ import annotations

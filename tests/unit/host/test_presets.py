@@ -4,12 +4,14 @@ import os
 import shutil
 import subprocess
 import sys
+import tarfile
 import zipfile
 from pathlib import Path
 
 import pytest
 
 from swarm.errors import ConfigError
+from swarm.host.installation import ARCHIVE, installable_copy
 from swarm.host.presets import preset_path, run_file
 
 ROOT = Path(__file__).parents[3]
@@ -72,12 +74,8 @@ def test_the_checkout_has_the_demo_run():
 
 def test_the_wheel_has_the_demo_run_and_finds_it_from_anywhere(tmp_path):
     pytest.importorskip("setuptools")
-    source, unpacked = tmp_path / "source", tmp_path / "site-packages"
-    source.mkdir()
-    for name in ("setup.cfg", "pyproject.toml", "LICENSE"):
-        shutil.copy(ROOT / name, source)
-    for name in ("swarm", "peers"):
-        shutil.copytree(ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__"))
+    source, unpacked = tmp_path / "my-swarm", tmp_path / "site-packages"
+    shutil.unpack_archive(installable_copy(tmp_path), tmp_path)
     build = [sys.executable, "-c", "from setuptools import setup; setup()", "-q", "bdist_wheel"]
     subprocess.run(build, cwd=source, check=True, capture_output=True)
     [wheel] = (source / "dist").glob("*.whl")
@@ -88,3 +86,10 @@ def test_the_wheel_has_the_demo_run_and_finds_it_from_anywhere(tmp_path):
         [sys.executable, "-c", look], cwd=tmp_path, env=environ, check=True, capture_output=True, text=True
     )
     assert found.stdout.strip() == str(unpacked / "swarm" / "presets" / "runs" / "demo.yaml")
+
+    # the installed wheel can be passed on in turn
+    shutil.move(next(unpacked.glob("*.data/data/share")), tmp_path)
+    pack = "import pathlib, swarm.host.installation as i; i.installable_copy(pathlib.Path('share'))"
+    subprocess.run([sys.executable, "-c", pack], cwd=tmp_path, env=environ, check=True)
+    with tarfile.open(tmp_path / ARCHIVE) as first, tarfile.open(tmp_path / "share" / ARCHIVE) as second:
+        assert set(first.getnames()) == set(second.getnames())
