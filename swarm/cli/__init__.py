@@ -31,7 +31,7 @@ COMMANDS = {
     "evaluate": "measure a model: held-out loss, tasks and benchmarks",
     "export": "write the model as a Hugging Face folder, as GGUF, or into Ollama",
     "plan": "estimate a run's memory, traffic and time before it starts",
-    "run": "change your live run: set, add-text, stop or rollback",
+    "run": "change your run: set, add-text, texts, without, stop, rollback",
     "remove": "remove a peer from your run",
     "identity": "back up or restore your peer's identity",
     "completion": "print a shell completion script",
@@ -56,5 +56,5 @@ def command_module(command: str) -> ModuleType:
 if not TYPE_CHECKING:  # type checkers would accept every attribute
 
     def __getattr__(name: str) -> Any:
-        """In release 025c8e6, `swarm.cli` was the module that parses a peer's options."""
+        """In release 0.1, `swarm.cli` was the module that parses a peer's options."""
         return moved_attribute(__name__, name)

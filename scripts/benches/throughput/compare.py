@@ -80,7 +80,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         nargs="+",
         default=[],
         metavar="COMMIT",
-        help="also the peers of these commits (866728e or later), or of folders with a copy of one",
+        help="also the peers of these commits (release 0.2 or later), or of folders with a copy of one",
     )
     parser.add_argument("--limit", action="store_true", help="also time only the matrix products of the peer's steps")
     parser.add_argument("--steps", type=int, default=12, help="timed steps of each system; 0 times rounds only (12)")

@@ -256,7 +256,7 @@ class _Trusted(Strict):
 
 
 async def trusted_by(endpoint: Endpoint, peers: Collection[str]) -> list[str]:
-    """The peers that these peers trusted when they joined, the longest known first. Peers of release 025c8e6 do not
+    """The peers that these peers trusted when they joined, the longest known first. Peers of release 0.1 do not
     say."""
 
     async def ask(peer_id: str) -> list[str]:
@@ -271,7 +271,7 @@ async def _runs_of_peers(
     endpoint: Endpoint, peers: Collection[str], run_id: str | None, problems: list[ConfigError]
 ) -> dict[str, RunConfig]:
     """The runs that these peers are in, by their ids; only `run_id` if it is given. Adds to `problems` what is wrong
-    with the others' configs. Peers of release 025c8e6 do not know this call."""
+    with the others' configs. Peers of release 0.1 do not know this call."""
 
     async def ask(peer_id: str) -> dict[str, Any]:
         answer, _ = await endpoint.call(peer_id, "run", deadline_s=RUN_S)

@@ -195,7 +195,7 @@ class Endpoint:
         return max((link.last_heard for link in self._links.get(peer_id, ())), default=float("-inf"))
 
     def newest_format(self, peer_id: str) -> int:
-        """The newest format that both peers speak; 1 if that peer is from release 025c8e6, or is not linked."""
+        """The newest format that both peers speak; 1 if that peer is from release 0.1, or is not linked."""
         formats = [link.format for link in self._links.get(peer_id, ()) if link.greeted and not link.closed.is_set()]
         return formats[-1] if formats else 1
 

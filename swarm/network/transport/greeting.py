@@ -48,7 +48,7 @@ def read_greeting(header: dict[str, Any]) -> Greeting:
 
 
 def common_format(theirs: object) -> int:
-    """The newest format that this version and another peer speak. `theirs`: [oldest, newest]; release 025c8e6 says
+    """The newest format that this version and another peer speak. `theirs`: [oldest, newest]; release 0.1 says
     nothing. Raises PeerRefused if there is none."""
     if not (isinstance(theirs, list) and len(theirs) == 2 and all(type(number) is int for number in theirs)):
         return 1
