@@ -31,6 +31,7 @@ from swarm.host.home import Home
 from swarm.host.program import CommandParser, confirm, default_home, guarded, print_stderr, start
 from swarm.network.nat.relay_choice import relay_notice, store_relay, stored_relay
 from swarm.network.wire.relay_address import PUBLIC_RELAYS
+from swarm.session.current_run import current_run, wait_for_peer
 from swarm.session.spoken_code import add_wormhole_option, send_by_code
 from swarm.units import DURATIONS, parse_quantity
 
@@ -50,20 +51,18 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
-    from swarm.host.saved_run import saved_run  # imported here, because --help must not wait for hivemind
-    from swarm.network.access.invitation_word import shortened
-    from swarm.participant.invitation import invite_line, with_name
+    from swarm.network.access.invitation_word import shortened  # here, because --help must not wait for hivemind
+    from swarm.participant.invitation import describe_run, invite_line, with_name
 
     if options.name is not None and options.uses > 1:
         raise ConfigError("a name is for one person", why=f"--uses is {options.uses}", do="leave out one of the two")
     if options.wormhole is not None and options.uses > 1:
         raise ConfigError("a code is for one person", why=f"--uses is {options.uses}", do="leave out one of the two")
-    home = Home.open(options.home, exclusive=False)
-    _choose_relay(home, options.relay)
     until = time.time() + options.expires
     if options.group:
-        return _invite_to_group(home, until, options)
-    config = saved_run(home, options.run_id)
+        return _invite_to_group(until, options)
+    home, config = current_run(options.home, options.run_id)
+    _choose_relay(home, options.relay)
     line = invite_line(home, config, until=until, role=options.role, uses=options.uses)
     if options.wormhole is not None:
         _send_code(shortened(with_name(line.command, options.name)), options, home, config)
@@ -72,6 +71,7 @@ def run(options: argparse.Namespace) -> int:
         if not is_short and began_with_peer(home.run_folder(config.run_id), config):
             join = join.replace("swarm join", "python -m swarm.peer", 1)
         print_line(join, config, options.name, is_short=is_short, folder=home.path)
+    _print_notes([describe_run(config)])
     if line.ticket_id is None:
         print("This run is open: anyone who has the line can join, and pass it on.", file=sys.stderr)
         return 0
@@ -79,7 +79,7 @@ def run(options: argparse.Namespace) -> int:
     return 0
 
 
-def _invite_to_group(home: Home, until: float, options: argparse.Namespace) -> int:
+def _invite_to_group(until: float, options: argparse.Namespace) -> int:
     from swarm.network.access.invitation_word import encode_invitation
     from swarm.network.wire.maddr import who_can_join
     from swarm.participant.inviting import friend_message
@@ -89,6 +89,9 @@ def _invite_to_group(home: Home, until: float, options: argparse.Namespace) -> i
         raise ConfigError(
             "--group cannot be used with --role or --run-id", why="a group has all your runs, and only you invite to it"
         )
+    wait_for_peer(options.home)
+    home = Home.open(options.home, exclusive=False)
+    _choose_relay(home, options.relay)
     invitation, ticket_id = group_invitation(home, name=options.name or "", until=until, uses=options.uses)
     join = f"swarm join {encode_invitation(invitation)}"
     if options.wormhole is not None:

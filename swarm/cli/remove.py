@@ -35,16 +35,15 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
-    from swarm.host.home import Home  # imported here, because --help must not wait for hivemind
-    from swarm.host.saved_run import saved_run
-    from swarm.network.access.membership import Membership
+    from swarm.network.access.membership import Membership  # here, because --help must not wait for hivemind
     from swarm.network.wire.keys import Keypair, friendly_name
     from swarm.participant.access_file import load_access
     from swarm.participant.contributor_book import read_names
+    from swarm.session.current_run import current_run
     from swarm.session.run_survey import survey_run
 
-    home = Home.open(options.home, exclusive=False)
-    config, keypair = saved_run(home, options.run_id), Keypair(home.key_bytes())
+    home, config = current_run(options.home, options.run_id)
+    keypair = Keypair(home.key_bytes())
     check_owner(config, keypair.peer_id)
     folder = home.run_folder(config.run_id)
     with survey_run(home, config, timeout_s=options.join_timeout_s) as survey:

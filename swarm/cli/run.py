@@ -70,14 +70,13 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
-    from swarm.host.saved_run import saved_run  # imported here, because --help must not wait for torch
-    from swarm.network.wire.keys import Keypair
+    from swarm.network.wire.keys import Keypair  # imported here, because --help must not wait for torch
     from swarm.participant.text.text_limits import describe_texts
+    from swarm.session.current_run import current_run
     from swarm.session.run_survey import RunSurvey, is_running, survey_run
     from swarm.train.storage.amendment_file import load_amendment
 
-    home = Home.open(options.home, exclusive=False)
-    config = saved_run(home, options.run_id)
+    home, config = current_run(options.home, options.run_id)
     if options.action == "texts" and options.path is None:
         amendment = load_amendment(home.run_folder(config.run_id))
         print(describe_texts(config, amendment.texts if amendment else []))

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import shlex
 from dataclasses import dataclass
+from pathlib import PurePath
 
 from swarm.config import RunConfig
+from swarm.config.describe import model_name
 from swarm.errors import BadMessage, ConfigError
 from swarm.host.home import Home
 from swarm.host.installation import as_invitation
@@ -16,6 +18,7 @@ from swarm.network.wire.maddr import join_command
 from swarm.network.wire.relay_address import is_relayed, through_relay
 from swarm.participant.access_file import own_ticket
 from swarm.participant.mailbox.run_key import invitation_secret
+from swarm.units import printable
 
 
 @dataclass(frozen=True)
@@ -50,6 +53,15 @@ def invite_line(home: Home, run: RunConfig, *, until: float, role: GrantKind = "
         ) from None
     command = join_command(maddrs, others=home.address_book, ticket=encode(invitation, key))
     return FriendLine(as_invitation(command), invited)
+
+
+def describe_run(run: RunConfig) -> str:
+    """Tells the sender what an invitation gives access to."""
+    names = []
+    for source in run.named_sources().values():
+        names += [source.hub] if source.hub else [PurePath(file).name for file in source.files]
+    data = f" on {printable(', '.join(names), max_chars=100)}" if names else ""
+    return f"Run {run.run_id}: {printable(model_name(run))}{data}."
 
 
 def invitation_maddrs(home: Home, invited: str = "") -> list[str]:
