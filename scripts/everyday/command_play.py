@@ -18,9 +18,9 @@ from everyday.person import Person, StoryFailed
 from everyday.play import Setting
 from everyday.small_memory import memory_for_a_stage
 from swarm.host.home import Home
-from swarm.host.saved_run import saved_run
+from swarm.host.saved_run import saved_run, saved_runs
+from swarm.host.store.run_store import RunStore
 from swarm.train.storage.result_file import load_result
-from swarm.ui.stored_run import checkpoint_tokens
 
 ROWS = 200
 WAITING_STEP_S, NIGHT_STEP_S = 1.0, 0.15
@@ -95,8 +95,12 @@ class _CommandPlay:
         for person in self._people[: self._story.small_peers]:
             if any(event.get("name") == "memory" and "whole model" in event["text"] for event in person.events):
                 raise StoryFailed(f"{person.name} has memory for the whole model, so the story has no stages")
-        earlier = {owner.home / "runs" / run_id: tokens for run_id, tokens in self._furthest.items()}
-        self._wait(lambda: all(checkpoint_tokens(run) >= earlier[run] for run in earlier), "the earlier run's delivery")
+        self._wait(self._has_earlier_runs, "the earlier run's delivery")
+
+    def _has_earlier_runs(self) -> bool:
+        home = self._owner.home
+        stored = {run.run_id: RunStore.of(home, run.run_id).progress(run).tokens for run in saved_runs(home)}
+        return all(stored[run_id] >= tokens for run_id, tokens in self._furthest.items())
 
     def _pass_night(self) -> None:
         story, ada = self._story, self._ada

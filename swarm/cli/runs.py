@@ -27,12 +27,13 @@ from swarm.host.disk_use import folder_bytes
 from swarm.host.home import Home
 from swarm.host.program import CommandParser, confirm, guarded, print_stderr
 from swarm.host.saved_run import find_run_id, saved_run, saved_runs, stored_run_ids
+from swarm.host.store.run_store import RunStore
 from swarm.new_run.unused_models import freed_with_run
 from swarm.session.control_socket import NotRunning, ask_peer
 from swarm.train.storage.validation_record import read_validations
 from swarm.ui.journal import json_safe
 from swarm.ui.status import fold_fields, score_fields
-from swarm.ui.stored_run import stored_progress
+from swarm.ui.stored_run import stored_ending
 from swarm.units import format_bytes, printable
 
 _ASK_PEERS_S = 3.0
@@ -77,7 +78,7 @@ def list_runs(home: Path, chosen: Sequence[str] = ()) -> list[dict[str, Any]]:
 
     runs, status = [run for run in saved_runs(home) if not chosen or run.run_id in chosen], _peer_status(home)
     rows = [_describe_run(run, home, status) for run in runs]
-    versions = [_data_version(run, home / "runs" / run.run_id) for run in runs]
+    versions = [_data_version(run, RunStore.of(home, run.run_id)) for run in runs]
     for row, settings, version in zip(rows, differing_settings(runs), versions, strict=True):
         row["settings"] = {key: value for key, value in settings.items() if key not in _NOT_SETTINGS}
         if version and len(set(versions)) > 1:
@@ -169,9 +170,12 @@ def _run_bytes(home: Path, run_id: str) -> int:
 
 
 def _describe_run(run: RunConfig, home: Path, status: dict[str, Any]) -> dict[str, Any]:
-    folder = home / "runs" / run.run_id
-    stored, record = stored_progress(run, Home.open(home, exclusive=False)), read_validations(folder)
-    state, percent = "complete" if stored.ending else "stopped", stored.percent
+    store = RunStore.of(home, run.run_id)
+    stored = store.progress(run, is_quick=True)
+    ending = stored_ending(run, Home.open(home, exclusive=False), stored)
+    record = read_validations(store.folder)
+    state = "complete" if stored.is_complete else "stopped"
+    percent = stored.percent
     if status.get("run_id") == run.run_id and not status["complete"]:
         state, now = status["activity"]["state"], status["progress"]
         percent = min(100, 100 * now["trained_tokens"] // max(1, now["total_tokens"])) if now else percent
@@ -182,15 +186,15 @@ def _describe_run(run: RunConfig, home: Path, status: dict[str, Any]) -> dict[st
         "percent": percent,
         "tokens": stored.tokens,
         "bytes": _run_bytes(home, run.run_id),
-        "score": score_fields(record.curve if record else (), stored.ending),
+        "score": score_fields(record.curve if record else (), ending),
         "validation": record and record.newest.as_json(),
     }
 
 
-def _data_version(run: RunConfig, folder: Path) -> str:
+def _data_version(run: RunConfig, store: RunStore) -> str:
     """A short name that differs between runs on different versions of the same files."""
-    with contextlib.suppress(OSError):
-        return hashlib.sha256((folder / "text-files.json").read_bytes()).hexdigest()[:6]
+    if stamps := store.text_files.read(bytes):
+        return hashlib.sha256(stamps).hexdigest()[:6]
     return run.text_digest[:6]  # only a fallback, since it also depends on the run's settings
 
 

@@ -8,7 +8,6 @@ import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
-from swarm.averaging.state.control import NO_CHANGES
 from swarm.config import PeerConfig, RunConfig, load_run
 from swarm.config.describe import DERIVED_KEYS, differing_settings, format_setting
 from swarm.errors import SwarmError
@@ -17,12 +16,11 @@ from swarm.host.home import Home
 from swarm.host.presets import run_file
 from swarm.host.program import default_home, start_words
 from swarm.host.saved_run import saved_runs
+from swarm.host.store.run_store import RunStore
 from swarm.model.export.hf_folder import RUN_FILE
 from swarm.new_run.chosen_text import choose_text, with_tilde
 from swarm.new_run.from_model import find_run_file
 from swarm.new_run.run_files import is_private
-from swarm.train.storage.amendment_file import load_amendment
-from swarm.ui.stored_run import checkpoint_tokens
 from swarm.units import format_count
 
 MAX_CHANGES_SHOWN = 3
@@ -39,7 +37,7 @@ def start_notes(
     others = [earlier for earlier in saved_runs(home.path) if earlier.run_id != run.run_id]
     for earlier in others:
         tokens = trained_tokens(home, earlier)
-        is_displaced = earlier is others[0] and _is_unfinished(home, earlier, tokens)
+        is_displaced = earlier is others[0] and _is_unfinished(home, earlier)
         if tokens and (is_displaced or _is_related(earlier, run)):
             if config.new_data:  # the user has asked for a new run, and needs no advice
                 yield Check("new run", f"{reinvite}; {earlier.run_id} is kept", 0.0)
@@ -58,7 +56,7 @@ def describe_access(run: RunConfig) -> str:
 
 def trained_tokens(home: Home, run: RunConfig) -> int:
     """Tokens in the newest checkpoint of a run; 0 if it has none."""
-    return checkpoint_tokens(home.run_folder(run.run_id, make=False))
+    return RunStore.of(home.path, run.run_id).progress(run, is_quick=True).tokens
 
 
 def _with_edited_file(config: PeerConfig, home: Home) -> PeerConfig:
@@ -73,12 +71,8 @@ def _with_edited_file(config: PeerConfig, home: Home) -> PeerConfig:
     return config
 
 
-def _is_unfinished(home: Home, run: RunConfig, tokens: int) -> bool:
-    changes = NO_CHANGES
-    with contextlib.suppress(SwarmError):
-        if amendment := load_amendment(home.run_folder(run.run_id, make=False)):
-            changes = amendment.changes
-    return not changes.is_stopped and tokens < (changes.total_tokens or run.train.total_tokens)
+def _is_unfinished(home: Home, run: RunConfig) -> bool:
+    return not RunStore.of(home.path, run.run_id).progress(run, is_quick=True).is_complete
 
 
 def _is_related(earlier: RunConfig, run: RunConfig) -> bool:
@@ -91,7 +85,8 @@ def _is_superseded(earlier: RunConfig, config: PeerConfig, home: Home) -> bool:
     """Whether the new run starts from an export of `earlier`, or from one that the user has made since then."""
     with contextlib.suppress(OSError, SwarmError):
         source = config.model or load_run(run_file(config.run)).model.source or ""
-        exported, stored = Path(source).expanduser() / RUN_FILE, home.run_folder(earlier.run_id) / "run.json"
+        exported = Path(source).expanduser() / RUN_FILE
+        stored = RunStore.of(home.path, earlier.run_id).config.path
         return exported.read_bytes() == stored.read_bytes() or exported.stat().st_mtime > stored.stat().st_mtime
     return False
 
@@ -99,7 +94,7 @@ def _is_superseded(earlier: RunConfig, config: PeerConfig, home: Home) -> bool:
 def _restart_notes(
     config: PeerConfig, run: RunConfig, earlier: RunConfig, tokens: int, home: Home, reinvite: str
 ) -> Iterator[Check | Warning]:
-    if not _is_unfinished(home, earlier, tokens):  # a further experiment, which loses nothing
+    if not _is_unfinished(home, earlier):  # a further experiment, which loses nothing
         yield Check("new run", f"{reinvite}; {earlier.run_id} is kept. Changed: {_changes(earlier, run)}", 0.0)
         return
     is_default = home.path == default_home().expanduser().absolute()

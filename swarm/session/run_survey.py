@@ -12,13 +12,14 @@ from swarm.config import RunConfig
 from swarm.errors import SwarmError
 from swarm.host.home import Home, HomeInUse
 from swarm.host.program import print_stderr
+from swarm.host.store.run_store import RunStore
 from swarm.network.access.membership import Membership
 from swarm.network.wire.keys import Keypair, friendly_name
 from swarm.observer import Observer
 from swarm.participant.access_file import load_access
 from swarm.participant.contributor_book import read_names
 from swarm.participant.mailbox.owner_mailbox import OwnerMailbox, deputy_of
-from swarm.participant.mailbox.snapshot_files import is_final, newest_checkpoint
+from swarm.participant.mailbox.snapshot_files import progress_of
 from swarm.session.control_socket import NotRunning, ask_peer
 from swarm.session.group.announcer import invited_members
 from swarm.session.group.owned_group import OwnedGroup
@@ -80,12 +81,13 @@ def survey_run(home: Home, run: RunConfig, *, timeout_s: float, collects: bool =
                 observer.ask_everybody()
                 present.update(alive := observer.network.directory.alive())
                 live_tokens = min(attested_tokens(alive.values()).values(), default=0)
-        own = newest_checkpoint(folder, run)
-        own_tokens = own.progress.tokens if own else 0
-        if not is_current and not (own and is_final(folder, run, own)):
+        own = RunStore(folder).progress(run)
+        if not is_current and not own.is_final:
+            newest = RunStore(folder).newest_checkpoint(run)
+            own_rank = progress_of(newest).tokens if newest else 0  # as the mailbox would count this copy
             for place, tokens in (("the mailbox", mailbox_tokens), ("the live swarm", live_tokens)):
-                if tokens > own_tokens:
-                    print_stderr(f"note: {place} has {tokens:,} tokens, and your copy has {own_tokens:,}")
+                if tokens > own_rank:
+                    print_stderr(f"note: {place} has {tokens:,} tokens, and your copy has {own.tokens:,}")
             if absent := absent_members(home, run, present):
-                print_stderr(f"note: {absent} did not answer, and may be further than your {own_tokens:,} tokens")
+                print_stderr(f"note: {absent} did not answer, and may be further than your {own.tokens:,} tokens")
         yield RunSurvey(is_current, mailbox, observer, mailbox_tokens, live_tokens)

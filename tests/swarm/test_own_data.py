@@ -10,9 +10,10 @@ from swarm.cli import export, invite
 from swarm.cli import run as run_command
 from swarm.host.home import Home
 from swarm.host.saved_run import saved_run
+from swarm.host.store.run_store import RunStore
 from swarm.participant.mailbox.run_key import RUN_KEY_FILE
 from swarm.participant.mailbox.snapshot import RunCipher
-from swarm.participant.mailbox.snapshot_files import newest_checkpoint, stage_state
+from swarm.participant.mailbox.snapshot_files import stage_state
 from tests.swarm.support import QUICK, Swarm, write_run
 from tests.unit.post_training.support import write_rows
 
@@ -69,7 +70,8 @@ def test_each_friend_is_scored_on_their_own_rows_which_stay_at_home(tmp_path, ca
 
     home = Home.open(friend.home, exclusive=False)
     folder = home.run_folder((run := saved_run(home)).run_id)
-    stage_state(folder, run, newest_checkpoint(folder, run), tmp_path / "deposit")  # the owner may have been first
+    store = RunStore(folder)
+    stage_state(store, run, store.newest_checkpoint(run), tmp_path / "deposit")  # the owner may have been first
     cipher = RunCipher((folder / RUN_KEY_FILE).read_bytes(), run.run_id)
     (pieces,) = rendezvous.home.glob("mailbox/*/pieces")
     mailbox = content_of(pieces, cipher.unseal) + content_of(rendezvous.home)

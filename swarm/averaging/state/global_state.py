@@ -9,21 +9,18 @@ outer step makes a new one. So a peer that serves an old version to others only 
 
 from __future__ import annotations
 
-import hashlib
-import struct
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Protocol
 
 import torch
-from blake3 import blake3
 
 from swarm.averaging.state.contributor_history import ContributorHistory, canonical_history
 from swarm.averaging.state.control import NO_CONTROL, ControlState
 from swarm.averaging.state.credit import Credit
+from swarm.host.store.states import STATE_CHUNK_BYTES, chunk_digest, state_digest
 from swarm.network.wire.records import Tip
 
-STATE_CHUNK_BYTES = 256 * 1024
 HASH_BYTES = 32
 
 
@@ -108,7 +105,7 @@ def initial_state(fragment: int, weights: torch.Tensor, num_buffers: int) -> Glo
 
 def hash_chunk(data: bytes | memoryview, control: ControlState) -> bytes:
     """The state names its hash function, so a stored one can be verified without its run config."""
-    return blake3(data).digest() if control.chunk_hash == "blake3" else hashlib.sha256(data).digest()
+    return chunk_digest(data, control.chunk_hash)
 
 
 def digest_of(
@@ -119,9 +116,8 @@ def digest_of(
     history: ContributorHistory = (),
     control: ControlState = NO_CONTROL,
 ) -> str:
-    tip = b"swarm state\0" + struct.pack("<IQQ", fragment, version, tokens)
     contributors = canonical_history(history) if history else b""
-    return hashlib.sha256(tip + chunk_hashes + contributors + control.canonical()).hexdigest()
+    return state_digest(fragment, version, tokens, chunk_hashes + contributors + control.canonical())
 
 
 def num_chunks(numel: int, num_buffers: int) -> int:

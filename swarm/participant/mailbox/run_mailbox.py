@@ -11,25 +11,24 @@ import asyncio
 import contextlib
 import logging
 import math
-import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
-from swarm.averaging.state.control import NO_CHANGES, Amendment
-from swarm.averaging.state.finality import total_tokens
+from swarm.averaging.state.control import Amendment
 from swarm.config import RunConfig, canonical_json
 from swarm.data.shared.chunk_store import CHUNK_ENDING, ChunkStore
 from swarm.errors import DiskFull, SwarmError
 from swarm.events import Check, Event, Warning
+from swarm.host.store.adoption import PARCEL_GROUPS, DamagedCheckpoint
+from swarm.host.store.run_store import RunStore, scratch_folder
 from swarm.network.mailbox.client import MailboxClient
 from swarm.network.network import Network
 from swarm.participant.mailbox import base_files, snapshot_files
 from swarm.participant.mailbox.run_box import RunBox, too_large_for_mailbox
 from swarm.participant.mailbox.run_key import can_use_mailbox, load_run_key
 from swarm.participant.mailbox.snapshot import MAX_SNAPSHOT_FILES, RunCipher, RunSnapshot, SnapshotFile, StateProgress
-from swarm.participant.mailbox.snapshot_files import STATE_GROUPS, is_final, newest_checkpoint
-from swarm.participant.text.text_origin import TEXT_FOLDER
+from swarm.participant.mailbox.snapshot_files import progress_of
 from swarm.train.storage.amendment_file import load_amendment, save_if_newer
 from swarm.train.storage.left_histories import export_command
 from swarm.train.storage.state_file import free_bytes
@@ -40,8 +39,6 @@ DEPOSIT_S, DEPOSIT_TIME_SHARE = 60.0, 0.1
 """the shortest interval between two deposits of a run, and the largest share of the time that a peer uploads"""
 COMMIT_TRIES = 3
 BASE_RETRY_S = 600.0
-STAGE_FOLDER, MAILBOX_MARKER = "mailbox-transfer", "mailbox-found"
-"""in a run's folder; the marker is an empty file, which says that a rendezvous peer of the run has had a mailbox"""
 MAILBOX_TOPIC, BASE_TOPIC = "mailbox", "mailbox base"
 
 log = logging.getLogger(__name__)
@@ -52,7 +49,10 @@ class RunMailbox:
 
     def __init__(self, network: Network, folder: Path, emit: Callable[[Event], None]) -> None:
         """`folder`: of the run, whose membership rules `network` must have."""
-        self._network, self._folder, self._emit = network, folder, emit
+        self._network = network
+        self._folder = folder
+        self._store = RunStore(folder)
+        self._emit = emit
         self._client: MailboxClient | None = None
         self._box: RunBox | None = None
         self._busy = asyncio.Lock()
@@ -64,6 +64,8 @@ class RunMailbox:
         """of the snapshot that this peer has had the chance to collect"""
         self._has_missed_state = False
         """the download at the start has failed, so the warning stays"""
+        self._damaged: dict[str, SnapshotFile] | None = None
+        """the files of a model in the box that was rejected"""
         self._base_retry_at = -math.inf
         self.is_reachable = False
 
@@ -161,7 +163,7 @@ class RunMailbox:
         client = self._client = self._client or MailboxClient(network.rendezvous, network.membership)
         if not await client.find():
             return False
-        (self._folder / MAILBOX_MARKER).touch()
+        self._store.mailbox_found.path.touch()
         if key is None:
             raise SwarmError("this peer has no key for it; start it once with the line that invited you")
         is_first = self._box is None
@@ -199,8 +201,10 @@ class RunMailbox:
                     await asyncio.to_thread(self._take_amendment, self.snapshot)
                 if is_last or time.monotonic() - self._changed_at >= self._interval_s:
                     await self._deposit(run, is_last=is_last)
-                    own = await asyncio.to_thread(newest_checkpoint, self._folder, run)
-                    has_own = own is not None and self.snapshot is not None and own.progress == self.snapshot.progress
+                    own = await asyncio.to_thread(self._store.newest_checkpoint, run)
+                    has_own = (
+                        own is not None and self.snapshot is not None and progress_of(own) == self.snapshot.progress
+                    )
                     self._has_missed_state = self._has_missed_state and not has_own
                     if not self._has_missed_state:
                         self._report("")
@@ -222,7 +226,7 @@ class RunMailbox:
             save_if_newer(self._folder, snapshot.amendment)
 
     async def _collect_text(self, run: RunConfig, files: Mapping[str, SnapshotFile], max_bytes: float) -> None:
-        folder = self._folder / TEXT_FOLDER
+        folder = self._store.shared_text
         missing = {name: file for name, file in files.items() if not (folder / name).is_file()}
         await self._download({folder / name: one for name, one in missing.items() if not name.endswith(CHUNK_ENDING)})
         store = await asyncio.to_thread(ChunkStore.open, folder, run.text_digest) if missing else None
@@ -236,20 +240,25 @@ class RunMailbox:
         await self._download(chosen)
 
     async def _collect_state(self, run: RunConfig, snapshot: RunSnapshot) -> None:
-        own = await asyncio.to_thread(newest_checkpoint, self._folder, run)
-        if own is not None and (not snapshot.progress.is_ahead_of(own.progress) or is_final(self._folder, run, own)):
+        if not await asyncio.to_thread(snapshot_files.wants_state, self._store, run, snapshot.progress):
             return
-        files = {name: file for name, file in snapshot.files.items() if name.partition("/")[0] in STATE_GROUPS}
-        size, tokens = format_bytes(sum(file.size for file in files.values())), format_count(snapshot.progress.tokens)
+        files = _state_files(snapshot.files)
+        size = format_bytes(sum(file.size for file in files.values()))
+        tokens = format_count(snapshot.progress.tokens)
         self._emit(Check("mailbox", f"getting the model after {tokens} tokens ({size})", 0.0))
-        with self._stage() as stage:
+        with scratch_folder(self._store.mailbox_transfer) as stage:
             await self._download({stage / name: file for name, file in files.items()})
-            lost, left = await asyncio.to_thread(snapshot_files.install_state, self._folder, run, stage)
-        if left is not None:
+            try:
+                adopted = await asyncio.to_thread(snapshot_files.install_state, self._store, run, stage)
+            except DamagedCheckpoint:
+                self._damaged = files
+                raise
+        if adopted.kept is not None:
             self._emit(
                 Warning(
-                    f"{format_count(lost)} tokens of this peer's checkpoint are discarded: they did not reach the "
-                    f"mailbox before another peer continued without them. That model is kept: {export_command(left)}"
+                    f"{format_count(adopted.lost_tokens)} tokens of this peer's checkpoint are discarded: they did not "
+                    "reach the mailbox before another peer continued without them. That model is kept: "
+                    f"{export_command(adopted.kept)}"
                 )
             )
 
@@ -276,10 +285,14 @@ class RunMailbox:
                 return False
 
     async def _upload_base(self, run: RunConfig) -> bool:
-        box, old = self._box, self.snapshot
-        if box is None or old is None or self._has_ended(run, old.progress):
+        box = self._box
+        old = self.snapshot
+        if box is None or old is None:
             return False
         if not (uploads := base_files.missing_uploads(old, run, self._folder)):
+            return False
+        stored = await asyncio.to_thread(self._store.progress, run)
+        if stored.is_stopped or old.progress.tokens >= stored.total_tokens:  # a friend may have completed the run
             return False
         assert self._client is not None
         await self._client.begin(base_files.needed_bytes(old, uploads), may_evict=False)
@@ -296,15 +309,11 @@ class RunMailbox:
                 return True
         raise SwarmError("other peers keep replacing its content")
 
-    def _has_ended(self, run: RunConfig, progress: StateProgress) -> bool:
-        changes = amendment.changes if (amendment := load_amendment(self._folder)) else NO_CHANGES
-        return changes.is_stopped or progress.tokens >= total_tokens(run, changes)
-
     async def _deposit(self, run: RunConfig, *, is_last: bool) -> None:
         assert self._box is not None
         began, uploaded = time.monotonic(), dict[str, SnapshotFile]()
         for _ in range(COMMIT_TRIES):
-            with self._stage() as stage:
+            with scratch_folder(self._store.mailbox_transfer) as stage:
                 snapshot = await self._upload(run, stage, uploaded, is_last=is_last)
             if snapshot is None:
                 return
@@ -320,18 +329,23 @@ class RunMailbox:
     ) -> RunSnapshot | None:
         """Upload what is newer here, and return the snapshot with it. None: nothing is."""
         assert self._box is not None
-        old, own = self.snapshot, await asyncio.to_thread(newest_checkpoint, self._folder, run, whole=True)
-        progress, files = (old.progress, dict(old.files)) if old is not None else (None, {})
-        text = await asyncio.to_thread(snapshot_files.text_files, self._folder)
+        old = self.snapshot
+        own = await asyncio.to_thread(self._store.newest_checkpoint, run, whole=True)
+        progress = old.progress if old is not None else None
+        files = dict(old.files) if old is not None else {}
+        if own is not None and _state_files(files) == self._damaged:
+            progress = None  # once it is replaced, a friend who is further deposits a good copy
+        text = await asyncio.to_thread(snapshot_files.text_files, self._store)
         paths = {name: path for name, path in text.items() if name not in files}
-        is_ahead = own is not None and own.progress.is_ahead_of(progress)
+        is_ahead = own is not None and progress_of(own).is_ahead_of(progress)
         # the last validation comes after the last checkpoint, which may have been deposited already
         is_own = is_last and old is not None and old.signer == self._network.peer_id
-        if own is not None and (is_ahead or (is_own and own.progress == progress)):
-            paths |= await asyncio.to_thread(snapshot_files.stage_state, self._folder, run, own, stage)
-            progress = own.progress
-            files = {name: file for name, file in files.items() if name.partition("/")[0] not in STATE_GROUPS}
-        if progress is not None and self._has_ended(run, progress):  # the next run may need the room
+        if own is not None and (is_ahead or (is_own and progress_of(own) == progress)):
+            paths |= await asyncio.to_thread(snapshot_files.stage_state, self._store, run, own, stage)
+            progress = progress_of(own)
+            files = {name: file for name, file in files.items() if name.partition("/")[0] not in PARCEL_GROUPS}
+        stored = await asyncio.to_thread(self._store.progress, run)
+        if stored.is_stopped or stored.is_complete:  # the next run may need the room
             files = {name: file for name, file in files.items() if not name.startswith(base_files.BASE_GROUP)}
         known = old.amendment if old is not None else None
         amendment = await asyncio.to_thread(load_amendment, self._folder)
@@ -351,16 +365,6 @@ class RunMailbox:
         )
 
     @contextlib.contextmanager
-    def _stage(self) -> Iterator[Path]:
-        stage = self._folder / STAGE_FOLDER
-        shutil.rmtree(stage, ignore_errors=True)  # left by a peer that was killed
-        stage.mkdir(mode=0o700)
-        try:
-            yield stage
-        finally:
-            shutil.rmtree(stage, ignore_errors=True)
-
-    @contextlib.contextmanager
     def _reporting(self, what: str, risk: str = "taking turns can lose work") -> Iterator[None]:
         """Turn a failure into a warning. A rendezvous peer that has never answered may have no mailbox; the
         `reachable` line reports that one."""
@@ -368,13 +372,17 @@ class RunMailbox:
             yield
         except (SwarmError, OSError) as error:
             self._changed_at = time.monotonic()  # an attempt reads the whole checkpoint, so the next one waits
-            if (self._folder / MAILBOX_MARKER).exists():
+            if self._store.mailbox_found.exists():
                 self._report(f"the mailbox {what}, so {risk}: {_reason(error)}")
 
     def _report(self, problem: str) -> None:
         if problem != self.problem:
             self.problem = problem
             self._emit(Warning(problem or "the mailbox works again", MAILBOX_TOPIC, is_over=not problem))
+
+
+def _state_files(files: Mapping[str, SnapshotFile]) -> dict[str, SnapshotFile]:
+    return {name: file for name, file in files.items() if name.partition("/")[0] in PARCEL_GROUPS}
 
 
 def _reason(error: SwarmError | OSError) -> str:

@@ -13,7 +13,7 @@ import contextlib
 import logging
 import shutil
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -24,6 +24,8 @@ from swarm.errors import BadMessage, DiskFull, HomeError, PeerRefused, SwarmErro
 from swarm.events import Check, Event, Warning
 from swarm.host.home import Home
 from swarm.host.saved_run import saved_run, saved_runs
+from swarm.host.store.adoption import DamagedCheckpoint
+from swarm.host.store.run_store import RunStore, scratch_folder
 from swarm.network.access.membership import Membership
 from swarm.network.access.tickets import MAX_WORD_CHARACTERS, Ticket, decode, encode
 from swarm.network.mailbox.server import PIECE_CALLS
@@ -41,9 +43,11 @@ from swarm.train.storage.left_histories import export_command
 from swarm.train.storage.state_file import free_bytes
 from swarm.units import format_bytes, printable
 
-DELIVERY_FOLDER = "delivery"
-DELIVERY_CALL_S, DELIVERY_POLL_S, ASK_AGAIN_S = 120.0, 1.0, 600.0
+DELIVERY_CALL_S = 120.0
+DELIVERY_POLL_S = 1.0
+ASK_AGAIN_S = 600.0
 
+_Call = Callable[..., Awaitable[bytes]]
 _FileName = Annotated[str, Field(pattern=SNAPSHOT_FILE_NAME)]
 _Size = Annotated[int, Field(ge=0, lt=2**53)]
 
@@ -77,31 +81,34 @@ class DeliveryServer:
         return {}, await asyncio.to_thread(self._read, link.peer_id, parse(_Request, header))
 
     def _stage(self, caller: str, request: _Request) -> bytes:
-        with self._run_of(caller, request) as (run, folder):
+        with self._run_of(caller, request) as (run, store):
             if run.run_id == self._home.last_run_id:
                 self._write_checkpoint()
-            newest = snapshot_files.newest_checkpoint(folder, run)
+            newest = store.newest_checkpoint(run)
             if newest is None or not newest.is_whole:
                 return b""
-            paths = snapshot_files.stage_state(folder, run, newest, _empty_stage(folder))
+            shutil.rmtree(store.delivery, ignore_errors=True)
+            store.delivery.mkdir(mode=0o700)
+            paths = snapshot_files.stage_state(store, run, newest, store.delivery)
             sizes = {name: path.stat().st_size for name, path in paths.items()}
-            state = _StoredState(ticket=load_access(folder).ticket, progress=newest.progress, sizes=sizes)
+            ticket = load_access(store.folder).ticket
+            state = _StoredState(ticket=ticket, progress=snapshot_files.progress_of(newest), sizes=sizes)
             return state.model_dump_json().encode()
 
     def _read(self, caller: str, request: _Request) -> bytes:
-        with self._run_of(caller, request) as (_, folder), open(folder / DELIVERY_FOLDER / request.name, "rb") as file:
+        with self._run_of(caller, request) as (_, store), open(store.delivery / request.name, "rb") as file:
             file.seek(request.offset)
             return file.read(PIECE_BYTES)
 
     @contextlib.contextmanager
-    def _run_of(self, caller: str, request: _Request) -> Iterator[tuple[RunConfig, Path]]:
+    def _run_of(self, caller: str, request: _Request) -> Iterator[tuple[RunConfig, RunStore]]:
         """All failures get one answer, which reveals neither local paths nor the runs of other owners."""
         with contextlib.suppress(SwarmError, OSError):
             ticket = decode(request.ticket)[0]
             ticket.check_dates(time.time())
             run = saved_run(self._home, ticket.run_id)
             if ticket.holder == caller and ticket.chain in ((), ("guest",)) and _is_private_run_of(ticket.owner, run):
-                yield run, self._home.run_folder(run.run_id)
+                yield run, RunStore(self._home.run_folder(run.run_id))
                 return
         raise PeerRefused("this peer has no such run of yours")
 
@@ -115,32 +122,45 @@ async def fetch_further_state(endpoint: Endpoint, member: str, run: RunConfig, f
         header["ticket"] = ticket
         return (await endpoint.call(member, method, header, deadline_s=DELIVERY_CALL_S, max_answer=MAX_INDEX_BYTES))[1]
 
-    own = await asyncio.to_thread(snapshot_files.newest_checkpoint, folder, run)
-    if (own is not None and snapshot_files.is_final(folder, run, own)) or not (answer := await call("stored_state")):
-        return ""
-    offer, members = parse(_StoredState, parse_json(answer)), Membership()
-    members.enter(run, load_access(folder))
-    if members.admit(member, offer.ticket) or not offer.progress.is_ahead_of(own.progress if own else None):
+    store = RunStore(folder)
+    if (await asyncio.to_thread(store.progress, run)).is_final:
         return ""
     try:
-        stage = _empty_stage(folder)
-        if (total := sum(offer.sizes.values())) > free_bytes(folder):
-            raise DiskFull(f"the disk has no room for {format_bytes(total)}")
-        for name, size in offer.sizes.items():
-            (stage / name).parent.mkdir(exist_ok=True)
-            with open(stage / name, "wb") as file:
-                for offset in range(0, size, PIECE_BYTES):
-                    piece = await call("stored_piece", name=name, offset=offset)
-                    if len(piece) != min(PIECE_BYTES, size - offset):
-                        raise BadMessage("a file does not have its announced size")
-                    await asyncio.to_thread(file.write, piece)
-        _, left = await asyncio.to_thread(snapshot_files.install_state, folder, run, stage)
+        with contextlib.suppress(DamagedCheckpoint):
+            return await _fetch_once(call, member, run, store)
+        return await _fetch_once(call, member, run, store)  # the member prepares its files anew
     except OSError as error:
         raise HomeError(f"cannot write to {folder}", why=one_line(error)) from None
-    finally:
-        shutil.rmtree(folder / DELIVERY_FOLDER, ignore_errors=True)
-    kept = f". Your previous one is kept: {export_command(left)}" if left else ""
+
+
+async def _fetch_once(call: _Call, member: str, run: RunConfig, store: RunStore) -> str:
+    answer = await call("stored_state")
+    if not answer:
+        return ""
+    offer = parse(_StoredState, parse_json(answer))
+    members = Membership()
+    members.enter(run, load_access(store.folder))
+    refusal = members.admit(member, offer.ticket)
+    if refusal or not await asyncio.to_thread(snapshot_files.wants_state, store, run, offer.progress):
+        return ""
+    with scratch_folder(store.delivery) as stage:
+        if (total := sum(offer.sizes.values())) > free_bytes(stage):
+            raise DiskFull(f"the disk has no room for {format_bytes(total)}")
+        for name, size in offer.sizes.items():
+            await _download(call, name, size, stage / name)
+        adopted = await asyncio.to_thread(snapshot_files.install_state, store, run, stage)
+    kept = f". Your previous one is kept: {export_command(adopted.kept)}" if adopted.kept else ""
     return f"the model of {run.run_id} after {offer.progress.tokens:,} tokens{kept}"
+
+
+async def _download(call: _Call, name: str, size: int, path: Path) -> None:
+    path.parent.mkdir(exist_ok=True)
+    with open(path, "wb") as file:
+        for offset in range(0, size, PIECE_BYTES):
+            piece = await call("stored_piece", name=name, offset=offset)
+            if len(piece) != min(PIECE_BYTES, size - offset):
+                raise BadMessage("a file does not have its announced size")
+            await asyncio.to_thread(file.write, piece)
 
 
 async def collect_earlier_runs(
@@ -170,9 +190,3 @@ async def collect_earlier_runs(
 
 def _is_private_run_of(owner: str, run: RunConfig) -> bool:
     return run.is_private and run.access is not None and run.access.owner == owner
-
-
-def _empty_stage(folder: Path) -> Path:
-    shutil.rmtree(folder / DELIVERY_FOLDER, ignore_errors=True)
-    (folder / DELIVERY_FOLDER).mkdir(mode=0o700)
-    return folder / DELIVERY_FOLDER

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -16,24 +15,23 @@ from swarm.averaging.state.rules import rules_of
 from swarm.config import RunConfig
 from swarm.errors import HomeError, StateError
 from swarm.events import Check, Warning
+from swarm.host.store.run_store import RunStore
 from swarm.network.network import Network
 from swarm.network.wire.records import Status, Tip
 from swarm.participant.result.result_exchange import ResultExchange, exchanges_results
 from swarm.participant.result.result_server import ResultServer
-from swarm.participant.result.stored_weights import FINAL_FOLDER, StoredWeights
-from swarm.train.storage.checkpoint import BEST_FOLDER, Checkpoint, all_checkpoints
+from swarm.participant.result.stored_weights import StoredWeights
+from swarm.train.storage.checkpoint import Checkpoint, all_checkpoints
 from swarm.train.storage.left_histories import export_command
 from swarm.train.storage.member_scores import read_member_scores
 from swarm.train.storage.result_file import (
     RunResult,
     is_preferred,
     load_result,
-    load_stopped_tokens,
     overtakes,
     save_result,
 )
 from swarm.train.storage.spare_disk import spare_budget_bytes
-from swarm.train.storage.validation_record import read_validations, write_validations
 
 OFFERS_S = 20.0
 """How long the owner waits for live peers to propose a better checkpoint, and any peer for a missing proposal"""
@@ -48,7 +46,7 @@ def resumable_result(run: RunConfig, folder: Path) -> RunResult | None:
     """The stored result with which a peer starts instead of training. In a run without an owner, or while this peer is
     known to be behind, only averaging can bring it the final weights."""
     result = load_result(folder, run) if rules_of(run).is_amendable and run.access is not None else None
-    return result if result is not None and result.tokens >= load_stopped_tokens(folder) else None
+    return result if result is not None and result.tokens >= RunStore(folder).stopped_tokens() else None
 
 
 class Handover:
@@ -126,7 +124,7 @@ class Handover:
     @property
     def tokens_elsewhere(self) -> int:
         """The tokens that another peer had when the owner stopped the run, if this peer has fewer; otherwise 0."""
-        stopped_at = load_stopped_tokens(self._folder)
+        stopped_at = RunStore(self._folder).stopped_tokens()
         return stopped_at if stopped_at > self.result.tokens else 0
 
     @property
@@ -222,18 +220,15 @@ class Handover:
             return True
         known = [index for index, tip in enumerate(result.final) if tip is not None]
         wanted = known if self._wants_all else self.server.held()
-        previous = [] if self.missing_fragments else all_checkpoints(self._folder / FINAL_FOLDER)
+        previous = [] if self.missing_fragments else all_checkpoints(RunStore(self._folder).checkpoints)
         try:
-            self._weights.store(FINAL_FOLDER, result.final, wanted, self._download)
-            if result.best and len(wanted) == self._run.fragments:
-                self._weights.store(BEST_FOLDER, result.best, wanted, self._download)
+            self._weights.store(result, wanted, self._download, is_new=result != self.result)
         except StateError:
             return False
         before = self.result
         if result != before:
-            self._record_scores(result)
-            save_result(self._folder, result)
-            self.result, self._progress_at = result, self._clock()
+            self.result = result
+            self._progress_at = self._clock()
         if result.weights != before.weights or wanted != self.server.held():
             self.server.serve(*self._stored(result))
         self._exchange.own = self.result
@@ -259,12 +254,6 @@ class Handover:
             and wanted.digest in (tip.digest, *_best_digests(self._exchange.offers.get(peer_id)))
         ]
         return self._network.run(download(self._network.endpoint, wanted, donors))
-
-    def _record_scores(self, result: RunResult) -> None:
-        """Keep the validation record in step with the best checkpoint, which may have been replaced."""
-        record, best = read_validations(self._folder), result.best_score
-        if record is not None and best is not None and best.held_out == record.held_out and best != record.best:
-            write_validations(self._folder, dataclasses.replace(record, best=best))
 
     def _may_sign(self, partners: dict[str, Status]) -> bool:
         if not self.is_owner or self.result.signature or self.missing_fragments or self.tokens_elsewhere:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import shutil
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -14,16 +15,20 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
 from swarm.config import RunConfig
 from swarm.errors import HomeError, StateError
+from swarm.host.store.adoption import Parcel
+from swarm.host.store.checkpoints import intact_checkpoints
+from swarm.host.store.run_store import RunStore, scratch_folder
+from swarm.host.store.states import state_name
 from swarm.model.fragments import fragments_of
 from swarm.model.skeleton import build_skeleton
 from swarm.network.wire.records import Tip
 from swarm.train.storage import checkpoint, state_file
-from swarm.train.storage.checkpoint import BEST_FOLDER, Checkpoint
+from swarm.train.storage.checkpoint import Checkpoint
+from swarm.train.storage.result_file import RunResult
 from swarm.train.storage.spare_disk import with_spares
+from swarm.train.storage.validation_record import read_validations
 
-FINAL_FOLDER = "checkpoints"
-DOWNLOAD_FOLDER = "downloads"
-"""States wait here until all have arrived, so that only one of them is in memory at a time"""
+Download = Callable[[DownloadTarget], GlobalState]
 
 
 class StoredWeights:
@@ -31,7 +36,9 @@ class StoredWeights:
 
     def __init__(self, run: RunConfig, folder: Path) -> None:
         """`folder`: of the run."""
-        self._folder, self._num_buffers = folder, outer_step.num_buffers(run)
+        self._run = run
+        self._store = RunStore(folder)
+        self._num_buffers = outer_step.num_buffers(run)
         self._numels = {one.index: fragment_layout(one).numel for one in fragments_of(run, build_skeleton(run))}
 
     @property
@@ -43,53 +50,77 @@ class StoredWeights:
         """Those states with these tips that are in any checkpoint."""
         states: dict[int, GlobalState] = {}
         commits: dict[int, list[Commit]] = {}
-        for name in (FINAL_FOLDER, BEST_FOLDER):
-            for path in reversed(checkpoint.all_checkpoints(self._folder / name)):
+        for folder in (self._store.checkpoints, self._store.best):
+            for path in reversed(checkpoint.all_checkpoints(folder)):
                 found = self._load(path, [index for index in _matching(path, tips) if index not in states])
                 states |= {state.fragment: state for state in found.states}
                 commits |= found.commits
         return Checkpoint([states[index] for index in sorted(states)], commits=commits)
 
     def spares(self) -> list[GlobalState]:
-        return with_spares([], self._folder, numels=self._numels, num_buffers=self._num_buffers)
+        return with_spares([], self._store.folder, numels=self._numels, num_buffers=self._num_buffers)
 
-    def store(
-        self,
-        name: str,
-        tips: Sequence[Tip | None],
-        fragments: Sequence[int],
-        download: Callable[[DownloadTarget], GlobalState],
-    ) -> None:
-        """Make these fragments, at their `tips`, the newest checkpoint in the folder `name`. Raises HomeError, and the
-        StateError of `download`; fragments that have arrived are kept for the next call."""
-        newest = checkpoint.all_checkpoints(self._folder / name)[-1:]
-        if not fragments or (newest and set(fragments) <= set(_matching(newest[0], tips))):
-            return
+    def store(self, result: RunResult, fragments: Sequence[int], download: Download, *, is_new: bool) -> None:
+        """Adopt a result together with these fragments of its weights. Unless it `is_new`, nothing is written if they
+        are there. Raises HomeError and StateError; fragments that have arrived are kept for the next call."""
+        store = self._store
+        try:
+            final = self._gather(store.checkpoints, result.final, fragments, download)
+            best = None
+            if result.best and len(fragments) == self._run.fragments:
+                best = self._gather(store.best, result.best, fragments, download)
+            if final or best or is_new:
+                self._adopt(result, final, best)
+        except OSError as error:
+            raise HomeError(f"cannot write to {store.folder}", why=str(error), do="free some disk space") from None
+
+    def _gather(
+        self, folder: Path, tips: Sequence[Tip | None], fragments: Sequence[int], download: Download
+    ) -> Checkpoint | None:
+        """These fragments at their `tips`, or None if the newest undamaged checkpoint in `folder` has them."""
+        newest = next(intact_checkpoints(folder, self._run.fragments), None)
+        if not fragments or (newest and set(fragments) <= set(_matching(newest.path, tips))):
+            return None
         found = self.find(tips)
         states = {state.fragment: state for state in found.states}
         for index in fragments:
             if index not in states and (tip := tips[index]) is not None:
-                states[index] = self._fetch(index, tip, download)
-        position = self._load(newest[0], []).stream if newest else {}
-        checkpoint.write_checkpoint(
-            self._folder / name,
-            Checkpoint([states[index] for index in sorted(states)], position, found.commits),
-            num_fragments=len(self._numels),
-            keep=1 if name == BEST_FOLDER else None,
-        )
-        shutil.rmtree(self._folder / DOWNLOAD_FOLDER, ignore_errors=True)
+                states[index] = self._fetch(index, tip, download, self._store.downloads / folder.name)
+        return Checkpoint([states[index] for index in sorted(states)], commits=found.commits)
 
-    def _fetch(self, index: int, tip: Tip, download: Callable[[DownloadTarget], GlobalState]) -> GlobalState:
-        file, shape = self._folder / DOWNLOAD_FOLDER / _file_name(index), self._shape(index)
-        for path in (file, self._folder / "spares" / file.name):
+    def _fetch(self, index: int, tip: Tip, download: Download, folder: Path) -> GlobalState:
+        """States wait in `folder` until all have arrived, so that only one of them is in memory at a time."""
+        file = folder / state_name(index)
+        shape = self._shape(index)
+        for path in (file, self._store.spares / file.name):
             with contextlib.suppress(StateError, OSError):
                 return state_file.read_state(path, fragment=index, tip=tip, **shape)
-        try:
-            file.parent.mkdir(exist_ok=True)
-            state_file.write_state(file, download(DownloadTarget(index, tip.digest, **shape)))
-            return state_file.read_state(file, fragment=index, tip=tip, **shape)
-        except OSError as error:
-            raise HomeError(f"cannot write {file}", why=str(error), do="free some disk space") from None
+        folder.mkdir(parents=True, exist_ok=True)
+        state_file.write_state(file, download(DownloadTarget(index, tip.digest, **shape)))
+        return state_file.read_state(file, fragment=index, tip=tip, **shape)
+
+    def _adopt(self, result: RunResult, final: Checkpoint | None, best: Checkpoint | None) -> None:
+        store = self._store
+        store.downloads.mkdir(exist_ok=True)
+        with scratch_folder(store.downloads / "parcel") as folder:
+            parcel = Parcel(folder)
+            for weights, place in ((final, parcel.checkpoint), (best, parcel.best)):
+                if weights is not None:
+                    written = checkpoint.write_checkpoint(
+                        store.checkpoints, weights, num_fragments=self._run.fragments, keep=None, into=folder
+                    )
+                    written.rename(place)
+            self._add_scores(parcel, result)
+            store.adopt(folder, self._run, result=result.model_dump_json().encode())
+        shutil.rmtree(store.downloads, ignore_errors=True)
+
+    def _add_scores(self, parcel: Parcel, result: RunResult) -> None:
+        """Keep the validation record in step with the best checkpoint, which may be replaced."""
+        record = read_validations(self._store.folder)
+        best = result.best_score
+        if record is not None and best is not None and best.held_out == record.held_out and best != record.best:
+            parcel.notes.mkdir()
+            parcel.note(self._store.validation).write(dataclasses.replace(record, best=best).to_json())
 
     def _shape(self, index: int) -> Mapping[str, int]:
         return {"numel": self._numels[index], "num_buffers": self._num_buffers}
@@ -107,10 +138,6 @@ def _matching(path: Path, tips: Sequence[Tip | None]) -> list[int]:
     found = []
     for index, tip in enumerate(tips):
         with contextlib.suppress(StateError, OSError):
-            if state_file.read_tip(path / _file_name(index)) == (index, tip):
+            if state_file.read_tip(path / state_name(index)) == (index, tip):
                 found.append(index)
     return found
-
-
-def _file_name(index: int) -> str:
-    return f"fragment-{index:03d}.safetensors"

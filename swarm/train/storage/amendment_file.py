@@ -14,13 +14,11 @@ from filelock import FileLock
 
 from swarm.averaging.state.control import NO_CHANGES, AddedText, Amendment, Changes, RunText, sign_amendment
 from swarm.config import RunConfig
-from swarm.errors import HomeError, StateError
-from swarm.host.home import atomic_write
+from swarm.errors import StateError
+from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Tip
 from swarm.train.storage import checkpoint, state_file
-
-AMENDMENT_FILE = "amendment.json"
 
 
 @dataclass(frozen=True)
@@ -44,8 +42,9 @@ class KeptVersion:
 def kept_versions(folder: Path, run: RunConfig) -> list[KeptVersion]:
     """The checkpoints in a run's `folder` that have all fragments, the best one included, by their tokens."""
     found = []
-    for name in (checkpoint.BEST_FOLDER, "checkpoints"):
-        for path in checkpoint.all_checkpoints(folder / name):
+    store = RunStore(folder)
+    for parent in (store.best, store.checkpoints):
+        for path in checkpoint.all_checkpoints(parent):
             with contextlib.suppress(StateError, OSError):
                 tips = [state_file.read_tip(file)[1] for file in sorted(path.glob("fragment-*.safetensors"))]
                 if len(tips) == run.fragments and checkpoint.read_notes(path) != checkpoint.NOT_HELD:
@@ -55,25 +54,17 @@ def kept_versions(folder: Path, run: RunConfig) -> list[KeptVersion]:
 
 def load_amendment(folder: Path) -> Amendment | None:
     """Its signature is not checked. Raises HomeError if the file is damaged."""
-    file = folder / AMENDMENT_FILE
-    try:
-        return Amendment.model_validate_json(file.read_bytes())
-    except FileNotFoundError:
-        return None
-    except (OSError, ValueError) as error:
-        raise HomeError(
-            f"{file} is damaged", why=str(error).splitlines()[0][:200], do="delete it; other peers have a copy"
-        ) from None
+    return RunStore(folder).amendment.read(Amendment.model_validate_json)
 
 
 def save_amendment(folder: Path, amendment: Amendment) -> None:
     """Raises HomeError."""
-    atomic_write(folder / AMENDMENT_FILE, amendment.model_dump_json().encode())
+    RunStore(folder).amendment.write(amendment.model_dump_json().encode())
 
 
 def amendment_lock(folder: Path) -> FileLock:
     """Held from reading the file to replacing it, since both `swarm run` and the owner's peer sign amendments."""
-    return FileLock(folder / "amendment.lock", mode=0o600)
+    return FileLock(RunStore(folder).amendment_lock.path, mode=0o600)
 
 
 def save_if_newer(folder: Path, amendment: Amendment) -> None:

@@ -34,6 +34,10 @@ from swarm.averaging.commits.messages import Commit
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import BadMessage, DiskFull, HomeError, StateError
 from swarm.host.home import atomic_write, sync_folder
+from swarm.host.store.checkpoints import MANIFEST, fits_run, read_manifest
+from swarm.host.store.entries import UNREADABLE
+from swarm.host.store.states import state_name
+from swarm.host.store.transaction import next_numbered, numbered_folders
 from swarm.network.wire import records
 from swarm.network.wire.records import Tip
 from swarm.train.storage import state_file
@@ -43,9 +47,6 @@ BEST_FOLDER = "best"
 """beside `checkpoints`, with the one that did best on held-out text"""
 NOT_HELD = {"held": False}
 """The notes of a checkpoint of fragments that the peer does not train, and so cannot roll back"""
-MANIFEST = "manifest.json"
-UNREADABLE_MANIFEST = OSError, ValueError, KeyError, TypeError, OverflowError, RecursionError
-MAX_MANIFEST_BYTES = 1024 * 1024
 
 
 @dataclass(frozen=True)
@@ -61,14 +62,19 @@ class Checkpoint:
 
 
 def write_checkpoint(
-    folder: Path, checkpoint: Checkpoint, *, num_fragments: int, keep: int | None = KEPT_CHECKPOINTS
+    folder: Path,
+    checkpoint: Checkpoint,
+    *,
+    num_fragments: int,
+    keep: int | None = KEPT_CHECKPOINTS,
+    into: Path | None = None,
 ) -> Path:
     """Write a new checkpoint below `folder` and return its path. Raises HomeError; the newest older one is then still
     there. `num_fragments`: of the run; a checkpoint may hold fewer. `keep`: how many of the newest ones remain; None:
-    all that the disk has room for."""
+    all that the disk has room for. With `into`, it is written below that folder, and `folder` only makes room."""
     while True:
         try:
-            path = add_checkpoint(folder, checkpoint, num_fragments=num_fragments)
+            path = add_checkpoint(into or folder, checkpoint, num_fragments=num_fragments)
             break
         except DiskFull:
             kept = all_checkpoints(folder)
@@ -84,8 +90,8 @@ def write_checkpoint(
 
 def add_checkpoint(folder: Path, checkpoint: Checkpoint, *, num_fragments: int) -> Path:
     """Like `write_checkpoint`, but deletes no other checkpoint."""
-    sequence = max((int(path.name) for path in all_checkpoints(folder)), default=0) + 1
-    target, temporary = folder / f"{sequence:06d}", folder / f".{sequence:06d}.tmp"
+    target = next_numbered(folder)
+    temporary = folder / f".{target.name}.tmp"
     shutil.rmtree(temporary, ignore_errors=True)
     try:
         folder.mkdir(parents=True, exist_ok=True)
@@ -98,7 +104,7 @@ def add_checkpoint(folder: Path, checkpoint: Checkpoint, *, num_fragments: int) 
             **({"notes": checkpoint.notes} if checkpoint.notes else {}),
         }
         for state in checkpoint.states:
-            name = f"fragment-{state.fragment:03d}.safetensors"
+            name = state_name(state.fragment)
             manifest["files"][name] = state_file.write_state(temporary / name, state)
             manifest["fragments"].append(
                 {
@@ -126,16 +132,16 @@ def add_checkpoint(folder: Path, checkpoint: Checkpoint, *, num_fragments: int) 
 
 def read_notes(path: Path) -> dict[str, Any]:
     """The notes of the checkpoint at `path`; empty if it has none or is damaged."""
-    with contextlib.suppress(*UNREADABLE_MANIFEST), open(path / MANIFEST, "rb") as file:
-        return dict(json.loads(file.read(MAX_MANIFEST_BYTES))["notes"])
+    with contextlib.suppress(*UNREADABLE):
+        return dict(read_manifest(path)["notes"])
     return {}
 
 
 def newest_span(folder: Path) -> tuple[int, int]:
     """The fragments [first, end) of the newest checkpoint with a readable manifest; (0, 0) if there is none."""
     for path in reversed(all_checkpoints(folder)):
-        with contextlib.suppress(*UNREADABLE_MANIFEST), open(path / MANIFEST, "rb") as file:
-            indices = [int(entry["fragment"]) for entry in json.loads(file.read(MAX_MANIFEST_BYTES))["fragments"]]
+        with contextlib.suppress(*UNREADABLE):
+            indices = [int(entry["fragment"]) for entry in read_manifest(path)["fragments"]]
             return min(indices), max(indices) + 1
     return 0, 0
 
@@ -187,22 +193,22 @@ def newest_states(
 
 
 def _load(path: Path, numels: Mapping[int, int], num_fragments: int, num_buffers: int) -> Checkpoint:
-    with open(path / MANIFEST, "rb") as file:
-        text = file.read(MAX_MANIFEST_BYTES)
     try:
-        manifest = json.loads(text)
-        entries, files = manifest["fragments"], dict(manifest["files"])
+        manifest = read_manifest(path)
+        entries = manifest["fragments"]
+        files = dict(manifest["files"])
         tips = [records.parse(Tip, {k: e[k] for k in ("version", "tokens", "digest")}) for e in entries]
         indices = [e["fragment"] for e in entries]
-        stream, written_of = dict(manifest["stream"]), manifest.get("num_fragments", len(entries))
+        stream = dict(manifest["stream"])
     except (ValueError, KeyError, TypeError, OverflowError, RecursionError, BadMessage) as error:
         raise StateError(f"its manifest cannot be read ({error})") from None
-    if written_of != num_fragments or not _are_fragments(indices, num_fragments):  # without the key: all
+    if not fits_run(manifest, num_fragments):
         raise StateError("it does not hold fragments of this run")
-    states, commits = [], {}
+    states = []
+    commits = {}
     for index, tip in zip(indices, tips, strict=True):
         if index in numels:
-            name = f"fragment-{index:03d}.safetensors"
+            name = state_name(index)
             if state_file.sha256(path / name) != files.get(name):
                 raise StateError(f"{name} does not match its hash")
             states.append(
@@ -227,15 +233,6 @@ def _commits(path: Path, sha256: str | None) -> list[Commit]:
     return []
 
 
-def _are_fragments(indices: list[Any], num_fragments: int) -> bool:
-    """Whether these are fragments of the run, each once and in order."""
-    known = all(type(index) is int and 0 <= index < num_fragments for index in indices)
-    return known and len(indices) > 0 and indices == sorted(set(indices))
-
-
 def all_checkpoints(folder: Path) -> list[Path]:
     """The paths of all checkpoints, oldest first. They were whole when they were written."""
-    if not folder.is_dir():
-        return []
-    numbered = (path for path in folder.iterdir() if path.name.isascii() and path.name.isdigit() and path.is_dir())
-    return sorted(numbered, key=lambda path: int(path.name))
+    return numbered_folders(folder)

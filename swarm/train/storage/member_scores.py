@@ -12,13 +12,10 @@ from typing import Annotated
 from pydantic import Field, TypeAdapter
 
 from swarm.events import Validation
-from swarm.host.home import atomic_write
+from swarm.host.store.run_store import RunStore
 from swarm.network.wire.records import Strict, TokenCount
 from swarm.train.storage.validation_record import MAX_CURVE_POINTS, PairedResults, ValidationRecord
 from swarm.train.storage.verdict import METRICS, PairedTotals, paired_totals
-
-MEMBER_SCORES_FILE = "member-scores.json"
-
 
 _Rows = Annotated[int, Field(ge=0, le=1_000_000)]
 
@@ -94,15 +91,12 @@ _BY_PEER_ID = TypeAdapter(dict[str, MemberScores])
 
 
 def read_member_scores(folder: Path) -> dict[str, MemberScores]:
-    try:
-        return _BY_PEER_ID.validate_json((folder / MEMBER_SCORES_FILE).read_bytes())
-    except (OSError, ValueError):
-        return {}
+    return RunStore(folder).member_scores.read(_BY_PEER_ID.validate_json) or {}
 
 
 def write_member_scores(folder: Path, members: dict[str, MemberScores]) -> None:
     """Raises HomeError."""
-    atomic_write(folder / MEMBER_SCORES_FILE, _BY_PEER_ID.dump_json(members))
+    RunStore(folder).member_scores.write(_BY_PEER_ID.dump_json(members))
 
 
 def is_best_for_all(record: ValidationRecord, members: dict[str, MemberScores], contributors: Collection[str]) -> bool:

@@ -26,9 +26,9 @@ from swarm.averaging.state.ledger import Ledger
 from swarm.codec.quantise import QuantisedVector
 from swarm.errors import HomeError
 from swarm.host.home import atomic_write, sync_folder
+from swarm.host.store.checkpoints import MANIFEST
 from swarm.train.optim.fragment_optimizer import FragmentOptimizer
 from swarm.train.storage import state_file
-from swarm.train.storage.checkpoint import MANIFEST
 
 PAUSED_FOLDER = "paused"
 

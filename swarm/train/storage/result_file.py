@@ -7,7 +7,6 @@ trained further, and that work is not given up for an older copy.
 
 from __future__ import annotations
 
-import contextlib
 import json
 from pathlib import Path
 from typing import Annotated
@@ -17,11 +16,11 @@ from pydantic import Field
 from swarm.config import MAX_FRAGMENTS, RunConfig
 from swarm.errors import BadMessage
 from swarm.events import Validation
-from swarm.host.home import atomic_write
+from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import Keypair, verify
 from swarm.network.wire.records import Strict, Tip
 
-RESULT_FILE, STOP_FILE = "result.json", "stopped-at.json"
+RESULT_FILE = "result.json"
 MAX_RESULT_BYTES = 512 * 1024
 
 
@@ -110,32 +109,21 @@ def _rank(result: RunResult) -> tuple[bool, float, list[str]]:
 
 def load_result(folder: Path, run: RunConfig, *, even_obsolete: bool = False) -> RunResult | None:
     """The result in a run's folder. None if there is none, or if the owner has changed the run since."""
-    with contextlib.suppress(OSError, BadMessage):
-        result = parse_result((folder / RESULT_FILE).read_bytes(), run)
-        return result if even_obsolete or result.amendment >= _amendment_number(folder) else None
-    return None
+    store = RunStore(folder)
+    result = store.result.read(lambda content: parse_result(content, run))
+    if result is None or even_obsolete:
+        return result
+    return result if result.amendment >= store.schedule().number else None
 
 
 def save_result(folder: Path, result: RunResult) -> None:
     """Raises HomeError."""
-    atomic_write(folder / RESULT_FILE, result.model_dump_json().encode())
+    RunStore(folder).result.write(result.model_dump_json())
 
 
 def save_stopped_tokens(folder: Path, tokens: int) -> None:
-    """Record how far other peers were when they received the newest amendment, a stop. Raises HomeError."""
-    atomic_write(folder / STOP_FILE, json.dumps({"amendment": _amendment_number(folder), "tokens": tokens}).encode())
+    RunStore(folder).save_stopped_tokens(tokens)
 
 
 def load_stopped_tokens(folder: Path) -> int:
-    """What `save_stopped_tokens` has recorded for the newest amendment, or 0."""
-    with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
-        found = json.loads((folder / STOP_FILE).read_bytes())
-        return int(found["tokens"]) if found["amendment"] == _amendment_number(folder) else 0
-    return 0
-
-
-def _amendment_number(folder: Path) -> int:
-    """Reads the file of amendment_file.py directly, since that module imports torch."""
-    with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
-        return int(json.loads((folder / "amendment.json").read_bytes())["changes"]["number"])
-    return 0
+    return RunStore(folder).stopped_tokens()

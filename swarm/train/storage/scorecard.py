@@ -12,10 +12,11 @@ from typing import Annotated
 from pydantic import BaseModel, ConfigDict, Field
 
 from swarm.config import MAX_FRAGMENTS
-from swarm.host.home import atomic_write
+from swarm.host.store.run_store import RunStore
 from swarm.train.storage.verdict import ScoreVerdict
 
-SCORECARD_FILE = "scorecard.json"
+SCORECARD_FILE = RunStore.scorecard.path.name
+"""In an export"""
 MAX_TEXT_CHARS, MAX_SAMPLES, MAX_CONTRIBUTORS = 500, 3, 21
 Text = Annotated[str, Field(max_length=MAX_TEXT_CHARS)]
 Count = Annotated[int, Field(ge=0, le=2**63)]
@@ -85,12 +86,9 @@ def exported_scores(card: Scorecard | None) -> dict[str, bytes]:
 
 def read_scorecard(folder: Path) -> Scorecard | None:
     """The scorecard in a run's folder. None if there is none, or if the file is damaged."""
-    try:
-        return Scorecard.model_validate_json((folder / SCORECARD_FILE).read_bytes())
-    except (OSError, ValueError):
-        return None
+    return RunStore(folder).scorecard.read(Scorecard.model_validate_json)
 
 
 def write_scorecard(folder: Path, card: Scorecard) -> None:
     """Raises HomeError."""
-    atomic_write(folder / SCORECARD_FILE, card.model_dump_json(indent=1).encode())
+    RunStore(folder).scorecard.write(card.model_dump_json(indent=1).encode())

@@ -25,10 +25,11 @@ from swarm.averaging.state.control import ControlState
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import BadMessage, StateError
 from swarm.host.home import atomic_write
+from swarm.host.store.states import MAX_HEADER_BYTES, read_header
+from swarm.host.store.states import sha256 as sha256
 from swarm.network.wire import records
 from swarm.network.wire.records import Tip
 
-MAX_HEADER_BYTES = 64 * 1024
 MORE_CREDIT = "more-credit"
 """a tensor of bytes: the part of the credit table for which the header has no room"""
 _DTYPES = {torch.int64: "I64", torch.float32: "F32", torch.bfloat16: "BF16", torch.uint8: "U8"}
@@ -120,15 +121,6 @@ def _credit_tables(said: str | None, rest: torch.Tensor | None) -> list[credit.C
     return []
 
 
-def sha256(path: Path) -> str:
-    """The SHA-256 of a file, in hex. Raises OSError."""
-    digest = hashlib.sha256()
-    with open(path, "rb") as file:
-        while piece := file.read(1024 * 1024):
-            digest.update(piece)
-    return digest.hexdigest()
-
-
 def read_tip(path: Path) -> tuple[int, Tip]:
     """The fragment and tip that a file says it has. Reads only its first bytes. Raises StateError, OSError."""
     with _metadata(path) as said:
@@ -144,11 +136,8 @@ def read_control(path: Path) -> ControlState:
 
 @contextlib.contextmanager
 def _metadata(path: Path) -> Iterator[dict[str, str]]:
-    with open(path, "rb") as file:
-        length = int.from_bytes(file.read(8), "little")
-        text = file.read(min(length, MAX_HEADER_BYTES))
     try:
-        yield dict(json.loads(text)["__metadata__"])
+        yield dict(read_header(path)[0]["__metadata__"])
     except (ValueError, KeyError, TypeError, RecursionError, BadMessage):
         raise StateError(f"{path.name} has no valid state metadata") from None
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from swarm.events import Validation
-from swarm.host.home import atomic_write
+from swarm.host.store.run_store import RunStore
 from swarm.train.storage.verdict import (
     CLEAR_LOSS_SHARE,
     LEVEL,
@@ -23,7 +23,6 @@ from swarm.train.storage.verdict import (
     verdict_of_texts,
 )
 
-VALIDATION_FILE = "validation.json"
 MAX_CURVE_POINTS = 200
 RESULTS_WITH_SAMPLES = 12
 """the newest results that keep their samples; the first one always does"""
@@ -59,6 +58,9 @@ class ValidationRecord:
     """results from `first` to `newest`"""
     misses_added_text: bool = False
     """the owner has added text, of which none is held out. The best result may then be from before it was learnt"""
+
+    def to_json(self) -> str:
+        return json.dumps(dataclasses.asdict(self))
 
     @property
     def prefers_best(self) -> bool:
@@ -183,27 +185,20 @@ def shown_curve(curve: Sequence[Validation]) -> list[Validation]:
 
 def read_validations(folder: Path) -> ValidationRecord | None:
     """Read the record in a run's folder. None if nothing was measured, or the file is damaged."""
-    try:
-        found = json.loads((folder / VALIDATION_FILE).read_bytes())
-        first, best, newest, *curve = (
-            Validation(**{"held_out": found["held_out"], **one})
-            for one in (found["first"], found["best"], found["newest"], *found.get("curve", ()))
-        )
-        known = {one.swarm_tokens: one for one in (first, best, newest)}  # files of older versions have no curve
-        points = tuple(curve or known.values())
-        return ValidationRecord(found["held_out"], first, best, newest, points, _has_added_text(folder))
-    except (OSError, ValueError, KeyError, TypeError):
-        return None
-
-
-def _has_added_text(folder: Path) -> bool:
-    """Reads the file of amendment_file.py directly, since that module imports torch."""
-    try:
-        return bool(json.loads((folder / "amendment.json").read_bytes())["changes"]["added_text"])
-    except (OSError, ValueError, KeyError, TypeError):
-        return False
+    store = RunStore(folder)
+    return store.validation.read(lambda content: _parse_record(content, store.schedule().has_added_text))
 
 
 def write_validations(folder: Path, record: ValidationRecord) -> None:
     """Raises HomeError."""
-    atomic_write(folder / VALIDATION_FILE, json.dumps(dataclasses.asdict(record)).encode())
+    RunStore(folder).validation.write(record.to_json())
+
+
+def _parse_record(content: bytes, has_added_text: bool) -> ValidationRecord:
+    found = json.loads(content)
+    first, best, newest, *curve = (
+        Validation(**{"held_out": found["held_out"], **one})
+        for one in (found["first"], found["best"], found["newest"], *found.get("curve", ()))
+    )
+    known = {one.swarm_tokens: one for one in (first, best, newest)}  # files of older versions have no curve
+    return ValidationRecord(found["held_out"], first, best, newest, tuple(curve or known.values()), has_added_text)

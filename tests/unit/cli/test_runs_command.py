@@ -18,6 +18,7 @@ from swarm.inference.opened_model import model_folder
 from swarm.session.control_socket import ControlSocket
 from swarm.train.storage.validation_record import ValidationRecord, write_validations
 from swarm.ui.journal import Journal
+from tests.unit.host.store_support import write_weights
 
 FIRST = RunConfig(
     "notes",
@@ -32,8 +33,7 @@ ENDING = Complete(["The run is complete."], {"export it": "swarm export notes-mo
 def store(home, run, tokens, *events):
     folder = save_run(run, home)
     (folder / COMMAND_FILE).write_text("start")
-    (folder / "checkpoints/000001").mkdir(parents=True, exist_ok=True)
-    (folder / "checkpoints/000001/manifest.json").write_text(json.dumps({"fragments": [{"tokens": tokens}]}))
+    write_weights(folder / "checkpoints", run, tokens)
     (folder / "checkpoints/000001/weights").write_bytes(bytes(2_000_000))
     first, newest = Validation(0, 5.0, 1, 20), Validation(tokens, 0.5, 18, 20)
     write_validations(folder, ValidationRecord("", first, newest, newest, (first, newest)))

@@ -1,6 +1,5 @@
 """A start says who can join, and never drops earlier training without saying how to keep it."""
 
-import json
 import os
 import re
 import shlex
@@ -25,6 +24,7 @@ from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.new_run.start_notes import start_notes
 from swarm.session.peer_options import parse_peer_config
+from tests.unit.host.store_support import write_weights
 
 FIRST = RunConfig(
     name="notes", model=ModelConfig(source="ada/model"), data=DataConfig(files=["notes"]), format=SPOKEN_FORMATS[1]
@@ -41,9 +41,7 @@ def home(tmp_path):
 
 
 def store(home, run, tokens):
-    folder = save_run(run, home) / "checkpoints" / "000001"
-    folder.mkdir(parents=True, exist_ok=True)
-    (folder / "manifest.json").write_text(json.dumps({"fragments": [{"tokens": tokens}]}))
+    write_weights(save_run(run, home) / "checkpoints", run, tokens)
 
 
 def warnings(home, run, config=ONE_LINE):

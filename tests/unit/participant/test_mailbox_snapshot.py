@@ -8,11 +8,11 @@ import pytest
 from swarm.averaging.state.control import Changes, sign_amendment
 from swarm.config import SPOKEN_FORMATS, AccessConfig, canonical_json
 from swarm.errors import BadMessage
+from swarm.host.store.adoption import continued_position
 from swarm.network.access.membership import Membership
 from swarm.network.access.tickets import Ticket, encode
 from swarm.participant.mailbox.run_key import invitation_secret, load_run_key, save_run_key
 from swarm.participant.mailbox.snapshot import RunCipher, RunSnapshot, SnapshotFile, StateProgress, WrongRunKey
-from swarm.participant.mailbox.snapshot_files import continued_position
 from tests.swarm.network_support import RUN as OPEN_RUN
 from tests.swarm.network_support import key
 

@@ -8,17 +8,16 @@ import pytest
 from swarm.config import SPOKEN_FORMATS, AccessConfig, DataConfig, ModelConfig, RunConfig
 from swarm.errors import BadMessage
 from swarm.events import Validation
+from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Tip
 from swarm.train.storage.result_file import (
     RunResult,
     is_preferred,
     load_result,
-    load_stopped_tokens,
     overtakes,
     parse_result,
     save_result,
-    save_stopped_tokens,
 )
 
 OWNER, FRIEND = Keypair(bytes(32)), Keypair(bytes([1]) * 32)
@@ -102,7 +101,7 @@ def test_a_forged_or_misshapen_result_is_refused(forged):
 def test_a_later_amendment_makes_the_stored_result_obsolete(tmp_path):
     signed = result(best=(40, 1.0)).signed_by(OWNER, RUN)
     save_result(tmp_path, signed)
-    save_stopped_tokens(tmp_path, 500)
-    assert (load_result(tmp_path, RUN), load_stopped_tokens(tmp_path)) == (signed, 500)
+    RunStore(tmp_path).save_stopped_tokens(500)
+    assert (load_result(tmp_path, RUN), RunStore(tmp_path).stopped_tokens()) == (signed, 500)
     (tmp_path / "amendment.json").write_text(json.dumps({"changes": {"number": 1}}))
-    assert (load_result(tmp_path, RUN), load_stopped_tokens(tmp_path)) == (None, 0)
+    assert (load_result(tmp_path, RUN), RunStore(tmp_path).stopped_tokens()) == (None, 0)

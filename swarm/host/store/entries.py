@@ -1,0 +1,119 @@
+"""The kinds of entries that `RunStore` declares, and how a stored file is read and written."""
+
+from __future__ import annotations
+
+import enum
+import json
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from swarm.errors import BadMessage, HomeError
+from swarm.host.home import atomic_write
+from swarm.host.store.transaction import finish_pending
+
+if TYPE_CHECKING:
+    from swarm.host.store.run_store import RunStore
+
+T = TypeVar("T")
+UNREADABLE = (OSError, ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError, BadMessage)
+"""What reading and parsing a damaged file can raise"""
+
+
+class Recovery(enum.Enum):
+    """How a peer continues when an entry is damaged."""
+
+    IGNORE = "Treated as missing"
+    SKIP = "The damaged part is skipped"
+    REBUILD = "Made or downloaded again"
+    NOT_READ = "No effect"
+
+
+@dataclass(frozen=True)
+class Refuse:
+    """Damage is an error, because continuing without the entry would silently change what the peer does."""
+
+    advice: str
+
+
+@dataclass(frozen=True)
+class StoredFile:
+    """A declared file in the folder of one run."""
+
+    path: Path
+    if_damaged: Recovery | Refuse
+
+    def exists(self) -> bool:
+        return self.path.is_file()
+
+    def read(self, parse: Callable[[bytes], T]) -> T | None:
+        """The parsed content, or None if there is no file. If it cannot be read or `parse` fails, the declaration
+        decides between None and a HomeError."""
+        try:
+            return parse(self.path.read_bytes())
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+        except UNREADABLE as error:
+            if isinstance(self.if_damaged, Refuse):
+                why = str(error).partition("\n")[0][:200]
+                raise HomeError(f"{self.path} is damaged", why=why, do=self.if_damaged.advice) from None
+            return None
+
+    def read_text(self) -> str | None:
+        return self.read(_parse_text)
+
+    def read_words(self) -> list[str]:
+        return (self.read_text() or "").split()
+
+    def read_dict(self) -> dict[str, Any] | None:
+        return self.read(_parse_dict)
+
+    def write(self, content: bytes | str) -> None:
+        """Replace the file atomically. Raises HomeError."""
+        atomic_write(self.path, content.encode() if isinstance(content, str) else content)
+
+    def write_words(self, words: Iterable[str]) -> None:
+        self.write("\n".join(words))
+
+    def delete(self) -> None:
+        self.path.unlink(missing_ok=True)
+
+
+@dataclass(frozen=True)
+class Entry:
+    """The declaration of a name in a run's folder."""
+
+    name: str
+    content: str
+    """For the table of stored files"""
+    if_damaged: Recovery | Refuse
+
+    def _path_in(self, store: RunStore) -> Path:
+        finish_pending(store.folder)  # so that nobody sees the half of an adoption whose process was killed
+        return store.folder / self.name
+
+
+class File(Entry):
+    def __get__(self, store: RunStore | None, owner: object = None) -> StoredFile:
+        """On the class, the path is the bare name."""
+        return StoredFile(self._path_in(store) if store else Path(self.name), self.if_damaged)
+
+
+class Folder(Entry):
+    def __get__(self, store: RunStore | None, owner: object = None) -> Path:
+        """On the class, the path is the bare name."""
+        return self._path_in(store) if store else Path(self.name)
+
+
+def _parse_text(content: bytes) -> str:
+    if b"\0" in content:  # as after a power failure
+        raise ValueError("it is not text")
+    return content.decode()
+
+
+def _parse_dict(content: bytes) -> dict[str, Any]:
+    found = json.loads(content)
+    if not isinstance(found, dict):
+        raise ValueError("it is not a JSON object")
+    return found

@@ -1,0 +1,179 @@
+"""The owner of a run's folder. No other module spells a name in it, which tests/test_architecture.py checks."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import shutil
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from swarm.config import RunConfig
+from swarm.errors import HomeError
+from swarm.host.store import adoption
+from swarm.host.store.adoption import Adopted, Parcel
+from swarm.host.store.checkpoints import StoredCheckpoint, intact_checkpoints, link_checkpoint
+from swarm.host.store.entries import Entry, File, Folder, Recovery, Refuse
+from swarm.host.store.progress import StoredProgress, read_progress
+from swarm.host.store.states import Schedule
+from swarm.host.store.transaction import LOCK_FILE, PENDING_FOLDER, append_numbered, numbered_folders
+
+IGNORE = Recovery.IGNORE
+SKIP = Recovery.SKIP
+REBUILD = Recovery.REBUILD
+NOT_READ = Recovery.NOT_READ
+
+
+@dataclass(frozen=True)
+class RunStore:
+    """Each declared `File` is a `StoredFile` in `folder`, and each `Folder` is a path. Creating a store is free."""
+
+    folder: Path
+
+    # The run
+    config = File("run.json", "The run config, as canonical JSON", Refuse("join the run again"))
+    amendment = File("amendment.json", "The owner's newest signed change", Refuse("delete it; other peers have a copy"))
+    amendment_lock = File("amendment.lock", "Held while the amendment is replaced", NOT_READ)
+    stopped_at = File("stopped-at.json", "How far other peers were at `swarm run stop`", IGNORE)
+    result = File("result.json", "The final and best states of a complete run, signed by its owner", IGNORE)
+
+    # Weights
+    checkpoints = Folder("checkpoints", "Numbered checkpoints of the global state", SKIP)
+    best = Folder("best", "The checkpoint that did best on held-out text", SKIP)
+    left_histories = Folder("left-histories", "Checkpoints with work that the swarm has discarded", SKIP)
+    spares = Folder("spares", "Spare copies of other peers' fragments, one file each as in a checkpoint", REBUILD)
+    paused = Folder("paused", "Drift and inner optimizer state after a clean stop. Used at most once", SKIP)
+    received = Folder(
+        "received-from-peers",
+        "The frozen base, tokenizer and untrained tensors of a model from a folder, also at the starter. Runs share "
+        "fragments with the same digest by hard links",
+        REBUILD,
+    )
+    base_stamp = File("base-stamp.json", "Sizes and times of the weights in `--base` when they were copied", IGNORE)
+    frozen_sample = File(
+        "frozen-sample.bin", "The run's sample of frozen parameters, if a training script's own differs", REBUILD
+    )
+    local_parameters = File(
+        "local-parameters.safetensors",
+        "Frozen parameters that a training script has changed. The metadata `trained` names an unfrozen one",
+        Refuse("delete it to continue without them"),
+    )
+
+    # Transfers
+    downloads = Folder("downloads", "Fragments of the result that have arrived", REBUILD)
+    delivery = Folder("delivery", "The files of a running delivery to the owner", REBUILD)
+    mailbox_transfer = Folder("mailbox-transfer", "The files of a running transfer to or from the mailbox", REBUILD)
+    pending = Folder(PENDING_FOLDER, "A verified checkpoint and its scores, while they are moved into place", SKIP)
+    pending_lock = File(LOCK_FILE, "Held during that move", NOT_READ)
+
+    # Scores and logs
+    validation = File("validation.json", "Validation results, up to 50 of them with each row's scores", IGNORE)
+    member_scores = File("member-scores.json", "Members' validation totals, by peer id", IGNORE)
+    scorecard = File("scorecard.json", "The scorecard of the result", IGNORE)
+    baseline = File("baseline.json", "A cache of the original model's outcomes, row by row", REBUILD)
+    events = File("events.jsonl", "The peer's events", SKIP)
+    tensorboard = Folder("tensorboard", "Logs for TensorBoard", NOT_READ)
+    wandb = Folder("wandb", "Logs for Weights & Biases", NOT_READ)
+
+    # Text
+    shared_text = Folder("shared-text", "Manifests and chunks of the text that the run shares", REBUILD)
+    own_text = Folder("own-text", "The same for the text that this peer adds, which is never sent", REBUILD)
+    shared_files = File("shared-files.txt", "At the starter, the list of the files that were shared", NOT_READ)
+    text_files = File("text-files.json", "Stamps of the files that were read, to detect changes", IGNORE)
+    added_files = File("added-files.json", "The same for the files of `swarm run add-text`", IGNORE)
+
+    # Other peers
+    access = File(
+        "access.json",
+        "The ticket, admitted peers and removals",
+        Refuse("delete it, and ask for a new invitation if the run needs one"),
+    )
+    mailbox_key = File("mailbox.key", "The 16-byte key from the invitation", IGNORE)
+    mailbox_found = File("mailbox-found", "Empty. Marks that the run has had a mailbox", NOT_READ)
+    group_tickets = File(
+        "group-tickets.json", "The invitations of the group's members to this run", Refuse("delete it")
+    )
+    no_group = File("no-group", "Empty. Marks that the run is not announced to the group", NOT_READ)
+    joined_through = File("joined-through.txt", "The peers of the join command, and those that they trust", IGNORE)
+    colleagues = File("colleagues.txt", "The peers that have trained with this one", IGNORE)
+    names = File("names.json", "The contributors' names, by peer id", IGNORE)
+
+    # Remembered options
+    data = File("data.txt", "The value of `--data`", Refuse("start once with --data"))
+    data_columns = File("data-columns.json", "The columns that a join command has named", IGNORE)
+    base = File("base.txt", "The value of `--base`", Refuse("give --base again"))
+    reward = File("reward.txt", "The value of `--reward`", IGNORE)
+    rendezvous = File("rendezvous.txt", "The values of `--rendezvous`", IGNORE)
+    relay = File("relay.txt", "The value of `--relay`", IGNORE)
+    first_command = File("first-command.txt", "The command that began the run here", IGNORE)
+    pinned_for = File("pinned-for.txt", "The id of the run file for which the hub commits were chosen", IGNORE)
+
+    @classmethod
+    def entries(cls) -> list[Entry]:
+        return [entry for entry in vars(cls).values() if isinstance(entry, Entry)]
+
+    @classmethod
+    def of(cls, home: Path, run_id: str) -> RunStore:
+        """For an id that is known to be valid. `Home.run_folder` checks one from the network."""
+        return cls(home / "runs" / run_id)
+
+    @classmethod
+    def all_in(cls, home: Path, pattern: str = "*") -> list[RunStore]:
+        """The runs in a home folder that have a config and whose ids match, the most recently used one first."""
+        stores = [store for store in map(cls, (home / "runs").glob(pattern)) if store.config.exists()]
+        return sorted(stores, key=lambda store: store.config.path.stat().st_mtime, reverse=True)
+
+    def progress(self, run: RunConfig, *, is_quick: bool = False) -> StoredProgress:
+        """How far the stored run is. Damaged weights do not count, so it reads them, and should not be called on an
+        event loop. `is_quick` is for listings (see `QUICK_HASH_BYTES`)."""
+        return read_progress(self, run, is_quick=is_quick)
+
+    def schedule(self) -> Schedule:
+        """According to the stored amendment. A damaged one is left for the peer to report when it starts."""
+        with contextlib.suppress(HomeError):
+            return self.amendment.read(lambda content: Schedule.of(json.loads(content)["changes"])) or Schedule()
+        return Schedule()
+
+    def stopped_tokens(self) -> int:
+        """What `save_stopped_tokens` has recorded for the newest amendment, or 0."""
+        found = self.stopped_at.read_dict() or {}
+        tokens = found.get("tokens")
+        return tokens if isinstance(tokens, int) and found.get("amendment") == self.schedule().number else 0
+
+    def save_stopped_tokens(self, tokens: int) -> None:
+        """Record how far other peers were when they received the newest amendment, a stop. Raises HomeError."""
+        self.stopped_at.write(json.dumps({"amendment": self.schedule().number, "tokens": tokens}))
+
+    def has_checkpoints(self) -> bool:
+        return bool(numbered_folders(self.checkpoints))
+
+    def newest_checkpoint(self, run: RunConfig, *, whole: bool = False) -> StoredCheckpoint | None:
+        """The newest undamaged checkpoint. With `whole`, the newest such one that has every fragment."""
+        return next(intact_checkpoints(self.checkpoints, run.fragments, whole=whole), None)
+
+    def keep_checkpoint(self, path: Path) -> Path:
+        """Add the checkpoint at `path` to the left histories, and return its place there. Raises OSError."""
+        with scratch_folder(self.folder / ".left.tmp") as scratch:
+            link_checkpoint(path, scratch / path.name)
+            return append_numbered(self.left_histories, scratch / path.name)
+
+    def adopt(self, parcel: Path, run: RunConfig, *, with_scores: bool = True, result: bytes | None = None) -> Adopted:
+        """Verify another peer's model in the folder `parcel` (adoption.py), and make it the newest one together with
+        its scores. After a crash, the store has all of it or none. The previous checkpoint is kept.
+
+        `with_scores` is False if this peer validates on other rows than the sender. If the weights are those of a
+        `result`, that is stored with them, and the parcel needs only what this peer lacks or holds.
+        Raises DamagedCheckpoint, HomeError and OSError."""
+        return adoption.adopt(self, run, Parcel(parcel), with_scores=with_scores, result=result)
+
+
+@contextlib.contextmanager
+def scratch_folder(path: Path) -> Iterator[Path]:
+    """An empty folder that is deleted afterwards. Raises OSError."""
+    shutil.rmtree(path, ignore_errors=True)  # left by a peer that was killed
+    path.mkdir(mode=0o700)
+    try:
+        yield path
+    finally:
+        shutil.rmtree(path, ignore_errors=True)

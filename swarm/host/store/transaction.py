@@ -1,0 +1,114 @@
+"""Changes several entries of a folder together, even if the process is killed.
+
+    .pending/delete/NAME     NAME is to be deleted
+    .pending/replace/NAME    the new content of the file or folder NAME
+    .pending/append/NAME     the next numbered subfolder of NAME
+
+The changes are prepared elsewhere and synced. Renaming them to `.pending` commits them. Each later step removes its own
+instruction, so whoever finds that folder can finish the work.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+from pathlib import Path
+
+from filelock import FileLock
+
+from swarm.host.home import sync_folder
+
+PENDING_FOLDER = ".pending"
+LOCK_FILE = ".pending.lock"
+LOCK_TIMEOUT_S = 60.0
+
+
+class Transaction:
+    """`scratch` is a new folder on the same file system as `folder`. Sources are moved. Methods raise OSError."""
+
+    def __init__(self, folder: Path, scratch: Path) -> None:
+        self._folder = folder
+        self._scratch = scratch
+
+    def delete(self, target: Path) -> None:
+        self._slot("delete", target).touch()
+
+    def write(self, target: Path, content: bytes) -> None:
+        file = self._slot("replace", target)
+        file.touch(mode=0o600)
+        file.write_bytes(content)
+
+    def replace_numbered(self, target: Path, source: Path) -> None:
+        """Make `source` the only subfolder of `target`."""
+        folder = self._slot("replace", target)
+        folder.mkdir()
+        os.rename(source, folder / next_numbered(target).name)
+
+    def append(self, target: Path, source: Path) -> None:
+        os.rename(source, self._slot("append", target))
+
+    def commit(self) -> None:
+        for path in [*self._scratch.rglob("*"), self._scratch]:
+            sync_folder(path)  # it syncs a file in the same way
+        with _lock(self._folder):
+            _apply(self._folder)
+            os.rename(self._scratch, self._folder / PENDING_FOLDER)
+            sync_folder(self._folder)
+            _apply(self._folder)
+
+    def _slot(self, action: str, target: Path) -> Path:
+        (self._scratch / action).mkdir(parents=True, exist_ok=True)
+        return self._scratch / action / target.name
+
+
+def finish_pending(folder: Path) -> None:
+    """Finish a committed transaction, or wait for the process that is doing so."""
+    with contextlib.suppress(OSError):  # a folder that cannot be written can still be read
+        if (folder / PENDING_FOLDER).exists():
+            with _lock(folder):
+                _apply(folder)
+
+
+def numbered_folders(folder: Path) -> list[Path]:
+    """The subfolders whose names are numbers, in ascending order."""
+    if not folder.is_dir():
+        return []
+    numbered = (path for path in folder.iterdir() if path.name.isascii() and path.name.isdigit() and path.is_dir())
+    return sorted(numbered, key=lambda path: int(path.name))
+
+
+def next_numbered(folder: Path) -> Path:
+    last = max((int(path.name) for path in numbered_folders(folder)), default=0)
+    return folder / f"{last + 1:06d}"
+
+
+def append_numbered(folder: Path, source: Path) -> Path:
+    """Move `source` into `folder` under the next number, and return its new path."""
+    folder.mkdir(exist_ok=True)
+    target = next_numbered(folder)
+    sync_folder(source)
+    os.rename(source, target)
+    sync_folder(folder)
+    return target
+
+
+def _apply(folder: Path) -> None:
+    pending = folder / PENDING_FOLDER
+    if not pending.exists():
+        return
+    for source in sorted(pending.glob("append/*")):
+        append_numbered(folder / source.name, source)
+    for marker in sorted(pending.glob("delete/*")):
+        shutil.rmtree(folder / marker.name, ignore_errors=True)
+        (folder / marker.name).unlink(missing_ok=True)
+        marker.unlink()
+    for source in sorted(pending.glob("replace/*")):
+        shutil.rmtree(folder / source.name, ignore_errors=True)  # a rename cannot replace a folder that has content
+        os.replace(source, folder / source.name)
+    sync_folder(folder)
+    shutil.rmtree(pending)
+
+
+def _lock(folder: Path) -> FileLock:
+    return FileLock(folder / LOCK_FILE, mode=0o600, timeout=LOCK_TIMEOUT_S)
