@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple
@@ -58,10 +59,9 @@ def generate_answers(
     `between` is called before each forward pass, and may raise to abort."""
     length, tokens = context_length(model, prompt_format), 0.0
     prompt_format = replace(prompt_format, sequence_length=length + len(prompt_format.leading_ids))
-    stops = {prompt_format.end, prompt_format.end_of_turn or prompt_format.end, *prompt_format.stops}
-    is_causal = not prompt_format.has_bidirectional_prompt and not prompt_format.leading_ids
+    stops = _stop_ids(prompt_format)
     # batches are padded, and recurrent layers would read the padding
-    if isinstance(model, LocalModel) and is_causal and longest_packed_row(model.module.config) != 0:
+    if isinstance(model, LocalModel) and _is_causal(prompt_format) and longest_packed_row(model.module.config) != 0:
         tokens = cache_bytes / (torch.float32.itemsize * cache_values(model.module.config))
     for batch in _batches([_fit(one, length) for one in examples], length, tokens):
         between()
@@ -84,6 +84,29 @@ def generate_answers(
         for index, example in enumerate(batch):
             answer = found[index][0] if found else _generate_alone(model, tokenizer, prompt_format, example, between)
             yield _decode(tokenizer, example, answer, stops)
+
+
+def certain_answer(
+    tokenizer: PreTrainedTokenizerBase, prompt_format: PromptFormat, example: Example, log_probs: Sequence[float]
+) -> Answer | None:
+    """The reference, if its `log_probs` prove that it is the greedy answer: no token can beat one whose probability
+    is above a half. So a model that has learned its task is scored almost without generating."""
+    if example.is_plain_text or not _is_causal(prompt_format):
+        return None
+    ids = example.sequences[0].tokens[0, len(example.prompt) :].tolist()
+    stops = _stop_ids(prompt_format)
+    is_one_answer = len(ids) == len(log_probs) and ids[-1] in stops and stops.isdisjoint(ids[:-1])
+    if not (is_one_answer and all(value > math.log(0.5) for value in log_probs)):
+        return None
+    return _decode(tokenizer, example, SampledAnswer(ids, -sum(log_probs)), stops)
+
+
+def _stop_ids(prompt_format: PromptFormat) -> set[int]:
+    return {prompt_format.end, prompt_format.end_of_turn or prompt_format.end, *prompt_format.stops}
+
+
+def _is_causal(prompt_format: PromptFormat) -> bool:
+    return not prompt_format.has_bidirectional_prompt and not prompt_format.leading_ids
 
 
 def _fit(example: Example, length: int) -> Example:

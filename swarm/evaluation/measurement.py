@@ -14,9 +14,10 @@ from swarm.data.base.batch import Batch, packed_batch
 from swarm.data.rewards.answers import exact_reward
 from swarm.data.rewards.reward import Completion, Reward, RewardRaised
 from swarm.evaluation.dataset import Dataset, Example, Subset
-from swarm.evaluation.generation import CACHE_BYTES, Answer, generate_answers
+from swarm.evaluation.generation import CACHE_BYTES, Answer, certain_answer, context_length, generate_answers
 from swarm.inference.generation import InferenceModel, PromptFormat
 from swarm.inference.local_model import LocalModel
+from swarm.model.chunked_loss import has_chunked_loss
 from swarm.model.objectives.training_loss import predictions_of
 
 PACKED_TOKENS = 256
@@ -63,16 +64,29 @@ class Measurement:
 
         missing = [index for index in subset.losses if index not in self.log_probs]
         rows = [row for index in missing for row in examples[index].sequences]
-        log_probs = _log_probs(model, rows, min(PACKED_TOKENS, prompt_format.sequence_length), between)
+        log_probs = _log_probs(model, rows, min(_packed_tokens(model), context_length(model, prompt_format)), between)
         for index in missing:
             self.log_probs[index] = [next(log_probs) for _ in examples[index].sequences]
             done += 1
         missing = [index for index in subset.answers if index not in self.answers]
-        asked, tokenizer = [examples[index] for index in missing], self.dataset.tokenizer
+        tokenizer = self.dataset.tokenizer
+        certain = {
+            index: certain_answer(tokenizer, prompt_format, examples[index], self.log_probs[index][0])
+            for index in missing
+            if index in self.log_probs and isinstance(model, LocalModel)  # a pipeline reports only a row's mean
+        }
+        asked = [examples[index] for index in missing if not certain.get(index)]
         answers = generate_answers(model, tokenizer, prompt_format, asked, cache_bytes=cache_bytes, between=between)
-        for index, answer in zip(missing, answers, strict=True):
+        for index in missing:
+            answer = certain.get(index) or next(answers)
             self.answers[index] = answer._replace(reward=_reward_of(examples[index], answer, reward))
             done += 1
+
+
+def _packed_tokens(model: InferenceModel) -> int:
+    """Logits take most of the memory, unless they are computed in chunks."""
+    is_chunked = isinstance(model, LocalModel) and has_chunked_loss(model.module)
+    return 2 * PACKED_TOKENS if is_chunked else PACKED_TOKENS
 
 
 def _log_probs(

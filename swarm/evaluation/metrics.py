@@ -69,6 +69,11 @@ def validation_of(
     )
 
 
+def is_loss_only(result: Validation, first: Validation | None) -> bool:
+    """Whether a validation has skipped the answers that the run's first one has."""
+    return first is not None and first.questions > 0 and not result.questions
+
+
 def _loss_inputs(
     measured: Measurement, index: int, loss: TrainingLoss, original: Measurement | None
 ) -> tuple[Predictions, Batch]:

@@ -16,12 +16,13 @@ from swarm.config.data import CHAT_FORMATS
 from swarm.data.base.batch import Batch
 from swarm.data.base.seeded_rng import seeded_rng
 from swarm.data.files.local_files import LocalFiles
+from swarm.data.rewards.answers import THOUGHT_TOKENS
 from swarm.data.stream.concatenated_stream import held_out_windows
 from swarm.data.stream.held_out_data import held_out_chats, held_out_questions, held_out_rows
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError
 from swarm.evaluation.accepted_answers import rows_with_lists, with_accepted_answers
-from swarm.evaluation.dataset import Row, Subset, make_dataset, text_example
+from swarm.evaluation.dataset import SPARE_TOKENS, Example, Row, Subset, make_dataset, text_example
 from swarm.evaluation.generation import CACHE_BYTES
 from swarm.evaluation.held_out_evaluation import held_out_tokens
 from swarm.events import Validation
@@ -44,6 +45,8 @@ CHARS_READ_PER_TOKEN = 32
 """Read from a continuous text, so that the rows come from more than its first document"""
 SHORT_ANSWER_TOKENS = 64
 """Validation generates answers for the sources whose median answer is this short"""
+SPARE_SHARE = 0.75
+"""By how much a scored answer may exceed its reference. It suffices to tell that an answer does not end"""
 
 
 class ValidationSet:
@@ -78,6 +81,8 @@ class ValidationSet:
             raise ConfigError(f"all held-out rows have more than {longest:,} tokens, or the chat template refuses them")
         if not examples:
             raise ConfigError("none of the text on this machine is held out")
+        if not has_reward:
+            examples = [_with_tight_limit(example, tokenizer) for example in examples]
         self.digest = replace(dataset, examples=examples).digest
         # shuffled, so that the rows for which there is time are a fair sample
         self.dataset = replace(dataset, examples=[examples[i] for i in seeded_rng("rows").permutation(len(examples))])
@@ -116,6 +121,15 @@ class ValidationSet:
             lengths.setdefault(one.source, []).append(one.sequences[0].num_targets if one.sequences else tokens)
         sources = {source for source, found in lengths.items() if statistics.median(found) <= SHORT_ANSWER_TOKENS}
         return [index for index in indices if examples[index].source in sources]
+
+
+def _with_tight_limit(example: Example, tokenizer: PreTrainedTokenizerBase) -> Example:
+    """An untrained model answers at length, which takes far longer than scoring a trained one."""
+    if not (example.is_scored and example.sequences) or example.max_tokens > THOUGHT_TOKENS:
+        return example
+    longest = max(example.sequences[0].num_targets, *(len(text_to_ids(tokenizer, one)) for one in example.references))
+    limit = longest + max(SPARE_TOKENS, int(SPARE_SHARE * longest))
+    return replace(example, max_tokens=min(example.max_tokens, limit))
 
 
 def _share(total: float, share: float, least: int, most: int) -> int:

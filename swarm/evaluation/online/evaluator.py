@@ -26,7 +26,7 @@ from swarm.evaluation.dataset import Subset
 from swarm.evaluation.generation import CACHE_BYTES, Answer
 from swarm.evaluation.measurement import Measurement
 from swarm.evaluation.metrics import validation_of
-from swarm.evaluation.online.stored_model import StoredModel
+from swarm.evaluation.online.stored_model import WORD_FOR_WORD, StoredModel
 from swarm.evaluation.online.time_budget import OutOfTime, TimeBudget
 from swarm.evaluation.validation_set import ValidationSet
 from swarm.events import Validation
@@ -73,6 +73,7 @@ class Evaluator:
         self._device = next((tensor.device for tensor in tensors if not tensor.is_cpu), torch.device("cpu"))
         self._trained = functools.lru_cache(KEPT_MEASUREMENTS)(lambda digests: Measurement(self.held_out.dataset))
         self._reward: Reward | None = None
+        self._warnings: list[str] = []
 
     @functools.cached_property
     def held_out(self) -> ValidationSet:
@@ -100,22 +101,34 @@ class Evaluator:
         if reward is not None:
             reward.close()
 
-    def validate(self, states: Sequence[GlobalState], into: Measurement, first: Validation | None) -> Validation | None:
-        """The result on the rows of `first`, or None if they take too long. The first result itself has as many rows as
-        the time allows."""
-        subset, loss, seconds = self.held_out.subset_of(first), loss_of(self._peer.run), self.budget.validation_s
-        covered = self.measure(states, into, subset, seconds if first is None else 2 * seconds)
+    def validate(
+        self, states: Sequence[GlobalState], into: Measurement, first: Validation | None, *, with_answers: bool = True
+    ) -> Validation | None:
+        """The result on the rows of `first`, which itself has as many rows as the time allows. If the answers take too
+        long, the result has only the loss. A run with rewards has no loss, so its result is then None."""
+        subset = self.held_out.subset_of(first)
+        loss = loss_of(self._peer.run)
+        budget = self.budget
+        losses = self.measure(states, into, Subset(subset.losses, []), math.inf if first else budget.loss_s).losses
+        if with_answers:
+            self.measure(states, into, Subset([], subset.answers), budget.answers_s * (2 if first else 1))
+        covered = into.covered(Subset(losses, subset.answers))
         if first is not None and covered != subset:
+            covered = Subset(losses, [])
+        if not any(covered):
             return None
         if loss.has_reference:
             self.measure(states, self.original, Subset(covered.losses, []), math.inf)
-        return replace(validation_of(into, covered, loss, self.original), held_out=self.held_out.digest_of(covered))
+        digest = first.held_out if first else self.held_out.digest_of(covered)
+        return replace(validation_of(into, covered, loss, self.original), held_out=digest)
 
     def measure(self, states: Sequence[GlobalState], into: Measurement, subset: Subset, seconds: float) -> Subset:
         """Measure the model that the peer holds, and return the part of `subset` for which `seconds` sufficed.
 
         With spare cores, this runs beside the training. Otherwise it runs between two microbatches, in the memory of
         their activations, and on the only thread that Metal allows."""
+        if into.covered(subset) == subset:
+            return subset
         cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
         has_spare_cores = self._device.type == "cpu" and 2 * torch.get_num_threads() <= cores
         peer, end_s = self._peer, self.budget.spent_s + seconds
@@ -147,9 +160,12 @@ class Evaluator:
             if peer.plan and peer.plan.planner.validates and all(map(peer.tensors, range(peer.run.fragments))):
                 model = model_with_states(peer, states)
             elif (model := stored.load(free_bytes)) is None:
+                unanswered = Subset(subset.losses, [] if trained.answers else subset.answers)
                 stored.measure_by_fragment(
-                    self.original, trained, subset.losses, free_bytes, end_s - budget.spent_s, on_progress
+                    self.original, trained, unanswered, free_bytes, end_s - budget.spent_s, on_progress
                 )
+                if trained.covered(unanswered).answers:
+                    self._warnings = [WORD_FOR_WORD]
         if model is None:
             return
         is_known = self.original.covered(subset) == subset
@@ -162,12 +178,14 @@ class Evaluator:
 
     def scorecard(self, states: Sequence[GlobalState]) -> Scorecard:
         """From whatever has been measured of these weights."""
-        return compare(self.original, self.measurement(states), self.held_out.for_scorecard, self._peer.run)
+        card = compare(self.original, self.measurement(states), self.held_out.for_scorecard, self._peer.run)
+        return card.model_copy(update={"warnings": card.warnings + self._warnings})
 
     def _fill(
         self, model: CausalModel, into: Measurement, subset: Subset, seconds: float, *, blocks_training: bool = False
     ) -> None:
-        """Half of the time is reserved for answers. A new measurement completes at least one batch."""
+        """Half of the time is reserved for answers. A new measurement completes at least one batch of losses, and
+        one of answers if they are short."""
         peer, budget, began_s = self._peer, self.budget, self.budget.spent_s
         what = "the original" if into is self.original else "the model"
         if self._reward is None and peer.reward is not None:
@@ -175,10 +193,13 @@ class Evaluator:
         cache_bytes = max(CACHE_BYTES / 2, CACHE_SHARE * self._unplanned_bytes())
 
         def run(part: Subset, limit_s: float) -> None:
+            needs_answers = bool(part.answers and self.held_out.for_validation.answers)
+
             def check(done: int, total: int) -> None:
                 self.between()
                 on_progress(done, total)
-                if budget.spent_s - began_s > limit_s and (into.log_probs or into.answers):
+                has_outcomes = into.answers or (into.log_probs and not needs_answers)
+                if budget.spent_s - began_s > limit_s and has_outcomes:
                     raise OutOfTime
                 if blocks_training and peer.phase is PeerPhase.LEAVING:
                     raise _Leaving

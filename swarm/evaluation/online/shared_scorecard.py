@@ -27,6 +27,7 @@ from swarm.participant.text.own_text import has_private_scores, own_validation_f
 from swarm.train.storage.scorecard import MAX_CONTRIBUTORS, Contributor, Scorecard, read_scorecard, write_scorecard
 from swarm.ui.contributors import contributor_rows
 from swarm.ui.scorecard_text import OTHER_ROWS
+from swarm.units import format_time_left
 
 SCORECARD_CALLS, MAX_SCORECARD_BYTES, CALL_S = CallRate(10.0, burst=20), 128 * 1024, 10.0
 POLL_S, MAX_ASKED = 0.25, 3
@@ -85,7 +86,8 @@ class SharedScorecard:
             self._will_measure = False
             self.evaluator.close()
             if (spent_s := self.evaluator.budget.spent_s) > QUIET_S:
-                peer.bus.emit(Check("scoring", "total time of validation and the scorecard", round(spent_s, 1)))
+                text = f"validation and the scorecard took {format_time_left(spent_s)}"
+                peer.bus.emit(Check("scoring", text, round(spent_s, 1)))
         if has_measured:
             self._linger()
         else:

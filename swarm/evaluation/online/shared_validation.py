@@ -48,6 +48,8 @@ class SharedValidation:
         self.first: Validation | None = None
         """Later results are compared with this one, and have its rows"""
         self.newest: SharedResult | None = None
+        self.newest_loss: SharedResult | None = None
+        """A result after `newest` that skipped the answers. Releases before 0.6 would take it for a complete one"""
         self.is_validating = True
         """Whether further results will come"""
         network.endpoint.register_handler("validation", self._on_request, rate=CALLS)
@@ -85,7 +87,7 @@ class SharedValidation:
     def ask(self, peer_id: str) -> tuple[SharedResult | None, bool]:
         """A peer's newest result on the same rows, and whether more will come. Raises NetworkError, ValueError."""
         network, digest = self._network, self.first.held_out if self.first else self.held_out
-        request = {"held_out": digest, "first": self.first is None}
+        request = {"held_out": digest, "first": self.first is None, "loss_only": True}
         header, body = network.run(
             network.endpoint.call(peer_id, "validation", request, deadline_s=CALL_S, max_answer=MAX_RESULT_BYTES)
         )
@@ -94,6 +96,8 @@ class SharedValidation:
 
     async def _on_request(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         is_validating, newest = self.is_validating, self.newest  # in this order, so that no last result is missed
+        if header.get("loss_only"):
+            newest = self.newest_loss or newest
         first = self.first if header.get("first") else None
         digest = self.first.held_out if self.first and not first else self.held_out
         if digest is not None and header.get("held_out") != digest:

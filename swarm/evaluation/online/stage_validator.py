@@ -21,7 +21,7 @@ from swarm.evaluation.measurement import Measurement
 from swarm.evaluation.metrics import validation_of
 from swarm.evaluation.online.best_checkpoint import RECOVERED, is_overfitting, overfitting_warning
 from swarm.evaluation.online.shared_validation import SharedResult, SharedValidation
-from swarm.evaluation.online.time_budget import SHORTEST_S, TimeBudget
+from swarm.evaluation.online.time_budget import SHORTEST_LOSS_S, TimeBudget, skipped_validation
 from swarm.evaluation.validation_set import MILESTONES, ValidationSet
 from swarm.events import Check, Validation
 from swarm.participant.participant import Participant
@@ -30,6 +30,8 @@ from swarm.train.loop.stage import StageTrainer
 from swarm.train.storage.validation_record import ValidationRecord, change_of, extend_curve, is_better
 
 POLL_S, RETRY_S, CLOSE_S = 0.25, 2.0, 30.0
+FEWEST_SEQUENCES = 2
+"""The first one also waits for the other stages to warm up"""
 ADVICE = "A run in stages keeps no best checkpoint, so consider stopping it"
 
 log = logging.getLogger(__name__)
@@ -40,7 +42,7 @@ class StageValidator:
 
     def __init__(self, peer: Participant, trainer: StageTrainer, budget: TimeBudget) -> None:
         self._peer, self._trainer, self._closed = peer, trainer, threading.Event()
-        self._budget, self._last_s = budget, 0.0
+        self._budget = budget
         self._shared = SharedValidation(peer.run, peer.network)
         self._own_files = own_validation_files(peer.run, peer.entry.files)
         self._record: ValidationRecord | None = None
@@ -53,13 +55,18 @@ class StageValidator:
         self._thread.join(CLOSE_S)
 
     def _run(self) -> None:
-        peer, measured = self._peer, -1
+        peer = self._peer
+        measured = attempted = -1
         try:
             while not self._closed.wait(POLL_S):
                 milestone, measurer = MILESTONES * peer.swarm_tokens() // self._budget.total_tokens, self._measurer()
                 with contextlib.suppress(NetworkError):  # a stage is missing or busy
                     if measurer == peer.network.peer_id:
-                        if milestone != measured and (self._record is None or self._budget.allows(self._last_s)):
+                        if milestone != measured:
+                            if attempted not in (measured, milestone):
+                                tokens = attempted * self._budget.total_tokens // MILESTONES
+                                peer.bus.emit(skipped_validation(tokens, "a stage was missing or busy"))
+                            attempted = milestone
                             self._measure()
                             measured = milestone
                         continue
@@ -112,11 +119,10 @@ class StageValidator:
                     return
                 measured.add_losses(index, [loss])
                 # the speed is unknown until the first step
-                if first is None and budget.spent_s - began_s > (
-                    budget.validation_s if budget.tokens_per_s else SHORTEST_S
-                ):
+                limit_s = budget.loss_s if budget.tokens_per_s else SHORTEST_LOSS_S
+                if first is None and done + 1 >= FEWEST_SEQUENCES and budget.spent_s - began_s > limit_s:
                     break
-        self._last_s, subset = budget.spent_s - began_s, measured.covered(subset)
+        subset = measured.covered(subset)
         result = validation_of(measured, subset)
         result = replace(
             result,
@@ -135,7 +141,11 @@ class StageValidator:
             is_done = concurrent.futures.wait([future], POLL_S).done or future.cancelled()
             between()
             if is_done:
-                return None if future.cancelled() else future.result()
+                if future.cancelled():
+                    return None
+                if future.result() is None:
+                    self._peer.bus.emit(skipped_validation(self._peer.swarm_tokens(), "the loss is not finite"))
+                return future.result()
         future.cancel()
         return None
 

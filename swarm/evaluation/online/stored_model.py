@@ -1,7 +1,8 @@
 """Measures a run's original and trained model at a peer that does not hold the whole model in memory.
 
 A model that is too large to train on one machine often fits for inference. One that does not is loaded a fragment at a
-time, which gives its losses but no answers.
+time. It cannot generate then, but the pass that gives a row's loss also shows whether greedy decoding would reproduce
+the row's answer.
 """
 
 from __future__ import annotations
@@ -13,14 +14,18 @@ from dataclasses import dataclass
 from functools import partial
 
 import torch
+from transformers import PreTrainedTokenizerBase
 
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
 from swarm.data.base.batch import Batch
+from swarm.evaluation.dataset import Example, Subset
+from swarm.evaluation.generation import Answer
 from swarm.evaluation.measurement import Measurement
 from swarm.host.device import is_out_of_memory
 from swarm.host.malloc import trim_heaps
+from swarm.inference.generation import ids_to_text
 from swarm.model.base.tables import activation_dtype
 from swarm.model.compute.segment_attention import attention_inputs, targets_of
 from swarm.model.fragments import frozen_counts
@@ -28,12 +33,12 @@ from swarm.model.model_builder import CausalModel
 from swarm.model.skeleton import build_skeleton
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.held_model import HeldModel, build_held_model, load_states, matches_start
+from swarm.train.storage.verdict import FEWEST_ROWS
 
 BASE_BYTES = {"fp32": 4.0, "bf16": 2.0, "nf4": 0.6}
 MEMORY_SHARE = 0.6
 """Of the free memory, for weights"""
-FEWEST_ROWS = 6
-"""These are measured even if loading the fragments takes all the time"""
+WORD_FOR_WORD = "for lack of memory, only answers that match word for word are right; see swarm evaluate --compare"
 _Activations = dict[int, list[torch.Tensor]]
 
 
@@ -79,40 +84,60 @@ class StoredModel:
         self,
         original: Measurement,
         trained: Measurement,
-        indices: list[int],
+        subset: Subset,
         free_bytes: float,
         seconds: float,
         on_progress: Callable[[int, int], None],
     ) -> None:
-        """Add the losses of the first examples of `indices`: as many as pass each fragment in its share of the time,
-        and have room for their activations. Raises SwarmError."""
+        """Add the outcomes of the first examples of `subset`: as many as pass each fragment in its share of the time
+        and have room for their activations, but enough for a verdict. Raises SwarmError."""
         examples, end = trained.dataset.examples, time.monotonic() + seconds
 
-        def advance(held: HeldModel, inputs: _Activations, deadline: float) -> _Activations:
+        def advance(held: HeldModel, into: Measurement, inputs: _Activations, deadline: float) -> _Activations:
             outputs, num_bytes = _Activations(), 0
             for index in list(inputs):
                 on_progress(state.fragment, len(self.states))
                 is_full = 4 * num_bytes > (1 - MEMORY_SHARE) * free_bytes
                 if len(outputs) >= FEWEST_ROWS and (is_full or time.monotonic() > deadline):
                     break
+                if held.stage.is_last and index in subset.answers and examples[index].is_scored:
+                    into.answers[index] = self._answer(held, examples[index], inputs[index][0], into.dataset.tokenizer)
                 outputs[index] = [*map(partial(self._forward, held), examples[index].sequences, inputs.pop(index))]
                 num_bytes += sum(values.nbytes for values in outputs[index])
             return outputs
 
-        after = {index: [row.tokens for row in examples[index].sequences] for index in indices}
+        after = {index: [row.tokens for row in examples[index].sequences] for index in subset.losses}
         before = dict(after)
         for state in self.states:
             deadline = time.monotonic() + (end - time.monotonic()) / (len(self.states) - state.fragment)
             held, is_original = self._build((state.fragment, state.fragment + 1))
-            before = advance(held, before, (time.monotonic() + deadline) / 2) if is_original else {}
+            before = advance(held, original, before, (time.monotonic() + deadline) / 2) if is_original else {}
             load_states(held, [state])
-            after = advance(held, after, deadline)
+            after = advance(held, trained, after, deadline)
             del held
             gc.collect()  # a model has reference cycles
             trim_heaps()
         for measurement, losses in ((original, before), (trained, after)):
             for index, values in losses.items():
                 measurement.add_losses(index, [*map(float, values)])
+
+    def _answer(
+        self, held: HeldModel, example: Example, values: torch.Tensor, tokenizer: PreTrainedTokenizerBase
+    ) -> Answer:
+        """The greedy answer up to its first difference from the reference. `values`: the last fragment's input."""
+        row = example.sequences[0]
+        inputs = attention_inputs(row.segments, dtype=activation_dtype(held.model), device=self.device)
+        start = len(example.prompt)
+        # the logits of a long prompt can take gigabytes
+        with held.model.get_output_embeddings().register_forward_pre_hook(lambda _, args: args[0][:, start - 1 : -1]):
+            logits = held.stage.forward(values.to(self.device), **inputs)
+        predicted = logits[0, :, : len(tokenizer)].argmax(1).tolist()
+        for position, wanted in enumerate(row.tokens[0, start:].tolist()):
+            if predicted[position] != wanted:
+                ids = tuple(predicted[: position + 1])
+                text = ids_to_text(tokenizer, ids) + "..."
+                return Answer(text, text, ids, reward=0.0)
+        return Answer(example.reference, example.reference, tuple(predicted), reward=1.0)
 
     def _forward(self, held: HeldModel, row: Batch, values: torch.Tensor) -> torch.Tensor:
         inputs = attention_inputs(row.segments, dtype=activation_dtype(held.model), device=self.device)

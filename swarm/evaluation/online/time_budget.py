@@ -7,13 +7,20 @@ import math
 import time
 from collections.abc import Callable, Iterator
 
-from swarm.events import Activity, Event, Progress
+from swarm.events import Activity, Check, Event, Progress
 from swarm.participant.participant import Participant
+from swarm.units import format_count
 
-VALIDATION_SHARE, TRAINING_SHARE, TOTAL_SHARE = 0.02, 0.07, 0.13
-"""Of a run's duration: for one validation, for all before the last one, and for all scoring"""
-OVERDRAWN_SHARE = 0.1
-"""What the validations before the last one may take in a short run"""
+LOSS_SHARE = 0.007
+"""Of a run's duration, for the first held-out loss. Its rows are measured again after each tenth of the run"""
+ANSWERS_SHARE = 0.025
+"""The same for the original's answers. Those of a trained model usually take much less"""
+OPTIONAL_SHARE = 0.07
+"""Of the time so far. Beyond it, only what `should_score` guarantees and the loss are measured"""
+TOTAL_SHARE = 0.13
+"""The scorecard gets what remains of this share"""
+SCORED_PARTS = 4
+SHORTEST_LOSS_S = 10.0
 SHORTEST_S, LONGEST_VALIDATION_S, LONGEST_SCORECARD_S = 30.0, 300.0, 900.0
 QUIET_S, STATUS_S = 5.0, 15.0
 """When a measurement first appears in the status, and how often its progress is updated"""
@@ -23,6 +30,10 @@ class OutOfTime(Exception):
     """Ends a measurement, which keeps the outcomes that it has."""
 
 
+def skipped_validation(tokens: int, reason: str) -> Check:
+    return Check("held out", f"skipped the validation at {format_count(tokens)} tokens: {reason}", 0.0)
+
+
 class TimeBudget:
     """Only one thread measures at a time."""
 
@@ -30,6 +41,8 @@ class TimeBudget:
         self._peer, self._clock, self._began = peer, clock, clock()
         self.spent_s = self.tokens_per_s = 0.0
         self.is_training = True
+        self._scored_part: int | None = None
+        self._score_s = 0.0
         peer.bus.listen(self._on_event)
 
     @property
@@ -39,19 +52,36 @@ class TimeBudget:
         return averager.total_tokens() if averager is not None else self._peer.run.train.total_tokens
 
     @property
-    def validation_s(self) -> float:
-        return min(LONGEST_VALIDATION_S, max(SHORTEST_S, VALIDATION_SHARE * self._run_s))
+    def loss_s(self) -> float:
+        """The time limit of the first loss."""
+        return min(LONGEST_VALIDATION_S / 2, max(SHORTEST_LOSS_S, LOSS_SHARE * self._run_s))
+
+    @property
+    def answers_s(self) -> float:
+        """The time limit of the first answers."""
+        return min(LONGEST_VALIDATION_S, max(SHORTEST_S, ANSWERS_SHARE * self._run_s))
 
     @property
     def scorecard_s(self) -> float:
         return min(LONGEST_SCORECARD_S, max(SHORTEST_S, TOTAL_SHARE * self._run_s - self.spent_s))
 
     def allows(self, seconds: float) -> bool:
-        """Whether there is time for a validation of this length during training. A short one may overdraw the budget,
-        or a run of ten minutes would have no result between the original's and the last."""
-        budget_s = SHORTEST_S + TRAINING_SHARE * (self._clock() - self._began)
-        limit_s = max(SHORTEST_S, OVERDRAWN_SHARE * self._run_s)
-        return self.spent_s + seconds <= min(limit_s, budget_s + min(seconds, SHORTEST_S))
+        """Whether there is time for an optional measurement of this length."""
+        return self.spent_s + seconds <= max(SHORTEST_S, OPTIONAL_SHARE * (self._clock() - self._began))
+
+    def should_score(self, tokens: int) -> bool:
+        """Whether to generate answers with the weights of a milestone. Each quarter of the run gets one score, unless
+        a trained model has exceeded the time limits. The original's duration says little about that."""
+        is_due = self._part_of(tokens) != self._scored_part and self._score_s <= self.loss_s + self.answers_s
+        return is_due or self.allows(self._score_s)
+
+    def record_score(self, tokens: int, seconds: float) -> None:
+        """Record the duration of a trained model's validation with answers."""
+        self._scored_part = self._part_of(tokens)
+        self._score_s = seconds
+
+    def _part_of(self, tokens: int) -> int:
+        return SCORED_PARTS * tokens // self.total_tokens
 
     @contextlib.contextmanager
     def spending(self, what: str, *, blocks_training: bool = False) -> Iterator[Callable[[int, int], None]]:

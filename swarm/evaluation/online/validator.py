@@ -1,8 +1,8 @@
 """Measures the swarm's model while a peer trains, keeps the checkpoint that did best, and warns of overfitting.
 
 A lower training loss can be a worse model, as when a small text is memorised. So the global weights, which an export
-has, are measured on held-out text: at the start, after each tenth of the run, and in between, as far as the time budget
-allows. Peers with the same held-out text take one peer's results instead (shared_validation.py).
+has, are measured on held-out text: the loss at the start and after each tenth of the run, and the answers at least once
+in each quarter. Peers with the same held-out text take one peer's results instead (shared_validation.py).
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import HomeError, SwarmError, one_line
 from swarm.evaluation.dataset import Subset
 from swarm.evaluation.measurement import Measurement
+from swarm.evaluation.metrics import is_loss_only
 from swarm.evaluation.online.best_checkpoint import (
     KEPT,
     OTHER_TEXTS,
@@ -31,6 +32,7 @@ from swarm.evaluation.online.best_checkpoint import (
 from swarm.evaluation.online.evaluator import Evaluator
 from swarm.evaluation.online.shared_validation import SharedResult, SharedValidation
 from swarm.evaluation.online.stage_validator import StageValidator
+from swarm.evaluation.online.time_budget import skipped_validation
 from swarm.evaluation.validation_set import MILESTONES
 from swarm.events import Check, Event, Round, Validation, Warning
 from swarm.host.malloc import trim_heaps
@@ -101,6 +103,7 @@ class Validator:
         self._began = self._written_at = time.monotonic()
         self._last_s = self._sampling_s = 0.0
         self._is_overfitting = False
+        self._has_skipped_answers = False
         self._thread = threading.Thread(target=self._run, name="validation", daemon=True)
         self._has_ended = threading.Event()
         """Used instead of `join`: if Ctrl+C interrupts that, Python before 3.13 takes the thread for ended, and the
@@ -227,19 +230,27 @@ class Validator:
         for result in curve:
             self._peer.bus.emit(result)
         if self._is_starter and is_untrained:  # so that nobody has to wait for it after the last round
-            seconds = self._budget.validation_s / 2 - self._budget.spent_s
+            seconds = self._budget.answers_s / 2 - self._budget.spent_s
             evaluator.measure(snapshot.states, evaluator.original, evaluator.held_out.for_scorecard, seconds)
 
     def _validate(self, snapshot: _Snapshot, *, is_extra: bool, is_last: bool) -> bool:
         """Returns whether these weights have competed for the best checkpoint."""
         found = self._fetch(snapshot, is_last=is_last)
-        if found is None and (is_last or self._budget.allows(self._last_s)):
-            result = self._measure(snapshot, self._evaluator.measurement(snapshot.states), is_last=is_last)
+        if found is None and (not is_extra or self._budget.allows(self._last_s)):
+            with_answers = is_last or self._budget.should_score(snapshot.tokens)
+            into = self._evaluator.measurement(snapshot.states)
+            result = self._measure(snapshot, into, is_last=is_last, with_answers=with_answers)
+            if with_answers:
+                self._budget.record_score(snapshot.tokens, self._last_s)
             found = SharedResult(result=result, digests=snapshot.digests) if result else None
         if found is None:
             return False
+        if is_loss_only(found.result, self._shared.first):
+            self._show_loss(found)
+            return False
         is_new = self._shared.newest is None or self._shared.newest.digests != found.digests
         self._shared.newest = found
+        self._shared.newest_loss = None
         allowed_bytes = BEST_BYTES_PER_S * (time.monotonic() - self._written_at)
         may_write = found.digests == snapshot.digests and (
             not is_extra or _state_bytes(snapshot.states) <= allowed_bytes
@@ -247,6 +258,19 @@ class Validator:
         if is_new or may_write:
             self._record(found.result, snapshot.states if may_write else None)
         return may_write
+
+    def _show_loss(self, found: SharedResult) -> None:
+        """A result without answers does not compete for the best checkpoint, and keeps the last verdict, since a
+        classifier's loss rises with its confidence."""
+        shared = self._shared
+        if shared.newest_loss is not None and shared.newest_loss.digests == found.digests:
+            return
+        shared.newest_loss = found
+        if not self._has_skipped_answers:
+            self._peer.bus.emit(Check("held out", "to save time, some validations skip the answers", 0.0))
+        self._has_skipped_answers = True
+        verdict = shared.newest.result.verdict if shared.newest else ""
+        self._peer.bus.emit(dataclasses.replace(found.result, verdict=verdict or found.result.verdict))
 
     def _next(self, pause_s: float) -> tuple[_Snapshot, bool, bool]:
         """Waits for the next weights to measure: (weights, whether between milestones, whether final)."""
@@ -272,15 +296,18 @@ class Validator:
             tokens=tokens, digests=snapshot.digests if is_last else None, between=self._check_open
         )
 
-    def _measure(self, snapshot: _Snapshot, into: Measurement, *, is_last: bool = False) -> Validation | None:
+    def _measure(
+        self, snapshot: _Snapshot, into: Measurement, *, is_last: bool = False, with_answers: bool = True
+    ) -> Validation | None:
         first, began_s = self._shared.first, self._budget.spent_s
-        result = self._evaluator.validate(snapshot.states, into, first)
-        self._last_s = self._budget.spent_s - began_s
+        result = self._evaluator.validate(snapshot.states, into, first, with_answers=with_answers)
+        if with_answers:
+            self._last_s = self._budget.spent_s - began_s
         if result is None:
-            self._say_not_measured(f"its held-out rows take more than {self._last_s:.0f} s")
+            self._peer.bus.emit(skipped_validation(snapshot.tokens, "its answers take too long"))
             return None
         sampling_s = SAMPLES_S + SAMPLE_TIME_SHARE * (time.monotonic() - self._began) - self._sampling_s
-        is_whole = result.held_out == self._shared.held_out
+        is_whole = with_answers and result.held_out == self._shared.held_out
         result = dataclasses.replace(
             result,
             swarm_tokens=0 if into is self._evaluator.original else snapshot.tokens,
@@ -296,7 +323,7 @@ class Validator:
         held_out, began_s = self._evaluator.held_out, self._budget.spent_s
         shown = Subset([], (held_out.for_validation.answers or held_out.for_scorecard.answers)[:MAX_SAMPLES])
         if may_generate and measured.covered(shown) != shown:
-            self._evaluator.measure(snapshot.states, measured, shown, self._budget.validation_s / 3)
+            self._evaluator.measure(snapshot.states, measured, shown, self._budget.answers_s / 3)
             self._sampling_s += self._budget.spent_s - began_s
         samples = []
         for index in measured.covered(shown).answers:
@@ -319,7 +346,7 @@ class Validator:
         if saved is None:
             return []
         result = self._measure(_Snapshot(saved.states, 0.0), self._evaluator.measurement(saved.states))
-        return [result] if result else []
+        return [result] if result and not is_loss_only(result, self._shared.first) else []
 
     def _record(self, result: Validation, states: list[GlobalState] | None) -> None:
         emit = self._peer.bus.emit

@@ -73,14 +73,14 @@ def test_a_model_that_is_loaded_a_fragment_at_a_time_has_the_same_losses():
     states = [moved(state, tokens=9) for state in build_held_model(run).states.values()]
     stored = StoredModel(run, states, None, CPU)
     before, after = Measurement(dataset), Measurement(dataset)
-    stored.measure_by_fragment(before, after, dataset.whole.losses, math.inf, math.inf, lambda *_: None)
+    stored.measure_by_fragment(before, after, dataset.whole, math.inf, math.inf, lambda *_: None)
     assert stored.load(0) is None
     assert mean_losses(after) == pytest.approx(measure_losses(dataset, stored.load(math.inf)), abs=1e-4)
     assert mean_losses(before) != pytest.approx(mean_losses(after), abs=1e-4)
     with adapters_off(model := trained_model(run).model):
         assert measure_losses(dataset, model) == pytest.approx(mean_losses(before), abs=1e-4)
     card = compare(before, after, dataset.whole)
-    assert [score.name for score in card.scores] == ["pairs ranked right", "loss"] and not card.samples
+    assert [score.name for score in card.scores] == ["answers right", "pairs ranked right", "loss"]
 
 
 def test_short_rows_share_forward_passes_and_keep_their_own_losses():

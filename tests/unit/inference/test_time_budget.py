@@ -2,22 +2,30 @@
 
 import contextlib
 import itertools
-from types import SimpleNamespace
+from dataclasses import replace
+from unittest import mock
 
 import pytest
+import torch
 
+from swarm.averaging.state.layout import fragment_layout
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.evaluation import measurement
-from swarm.evaluation.dataset import make_dataset
+from swarm.evaluation.dataset import Subset, make_dataset
+from swarm.evaluation.generation import Answer
 from swarm.evaluation.online.evaluator import Evaluator
 from swarm.evaluation.online.shared_scorecard import SharedScorecard
+from swarm.evaluation.online.stored_model import WORD_FOR_WORD, StoredModel
 from swarm.evaluation.online.time_budget import TimeBudget
 from swarm.evaluation.online.validator import Validator
-from swarm.events import Activity, Bus, Progress
+from swarm.events import Activity, Check, Progress, Validation
+from swarm.inference.local_model import LocalModel
+from swarm.model.fragments import fragments_of
 from swarm.participant.node import PeerPhase
 from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.meter import TrainingMeter
 from swarm.train.storage.scorecard import read_scorecard
+from swarm.train.storage.validation_record import read_validations
 from tests.unit.inference.support import adapted, make_weights, moved
 from tests.unit.inference.test_shared_scorecard import finish, make_peer
 from tests.unit.inference.test_validator import Peer
@@ -48,16 +56,19 @@ def test_a_slow_machine_scores_fewer_rows_within_its_share_and_says_so(tmp_path,
     evaluator.between = lambda: now.append(now[-1] + PASS_S)
     peer.bus.emit(Progress(0, 0, 1.0, weights.run.train.total_tokens / RUN_S, 1))
     peer.bus.listen(said.append)
-    results, last_s = [evaluator.validate(weights.states, evaluator.original, None)], budget.spent_s
+    results = [evaluator.validate(weights.states, evaluator.original, None)]
     for milestone in range(1, 11):
         now.append(now[-1] + RUN_S / 10)
-        if milestone == 10 or budget.allows(last_s):
-            states, began_s = [moved(state, tokens=milestone) for state in weights.states], budget.spent_s
-            results.append(evaluator.validate(states, evaluator.measurement(states), results[0]))
-            last_s = budget.spent_s - began_s
+        tokens = milestone * budget.total_tokens // 10
+        states = [moved(state, tokens=tokens) for state in weights.states]
+        began_s = budget.spent_s
+        scores = milestone == 10 or budget.should_score(tokens)
+        results.append(evaluator.validate(states, evaluator.measurement(states), results[0], with_answers=scores))
+        if scores:
+            budget.record_score(tokens, budget.spent_s - began_s)
     evaluator.measure_result(states)
     card = evaluator.scorecard(states)
-    assert budget.spent_s < 0.15 * now[-1] and len(results) > 2
+    assert budget.spent_s < 0.15 * now[-1] and all(one.loss for one in results) and results[-1].questions
     assert len({(one.held_out, one.targets) for one in results}) == 1 and results[0].left_out > 100
     assert card.scores[-1].rows > len(results[0].rows["loss"]) and card.verdict
     assert "losses are left out for lack of time" in card.warnings[0]
@@ -126,14 +137,86 @@ def test_a_model_may_think_only_if_the_row_has_a_thought(thought):
     assert tokenizer.decode(list(example.prompt)).endswith("</think>\n\n") == (not thought)
 
 
-def test_a_run_of_ten_minutes_has_results_on_its_way(monkeypatch):
-    monkeypatch.setattr(TimeBudget, "_run_s", 600.0)
-    now, measured = [0.0], []
-    budget = TimeBudget(SimpleNamespace(bus=Bus(), trainer=None), clock=lambda: now[-1])
-    for tenth in range(10):
-        if budget.allows(20.0):
-            measured.append(tenth)
-            with budget.spending("the model"):
-                now.append(now[-1] + 20.0)
-        now.append(now[-1] + 60.0)
-    assert measured == [0, 1, 2]
+@pytest.mark.parametrize("slowdown", [1, 10])
+def test_a_run_has_a_loss_in_each_tenth_and_a_score_in_each_quarter(tmp_path, weights, monkeypatch, slowdown):
+    """At full speed, training takes ten minutes, a loss 5 s, the original's answers 14 s and later ones 7 s."""
+    peer = Peer(tmp_path, weights)
+    peer.entry.base_folder = str(tmp_path / "base")
+    now = [0.0]
+    evaluator = Evaluator(peer)
+    evaluator.budget = TimeBudget(peer, clock=lambda: now[0])
+    evaluator.held_out.for_scorecard = rows = evaluator.held_out.for_validation = Subset([*range(20)], [*range(20)])
+
+    def wait(seconds):
+        now[0] += slowdown * seconds
+
+    def measure(into, model, form, subset, *, on_progress, **_):
+        for index in sorted(set(subset.losses) - set(into.log_probs)):
+            on_progress(0, 0)
+            wait(5 / len(rows.losses))
+            into.add_losses(index, [1 / (1 + now[0])])
+        for index in sorted(set(subset.answers) - set(into.answers)):
+            on_progress(0, 0)
+            wait((14 if into is evaluator.original else 7) / len(rows.answers))
+            into.answers[index] = Answer("no", "no", reward=0.0)
+
+    monkeypatch.setattr(measurement.Measurement, "measure", measure)
+    monkeypatch.setattr("swarm.evaluation.online.validator.BACKLOG_S", 600)
+    peer.bus.listen(lambda event: isinstance(event, Validation) and event.swarm_tokens < 100_000 and wait(60))
+    peer.bus.emit(Progress(0, 0, 1.0, 100_000 / 600 / slowdown, 1))
+    with contextlib.closing(Validator(peer, evaluator)) as validator:
+        for tenth in range(1, 11):
+            peer.commit(10_000 * tenth)
+        validator.finish()
+    results = [event for event in peer.events if isinstance(event, Validation)]
+    assert [one.swarm_tokens for one in results] == list(range(0, 100_001, 10_000))
+    scored = [one for one in results if one.questions == 20]
+    assert [one.swarm_tokens // 10_000 for one in scored] == [0, 1, 3, 5, 8, 10]
+    assert evaluator.budget.spent_s < 0.15 * now[0]
+    assert list(read_validations(tmp_path).curve) == scored, "only these compete for the best checkpoint"
+    assert sum(isinstance(event, Check) and "skip the answers" in event.text for event in peer.events) == 1
+
+
+def test_long_answers_are_cut_short(tmp_path, weights):
+    example = Evaluator(make_peer(tmp_path / "ada", weights, {}, "Ada")).held_out.dataset.examples[0]
+    assert example.max_tokens == example.sequences[0].num_targets + 8 < 32
+
+
+@pytest.mark.ci
+def test_answers_that_follow_from_the_loss_are_those_that_generation_gives(tmp_path, monkeypatch):
+    """This covers answers that are certain, and those of a model that is loaded a fragment at a time."""
+    rows = [{"prompt": f"Is {n} fine?", "completion": " yes" if n % 4 else " yet"} for n in range(60)]
+    source = {"format": "chat", "files": [str(write_rows(tmp_path / "rows.jsonl", rows))], "held_out_percent": 30}
+    weights = make_weights(tmp_path, data=None, train={"sequence_length": 64}, sources={"rows": source})
+    evaluator = Evaluator(make_peer(tmp_path / "ada", weights, {}, "Ada", has_model=False))
+    held_out = evaluator.held_out
+    examples = held_out.dataset.examples
+    model = weights.load().model.requires_grad_(True)
+    optimizer = torch.optim.Adam(model.parameters(), 0.02)
+    learned = [one.sequences[0] for one in examples if one.reference == "yes"]
+    for row in itertools.islice(itertools.cycle(learned), 80):
+        optimizer.zero_grad()
+        (-measurement.predictions_of(model, row).log_probs().mean()).backward()
+        optimizer.step()
+
+    def answers(subset):
+        found = measurement.Measurement(held_out.dataset)
+        found.measure(LocalModel(model), held_out.prompt_format, subset)
+        return {index: (one.ids, one.reward) for index, one in found.answers.items()}
+
+    subset = held_out.for_scorecard
+    generated = answers(Subset([], subset.answers))
+    with mock.patch.object(measurement, "generate_answers", wraps=measurement.generate_answers) as generate:
+        assert answers(subset) == generated
+    assert 0 < len(generate.call_args.args[3]) == len(examples) - len(learned) < len(examples)
+
+    states = [replace(state, weights=state.weights.clone()) for state in weights.states]
+    for fragment, state in zip(fragments_of(weights.run, model), states, strict=True):
+        for name, view in fragment_layout(fragment).views(state.weights):
+            view.copy_(model.get_parameter(name).detach())
+    monkeypatch.setattr(StoredModel, "fits", lambda *_: False)
+    evaluator.measure_result(states)
+    card = evaluator.scorecard(states)
+    score = card.scores[0]
+    assert (score.name, score.before, score.rows) == ("answers right", 0, len(examples))
+    assert score.after == round(len(learned) / len(examples), 4) and card.warnings == [WORD_FOR_WORD]

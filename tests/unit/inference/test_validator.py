@@ -249,7 +249,7 @@ def test_after_ctrl_c_in_the_last_measurement_close_waits_for_its_thread(tmp_pat
     """A process that exits while a thread is inside torch aborts."""
     steps = []
 
-    def measure(evaluator, *_):
+    def measure(evaluator, *_, **__):
         time.sleep(0.3)
         signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR2)
         time.sleep(0.3)
