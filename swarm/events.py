@@ -124,6 +124,8 @@ class Progress(Event):
     """share of their groups whose rewards were all equal"""
     names: list[str] = field(default_factory=list)
     """Names of up to eight of the other live peers"""
+    stages: list[str] = field(default_factory=list)
+    """Who holds what, with one text for each stage, such as `layers 1-2: you, ada`"""
 
 
 @dataclass(frozen=True)

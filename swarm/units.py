@@ -101,10 +101,18 @@ def format_time_left(seconds: float) -> str:
 
 def format_layers(blocks: Iterable[int]) -> str:
     """Format 0-based block indices as 1-based layers: [2, 3, 6] -> "layers 3-4, 7"."""
-    layers = {block + 1 for block in blocks}
-    firsts, lasts = (sorted(one for one in layers if one + step not in layers) for step in (-1, 1))
+    return format_ranges("layer", (block + 1 for block in blocks))
+
+
+def format_ranges(noun: str, numbers: Iterable[int]) -> str:
+    """("row", [2, 3, 6]) -> "rows 2-3, 6"."""
+    unique = set(numbers)
+    if not unique:
+        return f"no {noun}s"
+    firsts = sorted(number for number in unique if number - 1 not in unique)
+    lasts = sorted(number for number in unique if number + 1 not in unique)
     spans = [f"{first}-{last}" if last > first else f"{first}" for first, last in zip(firsts, lasts, strict=True)]
-    return f"layer{'' if len(layers) == 1 else 's'} {', '.join(spans)}"
+    return f"{noun}{'' if len(unique) == 1 else 's'} {', '.join(spans)}"
 
 
 def printable(text: str, *, max_chars: int = 500) -> str:

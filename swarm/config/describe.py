@@ -27,9 +27,14 @@ def model_name(run: RunConfig) -> str:
         return run.loop.model.partition(" ")[0]
     if run.model.source is not None and not is_path(run.model.source):
         return run.model.source
-    if is_path(run.tokenizer):
-        return PurePosixPath(run.model.source or run.tokenizer).name
-    return str((run.model.config or {}).get("model_type", ""))
+    if run.model.source is not None:
+        return PurePosixPath(run.model.source).name
+    config = run.model.config or {}
+    folder = PurePosixPath(run.tokenizer).name
+    is_from_folder = config.get("tie_word_embeddings") is False  # as embed_local_config sets it
+    if is_from_folder and is_path(run.tokenizer) and "tokenizer" not in folder.lower():
+        return folder
+    return str(config.get("model_type", ""))
 
 
 def differing_settings(runs: Sequence[RunConfig]) -> list[dict[str, Any]]:

@@ -232,6 +232,8 @@ class PeerConfig:
     remembered (default: the relay in your invitation, if any)"""
     from_scratch: bool = option(False, MODEL)
     """train all weights from random values; only the model's architecture and tokenizer are used"""
+    max_fragments: int | None = option(None, MACHINE, count(1, MAX_FRAGMENTS))
+    """hold at most this many fragments of the model, wherever the swarm needs them (default: as many as fit)"""
 
     def without_model(self) -> PeerConfig:
         """Without the options that a new run file is made from."""

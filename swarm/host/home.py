@@ -215,8 +215,8 @@ class Home:
             self._unwritten = False
 
 
-def atomic_write(path: Path, content: bytes | Iterable[bytes | memoryview]) -> None:
-    """Write a file with mode 600. A crash, a kill or a full disk leaves either the old file or the new one, whole.
+def atomic_write(path: Path, content: bytes | Iterable[bytes | memoryview], *, mode: int = 0o600) -> None:
+    """Write a file with this mode. A crash, a kill or a full disk leaves either the old file or the new one, whole.
 
     Large `content` can come in parts. Raises HomeError; the old file is then unchanged, and no other one is left."""
     temporary = None
@@ -224,6 +224,8 @@ def atomic_write(path: Path, content: bytes | Iterable[bytes | memoryview]) -> N
         descriptor, name = tempfile.mkstemp(prefix=f".{path.name}.", suffix=".tmp", dir=path.parent)  # O_EXCL, 0600
         temporary = Path(name)
         with os.fdopen(descriptor, "wb") as file:
+            with contextlib.suppress(OSError):  # some file systems have no modes
+                os.fchmod(descriptor, mode)
             file.writelines([content] if isinstance(content, bytes) else content)
             file.flush()
             os.fsync(file.fileno())

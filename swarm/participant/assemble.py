@@ -18,6 +18,7 @@ from swarm.network.network import Network
 from swarm.network.wire.records import Status
 from swarm.participant.arrive import SwarmEntry
 from swarm.participant.first_part import first_part, plan_part, uncontested_plan
+from swarm.participant.layer_exchange import serve_blocks
 from swarm.participant.mover import Mover, MoverContext
 from swarm.participant.node import Node
 from swarm.participant.report import no_work_warning
@@ -33,7 +34,6 @@ from swarm.train.holding.model_sharing import ModelReceiver
 from swarm.train.loop.serving import start_pipeline_service
 from swarm.train.loop.stage import StageTrainer
 from swarm.train.optim.optimizers import OptimizerSet
-from swarm.units import format_layers
 
 SLOW_PANEL_BYTES = 10**9
 
@@ -112,11 +112,10 @@ class PartBuilder:
                 cache=self.base_cache,
                 streamed_layers=plan.planner.memory_mode.streamed_layers,
             )
+        serve_blocks(network.endpoint, [fragment.blocks for fragment in held.all_fragments])
         if note := slow_base_note(entry.run, device):
             self._say(note)
-        held_blocks = [block for one in held.all_fragments[slice(*plan.fragment_span)] for block in range(*one.blocks)]
-        most = f"{format_layers(held_blocks)}, {plan.memory_summary}"
-        text = f"{plan.description}; {most}\n{plan.memory_plan.table()}"
+        text = f"{plan.description}; {plan.memory_summary}\n{plan.memory_plan.table()}"
         self._emit(Check("memory", text, round(time.monotonic() - self._began, 1)))
         if self._config.compile:
             cache = self._home.path / "cache" / "compiled"
@@ -158,7 +157,17 @@ def set_up_stage(
         run, serving, averager, network, stream=text.open() if span[0] == 0 else None, on_step=on_step
     )
     context = MoverContext(
-        run, plan.planner, averager, optimizers, serving, trainer, network.directory, text.open_async, fetch_base, emit
+        run,
+        plan.planner,
+        averager,
+        optimizers,
+        serving,
+        trainer,
+        network.directory,
+        text.open_async,
+        fetch_base,
+        emit,
+        node.blocks,
     )
     return trainer, Mover(
         network.peer_id,

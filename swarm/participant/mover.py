@@ -27,6 +27,7 @@ from swarm.errors import SwarmError
 from swarm.events import Check, Event, Warning
 from swarm.network.discovery.peer_directory import PeerDirectory
 from swarm.network.wire.records import Span, StageClaim
+from swarm.participant.stage_map import Blocks, format_stage
 from swarm.placement.placement import PlacementAction, PlacementState, decide
 from swarm.placement.placement_snapshot import NO_STAGE, Claim, PlacedPeer, PlacementSnapshot, StageSpan
 from swarm.placement.stage_transition import next_fragment, stage_to_serve
@@ -68,6 +69,7 @@ class MoverContext:
     fetch_base: Callable[[Iterable[int]], Awaitable[None]]
     """gets the frozen base of fragments from other peers, where this machine has no other source"""
     emit: Callable[[Event], None]
+    blocks: Blocks
 
 
 class Mover:
@@ -97,6 +99,8 @@ class Mover:
         self._last_warning = ""
         self._first_allowed, self._has_own_text = 0 if may_read_text else 1, has_own_text
         self._has_declined = False
+        self._holder_versions: dict[int, int] = {}
+        """The version of each fragment when another peer was last seen holding it"""
 
     async def run_forever(self) -> None:
         await asyncio.to_thread(lambda: self._context.planner.stage_speeds)  # takes seconds for a large model
@@ -107,10 +111,10 @@ class Mover:
             except SwarmError as error:  # a peer with the fragment may join, or memory may be freed
                 if str(error) != self._last_warning:
                     self._last_warning = str(error)
-                    self._context.emit(Warning(f"fragments {_name(self.target)} are not all loaded yet: {error}"))
+                    self._context.emit(Warning(f"cannot load {self._name(self.target)} yet: {error}"))
                 wait_s = LOAD_RETRY_S
             except Exception:  # after a bug, too, the next try may work
-                log.exception("cannot move to fragments %s", _name(self.target))
+                log.exception("cannot move to %s", self._name(self.target))
                 wait_s = LOAD_RETRY_S
             await asyncio.sleep(wait_s)
 
@@ -139,6 +143,9 @@ class Mover:
     def _planner(self) -> MemoryPlanner:
         return self._context.planner.for_stage(self.target)
 
+    def _name(self, stage: StageSpan) -> str:
+        return format_stage(range(*stage), self._context.blocks)
+
     async def _step(self) -> None:
         snapshot, me = self._snapshot_and_self()
         if self._fragments.keys() != set(range(*self.target)) or self.serving != self.target:
@@ -155,6 +162,8 @@ class Mover:
     def _snapshot_and_self(self) -> tuple[PlacementSnapshot, PlacedPeer]:
         context = self._context
         statuses = context.directory.alive()
+        tips = ((index, tip.version) for status in statuses.values() for index, tip in status.held().items())
+        self._holder_versions.update(sorted(tips))
         fragments = self._snapshot.fragments
         self._snapshot = peer_snapshot.snapshot_of_peers(context.run, statuses, fragments, like=self._snapshot)
         speed = context.serving.chain.stage_runner.speed or peer_snapshot.median_speed(context.run, statuses)
@@ -174,7 +183,7 @@ class Mover:
         if declines and not self._has_declined:
             self._context.emit(
                 Warning(
-                    "no peer holds fragment 0, where text is read. This peer does not move there, since you have not "
+                    "no peer holds layer 1, where text is read. This peer does not move there, since you have not "
                     "said which files it may read: to let it, start it again with --data FOLDER"
                 )
             )
@@ -186,7 +195,8 @@ class Mover:
         if decision.act is PlacementAction.GO and decision.claim is not None:
             self.target = decision.claim.stage
             why = "some of them have no other holder" if decision.claim.heals else "this makes the swarm faster"
-            self._context.emit(Check("moving", f"fragments {_name(self.serving)} to {_name(self.target)}: {why}", 0.0))
+            move = f"from {self._name(self.serving)} to {self._name(self.target)}"
+            self._context.emit(Check("moving", f"{move}: {why}", 0.0))
         if claim != self.claim or decision.act is PlacementAction.GO:
             self.claim = claim
             self._exchange_statuses()
@@ -206,10 +216,12 @@ class Mover:
     async def _make_room(self, index: int, snapshot: PlacementSnapshot, me: PlacedPeer) -> None:
         """Make room for one more fragment: with fewer microbatches at the same time, or else by dropping old ones."""
         planner = self._planner
-        while not planner.max_in_flight({*self._fragments, index}):
+        while len(self._fragments) >= planner.max_fragments or not planner.max_in_flight({*self._fragments, index}):
             old = self._fragments.keys() - set(range(*self.target))
             if not old:
-                raise SwarmError(f"not enough memory for fragment {index}", why="the plan has fewer fragments")
+                raise SwarmError(
+                    f"not enough memory for {self._name((index, index + 1))}", why="the plan has fewer fragments"
+                )
             await self._drop(self._most_replaceable(old, snapshot, me))
         self._context.trainer.limit_in_flight(planner, {*self._fragments, index})
 
@@ -233,15 +245,22 @@ class Mover:
             settings=context.planner.memory_mode,
             on_training_thread=lambda work: context.serving.boundary.submit(work).result(),
         )
+        num_rebuilt = len(context.averager.rebuilt)
         downloaded = await context.averager.add(
             index, start.layout, start.state, fragment.parameters, trusted=start.is_run_start
         )
         await context.averager.context.at_boundary(lambda: self._add(fragment))
         self._load_s = loop.time() - began
         tip = next(state for state in context.averager.states() if state.fragment == index)
-        own = "the run's start" if not tip.tokens else "from this peer's own copy, or rebuilt"
-        origin = "downloaded" if downloaded else own
-        context.emit(Check("fragment", f"{index} at version {tip.version}: {origin}", round(self._load_s, 1)))
+        is_held = any(status.tip(index) for status in context.directory.alive().values())
+        origin = describe_origin(
+            tip.version,
+            self._holder_versions.get(index),
+            is_rebuilt=len(context.averager.rebuilt) > num_rebuilt,
+            has_holder=is_held,
+            is_downloaded=downloaded,
+        )
+        context.emit(Check("fragment", f"{self._name((index, index + 1))}: {origin}", round(self._load_s, 1)))
 
     def _add(self, fragment: FragmentTensors) -> None:
         """On the training thread, or while that is stopped."""
@@ -291,7 +310,8 @@ class Mover:
         await context.averager.context.at_boundary(lambda: context.serving.steps.step_rest(index))
         lost = await context.averager.remove(index, deadline_s=REMOVE_S)
         if lost:
-            context.emit(Warning(f"{lost} tokens of fragment {index} were not averaged before it was dropped"))
+            layers = self._name((index, index + 1))
+            context.emit(Warning(f"{lost} tokens of {layers} were not averaged before this peer moved on"))
         await context.averager.context.at_boundary(lambda: self._free(index))
 
     def _free(self, index: int) -> None:
@@ -310,5 +330,19 @@ class Mover:
             self._context.averager.context.spawn(self._context.directory.exchange_status(peer_id))
 
 
-def _name(stage: StageSpan) -> str:
-    return f"{stage[0]}:{stage[1]}" if stage != NO_STAGE else "none"
+def describe_origin(
+    version: int, holder_version: int | None, *, is_rebuilt: bool, has_holder: bool, is_downloaded: bool
+) -> str:
+    """Say where a fragment's weights came from, and whether training was lost. `holder_version` is the last version
+    that a holder reported, or None if this peer has never seen a holder."""
+    if is_rebuilt:
+        return "the trained weights were lost, and have been rebuilt"
+    if has_holder and is_downloaded:
+        return "downloaded from another peer"
+    source = "restored from a spare copy" if version else "the initial weights"
+    if has_holder or holder_version is None:
+        return source
+    lost = holder_version - version
+    if lost <= 0:
+        return f"{source}; no known round lost"
+    return f"{source}; {lost} round{'' if lost == 1 else 's'} lost"

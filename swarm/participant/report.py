@@ -16,8 +16,8 @@ from swarm.events import Activity, Contributors, Event, Progress, Warning
 from swarm.network.network import Network
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Status
+from swarm.participant.stage_map import Blocks, describe_stages, format_stage, held_stages
 from swarm.train.loop.meter import TrainingMeter
-from swarm.units import format_layers
 
 MAX_NAMES, MAX_PROGRESS_NAMES = 1000, 8
 GRADIENT_VALUE_BYTES = 2
@@ -60,6 +60,7 @@ class ProgressReporter:
             )
         missing = missing_fragments(run.fragments, averager.held(), others) if averager is not None else []
         if progress := progress_event(node, others.values(), self._data_parallel):
+            progress = dataclasses.replace(progress, stages=stage_texts(own, others.values(), node.blocks))
             amended = run if averager is None else averager.changes().applied_to(run)
             total, adaptive = amended.train.total_tokens, amended if run.averaging.adaptive else None
             yield with_outlook(progress, statuses.values(), total=total, is_stuck=bool(missing), adaptive=adaptive)
@@ -74,7 +75,7 @@ class ProgressReporter:
         loading = loading_activity(statuses.values(), missing, node.blocks)
         if averager is not None and averager.is_serving and missing != self._missing and not loading:
             self._missing = missing
-            yield missing_fragments_warning(missing)
+            yield missing_fragments_warning(missing, node.blocks)
         if trainer is not None or averager is None or (averager.is_serving and not averager.held()):
             span = own.serving
             idle = no_work_warning(span, others.values(), run.fragments) if span and not missing else None
@@ -89,8 +90,7 @@ class ProgressReporter:
 
     def _activity_of(self, node: ReportedNode, missing: list[int], own: Status, *, is_idle: bool) -> Activity:
         if missing:
-            layers = format_layers(block for index in missing for block in range(*node.blocks[index]))
-            return Activity("waiting", f"for a peer with {layers}")
+            return Activity("waiting", f"for a peer with {format_stage(missing, node.blocks)}")
         if (trainer := node.trainer) is None:
             awaited = "the result, while other peers train" if node.averager else "peers that join through this one"
             return Activity("waiting", f"for {awaited}")
@@ -177,6 +177,12 @@ def progress_event(
     )
 
 
+def stage_texts(own: Status, others: Iterable[Status], blocks: Blocks) -> list[str]:
+    """Who holds what, with this peer first. Empty if this peer does not know the model's layers."""
+    holders = sorted((status.name, list(status.held())) for status in others if not status.is_dormant)
+    return describe_stages(held_stages([("you", own.held()), *holders], len(blocks)), blocks)
+
+
 def new_names(statuses: Iterable[tuple[str, Status]], known: Collection[str]) -> list[str]:
     """Names, not yet `known`, of peers that have trained. Only names that users chose count, not generated ones. The
     total is limited to MAX_NAMES, since an untrusted peer could send new names indefinitely."""
@@ -208,12 +214,12 @@ def no_work_warning(span: Sequence[int], others: Iterable[Status], num_fragments
     )
 
 
-def missing_fragments_warning(missing: list[int]) -> Warning:
+def missing_fragments_warning(missing: list[int], blocks: Blocks) -> Warning:
     if not missing:
-        return Warning("every fragment has a holder", "fragments", is_over=True)
-    names = ", ".join(map(str, missing))
+        return Warning("every layer has a holder", "fragments", is_over=True)
+    layers = format_stage(missing, blocks)
     flag = f"--fragments {missing[0]}:{missing[-1] + 1}"
-    return Warning(f"no peer holds fragment {names}: training waits for a peer that does ({flag})", "fragments")
+    return Warning(f"no peer holds {layers}: training waits for a peer that does ({flag})", "fragments")
 
 
 def loading_activity(
@@ -224,8 +230,7 @@ def loading_activity(
     if not missing or not blocks or not loaders.keys() >= set(missing):
         return None
     names = ", ".join(sorted({loaders[index] for index in missing}))
-    layers = format_layers(block for index in missing for block in range(*blocks[index]))
-    return Activity("waiting", f"for {names} to load {layers}")
+    return Activity("waiting", f"for {names} to load {format_stage(missing, blocks)}")
 
 
 def standby_activity(averager: Averager) -> Activity | None:

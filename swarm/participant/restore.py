@@ -21,6 +21,7 @@ from swarm.events import Warning
 from swarm.model.compute import split_bf16
 from swarm.model.specs import FragmentSpec
 from swarm.network.network import Network
+from swarm.participant.stage_map import format_stage
 from swarm.train.storage import checkpoint
 from swarm.train.storage.colleague_file import load_colleagues, save_colleagues_forever
 from swarm.train.storage.left_histories import keep_left_history
@@ -131,7 +132,8 @@ def restore_state(
     spare = [state.fragment for state in averager.states() if state.digest != held.states[state.fragment].digest]
     rebuilt = averager.rebuilt
     if rebuilt:
-        origin = f"rebuilt fragment {', '.join(map(str, rebuilt))} from its neighbours"
+        layers = format_stage(rebuilt, [fragment.blocks for fragment in held.fragments])
+        origin = f"the trained weights of {layers} were lost, and have been rebuilt"
     elif downloaded:
         origin = f"downloaded {downloaded} fragment{'' if downloaded == 1 else 's'} from others"
     else:

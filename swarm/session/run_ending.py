@@ -13,6 +13,7 @@ from swarm.config import PeerConfig
 from swarm.errors import HomeError
 from swarm.events import Activity, Bus, Check, Complete, Warning
 from swarm.host.program import start_words
+from swarm.participant.stage_map import format_stage
 from swarm.session.peer_signals import Interrupted, Stop
 from swarm.session.taking_turns import deposit_work
 from swarm.ui.ending import ending_of, home_option
@@ -164,7 +165,7 @@ class RunEnding:
 
     def _absent(self, handover: Handover) -> str:
         if handover.is_owner:
-            return f"a peer with fragment {', '.join(map(str, handover.missing_fragments))} of the finished model"
+            return f"a peer with {format_stage(handover.missing_fragments, self._peer.blocks)} of the finished model"
         return f"{self._name(handover.owner)} to fetch the finished model"
 
     def _notes(self, handover: Handover, *, waits: bool) -> list[str]:

@@ -6,7 +6,7 @@ import contextlib
 import dataclasses
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -15,12 +15,13 @@ from swarm.config.describe import model_name
 from swarm.errors import SwarmError
 from swarm.events import Event, Progress
 from swarm.host.home import Home
+from swarm.participant.stage_map import format_stage
 from swarm.train.storage.validation_record import read_validations
 from swarm.ui.blocks import ending_block, friend_line, wrap_words
 from swarm.ui.journal import json_safe, last_progress
 from swarm.ui.peer_summary import summarise_peer
 from swarm.ui.status import UiState, age_of, answer_rows, apply_event, detail_lines, headline, trend_of
-from swarm.units import format_layers, printable
+from swarm.units import printable
 
 if TYPE_CHECKING:
     from swarm.averaging.state.credit import Credit
@@ -100,7 +101,9 @@ class Dashboard:
             self._model = model_name(run_from_json((folder / "run.json").read_bytes()))
         self.recall_validations(folder)
         if last is not None:
-            idle = dataclasses.replace(last, tokens_per_s=0.0, seconds_left=None, memory_bytes=0, peers=1, names=[])
+            idle = dataclasses.replace(
+                last, tokens_per_s=0.0, seconds_left=None, memory_bytes=0, peers=1, names=[], stages=[]
+            )
             self._status = apply_event(self._status, idle)
 
     def recall_validations(self, folder: Path) -> None:
@@ -128,7 +131,7 @@ class Dashboard:
         status = self._status
         run_id = status.ready.run_id if status.ready else self._run_id
         model = printable(status.ready.model if status.ready else self._model)
-        answers = [f"{label}: {text}" for label, text in answer_rows(status)]
+        answers = [f"{label}: {text}" for label, text in answer_rows(status, verbose=True)]
         warnings = [wrap_words(f"warning: {printable(text)}", 79, indent=" " * 9) for text in status.warnings]
         links = [f"{check.name}: {check.text}" for check in status.checks if check.name in SECRET_CHECKS]
         run = [f"run: {run_id}  {model}".rstrip()] if run_id else []
@@ -183,9 +186,8 @@ def page_data(
     held = [set(peer.held()) for peer in statuses.values()]
     fragments = len(blocks) or max((len(peer.tips) for peer in statuses.values()), default=0)
 
-    def layers(indices: Iterable[int]) -> str:
-        found = [block for index in indices if index < len(blocks) for block in range(*blocks[index])]
-        return format_layers(found) if found else ""
+    def layers(indices: Collection[int]) -> str:
+        return format_stage(indices, blocks) if indices and blocks else ""
 
     return {
         "headline": headline(status),
@@ -211,6 +213,7 @@ def page_data(
         "warnings": list(reversed(status.warnings)),
         "warned_at": [at for at, _ in reversed(status.warned)],
         "fragments": fragments,
+        "fragment_layers": [layers([index]) for index in range(len(blocks))],
         "missing": layers(set(range(fragments)).difference(*held)) if held else "",
         "peers": [
             {**summarise_peer(peer), "peer_id": peer_id, "held": sorted(peer.held()), "layers": layers(peer.held())}

@@ -156,7 +156,7 @@ def panel(status: UiState, width: int, *, verbose: bool = False) -> RenderableTy
 
 
 def _panel_rows(status: UiState, *, verbose: bool) -> Iterator[tuple[str, str]]:
-    yield from answer_rows(status)
+    yield from answer_rows(status, verbose=verbose)
     for _, warning in status.warned:
         if warning.topic:  # a problem that lasts; its advice is printed above the panel
             yield "warning", textwrap.shorten(printable(warning.text).partition(". ")[0], MAX_WARNING_CHARS)

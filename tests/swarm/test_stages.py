@@ -97,13 +97,13 @@ def test_missing_holder_is_reported_until_it_returns(tmp_path: Path) -> None:
     with Swarm(tmp_path, on_event=listen) as swarm:
         start(swarm, four_fragments(tmp_path, tokens_per_round=500), ["0:2"])
         swarm.wait_for(lambda: bool(said), timeout_s=30, what="a word")
-        assert said == ["no peer holds fragment 2, 3: training waits for a peer that does (--fragments 2:4)"]
+        assert said == ["no peer holds layers 3-4: training waits for a peer that does (--fragments 2:4)"]
         swarm.start_peer("--initial-peers", *swarm.peers[0].last("ready", "maddrs"), "--fragments", "2:4")
-        over = "every fragment has a holder"
+        over = "every layer has a holder"
         swarm.wait_for(lambda: over in said, timeout_s=60, what="the other one")
         assert said[-1] == over and said[1:-1] in (
             [],
-            ["no peer holds fragment 3: training waits for a peer that does (--fragments 3:4)"],
+            ["no peer holds layer 4: training waits for a peer that does (--fragments 3:4)"],
         ), "it serves its first fragment while it loads the others"
         swarm.wait_for(lambda: swarm.peers[0].last("progress", "tokens") > 500, timeout_s=60, what="tokens")
         swarm.finish()

@@ -7,6 +7,7 @@ import math
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from itertools import accumulate
 from typing import Any
 
 from swarm.averaging.state import outer_step
@@ -51,6 +52,7 @@ from swarm.train.holding.microbatches import (
     own_in_flight,
 )
 from swarm.train.optim.muon import largest_stack
+from swarm.units import format_layers
 
 MEASURE_ABOVE_BYTES = 100_000_000
 """if the upper bound of a step's activations is smaller, measuring them would change nothing"""
@@ -132,6 +134,8 @@ class MemoryPlanner:
     has_flash_attention: bool = False
     block_meter: BlockMeter | None = None
     base: BaseSizes = field(default_factory=BaseSizes)
+    max_fragments: float = math.inf
+    """The user's limit on the length of a stage"""
 
     def with_mode(self, **changes: Any) -> MemoryPlanner:
         return replace(self, memory_mode=replace(self.memory_mode, **changes))
@@ -152,7 +156,9 @@ class MemoryPlanner:
         in_flight = max(self.max_in_flight(range(*part)), least)
         plan = self.memory_of(range(*part), in_flight)
         is_whole = part == (0, len(self.sizes))
-        which = "the whole model" if is_whole else f"{part[1] - part[0]} of the model's {len(self.sizes)} parts"
+        cuts = list(accumulate((size.num_blocks for size in self.sizes), initial=0))
+        layers = format_layers(range(cuts[part[0]], cuts[part[1]]))
+        which = "the whole model" if is_whole else f"{layers} of {cuts[-1]}"
         text = f"{which}: {why}; {self.memory_mode.description}"
         if is_whole or not self.spares:
             return HoldingPlan(part, in_flight, plan, text, self)
@@ -229,7 +235,7 @@ class MemoryPlanner:
         """All stages [first, end) that fit with `least_in_flight` microbatches."""
         for first in range(len(self.sizes)):
             for end in range(first + 1, len(self.sizes) + 1):
-                if not self.memory_of(range(first, end), self.least_in_flight).fits:
+                if end - first > self.max_fragments or not self.memory_of(range(first, end), self.least_in_flight).fits:
                     break
                 yield first, end
 

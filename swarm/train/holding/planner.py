@@ -48,6 +48,7 @@ def plan_holding(
     base = replace(_planner_here(run, config, device), is_needed=has_stages)
     modes = MemoryModeSelector(base, config, device=device)
     everything = (0, run.fragments)
+    _check_max_fragments(run, config)
     if run.objective.samples_answers:
         return _plan_for_sampling(modes, everything, asked=config.fragment_span)
     if config.fragment_span is not None:
@@ -59,7 +60,7 @@ def plan_holding(
         check_fits(plan.memory_plan)
         return plan
     plan = modes.best(everything, "it fits")
-    if plan.memory_plan.fits:
+    if plan.memory_plan.fits and run.fragments <= base.max_fragments:
         return plan
     speed = peer_snapshot.median_speed(run, statuses)
     me = PlacedPeer(
@@ -83,6 +84,16 @@ def plan_chain(first: HoldingPlan, config: PeerConfig, device: torch.device) -> 
             return []
 
 
+def _check_max_fragments(run: RunConfig, config: PeerConfig) -> None:
+    if config.max_fragments is None:
+        return
+    what = f"--max-fragments {config.max_fragments} is too few"
+    if config.fragment_span and len(range(*config.fragment_span)) > config.max_fragments:
+        raise ConfigError(what, why=f"--fragments {config.fragments} selects more", do="leave out one of the two")
+    if run.objective.samples_answers and run.fragments > config.max_fragments:
+        raise ConfigError(what, why="a peer needs the whole model to learn from rewards", do="leave it out")
+
+
 def _planner_here(run: RunConfig, config: PeerConfig, device: torch.device) -> MemoryPlanner:
     main_bytes = min(available_bytes(), config.max_memory or available_bytes())
     gpu_limit = config.max_gpu_memory or config.max_memory
@@ -90,7 +101,12 @@ def _planner_here(run: RunConfig, config: PeerConfig, device: torch.device) -> M
     if device.type == "mps":
         main_bytes = min(main_bytes, free_device_bytes(device, gpu_limit))
     base = planner_of(run, on_gpu=has_own_memory(device), main_bytes=main_bytes, gpu_bytes=gpu_bytes)
-    return replace(base, spares=config.spare_disk != 0, validates=not config.no_validation)
+    return replace(
+        base,
+        spares=config.spare_disk != 0,
+        validates=not config.no_validation,
+        max_fragments=config.max_fragments or run.fragments,
+    )
 
 
 def _plan_stage(

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from swarm.participant.mover import Mover
+from swarm.participant.mover import Mover, describe_origin
 from swarm.placement.placement_snapshot import FragmentCosts, PlacedPeer, PlacementSnapshot
 from swarm.testing.placement import stages_within
 
@@ -49,3 +49,19 @@ def test_a_seated_peer_looks_for_gaps_only_when_training_stops(roster: Any, toke
         averager=SimpleNamespace(may_train=lambda: True, context=SimpleNamespace(rosters={1: roster})),
     )
     assert Mover("me", context, [], serving=(1, 2), target=(1, 2), may_move=True)._should_decide() is decides
+
+
+@pytest.mark.parametrize(
+    ("version", "holder_version", "facts", "text"),
+    [
+        (7, 8, ["has_holder", "is_downloaded"], "downloaded from another peer"),
+        (7, 7, [], "restored from a spare copy; no known round lost"),
+        (5, 7, ["is_downloaded"], "restored from a spare copy; 2 rounds lost"),
+        (5, None, [], "restored from a spare copy"),
+        (0, 1, [], "the initial weights; 1 round lost"),
+        (0, 7, ["is_rebuilt"], "the trained weights were lost, and have been rebuilt"),
+    ],
+)
+def test_loaded_fragment_says_whether_training_was_lost(version, holder_version, facts, text):
+    flags = {name: name in facts for name in ("is_rebuilt", "has_holder", "is_downloaded")}
+    assert describe_origin(version, holder_version, **flags) == text

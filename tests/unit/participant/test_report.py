@@ -77,9 +77,9 @@ def test_gaps_are_what_nobody_holds(held: list[int], others: list[tuple[int, ...
 
 
 def test_a_gap_is_named_with_what_to_do() -> None:
-    warning = report.missing_fragments_warning([1, 2]).text
-    assert "fragment 1, 2" in warning and "--fragments" in warning
-    assert "every fragment" in report.missing_fragments_warning([]).text
+    warning = report.missing_fragments_warning([1, 2], [(0, 2), (2, 4), (4, 6)]).text
+    assert "no peer holds layers 3-6" in warning and "--fragments 1:3" in warning
+    assert "every layer" in report.missing_fragments_warning([], []).text
 
 
 def test_names_that_were_given_are_told_once() -> None:

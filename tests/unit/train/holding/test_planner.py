@@ -448,3 +448,12 @@ def test_base_that_ordinary_machines_cannot_hold_is_quantized_by_a_large_one(mon
     run, said = dataclasses.replace(run_with(), model=model), []
     assert with_fitting_base(run, PeerConfig(device="cpu"), said.append).model.lora.base == "nf4"
     assert "friend with 8 GB" in said[0] and "--set model.lora.base=bf16" in said[0]
+
+
+def test_max_fragments_limits_the_stage_and_later_moves():
+    plan = place({"other": holding(0, 3)}, max_fragments=3)
+    assert plan.fragment_span == (3, 6) and plan.description.startswith("layers 4-6 of 6: ")
+    assert max(end - first for first, end in plan.planner.stage_speeds) == 3
+    assert place(max_fragments=6).fragment_span == (0, 6)
+    with pytest.raises(ConfigError, match="--fragments 0:4 selects more"):
+        place(max_fragments=3, fragments="0:4")
