@@ -92,6 +92,8 @@ class DataConfig:
     eval_files: list[str] = field(default_factory=list)
     """Files, folders or glob patterns to [validate on](data.md#validation-data), in place of `held_out_percent`. Needs
     format 4"""
+    commit: str = ""
+    """Commit of the hub data set that all peers read. Filled in by the peer that starts the run. Needs format 6"""
 
 
 @dataclass(frozen=True)
@@ -143,6 +145,8 @@ class SourceConfig:
     as `{answer: meta.result}`. Needs format 4"""
     system_prompt: str = ""
     """System message for the chats, pairs and prompts that have none. Needs format 4"""
+    commit: str = ""
+    """Commit of the hub data set that all peers read. Filled in by the peer that starts the run. Needs format 6"""
 
     rules = FORMAT_RULES[max(FORMAT_RULES)]  # not a key: the reading rules, see `source_to_read`
     is_legacy = False  # not a key: see `LegacySource`
@@ -239,6 +243,8 @@ def check_later_keys(sources: dict[str, SourceConfig]) -> None:
     for name, source in sources.items():
         for key in FORMAT_4_KEYS:
             need(not (source.is_legacy and getattr(source, key)), f"{key} of {name} needs format 4")
+        need(source.rules.divides_sources or not source.commit, f"commit of {name} needs format 6")
+        need(re.fullmatch("([0-9a-f]{40})?", source.commit) is not None, f"commit of {name} must be 40 hex digits")
         is_local = source.hub is None and not source.stdlib
         need(is_local or not source.eval_files, f"eval_files of {name} is only for a source of local files")
 

@@ -43,6 +43,8 @@ class FormatRules:
     """documents end with the separator of the model's pretraining, even if `eos_token` is the end of a turn"""
     detects_layouts: bool = False
     """files are also read in legacy encodings and without a header or roles, and PDFs are read with PDFium"""
+    divides_sources: bool = False
+    """peers divide each pass over a hub data set, which is pinned, or over equal local files (shared/division.py)"""
 
 
 FORMAT_RULES = {
@@ -66,6 +68,7 @@ FORMAT_RULES[5] = replace(FORMAT_RULES[4], balances_texts=True, trusts_scripts=T
 FORMAT_RULES[6] = replace(
     FORMAT_RULES[5],
     scales_long_runs=True,
+    divides_sources=True,
     holds_out_by_size=True,
     uses_document_separator=True,
     detects_layouts=True,

@@ -1,4 +1,4 @@
-"""Pins a new run to the hub commits of its model and tokenizer, so that all peers read the same files for good.
+"""Pins a new run to the hub commits of its model, tokenizer and data, so that all peers read the same files for good.
 
 The run's folder records which run file the commits were chosen for. A later start from the same file uses them again,
 and so resumes that run even if the hub has newer commits.
@@ -12,9 +12,11 @@ from pathlib import Path
 from huggingface_hub import hf_hub_download
 from huggingface_hub.errors import RemoteEntryNotFoundError
 
-from swarm.config import RunConfig, load_run
+from swarm.config import SPOKEN_FORMATS, RunConfig, load_run
+from swarm.config.formats import rules_of_format
 from swarm.config.reader import load_yaml
 from swarm.config.run import PINNED_FORMAT
+from swarm.data.sources.hub_commits import commits_of, current_commits, with_commits
 from swarm.data.text.tokenizer import BYTES
 from swarm.host.home import atomic_write
 from swarm.host.hub_answer import find_hub_answer
@@ -26,8 +28,27 @@ PINNED_FOR_FILE = "pinned-for.txt"
 
 
 def with_hub_revisions(run: RunConfig, file: Path, home: Path) -> RunConfig:
-    """`run`, which was read from `file`, with commits in `model.revision` and `tokenizer_revision`. A run of an older
-    format is returned unchanged. Raises ConfigError or NetworkError if the hub refuses."""
+    """`run`, which was read from `file`, with commits in `model.revision`, `tokenizer_revision` and its sources, as far
+    as its format has them. Raises ConfigError or NetworkError if the hub refuses."""
+    return _with_data_commits(_with_model_commits(run, file, home), file, home)
+
+
+def _with_data_commits(run: RunConfig, file: Path, home: Path) -> RunConfig:
+    if all(source.hub is None or source.commit for source in run.named_sources().values()):
+        return run
+    stored = [one for one in saved_runs(home) if one.name == run.name]
+    settings = load_run(file).run_id
+    if earlier := next((one for one in stored if _pinned_for(home / "runs" / one.run_id) == settings), None):
+        commits = commits_of(earlier)
+        return with_commits(replace(run, format=earlier.format), commits) if commits else run
+    if any((one.named_sources(), one.train, one.seed) == (run.named_sources(), run.train, run.seed) for one in stored):
+        return run  # it was started without commits, which would change its id
+    newest = run if "format" in load_yaml(file) else replace(run, format=SPOKEN_FORMATS[1])
+    commits = current_commits(newest) if rules_of_format(newest.format).divides_sources else {}
+    return with_commits(newest, commits) if commits else run
+
+
+def _with_model_commits(run: RunConfig, file: Path, home: Path) -> RunConfig:
     source, tokenizer = run.model.source, run.tokenizer
     pins_model, pins_tokenizer = _is_on_hub(source), tokenizer != BYTES and _is_on_hub(tokenizer)
     if not (pins_model or pins_tokenizer):
@@ -53,7 +74,7 @@ def with_hub_revisions(run: RunConfig, file: Path, home: Path) -> RunConfig:
 
 def remember_hub_revisions(run: RunConfig, file: Path, run_folder: Path) -> None:
     """Record that `run` was started from `file`. Raises HomeError."""
-    if run.format >= PINNED_FORMAT and (run.model.revision or run.tokenizer_revision):
+    if run.format >= PINNED_FORMAT and (run.model.revision or run.tokenizer_revision or commits_of(run)):
         atomic_write(run_folder / PINNED_FOR_FILE, load_run(file).run_id.encode())
 
 

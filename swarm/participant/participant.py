@@ -265,7 +265,7 @@ class Participant(Node):
     def _more_status(self) -> dict[str, Any]:
         trainer, mover = self.trainer, self._mover if self.trainer else None
         planned = list(self.plan.fragment_span) if self.plan is not None else None
-        text = self.shared_text.status() if self.shared_text else None
+        text = self._peer_text.status() if self._peer_text else None
         if text is not None and self.averager is not None and not self.averager.may_train():
             text = text.model_copy(update={"readings": {}})  # others read the rows that it had claimed
         span, pacer = mover.status_serving() if mover else planned, self._peer_text and self._peer_text.pacer

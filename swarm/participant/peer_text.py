@@ -13,20 +13,23 @@ from swarm.averaging.texts.plan import balances_texts
 from swarm.config import PeerConfig
 from swarm.data.base.text_stream import TextStream
 from swarm.data.files.local_files import FilesBelow
+from swarm.data.shared.division import Division, divides_text
 from swarm.data.shared.manifest import file_sources
 from swarm.data.shared.shared_files import SharedFiles
 from swarm.data.sources.text_size import measure_text
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.events import Check, Event, Warning
 from swarm.network.network import Network
-from swarm.network.wire.records import DeclaredText
+from swarm.network.wire.records import DeclaredText, TextStatus
 from swarm.participant.arrive import SwarmEntry
 from swarm.participant.text.own_text import has_own_text
+from swarm.participant.text.reading_status import reports_of_others, text_status
 from swarm.participant.text.shared_text import SharedText
 from swarm.participant.text.text_origin import is_text_origin
 from swarm.participant.text.text_watch import PassCounter, TextWatch
 from swarm.participant.text.training_text import open_text, vocabulary_of
 
+TEXT_STATUS_S = 0.2
 SMALL_TEXT_BYTES = 5_000_000
 """Passes are counted only over smaller texts, since the text has to be read once more to measure it"""
 NO_BALANCE = "an open run weights each text by its peer's speed, so the model can neglect one; a private run does not"
@@ -54,13 +57,31 @@ class PeerText:
         """None in a run without shared text"""
         if isinstance(entry.files, SharedFiles):
             self.shared = SharedText(entry.run, entry.folder, entry.files, network, config, emit)
+        self._division = Division(self._reader, lambda: reports_of_others(network)) if divides_text(entry.run) else None
+        self._is_reader = False
+        self._status: tuple[float, TextStatus] | None = None
+
+    def status(self) -> TextStatus | None:
+        """The text's part of this peer's status. It is cached briefly, because each heartbeat asks for it."""
+        if self.shared is None and not (self._is_reader and self._division):
+            return None
+        if self._status is None or time.monotonic() - self._status[0] > TEXT_STATUS_S:
+            reports = self._division.reports() if self._division is not None else {}
+            reports |= self.shared.reports() if self.shared is not None else {}
+            self._status = time.monotonic(), text_status(reports, chunks=self.shared.num_chunks if self.shared else 0)
+        return self._status[1]
 
     def open(self, saved: dict[str, Any], *, is_whole_model: bool) -> TextStream:
         """The stream at the position `saved` in a checkpoint. Raises ConfigError."""
         began, entry = time.monotonic(), self._entry
+        self._is_reader = True
         if self.shared is not None:
             shared = self.shared.open_stream(
-                saved=saved, cache=self._cache, swarm_tokens=self._swarm_tokens, base=entry.base_folder
+                saved=saved,
+                cache=self._cache,
+                swarm_tokens=self._swarm_tokens,
+                base=entry.base_folder,
+                division=self._division,
             )
             if self.pacer is not None:
                 shared.reads_own = self.pacer.reads_own
@@ -75,6 +96,7 @@ class PeerText:
                 warn=lambda words: self._emit(Warning(words)),
                 files=entry.files,
                 base=entry.base_folder,
+                division=self._division,
             )
             self._count_passes()
         self._declare_text()

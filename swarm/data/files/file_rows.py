@@ -19,6 +19,7 @@ from swarm.data.files.file_content import (
     too_large,
 )
 from swarm.data.files.file_offsets import FilePosition
+from swarm.data.files.ranged_file import RangedFile
 from swarm.data.text.cell_values import without_nulls
 from swarm.data.text.row_formats import MissingColumn, OtherFormat
 from swarm.errors import ConfigError
@@ -45,16 +46,45 @@ def read_tables(path: Path, pick: Pick, position: FilePosition) -> Iterator[Row]
     require("pyarrow", path.name)
     from pyarrow import ArrowException
 
-    first = position.row
+    span = range(position.row, 2**62)
     try:
-        for start, batch in _batches(path, pick, first):
-            skipped = max(0, first - start)
-            for number, row in enumerate(_rows(batch.slice(skipped)), start + skipped):
-                position.row, where = number + 1, f"{path}, row {number}"
-                found = too_large(where, MAX_ROW_BYTES, do=SPLIT_ROW) if row is None else without_nulls(row)
-                yield where, number, found
+        for row in _numbered_rows(_batches(path, pick, span), path, span):
+            position.row = row[1] + 1
+            yield row
     except ArrowException as error:
         raise explain(path, error) from None
+
+
+def read_parquet_metadata(file: RangedFile) -> Any:
+    """Raises OSError, and ConfigError if the file is damaged."""
+    require("pyarrow", file.name)
+    from pyarrow import ArrowException, parquet
+
+    try:
+        return parquet.read_metadata(file.open_range())
+    except ArrowException as error:
+        raise explain(file.as_path(), error) from None
+
+
+def read_parquet_range(file: RangedFile, metadata: Any, pick: Pick, span: range) -> Iterator[Row]:
+    """The rows with these numbers. Only the selected columns of their row groups are read. Raises as `read_tables`."""
+    from pyarrow import ArrowException, parquet
+
+    try:
+        with parquet.ParquetFile(file.open_range(), metadata=metadata, buffer_size=BUFFER, pre_buffer=False) as table:
+            yield from _numbered_rows(_parquet_batches(table, file.as_path(), pick, span), file.as_path(), span)
+    except ArrowException as error:
+        raise explain(file.as_path(), error) from None
+
+
+def _numbered_rows(batches: Iterator[tuple[int, pyarrow.RecordBatch]], path: Path, span: range) -> Iterator[Row]:
+    for start, batch in batches:
+        if start >= span.stop:
+            return
+        first = max(start, span.start)
+        for number, row in enumerate(_rows(batch[first - start : span.stop - start]), first):
+            where = f"{path}, row {number}"
+            yield where, number, too_large(where, MAX_ROW_BYTES, do=SPLIT_ROW) if row is None else without_nulls(row)
 
 
 def _rows(batch: pyarrow.RecordBatch) -> Iterator[dict[str, Any] | None]:
@@ -92,30 +122,39 @@ def _rows_at_once(group: Any, wanted: Sequence[str], path: Path) -> int:
     return int(max(1, min(ROWS_AT_ONCE, BATCH_BYTES // max(1, unpacked // rows, dictionaries))))
 
 
-def _batches(path: Path, pick: Pick, first: int) -> Iterator[tuple[int, pyarrow.RecordBatch]]:
-    """Yield (number of the first row, batch), starting no later than the batch that contains row `first`."""
+def _batches(path: Path, pick: Pick, span: range) -> Iterator[tuple[int, pyarrow.RecordBatch]]:
+    """Yield (number of the first row, batch), at least for the rows of `span`."""
     import pyarrow.parquet
 
     start = 0
     open_unpacked(path).close()  # recognises a Git LFS pointer
-    source = pyarrow.BufferReader(read_whole(path)) if path.suffix.lower() in PACKED else pyarrow.OSFile(bytes(path))
+    if path.suffix.lower() in PACKED:
+        source = pyarrow.BufferReader(read_whole(path))
+    else:
+        source = path.open("rb") if isinstance(path, RangedFile) else pyarrow.OSFile(bytes(path))
     if ending(path) == PARQUET_ENDING:
-        with pyarrow.parquet.ParquetFile(source, buffer_size=BUFFER) as file:
-            wanted = list(pick(file.schema_arrow.names, str(path)))
-            for group in range(file.num_row_groups):
-                end = start + file.metadata.row_group(group).num_rows
-                if end > first:
-                    at_once = _rows_at_once(file.metadata.row_group(group), wanted, path)
-                    for batch in file.iter_batches(at_once, row_groups=[group], columns=wanted):
-                        yield start, batch
-                        start += batch.num_rows
-                start = end
+        with pyarrow.parquet.ParquetFile(source, buffer_size=BUFFER, pre_buffer=False) as file:
+            yield from _parquet_batches(file, path, pick, span)
     else:
         with pyarrow.ipc.open_stream(source) as table:
             wanted = list(pick(table.schema.names, str(path)))
             for batch in table:
                 yield start, batch.select(wanted)
                 start += batch.num_rows
+
+
+def _parquet_batches(file: Any, path: Path, pick: Pick, span: range) -> Iterator[tuple[int, pyarrow.RecordBatch]]:
+    wanted = list(pick(file.schema_arrow.names, str(path)))
+    start = 0
+    for group in range(file.num_row_groups):
+        end = start + file.metadata.row_group(group).num_rows
+        if max(start, span.start) < min(end, span.stop):
+            at_once = _rows_at_once(file.metadata.row_group(group), wanted, path)
+            # Arrow's own threads would call a Python file, which aborts an interpreter that is exiting
+            for batch in file.iter_batches(at_once, row_groups=[group], columns=wanted, use_threads=False):
+                yield start, batch
+                start += batch.num_rows
+        start = end
 
 
 def find_header(candidates: Sequence[Sequence[str]], pick: Pick, where: str) -> int:

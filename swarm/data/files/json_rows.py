@@ -17,11 +17,13 @@ from swarm.data.files.file_content import MAX_ROW_BYTES, not_utf8, open_utf8, to
 from swarm.data.files.file_offsets import FilePosition
 from swarm.data.files.file_rows import Pick, Row
 from swarm.data.files.named_splits import split_named
+from swarm.data.files.ranged_file import RangedFile
 from swarm.data.text.row_formats import OtherFormat
 from swarm.errors import ConfigError
 
 DO = "a file has one JSON object per line, or one list of objects"
 CHARS_AT_ONCE = 2**20
+LINE_BUFFER_BYTES = 2**12
 _GAP = re.compile(r"[\s,]*(```\w*[\s,]*)?")
 _NO_ROW = re.compile(rb"\s*(\Z|#|//|```)")
 """Matches an empty line, a comment, or the code fence around rows that were copied from Markdown."""
@@ -33,30 +35,64 @@ _Values = Iterator[tuple[str, int, Any]]
 def read_json(path: Path, pick: Pick, position: FilePosition, *, is_before_format_5: bool = False) -> Iterator[Row]:
     """Empty lines count for the row numbers but are skipped. Raises ConfigError if a list is damaged after some rows,
     and the errors of `open_utf8`."""
+    pick = _only_if_new(pick)
+    rows_inside = partial(_rows_inside, pick=pick, is_before_format_5=is_before_format_5)
+    with open_utf8(path) as lines:
+        start = lines.peek().lstrip()
+        values = _read_list(path, lines) if _SPREAD.match(start) else _read_lines(path, lines, position)
+        for where, number, value in values if position.row else _unwrap(values, path, rows_inside, position):
+            yield where, number, _as_row(value if is_before_format_5 else _with_keys(value), pick, where)
+
+
+def first_line_bytes(file: RangedFile, pick: Pick) -> int:
+    """The length of the first line if it is one row, as in JSON Lines; otherwise 0. Raises OSError."""
+    with io.BufferedReader(file.open_range(expected_end=LINE_BUFFER_BYTES), LINE_BUFFER_BYTES) as lines:
+        is_object = lines.peek().removeprefix(codecs.BOM_UTF8).startswith(b"{")
+        line = lines.readline(MAX_ROW_BYTES) if is_object else b""
+    value = _parse_line(line, "")
+    is_row = isinstance(value, dict) and _rows_inside(value, pick, False) is None and _is_row(value, pick)
+    return len(line) if is_row else 0
+
+
+def read_line_range(file: RangedFile, pick: Pick, span: range) -> Iterator[Row]:
+    """The rows of a JSON Lines file whose lines begin at the offsets `span`, numbered by offset. Raises OSError."""
+    pick = _only_if_new(pick)
+    offset = span.start
+    stream = file.open_range(expected_end=span.stop + LINE_BUFFER_BYTES)
+    with io.BufferedReader(stream, LINE_BUFFER_BYTES) as lines:
+        if offset and span:  # a line that has begun earlier belongs to the previous range
+            lines.seek(offset - 1)
+            offset += len(lines.readline(len(span) + 1)) - 1
+        while offset < span.stop:
+            where = f"{file}, the line at byte {offset}"
+            size, values = _next_line(lines, where)
+            if not size:  # the file has shrunk
+                return
+            yield from ((where, offset, _as_row(_with_keys(value), pick, where)) for value in values)
+            offset += size
+
+
+def _only_if_new(pick: Pick) -> Pick:
+    """A row may have optional keys, such as `system`, that the one before it lacks. Most have the same ones."""
     picked: tuple[Sequence[str], Sequence[str]] | None = None
 
     def pick_if_new(fields: Sequence[str], where: str) -> Sequence[str]:
-        """A row may have optional keys, such as `system`, that the one before it lacks."""
         nonlocal picked
         if picked is None or picked[0] != fields:
             picked = fields, pick(fields, where)
         return picked[1]
 
-    rows_inside = partial(_rows_inside, pick=pick_if_new, is_before_format_5=is_before_format_5)
-    with open_utf8(path) as lines:
-        start = lines.peek().lstrip()
-        values = _read_list(path, lines) if _SPREAD.match(start) else _read_lines(path, lines, position)
-        for where, number, value in values if position.row else _unwrap(values, path, rows_inside, position):
-            try:
-                if isinstance(value, ConfigError):
-                    raise value
-                value = value if is_before_format_5 else _with_keys(value)
-                fields = list(value) if isinstance(value, dict) else [f"none, it is a {type(value).__name__}"]
-                pick_if_new(fields, where)
-            except ConfigError as error:
-                yield where, number, error
-            else:
-                yield where, number, value
+    return pick_if_new
+
+
+def _as_row(value: Any, pick: Pick, where: str) -> Any:
+    """The value, or a ConfigError if it lacks the columns that `pick` needs."""
+    try:
+        if not isinstance(value, ConfigError):
+            pick(list(value) if isinstance(value, dict) else [f"none, it is a {type(value).__name__}"], where)
+    except ConfigError as error:
+        return error
+    return value
 
 
 def _unwrap(values: _Values, path: Path, rows_inside: Callable[[Any], Any], position: FilePosition) -> _Values:
@@ -133,16 +169,27 @@ def _is_row(value: dict[str, Any], pick: Pick) -> bool:
 
 def _read_lines(path: Path, lines: io.BufferedReader, position: FilePosition) -> _Values:
     position.skip_to(lines)
-    while line := lines.readline(MAX_ROW_BYTES + 1):
-        number, size, rest = position.row, len(line), line
-        while size > MAX_ROW_BYTES and not rest.endswith(b"\n") and (rest := lines.readline(CHARS_AT_ONCE)):
-            size += len(rest)
-        position.row, position.offset = number + 1, position.offset + size
+    while True:
+        number = position.row
         where = f"{path}, line {number + 1}"
-        if size > MAX_ROW_BYTES:
-            yield where, number, too_large(where, MAX_ROW_BYTES, do=DO)
-        elif not _NO_ROW.match(line):
-            yield where, number, _parse_line(line, where)
+        size, values = _next_line(lines, where)
+        if not size:
+            return
+        position.row += 1
+        position.offset += size
+        for value in values:
+            yield where, number, value
+
+
+def _next_line(lines: io.BufferedReader, where: str) -> tuple[int, list[Any]]:
+    """The size of the next line, and its value unless it is empty or a comment."""
+    line = rest = lines.readline(MAX_ROW_BYTES + 1)
+    size = len(line)
+    if size <= MAX_ROW_BYTES:
+        return size, [] if _NO_ROW.match(line) else [_parse_line(line, where)]
+    while not rest.endswith(b"\n") and (rest := lines.readline(CHARS_AT_ONCE)):
+        size += len(rest)
+    return size, [too_large(where, MAX_ROW_BYTES, do=DO)]
 
 
 def _parse_line(line: bytes, where: str) -> Any:

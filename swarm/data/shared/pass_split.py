@@ -1,4 +1,4 @@
-"""Divides each pass over a shared text among the peers, without a coordinator.
+"""Divides each pass over a text among the peers, without a coordinator.
 
 All peers number the text alike: a pass is a range of slots, and the passes follow each other on one line. Each peer
 keeps the set of slots that any peer has read, and reports it to the others. The set only grows, so reports can be late,
@@ -23,6 +23,9 @@ REPORTED_RANGES, KEPT_RANGES = 32, 1024
 """ranges in a report, and in a peer's memory. The shortest ones are forgotten, and may be read again"""
 LAST_BELIEVED_SLOT = 2**50
 """reports that go further are ignored, so that no peer can push the others' numbers beyond what messages can hold"""
+ROW_CLAIM_S = 4.0
+"""A peer claims as many rows as it has read in this time: a report takes up to 2 s to reach another peer, and that
+peer's answer as long"""
 
 
 class ReadingReport(NamedTuple):
@@ -34,15 +37,19 @@ class ReadingReport(NamedTuple):
     """slots that it will read before the others hear from it again"""
 
 
+ReadingReports = Mapping[str, ReadingReport]
+"""One peer's reports, by a key that begins with PHASE/SOURCE"""
+
+
 class PassSplit:
     """One peer's view of who has read what. Safe from any thread."""
 
-    def __init__(self, reader: str, *, pass_slots: int, read: Iterable[Slots] = ()) -> None:
-        """`reader`: this peer's id; `read`: from a checkpoint."""
+    def __init__(self, reader: str, *, pass_slots: int, read: Iterable[Slots] = (), next_slot: int = 0) -> None:
+        """`reader`: this peer's id; `read` and `next_slot`: from a checkpoint."""
         self._reader, self._pass_slots = reader, pass_slots
         self._read = _merged(read)
         self._others: Mapping[str, ReadingReport] = {}
-        self._next = 0
+        self._next = next_slot
         """the slot after the last one that this peer has read; 0: it has not begun"""
         self._lock = threading.Lock()
 
@@ -60,22 +67,41 @@ class PassSplit:
             if news:
                 self._add(news)
 
+    @property
+    def position(self) -> int:
+        """The slot after this peer's last one."""
+        return self._next
+
     def next_slot(self) -> int | None:
         """The slot after this peer's last one; None if it is taken or begins a pass, so that the peer has to jump."""
+        slot = self._next
+        return slot if self.may_continue_at(slot) else None
+
+    def may_continue_at(self, slot: int) -> bool:
         with self._lock:
-            slot = self._next
             # of two peers that read the same slots side by side, the one with the lower id stays
             claims = (report.claim for peer_id, report in self._others.items() if peer_id < self._reader)
             is_taken = self._unread_until(slot) == slot or any(first <= slot < end for first, end in claims)
-            return None if is_taken or slot % self._pass_slots == 0 else slot
+            return not is_taken and slot % self._pass_slots != 0
 
-    def jump_target(self, usable: Callable[[int], Sequence[Slots]] | None = None) -> int:
+    def jump_target(
+        self,
+        usable: Callable[[int], Sequence[Slots]] | None = None,
+        *,
+        entries: Callable[[int], Sequence[int]] | None = None,
+        without: Slots = (0, 0),
+        lone_start: float = 0.0,
+    ) -> int:
         """A slot that is neither read nor claimed, in the earliest pass that has one.
 
-        `usable(pass number)`: the slots of a pass that this peer has the text of, at least one. Default: all."""
+        `usable(pass number)`: the slots of a pass that this peer has the text of, at least one. Default: all.
+        `entries(pass number)`: slots that are preferred as long as there is a free one for each peer.
+        `without`: further slots to treat as read.
+        `lone_start`: the fraction of a new pass at which a peer begins if it knows no other. Peers that cannot reach
+        each other would otherwise all read the same rows."""
         with self._lock:
             claims = [report.claim for report in self._others.values() if report.claim[1] <= LAST_BELIEVED_SLOT]
-            taken = _merged([*self._read, *claims])
+            taken = _merged([*self._read, *claims, without])
             rank, peers = sum(peer_id < self._reader for peer_id in self._others), len(self._others) + 1
         start = 0
         while True:
@@ -83,7 +109,12 @@ class PassSplit:
             start = (number + 1) * self._pass_slots
             parts = [(start - self._pass_slots, start)] if usable is None else usable(number)
             free = [gap for part in parts for gap in _gaps(taken, part)]
-            skipped = sum(end - first for first, end in free) * rank // peers
+            is_new = free == parts
+            preferred = [gap for slot in entries(number) for gap in _gaps(taken, (slot, slot + 1))] if entries else []
+            if len(preferred) >= peers:
+                free = preferred
+            count = sum(end - first for first, end in free)
+            skipped = int(count * lone_start) if is_new and peers == 1 else count * rank // peers
             for first, end in free:
                 if skipped < end - first:
                     return first + skipped

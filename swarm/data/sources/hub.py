@@ -67,7 +67,7 @@ def open_rows(source: SourceConfig, cache: Path | None) -> list[Iterator[dict[st
     Raises ConfigError if there is no such data set, subset or split, if it has a loading script, or if it names files
     that are not on the hub; NetworkError if the hub cannot be reached.
     """
-    with _opened(source, cache) as builder:
+    with opened(source, cache) as builder:
         if source.streaming:
             if isinstance(builder.config, ParquetConfig):
                 _read_wanted_columns(builder, source)
@@ -85,13 +85,13 @@ def open_rows(source: SourceConfig, cache: Path | None) -> list[Iterator[dict[st
 
 def validation_split(source: SourceConfig, cache: Path | None) -> str | None:
     """The name of the data set's validation split, if it has one. Raises the errors of `open_rows`."""
-    with _opened(source, cache) as builder:
+    with opened(source, cache) as builder:
         names = builder.config.data_files or builder.info.splits or ()  # offline, only the latter are known
     return min((str(name) for name in names if split_named(name) == "validation"), default=None)
 
 
 @contextlib.contextmanager
-def _opened(source: SourceConfig, cache: Path | None) -> Iterator[DatasetBuilder]:
+def opened(source: SourceConfig, cache: Path | None) -> Iterator[DatasetBuilder]:
     """Also explains the library's errors while the builder is used."""
     hub, subset = str(source.hub), source.subset
     files: list[str] | dict[str, str] | None = source.files or None
@@ -100,8 +100,9 @@ def _opened(source: SourceConfig, cache: Path | None) -> Iterator[DatasetBuilder
         subset = None
     try:
         folder = None if cache is None else str(cache)
-        builder = load_dataset_builder(hub, subset, revision=source.revision, data_files=files, cache_dir=folder)
-        if not _is_local(hub):
+        revision = source.commit or source.revision
+        builder = load_dataset_builder(hub, subset, revision=revision, data_files=files, cache_dir=folder)
+        if not is_local(hub):
             _check_files(hub, builder)
         yield builder
     except (DatasetNotFoundError, ValueError, RuntimeError, NotImplementedError) as error:
@@ -130,7 +131,7 @@ def _read_wanted_columns(builder: DatasetBuilder, source: SourceConfig) -> None:
 def check_leads_to_hub(source: SourceConfig) -> None:
     """Raises ConfigError if a source with `hub` would read anything but a data set of the hub."""
     outside = [name for name in source.files if name.startswith(("/", "~")) or "::" in name or "://" in name]
-    if _is_local(str(source.hub)) or outside:
+    if is_local(str(source.hub)) or outside:
         raise ConfigError(
             f"the data set {printable(str(source.hub))!r} of this run is not on the hub",
             why=f"it leads to {printable(outside[0]) if outside else 'files of this machine'}, and the run comes from "
@@ -139,7 +140,7 @@ def check_leads_to_hub(source: SourceConfig) -> None:
         )
 
 
-def _is_local(hub: str) -> bool:
+def is_local(hub: str) -> bool:
     """Whether the library would take this name for a format or a folder instead of a data set on the hub."""
     return hub in _PACKAGED_DATASETS_MODULES or os.path.exists(hub)
 
@@ -179,11 +180,15 @@ def find_parts(
 ) -> list[tuple[str, str, Callable[[Note], Iterator[Sample | ConfigError]]]]:
     """(name, stamp, samples) of each part of the data set. Raises the errors of `hub.open_rows`."""
     parts = open_rows(source, cache)
-    prefix = "/".join(part for part in (source.hub, source.subset, source.split) if part)
-    names = [prefix if len(parts) == 1 else f"{prefix}/{number}" for number in range(len(parts))]
+    names = part_names(source, len(parts))
     return [
         (name, _stamp(part), partial(_read_part, part, source, name)) for name, part in zip(names, parts, strict=True)
     ]
+
+
+def part_names(source: SourceConfig, count: int) -> list[str]:
+    prefix = "/".join(part for part in (source.hub, source.subset, source.split) if part)
+    return [prefix if count == 1 else f"{prefix}/{number}" for number in range(count)]
 
 
 def _stamp(part: Any) -> str:

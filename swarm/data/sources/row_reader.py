@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property
 from itertools import chain, islice
@@ -27,6 +28,15 @@ class RowReader:
         self._is_verdict: dict[str, bool] = {}
         self._columns: Columns | None = None
         self._split_column = ""
+
+    def copy(self) -> RowReader:
+        """A reader for other rows of the same table, which need not search the table again."""
+        return copy.copy(self)
+
+    @property
+    def joins_rows(self) -> bool:
+        """Whether a sample of the picked columns consists of several rows."""
+        return self._columns is not None and self._columns.joins_rows
 
     def pick(self, fields: Sequence[str], where: str) -> list[str]:
         """A `Pick`. The rows that follow are read by these columns."""

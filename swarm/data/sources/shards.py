@@ -22,12 +22,14 @@ from swarm.data.files.file_content import ending
 from swarm.data.files.file_offsets import FilePosition, KnownOffsets
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.files.named_splits import NamedPath, SplitFiles, divide_files, split_named
+from swarm.data.files.ranged_file import RangedFile
 from swarm.data.files.saved_datasets import keep_data_files
 from swarm.data.files.stdlib import standard_library
 from swarm.data.files.task_files import task_paths
 from swarm.data.files.text_cache import TextCache, stamp_of
 from swarm.data.files.text_documents import is_long_document
 from swarm.data.sources.file_samples import ROW_READERS, has_validation_rows, read_samples
+from swarm.data.sources.file_sections import Divisible, FileSections, Section
 from swarm.data.sources.left_out import MAX_SHOWN, LeftOut
 from swarm.data.text.cell_values import Note
 from swarm.data.text.row_formats import is_scored_task
@@ -55,6 +57,9 @@ class Shard(NamedTuple):
     """`samples_near(n)` returns (k, the samples after the first k), with the largest k <= n at which reading can start.
     None if reading can only start at the first sample."""
     first_rows: int = FIRST_ROWS
+    file: Divisible | None = None
+    read_section: Callable[[Section], Iterator[tuple[int, Sample]]] | None = None
+    """`file.read` without the bad rows. Both are only for streamed sources that peers divide."""
 
 
 class ShardFile(NamedTuple):
@@ -64,6 +69,12 @@ class ShardFile(NamedTuple):
     stamp: str
     read: Callable[[FilePosition, Note], Iterator[Sample | ConfigError]]
     first_rows: int = FIRST_ROWS
+    file: Divisible | None = None
+
+
+def is_read_in_blocks(source: SourceConfig) -> bool:
+    """Whether its shards can be cut into blocks (block_layout.py)."""
+    return source.streaming and source.rules.divides_sources
 
 
 def find_shards(
@@ -84,12 +95,16 @@ def find_shards(
     files = files or LocalFiles()
     if source.hub is not None:
         require("datasets", f"the data set {source.hub}")
-        from swarm.data.sources import hub
+        from swarm.data.sources import hub, hub_files
 
         if not files.may_replace_hub:
             hub.check_leads_to_hub(source)
-        parts = hub.find_parts(source, cache)
-        found = [ShardFile(name, stamp, partial(_from_beginning, read)) for name, stamp, read in parts]
+        if is_read_in_blocks(source):
+            streamed = hub_files.find_streamed_parts(source, cache)
+            found = [ShardFile(name, "", partial(_from_beginning, read), file=file) for name, read, file in streamed]
+        else:
+            parts = hub.find_parts(source, cache)
+            found = [ShardFile(name, stamp, partial(_from_beginning, read)) for name, stamp, read in parts]
         return _as_shards(found, source, cache=None, warn=warn, max_tried=hub.MAX_TRIED)
     return _as_shards(_local_files(find_paths(source, files, warn), source, files), source, cache=cache, warn=warn)
 
@@ -125,11 +140,11 @@ def _hub_eval_shards(
     source: SourceConfig, cache: Path | None, warn: Callable[[str], None], files: LocalFiles
 ) -> list[Shard] | None:
     require("datasets", f"the data set {source.hub}")
-    from swarm.data.sources import hub
+    from swarm.data.sources import hub, hub_files
 
     if not files.may_replace_hub:
         hub.check_leads_to_hub(source)
-    if (split := hub.validation_split(source, cache)) is None:
+    if (split := hub_files.validation_split(source, cache)) is None:
         return None
     shards = find_shards(replace(source, split=split), cache=cache, warn=lambda text: warn(f"validation: {text}"))
     return [*map(_beginning, shards[:SEARCHED_FILES])] if source.streaming else shards
@@ -143,21 +158,30 @@ def _local_files(paths: list[NamedPath], source: SourceConfig, files: LocalFiles
     readings = files.readings(source)
     first = readings[0]
     columns = "" if first == source else repr((first.text_field, first.prompt_field, first.columns))
-    return [
-        ShardFile(name, stamp_of(path) + columns, partial(_read_file, path, name, readings), _first_rows(path, source))
-        for name, path in paths
-    ]
+    found = []
+    for name, path in paths:
+        file = ShardFile(name, stamp_of(path) + columns, partial(_read_file, path, name, readings))
+        if is_read_in_blocks(source):
+            reading = partial(_reading_of, path, name, readings)
+            found.append(file._replace(file=FileSections(RangedFile.local(path), name, reading)))
+        else:
+            found.append(file._replace(first_rows=_first_rows(path, source)))
+    return found
 
 
 def _read_file(
     path: Path, name: str, readings: list[SourceConfig], position: FilePosition, note: Note
 ) -> Iterator[Sample | ConfigError]:
-    """By the first of `readings` whose columns the file has."""
+    return read_samples(path, name, _reading_of(path, name, readings), position, note)
+
+
+def _reading_of(path: Path, name: str, readings: list[SourceConfig]) -> SourceConfig:
+    """The first of `readings` whose columns the file has."""
     for source in readings if len(readings) > 1 and ending(path) in ("", *ROW_READERS) else ():
         with contextlib.suppress(ConfigError):
             if any(isinstance(one, Sample) for one in islice(read_samples(path, name, source), PROBED_ROWS)):
-                return read_samples(path, name, source, position, note)
-    return read_samples(path, name, readings[0], position, note)
+                return source
+    return readings[0]
 
 
 def _as_shards(
@@ -182,8 +206,21 @@ def _as_shards(
     def all_samples(index: int) -> Iterator[Sample]:
         return samples_near(index, 0)[1]
 
+    def read_section(index: int, file: Divisible, section: Section) -> Iterator[tuple[int, Sample]]:
+        # a section that has only bad rows does not make its file a bad one
+        is_partial = section.total > 1 or section.first_step > 0
+        return file.read(section, partial(left_out.keep_good, index, passed=int(is_partial)))
+
     return [
-        Shard(file.name, partial(all_samples, index), file.stamp, partial(samples_near, index), file.first_rows)
+        Shard(
+            file.name,
+            partial(all_samples, index),
+            file.stamp,
+            partial(samples_near, index),
+            file.first_rows,
+            file.file,
+            None if file.file is None else partial(read_section, index, file.file),
+        )
         for index, file in enumerate(found)
     ]
 
@@ -191,6 +228,8 @@ def _as_shards(
 def cache_settings(source: SourceConfig) -> dict[str, object]:
     """What the caches of a source depend on. Those of an older run keep their names, since they can be large."""
     settings = {key: value for key, value in vars(source).items() if not (source.is_legacy and key in FORMAT_4_KEYS)}
+    if not source.commit:
+        del settings["commit"]
     if source.is_before_format_5:
         return settings
     return settings | {"run_format": 6 if source.rules.holds_out_by_size else 5}

@@ -1,12 +1,13 @@
-"""The token stream of a run with `data`: concatenated documents, cut into windows that each peer shuffles.
+"""The token stream of a run with `data`: concatenated documents, cut into shuffled windows.
 
-The order depends only on (seed, reader, epoch). A peer that restarts therefore resumes exactly, and peers read the same
-text in independent orders without coordination.
+Peers with the same text divide each pass over it (`DividedWindows`). In runs before format 6 and in the mode `sync`,
+each has an order of its own, which depends only on (seed, reader, epoch).
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, wait
 from itertools import chain
@@ -25,6 +26,7 @@ from swarm.data.base.text_stream import TextClosed, TextStream, invalid_position
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.files.text_cache import CachedFile
 from swarm.data.files.text_documents import split_text
+from swarm.data.shared.division import Division, Place
 from swarm.data.sources.held_out_split import SplitSample
 from swarm.data.stream.row_source import SampleSource
 from swarm.data.text.special_tokens import document_separator
@@ -38,6 +40,9 @@ PREFIX_CHARS = 2**24
 """A text with fewer tokens is tokenised before training starts, and is kept in memory"""
 REST_PATIENCE_S = 3.0
 """How long to wait for the rest of a longer text before training starts on its prefix"""
+COMPARED_PLACES = 256
+COMPARED_TOKENS = 64
+"""Two texts count as the same if they have the same length, and agree in so many tokens at so many places"""
 _ENDING = ".tokens"
 
 
@@ -176,6 +181,57 @@ class ConcatenatedStream:
         self._pass, self._position = number, 0
 
 
+class DividedWindows:
+    """A TextStream of the windows that no other peer has read in this pass. Each window is one slot of the pass.
+
+    The text is a ring, which each pass cuts from another offset. Raises ConfigError if it is shorter than a window."""
+
+    may_wait = False
+
+    def __init__(self, tokens: TokenIds, division: Division, *, sequence_length: int, seed: int) -> None:
+        _check_length(tokens, sequence_length)
+        self._tokens = tokens
+        self._division = division
+        self._length = sequence_length
+        self._seed = seed
+        self._count = math.ceil(len(tokens) / sequence_length)
+        self._pass = -1
+        self._place = self._open_place()
+
+    def next_batch(self, num_sequences: int) -> Batch:
+        self._division.learn()
+        return Batch(torch.stack([self._next_window() for _ in range(num_sequences)]))
+
+    def state(self) -> dict[str, Any]:
+        return self._division.state()
+
+    def load_state(self, state: dict[str, Any]) -> None:
+        self._division.load_state(state)
+        self._place = self._open_place()
+
+    def close(self) -> None:
+        """Does nothing: no thread ever waits for this stream."""
+
+    def _open_place(self) -> Place:
+        starts = range(0, len(self._tokens), math.ceil(len(self._tokens) / COMPARED_PLACES))
+        compared = [self._tokens[start : start + COMPARED_TOKENS].tolist() for start in starts]
+        return self._division.open("0/data", (len(self._tokens), compared), pass_slots=self._count)
+
+    def _next_window(self) -> torch.Tensor:
+        slot = self._place.split.next_slot() or self._place.jump_target()
+        self._place.mark_row((slot, slot + 1))
+        pass_number, rank = divmod(slot, self._count)
+        if pass_number != self._pass:
+            rng = seeded_rng(f"{self._seed}/divided", pass_number)
+            self._offset = int(rng.randint(self._length))
+            self._order = shuffled_numbers(self._count, rng)
+            self._pass = pass_number
+        start = (self._offset + self._length * int(self._order[rank])) % len(self._tokens)
+        window = self._tokens[start : start + self._length].long()
+        missing = self._length - len(window)
+        return torch.cat([window, self._tokens[:missing].long()]) if missing else window
+
+
 def held_out_windows(tokens: TokenIds, *, sequence_length: int, num_sequences_max: int) -> Batch:
     """At most `num_sequences_max` windows, spread evenly over `tokens`: the same on all machines that have the same
     text.
@@ -210,7 +266,7 @@ class PartialTokenStream:
 
     may_wait = True  # to shuffle a long text takes seconds
 
-    def __init__(self, prefix: ConcatenatedStream, whole: Future[ConcatenatedStream]) -> None:
+    def __init__(self, prefix: TextStream, whole: Future[TextStream]) -> None:
         self._prefix, self._whole = prefix, whole
         self._stream = prefix
         self._position: dict[str, Any] = {"pass": 0, "position": 0}
@@ -222,8 +278,12 @@ class PartialTokenStream:
             raise TextClosed
         if self._stream is self._prefix and self._whole.done():
             whole = self._whole.result()
+            # divided streams have one state for the prefix and the whole text
+            position = (
+                self._position if isinstance(whole, ConcatenatedStream) else self._prefix.state() | self._position
+            )
             with contextlib.suppress(StateError):  # a position in another text: from the beginning
-                whole.load_state(self._position)
+                whole.load_state(position)
             self._stream = whole
         return self._stream.next_batch(num_sequences)
 
@@ -251,16 +311,19 @@ def open_data(
     cache: Path,
     files: LocalFiles | None = None,
     warn: Callable[[str], None] = lambda text: None,
+    division: Division | None = None,
 ) -> TextStream:
     """Open the text of a run with `data`. `cache` is the folder for downloads and token files. `is_resumed`: the peer
     has a position in the whole text, and waits until it can resume there.
 
     Raises ConfigError for text that cannot be read or is too short, and DiskFull."""
 
-    def make_stream(tokens: TokenIds) -> ConcatenatedStream:
+    def make_stream(tokens: TokenIds) -> TextStream:
+        if division is not None:
+            return DividedWindows(tokens, division, sequence_length=run.train.sequence_length, seed=run.seed)
         return ConcatenatedStream(tokens, sequence_length=run.train.sequence_length, seed=run.seed, reader=reader)
 
-    def open_file(path: Path) -> ConcatenatedStream:
+    def open_file(path: Path) -> TextStream:
         return make_stream(TokenFile(path, token_dtype(tokenizer)))
 
     samples = SampleSource("data", run.named_sources()["data"], cache=cache, files=files, warn=warn)

@@ -27,19 +27,28 @@ from swarm.data.examples.few_shot import SampleGroup, group_samples, labels_of, 
 from swarm.data.examples.row_packing import to_batch
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.files.text_documents import split_text
+from swarm.data.sources.block_layout import sample_blocks
 from swarm.data.sources.chunk_writer import sample_content
 from swarm.data.sources.held_out_split import SplitSample
+from swarm.data.sources.shards import is_read_in_blocks
 from swarm.data.stream.concatenated_stream import read_split
 from swarm.data.stream.row_source import SampleSource, make_read_settings, pack_rows
 from swarm.data.text.special_tokens import SpecialTokens
 
 MAX_ROWS_PER_SOURCE = 64
 STREAMED_SHARDS, STREAMED_SAMPLES = 8, 2_500
-"""For a streamed source: how many shards, and how many leading samples of each, are searched for held-out samples"""
+"""Before format 6: how many shards of a streamed source, and how many leading samples of each, are searched"""
+SEARCHED_SHARE = 0.02
+FEWEST_HELD_CHARS = 2**16
+MOST_SEARCHED_BLOCKS = 32
+"""Every peer fetches the searched blocks of a streamed source, so they are a small share of it"""
 SEARCHED_CHARS = 2**29
 """Of a longer source, only so much is searched for held-out samples: about ten seconds of reading"""
 PIECE_CHARS = 2**13
 """A long document is sampled in pieces, so that it cannot fill a measurement alone"""
+
+_held_of_pinned: dict[str, list[SplitSample]] = {}
+"""By source, for data sets that never change"""
 
 
 @dataclass(frozen=True)
@@ -162,7 +171,7 @@ def _in_pieces(held: Iterable[SplitSample]) -> Iterator[SplitSample]:
 
 
 def _held(samples: SampleSource) -> Iterator[SplitSample]:
-    """The held-out samples; of a streamed source only those near the beginning of some shards."""
+    """The held-out samples; of a streamed source only those in a part of it."""
     source = samples.source
     if not samples.is_shared and samples.rule().eval_shards is not None:
         yield from samples.rule().eval_samples()
@@ -174,6 +183,8 @@ def _held(samples: SampleSource) -> Iterator[SplitSample]:
             searched += _chars(found)
             if searched > SEARCHED_CHARS and found.is_held_out and not source.is_legacy:
                 return
+    elif is_read_in_blocks(source):
+        yield from _held_in_blocks(samples)
     else:
         shards = samples.shards()
         step = 1 if source.is_legacy else max(1, len(shards) // STREAMED_SHARDS)
@@ -181,3 +192,17 @@ def _held(samples: SampleSource) -> Iterator[SplitSample]:
             for sample in islice(shard.samples(), STREAMED_SAMPLES):
                 if sample.text and samples.rule().excludes(sample):
                     yield SplitSample(sample, True, True)
+
+
+def _held_in_blocks(samples: SampleSource) -> list[SplitSample]:
+    if (known := _held_of_pinned.get(repr(samples.source))) is not None:
+        return known
+    held: list[SplitSample] = []
+    for block, share in islice(sample_blocks(samples.shards()), MOST_SEARCHED_BLOCKS):
+        pieces = (piece for sample in block for piece in samples.rule().pieces(sample))
+        held += [SplitSample(piece, True, True) for piece, is_held_out in pieces if is_held_out]
+        if share >= SEARCHED_SHARE and sum(map(_chars, held)) >= FEWEST_HELD_CHARS:
+            break
+    if samples.source.commit:
+        _held_of_pinned[repr(samples.source)] = held
+    return held

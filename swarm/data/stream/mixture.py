@@ -3,9 +3,8 @@
 Each row holds text of one source. The next row comes from the source that is furthest behind its share, so the shares
 are always exact to a row or two. Padding does not count.
 
-The order of the rows is determined by the run's seed, the peer's name, and the state: each source's position and the
-tokens drawn from it. A checkpoint stores only this state. Peers read in independent orders, so they need not agree on
-who reads what.
+Peers divide each pass over a source (divided_feed.py). In runs before format 6, each reads in an order of its own
+(prefetcher.py). A checkpoint stores only each source's position and the tokens drawn from it.
 
 If a source stalls, training continues with the others. When it recovers, it makes up for the missing tokens, while the
 others keep half of their share. Training waits only if all sources stall. Each phase (config/data.py) starts at its
@@ -28,7 +27,10 @@ from swarm.data.base.batch import Batch
 from swarm.data.base.text_stream import TextClosed, invalid_position
 from swarm.data.examples.row_packing import PackedRow, to_batch
 from swarm.data.files.local_files import LocalFiles
-from swarm.data.stream.prefetcher import ChunkSource, Pause, Prefetcher, RowCursor, reason
+from swarm.data.shared.division import Division
+from swarm.data.sources.shards import is_read_in_blocks
+from swarm.data.stream.divided_feed import DividedFeed
+from swarm.data.stream.prefetcher import ChunkSource, Feed, Pause, Prefetcher, RowCursor, reason
 from swarm.data.stream.row_source import RowSource, SampleSource
 from swarm.data.stream.sample_reader import ChunkCursor
 from swarm.data.text.special_tokens import SpecialTokens
@@ -57,7 +59,7 @@ class ActivePhase:
 
     shares: Mapping[str, float]
     progress: PhaseProgress
-    prefetchers: dict[str, Prefetcher] = field(default_factory=dict)
+    prefetchers: dict[str, Feed] = field(default_factory=dict)
     stalled: set[str] = field(default_factory=set)
     """sources whose stall has been reported"""
 
@@ -65,7 +67,7 @@ class ActivePhase:
         """Tokens by which this source is behind its share."""
         return self.shares[name] * sum(self.progress.tokens.values()) - self.progress.tokens[name]
 
-    def choose(self, *, row_tokens: int) -> Prefetcher | None:
+    def choose(self, *, row_tokens: int) -> Feed | None:
         """The source of the next row; None if all stall."""
         available = [name for name in self.shares if not self.prefetchers[name].is_stalled()]
         available.sort(key=lambda name: (-self.behind(name), name))
@@ -92,12 +94,14 @@ class Mixture:
         warn: Callable[[str], None] = lambda text: None,
         clock: Callable[[], float] = time.monotonic,
         pause: Pause = threading.Event.wait,
+        division: Division | None = None,
     ) -> None:
         """`sources(phase number, source name)` gives the rows of a source, `phase_at(swarm tokens)` the number of the
         phase. `open_mixture` makes one for a run."""
         self._phases, self._sources, self._length = phases, sources, sequence_length
         self._swarm_tokens, self._phase_at = swarm_tokens, phase_at
         self._warn, self._clock, self._pause = warn, clock, pause
+        self._division = division
         self._changed = threading.Condition()
         self._progress: dict[int, PhaseProgress] = {}
         self._active: dict[int, ActivePhase] = {}
@@ -121,6 +125,8 @@ class Mixture:
     def next_batch(self, num_sequences: int) -> Batch:
         tokens = self._swarm_tokens()
         number = self._phase_at(tokens)
+        if self._division is not None:
+            self._division.learn()
         with self._changed:
             phase = self._activate(number)
             self._change_phases(number, tokens)
@@ -128,7 +134,8 @@ class Mixture:
 
     def state(self) -> dict[str, Any]:
         with self._changed:
-            return {
+            divided = self._division.state() if self._division is not None else {}
+            return divided | {
                 "phases": {
                     str(number): {
                         "places": {
@@ -144,10 +151,14 @@ class Mixture:
     def load_state(self, state: dict[str, Any]) -> None:
         """Can be called before `start` and after it; rows that are ready are then dropped."""
         try:
-            found = {int(number): self._progress_from(int(number), saved) for number, saved in state["phases"].items()}
+            # a state from a mailbox says only what others have read
+            phases = state["phases"] if self._division is None else state.get("phases", {})
+            found = {int(number): self._progress_from(int(number), saved) for number, saved in phases.items()}
         except (KeyError, TypeError, ValueError, AttributeError, IndexError) as error:
             raise invalid_position(f"{type(error).__name__}: {error}") from None
         with self._changed:
+            if self._division is not None:
+                self._division.load_state(state)
             self._stop_prefetchers()
             self._progress = found
 
@@ -170,7 +181,8 @@ class Mixture:
             self._changed.wait(STALL_CHECK_S)
         row = prefetcher.next_row()
         progress = phase.progress
-        progress.cursors[prefetcher.name] = prefetcher.cursor
+        if isinstance(prefetcher, Prefetcher):
+            progress.cursors[prefetcher.name] = prefetcher.cursor
         progress.rows += 1
         progress.tokens[prefetcher.name] += sum(size for prefix, size in row.segments if prefix < size)
         return row
@@ -198,16 +210,17 @@ class Mixture:
                 self._progress[number] = PhaseProgress(dict.fromkeys(shares, RowCursor()), dict.fromkeys(shares, 0))
             phase = self._active[number] = ActivePhase(shares, self._progress[number])
             for name in shares:
-                phase.prefetchers[name] = Prefetcher(
-                    self._sources(number, name),
-                    phase.progress.cursors[name],
-                    clock=self._clock,
-                    changed=self._changed,
-                    pause=self._pause,
-                )
+                phase.prefetchers[name] = self._make_feed(number, name)
             for prefetcher in phase.prefetchers.values():
                 prefetcher.start()
         return phase
+
+    def _make_feed(self, number: int, name: str) -> Feed:
+        source = self._sources(number, name)
+        common: dict[str, Any] = {"clock": self._clock, "changed": self._changed, "pause": self._pause}
+        if self._division is not None and isinstance(source, RowSource):
+            return DividedFeed(source, self._division, phase=number, **common)
+        return Prefetcher(source, self._progress[number].cursors[name], **common)
 
     def _change_phases(self, number: int, tokens: int) -> None:
         """Close finished phases, and open the next one ahead of time."""
@@ -259,12 +272,13 @@ def open_mixture(
     cache: Path | None = None,
     files: LocalFiles | None = None,
     without: Container[str] = (),
+    division: Division | None = None,
 ) -> Mixture:
     """The mixture of a run for one peer. Call `load_state`, if there is a state, and then `start`.
 
     `vocabulary`: rows of the model's embedding; `reader`: the peer's name, so that each peer reads in an order of its
     own; `cache`: folder for downloads from the hub; `files`: those of this machine that may be read (default: all);
-    `without`: names of sources that are read elsewhere.
+    `without`: names of sources that are read elsewhere; `division`: for a peer that divides the sources with others.
     Raises ConfigError for missing files, wrong columns, or an objective that needs a larger vocabulary.
     """
     phases, special = [_without(phase, without) for phase in run.all_phases()], SpecialTokens.of(tokenizer, vocabulary)
@@ -276,9 +290,12 @@ def open_mixture(
     for found in samples.values():
         if found.source.hub is None:
             found.check_first_sample()  # also of later phases, so that a mistake shows at the start
+    order = reader if division is None else "divided"
+    if division is None and any(is_read_in_blocks(found.source) for found in samples.values()):
+        division = Division(reader)
     sources = {
         (number, name): RowSource(
-            samples[name], phase.objective, run, tokenizer, special, key=f"{run.seed}/{reader}/{name}/{number}"
+            samples[name], phase.objective, run, tokenizer, special, key=f"{run.seed}/{order}/{name}/{number}"
         )
         for number, phase in enumerate(phases)
         for name in phase.mixture
@@ -290,4 +307,5 @@ def open_mixture(
         swarm_tokens=swarm_tokens,
         phase_at=run.phase_at,
         warn=warn,
+        division=division,
     )

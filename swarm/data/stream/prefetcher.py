@@ -10,6 +10,7 @@ with "Fatal Python error". So it first waits a little for these threads.
 
 from __future__ import annotations
 
+import abc
 import atexit
 import threading
 import time
@@ -54,35 +55,23 @@ class ChunkSource(Protocol):
         """The rows of the chunk at `cursor`, and the cursor after it."""
 
 
-class Prefetcher:
-    """`next_row` and `cursor` are for the training thread only."""
+class Feed(abc.ABC):
+    """The thread of a source, with its retries. `next_row` is for the training thread only."""
 
-    def __init__(
-        self,
-        source: ChunkSource,
-        cursor: RowCursor,
-        *,
-        clock: Callable[[], float],
-        changed: threading.Condition,
-        pause: Pause = threading.Event.wait,
-    ) -> None:
-        """`changed` is notified when there are rows, and when the source fails. Its lock guards all prefetchers of a
+    def __init__(self, name: str, *, clock: Callable[[], float], changed: threading.Condition, pause: Pause) -> None:
+        """`changed` is notified when there are rows, and when the source fails. Its lock guards all feeds of a
         mixture."""
-        self.name = source.name
-        self.cursor = cursor
-        """Position after the last row that was taken"""
+        self.name = name
         self.error: Exception | None = None
         """The error of the last attempt to read the source; None if it succeeded"""
-        self._source, self._clock, self._changed, self._pause = source, clock, changed, pause
-        self._rows: list[PackedRow] = []
-        self._after = cursor.chunk
-        self._ready: tuple[list[PackedRow], ChunkCursor, ChunkCursor] | None = None
-        """(rows, cursor of their chunk, cursor of the chunk after it), until the training thread takes them"""
+        self._clock = clock
+        self._changed = changed
+        self._pause = pause
         self._since = clock()
         """when the thread began to read its current chunk"""
         self._had_rows = False
         self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._feed, args=(cursor.chunk,), name=f"text-{self.name}", daemon=True)
+        self._thread = threading.Thread(target=self._feed, name=f"text-{name}", daemon=True)
 
     def start(self) -> None:
         _started.add(self)
@@ -100,8 +89,12 @@ class Prefetcher:
 
     # -- with the lock held -----------------------------------------------------------------------------------------
 
-    def has_row(self) -> bool:
-        return self.cursor.rows_taken < len(self._rows) or self._ready is not None
+    @abc.abstractmethod
+    def has_row(self) -> bool: ...
+
+    @abc.abstractmethod
+    def next_row(self) -> PackedRow:
+        """The row that `has_row` has just found."""
 
     def is_stalled(self) -> bool:
         """Whether no row is ready because the source has failed or timed out."""
@@ -110,6 +103,52 @@ class Prefetcher:
     def patience_s(self) -> float:
         """Seconds left until a source without rows counts as stalled."""
         return self._since + (CHUNK_TIMEOUT_S if self._had_rows else FIRST_CHUNK_TIMEOUT_S) - self._clock()
+
+    # -- on its thread ----------------------------------------------------------------------------------------------
+
+    @abc.abstractmethod
+    def _read_next(self) -> None:
+        """Make one more chunk ready, as soon as there is room for it."""
+
+    def _feed(self) -> None:
+        wait_s = BACKOFF_S
+        while not self._stop.is_set():
+            try:
+                self._read_next()
+                wait_s = BACKOFF_S
+            except Exception as error:  # a library's error must not disable the source permanently
+                with self._changed:
+                    self.error = error
+                    self._changed.notify_all()
+                self._pause(self._stop, wait_s)
+                wait_s = min(MAX_BACKOFF_S, 2 * wait_s)
+
+
+class Prefetcher(Feed):
+    """Reads the chunks of a source in this peer's own order."""
+
+    def __init__(
+        self,
+        source: ChunkSource,
+        cursor: RowCursor,
+        *,
+        clock: Callable[[], float],
+        changed: threading.Condition,
+        pause: Pause = threading.Event.wait,
+    ) -> None:
+        super().__init__(source.name, clock=clock, changed=changed, pause=pause)
+        self.cursor = cursor
+        """Position after the last row that was taken"""
+        self._source = source
+        self._rows: list[PackedRow] = []
+        self._after = cursor.chunk
+        self._ready: tuple[list[PackedRow], ChunkCursor, ChunkCursor] | None = None
+        """(rows, cursor of their chunk, cursor of the chunk after it), until the training thread takes them"""
+        self._unread = cursor.chunk
+        self._empty_since = cursor.chunk.pass_number
+
+    def has_row(self) -> bool:
+        return self.cursor.rows_taken < len(self._rows) or self._ready is not None
 
     def next_row(self) -> PackedRow:
         """The next row; there must be one."""
@@ -127,34 +166,22 @@ class Prefetcher:
             self.cursor, self._rows = RowCursor(self._after), []
         return row
 
-    # -- on its thread ----------------------------------------------------------------------------------------------
-
-    def _feed(self, cursor: ChunkCursor) -> None:
-        wait_s = BACKOFF_S
-        empty_since = cursor.pass_number
-        while not self._stop.is_set():
-            try:
-                rows, after = self._source.read_chunk(cursor)
-                if not rows and after.pass_number - empty_since >= EMPTY_PASSES:
-                    raise empty_source(self.name, "a whole epoch yields no row")
-            except Exception as error:  # a library's error must not disable the source permanently
-                with self._changed:
-                    self.error = error
-                    self._changed.notify_all()
-                self._pause(self._stop, wait_s)
-                wait_s = min(MAX_BACKOFF_S, 2 * wait_s)
-                continue
-            wait_s = BACKOFF_S
-            if rows:
-                empty_since = after.pass_number
-                with self._changed:
-                    self._changed.wait_for(lambda: self._ready is None or self._stop.is_set())
-                    self._ready, self.error, self._had_rows = (rows, cursor, after), None, True
-                    self._changed.notify_all()
-            cursor = after
+    def _read_next(self) -> None:
+        rows, after = self._source.read_chunk(self._unread)
+        if rows:
+            self._empty_since = after.pass_number
+            with self._changed:
+                self._changed.wait_for(lambda: self._ready is None or self._stop.is_set())
+                self._ready = rows, self._unread, after
+                self.error = None
+                self._had_rows = True
+                self._changed.notify_all()
+        elif after.pass_number - self._empty_since >= EMPTY_PASSES:
+            raise empty_source(self.name, "a whole epoch yields no row")
+        self._unread = after
 
 
-_started: weakref.WeakSet[Prefetcher] = weakref.WeakSet()
+_started: weakref.WeakSet[Feed] = weakref.WeakSet()
 
 
 @atexit.register

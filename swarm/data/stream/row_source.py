@@ -15,17 +15,19 @@ from pathlib import Path
 from transformers import PreTrainedTokenizerBase
 
 from swarm.config import RunConfig, SourceConfig
-from swarm.config.data import ConcatenatedSource
-from swarm.data.base.sample import Sample, TrainingExample
+from swarm.config.data import CHAT_FORMATS, ConcatenatedSource
+from swarm.data.base.sample import CHAT, Sample, TrainingExample
 from swarm.data.base.seeded_rng import seeded_rng
 from swarm.data.base.text_stream import empty_source
 from swarm.data.examples.example_maker import make_example_maker
+from swarm.data.examples.few_shot import SampleGroup
 from swarm.data.examples.row_packing import PackedRow, Packer
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.files.text_cache import TextCache
 from swarm.data.shared.shared_files import SharedFiles
 from swarm.data.sources.held_out_split import HeldOutRule, SplitSample, split_samples
 from swarm.data.sources.shards import Shard, cache_settings, find_shards
+from swarm.data.stream.sample_blocks import SampleBlocks, ShuffledBlocks, StreamedBlocks
 from swarm.data.stream.sample_reader import (
     ChunkCursor,
     PartialTextReader,
@@ -44,8 +46,10 @@ CHUNK_TOKENS = 2**18
 """Approximate chunk size: less than a second of work, and enough shuffled text for a batch to have many documents"""
 CHARS_IN_MEMORY = 2**25
 """Limit for a plain-text source that is not streamed. A longer one is copied to a file and read from there"""
+CHAT_CHARS_IN_MEMORY = 2**22
+"""The same for chats. Training waits for their copy, so that it has the order that they would have in memory"""
 OPEN_TASKS, TASK_ROWS = 16, 512
-"""For streamed tasks: the number of files that are open at once, and the rows read from each per epoch"""
+"""For streamed tasks before format 6: the files that are open at once, and the rows read from each per epoch"""
 CHARS_A_TOKEN = 3
 """Lower bound on the characters per token, for any tokenizer except "bytes"."""
 COPY_ENDING = ".samples"
@@ -95,7 +99,7 @@ class SampleSource:
             any(next(shard.samples(), None) for shard in shards)
 
     def train(self) -> list[Sample] | SampleFile | TextCopy:
-        """The training samples of a source that is not streamed. Long text is kept in a cache file.
+        """The training samples of a source that is not streamed. Long text and many chats are kept in a cache file.
 
         Raises the errors of `shards`, and ConfigError if there is nothing to train on."""
         with self._lock:
@@ -128,21 +132,31 @@ class SampleSource:
             return PartialTextReader(text, key=key, settings=settings)
         return ShuffledReader(text, key=key, settings=settings)
 
+    def open_blocks(self, key: str, settings: ReadSettings) -> SampleBlocks:
+        if self.source.streaming:
+            return StreamedBlocks(self.shards(), self.rule(), key=key, settings=settings)
+        return ShuffledBlocks(self.train(), key=key, settings=settings)
+
     def _found(self) -> list[Shard]:
         if self._shards is None:
             self._shards = find_shards(self.source, cache=self._cache, files=self._files, warn=self.warn)
         return self._shards
 
     def _read(self) -> list[Sample] | SampleFile | TextCopy:
-        if self._cache is None or self.source.format != "text":
+        is_chat = self.source.format in CHAT_FORMATS
+        if self._cache is None or not (is_chat or self.source.format == "text"):
             return list(self._side(is_held_out=False))
         store = self.text_cache(self._cache)
         if store.path(COPY_ENDING).exists():
-            return SampleFile(store.path(COPY_ENDING))
+            return SampleFile(store.path(COPY_ENDING), CHAT if is_chat else "")
         samples, first, chars = self._side(is_held_out=False), list[Sample](), 0
         for sample in samples:
             first.append(sample)
             chars += len(sample.text)
+            if is_chat and chars > CHAT_CHARS_IN_MEMORY:
+                with store.write(COPY_ENDING) as file:
+                    file.writelines(encode_samples(chain(first, samples)))
+                return SampleFile(store.path(COPY_ENDING), CHAT)
             if chars > CHARS_IN_MEMORY:
                 content = encode_samples(chain(first, samples))
                 return TextCopy(first, store.write_in_background(COPY_ENDING, content, SampleFile))
@@ -194,9 +208,20 @@ class RowSource:
         except Exception:
             self._reader = None
             raise
-        rng = seeded_rng(self._key, "rows", *cursor)
+        return self._rows(found, cursor), after
+
+    def open_blocks(self) -> SampleBlocks:
+        """Raises the errors of `read_chunk`."""
+        return self._samples.open_blocks(self._key, self._settings)
+
+    def read_block(self, blocks: SampleBlocks, pass_number: int, number: int) -> list[PackedRow]:
+        """Raises the errors of `read_chunk`."""
+        return self._rows(blocks.read(pass_number, number), (pass_number, number))
+
+    def _rows(self, found: list[SampleGroup], position: tuple[int, ...]) -> list[PackedRow]:
+        rng = seeded_rng(self._key, "rows", *position)
         rows = pack_rows(self._examples.make(found, rng), length=self._length, pad=self._pad)
-        return [rows[index] for index in rng.permutation(len(rows))], after
+        return [rows[index] for index in rng.permutation(len(rows))]
 
 
 def make_read_settings(run: RunConfig, source: SourceConfig, tokenizer: PreTrainedTokenizerBase) -> ReadSettings:

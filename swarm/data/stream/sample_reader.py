@@ -2,7 +2,7 @@
 
 A cursor says where a chunk begins. What the chunk holds follows from the cursor, the key (run, peer, source, phase)
 and the files alone. So a checkpoint needs to keep only the cursor, and peers, whose keys differ, read different data
-without coordination.
+without coordination. Peers that divide a source read it in blocks instead (sample_blocks.py).
 
 ShuffledReader    samples that can be read in any order, in a new random one for each pass
 StreamingReader   a few shards at a time, in a random order for each pass. Each shard is read from a random row to its
@@ -33,10 +33,12 @@ _NUMBER = 8
 
 
 class SampleFile:
-    """Random access to documents in a file, without loading the others. The file has NAME 0 TEXT of each, then the
+    """Random access to documents or chats in a file. The file has NAME 0 TEXT of each, then the
     offset at which each ends, then their number, both as uint64."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, prompt: str = "") -> None:
+        """`prompt`: that of all samples, which is `CHAT` for chats."""
+        self._prompt = prompt
         self._file = CachedFile(path)
         size = self._file.size
         count = int.from_bytes(self._file.read(size - _NUMBER, size), "little")
@@ -48,11 +50,11 @@ class SampleFile:
     def __getitem__(self, index: int, /) -> Sample:
         start = int(self._ends[index - 1]) if index else 0
         name, _, text = self._file.read(start, int(self._ends[index])).decode().partition("\0")
-        return Sample(name, text)
+        return Sample(name, text, self._prompt)
 
 
 def encode_samples(samples: Iterable[Sample]) -> Iterator[bytes]:
-    """The content of a `SampleFile` with the names and texts of the samples, which is all that plain text has."""
+    """The content of a `SampleFile` with the names and texts of the samples, which is all that differs."""
     ends, end = array("Q"), 0
     for sample in samples:
         yield (record := f"{sample.name}\0{sample.text}".encode())
@@ -94,7 +96,7 @@ class ReadSettings:
 
 
 class ShuffledTexts:
-    """The groups that `group_samples` would make of plain text, computed without reading it."""
+    """The groups that `group_samples` would make of plain text or chats, computed without reading them."""
 
     def __init__(self, samples: SampleFile, rng: np.random.RandomState) -> None:
         self._samples, self._order = samples, shuffled_numbers(len(samples), rng)
@@ -115,27 +117,32 @@ class ShuffledReader:
         self._pass = -1
         self._groups: list[SampleGroup] | ShuffledTexts = []
 
-    def read(self, cursor: ChunkCursor) -> tuple[list[SampleGroup], ChunkCursor]:
-        if cursor.pass_number != self._pass:
-            settings, rng = self._settings, seeded_rng(self._key, cursor.pass_number)
+    def groups_of(self, pass_number: int) -> list[SampleGroup] | ShuffledTexts:
+        if pass_number != self._pass:
+            settings = self._settings
+            rng = seeded_rng(self._key, pass_number)
             self._groups = (
                 ShuffledTexts(self._samples, rng)
                 if isinstance(self._samples, SampleFile)
                 else group_samples(self._samples, rng, shots=settings.shots, room_chars=settings.room_chars)
             )
-            self._pass = cursor.pass_number
+            self._pass = pass_number
+        return self._groups
+
+    def read(self, cursor: ChunkCursor) -> tuple[list[SampleGroup], ChunkCursor]:
+        groups = self.groups_of(cursor.pass_number)
         found: list[SampleGroup] = []
         end, chars = cursor.row, 0
-        while end < len(self._groups) and chars < self._settings.chunk_chars:
-            found.append(self._groups[end])
+        while end < len(groups) and chars < self._settings.chunk_chars:
+            found.append(groups[end])
             chars += group_chars(found[-1])
             end += 1
-        is_over = end >= len(self._groups)
+        is_over = end >= len(groups)
         return found, ChunkCursor(cursor.pass_number + 1) if is_over else ChunkCursor(cursor.pass_number, 0, end)
 
 
 class StreamingReader:
-    """Reads shards that are larger than memory, or that come from the hub."""
+    """Reads shards that are larger than memory, or that come from the hub, in runs before format 6."""
 
     def __init__(self, shards: Sequence[Shard], rule: HeldOutRule, *, key: str, settings: ReadSettings) -> None:
         self._shards, self._rule, self._key, self._settings = shards, rule, key, settings

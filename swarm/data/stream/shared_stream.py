@@ -4,7 +4,7 @@ A row comes from one of three places:
 
 - a shared source or a part that the owner has added to it, whose passes the peers divide among each other
   (split_reader.py);
-- the run's other sources, such as data sets on the hub, which each peer reads in an order of its own (mixture.py);
+- the run's other sources, such as data sets on the hub, which each peer fetches by itself (mixture.py);
 - the peer's own text, when it has its turn (averaging/texts/pacer.py). If the run does not list it, it is read about as
   often during the run as the shared one, and in at most half of the rows.
 
@@ -28,18 +28,14 @@ from swarm.data.base.text_stream import TextClosed, TextStream, invalid_position
 from swarm.data.examples.row_packing import PackedRow, to_batch
 from swarm.data.shared.additions import AddedPart, TextAdditions
 from swarm.data.shared.chunk_store import ChunkStore
-from swarm.data.shared.pass_split import ReadingReport, Slots
+from swarm.data.shared.pass_split import ROW_CLAIM_S, ReadingReport, Slots
+from swarm.data.shared.pass_split import ReadingReports as ReadingReports
 from swarm.data.stream.split_reader import ChunkRows, SplitReader, part_name
 from swarm.data.text.special_tokens import SpecialTokens
 
-ROW_CLAIM_S = 4.0
-"""A peer claims as many rows as it has read in this time: a report takes up to 2 s to reach another peer, and that
-peer's answer as long"""
 FEWEST_OWN_PASSES, MOST_OWN_PASSES = 1.0, 4.0
 """over a peer's own text. A model learns hardly anything new from more than four (https://arxiv.org/abs/2305.16264)"""
 
-ReadingReports = Mapping[str, ReadingReport]
-"""One peer's reports, by the key PHASE/SOURCE"""
 _OTHER_SOURCES = ""
 """stands for all sources that are not shared; no source has this name"""
 

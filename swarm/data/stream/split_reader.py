@@ -166,7 +166,7 @@ class SplitReader:
         """Waits if no chunk is here. Raises TextClosed, and ConfigError if the text gives no rows."""
         self.open_chunk()
         start, index, count = self._position
-        self.split.mark_read((start + _first_slot(index, count), start + _first_slot(index + 1, count)))
+        self.split.mark_read((start + first_slot(index, count), start + first_slot(index + 1, count)))
         self._position = start, index + 1, count
         return self._rows[index]
 
@@ -194,7 +194,7 @@ class SplitReader:
     def report(self, *, rows_ahead: int) -> ReadingReport:
         """`rows_ahead`: how many rows this peer may read before the others have its next report."""
         start, index, count = self._position
-        return self.split.report(start + _first_slot(index + rows_ahead, count))
+        return self.split.report(start + first_slot(index + rows_ahead, count))
 
     def _choose_slot(self) -> int:
         slot = self.split.next_slot()
@@ -247,6 +247,6 @@ class SplitReader:
             self._source.rows(pass_number, chunk)
 
 
-def _first_slot(index: int, count: int) -> int:
+def first_slot(index: int, count: int) -> int:
     """The first slot of row `index` in a chunk with `count` rows."""
     return -(-index * CHUNK_SLOTS // count)

@@ -16,7 +16,7 @@ from swarm.averaging.averager import Averager
 from swarm.averaging.texts.plan import tokens_per_epoch
 from swarm.config import PeerConfig, RunConfig
 from swarm.data.shared.chunk_store import ChunkStore
-from swarm.data.shared.pass_split import ReadingReport
+from swarm.data.shared.division import Division
 from swarm.data.shared.shared_files import SharedFiles
 from swarm.data.sources.chunk_writer import write_own_text
 from swarm.data.stream.shared_stream import ReadingReports, SharedStream
@@ -24,8 +24,9 @@ from swarm.errors import DiskFull, JoinError, SwarmError
 from swarm.events import Check, Event, Warning
 from swarm.host.home import atomic_write
 from swarm.network.network import Network
-from swarm.network.wire.records import MAX_TEXT_READINGS, MAX_TOKENS, DeclaredText, TextReading, TextStatus
+from swarm.network.wire.records import MAX_TOKENS, DeclaredText
 from swarm.participant.text.own_text import OWN_TEXT_FOLDER, OWN_TEXT_NOTE
+from swarm.participant.text.reading_status import reports_of_others
 from swarm.participant.text.text_exchange import FETCH_POLL_S, TextFetcher, TextSender
 from swarm.participant.text.text_found import own_shards
 from swarm.participant.text.text_origin import is_text_origin
@@ -35,7 +36,7 @@ from swarm.units import format_bytes
 
 EARLY_TEXT_BYTES = 4_000_000
 """are fetched while the peer joins. The rest waits until it trains, so that the model comes first"""
-STALLED_TEXT_S, TEXT_STATUS_S = 60.0, 0.2
+STALLED_TEXT_S = 60.0
 TEXT_TOPIC = "shared text"
 MISSING_S, RETRY_S = 60.0, 10.0
 ADDED_TOPIC = "added text"
@@ -64,7 +65,6 @@ class SharedText:
         self._following: concurrent.futures.Future[None] | None = None
         self._own: ChunkStore | None = None
         self._stream: SharedStream | None = None
-        self._status: tuple[float, TextStatus] | None = None
         self._was_complete = self._is_stalled = False
 
     def join(self) -> None:
@@ -103,7 +103,13 @@ class SharedText:
         self._following = self._network.submit(follower.run_forever())
 
     def open_stream(
-        self, *, saved: dict[str, Any], cache: Path, swarm_tokens: Callable[[], int], base: str | None
+        self,
+        *,
+        saved: dict[str, Any],
+        cache: Path,
+        swarm_tokens: Callable[[], int],
+        base: str | None,
+        division: Division | None = None,
     ) -> SharedStream:
         """The arguments are those of `open_text`. Raises ConfigError."""
         assert self._store is not None
@@ -111,7 +117,7 @@ class SharedText:
             self._run,
             self._store,
             own=self._own,
-            others=self._reports_of_others,
+            others=lambda: reports_of_others(self._network),
             reader=self._network.peer_id,
             saved=saved,
             cache=cache,
@@ -119,6 +125,7 @@ class SharedText:
             warn=self._warn,
             files=self._files,
             base=base,
+            division=division,
         )
         return self._stream
 
@@ -133,17 +140,13 @@ class SharedText:
             return limit
         return max(0, limit - self._store.size)
 
-    def status(self) -> TextStatus:
-        """This peer's part of its status. It is cached briefly, because each heartbeat asks for it."""
-        if self._status is None or time.monotonic() - self._status[0] > TEXT_STATUS_S:
-            reports = self._stream.reports() if self._stream is not None else {}
-            readings = {
-                key: TextReading(read=[list(one) for one in report.read], claim=list(report.claim))
-                for key, report in list(reports.items())[-MAX_TEXT_READINGS:]  # the newest parts come last
-            }
-            chunks = self._store.num_present if self._store is not None else 0
-            self._status = time.monotonic(), TextStatus(chunks=chunks, readings=readings)
-        return self._status[1]
+    def reports(self) -> ReadingReports:
+        return self._stream.reports() if self._stream is not None else {}
+
+    @property
+    def num_chunks(self) -> int:
+        """The number of chunks that are here."""
+        return self._store.num_present if self._store is not None else 0
 
     def report_progress(self) -> None:
         """Once a second while the peer trains: say when all text is here, or when no more of it comes."""
@@ -235,20 +238,8 @@ class SharedText:
         texts = [status.text for status in self._network.directory.alive().values() if status.text is not None]
         return any(text.chunks >= len(store.chunks) for text in texts)
 
-    def _reports_of_others(self) -> dict[str, ReadingReports]:
-        return {
-            peer_id: {key: _report(one, is_leaving=status.leaving) for key, one in status.text.readings.items()}
-            for peer_id, status in self._network.directory.alive().items()
-            if status.text is not None
-        }
-
     def _warn(self, text: str) -> None:
         self._emit(Warning(text))
-
-
-def _report(reading: TextReading, *, is_leaving: bool) -> ReadingReport:
-    first, end = (0, 0) if is_leaving else reading.claim
-    return ReadingReport(tuple((one[0], one[1]) for one in reading.read), (first, end))
 
 
 def _percent(store: ChunkStore) -> str:

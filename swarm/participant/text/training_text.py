@@ -12,6 +12,7 @@ from swarm.config import RunConfig
 from swarm.data.base.text_stream import TextStream
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.shared.chunk_store import ChunkStore
+from swarm.data.shared.division import Division
 from swarm.data.stream.concatenated_stream import open_data
 from swarm.data.stream.mixture import open_mixture
 from swarm.data.stream.shared_stream import ReadingReports, SharedStream, TextRows
@@ -31,18 +32,21 @@ def open_text(
     warn: Callable[[str], None],
     files: LocalFiles,
     base: str | None = None,
+    division: Division | None = None,
 ) -> TextStream:
     """Open the run's text at the position `saved` in a checkpoint, or at its beginning where that position belongs to
     another text. Raises ConfigError.
 
-    `reader`: the peer's id; each peer draws the text in another order. `swarm_tokens()` decides on the run's phase.
+    `reader`: the peer's id; without a `division`, it seeds the order. `swarm_tokens()` decides on the run's phase.
     `files`: those of this machine that the run may read; `base`: where it has the run's frozen model.
     """
     rows = vocabulary_of(run)
     tokenizer = load_tokenizer(run, rows=rows, base=base)
     if not run.is_mixture:
         is_resumed = bool(saved) and "opening" not in saved
-        stream = open_data(run, tokenizer, reader=reader, is_resumed=is_resumed, cache=cache, files=files, warn=warn)
+        stream = open_data(
+            run, tokenizer, reader=reader, is_resumed=is_resumed, cache=cache, files=files, warn=warn, division=division
+        )
         _restore_position(stream, saved)
         return stream
     mixture = open_mixture(
@@ -54,6 +58,7 @@ def open_text(
         warn=warn,
         cache=cache,
         files=files,
+        division=division,
     )
     _restore_position(mixture, saved)
     mixture.start()
@@ -73,6 +78,7 @@ def open_shared_stream(
     warn: Callable[[str], None],
     files: LocalFiles,
     base: str | None = None,
+    division: Division | None = None,
 ) -> SharedStream:
     """The same for a run with shared text, whose chunks are in `store`. `own` and `others`: as in `SharedStream`."""
     rows = vocabulary_of(run)
@@ -87,6 +93,7 @@ def open_shared_stream(
         cache=cache,
         files=files,
         without=store.manifest.sources,
+        division=division,
     )
     stream = SharedStream(
         TextRows(run, store, tokenizer, vocabulary=rows, warn=warn),

@@ -10,7 +10,7 @@ import datasets
 import pytest
 
 from swarm.config import SourceConfig
-from swarm.config.data import FORMATS, TextFormat, check_sources
+from swarm.config.data import FORMATS, Format5Source, TextFormat, check_sources
 from swarm.data.base.sample import Sample
 from swarm.data.sources import hub
 from swarm.data.sources.shards import find_shards
@@ -243,7 +243,7 @@ def test_a_stream_begins_near_the_start_of_one_long_document(tmp_path, monkeypat
     monkeypatch.setattr("swarm.data.files.text_documents.LONGEST", 100)
     (tmp_path / "book.txt").write_text("word " * 100)
     (tmp_path / "stories.txt").write_text("word\n<|endoftext|>\n" * 100)
-    found = find_shards(SourceConfig(files=[str(tmp_path)], streaming=True))
+    found = find_shards(Format5Source(files=[str(tmp_path)], streaming=True))
     assert [shard.first_rows for shard in found] == [16, 4096]
 
 

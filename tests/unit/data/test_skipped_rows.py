@@ -11,6 +11,7 @@ import pyarrow
 import pytest
 
 from swarm.config import SourceConfig
+from swarm.config.data import Format5Source
 from swarm.data.sources import hub
 from swarm.data.sources.held_out_split import HeldOutRule, is_held_out
 from swarm.data.sources.shards import find_shards
@@ -71,7 +72,7 @@ def test_invalid_task_rows_are_skipped(tmp_path: Path) -> None:
 
 def test_invalid_hub_rows_are_skipped_only_when_streaming(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hub, "open_rows", lambda source, cache: [[{"text": "a"}, {"text": 3}, {"text": "b"}]])
-    [shard] = find_shards(SourceConfig(hub="a/b", streaming=True))
+    [shard] = find_shards(Format5Source(hub="a/b", streaming=True))
     assert [sample.name for sample in shard.samples()] == ["a/b/train#0", "a/b/train#2"]
     [shard] = find_shards(SourceConfig(hub="a/b"))
     with pytest.raises(ConfigError, match="row 1"):

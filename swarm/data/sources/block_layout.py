@@ -1,0 +1,166 @@
+"""Cuts a streamed source into blocks, the units that peers divide among each other.
+
+The layout follows from the sizes of the files, so all peers compute the same one without reading them. Files are cut
+into sections (file_sections.py), which are shuffled and combined into bundles. The n-th block of a bundle has the n-th
+step of each of its sections. A block thus mixes text from many places, and a peer that reads consecutive blocks reads
+each of those places sequentially.
+"""
+
+from __future__ import annotations
+
+import bisect
+import math
+from collections.abc import Iterator, Sequence
+from itertools import accumulate
+from typing import NamedTuple
+
+from swarm.data.base.sample import Sample
+from swarm.data.base.seeded_rng import seeded_rng
+from swarm.data.sources.file_sections import Divisible, Section
+from swarm.data.sources.shards import Shard
+
+BLOCK_BYTES = 3 * 2**18
+"""About 200,000 tokens: enough to shuffle well, and less than a second of tokenizing"""
+USUAL_SECTIONS = 4096
+LARGEST_SECTION_BYTES = 2**22
+MOST_SECTIONS = 2**17
+BUNDLE_SECTIONS = 16
+FEWEST_TEXT_SECTIONS = 4
+USUAL_BUNDLES = 32
+"""Bundles of plain text get fewer sections until there are this many, so that each peer can have its own. A file of
+tasks or chats often holds a single task, so those are always mixed widely"""
+MOST_BUNDLE_SECTIONS = 64
+"""For files so small that `BUNDLE_SECTIONS` of them do not fill a block"""
+LARGEST_BUNDLE_BYTES = 2**29
+"""Limits what a peer reads in vain when it enters a bundle of compressed files in the middle"""
+
+
+class _Member(NamedTuple):
+    shard: int
+    section: Section
+    size: int
+
+
+class Block(NamedTuple):
+    bundle: int
+    step: int
+
+
+class _PassOrder(NamedTuple):
+    bundles: list[int]
+    starts: list[int]
+    """The number of each bundle's first block"""
+
+
+class BlockLayout:
+    """The blocks of a source and their order in each pass. Thread-safe."""
+
+    def __init__(self, shards: Sequence[Shard], *, key: str, is_text: bool) -> None:
+        """`key` seeds the shuffling. Opens the largest file of each kind, and so raises NetworkError."""
+        files = [shard.file for shard in shards if shard.file is not None]
+        assert len(files) == len(shards), "only streamed sources have a layout"
+        sections = _sections(files)
+        self.shards = shards
+        self.file_sizes = [file.size for file in files]
+        self.num_sections = len(sections)
+        self.bundles = _bundles([sections[index] for index in seeded_rng(key).permutation(len(sections))], is_text)
+        self.steps = [max(1, round(_size(bundle) / BLOCK_BYTES)) for bundle in self.bundles]
+        self.num_blocks = sum(self.steps)
+        self._key = key
+        self._orders: dict[int, _PassOrder] = {}
+
+    def block(self, pass_number: int, number: int) -> Block:
+        order = self._order(pass_number)
+        rank = bisect.bisect_right(order.starts, number) - 1
+        return Block(order.bundles[rank], number - order.starts[rank])
+
+    def bundle_starts(self, pass_number: int) -> list[int]:
+        """The blocks at which reading can begin without skipping anything."""
+        return self._order(pass_number).starts
+
+    def share_of(self, block: Block) -> float:
+        """The fraction of the source that a block holds."""
+        return _size(self.bundles[block.bundle]) / self.steps[block.bundle] / max(1, sum(self.file_sizes))
+
+    def _order(self, pass_number: int) -> _PassOrder:
+        orders = self._orders
+        if pass_number not in orders:
+            bundles = seeded_rng(self._key, pass_number).permutation(len(self.bundles)).tolist()
+            order = _PassOrder(bundles, [0, *accumulate(self.steps[bundle] for bundle in bundles[:-1])])
+            orders = self._orders = dict([*orders.items()][-1:]) | {pass_number: order}
+        return orders[pass_number]
+
+
+class BlockReader:
+    """Reads blocks in any order, and keeps the files of the current bundle open. For one thread."""
+
+    def __init__(self, layout: BlockLayout) -> None:
+        self._layout = layout
+        self._last: Block | None = None
+        self._open: list[_OpenSection] = []
+
+    def read(self, block: Block) -> list[Sample]:
+        """Its non-empty samples. Raises the errors of the shards; the next call then opens them again."""
+        last = self._last
+        self._last = None
+        if last is None or last.bundle != block.bundle or last.step >= block.step:
+            self._open = [self._open_section(member, block) for member in self._layout.bundles[block.bundle]]
+        samples = [sample for section in self._open for sample in section.take(block.step) if sample.text]
+        self._last = block
+        return samples
+
+    def _open_section(self, member: _Member, block: Block) -> _OpenSection:
+        read = self._layout.shards[member.shard].read_section
+        assert read is not None
+        section = member.section._replace(steps=self._layout.steps[block.bundle], first_step=block.step)
+        return _OpenSection(read(section))
+
+
+class _OpenSection:
+    def __init__(self, samples: Iterator[tuple[int, Sample]]) -> None:
+        self._samples = samples
+        self._next = next(samples, None)
+
+    def take(self, step: int) -> Iterator[Sample]:
+        while self._next is not None and self._next[0] <= step:
+            if self._next[0] == step:
+                yield self._next[1]
+            self._next = next(self._samples, None)
+
+
+def sample_blocks(shards: Sequence[Shard]) -> Iterator[tuple[list[Sample], float]]:
+    """Blocks from random places, the same on every machine, each with the share of the source that is read so far."""
+    layout = BlockLayout(shards, key="sample", is_text=False)
+    reader = BlockReader(layout)
+    share = 0.0
+    for number in range(layout.num_blocks):
+        block = layout.block(0, number)
+        share += layout.share_of(block)
+        yield reader.read(block), share
+
+
+def _sections(files: Sequence[Divisible]) -> list[_Member]:
+    total = sum(file.size for file in files)
+    usual = min(total / USUAL_SECTIONS, LARGEST_SECTION_BYTES)
+    wanted = max(usual, BLOCK_BYTES / BUNDLE_SECTIONS, total / MOST_SECTIONS)
+    largest = {file.kind: file for file in sorted(files, key=lambda file: file.size) if file.size > wanted}
+    sizes = {kind: max(wanted, file.smallest_section()) for kind, file in largest.items()}
+    sections = []
+    for index, file in enumerate(files):
+        count = max(1, round(file.size / sizes.get(file.kind, math.inf)))
+        sections += [_Member(index, Section(number, count), file.size // count) for number in range(count)]
+    return sections
+
+
+def _bundles(sections: list[_Member], is_text: bool) -> list[list[_Member]]:
+    mean_size = max(1.0, _size(sections) / len(sections))
+    width: float = BUNDLE_SECTIONS
+    if is_text:
+        width = min(width, max(FEWEST_TEXT_SECTIONS, len(sections) / USUAL_BUNDLES))
+    width = min(max(width, BLOCK_BYTES / mean_size), MOST_BUNDLE_SECTIONS, LARGEST_BUNDLE_BYTES / mean_size)
+    count = max(1, round(len(sections) / max(1, width)))
+    return [sections[first::count] for first in range(count)]
+
+
+def _size(sections: list[_Member]) -> int:
+    return sum(section.size for section in sections)

@@ -1,0 +1,93 @@
+"""The training samples of a source as numbered blocks, which are the same at all peers that have that source."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Sequence
+from concurrent.futures import Future
+from typing import Protocol
+
+from swarm.data.base.sample import Sample
+from swarm.data.base.seeded_rng import seeded_rng
+from swarm.data.examples.few_shot import SampleGroup, group_samples
+from swarm.data.sources.block_layout import BlockLayout, BlockReader
+from swarm.data.sources.held_out_split import HeldOutRule
+from swarm.data.sources.shards import Shard
+from swarm.data.stream.sample_reader import ReadSettings, SampleFile, ShuffledReader, TextCopy
+
+COMPARED_SAMPLES = 256
+"""Of a cache file, so many samples give its fingerprint and its approximate size"""
+
+
+class SampleBlocks(Protocol):
+    num_blocks: int
+    """In each pass"""
+    content: object
+    """Tells this text from others, whatever its files are called"""
+
+    def entries(self, pass_number: int) -> Sequence[int]:
+        """The blocks at which reading is cheapest to begin. Thread-safe."""
+
+    def read(self, pass_number: int, number: int) -> list[SampleGroup]:
+        """Raises ConfigError and NetworkError."""
+
+    def is_outdated(self) -> bool:
+        """Whether these blocks have only the beginning of a text whose rest is ready by now. Raises the error
+        that has stopped its preparation."""
+
+
+class StreamedBlocks:
+    """Reads each block from the files when it is needed."""
+
+    def __init__(self, shards: Sequence[Shard], rule: HeldOutRule, *, key: str, settings: ReadSettings) -> None:
+        first = next((sample for shard in shards for sample in shard.samples()), Sample("", ""))
+        self._layout = BlockLayout(shards, key=key, is_text=first.kind == "text")
+        self._reader = BlockReader(self._layout)
+        self._rule = rule
+        self._key = key
+        self._settings = settings
+        self.num_blocks = self._layout.num_blocks
+        self.content: object = key, self._layout.file_sizes, first.prompt, first.text
+
+    def entries(self, pass_number: int) -> Sequence[int]:
+        return self._layout.bundle_starts(pass_number)
+
+    def read(self, pass_number: int, number: int) -> list[SampleGroup]:
+        samples = self._reader.read(self._layout.block(pass_number, number))
+        trained = [piece for sample in samples for piece, is_held_out in self._rule.pieces(sample) if not is_held_out]
+        rng = seeded_rng(self._key, pass_number, number)
+        return group_samples(trained, rng, shots=self._settings.shots, room_chars=self._settings.room_chars)
+
+    def is_outdated(self) -> bool:
+        return False
+
+
+class ShuffledBlocks:
+    """Samples in memory or in a cache file. Each pass shuffles all of them."""
+
+    def __init__(self, text: list[Sample] | SampleFile | TextCopy, *, key: str, settings: ReadSettings) -> None:
+        self._rest: Future[SampleFile] | None = None
+        if isinstance(text, TextCopy):
+            self._rest = None if text.whole.done() else text.whole
+            text = text.whole.result() if self._rest is None else text.prefix
+        self._reader = ShuffledReader(text, key=key, settings=settings)
+        digest = hashlib.sha256()
+        chars = 0
+        stride = math.ceil(len(text) / COMPARED_SAMPLES) if isinstance(text, SampleFile) else 1
+        for index in range(0, len(text), stride):
+            sample = text[index]
+            digest.update((sample.prompt + sample.text).encode(errors="replace"))
+            chars += stride * (len(sample.prompt) + len(sample.text))
+        self.num_blocks = min(len(text), math.ceil(chars / settings.chunk_chars))
+        self.content: object = key, len(text), digest.digest()
+
+    def entries(self, pass_number: int) -> Sequence[int]:
+        return range(self.num_blocks)
+
+    def read(self, pass_number: int, number: int) -> list[SampleGroup]:
+        groups = self._reader.groups_of(pass_number)
+        return [groups[index] for index in range(number, len(groups), self.num_blocks)]
+
+    def is_outdated(self) -> bool:
+        return self._rest is not None and self._rest.done() and self._rest.result() is not None
