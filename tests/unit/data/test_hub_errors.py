@@ -208,5 +208,9 @@ def test_every_source_of_the_recipe_draws_its_share(hub: SmallHub) -> None:
     finally:
         mixture.close()
     shares = {name: count / sum(tokens.values()) for name, count in tokens.items()}
-    assert said == [] and sum(tokens.values()) > 1_000_000
+    assert sorted(said) == [
+        "the source 'cot': the column '_template_type' is ignored",
+        "the source 'p3': the column 'answer_choices' is ignored",
+    ]
+    assert sum(tokens.values()) > 1_000_000
     assert shares == pytest.approx({"cot": 0.05, "p3": 0.2, "ni": 0.2, "pile": 0.55}, abs=0.005)
