@@ -21,6 +21,7 @@ import torch
 from benches import table as tables
 from benches.documents import load_documents, tokenise_documents
 from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
+from swarm.config.run import SPOKEN_FORMATS
 from swarm.data.base.batch import Batch
 from swarm.data.stream.concatenated_stream import ConcatenatedStream, held_out_windows
 from swarm.data.text.tokenizer import load_tokenizer
@@ -153,7 +154,7 @@ def run_of(total_tokens: int, seed: int) -> RunConfig:
         model=ModelConfig(config=MODEL),
         data=DataConfig(stdlib=True),
         fragments=1,
-        format=3,
+        format=SPOKEN_FORMATS[1],
         seed=seed,
         train=train,
         access=AccessConfig(KEYS[0].peer_id, "open"),
