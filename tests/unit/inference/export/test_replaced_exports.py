@@ -17,12 +17,15 @@ def test_the_named_command_brings_a_replaced_export_back(tmp_path):
     assert [(tmp_path / name / "weights").read_text() for name in ("run-my model", "my model")] == ["first", "second"]
 
 
-def test_repeated_exports_of_one_run_displace_no_other_run(tmp_path):
+def test_the_last_three_exports_and_the_last_of_three_runs_are_kept(tmp_path):
     file, kept, said = tmp_path / "m.gguf", tmp_path / "m.gguf.replaced", []
     (kept / "notes").mkdir(parents=True)
     for number, label in enumerate("abcccccd"):
         file.write_text(str(number))
         keep_replaced(file, label, said.append)
-        os.utime(kept / label, (number, number))
-    assert {path.parent.name: path.read_text() for path in kept.glob("*/*")} == {"b": "1", "c": "6", "d": "7"}
-    assert said[-1] == f"deleted the oldest of them, {kept / 'a'}" and (kept / "notes").is_dir()
+        for path in kept.glob("*/*"):
+            os.utime(path.parent, (0, int(path.read_text())))
+    found = {path.parent.name: path.read_text() for path in kept.glob("*/*")}
+    assert found == {"b": "1", "c.4": "5", "c.5": "6", "d": "7"} and (kept / "notes").is_dir()
+    deleted = [line.rpartition("/")[2] for line in said if line.startswith("deleted")]
+    assert deleted == ["c", "c.2", "a", "c.3"]
