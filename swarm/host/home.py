@@ -3,7 +3,7 @@
     identity.key     32 random bytes, the Ed25519 seed of the peer id; mode 600, made once
     lock             locked while a peer runs: two peers with one identity would answer for each other
     state.json       addresses of all peers ever met, those through which others can join, the last port, the last run
-    runs/<run_id>/   checkpoints, events.jsonl and names.json of one run
+    runs/<run_id>/   the files of one run (store/run_store.py)
 
 A swarm has no central server, so a peer can rejoin through any peer that it has met (I5). If state.json is lost, the
 next start needs --initial-peers; if the key is lost, the peer gets a new id. Neither costs any weights.
@@ -29,6 +29,7 @@ from filelock import BaseFileLock, FileLock, Timeout
 from swarm.errors import DiskFull, HomeError
 
 KEY_BYTES = 32
+RUNS_FOLDER = "runs"
 MAX_ADDRESSES = 200
 _RUN_ID = re.compile(r"[a-z0-9][a-z0-9-]{0,39}-[0-9a-f]{12}")
 _FULL = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
@@ -170,7 +171,7 @@ class Home:
         """The folder of one run; `make` creates it. Raises HomeError if `run_id` is not a run id: it comes from the
         network, and must not lead out of the home folder."""
         _check_run_id(run_id)
-        folder = self.path / "runs" / run_id
+        folder = self.path / RUNS_FOLDER / run_id
         if make and self._lock_file is not None:
             try:
                 folder.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -54,20 +54,29 @@ def parse_peer_config(argv: Sequence[str], environ: Mapping[str, str], *, comman
     check_peer_options(config, sources)
     if given.print_config:
         sys.exit(0)
+    if sources["role"] == "default" and command != "follow":  # a follower's options are for runs to come
+        return dataclasses.replace(config, role=_default_role(config))
     return config
 
 
 def peer_command(config: PeerConfig) -> list[str]:
     """The command that starts a peer with this config, provided that no SWARM_* variable is set."""
     words = [sys.executable, "-m", "swarm.peer"]
+    defaults = PeerConfig(role=_default_role(config))
     for key, value in dataclasses.asdict(config).items():
-        if value != getattr(PeerConfig(), key):
+        if value != getattr(defaults, key) or (key == "role" and value != PeerConfig.role):
             flag = f"--{key.replace('_', '-')}"
             if key == "set":
                 words += [f"{flag}={assignment}" for assignment in value]
             else:
                 words += [flag] if value is True else [flag, *value] if _is_list(key) else [f"{flag}={value}"]
     return words
+
+
+def _default_role(config: PeerConfig) -> str:
+    from swarm.session.stored_role import resumed_role  # imports asyncio, which --help should not wait for
+
+    return resumed_role(config)
 
 
 def without_settings(environ: Mapping[str, str]) -> dict[str, str]:

@@ -26,6 +26,7 @@ from swarm.host.first_command import record_first_command
 from swarm.host.home import Home
 from swarm.host.program import print_error, quiet_libraries
 from swarm.host.saved_run import saved_run
+from swarm.host.store.run_store import RunStore
 from swarm.network.nat.first_contact import lacks_network
 from swarm.new_run.early_checks import check_early
 from swarm.new_run.from_model import write_run_file
@@ -41,10 +42,11 @@ from swarm.session.restart import FOLLOWING_VARIABLE, PAUSED, STOPPED_BY_USER, l
 from swarm.session.run_ending import RunEnding, text_timeout_s
 from swarm.session.shutdown_deadline import run_or_exit
 from swarm.session.steering import Steering
+from swarm.session.stored_role import store_role
 from swarm.session.taking_turns import deposit_work, reason_to_rejoin
 from swarm.ui.console import ViewThread, make_ui
 from swarm.ui.dashboard import Dashboard
-from swarm.ui.journal import JOURNAL_FILE, Journal, json_line
+from swarm.ui.journal import Journal, json_line
 from swarm.ui.page import Page, page_key
 from swarm.ui.trackers import TrackerView, check_trackers, open_tracker
 
@@ -245,7 +247,7 @@ class PeerSession:
             load_libraries()
             if config.model is not None:
                 config = write_run_file(config, self._home, bus.emit)
-            peer = join_swarm(config, self._home, bus, on_run=self._keep_journal)
+            peer = join_swarm(config, self._home, bus, on_run=self._begin_records)
             stack.callback(self._shut_down, peer, peer.close)
         from swarm.session.group.announcer import announcing  # imports torch
 
@@ -264,8 +266,9 @@ class PeerSession:
         bus.listen(thread)
         bus.emit(Check(name, tracker.location, 0.0))
 
-    def _keep_journal(self, folder: Path) -> None:
-        if not (folder / JOURNAL_FILE).exists():
+    def _begin_records(self, folder: Path) -> None:
+        store_role(RunStore(folder), self._config.role)
+        if not RunStore(folder).events.exists():
             record_first_command(folder)
         journal = Journal(folder, warn=lambda text: self._bus.emit(Warning(text)))
         self._stack.callback(journal.close)

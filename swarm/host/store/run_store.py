@@ -11,6 +11,7 @@ from pathlib import Path
 
 from swarm.config import RunConfig
 from swarm.errors import HomeError
+from swarm.host.home import RUNS_FOLDER
 from swarm.host.store import adoption
 from swarm.host.store.adoption import Adopted, Parcel
 from swarm.host.store.checkpoints import StoredCheckpoint, intact_checkpoints, link_checkpoint
@@ -106,6 +107,7 @@ class RunStore:
     reward = File("reward.txt", "The value of `--reward`", IGNORE)
     rendezvous = File("rendezvous.txt", "The values of `--rendezvous`", IGNORE)
     relay = File("relay.txt", "The value of `--relay`", IGNORE)
+    role = File("role.txt", "The value of `--role`, unless it is `trainer`", IGNORE)
     first_command = File("first-command.txt", "The command that began the run here", IGNORE)
     pinned_for = File("pinned-for.txt", "The id of the run file for which the hub commits were chosen", IGNORE)
 
@@ -116,12 +118,12 @@ class RunStore:
     @classmethod
     def of(cls, home: Path, run_id: str) -> RunStore:
         """For an id that is known to be valid. `Home.run_folder` checks one from the network."""
-        return cls(home / "runs" / run_id)
+        return cls(home / RUNS_FOLDER / run_id)
 
     @classmethod
     def all_in(cls, home: Path, pattern: str = "*") -> list[RunStore]:
         """The runs in a home folder that have a config and whose ids match, the most recently used one first."""
-        stores = [store for store in map(cls, (home / "runs").glob(pattern)) if store.config.exists()]
+        stores = [store for store in map(cls, (home / RUNS_FOLDER).glob(pattern)) if store.config.exists()]
         return sorted(stores, key=lambda store: store.config.path.stat().st_mtime, reverse=True)
 
     def progress(self, run: RunConfig, *, is_quick: bool = False) -> StoredProgress:

@@ -1,0 +1,31 @@
+"""Keeps `--role` with the run, so that a peer that trains nothing does not begin to train when it is resumed."""
+
+from __future__ import annotations
+
+import contextlib
+
+from swarm.config import PeerConfig
+from swarm.errors import HomeError, SwarmError
+from swarm.host.home import Home
+from swarm.host.saved_run import saved_run
+from swarm.host.store.run_store import RunStore
+
+
+def store_role(store: RunStore, role: str) -> None:
+    if role == "trainer":
+        store.role.delete()
+        return
+    with contextlib.suppress(HomeError):  # a full disk is reported with the first checkpoint
+        store.role.write(role)
+
+
+def resumed_role(config: PeerConfig) -> str:
+    """The role of a peer whose options name none. A command that starts or joins a run is taken as it is."""
+    if config.new_swarm or config.initial_peers:
+        return "trainer"
+    with contextlib.suppress(SwarmError, OSError):  # the peer reports a missing run when it starts
+        home = Home.open(config.home, exclusive=False)
+        store = RunStore.of(home.path, saved_run(home, config.run_id).run_id)
+        if store.role.read_text() == "rendezvous":
+            return "rendezvous"
+    return "trainer"
