@@ -20,6 +20,8 @@ from swarm.cli import COMMANDS, command_module
 from swarm.config import AccessConfig, AveragingConfig, LoraConfig, ModelConfig, PipelineConfig, RunConfig, TrainConfig
 from swarm.config.averaging import CHOSEN_IF_ADAPTIVE
 from swarm.config.data import DataConfig, PhaseConfig, SourceConfig
+from swarm.host.store.entries import Folder, Refuse
+from swarm.host.store.run_store import RunStore
 from swarm.session.peer_options import make_parser as make_peer_parser
 
 REFERENCE = Path(__file__).parents[1] / "docs" / "reference"
@@ -153,13 +155,31 @@ def events_page() -> Iterator[str]:
                 yield f"It has the fields of `{event.__mro__[1].kind}`."
 
 
+def stored_files_page() -> Iterator[str]:
+    yield "# Stored files of a run"
+    yield "These are in `runs/RUN_ID/` of the [home folder](../architecture.md#stored-formats)."
+    rows = []
+    for entry in RunStore.entries():
+        name = f"`{entry.name}/`" if isinstance(entry, Folder) else f"`{entry.name}`"
+        rule = entry.if_damaged
+        rows.append((name, entry.content, f"An error: {rule.advice}" if isinstance(rule, Refuse) else rule.value))
+    yield _table(("name", "content", "if it is damaged"), rows)
+
+
 PAGES: dict[str, Callable[[], Iterator[str]]] = {
     "run-file.md": run_file_page, "commands.md": commands_page, "events.md": events_page,
+    "stored-files.md": stored_files_page,
 }  # fmt: skip
 
 
 def render(name: str) -> str:
     return "\n\n".join([NOTICE, *PAGES[name]()]) + "\n"
+
+
+def __getattr__(name: str) -> object:
+    from _retired import retired_name
+
+    return retired_name("docs_tables", name)
 
 
 if __name__ == "__main__":

@@ -9,6 +9,7 @@ import functools
 import importlib
 import importlib.util
 import sys
+from collections.abc import Callable
 from importlib.machinery import ModuleSpec, SourceFileLoader
 from types import CodeType, ModuleType
 from typing import Any
@@ -182,6 +183,20 @@ def moved_attribute(module: str, name: str) -> Any:
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
     home, _, new_name = new.rpartition(".")
     return getattr(importlib.import_module(f"swarm.{home}" if home else module), new_name)
+
+
+def renamed_arguments(**new_names: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """A decorator for a function that must still accept the keywords of an earlier release, given as old="new"."""
+
+    def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(function)
+        def call(*arguments: Any, **keywords: Any) -> Any:
+            return function(*arguments, **{new_names.get(name, name): value for name, value in keywords.items()})
+
+        vars(call)["renamed_arguments"] = new_names
+        return call
+
+    return decorate
 
 
 class _AliasLoader(SourceFileLoader):

@@ -10,6 +10,7 @@ from tests.compat.released import ROOT
 
 FIRST_RELEASE, SECOND_RELEASE, THIRD_RELEASE = "025c8e6", "866728e", "39046dd"
 FOURTH_RELEASE = "f63b8fa"
+FIFTH_RELEASE = "c1c89aa7"
 
 
 @pytest.fixture(scope="session")
@@ -34,6 +35,12 @@ def third_release(tmp_path_factory):
 def fourth_release(tmp_path_factory):
     """The same for the fourth release, which has format 4."""
     return checkout(FOURTH_RELEASE, tmp_path_factory.mktemp("fourth-release"))
+
+
+@pytest.fixture(scope="session")
+def fifth_release(tmp_path_factory):
+    """The same for the fifth release, which has format 5."""
+    return checkout(FIFTH_RELEASE, tmp_path_factory.mktemp("fifth-release"))
 
 
 def checkout(commit, folder):

@@ -25,7 +25,7 @@ SERVER_TIMEOUT_S = 600.0
 
 class LlamaServer:
     def __init__(self, url: str) -> None:
-        self._url = url
+        self.url = url
 
     def ask(self, prompt: ProbePrompt, max_tokens: int) -> str:
         """The greedy answer, or the error with which the server refuses this prompt. It does so if the model writes
@@ -50,7 +50,7 @@ class LlamaServer:
     def request(self, route: str, body: dict[str, Any] | None = None) -> Any:
         """Raises SwarmError."""
         content = None if body is None else json.dumps(body).encode()
-        request = urllib.request.Request(self._url + route, content, {"Content-Type": "application/json"})
+        request = urllib.request.Request(self.url + route, content, {"Content-Type": "application/json"})
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         try:
             with opener.open(request, timeout=SERVER_TIMEOUT_S) as response:
