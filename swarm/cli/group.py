@@ -42,10 +42,13 @@ def run(options: argparse.Namespace) -> int:
     if (options.action == "remove") != (options.peer is not None):
         raise ConfigError("only swarm group remove takes a name, and it needs one", do="swarm group remove NAME")
     home = Home.open(options.home, exclusive=False)
-    group, keypair = OwnedGroup(home.path), Keypair(home.key_bytes())
+    group = OwnedGroup(home.path)
+    keypair = Keypair(home.key_bytes())
     if not group.exists():
         raise ConfigError(f"{home.path} has no group", do="invite its first member: swarm invite NAME --group")
-    return (_remove if options.action == "remove" else _list)(options, home, group, keypair)
+    if options.action == "remove":
+        return _remove(options, home, group, keypair)
+    return _list(options, home, group, keypair)
 
 
 def _list(options: argparse.Namespace, home: Home, group: OwnedGroup, keypair: Keypair) -> int:
@@ -54,7 +57,8 @@ def _list(options: argparse.Namespace, home: Home, group: OwnedGroup, keypair: K
     from swarm.session.group.owner_boards import call_boards
 
     rolls = asyncio.run(call_boards(home))
-    roster, removed, online = group.roster(), group.removed(), {member for roll in rolls for member in roll.online}
+    roster = group.roster()
+    removed = group.removed()
     cards = dict(roster.cards)
     for card in (card for roll in rolls for card in roll.cards):
         with contextlib.suppress(NetworkError):
@@ -62,8 +66,9 @@ def _list(options: argparse.Namespace, home: Home, group: OwnedGroup, keypair: K
             if ticket.owner == keypair.peer_id and not refusal_of(ticket, roster, removed):
                 cards[ticket.holder] = card
     absent = "offline" if rolls else "unknown"
+    states = {member: "online" for roll in rolls for member in roll.online} | dict.fromkeys(removed, "removed")
     members = [
-        {"name": card.name, "id": one, "state": "removed" if one in removed else "online" if one in online else absent}
+        {"name": card.name, "id": one, "state": states.get(one, absent)}
         for one, card in sorted(cards.items(), key=lambda item: item[1].name)
     ]
     problems = {member: problem for roll in rolls for member, problem in roll.problems.items()}
@@ -88,8 +93,7 @@ def _remove(options: argparse.Namespace, home: Home, group: OwnedGroup, keypair:
         ask_peer(home.path, "status")  # a running peer applies it to its run
     except NotRunning:
         with contextlib.suppress(SwarmError):  # the last run may be someone else's
-            remove.check_owner(saved_run(home), keypair.peer_id)
-            remove.run(argparse.Namespace(**vars(options) | {"peer": key, "run_id": None}))
+            remove.remove_from_run(home, saved_run(home), key, timeout_s=options.join_timeout_s)
     return 0
 
 

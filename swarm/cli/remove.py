@@ -35,24 +35,32 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
+    from swarm.session.current_run import current_run
+
+    home, config = current_run(options.home, options.run_id)
+    remove_from_run(home, config, options.peer, timeout_s=options.join_timeout_s)
+    return 0
+
+
+def remove_from_run(home: Home, config: RunConfig, peer: str, *, timeout_s: float) -> None:
+    """Remove the peer with this name or id, and print what was done. Raises SwarmError."""
     from swarm.network.access.membership import Membership  # here, because --help must not wait for hivemind
     from swarm.network.wire.keys import Keypair, friendly_name
     from swarm.participant.access_file import load_access
     from swarm.participant.contributor_book import read_names
-    from swarm.session.current_run import current_run
     from swarm.session.run_survey import survey_run
 
-    home, config = current_run(options.home, options.run_id)
     keypair = Keypair(home.key_bytes())
     check_owner(config, keypair.peer_id)
     folder = home.run_folder(config.run_id)
-    with survey_run(home, config, timeout_s=options.join_timeout_s) as survey:
-        memory, observer = load_access(folder), survey.observer
+    with survey_run(home, config, timeout_s=timeout_s) as survey:
+        memory = load_access(folder)
+        observer = survey.observer
         if survey.mailbox is not None:  # it knows the invitation of a friend who has only taken turns
             memory = survey.mailbox.network.membership.memory
         # a peer that has chosen no name is shown under one that is made from its id
         names = {peer_id: friendly_name(peer_id) for peer_id in memory.met} | read_names(folder)
-        key = find_peer(options.peer, observer.seen() if observer else (), names)
+        key = find_peer(peer, observer.seen() if observer else (), names)
         check_other(key, keypair)
         members = observer.network.membership if observer else Membership()
         members.enter(config, memory)
@@ -72,7 +80,6 @@ def run(options: argparse.Namespace) -> int:
     if invitation := members.open_invitation_of(key):
         print(f"Its invitation is for a crowd and stays valid.\nswarm remove {invitation}")
         print("withdraws it, and also removes all who came with it and whom your peer has not met.")
-    return 0
 
 
 def _fetch_last_copy(observer: Observer, member: str, home: Home) -> None:

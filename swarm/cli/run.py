@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Any
 from swarm.errors import ConfigError, NetworkError
 from swarm.host.home import Home
 from swarm.host.program import CommandParser, add_join_timeout, guarded
+from swarm.host.store.run_store import RunStore
 from swarm.units import format_count, parse_count, parse_number
 
 if TYPE_CHECKING:
@@ -93,7 +94,6 @@ def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: R
     from swarm.averaging.state.finality import total_tokens
     from swarm.averaging.texts.plan import TextPlan
     from swarm.network.wire.keys import Keypair
-    from swarm.participant.mailbox.snapshot_files import keep_checkpoint
     from swarm.participant.text.text_limits import limit_text
     from swarm.train.storage.amendment_file import (
         amendment_lock,
@@ -103,7 +103,6 @@ def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: R
         save_amendment,
     )
     from swarm.train.storage.left_histories import export_command
-    from swarm.train.storage.result_file import save_stopped_tokens
 
     folder, keypair, rollback = home.run_folder(config.run_id), Keypair(home.key_bytes()), None
     if options.action == "rollback":
@@ -129,7 +128,7 @@ def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: R
         if options.check:
             print("Nothing was changed; without --check it is")
             return 0
-    replaced = keep_checkpoint(folder, kept[-1].path) if rollback is not None else None
+    replaced = RunStore(folder).keep_checkpoint(kept[-1].path) if rollback is not None else None
     with amendment_lock(folder):
         before = load_amendment(folder)  # the owner's peer may have signed another one meanwhile
         amendment = next_amendment(
@@ -156,7 +155,7 @@ def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: R
     elif rollback is None and survey.observer and (told := _tell_peers(survey.observer, amendment)):
         print(f"Notified {told} peer{'s' * (told != 1)}; the change takes effect with the next round")
         if amendment.changes.is_stopped:
-            save_stopped_tokens(folder, survey.live_tokens)
+            RunStore(folder).save_stopped_tokens(survey.live_tokens)
             print(f"They have trained about {survey.live_tokens:,} tokens. To fetch that model, run: {resume}")
     else:
         print(f"It takes effect when you start your peer: {resume}")
@@ -264,11 +263,10 @@ def _table(kept: Sequence[KeptVersion]) -> str:
 
 def _progress(folder: Path, config: RunConfig, survey: RunSurvey) -> int:
     """The tokens of the furthest known copy."""
-    from swarm.train.storage.amendment_file import kept_versions
     from swarm.ui.journal import last_progress
 
-    known = [survey.live_tokens, survey.mailbox_tokens, *(kept.tokens for kept in kept_versions(folder, config))]
-    if (progress := last_progress(folder)) is not None:
+    known = [survey.live_tokens, survey.mailbox_tokens, RunStore(folder).progress(config, is_quick=True).tokens]
+    if (progress := last_progress(folder)) is not None:  # the swarm may have been ahead of the last checkpoint
         known.append(progress.swarm_tokens)
     return max(known)
 

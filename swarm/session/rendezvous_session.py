@@ -30,6 +30,10 @@ if TYPE_CHECKING:
 _POLL_S, _ADDRESSES_S, _ECHO_S = 0.25, 15.0, 1.0
 _MEMORY_BYTES = 2**29
 """what a small server can spare; it limits the uploads to the mailbox that are in memory at once"""
+_NO_PUBLIC_ADDRESS = (
+    "This machine has no public address. If it has one outside, as cloud machines do, add "
+    "--listen /ip4/0.0.0.0/tcp/PORT --announce /ip4/ADDRESS/tcp/PORT."
+)
 MAILBOX_FOLDER = "mailbox"
 
 
@@ -135,24 +139,22 @@ class _RendezvousSession:
             time.sleep(_POLL_S)
 
     def _announce_address(self, network: Network) -> None:
-        from swarm.network.wire.maddr import best_maddrs, maddr_scope
+        from swarm.network.wire.maddr import best_maddrs, is_public
 
-        maddrs = best_maddrs(network.maddrs)
-        is_public = any(maddr_scope(maddr) == 3 for maddr in maddrs)
-        maddrs = [maddr for maddr in maddrs if maddr_scope(maddr) == 3 or not is_public]
+        best = best_maddrs(network.maddrs)
+        public = [maddr for maddr in best if is_public(maddr)]
+        maddrs = public or best
         if maddrs == self._maddrs:
             return
+        event = NewAddress if self._maddrs else Ready
         self._emit(
-            (NewAddress if self._maddrs else Ready)(
+            event(
                 run_id="",
                 peer_id=network.peer_id,
                 maddrs=network.maddrs,
                 join=shlex.join(["python", "-m", "swarm.peer", "--new-swarm", "--rendezvous", *maddrs]),
                 to_add="It starts a run through this peer, on a model and data of their choice.",
-                note=""
-                if is_public
-                else "This machine has no public address. If it has one outside, as cloud machines "
-                "do, add --listen /ip4/0.0.0.0/tcp/PORT --announce /ip4/ADDRESS/tcp/PORT.",
+                note="" if public else _NO_PUBLIC_ADDRESS,
             )
         )
         self._maddrs = maddrs

@@ -15,8 +15,9 @@ from swarm.config.describe import model_name
 from swarm.errors import SwarmError
 from swarm.events import Event, Progress
 from swarm.host.home import Home
+from swarm.host.store.run_store import RunStore
 from swarm.participant.stage_map import format_stage
-from swarm.train.storage.validation_record import read_validations
+from swarm.train.storage.validation_record import read_validations, shown_curve
 from swarm.ui.blocks import ending_block, friend_line, wrap_words
 from swarm.ui.journal import json_safe, last_progress
 from swarm.ui.peer_summary import summarise_peer
@@ -98,7 +99,7 @@ class Dashboard:
         """Restore the last progress from a run's folder, so that a paused peer can show it."""
         self._run_id, last = folder.name, last_progress(folder)
         with contextlib.suppress(OSError, SwarmError):
-            self._model = model_name(run_from_json((folder / "run.json").read_bytes()))
+            self._model = model_name(run_from_json(RunStore(folder).config.path.read_bytes()))
         self.recall_validations(folder)
         if last is not None:
             idle = dataclasses.replace(
@@ -197,7 +198,7 @@ def page_data(
         "can_invite": bool(ready and ready.can_invite),
         "friend": friend_line(ready) if ready else None,
         "maddrs": ready.maddrs if ready else [],
-        "validations": [result.as_json() for result in status.validations],
+        "validations": [result.as_json() for result in shown_curve(status.validations)],
         "member_scores": [score.as_json() for score in status.members],
         "held_out_age": age_of(status.validations[-1]) if status.validations else "",
         "counted": status.counted_share,

@@ -18,7 +18,7 @@ import socket
 from collections.abc import Iterable, Sequence
 
 from swarm.network.wire.interfaces import IpAddress, interface_addresses
-from swarm.network.wire.maddr import host_and_port, host_of, host_scope, is_forwarded, maddr_scope
+from swarm.network.wire.maddr import host_and_port, host_of, host_scope, is_forwarded, is_public
 from swarm.network.wire.timeouts import wait_for
 
 MIN_PORT = 1024
@@ -44,7 +44,7 @@ def choose_maddrs(maddrs: Iterable[str], *, seen: str | None, own: Sequence[IpAd
     """At most two of the addresses that others name for a peer: one on the internet, and the one that is nearest to
     this machine."""
     allowed = allowed_maddrs(maddrs, seen=seen, own=own)
-    public = [maddr for maddr in allowed if maddr_scope(maddr) == 3]
+    public = [maddr for maddr in allowed if is_public(maddr)]
     local = sorted(set(allowed) - set(public), key=lambda maddr: (-_shared_bits(str(host_of(maddr)), own), maddr))
     return [*public[:1], *local[:1], *public[1:], *local[1:]][:MAX_HEARSAY_MADDRS]
 

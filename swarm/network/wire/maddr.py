@@ -23,6 +23,7 @@ from swarm.network.wire.interfaces import interface_addresses
 from swarm.network.wire.keys import MAX_PEER_ID_CHARACTERS
 from swarm.network.wire.relay_address import is_relayed, relay_in, through_relay
 
+INTERNET_SCOPE = 3
 EXAMPLE = "/ip4/203.0.113.7/tcp/31337/p2p/12D3KooW..."
 MAX_MADDR_CHARACTERS = 400
 _FORWARDED = re.compile(r"(?P<via>(?:(?:/[^/]+){4})?/p2p/(?P<id>[1-9A-HJ-NP-Za-km-z]{20,80}))/p2p-circuit/p2p/[^/]+")
@@ -112,8 +113,13 @@ def maddr_scope(maddr: str) -> int:
     """How far an address reaches: 3 the internet, 2 the local network, 1 containers and relays, 0 this machine."""
     address = host_and_port(maddr)
     if address is None:
-        return 3 if maddr.startswith("/dns") else 1
+        return INTERNET_SCOPE if maddr.startswith("/dns") else 1
     return host_scope(address[0])
+
+
+def is_public(maddr: str) -> bool:
+    """Whether the address can be reached from the internet."""
+    return maddr_scope(maddr) == INTERNET_SCOPE
 
 
 def host_scope(host: str) -> int:
@@ -127,7 +133,7 @@ def host_scope(host: str) -> int:
         return 0
     if ip.is_link_local or ip in ipaddress.ip_network("172.17.0.0/16"):
         return 1  # docker's default bridge cannot be reached from outside
-    return 3 if ip.is_global else 2  # 100.64.0.0/10, behind a carrier's NAT, is not the internet
+    return INTERNET_SCOPE if ip.is_global else 2  # 100.64.0.0/10, behind a carrier's NAT, is not the internet
 
 
 def ranked(maddrs: list[str]) -> list[str]:
@@ -179,7 +185,7 @@ def who_can_join(maddrs: Sequence[str]) -> str:
     if relay_in(maddrs):
         return ""
     maddrs = [*maddrs, *located_forwarders(maddrs)]
-    public = [maddr for maddr in maddrs if maddr_scope(maddr) == 3]
+    public = [maddr for maddr in maddrs if is_public(maddr)]
     if any(not maddr.startswith("/ip6") for maddr in public):
         return ""
     if public:

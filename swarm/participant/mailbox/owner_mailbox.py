@@ -7,6 +7,7 @@ import hashlib
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from pathlib import Path
 
 from swarm.config import PeerConfig, RunConfig
 from swarm.events import Check, Event, Warning
@@ -45,17 +46,17 @@ class OwnerMailbox:
         if not can_use_mailbox(run) or not (rendezvous := named_rendezvous(PeerConfig(), home, run)):
             yield None
             return
-        folder, keypair, now = home.run_folder(run.run_id), Keypair(home.key_bytes()), time.time()
-        ticket = Ticket(run_id=run.run_id, owner=keypair.peer_id)
+        folder = home.run_folder(run.run_id)
+        owner = Keypair(home.key_bytes())
         with contextlib.ExitStack() as stack:
-            try:
-                stack.enter_context(Home.open(home.path))
-            except HomeInUse:
-                save_run_key(folder, secret := invitation_secret(run, folder, keypair))
-                invitation = ticket.grant(keypair, "member", Keypair(secret).peer_id, date=now + GUEST_S, uses=1)
-                keypair = deputy_of(keypair)
-                ticket = invitation.grant(Keypair(secret), "peer", keypair.peer_id, date=now)
-            stack.callback((network := Network(keypair)).stop)
+            if _try_lock(home, stack):
+                keypair = owner
+                ticket = Ticket(run_id=run.run_id, owner=owner.peer_id)
+            else:  # the owner's peer is using that identity in another run
+                keypair = deputy_of(owner)
+                ticket = _invite_deputy(run, folder, owner)
+            network = Network(keypair)
+            stack.callback(network.stop)
             network.membership.ticket = encode(ticket)
             network.membership.enter(run, load_access(folder))
             network.run(
@@ -63,7 +64,8 @@ class OwnerMailbox:
                     folder=home.path, listen=[], announce=[], initial_peers=[], observe=True, rendezvous=rendezvous
                 )
             )
-            network.run((mailbox := RunMailbox(network, folder, emit)).look())
+            mailbox = RunMailbox(network, folder, emit)
+            network.run(mailbox.look())
             yield cls(run, network, mailbox)
 
     @property
@@ -84,3 +86,23 @@ class OwnerMailbox:
     def withdraw(self, say: Callable[[str], None]) -> None:
         if self.network.run(self.mailbox.withdraw(self.run)):
             say("Its text and its model are deleted from the mailbox")
+
+
+def _try_lock(home: Home, stack: contextlib.ExitStack) -> bool:
+    """Keep peers out of the home folder until `stack` closes. Returns False if one is running there."""
+    try:
+        stack.enter_context(Home.open(home.path))
+    except HomeInUse:
+        return False
+    return True
+
+
+def _invite_deputy(run: RunConfig, folder: Path, owner: Keypair) -> Ticket:
+    """A short-lived ticket for the owner's deputy, which enters the run like an invited member."""
+    now = time.time()
+    secret = invitation_secret(run, folder, owner)
+    save_run_key(folder, secret)  # unlike the owner, the deputy cannot derive the key of the mailbox
+    invitee = Keypair(secret)
+    ticket = Ticket(run_id=run.run_id, owner=owner.peer_id)
+    invitation = ticket.grant(owner, "member", invitee.peer_id, date=now + GUEST_S, uses=1)
+    return invitation.grant(invitee, "peer", deputy_of(owner).peer_id, date=now)
