@@ -2,6 +2,7 @@
 
     swarm start HuggingFaceTB/SmolLM2-135M-Instruct chats.jsonl
     swarm start ./my-model notes/ --rank 8 --epochs 2
+    swarm start EleutherAI/pythia-14m roneneldan/TinyStories --from-scratch
     swarm start                 resume your last run
 
 The run trains LoRA adapters. Your text stays on this machine unless you agree to share it. Ctrl+C stops the peer, and
@@ -22,7 +23,7 @@ from swarm.config import PeerConfig
 from swarm.config.peer import MODEL_OPTIONS
 from swarm.errors import ConfigError
 from swarm.host.program import confirm, guarded, print_stderr
-from swarm.new_run.chosen_text import choose_text
+from swarm.new_run.chosen_text import choose_data
 from swarm.new_run.early_checks import check_early
 from swarm.new_run.label_column import with_label_column
 from swarm.new_run.moved_text import run_of_moved_text
@@ -78,7 +79,9 @@ def _agrees_to_share(config: PeerConfig) -> bool:
     if run_of_moved_text(config):
         return True
     check_early(config)  # a wrong path should not wait for an answer
-    text = choose_text(str(config.data), all_files=config.all_files)
+    text = choose_data(config)
+    if text.hub is not None:
+        return False
     options = options_of(config, text)
     home = Path(config.home).expanduser()
     for file in reversed(list_run_files(home, text.name)):
@@ -104,7 +107,7 @@ def make_parser() -> argparse.ArgumentParser:
     parser = verb_parser("start", __doc__, _SHOWN)
     parser.usage = "%(prog)s [MODEL DATA] [options]"
     parser.add_argument("model_name", nargs="?", metavar="MODEL", help="folder or Hugging Face id of the model")
-    parser.add_argument("data_path", nargs="?", metavar="DATA", help="file, folder or pattern with chats or text")
+    parser.add_argument("data_path", nargs="?", metavar="DATA", help="file, folder, pattern or hub data set")
     for flag, (_, text) in _OPPOSITES.items():
         parser.add_argument(flag, action="store_true", help=text)
     return parser

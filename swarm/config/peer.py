@@ -124,7 +124,7 @@ class PeerConfig:
     """local copy of a LoRA run's base model, or swarm to download it from peers"""
     data: str | None = option(None, MACHINE, _FOLDER)
     """the only folder where a run that you join may read text files; peers with later parts of the model can read them,
-    too. With --model: the file, folder or pattern to train on"""
+    too. With --model: the file, folder, pattern or hub data set to train on"""
     spare_disk: int | None = option(None, MACHINE, Value("SIZE", parse_bytes))
     """disk limit for spare copies of fragments and for shared text (20MB of text are always allowed); 0: no copies
     (default: a tenth of what is free, 20GB at most)"""
@@ -234,6 +234,10 @@ class PeerConfig:
     """train all weights from random values; only the model's architecture and tokenizer are used"""
     max_fragments: int | None = option(None, MACHINE, count(1, MAX_FRAGMENTS))
     """hold at most this many fragments of the model, wherever the swarm needs them (default: as many as fit)"""
+    subset: str | None = option(None, MODEL, Value("NAME", str, "a name", bool), sets="data.subset")
+    """subset of a data set on the hub (default: its default one)"""
+    split: str | None = option(None, MODEL, Value("NAME", str, "a name", bool), sets="data.split")
+    """split of a data set on the hub (default: train)"""
 
     def without_model(self) -> PeerConfig:
         """Without the options that a new run file is made from."""

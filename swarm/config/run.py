@@ -238,6 +238,11 @@ class RunConfig:
         return self.lowest_format >= 2 and bool(self.base_digests)
 
     @property
+    def has_common_text(self) -> bool:
+        """Whether all peers get the same text, from each other or from a commit on the hub."""
+        return self.share_text or (self.loop is None and all(one.commit for one in self.named_sources().values()))
+
+    @property
     def shares_tokenizer(self) -> bool:
         return bool(self.tokenizer_digest) and is_path(self.tokenizer)
 

@@ -1,5 +1,5 @@
-"""Finds the files that `--data` names for a new run: a file, a folder or a pattern. It imports no large library, so
-that a wrong path is reported immediately."""
+"""Finds what `--data` names for a new run: a file, a folder, a pattern or a data set on the hub. It imports no large
+library, so that a wrong path is reported immediately."""
 
 from __future__ import annotations
 
@@ -7,12 +7,17 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
+from swarm.config import PeerConfig
 from swarm.data.files.local_files import LocalFiles, NoFileMatches, split_pattern
 from swarm.data.files.named_splits import divide_files
 from swarm.errors import ConfigError
+from swarm.host.installation import require
 
 MAX_EVAL_FILES_NAMED = 8
 """A run config has little room."""
+HUB_PREFIX = "hf://datasets/"
+_HUB_DATA = re.compile(rf"(?P<prefix>{HUB_PREFIX}|https://huggingface\.co/datasets/)?(?P<id>\w[\w.-]*/\w[\w.-]*)", re.A)
+_FILE_ENDINGS = ".txt .md .json .jsonl .ndjson .csv .tsv .parquet .arrow .xlsx .docx .pdf .gz .zst .zip".split()
 
 
 @dataclass(frozen=True)
@@ -27,6 +32,42 @@ class ChosenText:
     paths: tuple[Path, ...] = ()
     all_files: bool = False
     """Same as the run config key `all_files`"""
+    hub: str | None = None
+    """The id of a data set on the hub, in which case there are no `paths`"""
+
+
+def choose_data(config: PeerConfig) -> ChosenText:
+    """The text of a command with `--model`. The hub is not asked yet. Raises ConfigError."""
+    data = str(config.data)
+    if (hub := _hub_id(data)) is None:
+        text = choose_text(data, all_files=config.all_files)
+        if config.subset or config.split:
+            raise ConfigError(
+                f"{'--subset' if config.subset else '--split'} is only for a data set on the hub",
+                why=f"{data} is on this machine",
+                do=f"name the files to train on, or the data set as {HUB_PREFIX}OWNER/NAME",
+            )
+        return text
+    require("datasets", f"the data set {hub}")
+    if config.eval_data is not None:
+        raise ConfigError(
+            "--eval-data cannot be used with a data set on the hub",
+            why="all peers validate on its validation split, or on a held-out part of it",
+            do="leave it out, and score your file afterwards with swarm evaluate --data",
+        )
+    if Path(hub).exists():
+        why = "the `datasets` library would read that folder instead"
+        raise ConfigError(f"{hub} is also a folder here", why=why, do="run the command in another folder")
+    summary = f"the data set {hub}, which each peer reads from the hub"
+    return ChosenText(run_name(hub.partition("/")[2]), HUB_PREFIX + hub, summary, 0, hub=hub)
+
+
+def _hub_id(data: str) -> str | None:
+    """OWNER/NAME is a path if the folder OWNER exists, or if it ends like a file, so that typos fail at once."""
+    if (match := _HUB_DATA.fullmatch(data)) is None:
+        return None
+    looks_local = Path(data).parent.exists() or Path(data).suffix.lower() in _FILE_ENDINGS
+    return match["id"] if match["prefix"] or not looks_local else None
 
 
 def choose_text(data: str, *, all_files: bool = False, option: str = "--data") -> ChosenText:

@@ -11,7 +11,7 @@ from swarm.errors import ConfigError, did_you_mean
 from swarm.host.installation import require
 from swarm.host.presets import run_file
 from swarm.network.nat.relay_choice import require_iroh
-from swarm.new_run.chosen_text import choose_text
+from swarm.new_run.chosen_text import choose_data, choose_text
 from swarm.new_run.from_model import check_sharing_options
 from swarm.units import format_bytes, is_path
 
@@ -28,7 +28,7 @@ def check_early(config: PeerConfig) -> str:
         check_model_path(config.model)
         if config.eval_data is not None:
             choose_text(config.eval_data, all_files=config.all_files, option="--eval-data")
-        return warn_of_little_text(choose_text(config.data, all_files=config.all_files).num_bytes)
+        return warn_of_little_text(choose_data(config).num_bytes)
     if config.data is not None and not Path(config.data).expanduser().exists():
         raise no_such_folder(Path(config.data))
     return warn_of_little_text(check_run_file(config)) if config.new_swarm else ""

@@ -10,10 +10,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from swarm.config import AccessConfig, PeerConfig, RunConfig, load_run
+from swarm.data.sources.hub_commits import current_commits, with_commits
 from swarm.errors import ConfigError
 from swarm.events import Check, Warning
 from swarm.host.home import Home
-from swarm.new_run.chosen_text import ChosenText, choose_text, with_tilde
+from swarm.new_run.chosen_text import ChosenText, choose_data, with_tilde
 from swarm.new_run.commented_yaml import commented_yaml
 from swarm.new_run.from_adapter import adapter_digest, merged_model_folder
 from swarm.new_run.overrides import given_settings
@@ -38,15 +39,15 @@ TEXT_SIZE_TOLERANCE = 0.1
 def write_run_file(config: PeerConfig, home: Home, emit: Callable[[Check | Warning], object]) -> PeerConfig:
     """Find the run file of this command, or choose settings and write one. Returns the config of a peer that starts
     from that file. Raises ConfigError for a model, text or run file that cannot be used."""
-    assert config.data is not None, "parse_peer_config asks for it"
-    text = choose_text(config.data, all_files=config.all_files)
-    emit(Check("files", text.summary, 0.0))  # at once: what follows takes seconds
+    text = choose_data(config)
+    emit(Check("data" if text.hub else "files", text.summary, 0.0))  # at once: what follows takes seconds
     began = time.monotonic()
     file, warnings = find_run_file(config, home.path, text)
     if file is None or (config.new_data and file.has_other_text(text)):
         edited = file if file is not None and file.is_edited else None
         if edited is not None:
             run, tokens, remark = load_run(edited.path), 0, "with your edits"
+            run = with_commits(run, current_commits(run, renew=True)) if text.hub else run
         else:
             run, size = run_from_model(config, lambda text: emit(Check("model", text, 0.0)))
             tokens = size.tokens
@@ -116,8 +117,7 @@ def run_from_model(config: PeerConfig, say: Callable[[str], object] = lambda tex
     from swarm.new_run.settings import USUAL_SWARM, choose_settings
     from swarm.new_run.shared_model import shared_model_folder
 
-    assert config.data is not None, "parse_peer_config asks for it"
-    text = choose_text(config.data, all_files=config.all_files)
+    text = choose_data(config)
     upload = config.expected_upload or USUAL_SWARM.upload_bytes_per_s
     if config.from_scratch and adapter_digest(Path(str(config.model)).expanduser()):
         raise ConfigError("--from-scratch needs a model", why=f"{config.model} is an adapter", do="name its base model")

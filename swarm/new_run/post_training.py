@@ -23,8 +23,7 @@ from swarm.data.rewards.answers import THOUGHT_TOKENS, may_think
 from swarm.data.rewards.reward import Reward, RewardSource
 from swarm.data.rewards.rollouts import Rollout
 from swarm.data.sources.found_format import holds_pairs, with_found_formats
-from swarm.data.sources.shards import find_shards
-from swarm.data.sources.text_size import USUAL_SHARE
+from swarm.data.sources.text_size import USUAL_SHARE, typical_samples
 from swarm.data.stream.readable_samples import format_answers
 from swarm.data.text.tokenizer import tokenise_texts
 from swarm.errors import ConfigError
@@ -61,7 +60,7 @@ def with_prompt_rows(
     `longest_row(tokens)`: the longest row that is allowed if one of that length is needed. Raises SwarmError if the
     prompts or the reward cannot be used."""
     (source,), (phase,), encoder = run.sources.values(), run.phases, AnswerEncoder(tokenizer)
-    samples = (sample for shard in find_shards(source, files=LocalFiles()) for sample in shard.samples() if sample.text)
+    samples = (sample for sample in typical_samples(source, LocalFiles())[0] if sample.text)
     records = [json.loads(sample.text) for sample in spread_sample(samples, PROMPTS_MEASURED)]
     records = [record for record in records if record["answer"] or reward.path is not None]
     with contextlib.closing(Reward(reward)) as scorer:

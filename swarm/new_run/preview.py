@@ -19,6 +19,7 @@ from swarm.data.base.batch import Batch
 from swarm.data.files.local_files import FilesBelow, LocalFiles
 from swarm.data.rewards.rollouts import Rollout, RolloutSampler, has_signal
 from swarm.data.sources.found_format import with_found_formats
+from swarm.data.sources.hub_commits import describe_hub_source
 from swarm.data.sources.left_out import MAX_SHOWN
 from swarm.data.sources.shards import find_eval_shards, find_shards
 from swarm.data.sources.text_size import measure_text
@@ -32,7 +33,7 @@ from swarm.host.device import choose_device
 from swarm.host.presets import run_file
 from swarm.model.architecture import architecture
 from swarm.model.export.gguf_file import GGUF_FAMILIES
-from swarm.new_run.chosen_text import choose_text
+from swarm.new_run.chosen_text import choose_data
 from swarm.new_run.from_model import find_run_file, run_from_model
 from swarm.new_run.post_training import format_groups, format_pairs
 from swarm.new_run.settings import USUAL_SWARM
@@ -59,7 +60,7 @@ def preview_run(config: PeerConfig) -> Iterator[str]:
     if config.model is None:
         run = load_run(run_file(config.run))
     else:
-        text = choose_text(str(config.data), all_files=config.all_files)
+        text = choose_data(config)
         file, warnings = find_run_file(config, Path(config.home).expanduser().absolute(), text)
         run = run_from_model(config)[0] if file is None else load_run(file.path)
         if file is not None:
@@ -89,7 +90,11 @@ def preview_run(config: PeerConfig) -> Iterator[str]:
 def _text(run: RunConfig, files: LocalFiles, config: PeerConfig) -> Generator[str, None, Batch]:
     """Returns the sample that it has shown."""
     tokenizer, reward = load_tokenizer(run), find_reward(run, config.reward)
-    size, total = measure_text(run, tokenizer, files), run.train.total_tokens
+    size = measure_text(run, tokenizer, files, with_hub=config.model is not None and len(run.sources) == 1)
+    total = run.train.total_tokens
+    for source in run.named_sources().values():
+        if source.hub is not None:
+            yield from _item("data", describe_hub_source(source))
     if summary := files.summary():
         yield from _item("files", summary + ("; sent to everyone who joins" if run.share_text else ""))
         yield from format_files(files.found())
@@ -173,7 +178,7 @@ def _needs(run: RunConfig, config: PeerConfig, sample: Batch) -> Iterator[str]:
     try:
         plan = plan_holding(run, config, device=device, statuses={}, peer_id="")
     except DoesNotFit:
-        if not run.share_text:
+        if not run.has_common_text:
             raise
         yield from _item("memory", "too little to train: this peer would serve the text and collect the result")
         yield from _larger_friends(run)

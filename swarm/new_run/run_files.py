@@ -24,6 +24,7 @@ from swarm.config import PeerConfig, RunConfig, load_run
 from swarm.config.peer import NEW_RUN, OPTIONS
 from swarm.config.reader import dataclass_from_dict
 from swarm.data.rewards.reward import RewardSource
+from swarm.data.sources.hub_commits import commits_of, current_commits
 from swarm.errors import ConfigError
 from swarm.host.home import atomic_write
 from swarm.host.saved_run import saved_runs
@@ -82,6 +83,9 @@ class RunFile:
 
     def has_other_text(self, text: ChosenText) -> bool:
         """Whether the text has changed since this file was written. True if that is unknown."""
+        if text.hub is not None:
+            run = load_run(self.path)
+            return current_commits(run, renew=True) != commits_of(run)
         return self.inputs is None or self.inputs.text_stamp != _stamp(text, self.inputs.options)
 
 

@@ -49,6 +49,8 @@ from swarm.new_run.post_training import (
 from swarm.new_run.row_length import row_limit
 
 HELD_OUT_PERCENT = 5.0
+ONE_EPOCH_TOKENS = 50_000_000
+"""A larger data set of the hub is read once by default"""
 HELD_OUT_ANSWERS, HELD_OUT_REWARDS = (30, 10), (50, 15)
 """Rows to hold out of a small file, and the highest percentage: for supervised runs, and for pairs or prompts"""
 USUAL_SEQUENCE, SHORTEST_SEQUENCE = 256, 64
@@ -135,19 +137,24 @@ def choose_settings(
         text_field=field,
         held_out_percent=HELD_OUT_PERCENT,
         all_files=text.all_files,
-        eval_files=choose_eval_files(text, eval_data),
+        eval_files=[] if text.hub else choose_eval_files(text, eval_data),
     )
     chats = SourceConfig(
         format="chat", prompt_field=prompt_field, columns=columns or {}, system_prompt=system_prompt, **asdict(data)
     )
+    sources = {"chats": chats} if chat else {}
+    if text.hub is not None:
+        from swarm.new_run.hub_data import hub_source  # `datasets` is optional
+
+        sources = {"data": hub_source(text.hub, chats if chat else SourceConfig(**asdict(data)), given)}
     run = with_objective(
         RunConfig(
             name=text.name,
             model=ModelConfig(source=model, lora=LoraConfig() if lora else None),
             tokenizer=model,
             format=SPOKEN_FORMATS[1],
-            data=None if chat else data,
-            sources={"chats": chats} if chat else {},
+            data=None if sources else data,
+            sources=sources,
         ),
         reward=source,
         may_use_pairs=may_use_pairs,
@@ -181,12 +188,15 @@ def choose_settings(
         return chosen or row_limit(run, config, needed, memory_bytes=memory, sampled_at_once=sampled)
 
     run = run if source is None else with_prompt_rows(run, tokenizer, source, longest_row=longest_row)
-    size = measure_text(run, tokenizer, LocalFiles())
+    size = measure_text(run, tokenizer, LocalFiles(), with_hub=True)
+    if text.hub is not None and size.tokens >= ONE_EPOCH_TOKENS:
+        epochs = epochs or 1.0
     has_examples = any(one.format != "text" for one in run.sources.values())
     run = _with_enough_held_out(run, size.documents) if has_examples else run
     most = longest_row(ESTIMATE_MARGIN * size.usual_longest if has_examples else 0)
     train = _steps_for(run, size, most=most, epochs=epochs, given=given)
-    if rules_of(run).balances_texts and not given.keys() & {"train.total_tokens", "phases", "phases.tokens"}:
+    has_own_texts = rules_of(run).balances_texts and text.hub is None
+    if has_own_texts and not given.keys() & {"train.total_tokens", "phases", "phases.tokens"}:
         train = replace(train, epochs=epochs or min(DEFAULT_EPOCHS, round(train.total_tokens / max(1, size.tokens), 1)))
     rate = choose_rate(layers=text_config.num_hidden_layers, width=text_config.hidden_size, lora=lora)
     rate = float(f"{rate * run.objective.rate_factor:.2g}")
@@ -236,7 +246,8 @@ def _steps_for(
     if run.objective.compares_pairs:
         epochs = epochs or choose_passes(size.documents / PAIRS_PER_STEP)
     # rows are never shortened below the longest chat, which thus pins a length that the user has chosen
-    longest = most if "train.sequence_length" in given else size.longest if run.sources else 0
+    longest = size.longest if any(source.format != "text" for source in run.sources.values()) else 0
+    longest = most if "train.sequence_length" in given else longest
     return choose_steps(size.tokens, most=most, longest_chat=longest, epochs=epochs)
 
 

@@ -18,7 +18,7 @@ from swarm.host.program import default_home, start_words
 from swarm.host.saved_run import saved_runs
 from swarm.host.store.run_store import RunStore
 from swarm.model.export.hf_folder import RUN_FILE
-from swarm.new_run.chosen_text import choose_text, with_tilde
+from swarm.new_run.chosen_text import choose_data, with_tilde
 from swarm.new_run.from_model import find_run_file
 from swarm.new_run.run_files import is_private
 from swarm.units import format_count
@@ -64,7 +64,7 @@ def _with_edited_file(config: PeerConfig, home: Home) -> PeerConfig:
     if config.model is None:
         return config
     with contextlib.suppress(OSError, SwarmError):  # the files may have changed since the start
-        text = choose_text(str(config.data), all_files=config.all_files)
+        text = choose_data(config)
         file, _ = find_run_file(config, home.path, text)
         if file is not None and (file.inputs is None or file.is_edited):
             return dataclasses.replace(config.without_model(), run=str(file.path))

@@ -16,6 +16,7 @@ from swarm.data.files.local_files import FilesBelow
 from swarm.data.shared.division import Division, divides_text
 from swarm.data.shared.manifest import file_sources
 from swarm.data.shared.shared_files import SharedFiles
+from swarm.data.sources.hub_commits import describe_hub_source
 from swarm.data.sources.text_size import measure_text
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.events import Check, Event, Warning
@@ -59,6 +60,7 @@ class PeerText:
             self.shared = SharedText(entry.run, entry.folder, entry.files, network, config, emit)
         self._division = Division(self._reader, lambda: reports_of_others(network)) if divides_text(entry.run) else None
         self._is_reader = False
+        self._has_data = config.data is not None
         self._status: tuple[float, TextStatus] | None = None
 
     def status(self) -> TextStatus | None:
@@ -100,6 +102,7 @@ class PeerText:
             )
             self._count_passes()
         self._declare_text()
+        self._name_hub_sources()
         files = entry.files.local if isinstance(entry.files, SharedFiles) else entry.files
         if files is None or not file_sources(entry.run):
             return stream
@@ -125,6 +128,14 @@ class PeerText:
             self.shared.report_progress()
         if self._watch is not None and self._watch.take_turn():
             self._looking = asyncio.ensure_future(asyncio.to_thread(self._watch.poll))
+
+    def _name_hub_sources(self) -> None:
+        run = self._entry.run
+        on_hub = [describe_hub_source(source) for source in run.named_sources().values() if source.hub is not None]
+        if on_hub and self._has_data and not file_sources(run):
+            on_hub.append("the files of --data are not read")
+        if on_hub:
+            self._emit(Check("text", "; ".join(on_hub), 0.0))
 
     def _declare_text(self) -> None:
         entry, pacer = self._entry, self.pacer

@@ -30,7 +30,7 @@ _Reading = tuple[str, str]
 def with_found_formats(run: RunConfig) -> RunConfig:
     """The run with the format of each source, and with its text column if there is only one candidate. `data` that is
     not plain text becomes a source. Missing or bad files are ignored here, since their reader reports them."""
-    found = {name: _with_found_format(source) for name, source in run.named_sources().items()}
+    found = {name: with_found_format(source) for name, source in run.named_sources().items()}
     if found == run.named_sources():
         return run
     first = next(iter(found.values()))
@@ -42,6 +42,11 @@ def with_found_formats(run: RunConfig) -> RunConfig:
 def holds_pairs(source: SourceConfig) -> bool:
     """Whether most of the files of a source of chats are preference pairs."""
     pairs, votes = replace(source, format="pairs", streaming=True), 0
+    if source.hub is not None:
+        try:
+            return _reading_on_hub(pairs) is not None
+        except MissingColumn:
+            return False
     paths = [path for _, path in find_paths(source, LocalFiles()) if ending(path) in ("", *ROW_READERS)]
     for path in sorted(paths, key=lambda path: path.stat().st_size, reverse=True)[:FILES_PROBED]:
         if not _ABOUT_THE_DATA.fullmatch(path.name):
@@ -50,22 +55,27 @@ def holds_pairs(source: SourceConfig) -> bool:
     return votes > 0
 
 
-def _with_found_format(source: SourceConfig) -> SourceConfig:
+def with_found_format(source: SourceConfig) -> SourceConfig:
     if source.format != "text" or source.stdlib:
         return source
     try:
         if source.hub is None:
             reading = _reading_of_most([path for _, path in find_paths(source, LocalFiles())], source)
-        else:  # only the beginning is fetched
-            shards = find_shards(replace(source, streaming=True))
-            reading = _reading_of(shards[0].samples, source) if shards else None
+        else:
+            reading = _reading_on_hub(source)
     except OtherFormat as other:
         reading = other.format_name, source.text_field
     except (SwarmError, OSError):
         return source
     found = source if reading is None else replace(source, format=reading[0], text_field=reading[1])
     # the only column may hold messages
-    return found if found.text_field == source.text_field or source.is_legacy else _with_found_format(found)
+    return found if found.text_field == source.text_field or source.is_legacy else with_found_format(found)
+
+
+def _reading_on_hub(source: SourceConfig) -> _Reading | None:
+    """Only the beginning of the first file is fetched."""
+    shards = find_shards(replace(source, streaming=True, split=source.split.partition("[")[0]))
+    return _reading_of(shards[0].samples, source) if shards else None
 
 
 def _reading_of_most(paths: list[Path], source: SourceConfig) -> _Reading | None:

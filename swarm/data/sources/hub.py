@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import zlib
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -55,6 +56,12 @@ MAX_TRIED = 4
 """Number of bad parts after which a data set counts as bad. All parts have the same columns, and each is a download."""
 DAMAGE = (ValueError, BadGzipFile, zlib.error, FileNotFoundError)
 """The errors of parsers and archives for a damaged file. Other errors, such as those of sockets, may be temporary."""
+
+
+class MissingSubset(ConfigError):
+    """A source names no subset of a data set that needs one, or an unknown one."""
+
+    subsets: list[str]
 
 
 def open_rows(source: SourceConfig, cache: Path | None) -> list[Iterator[dict[str, Any]] | Any]:
@@ -164,6 +171,14 @@ def _refused(source: SourceConfig, error: Exception) -> ConfigError:
             why="`datasets` needs a package to read it",
             do=install_command("zstandard"),
         )
+    if listed := re.search(r"(?:available configs|not found\. Available): \[(.*?)\]", str(error)):
+        missing = MissingSubset(
+            f"cannot load the data set {source.hub!r} from the hub",
+            why=f"its subsets are {printable(listed[1])}",
+            do="set subset to one of them",
+        )
+        missing.subsets = re.findall("'(.*?)'", listed[1])
+        return missing
     advice = REPLACED.get(str(source.hub).lower())
     general = "check hub, subset, split and revision; for data sets with a loading script try revision: " + PARQUET
     if isinstance(error, DatasetNotFoundError):

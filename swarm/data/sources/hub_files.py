@@ -66,12 +66,24 @@ def find_streamed_parts(source: SourceConfig, cache: Path | None) -> list[Stream
             _own_part(file, name, source) for file, name in zip(files, hub.part_names(source, len(files)), strict=True)
         ]
     parts = hub.find_parts(source, cache)
-    sizes = [file.size * (1 if file.suffix in (".txt", *ROW_READERS) else HIGHEST_COMPRESSION_RATIO) for file in files]
+    sizes = [file.size * (HIGHEST_COMPRESSION_RATIO if is_packed(file) else 1) for file in files]
     if len(sizes) != len(parts):  # an archive has several parts
         sizes = [sum(sizes) // len(parts)] * len(parts)
     return [
         StreamedPart(name, read, _LibraryPart(read, size)) for (name, _, read), size in zip(parts, sizes, strict=True)
     ]
+
+
+def is_packed(file: RangedFile) -> bool:
+    return file.suffix.lower() not in (".txt", *ROW_READERS)
+
+
+def missing_split(source: SourceConfig, splits: list[str]) -> ConfigError:
+    return ConfigError(
+        f"the data set {source.hub!r} has no split {source.split!r}",
+        why=f"it has {printable(', '.join(splits))}",
+        do="choose one with --split NAME, or with `split` in a run file",
+    )
 
 
 def list_files(source: SourceConfig, cache: Path | None = None) -> ListedFiles:
@@ -138,9 +150,8 @@ def _list_files(source: SourceConfig, cache: Path | None) -> ListedFiles:
     if not splits:  # the library has fallen back to an earlier download
         raise NetworkError(what, why="the hub does not answer", do="check the internet connection")
     names = source.split.split("+")
-    if missing := [name for name in names if name not in splits]:
-        why = f"it has no split {missing[0]!r} to stream"
-        raise ConfigError(what, why=why, do=f"choose one of: {printable(', '.join(splits))}")
+    if not splits.keys() >= {*names}:
+        raise missing_split(source, list(splits))
     addresses = [address for name in names for address in splits[name]]
     is_local = hub.is_local(str(source.hub))
     files = [RangedFile.local(Path(path)) for path in addresses] if is_local else _remote_files(addresses)

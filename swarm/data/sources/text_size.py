@@ -1,27 +1,30 @@
-"""Estimates the size of a run's local text."""
+"""Estimates the size of a run's text."""
 
 from __future__ import annotations
 
 import json
 from array import array
 from collections.abc import Iterator
+from itertools import islice
 from typing import NamedTuple
 
 import numpy as np
 from jinja2 import TemplateError
 from transformers import PreTrainedTokenizerBase
 
-from swarm.config import RunConfig
+from swarm.config import RunConfig, SourceConfig
 from swarm.data.base.sample import Sample, utf8_size
 from swarm.data.base.spread_sample import spread_sample
 from swarm.data.files.local_files import LocalFiles
-from swarm.data.sources.shards import find_shards
+from swarm.data.sources.block_layout import sample_blocks
+from swarm.data.sources.shards import find_shards, is_read_in_blocks
 from swarm.data.text.chat_template import ChatTemplate
 from swarm.data.text.tokenizer import start_ids, tokenise_texts
 
 SAMPLE_CHARS = 1_000_000
 """So many characters from all over the text are tokenized. Their ratio of tokens to bytes is applied to the rest."""
 EXCERPT_CHARS = 1_000
+MEASURED_BLOCKS = 4
 USUAL_SHARE = 0.99
 MESSAGES_KEPT_TOGETHER = 32
 """A chat with more messages can be divided between its turns, and needs no row for all of them."""
@@ -37,15 +40,23 @@ class TextSize(NamedTuple):
     """The same without the longest hundredth of the texts, and with `MESSAGES_KEPT_TOGETHER` of a longer chat."""
 
 
-def measure_text(run: RunConfig, tokenizer: PreTrainedTokenizerBase, files: LocalFiles) -> TextSize:
-    """The size of all local sources of the run. Raises ConfigError for text that cannot be read."""
+def measure_text(
+    run: RunConfig, tokenizer: PreTrainedTokenizerBase, files: LocalFiles, *, with_hub: bool = False
+) -> TextSize:
+    """The size of all local sources of the run, or with `with_hub`, of its only source wherever that is.
+
+    Raises ConfigError for text that cannot be read, and NetworkError."""
+    share = 1.0
     lengths = array("Q")
     needs = array("Q")
 
     def read() -> Iterator[Sample]:
+        nonlocal share
         for source in run.named_sources().values():
-            shards = find_shards(source, files=files) if source.hub is None else []
-            for sample in (sample for shard in shards for sample in shard.samples()):
+            if source.hub is not None and not with_hub:
+                continue
+            samples, share = typical_samples(source, files)
+            for sample in samples:
                 if size := utf8_size(sample.prompt + sample.text):
                     messages = sample.text.count('"role": ') if source.format == "chat" else 1
                     lengths.append(size)
@@ -53,14 +64,23 @@ def measure_text(run: RunConfig, tokenizer: PreTrainedTokenizerBase, files: Loca
                     yield from _excerpts(sample)
 
     excerpts = spread_sample(read(), SAMPLE_CHARS, size=lambda excerpt: len(excerpt.text))
-    documents = len(lengths)
+    documents = round(len(lengths) / share)
     if run.objective.samples_answers:  # each prompt counts as one row
         return TextSize(documents, documents * run.train.sequence_length, run.train.sequence_length)
-    total = sum(lengths)
+    total = sum(lengths) / share
     markers = documents * (1 + len(start_ids(tokenizer)))
     ratio = _tokens_per_byte(excerpts, tokenizer) + markers / max(1, total)
     sizes = total, max(lengths, default=0), np.quantile(needs or [0], USUAL_SHARE, method="higher")
     return TextSize(documents, *(round(float(size) * ratio) for size in sizes))
+
+
+def typical_samples(source: SourceConfig, files: LocalFiles) -> tuple[Iterator[Sample], float]:
+    """Samples, and their share of the source: all of it, unless it is streamed from the hub."""
+    shards = find_shards(source, files=files)
+    if source.hub is None or not is_read_in_blocks(source):
+        return (sample for shard in shards for sample in shard.samples()), 1.0
+    blocks = list(islice(sample_blocks(shards), MEASURED_BLOCKS))
+    return (sample for samples, _ in blocks for sample in samples), blocks[-1][1] or 1.0
 
 
 def _excerpts(sample: Sample) -> Iterator[Sample]:

@@ -1,0 +1,124 @@
+"""`swarm start MODEL owner/name` trains on a data set of the hub."""
+
+import dataclasses
+
+import pytest
+import yaml
+from benches.quality.distinct_rows import MODEL, write_corpus
+
+from swarm.averaging.texts.plan import balances_texts
+from swarm.cli.start import start_config
+from swarm.config import load_run
+from swarm.config.run import canonical_json
+from swarm.data.sources.hub import PARQUET
+from swarm.errors import ConfigError, NetworkError
+from swarm.host.home import Home
+from swarm.new_run.chosen_text import choose_data
+from swarm.new_run.from_model import run_from_model, write_run_file
+from swarm.participant.hub_revisions import remember_hub_revisions, with_hub_revisions
+from tests.hub_support import small_hub
+from tests.unit.data.task_sets import write_jsonl
+
+
+@pytest.fixture
+def hub(tmp_path, monkeypatch):
+    with small_hub(tmp_path, monkeypatch) as server:
+        yield server
+
+
+@pytest.fixture
+def start(asked, hub, tmp_path):
+    return lambda *words: start_config([asked.model, *words, "--home", str(tmp_path / "home")])
+
+
+def push_commit(monkeypatch):
+    monkeypatch.setattr("swarm.testing.hub._commit", lambda folder: "1" * 40)
+
+
+def test_a_data_set_is_pinned_streamed_and_measured_from_a_sample(start, hub, tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr("swarm.data.sources.block_layout.BLOCK_BYTES", 2**14)
+    write_corpus(hub.add("datasets", "ada/rows"), "text", ".jsonl", files=1, rows=10_000, chars=200)
+    config = start("ada/rows")
+    run, size = run_from_model(config)
+    (source,) = run.sources.values()
+    assert source.hub == "ada/rows" and source.streaming and len(source.commit) == 40
+    assert size.documents == pytest.approx(10_000, rel=0.05) and hub.sent_bytes < 700_000
+    assert run.has_common_text and not (run.share_text or run.train.epochs or balances_texts(run))
+    assert "your text" not in capsys.readouterr().err
+
+    with Home.open(tmp_path / "home") as home:
+        file = write_run_file(config, home, print).run
+        assert write_run_file(start("ada/rows", "--new-data"), home, print).run == file
+        push_commit(monkeypatch)
+        hub.asked.clear()
+        assert write_run_file(start("hf://datasets/ada/rows"), home, print).run == file and not hub.asked
+        newer = write_run_file(start("ada/rows", "--new-data"), home, print).run
+    assert load_run(newer).sources["data"].commit == "1" * 40
+
+
+@pytest.mark.parametrize("revision", ["main", PARQUET])
+def test_a_subset_and_a_split_are_chosen(start, hub, revision):
+    top = hub.add("datasets", "ada/rows", revision)
+    for subset, rows in {"small": 30, "large": 70}.items():
+        write_corpus(top / subset / "extra", "chat", ".parquet", files=1, rows=rows)
+    if revision == PARQUET:
+        (hub.add("datasets", "ada/rows") / "rows.py").touch()
+    else:
+        configs = [
+            {"config_name": name, "data_files": [{"split": "extra", "path": f"{name}/extra/*"}]}
+            for name in ("large", "small")
+        ]
+        (top / "README.md").write_text(f"---\n{yaml.dump({'configs': configs})}---\n")
+    mistakes = {
+        "": "needs a subset.*large, small",
+        "--subset smal": "no subset 'smal'",
+        "--subset small": "no split 'train'.*extra",
+    }
+    for options, message in mistakes.items():
+        with pytest.raises(ConfigError, match=f"(?s){message}"):
+            run_from_model(start("ada/rows", *options.split()))
+    run, size = run_from_model(start("ada/rows", "--subset", "large", "--split", "extra"))
+    assert size.documents == 70 and run.sources["data"].format == "chat" and not run.sources["data"].streaming
+
+
+def test_a_slice_of_preference_pairs_is_recognized(start, hub):
+    rows = [{"prompt": f"{number}?", "chosen": "yes", "rejected": "no"} for number in range(40)]
+    write_jsonl(hub.add("datasets", "ada/votes") / "train.jsonl", rows)
+    run, size = run_from_model(start("ada/votes", "--split", "train[:50%]"))
+    assert run.objective.compares_pairs and size.documents == 20
+
+
+def test_mistakes_are_explained(start, asked, hub):
+    for data in ("letters/typo", "typo/rows.jsonl", "./ada/rows", "typo/rows/"):
+        with pytest.raises(ConfigError, match="there is no file or folder"):
+            choose_data(dataclasses.replace(asked, data=data))
+    with pytest.raises(ConfigError, match="--subset is only for a data set on the hub"):
+        start("letters", "--subset", "a")
+    with pytest.raises(ConfigError, match="--eval-data cannot be used"):
+        start("ada/rows", "--eval-data", "letters")
+    assert not hub.asked
+    with pytest.raises(ConfigError, match="no file or folder ada/rows, and no such data set"):
+        run_from_model(start("ada/rows"))
+    hub.answers["ada/rows"] = (503, {})
+    with pytest.raises(NetworkError, match="answers 503"):
+        run_from_model(start("ada/rows"))
+
+
+def test_a_run_file_keeps_the_commit_or_the_id_of_its_stored_run(hub, tmp_path, monkeypatch):
+    def store(run, home):
+        folder = home / "runs" / run.run_id
+        folder.mkdir(parents=True)
+        (folder / "run.json").write_bytes(canonical_json(run))
+        remember_hub_revisions(run, file, folder)
+
+    hub.add("datasets", "ada/rows")
+    file = tmp_path / "run.yaml"
+    file.write_text(yaml.dump({"name": "rows", "model": {"config": MODEL}, "data": {"hub": "ada/rows"}}))
+    written = load_run(file)
+    pinned = with_hub_revisions(written, file, tmp_path / "new")
+    assert len(pinned.data.commit) == 40
+    store(pinned, tmp_path / "new")
+    store(dataclasses.replace(written, format=5), tmp_path / "old")
+    push_commit(monkeypatch)
+    assert with_hub_revisions(written, file, tmp_path / "new") == pinned
+    assert with_hub_revisions(written, file, tmp_path / "old") == written
