@@ -187,7 +187,7 @@ class Validation(Event):
     right: int = 0
     """Generated answers that match those of the rows"""
     questions: int = 0
-    """0 for plain text, for long answers, and in a run in stages"""
+    """0 for plain text, for long answers, in a run in stages, and if the answers were skipped to save time"""
     samples: list[dict[str, str]] = field(default_factory=list)
     """`prompt` and `text` of generations from fixed prompts. Empty if there was no time for them"""
     targets: int = 0

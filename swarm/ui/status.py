@@ -135,7 +135,8 @@ def score_fields(results: Sequence[Validation], complete: Complete | None = None
     first, newest = results[0], results[-1]
     trend = trend_of(results) or f"since {format_count(first.swarm_tokens)} tokens"
     fields = [trend, f"{newest.score[0]} {first.score[1]:.3f} -> {newest.score[1]:.3f}"]
-    return fields + ([f"{first.right} -> {right_line(newest)}"] if newest.questions else [])
+    scored = [one for one in results[1:] if one.questions]  # some validations skip the answers
+    return fields + [f"{first.right} -> {right_line(one)}" for one in scored[-1:]]
 
 
 def helpers_line(now: Progress) -> str:

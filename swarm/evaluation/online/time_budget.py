@@ -7,6 +7,7 @@ import math
 import time
 from collections.abc import Callable, Iterator
 
+from swarm.evaluation.generation import FIRST_BATCH_ROWS
 from swarm.events import Activity, Check, Event, Progress
 from swarm.participant.participant import Participant
 from swarm.units import format_count
@@ -43,6 +44,7 @@ class TimeBudget:
         self.is_training = True
         self._scored_part: int | None = None
         self._score_s = 0.0
+        self._is_too_slow = False
         peer.bus.listen(self._on_event)
 
     @property
@@ -71,14 +73,15 @@ class TimeBudget:
 
     def should_score(self, tokens: int) -> bool:
         """Whether to generate answers with the weights of a milestone. Each quarter of the run gets one score, unless
-        a trained model has exceeded the time limits. The original's duration says little about that."""
-        is_due = self._part_of(tokens) != self._scored_part and self._score_s <= self.loss_s + self.answers_s
+        a single batch of a trained model exceeds the limit. The original's duration says little about that."""
+        is_due = self._part_of(tokens) != self._scored_part and not self._is_too_slow
         return is_due or self.allows(self._score_s)
 
-    def record_score(self, tokens: int, seconds: float) -> None:
-        """Record the duration of a trained model's validation with answers."""
+    def record_score(self, tokens: int, seconds: float, answers: int) -> None:
+        """Record the duration of a trained model's validation, and how many answers it has scored."""
         self._scored_part = self._part_of(tokens)
         self._score_s = seconds
+        self._is_too_slow = answers <= FIRST_BATCH_ROWS and seconds > self.answers_s
 
     def _part_of(self, tokens: int) -> int:
         return SCORED_PARTS * tokens // self.total_tokens

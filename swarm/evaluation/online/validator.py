@@ -241,7 +241,7 @@ class Validator:
             into = self._evaluator.measurement(snapshot.states)
             result = self._measure(snapshot, into, is_last=is_last, with_answers=with_answers)
             if with_answers:
-                self._budget.record_score(snapshot.tokens, self._last_s)
+                self._budget.record_score(snapshot.tokens, self._last_s, result.questions if result else 0)
             found = SharedResult(result=result, digests=snapshot.digests) if result else None
         if found is None:
             return False

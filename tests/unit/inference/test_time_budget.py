@@ -65,13 +65,13 @@ def test_a_slow_machine_scores_fewer_rows_within_its_share_and_says_so(tmp_path,
         scores = milestone == 10 or budget.should_score(tokens)
         results.append(evaluator.validate(states, evaluator.measurement(states), results[0], with_answers=scores))
         if scores:
-            budget.record_score(tokens, budget.spent_s - began_s)
+            budget.record_score(tokens, budget.spent_s - began_s, results[-1].questions)
     evaluator.measure_result(states)
     card = evaluator.scorecard(states)
     assert budget.spent_s < 0.15 * now[-1] and all(one.loss for one in results) and results[-1].questions
     assert len({(one.held_out, one.targets) for one in results}) == 1 and results[0].left_out > 100
     assert card.scores[-1].rows > len(results[0].rows["loss"]) and card.verdict
-    assert "losses are left out for lack of time" in card.warnings[0]
+    assert any("losses are left out for lack of time" in warning for warning in card.warnings)
     assert said[0].text.startswith("for the scores of the original (")
 
 
