@@ -5,6 +5,7 @@
     scripts/faults.py --count 100000     more
     scripts/faults.py --format 3         in runs of an older format instead of the newest
     scripts/faults.py --liar             with a stranger who tells lies
+    scripts/faults.py --busy-line        with a queue of 1.5 to 8 s on one uplink
     scripts/faults.py --long             absences that outlast what peers remember, amendments, up to 40 peers;
                                          every third schedule has liars, and with --liar all have
     scripts/faults.py --long --without one-history    the same without one safeguard, until a schedule fails
@@ -106,22 +107,32 @@ def spread(seconds: list[float]) -> str:
     )
 
 
-def _outcome(seed: int, *, places: int, format: int, liar: bool, long: bool, notes: bool = False) -> Outcome:
+def _outcome(
+    seed: int, *, places: int, format: int, liar: bool, long: bool, busy: bool, notes: bool = False
+) -> Outcome:
     from swarm.testing.faults.long_schedule import draw_long
     from swarm.testing.faults.scenario import outcome_of
-    from swarm.testing.faults.schedule import draw
+    from swarm.testing.faults.schedule import draw, with_busy_line
 
     if long:
-        return outcome_of(draw_long(seed, format=format, liar=liar or seed % 3 == 2), notes=notes)
-    return outcome_of(draw(seed, places=places, format=format, liar=liar), notes=notes)
+        schedule = draw_long(seed, format=format, liar=liar or seed % 3 == 2)
+    else:
+        schedule = draw(seed, places=places, format=format, liar=liar)
+    return outcome_of(with_busy_line(schedule) if busy else schedule, notes=notes)
 
 
 def play_one(
-    seed: int, *, places: int = MOST_PLACES, format: int = SPOKEN_FORMATS[1], liar: bool = False, long: bool = False
+    seed: int,
+    *,
+    places: int = MOST_PLACES,
+    format: int = SPOKEN_FORMATS[1],
+    liar: bool = False,
+    long: bool = False,
+    busy: bool = False,
 ) -> Played:
     began = time.process_time()
     try:
-        outcome = _outcome(seed, places=places, format=format, liar=liar, long=long)
+        outcome = _outcome(seed, places=places, format=format, liar=liar, long=long, busy=busy)
     except Exception as error:  # one schedule must not end a run of hours; --seed shows the traceback
         return Played(seed, f"the simulation has raised {error!r}", 0, 0, 0, 0.0, 0.0, 0.0)
     return Played(
@@ -138,14 +149,22 @@ def play_one(
 
 
 def play_many(
-    first: int, count: int, *, processes: int, places: int, format: int, liar: bool, long: bool = False
+    first: int,
+    count: int,
+    *,
+    processes: int,
+    places: int,
+    format: int,
+    liar: bool,
+    long: bool = False,
+    busy: bool = False,
 ) -> int:
     began = said = time.monotonic()
     total = Sum()
     context = multiprocessing.get_context("spawn")
-    play = partial(play_one, places=places, format=format, liar=liar, long=long)
+    play = partial(play_one, places=places, format=format, liar=liar, long=long, busy=busy)
     flags = (f" --places {places}" if places < MOST_PLACES else "") + (" --long" if long else "")
-    flags += f" --format {format}" + (" --liar" if liar else "")
+    flags += f" --format {format}" + (" --liar" if liar else "") + (" --busy-line" if busy else "")
     try:
         with context.Pool(processes, initializer=_start_worker) as pool:
             for one in pool.imap(play, range(first, first + count), chunksize=1 if long else AT_ONCE):
@@ -183,9 +202,9 @@ def play_without(name: str, first: int, count: int, **kind: Any) -> int:
     return 1
 
 
-def play_with_log(seed: int, *, places: int, format: int, liar: bool, long: bool = False) -> int:
+def play_with_log(seed: int, *, places: int, format: int, liar: bool, long: bool = False, busy: bool = False) -> int:
     _quiet()
-    outcome = _outcome(seed, places=places, format=format, liar=liar, long=long, notes=True)
+    outcome = _outcome(seed, places=places, format=format, liar=liar, long=long, busy=busy, notes=True)
     print(outcome.schedule.text())
     print("\n".join(outcome.log))
     print(f"{outcome.problem or 'all holds'}; {outcome.tokens_lost} of {outcome.tokens_trained} tokens were lost")
@@ -213,7 +232,13 @@ def main(argv: Sequence[str] | None = None) -> int:
         parser.error("--long draws the places itself: leave out --places")
     if options.liar and options.format == 1:
         parser.error("format 1 does not withstand liars: leave out --liar or --format")
-    kind = {"places": options.places, "format": options.format, "liar": options.liar, "long": options.long}
+    kind = {
+        "places": options.places,
+        "format": options.format,
+        "liar": options.liar,
+        "long": options.long,
+        "busy": options.busy_line,
+    }
     if options.without is not None:
         first, count = (options.first, options.count) if options.seed is None else (options.seed, 1)
         return guarded(lambda: play_without(options.without, first, count, **kind))
@@ -240,6 +265,7 @@ def make_parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--protected", action="store_const", dest="format", const=2, help="the same as --format 2")
     parser.add_argument("--liar", action="store_true", help="with a stranger who tells lies")
+    parser.add_argument("--busy-line", action="store_true", help="with a queue of seconds on one uplink")
     parser.add_argument("--long", action="store_true", help="absences that outlast what peers remember")
     parser.add_argument("--without", metavar="NAME", help="take a safeguard out, and stop at the first failure")
     parser.add_argument("--seed", type=_natural, help="only this one, with a log")

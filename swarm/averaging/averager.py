@@ -23,6 +23,7 @@ from swarm.averaging.commits.messages import Commit
 from swarm.averaging.follow import Follower
 from swarm.averaging.fragment import FragmentAverager, Lifecycle
 from swarm.averaging.handlers import RequestHandlers
+from swarm.averaging.lead import stalled_stages
 from swarm.averaging.scheduler import TICK_S, RoundScheduler
 from swarm.averaging.seats.standby import Standby
 from swarm.averaging.spares.keeper import SpareKeeper
@@ -73,6 +74,7 @@ class Averager:
         self._trained_tokens = 0
         """committed and pending tokens of all holders of this peer's fragments, as reported at `_refreshed_at`"""
         self._refreshed_at = float("-inf")
+        self._stalled_stages: set[str] = set()
         self._tick_task: asyncio.Task[None] | None = None
         sync = self.synchroniser = Synchroniser(
             context, lambda: [fragment.applier for fragment in self._fragments.values()], keep_left_history
@@ -215,6 +217,22 @@ class Averager:
     def may_train(self) -> bool:
         """False while the run has no seat for this peer."""
         return self.standby.duty == "training"
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether this peer's uncommitted work has reached its limit (lead.py)."""
+        return self._scheduler.is_stalled
+
+    def awaits_round(self) -> bool:
+        """Whether to read no more text until a round has succeeded, at this peer or at a later stage."""
+        if self._stalled_stages and not self._stalled_stages.isdisjoint(self.context.directory.alive()):
+            return True
+        return self.is_stalled
+
+    def awaited_peers(self) -> set[str]:
+        """The peers that are known to hold up rounds. Call it on the network's event loop."""
+        missing = {peer_id for fragment in self._ready() for peer_id in fragment.rounds.opener.missing}
+        return set(self.context.delays.slow_peers()) or missing or self._stalled_stages
 
     def estimated_tokens(self) -> int:
         """Committed and not yet committed tokens of the whole swarm, for the learning-rate schedule. Pending tokens
@@ -367,3 +385,4 @@ class Averager:
         self._trained_tokens = min((self._scheduler.trained_tokens(one, statuses) for one in self._ready()), default=0)
         if len(self._fragments) < self.context.run.fragments:
             self._token_counter.on_statuses(statuses.values())
+        self._stalled_stages = stalled_stages(statuses, self.held())

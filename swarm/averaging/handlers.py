@@ -147,8 +147,11 @@ class RequestHandlers:
             directory.add_gossip([Contact(peer_id=opener, maddrs=[])], source=opener)
             await directory.exchange_status(opener)
         if fragment.ledger.state.version < proposal.version - 1:
+            limit_s = CATCH_UP_S + fragment.rounds.member.stragglers.extra_s([opener])
             with contextlib.suppress(asyncio.TimeoutError, NetworkError):
-                await wait_for(replay_commits(fragment.applier, link.peer_id), min(CATCH_UP_S, proposal.push_s / 2))
+                await wait_for(replay_commits(fragment.applier, link.peer_id), min(limit_s, proposal.push_s / 2))
+            if fragment.ledger.state.version < proposal.version - 1 and opener in fragment.applier.known:
+                self._context.delays.measure([opener])
         state = fragment.ledger.state
         before = proposal.version - 1
         if state.version > before or (state.version == before and state.digest != proposal.base):

@@ -21,6 +21,7 @@ from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.follow import STATE_ROUNDS, Follower
 from swarm.averaging.fragment import FragmentAverager, Lifecycle
+from swarm.averaging.lead import LeadLimit
 from swarm.averaging.progress import HolderProgress
 from swarm.averaging.round import admission
 from swarm.averaging.seats.standby import Standby
@@ -46,6 +47,7 @@ class _Schedule:
     """What the scheduler keeps of one fragment. Times are those of the event loop."""
 
     progress: HolderProgress
+    lead: LeadLimit
     last_commit_at: float
     due_since: float | None = None
     """None: no round is due"""
@@ -76,21 +78,27 @@ class RoundScheduler:
         self._lockstep = context.run.averaging.method.is_lockstep
         self._is_due = self._is_step_due if self._lockstep else self._is_round_due
         self._schedules: WeakKeyDictionary[FragmentAverager, _Schedule] = WeakKeyDictionary()
+        self.is_stalled = False
+        """whether the uncommitted work of a fragment has reached its limit (lead.py); any thread may read it"""
 
     async def tick_forever(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
             self._standby.tick(loop.time())
             statuses = self._context.directory.alive()
+            is_stalled = False
             for fragment in list(self._fragments.values()):
                 try:
                     fragment.applier.voters.poll(loop.time())
+                    fragment.rounds.poll()
                     if fragment.applier.is_final():
                         self._discard_surplus(fragment)
                     else:
                         self._maybe_open(fragment, statuses, loop.time())
+                        is_stalled |= self._is_too_far_ahead(fragment, statuses, loop.time())
                 except Exception:  # a bug of ours in one round must not end all rounds
                     log.exception("fragment %d: cannot decide whether to open a round", fragment.index)
+            self.is_stalled = is_stalled
             tick_s = DORMANT_TICK_S if self._standby.is_dormant() else TICK_S
             await asyncio.sleep(TICK_S / 20 if self._lockstep else tick_s)
 
@@ -111,6 +119,10 @@ class RoundScheduler:
         schedule = self._schedule(fragment)
         schedule.last_commit_at, schedule.due_since = now, None
         schedule.progress.on_commit(commit, fragment.ledger.state.digest, now=now)
+        proposal = commit.proposal
+        # where peers take turns, it is normal to be left out
+        if self._me in commit.contributions or proposal.crowded or proposal.has_roster:
+            schedule.lead.on_commit(now, was_alone=len(proposal.members) == 1)
 
     def is_in_round(self, fragment: FragmentAverager) -> bool:
         """Whether this peer is the opener or a member of a round of the fragment."""
@@ -173,8 +185,26 @@ class RoundScheduler:
         schedule = self._schedules.get(fragment)
         if schedule is None:
             progress = HolderProgress(tokens_per_round=self._context.run.averaging.tokens_per_round)
-            schedule = self._schedules[fragment] = _Schedule(progress, asyncio.get_running_loop().time())
+            now = asyncio.get_running_loop().time()
+            # all fragments share the line, and a peer sends both contributions and results
+            num_bytes = 2 * len(self._fragments) * fragment.rounds.opener.deadlines.contribution_bytes
+            lead = LeadLimit(policy.deadline_s([], bytes_each=num_bytes), now)
+            schedule = self._schedules[fragment] = _Schedule(progress, lead, now)
         return schedule
+
+    def _is_too_far_ahead(self, fragment: FragmentAverager, statuses: Mapping[str, Status], now: float) -> bool:
+        averaging = self._context.run.averaging
+        lead = self._schedule(fragment).lead
+        rounds = fragment.ledger.pending_tokens / averaging.tokens_per_round
+        if not rounds:
+            lead.restart(now)
+        if not averaging.adaptive:  # a round has the tokens of all contributors together
+            rounds *= max(1, len(fragment.ledger.state.contributor_history))
+        if not lead.is_exceeded(rounds, now):
+            return False
+        # a pause before the round is due would never end
+        holders, others = self.holders(fragment, statuses)
+        return bool(holders or others) and self._is_due(fragment, holders, now) is not None
 
     def _heard(self, fragment: FragmentAverager, peer_id: str, status: Status) -> None:
         if not len(status.tips) == len(status.pending) == self._context.run.fragments:
@@ -208,8 +238,10 @@ class RoundScheduler:
 
     def _turns(self, fragment: FragmentAverager, leaders: list[str]) -> list[str]:
         """The order in which these peers may open the next round. Known contributors come first, so that many idle
-        strangers cannot delay a round."""
+        strangers cannot delay a round. Among them, stragglers come last."""
         order = admission.opener_order(fragment.ledger.state, leaders)
+        stragglers = fragment.rounds.member.stragglers.among(leaders)
+        order.sort(key=lambda peer_id: peer_id in stragglers)
         if fragment.ledger.state.control.roster is not None:
             return order
         return sorted(
@@ -252,7 +284,10 @@ class RoundScheduler:
             return
         order = self._turns(fragment, leaders)
         patience_s = max(MIN_PATIENCE_S * crowd_factor, 3 * schedule.usual_round_s(1.0))
-        if now - schedule.due_since >= order.index(self._me) * patience_s and now >= schedule.retry_at:
+        turn_s = order.index(self._me) * patience_s
+        if self._context.delays.is_own_line_busy(holders):  # the others skip this peer's turn
+            turn_s += MIN_PATIENCE_S
+        if now - schedule.due_since >= turn_s and now >= schedule.retry_at:
             schedule.is_opening = True
             if is_crowd:
                 schedule.due_since = None  # the round may fail before the next tick
@@ -310,7 +345,9 @@ class RoundScheduler:
         amendment = self._context.amendments.next_for(state)
         if state.control.is_rolled_back_by(amendment):
             return 0  # even without tokens, since diverged weights yield none
-        pending = self._pending(fragment, holders, now)
+        # tokens that the round will not take would make one round due after the other
+        left_out = fragment.rounds.member.stragglers.dispensable([self._me, *holders])
+        pending = self._pending(fragment, [peer_id for peer_id in holders if peer_id not in left_out], now)
         if sum(pending) <= 0:
             return None
         if amendment or self._cannot_wait(fragment, holders, now):

@@ -43,6 +43,7 @@ from swarm.participant.amendment_keeper import AmendmentKeeper
 from swarm.participant.arrive import enter_swarm
 from swarm.participant.contributor_book import ContributorBook
 from swarm.participant.join_command import JoinCommand
+from swarm.participant.late_members import LateMemberWarning
 from swarm.participant.report import ProgressReporter, outdated_model_warning
 from swarm.participant.restore import LocalWeights, restore_state
 from swarm.participant.run_folder import RunChoice, noted_folder
@@ -93,6 +94,7 @@ class Node(ABC):
         self._amendments: AmendmentKeeper | None = None
         self._paused: PausedState | None = None
         self._saving, self._alone, self._reporter = Autosave(bus.emit), AloneWarning(bus.emit), ProgressReporter()
+        self._late_members = LateMemberWarning()
         self._closing = threading.Lock()
         try:
             choice, began = self._choose_run(), time.monotonic()
@@ -194,6 +196,7 @@ class Node(ABC):
             tokens_per_s=trainer.tokens_per_s if trainer and self._is_training() else 0.0,
             loss=trainer.loss if trainer else None,
             leaving=self.phase is not PeerPhase.ACTIVE,
+            stalled=averager is not None and averager.is_stalled,
             formats=list(SPOKEN_FORMATS),
             abstains=averager.abstains() if averager else [],
             caught=averager.context.reputation.caught() if averager else [],
@@ -271,6 +274,10 @@ class Node(ABC):
         if self._amendments is not None:
             await self._amendments.refresh()
         self._emit_progress()
+        if self.averager is not None and self.phase is PeerPhase.ACTIVE:
+            warning = self._late_members.poll(self.averager, self.network.directory.alive(), time.monotonic())
+            if warning is not None:
+                self.bus.emit(warning)
 
     async def _stay_findable(self) -> None:
         """Keep up with a network that changes: this peer's addresses, its join command, and the run config in the

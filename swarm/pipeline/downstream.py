@@ -29,6 +29,8 @@ WORKING_S = 0.5
 SILENT_S = 2.5
 """After this long without such a notice another peer is asked. The death of a process is noticed at once, because its
 link closes; this limit is for machines that freeze"""
+MAX_SILENT_S = 40.0
+"""The limit doubles up to this for a peer that is still heard, since its notices may be queued on a busy line"""
 SLOWEST_BYTES_PER_S = 64e3
 """the first notice may take as long as sending the microbatch takes at this rate"""
 MICROBATCH_TIMEOUT_S = 600.0
@@ -133,6 +135,8 @@ class DownstreamClient:
         self._shape, self._bits, self._back_bits = shape, bits, back_bits
         self._continue_here, self._is_held_here = continue_here, is_held_here
         self._pending: dict[tuple[str, tuple[str, int, int]], _PendingCall] = {}
+        self._silent_s: dict[str, float] = {}
+        """the limits of the peers that need more than `SILENT_S`"""
         self._background = BackgroundTasks()
         self._on_answer: list[OnAnswer] = []
 
@@ -242,17 +246,24 @@ class DownstreamClient:
                 on_header=pending.on_header,
             )
         )
+        limit_s = self._silent_s.get(peer_id, SILENT_S)
+        longest_s = 0.0
         try:
             while not call.done():
                 heard_at = self._transport.last_heard(peer_id) if pending.has_answer_begun else pending.heard_at
-                left_s = heard_at + SILENT_S - clock()
+                longest_s = max(longest_s, clock() - heard_at)
+                left_s = heard_at + limit_s - clock()
                 if left_s <= 0:
+                    if clock() - self._transport.last_heard(peer_id) < SILENT_S:
+                        self._silent_s[peer_id] = min(2 * limit_s, MAX_SILENT_S)
                     raise PeerGone(f"{peer_id[-6:]} is silent")
                 await asyncio.wait([call], timeout=min(left_s, WORKING_S))
                 if pending.later_hops:
                     end = pending.later_hops[0].start
                     path[:] = [Hop(peer_id=peer_id, start=request.start, end=end), *pending.later_hops]
             header, data = call.result()
+            if 2 * longest_s < SILENT_S:
+                self._silent_s.pop(peer_id, None)
             answer = records.parse(MicrobatchAnswer, header)
             answer.check(request, peer_id, self._shape.num_fragments)
             if len(data) != (size if answer.finite else 0):

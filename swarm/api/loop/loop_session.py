@@ -208,10 +208,14 @@ class LoopSession:
     def _poll(self) -> None:
         node = self.node
         node.wait_while(node.awaits_last_round)
-        node.wait_while(lambda: not (node.rounds.may_train() or self._is_asked_to_stop), timeout_s=math.inf)
+        node.wait_while(self._must_wait, timeout_s=math.inf)
         self._polled_at = time.monotonic()
         if self._is_asked_to_stop or node.leave_reason() is not None:
             self.finish()
+
+    def _must_wait(self) -> bool:
+        rounds = self.node.rounds
+        return (rounds.awaits_round() or not rounds.may_train()) and not self._is_asked_to_stop
 
     def finish(self, *, wait: bool = False) -> None:
         """Hand over the last steps, leave, and load the swarm's newest weights into the model."""

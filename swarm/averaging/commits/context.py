@@ -13,6 +13,7 @@ from typing import Any, Protocol, TypeVar
 from swarm.averaging.commits.amendments import KnownAmendments
 from swarm.averaging.commits.colleagues import Colleagues
 from swarm.averaging.commits.history import ResultStore
+from swarm.averaging.commits.line_delays import LineDelays
 from swarm.averaging.commits.network import Directory, Messenger
 from swarm.averaging.commits.stale_work import DiscardReport
 from swarm.averaging.state.roster import Roster
@@ -58,6 +59,7 @@ class Context:
     colleagues: Colleagues = field(init=False, default_factory=Colleagues)
     reputation: Reputation = field(init=False)
     discards: DiscardReport = field(init=False)
+    delays: LineDelays = field(init=False)
     unlinked: UnlinkedReducers = field(init=False, default_factory=UnlinkedReducers)
     rosters: dict[int, Roster | None] = field(init=False, default_factory=dict)
     """the newest known roster of each fragment that this peer holds (averaging/seats/standby.py)"""
@@ -71,6 +73,7 @@ class Context:
         self.amendments = KnownAmendments(self.run)
         self.reputation = Reputation(self.emit)
         self.discards = DiscardReport(self.emit)
+        self.delays = LineDelays(self.endpoint, self.directory, self.spawn)
         self.applying = asyncio.Semaphore(self.retention.max_rounds)
         self._in_rounds: Callable[[], Collection[int]] = tuple
         self._before_write: Callable[[int], None] = lambda fragment: None

@@ -6,7 +6,7 @@ A slow peer must not be treated as dead: a laptop whose AdamW takes ten seconds 
 proposal in two, and would be left out of every round among quick peers. But waiting longer for every silent peer would
 let the dead delay all others. So a peer that needs longer sends `coming` (averaging/handlers.py). The opener extends
 the timeout for those peers only, and further each time that it was too short. It ignores `coming` from a peer that
-repeatedly fails to answer (I4).
+repeatedly fails to answer (I4). A busy line delays `coming` too; stragglers.py adds the time for that.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ BELIEVED = 5
 """consecutive times that a peer may send `coming` without answering"""
 LONGER, SHORTER = 2.0, 0.95
 """factors of the deadline, after such a missing answer and after a round in which all answered"""
+MAX_PUSH_BACKOFF = 16.0
 PAUSE_S, MAX_PAUSE_S = 30.0, 1800.0
 """backoff for an opener that has used up its budget; it doubles each time"""
 
@@ -32,8 +33,9 @@ class RoundDeadlines:
     """Of one fragment's opener at one peer. Each member sends about `contribution_bytes`."""
 
     def __init__(self, contribution_bytes: int) -> None:
-        self._contribution_bytes = contribution_bytes
+        self.contribution_bytes = contribution_bytes
         self._times = 1.0
+        self._backoff = 1.0
         self._round_s: deque[float] = deque(maxlen=16)
         self._answer_s: deque[float] = deque(maxlen=16)
         """seconds until all members had answered, of recent rounds"""
@@ -41,8 +43,8 @@ class RoundDeadlines:
 
     def push_s(self) -> float:
         """Seconds that contributions may take to reach the reducers of the parts, also from slow peers."""
-        usual_s = policy.deadline_s(list(self._round_s), bytes_each=self._contribution_bytes)
-        return min(policy.MAX_WAIT_S, self._times * usual_s)
+        usual_s = policy.deadline_s(list(self._round_s), bytes_each=self.contribution_bytes)
+        return min(policy.MAX_WAIT_S, max(self._times, self._backoff) * usual_s)
 
     def max_silence_s(self, push_s: float) -> float:
         """Seconds that a member of a proposal with this `push_s` may be silent."""
@@ -70,8 +72,14 @@ class RoundDeadlines:
         # the others need not wait for a peer that never comes; one that is only slow will say again that it comes
         self._times = max(self._times, LONGER ** self._in_vain[peer_id]) if self.believes(peer_id) else 1.0
 
+    def on_late_contributions(self) -> None:
+        """Record that a round has failed because the bytes of live members did not arrive in time."""
+        self._backoff = min(LONGER * self._backoff, MAX_PUSH_BACKOFF)
+
     def committed(self, seconds: float) -> None:
         """Record the duration of a round."""
+        if LONGER * seconds < self.push_s():
+            self._backoff = max(1.0, self._backoff / LONGER)
         self._round_s.append(seconds)
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -61,11 +61,13 @@ class Invitations:
         *,
         max_tokens: int,
         is_stranger: Callable[[str], bool] = lambda peer_id: False,
+        extra_s: Callable[[Collection[str]], float] = lambda peers: 0.0,
     ) -> None:
         """`max_tokens` is the most that one contribution may claim. Peers for which `is_stranger` is true get only the
-        time to send `coming`."""
+        time to send `coming`. `extra_s` returns the additional time that the lines of some peers need."""
         self._context, self._deadlines, self._max_tokens = context, deadlines, max_tokens
         self._is_stranger = is_stranger
+        self._extra_s = extra_s
         self._coming: tuple[str, set[str]] = "", set()
         """(id of the newest proposal, members that have sent `coming`)"""
 
@@ -75,9 +77,14 @@ class Invitations:
             self._coming[1].add(peer_id)
 
     async def send(
-        self, proposal: RoundProposal, take_part: Callable[[RoundProposal], Awaitable[dict[str, Any]]]
+        self,
+        proposal: RoundProposal,
+        take_part: Callable[[RoundProposal], Awaitable[dict[str, Any]]],
+        *,
+        dispensable: Collection[str] = (),
     ) -> Replies:
-        """Invite all members and return their answers. `take_part` is called for this peer itself."""
+        """Invite all members and return their answers. `take_part` is called for this peer itself. The
+        `dispensable` members count as failed unless they answer before the last of the others."""
         clock, me = asyncio.get_running_loop().time, self._context.keypair.peer_id
         began, replies = clock(), Replies()
         self._coming = proposal.id, set()
@@ -95,10 +102,12 @@ class Invitations:
         }
         try:
             pending = set(tasks)
-            while pending and replies.may_continue(reducers):
+            awaited = {task for task, member in tasks.items() if proposal.members[member] not in dispensable}
+            while pending & awaited and replies.may_continue(reducers):
                 done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
                 for task in done:
                     self._hear(task, proposal, tasks[task], replies)
+            replies.failed |= {proposal.members[tasks[task]] for task in pending - awaited}
             # the others that have not answered were silent for as long, unless the reducer's link ended at once
             if reducers & replies.silent and clock() - began >= MIN_REPLY_S:
                 late = {proposal.members[tasks[task]] for task in pending} - self._coming[1]
@@ -106,6 +115,7 @@ class Invitations:
                 replies.silent |= late
             if len(replies.tokens) == len(proposal.members):
                 self._deadlines.all_answered(clock() - began)
+            self._context.delays.measure(sorted(replies.silent))
             return replies
         finally:
             await cancel_and_wait(tasks)
@@ -114,9 +124,13 @@ class Invitations:
         """Raises PeerGone if the peer does not answer in time. A stranger gets `least_s`."""
         silence_s = least_s if self._is_stranger(peer_id) else max(least_s, self._deadlines.max_silence_s(push_s))
         longest_s = max(silence_s, self._deadlines.longest_s(push_s))
-        asking = asyncio.ensure_future(self._context.ask(peer_id, "open", invitation, deadline_s=2 * longest_s))
+        asking = asyncio.ensure_future(
+            self._context.ask(peer_id, "open", invitation, deadline_s=longest_s + policy.MAX_WAIT_S)
+        )
         try:
             await asyncio.wait([asking], timeout=silence_s)
+            if not asking.done() and (extra_s := self._extra_s([peer_id])):  # it may have been measured meanwhile
+                await asyncio.wait([asking], timeout=extra_s)
             if not asking.done() and peer_id in self._coming[1] and self._deadlines.believes(peer_id):
                 await asyncio.wait([asking], timeout=longest_s - silence_s)
                 if not asking.done():

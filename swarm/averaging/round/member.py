@@ -30,6 +30,7 @@ from swarm.averaging.commits.messages import (
 from swarm.averaging.round import admission
 from swarm.averaging.round.deadlines import OpenerPatience
 from swarm.averaging.round.reducer import ContributorTokens, PartReducer, contributors_of
+from swarm.averaging.round.stragglers import Stragglers
 from swarm.averaging.round.subgroup import SubgroupLeader
 from swarm.averaging.state import finality, policy
 from swarm.averaging.state.contribution import OfferedContribution
@@ -93,6 +94,7 @@ class Member:
         )
         self.subgroup_leader = SubgroupLeader(context, applier, self.reducer)
         self._on_joined, self._on_result, self._usual_push_s = on_joined, on_result, usual_push_s
+        self.stragglers = Stragglers(applier)
         self._current: _Current | None = None
         self._joined: dict[str, tuple[int, asyncio.Task[dict[str, Any]]]] = {}
         """id of a proposal of the next version that this peer has joined -> (that version, the peer's answer)"""
@@ -126,6 +128,9 @@ class Member:
         if proposal.opener != self._me and not self._context.has_room_for(self._fragment):
             return f"{BUSY_REASON} with the round of another fragment: no memory for both"
         order = admission.opener_order(state, [current, proposal.round_opener])
+        # a straggler's proposal arrives late, and must not displace a round that is under way
+        stragglers = self.stragglers.among(proposal.members)
+        order.sort(key=lambda peer_id: peer_id in stragglers)
         return None if order[0] == proposal.round_opener else f"{BUSY_REASON} with the round of {current[-6:]}"
 
     def _is_final(self, proposal: RoundProposal) -> bool:
@@ -147,7 +152,7 @@ class Member:
             return "a known contributor will open it"
         if admission.has_too_many_guests(self._context, self._applier.ledger.state, proposal):
             return "too many of its members have no seat"
-        if self._patience.refuses(
+        if not self.stragglers.delay_every_round() and self._patience.refuses(
             proposal.opener, version=proposal.version, limit_s=self._patience_s(proposal), now=now
         ):
             return "its last round did not finish"
@@ -179,8 +184,11 @@ class Member:
 
     def _patience_s(self, proposal: RoundProposal) -> float:
         """How long this peer stays in one opener's rounds of a version, including retries. It uses this peer's own
-        timeout for contributions if that is shorter than the opener's."""
-        return 2 * min(proposal.push_s, self._usual_push_s()) + 4.0
+        timeout for contributions if that is shorter than that of an opener which the run does not trust."""
+        push_s = proposal.push_s
+        if not self._context.run.trusts(proposal.opener):
+            push_s = min(push_s, self._usual_push_s() + self.stragglers.extra_s(proposal.members))
+        return 2 * push_s + 4.0
 
     def _knows_a_crowd(self) -> bool:
         others = self._context.directory.alive().values()
@@ -191,7 +199,7 @@ class Member:
         if self._current is None:
             return False
         now = asyncio.get_running_loop().time()
-        if now >= self._current.until:
+        if now >= self._current.until + self.stragglers.extra_s([self._current.proposal.opener]):
             if not self._current.is_overdue:
                 self._current.is_overdue = True
                 if self._current.proposal.opener != self._me:
@@ -199,6 +207,11 @@ class Member:
             return False
         opener = self._current.proposal.opener
         return opener == self._me or self._context.endpoint.is_responsive(opener)
+
+    @property
+    def proposal(self) -> RoundProposal | None:
+        """The proposal that this peer has joined last, until it is aborted or its version is committed."""
+        return self._current.proposal if self._current is not None else None
 
     def seconds_in(self, proposal_id: str) -> float | None:
         """How long this peer has been in that proposal; None if it is not in it."""

@@ -40,6 +40,8 @@ class Opener:
         self._layout: FragmentLayout = applier.layout
         self.at_other_version: list[str] = []
         """invited peers that are at another version: this peer follows them before it opens again"""
+        self.missing: set[str] = set()
+        """the members that failed in this peer's newest proposal, until the next commit"""
         self._at_least, self._crowded = 0, False
         self._announced = ""
         """id of the newest proposal whose commit this peer has sent out"""
@@ -48,7 +50,11 @@ class Opener:
             compress.usual_bytes(fine, self._layout.num_blocks - fine, context.run.averaging.bits)
         )
         self.invitations = Invitations(
-            context, self.deadlines, max_tokens=applier.max_claimed_tokens, is_stranger=applier.known.is_stranger
+            context,
+            self.deadlines,
+            max_tokens=applier.max_claimed_tokens,
+            is_stranger=applier.known.is_stranger,
+            extra_s=member.stragglers.extra_s,
         )
         self.result_collector = ResultCollector(context, member.reducer)
         self._attempting: tuple[str, asyncio.Task[tuple[Commit | None, set[str]]]] | None = None
@@ -62,6 +68,8 @@ class Opener:
         self._at_least, self._crowded = at_least, crowded
         self.at_other_version = []
         for _ in range(OPENING_ATTEMPTS):
+            stragglers = self._member.stragglers.among([self._me, *members])
+            reducers = [peer_id for peer_id in reducers if peer_id not in stragglers]
             proposal = self._make_proposal(members, reducers)
             self.result_collector.begin(proposal)
             attempt = asyncio.ensure_future(self._attempt(proposal))
@@ -108,6 +116,8 @@ class Opener:
                 self._layout.num_blocks, reducers or [self._me], fragment=self._fragment
             )
         ]
+        stragglers = self._member.stragglers
+        extra_s = stragglers.extra_s(set(members) - stragglers.dispensable(everyone))
         return RoundProposal(
             fragment=self._fragment,
             version=state.version + 1,
@@ -115,7 +125,7 @@ class Opener:
             members=everyone,
             parts=parts,
             nonce=self._context.nonce(),
-            push_s=self.deadlines.push_s(),
+            push_s=min(self.deadlines.push_s() + extra_s, policy.MAX_WAIT_S),
             bits=policy.round_bits(run, state.tokens, crowded=self._crowded, alone=not members),
             crowded=self._crowded,
             format=policy.round_format(run, formats),
@@ -129,7 +139,9 @@ class Opener:
         clock = asyncio.get_running_loop().time
         began = clock()
         reducers = {proposal.reducer_of(part) for part in proposal.parts}
-        replies = await self.invitations.send(proposal, self._member.take_part)
+        dispensable = self._member.stragglers.dispensable(proposal.members)
+        replies = await self.invitations.send(proposal, self._member.take_part, dispensable=dispensable)
+        self.missing = set(replies.failed)
         self.at_other_version, failed = replies.at_other_version, replies.failed
         silent = replies.silent & set(self._context.directory.alive())
         if replies.busy or self._applier.voters.stops_round(proposal.members, silent):
@@ -142,10 +154,17 @@ class Opener:
             return None, set()  # it went into a commit after they had told of it
         if not contributors or self.at_other_version or reducers & failed:
             return None, failed  # the parts of a reducer that is gone go to another
+        offered = contributors
         results, contributors, lost = await self.result_collector.collect(proposal, contributors, all_spoke=not failed)
         failed |= lost
+        left_out = {proposal.members[member] for member, _ in set(offered) - set(contributors)}
+        self.missing = failed | left_out
         if results is None or _tokens(contributors) < self._at_least:
+            self._back_off(left_out)
             return None, failed
+        if left_out and not is_rollback and self._context.lacks_text(self.missing):
+            self._back_off(left_out)
+            return None, set()
         self.deadlines.committed(clock() - began)
         named = [
             Contributor(member=member, tokens=tokens, party=replies.subgroups.get(member))
@@ -163,6 +182,7 @@ class Opener:
         endorsements = [replies.endorsements[member] if said else 0 for member, said in enumerate(signatures)]
         commit = make_commit(self._context.keypair, proposal, named, results, signatures, endorsements)
         if not self._applier.has_majority(commit):
+            self._back_off(left_out)
             return None, set()  # no peer would follow it: the missing ones may be in a round of their own
         self._announced = proposal.id
         for peer_id in proposal.members[1:]:
@@ -172,6 +192,12 @@ class Opener:
         except OversizedResult as error:  # every holder refuses it
             return None, failed | error.reducers
         return commit, failed
+
+    def _back_off(self, left_out: set[str]) -> None:
+        """Give the next round more time, if this one has failed for lack of a live contributor's bytes."""
+        late = left_out & self._context.directory.alive().keys()
+        if any(peer_id in self._applier.known or self._context.run.trusts(peer_id) for peer_id in late):
+            self.deadlines.on_late_contributions()
 
     def _spawn_tell(self, peer_id: str, method: str, header: dict[str, object]) -> None:
         async def send() -> None:

@@ -12,13 +12,10 @@ Without failures, a round takes four trips over the network. If a member stays s
 reducers for a result of the others alone (`reduce`). A contribution is in a commit only if every reducer has its parts
 of it: so it is in exactly one round, or still in its peer's drift (I2). If a reducer fails, the opener tries again
 without it; if the opener fails, the next in rank opens. Every wait has a deadline that follows from recent rounds (I3).
-Training continues meanwhile.
+stragglers.py adapts a round to busy lines. Training continues meanwhile, for a few rounds (averaging/lead.py).
 """
 
 from __future__ import annotations
-
-import statistics
-from collections import deque
 
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
@@ -27,10 +24,12 @@ from swarm.averaging.round.member import Member
 from swarm.averaging.round.opener import Opener
 from swarm.averaging.round.part_checks import PartChecker
 from swarm.averaging.round.reducer import ContributorTokens
-from swarm.averaging.state import standing
+from swarm.averaging.state import policy, standing
 from swarm.averaging.state.contributor_history import PRESENT_VERSIONS
 
-MEASURED_ROUNDS = 5
+SLOW_ROUND_S = 1.5
+SLOW_ROUND_FACTOR = 2.0
+"""The lines to a round's members are measured once it has taken that long, and this many times as long as usual"""
 
 
 class FragmentRounds:
@@ -48,12 +47,23 @@ class FragmentRounds:
         self._checker = PartChecker(context, applier, self.member.reducer.trust)
         self._context = context
         self._me, self._min_round_s = context.keypair.peer_id, context.run.averaging.min_round_s
-        self._recent_s: deque[float] = deque(maxlen=MEASURED_ROUNDS)
+        self._known = applier.known
+        self._measured_id = ""
+
+    def poll(self) -> None:
+        """Look for a busy line if the current round is slow. Every member does, since any may open the next one."""
+        proposal = self.member.proposal
+        if proposal is None or proposal.id == self._measured_id:
+            return
+        limit_s = max(SLOW_ROUND_S, SLOW_ROUND_FACTOR * self.member.stragglers.usual_round_s())
+        if (self.member.seconds_in(proposal.id) or 0.0) > limit_s * policy.crowd_factor(len(proposal.members)):
+            self._measured_id = proposal.id
+            self._context.delays.measure(proposal.members)
 
     def rest_s(self) -> float:
         """The least time from a commit to the next proposal, if the fragment has a roster. It is as long as a round
         takes on the members' lines, which leaves half of these to downloads and to their users."""
-        round_s = statistics.median(self._recent_s or [0.0])
+        round_s = self.member.stragglers.usual_round_s()
         return max(round_s, self._min_round_s - round_s)
 
     def _on_joined(self, proposal_id: str) -> None:
@@ -74,13 +84,23 @@ class FragmentRounds:
         for invitations in (self.opener.invitations, self.member.subgroup_leader.invitations):
             invitations.on_coming(proposal_id, peer_id)
 
+    def _measure_absent(self, commit: Commit) -> None:
+        """Find out whether members have missed this commit because of their lines, or this peer because of its own."""
+        members = commit.proposal.members
+        present = {*commit.signers, *commit.contributions}
+        if self._me in present:
+            members = [peer_id for peer_id in members if peer_id not in present]
+        self._context.delays.measure(peer_id for peer_id in members if peer_id in self._known)
+
     def on_commit(self, commit: Commit) -> None:
         """A commit was applied: end the rounds of its version."""
         proposal = commit.proposal
         if (seconds := self.member.seconds_in(proposal.id)) is not None:
-            self._recent_s.append(seconds)
+            self.member.stragglers.record_round(seconds)
             if proposal.has_roster and proposal.opener != self._me:  # a seat opens too few rounds to learn from its own
                 self.opener.deadlines.committed(seconds)
+            self._measure_absent(commit)
+        self.opener.missing = set()
         self.opener.yield_to(proposal.id)
         self._checker.on_commit(commit)
         self.member.on_commit(commit)

@@ -20,6 +20,7 @@ from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
 from swarm.network.access.membership import Membership
 from swarm.network.transport.bandwidth import BandwidthEstimator
 from swarm.network.transport.body_budget import BodyBudget
+from swarm.network.transport.call_backoff import CallBackoff
 from swarm.network.transport.incoming_requests import Answer, IncomingRequests, Method
 from swarm.network.transport.pacing import ACK_BYTES
 from swarm.network.transport.send_queue import STALL_S, SendQueue
@@ -96,6 +97,7 @@ class Link:
         self._leaving: set[asyncio.Future[None]] = set()
         """one for each notification with a body: done when the body is sent"""
         self._next_call = 0
+        self._backoff = CallBackoff()
         self.closed = asyncio.Event()
         self._tasks = [asyncio.create_task(self._read_loop()), asyncio.create_task(self._write_loop())]
 
@@ -114,19 +116,28 @@ class Link:
         `steady`: such bodies follow each other for hours, and are sent more carefully (pacing.py). `on_header` is
         called when the answer's header arrives; its body may still wait behind others.
 
-        Raises PeerGone when the link closes or the deadline passes, PeerRefused with the other side's reason.
+        Raises PeerGone when the link closes or the deadline passes, PeerRefused with the other side's reason. The
+        deadline grows while answers to this method arrive late (call_backoff.py).
         """
         if self.closed.is_set():
             raise PeerGone(f"{method}: the link to {self.peer_id[-6:]} is closed")
         call = self._new_call()
         waiting = _Call(asyncio.get_running_loop().create_future(), max_answer, on_header)
         self._calls[call] = waiting
+        clock = asyncio.get_running_loop().time
+        began = clock()
+        factor = self._backoff.factor(method)
+        timeout_s = factor * deadline_s
         try:
             envelope = frames.pack_json({"m": method, "h": header or {}, "n": len(body)})
             self._outbox.send(frames.REQUEST, call, envelope, body, steady=steady)
-            return await wait_for(waiting.future, deadline_s)
+            answer = await wait_for(waiting.future, timeout_s)
+            if clock() - began <= deadline_s:
+                self._backoff.on_timely_answer(method)
+            return answer
         except asyncio.TimeoutError:
-            raise PeerGone(f"{method}: no answer from {self.peer_id[-6:]} within {deadline_s:.1f} s") from None
+            self._backoff.on_timeout(call, method, factor)
+            raise PeerGone(f"{method}: no answer from {self.peer_id[-6:]} within {timeout_s:.1f} s") from None
         finally:
             del self._calls[call]
             if not waiting.answered and not self.closed.is_set():
@@ -250,6 +261,7 @@ class Link:
     def _on_answer(self, kind: int, call: int, payload: bytes) -> None:
         waiting = self._calls.get(call)
         if waiting is None or waiting.future.done():
+            self._backoff.on_late_answer(call)
             return  # the call has ended: late bytes are read and dropped
         if kind == frames.REFUSED:
             why = frames.parse_json(payload).get("why")

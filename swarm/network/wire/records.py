@@ -227,6 +227,8 @@ class Status(Strict):
     claim: StageClaim | None = None
     loss: Annotated[float, Field(ge=0, le=1e6)] | None = None
     leaving: bool = False
+    stalled: bool = False
+    """its uncommitted work has reached its limit (averaging/lead.py)"""
     formats: Formats = [1, 1]
     abstains: Annotated[list[Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]], Field(max_length=MAX_FRAGMENTS)] = []
     """fragments of which it may have missed versions, so that it opposes no new one (averaging/commits/voters.py)"""
@@ -252,7 +254,7 @@ class Status(Strict):
 
     def as_format_1(self) -> Status:
         """A copy without the keys that peers of format 1 refuse."""
-        later = ("formats", "abstains", "caught", "text", "pace", "duty", "notices", "pieces")
+        later = ("stalled", "formats", "abstains", "caught", "text", "pace", "duty", "notices", "pieces")
         return self.model_copy(update={key: Status.model_fields[key].default for key in later})
 
     @property

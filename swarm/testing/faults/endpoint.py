@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -10,6 +11,7 @@ from typing import Any
 
 from swarm.config import SPOKEN_FORMATS
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
+from swarm.network.transport.call_backoff import CallBackoff
 from swarm.network.transport.incoming_requests import Handler
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.timeouts import wait_for
@@ -31,6 +33,8 @@ class Endpoint:
         self._max_body: dict[str, int] = {}
         self._asking: dict[asyncio.Future[Answer], Link] = {}
         self._serving: dict[object, list[asyncio.Task[None]]] = {}
+        self._backoffs = defaultdict[str, CallBackoff](CallBackoff)
+        self._num_calls = 0
 
     def lost(self, peer_id: str) -> None:
         """The link to a peer has ended."""
@@ -71,10 +75,18 @@ class Endpoint:
         other = link.other(self)
         assert isinstance(other, Endpoint)
         waiting: asyncio.Future[Answer] = self._loop.create_future()
+        self._num_calls += 1
+        call = self._num_calls
+        backoff = self._backoffs[peer_id]
+        factor = backoff.factor(method)
+        began = self._loop.time()
 
         def answered(answer: Answer | NetworkError) -> None:
             if waiting.done():
+                backoff.on_late_answer(call)
                 return
+            if self._loop.time() - began <= deadline_s:
+                backoff.on_timely_answer(method)
             if isinstance(answer, NetworkError):
                 waiting.set_exception(answer)
             elif len(answer[1]) > max_answer:
@@ -92,8 +104,9 @@ class Endpoint:
             partial(other.process.post, other.serve, self.id, waiting, method, dict(header or {}), body, answer),
         )
         try:
-            return await wait_for(waiting, deadline_s)
+            return await wait_for(waiting, factor * deadline_s)
         except asyncio.TimeoutError:
+            backoff.on_timeout(call, method, factor)
             raise PeerGone(f"{method}: no answer within {deadline_s:.1f} s") from None
         finally:
             del self._asking[waiting]

@@ -46,6 +46,8 @@ class Network:
         self.parties: dict[str, Party] = {}
         """by peer id: the process that has that identity now"""
         self._links: dict[frozenset[str], Link] = {}
+        self.queues_s: dict[str, float] = {}
+        """by peer id: how long everything that it sends waits in its busy uplink"""
         self._sides: list[set[str]] = []
         self._under_way: list[tuple[Link, Party, Callable[[], None]]] = []
         """Messages that were sent across a partition"""
@@ -122,7 +124,7 @@ class Network:
             self._travel(link, sender, deliver)
 
     def _travel(self, link: Link, sender: Party, deliver: Callable[[], None]) -> None:
-        self._later(self._delay_s(), self._arrive, link, sender, deliver)
+        self._later(self._delay_s() + self.queues_s.get(sender.id, 0.0), self._arrive, link, sender, deliver)
 
     def _arrive(self, link: Link, sender: Party, deliver: Callable[[], None]) -> None:
         if link.closed or link.other(sender).process.dead:

@@ -221,6 +221,8 @@ class Peer(Endpoint):
         rng = random.Random(f"{self.id}/{self.process.name}")
         while True:
             await asyncio.sleep(self._every_s * rng.uniform(0.5, 1.5))
+            if self.averager.awaits_round():
+                continue
             if self.training and not self.averager.changes().is_stopped and not self.averager.is_complete():
                 self._step(rng)
 
@@ -331,6 +333,7 @@ class Peer(Endpoint):
             heads=self.averager.tips(),
             pending=self.averager.pending(),
             leaving=self.averager.leaving,
+            stalled=self.averager.is_stalled,
             formats=list(self.formats),
             abstains=self.averager.abstains(),
             caught=self.averager.context.reputation.caught(),

@@ -39,7 +39,7 @@ from swarm.testing.faults.network import Network
 from swarm.testing.faults.outcome import Notes, Outcome
 from swarm.testing.faults.owner import Owner
 from swarm.testing.faults.peer import Disk, Environment, Peer
-from swarm.testing.faults.schedule import Amend, Crash, Cut, Fault, Freeze, Infiltrate, Join, Schedule, Storm
+from swarm.testing.faults.schedule import Amend, BusyLine, Crash, Cut, Fault, Freeze, Infiltrate, Join, Schedule, Storm
 from swarm.testing.faults.shortcuts import shortcuts
 
 MAX_ROUND_S = 8.0
@@ -187,6 +187,8 @@ class Scenario:
                 self.cut(fault, side)
             if fault.for_s is not None:
                 self.loop.call_later(fault.for_s, self.heal, side)
+        elif isinstance(fault, BusyLine):
+            self.fill_uplink(fault)
         elif isinstance(fault, Storm):
             self.checker.say(None, f"{fault}")
             before, self.network.loss = self.network.loss, max(fault.loss, self.network.loss)
@@ -197,6 +199,23 @@ class Scenario:
                 return
             act = partial(self.crash, fault) if isinstance(fault, Crash) else partial(self.freeze, fault)
             peer.process.at_step(fault.steps, lambda: act(peer))
+
+    def fill_uplink(self, fault: BusyLine) -> None:
+        """Rounds get a third of the time to adapt, and must make a commit in the rest."""
+
+        def clear(commits_before: int) -> None:
+            self.checker.say(None, "the line is free again")
+            del self.network.queues_s[KEYS[fault.peer].peer_id]
+            is_training = any(peer.averager.is_serving and not peer.averager.is_complete() for peer in self.alive())
+            if is_training and len(self.checker.steps) == commits_before:
+                BROKEN.append(f"I3: no commit during {fault}")
+
+        def count_commits() -> None:
+            self.loop.call_later(fault.for_s * 2 / 3, clear, len(self.checker.steps))
+
+        self.checker.say(None, f"{fault}")
+        self.network.queues_s[KEYS[fault.peer].peer_id] = fault.queue_s
+        self.loop.call_later(fault.for_s / 3, count_commits)
 
     def on_step(self, base: GlobalState, state: GlobalState) -> None:
         self.owner.check_step(base, state)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from swarm.averaging.commits.history import KEPT_COMMITS
 from swarm.averaging.state.contributor_history import MAX_ENTRIES
@@ -62,6 +62,16 @@ class Storm:
 
 
 @dataclass(frozen=True)
+class BusyLine:
+    """Everything that a peer sends waits in a queue, as during a backup. Nothing is lost, and rounds must go on."""
+
+    at_s: float
+    peer: int
+    queue_s: float
+    for_s: float
+
+
+@dataclass(frozen=True)
 class Join:
     """Another peer joins, with an empty disk."""
 
@@ -88,7 +98,7 @@ class Amend:
     """set (which also continues a stopped run), rollback or stop"""
 
 
-Fault = Crash | Freeze | Cut | Storm | Join | Infiltrate | Amend
+Fault = Crash | Freeze | Cut | Storm | BusyLine | Join | Infiltrate | Amend
 
 
 @dataclass(frozen=True)
@@ -245,3 +255,12 @@ def draw(seed: int, *, places: int = MAX_MEMBERS, format: int = Schedule.format,
         liar=liar,
         large=random.Random(f"results {seed}").random() < 0.25,  # keeps the other random draws unchanged
     )
+
+
+def with_busy_line(schedule: Schedule) -> Schedule:
+    """Add a queue of seconds to one uplink, which outlasts the other faults. Only storms lose messages, since
+    each loss costs a whole deadline, and a constant loss would hide whether rounds have adapted."""
+    rng = random.Random(f"busy line {schedule.seed}")
+    queue_s = rng.choice((1.5, 2.5, 4.0, 8.0))
+    busy = BusyLine(rng.uniform(1.0, 25.0), rng.randrange(len(schedule.holds)), queue_s, for_s=45.0 + 15 * queue_s)
+    return replace(schedule, loss=0.0, faults=tuple(sorted((*schedule.faults, busy), key=lambda fault: fault.at_s)))

@@ -1,6 +1,6 @@
 """Training of a peer with the whole model: draw text, take an inner step, let rounds write to the weights, repeat.
 
-Training never waits for a round (I3). Only a `sync` run does, because there a round is part of every step.
+Training waits for a round only if several are overdue (I3), or in a `sync` run, where a round is part of every step.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ class WholeModelTrainer(Trainer):
                 if not self._averager.may_train():  # the run has no seat for this peer
                     self._idle(STANDBY_POLL_S)
                     continue
-                if not self._averager.take_turn():
+                if self._averager.awaits_round() or not self._averager.take_turn():
                     self._idle(TURN_POLL_S)
                     continue
                 self._serving.run_pending_work()

@@ -251,6 +251,21 @@ def test_a_call_fails_with_what_is_wrong_with_its_answer():
 # --- ends
 
 
+def test_a_deadline_doubles_only_after_a_late_answer():
+    async def test():
+        async with one_link() as (link, _, writer):
+            for _ in range(2):
+                with pytest.raises(PeerGone, match=r"within 0\.1 s"):
+                    await link.call("echo", deadline_s=0.1)
+            for call in range(2):
+                writer.write(frames.pack(frames.ANSWER, call, frames.pack_json({"h": {}, "n": 0})))
+            await soon(lambda: link.bytes_received)
+            with pytest.raises(PeerGone, match=r"within 0\.2 s"):
+                await link.call("echo", deadline_s=0.1)
+
+    run(test)
+
+
 def test_a_deadline_is_an_error_and_frees_the_other_side():
     async def test():
         started, cancelled = asyncio.Event(), asyncio.Event()

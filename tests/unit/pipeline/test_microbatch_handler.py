@@ -256,6 +256,21 @@ def test_a_peer_that_was_given_up_and_answers_when_asked_again_is_not_told_to_fo
     play(scenario())
 
 
+def test_the_only_next_stage_gets_more_time_behind_a_busy_line():
+    texts = microbatches(4, seed=15)
+    wanted, _ = in_one_process(2, texts)
+
+    async def scenario():
+        world = World(2, seed=15, delay_s=1.5 * downstream.SILENT_S)
+        origin = Peer(world, "a", 0, 1)
+        Peer(world, "b", 1, 2)
+        await finish([origin.origin(texts)])
+        assert 0 < origin.router.num_failed <= 3 * len(texts)
+        assert largest_error(sums(world), wanted) < 1e-5
+
+    play(scenario())
+
+
 def test_microbatches_of_a_dead_origin_expire() -> None:
     tokens = microbatches(1, seed=4)[0]
 
