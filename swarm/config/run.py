@@ -213,7 +213,7 @@ class RunConfig:
 
     @property
     def lowest_format(self) -> int:
-        """No round of this run has a lower format, whatever its peers say that they speak. Peers of release 025c8e6
+        """No round of this run has a lower format, whatever its peers say that they speak. Peers of release 0.1
         know nothing of access."""
         return self.format if self.access is None else max(self.format, 2)
 
