@@ -17,7 +17,6 @@ from transformers import AutoModelForCausalLM, AutoModelForImageTextToText
 from swarm.averaging.state.global_state import initial_state
 from swarm.config import LoraConfig, ModelConfig, RunConfig, SourceConfig
 from swarm.data.files.local_files import LocalFiles
-from swarm.host.saved_run import RECEIVED_FOLDER
 from swarm.inference.global_weights import GlobalWeights
 from swarm.inference.run_export import export_adapter, export_run
 from swarm.model.architecture import architecture
@@ -117,7 +116,7 @@ class Trials:
         many values."""
         run, held = self.started
         store_extras(run, str(self.base), self.folder)
-        received, out = str(self.folder / RECEIVED_FOLDER), self.folder / "export"
+        received, out = str(self.folder / "received-from-peers"), self.folder / "export"
         joined = build_held_model(run, weights_from=received)
         export_run(GlobalWeights(run, joined, list(held.states.values()), base=received), out)
         assert_close(logits_of(AutoModelForCausalLM.from_pretrained(out)), self.wanted, "logits")

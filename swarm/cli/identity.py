@@ -35,8 +35,10 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def export_identity(options: argparse.Namespace) -> int:
     from swarm.host.home import Home, atomic_write  # imported here, because --help must not wait for hivemind
+    from swarm.host.saved_run import stored_run_ids
+    from swarm.host.store.run_store import RunStore
     from swarm.network.wire.keys import Keypair
-    from swarm.participant.access_file import ACCESS_FILE, load_access
+    from swarm.participant.access_file import load_access
 
     home = Home.open(options.home, exclusive=False)
     key = home.key_bytes()
@@ -44,7 +46,8 @@ def export_identity(options: argparse.Namespace) -> int:
     file = options.file.expanduser().absolute()
     if file.exists() and not options.force:
         raise ConfigError(f"{file} exists", do="choose another name, or replace it with --force")
-    tickets = [load_access(file.parent).ticket for file in sorted(home.path.glob(f"runs/*/{ACCESS_FILE}"))]
+    stores = [RunStore.of(home.path, run_id) for run_id in stored_run_ids(home.path)]
+    tickets = [load_access(store.folder).ticket for store in stores if store.access.exists()]
     document = {
         "swarm_identity": IDENTITY_VERSION,
         "peer_id": peer_id,

@@ -19,6 +19,7 @@ from collections.abc import Sequence
 from swarm.cli.model_options import add_options, add_system_option, check_options, open_target, positive
 from swarm.errors import ConfigError
 from swarm.host.program import CommandParser, default_home, guarded, print_stderr, start
+from swarm.host.store.run_store import RunStore
 
 USUAL_CONTEXT_LENGTH = 8192
 """The default limit. The attention over a longer prompt may not fit into memory"""
@@ -45,7 +46,7 @@ def run(options: argparse.Namespace) -> int:
         is_local = is_loopback_host(host)
         name = options.name or (options.target.resolve().name if target.run is None else target.run.name)
         path = (options.target or default_home()).expanduser().resolve()
-        home = next((one for one in (path, *path.parents) if any(one.glob("runs/*/run.json"))), default_home())
+        home = next((one for one in (path, *path.parents) if RunStore.all_in(one)), default_home())
         app = make_app(
             target,
             name=name,

@@ -11,8 +11,11 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from swarm.errors import HomeError
+
 if TYPE_CHECKING:
     from swarm.config import RunConfig
+    from swarm.host.store.entries import StoredFile
 
 COMMAND_VARIABLE = "SWARM_COMMAND"
 """The command that the user typed. It is inherited by the `swarm peer` processes that the command starts"""
@@ -23,11 +26,17 @@ FIRST_FORMAT_OF_START = 4
 
 def record_first_command(folder: Path) -> None:
     """`folder`: of a run that is new to its home folder."""
-    with contextlib.suppress(OSError):  # a full disk is reported with the first checkpoint
-        (folder / COMMAND_FILE).write_bytes(os.environ.get(COMMAND_VARIABLE, "peer").encode())
+    with contextlib.suppress(HomeError):  # a full disk is reported with the first checkpoint
+        _file(folder).write(os.environ.get(COMMAND_VARIABLE, "peer"))
 
 
 def began_with_peer(folder: Path, run: RunConfig) -> bool:
-    with contextlib.suppress(OSError):
-        return (folder / COMMAND_FILE).read_bytes() == b"peer"
+    if command := _file(folder).read_text():
+        return command == "peer"
     return run.format < FIRST_FORMAT_OF_START
+
+
+def _file(folder: Path) -> StoredFile:
+    from swarm.host.store.run_store import RunStore  # every command imports this module, even for --help
+
+    return RunStore(folder).first_command

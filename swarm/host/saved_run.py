@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import os
 from pathlib import Path
 
 from swarm.config import RunConfig, canonical_json, run_from_json
 from swarm.errors import ConfigError, SwarmError
-from swarm.host.home import Home, atomic_write
+from swarm.host.home import Home
+from swarm.host.store.run_store import RunStore
 
 DISPOSABLE_MARKER = ".swarm-disposable"
 """In a model folder that is deleted with its last run. An exported adapter needs its base, so that removes the mark"""
@@ -23,7 +23,7 @@ def base_file(folder: Path, fragment: int) -> Path:
 def save_run(run: RunConfig, home: Home) -> Path:
     """Keep the run in the home folder, so that a start without arguments resumes it. Returns the run's folder."""
     folder = home.run_folder(run.run_id)
-    atomic_write(folder / "run.json", canonical_json(run))
+    RunStore(folder).config.write(canonical_json(run))
     home.remember_run(run.run_id)
     return folder
 
@@ -39,7 +39,7 @@ def saved_run(home: Home, run_id: str | None = None) -> RunConfig:
         )
     if stored_run_ids(home.path, run_id):
         run_id = find_run_id(home.path, run_id)
-    file = home.run_folder(run_id, make=False) / "run.json"
+    file = RunStore(home.run_folder(run_id, make=False)).config.path
     try:
         return run_from_json(file.read_bytes(), run_id=run_id)
     except OSError as error:
@@ -51,9 +51,9 @@ def saved_run(home: Home, run_id: str | None = None) -> RunConfig:
 def saved_runs(home: Path) -> list[RunConfig]:
     """All runs in a home folder whose config can be read, the most recently used one first."""
     runs = []
-    for file in sorted(home.glob("runs/*/run.json"), key=os.path.getmtime, reverse=True):
+    for store in RunStore.all_in(home):
         with contextlib.suppress(OSError, SwarmError):
-            runs.append(run_from_json(file.read_bytes(), run_id=file.parent.name))
+            runs.append(run_from_json(store.config.path.read_bytes(), run_id=store.folder.name))
     return runs
 
 

@@ -3,26 +3,30 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterable
 from pathlib import Path
 
 from swarm.host.saved_run import DISPOSABLE_MARKER
+from swarm.host.store.run_store import RunStore
 from swarm.new_run.from_adapter import MERGED_MODELS
 from swarm.new_run.run_files import RUN_FILES, RunFile, inputs_path, read_inputs
 
 
 def freed_with_run(home: Path, run_id: str) -> tuple[list[Path], list[Path]]:
     """The folders, and the run files that name them. The command that has made both would make them again."""
-    folders, files = [], []
+    folders = []
+    files = []
+    stored = [file.path for store in RunStore.all_in(home) for file in (store.config, store.base) if file.exists()]
     for folder in (one for one in home.glob(f"{MERGED_MODELS}/*") if any(one.rglob(DISPOSABLE_MARKER))):
         with contextlib.suppress(OSError):  # in doubt, the model stays
-            runs = {path.parent.name for path in _mentions(folder, home, "runs/*/run.json", "runs/*/base.txt")}
-            found = [RunFile(path, read_inputs(path)) for path in _mentions(folder, home, f"{RUN_FILES}/*.yaml")]
+            runs = {path.parent.name for path in _mentions(folder, stored)}
+            found = [RunFile(path, read_inputs(path)) for path in _mentions(folder, home.glob(f"{RUN_FILES}/*.yaml"))]
             if runs == {run_id} and all(file.inputs and not file.is_edited for file in found):
                 folders.append(folder)
                 files += [path for file in found for path in (file.path, inputs_path(file.path))]
     return folders, files
 
 
-def _mentions(folder: Path, home: Path, *patterns: str) -> list[Path]:
+def _mentions(folder: Path, files: Iterable[Path]) -> list[Path]:
     """The folder's name has a digest, so it is found however its path is written."""
-    return [path for pattern in patterns for path in home.glob(pattern) if folder.name.encode() in path.read_bytes()]
+    return [path for path in files if folder.name.encode() in path.read_bytes()]

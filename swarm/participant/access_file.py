@@ -8,8 +8,9 @@ from pathlib import Path
 
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, ConfigError, HomeError, SwarmError
-from swarm.host.home import Home, atomic_write
+from swarm.host.home import Home
 from swarm.host.saved_run import saved_run
+from swarm.host.store.run_store import RunStore
 from swarm.network.access.membership import AccessMemory, Membership, run_of_ticket
 from swarm.network.access.tickets import AHEAD_S, GUEST_S, Ticket, decode, encode
 from swarm.network.discovery.join import not_admitted
@@ -21,22 +22,12 @@ ACCESS_FILE = "access.json"
 
 def load_access(folder: Path) -> AccessMemory:
     """`folder`: of the run. Raises HomeError if the file is damaged."""
-    file = folder / ACCESS_FILE
-    try:
-        return AccessMemory.model_validate_json(file.read_bytes())
-    except FileNotFoundError:
-        return AccessMemory()
-    except (OSError, ValueError) as error:
-        raise HomeError(
-            f"{file} is damaged",
-            why=str(error).splitlines()[0][:200],
-            do="delete it, and ask for a new invitation if the run needs one",
-        ) from None
+    return RunStore(folder).access.read(AccessMemory.model_validate_json) or AccessMemory()
 
 
 def save_access(folder: Path, memory: AccessMemory) -> None:
     """Raises HomeError."""
-    atomic_write(folder / ACCESS_FILE, memory.model_dump_json().encode())
+    RunStore(folder).access.write(memory.model_dump_json())
 
 
 def save_changes(folder: Path, members: Membership) -> None:

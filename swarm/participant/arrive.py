@@ -24,6 +24,7 @@ from swarm.errors import JoinError, NetworkError, NobodyAnswers
 from swarm.events import Activity, Event, Warning
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
+from swarm.host.store.run_store import RunStore
 from swarm.network.discovery import join
 from swarm.network.nat import reachability
 from swarm.network.nat.own_relay import OwnRelay
@@ -50,7 +51,6 @@ from swarm.participant.run_folder import (
     run_joined_before,
     trusted_peers,
 )
-from swarm.train.storage.checkpoint import all_checkpoints
 from swarm.train.storage.spare_disk import text_budget_bytes
 
 MEET_S = 5.0
@@ -193,8 +193,8 @@ class SwarmConnection:
                 do="give another peer's address; if the folder was copied from that peer, start with your own --home",
             )
         folder = None if run is None else home.run_folder(run.run_id, make=False)
-        is_resumed = folder is not None and (folder / "run.json").is_file()
-        has_state = folder is not None and (config.role != "trainer" or bool(all_checkpoints(folder / "checkpoints")))
+        is_resumed = folder is not None and RunStore(folder).config.exists()
+        has_state = folder is not None and (config.role != "trainer" or RunStore(folder).has_checkpoints())
         known = [maddr for maddrs in self._book.known_peers().values() for maddr in maddrs] if is_resumed else []
         self._initial_maddrs = list(dict.fromkeys([*wanted, *known]))
         self._needs_peers = bool(wanted) and not has_state

@@ -16,14 +16,14 @@ from swarm.averaging.averager import Averager
 from swarm.averaging.catch_up.ask_credit import SwarmCredit
 from swarm.averaging.state.credit import Credit
 from swarm.errors import HomeError
-from swarm.host.home import atomic_write
+from swarm.host.store.adoption import MAX_KEPT_NAMES
+from swarm.host.store.run_store import RunStore
 from swarm.network.network import Network
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Status
 
 NAMES_FILE = "names.json"
-MAX_KEPT_NAMES, SMALL_SWARM = 2000, 64
-MAX_NAMES_BYTES = 1024 * 1024
+SMALL_SWARM = 64
 LOOKED_S = 10.0
 """a page that is open in a browser looks more often than this"""
 
@@ -31,7 +31,8 @@ LOOKED_S = 10.0
 class ContributorBook:
     def __init__(self, folder: Path, network: Network, num_fragments: int) -> None:
         """`folder`: of the run."""
-        self._path, self._names = folder / NAMES_FILE, read_names(folder)
+        self._file = RunStore(folder).names
+        self._names = read_names(folder)
         self._saved = self._names
         self._met: dict[str, str] = {}
         """names of recently present peers, including those without credit so far"""
@@ -61,7 +62,7 @@ class ContributorBook:
         _, names = self._update(averager, statuses)
         if names != self._saved:
             with contextlib.suppress(HomeError):
-                atomic_write(self._path, json.dumps(names, indent=1).encode())
+                self._file.write(json.dumps(names, indent=1).encode())
                 self._saved = names
 
     def _update(self, averager: Averager | None, statuses: Mapping[str, Status]) -> tuple[Credit, dict[str, str]]:
@@ -87,11 +88,8 @@ def learnt_names(
 
 def read_names(folder: Path) -> dict[str, str]:
     """Peer id -> name, as the peer with this run folder has saved them. Empty where the file is missing or damaged."""
-    with contextlib.suppress(OSError, ValueError, RecursionError), open(folder / NAMES_FILE, "rb") as file:
-        found = json.loads(file.read(MAX_NAMES_BYTES))
-        if isinstance(found, dict):
-            return {peer_id: name for peer_id, name in found.items() if isinstance(name, str)}
-    return {}
+    found = RunStore(folder).names.read_dict() or {}
+    return {peer_id: name for peer_id, name in found.items() if isinstance(name, str)}
 
 
 def _own_credit(averager: Averager | None) -> dict[int, Credit]:

@@ -13,6 +13,7 @@ from swarm.config import PeerConfig, RunConfig
 from swarm.host.device import limit_device_memory
 from swarm.host.malloc import keep_freed_memory, return_freed_memory
 from swarm.host.retention import MINIMAL_RETENTION
+from swarm.host.store.run_store import RunStore
 from swarm.network.wire.records import Status
 from swarm.placement.placement_snapshot import NO_STAGE, PlacedPeer
 from swarm.placement.stage_transition import next_fragment
@@ -38,7 +39,7 @@ def plan_part(
     """Plan which fragments this peer holds, and prepare the process for as little or as much memory as that leaves.
     `statuses`: of the other peers that are alive. `folder`: of the run, if the peer may have taken part in it before.
     Raises DoesNotFit."""
-    previous = NO_STAGE if folder is None else newest_span(folder / "checkpoints")
+    previous = NO_STAGE if folder is None else newest_span(RunStore(folder).checkpoints)
     plan = plan_holding(
         run,
         config,
@@ -89,7 +90,7 @@ def first_part(
     if (
         is_whole
         or run.averaging.method.is_lockstep
-        or (folder / "checkpoints").exists()
+        or RunStore(folder).checkpoints.exists()
         or not any(status.held() for status in statuses.values())
     ):
         return plan.fragment_span

@@ -18,9 +18,9 @@ from swarm.config.reader import load_yaml
 from swarm.config.run import PINNED_FORMAT
 from swarm.data.sources.hub_commits import commits_of, current_commits, with_commits
 from swarm.data.text.tokenizer import BYTES
-from swarm.host.home import atomic_write
 from swarm.host.hub_answer import find_hub_answer
 from swarm.host.saved_run import saved_runs
+from swarm.host.store.run_store import RunStore
 from swarm.units import is_path
 
 PINNED_FOR_FILE = "pinned-for.txt"
@@ -38,7 +38,7 @@ def _with_data_commits(run: RunConfig, file: Path, home: Path) -> RunConfig:
         return run
     stored = [one for one in saved_runs(home) if one.name == run.name]
     settings = load_run(file).run_id
-    if earlier := next((one for one in stored if _pinned_for(home / "runs" / one.run_id) == settings), None):
+    if earlier := next((one for one in stored if _pinned_for(home, one) == settings), None):
         commits = commits_of(earlier)
         return with_commits(replace(run, format=earlier.format), commits) if commits else run
     if any((one.named_sources(), one.train, one.seed) == (run.named_sources(), run.train, run.seed) for one in stored):
@@ -59,7 +59,7 @@ def _with_model_commits(run: RunConfig, file: Path, home: Path) -> RunConfig:
     if run.format < PINNED_FORMAT:
         return run
     revision, tokenizer_revision, settings = run.model.revision, run.tokenizer_revision, load_run(file).run_id
-    if earlier := next((one for one in stored if _pinned_for(home / "runs" / one.run_id) == settings), None):
+    if earlier := next((one for one in stored if _pinned_for(home, one) == settings), None):
         revision, tokenizer_revision = earlier.model.revision, earlier.tokenizer_revision
     else:
         if pins_model:
@@ -75,7 +75,7 @@ def _with_model_commits(run: RunConfig, file: Path, home: Path) -> RunConfig:
 def remember_hub_revisions(run: RunConfig, file: Path, run_folder: Path) -> None:
     """Record that `run` was started from `file`. Raises HomeError."""
     if run.format >= PINNED_FORMAT and (run.model.revision or run.tokenizer_revision or commits_of(run)):
-        atomic_write(run_folder / PINNED_FOR_FILE, load_run(file).run_id.encode())
+        RunStore(run_folder).pinned_for.write(load_run(file).run_id)
 
 
 def _is_on_hub(name: str | None) -> bool:
@@ -87,9 +87,8 @@ def _may_be_older_start(stored: RunConfig, run: RunConfig) -> bool:
     return stored.format < PINNED_FORMAT and (stored.train, stored.seed) == (run.train, run.seed)
 
 
-def _pinned_for(run_folder: Path) -> str | None:
-    file = run_folder / PINNED_FOR_FILE
-    return file.read_text(encoding="utf-8", errors="replace") if file.is_file() else None
+def _pinned_for(home: Path, run: RunConfig) -> str | None:
+    return RunStore.of(home, run.run_id).pinned_for.read_text()
 
 
 def _commit(kind: str, repository: str, revision: str | None, names: list[str]) -> str | None:

@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from swarm.config import PeerConfig, RunConfig
-from swarm.host.home import Home, atomic_write
+from swarm.host.home import Home
+from swarm.host.store.run_store import RunStore
 from swarm.network.nat.reachability import OUTBOUND, PUBLIC, PUNCHED
 from swarm.network.network import Network
 from swarm.network.wire.maddr import is_forwarded, ranked, through
@@ -16,6 +17,8 @@ from swarm.units import maddr_problem
 
 RENDEZVOUS_FILE = "rendezvous.txt"
 """in a run's folder: the addresses of the rendezvous peers that the user has named for it"""
+GROUP_RENDEZVOUS_FILE = RunStore.rendezvous.path.name
+"""a group keeps its rendezvous peers in the same way as a run"""
 MAX_RUN_FORWARDERS = 2
 MAX_STATUS_MADDR = 200
 """characters; see `Maddr` in network/wire/records.py"""
@@ -68,20 +71,21 @@ class OwnForwarders:
 
 def named_rendezvous(config: PeerConfig, home: Home, run: RunConfig | None) -> list[str]:
     """The rendezvous peers of the command line and, if `run` is resumed, those that were named for it before."""
-    file = None if run is None or config.new_swarm else home.run_folder(run.run_id, make=False) / RENDEZVOUS_FILE
-    saved = file.read_text(encoding="utf-8", errors="replace").split() if file is not None and file.is_file() else []
+    saved = []
+    if run is not None and not config.new_swarm:
+        saved = RunStore.of(home.path, run.run_id).rendezvous.read_words()
     return [*config.rendezvous, *(maddr for maddr in saved if not maddr_problem(maddr, needs_peer_id=True))]
 
 
 def is_group_rendezvous(home: Home, maddrs: Sequence[str]) -> bool:
     """Whether the home folder's group already waits at one of these addresses, which therefore is no mistake."""
-    file = home.path / "group" / RENDEZVOUS_FILE
+    file = home.path / "group" / GROUP_RENDEZVOUS_FILE
     return file.is_file() and not set(maddrs).isdisjoint(file.read_text(encoding="utf-8", errors="replace").split())
 
 
 def save_rendezvous(folder: Path, maddrs: Sequence[str]) -> None:
     """`folder`: of the run. Raises HomeError."""
     if maddrs:
-        atomic_write(folder / RENDEZVOUS_FILE, "\n".join(maddrs).encode())
+        RunStore(folder).rendezvous.write_words(maddrs)
     else:
-        (folder / RENDEZVOUS_FILE).unlink(missing_ok=True)
+        RunStore(folder).rendezvous.delete()

@@ -15,7 +15,7 @@ from swarm.data.rewards.rollouts import RolloutSampler
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError
 from swarm.events import Warning
-from swarm.host.home import atomic_write
+from swarm.host.store.run_store import RunStore
 from swarm.participant.text.training_text import vocabulary_of
 from swarm.train.holding.planner import plan_holding
 
@@ -41,8 +41,8 @@ def find_reward(run: RunConfig, option: str | None) -> RewardSource | None:
 def prepare_reward(run: RunConfig, config: PeerConfig, folder: Path, device: torch.device) -> RewardSource | None:
     """`find_reward` for a peer that joins, before it downloads anything. A file that the user names is noted in the
     run's `folder` for the next start. Raises SwarmError if this peer cannot sample or score answers."""
-    note = folder / REWARD_NOTE
-    source = find_reward(run, config.reward or (os.fsdecode(note.read_bytes()) if note.is_file() else None))
+    note = RunStore(folder).reward
+    source = find_reward(run, config.reward or note.read_path())
     if source is None:
         return None
     if not config.new_swarm:  # the starter's model is in memory already
@@ -50,7 +50,7 @@ def prepare_reward(run: RunConfig, config: PeerConfig, folder: Path, device: tor
     if source.path is not None:
         with contextlib.closing(Reward(source)) as reward:
             reward.start()
-        atomic_write(note, os.fsencode(f"{source.path}:{source.function}"))
+        note.write(os.fsencode(f"{source.path}:{source.function}"))
     return source
 
 

@@ -18,6 +18,7 @@ from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
 from swarm.events import Warning
+from swarm.host.store.run_store import RunStore
 from swarm.model.compute import split_bf16
 from swarm.model.specs import FragmentSpec
 from swarm.network.network import Network
@@ -71,14 +72,14 @@ def restore_state(
     layouts = {fragment.index: fragment_layout(fragment) for fragment in held.fragments}
     numels = {index: layout.numel for index, layout in layouts.items()}
     disk = SpareDisk(
-        folder / "spares",
+        RunStore(folder).spares,
         room_bytes=spare_budget_bytes(spare_disk, folder),
         numels=numels,
         num_buffers=num_buffers,
         warn=warn,
     )
     saved = checkpoint.load_newest(
-        folder / "checkpoints",
+        RunStore(folder).checkpoints,
         numels={index: numels[index] for index in held.states},
         num_fragments=run.fragments,
         num_buffers=num_buffers,
@@ -86,7 +87,7 @@ def restore_state(
     )
     states = {state.fragment: state for state in saved.states} if saved is not None else {}
     for state in checkpoint.newest_states(
-        folder / "checkpoints",
+        RunStore(folder).checkpoints,
         numels={i: numel for i, numel in numels.items() if i not in states},
         num_fragments=run.fragments,
         num_buffers=num_buffers,

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import os
 import re
 import secrets
 from collections.abc import Callable, Iterable, Sequence
@@ -27,9 +26,10 @@ from swarm.data.text.tokenizer import BYTES, load_tokenizer
 from swarm.data.text.tokenizer_files import files_digest, read_tokenizer_files
 from swarm.errors import ConfigError, SwarmError
 from swarm.events import Check, Event, Warning
-from swarm.host.home import Home, atomic_write
+from swarm.host.home import Home
 from swarm.host.presets import is_preset, run_file
 from swarm.host.saved_run import saved_run, saved_runs
+from swarm.host.store.run_store import RunStore
 from swarm.model.architecture import architecture, check_positions, is_folder
 from swarm.model.model_builder import embed_local_config
 from swarm.model.received_base import is_received
@@ -39,7 +39,6 @@ from swarm.participant.first_part import plan_part
 from swarm.participant.hub_revisions import remember_hub_revisions, with_hub_revisions
 from swarm.participant.run_folder import (
     FROM_PEERS,
-    STAMP_FILE,
     RunChoice,
     check_has_base,
     folder_stamp,
@@ -55,7 +54,7 @@ from swarm.train.holding.kept_model import keep_model
 from swarm.train.holding.memory_planner import DoesNotFit, HoldingPlan
 from swarm.train.holding.model_details import run_to_start
 from swarm.train.holding.model_sharing import store_extras
-from swarm.train.storage.checkpoint import NOT_HELD, Checkpoint, all_checkpoints, write_checkpoint
+from swarm.train.storage.checkpoint import NOT_HELD, Checkpoint, write_checkpoint
 from swarm.train.storage.state_file import spill_state
 from swarm.units import is_path
 
@@ -123,9 +122,9 @@ def choose_run(
     store_extras(run, draft.weights_from, folder)
     remember_hub_revisions(run, file, folder)
     _keep_model(run, home, draft.base_folder, held, emit)
-    if others and is_needed_owner(run, peer_id) and not all_checkpoints(folder / "checkpoints"):
+    if others and is_needed_owner(run, peer_id) and not RunStore(folder).has_checkpoints():
         states = sorted([*others, *(held.states.values() if held else ())], key=lambda state: state.fragment)
-        write_checkpoint(folder / "checkpoints", Checkpoint(states, notes=NOT_HELD), num_fragments=run.fragments)
+        write_checkpoint(RunStore(folder).checkpoints, Checkpoint(states, notes=NOT_HELD), num_fragments=run.fragments)
     if plan is not None and (kept := kept_base(run, folder)):
         plan = dataclasses.replace(plan, planner=plan.planner.with_mode(base=kept))
     return RunChoice(run, draft.base_folder, plan, held)
@@ -157,7 +156,7 @@ def _stored_with_same_weights(draft: RunDraft, home: Home, *, file: Path, peer_i
                 draft.run, initial_digests=stored.initial_digests, base_digests=stored.base_digests
             )
             if as_started_here(run, home, file=file, peer_id=peer_id).run_id == stored.run_id:
-                return stored if all_checkpoints(folder / "checkpoints") else None
+                return stored if RunStore(folder).has_checkpoints() else None
     return None
 
 
@@ -172,7 +171,7 @@ def _keep_model(
     try:
         keep_model(run, home.path, source, held)
         if source is not None:
-            atomic_write(folder / STAMP_FILE, folder_stamp(source))
+            RunStore(folder).base_stamp.write(folder_stamp(source))
     except SwarmError as error:
         emit(Warning(f"this run needs {source or run.tokenizer} unchanged, since it has no copy: {error.summary}"))
 
@@ -285,9 +284,9 @@ def as_started_here(run: RunConfig, home: Home, *, file: Path, peer_id: str) -> 
 def _stored_run(home: Home, forms: Sequence[RunConfig]) -> RunConfig | None:
     """The newest run in the home folder with the settings of one of `forms`. The shared text is no setting: an earlier
     run keeps the one that it has."""
-    for file in sorted(home.path.glob(f"runs/{forms[0].name}-*/run.json"), key=os.path.getmtime, reverse=True):
+    for store in RunStore.all_in(home.path, f"{forms[0].name}-*"):
         with contextlib.suppress(SwarmError):
-            earlier = saved_run(home, file.parent.name)
+            earlier = saved_run(home, store.folder.name)
             settings = dataclasses.replace(earlier, nonce=forms[0].nonce and earlier.nonce, text_digest="")
             if settings.run_id in (one.run_id for one in forms):
                 return earlier

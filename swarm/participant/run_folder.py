@@ -17,24 +17,24 @@ from swarm.data.shared.manifest import file_sources
 from swarm.data.shared.shared_files import SharedFiles
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.gated_models import use_local_copy
-from swarm.host.home import Home, atomic_write
-from swarm.host.saved_run import RECEIVED_FOLDER, base_file, saved_run
+from swarm.host.home import Home
+from swarm.host.saved_run import base_file, saved_run
+from swarm.host.store.run_store import RunStore
 from swarm.network.access.membership import run_of_ticket
 from swarm.network.discovery.join import MAX_TRUSTED
 from swarm.network.wire.maddr import peer_id_of
-from swarm.participant.text.text_origin import TEXT_FOLDER, is_text_origin
+from swarm.participant.text.text_origin import is_text_origin
 from swarm.units import is_path
 
 if TYPE_CHECKING:  # these import transformers, which a user's own loop does not need
     from swarm.train.holding.held_model import HeldModel
     from swarm.train.holding.memory_planner import HoldingPlan
 
-DATA_FILE, TRUSTED_FILE = "data.txt", "joined-through.txt"
-"""in a run's folder: the folder that the run may read text files in, or `STARTED_HERE`; and the ids of the peers in the
-join command"""
+DATA_FILE = "data.txt"
 COLUMNS_FILE = "data-columns.json"
 """in a run's folder: the columns that the join command has named"""
 STARTED_HERE = "started here"
+"""Stored in place of `--data` by the peer that has started the run, which may read all files that it names"""
 STAMP_FILE = "base-stamp.json"
 """in a run's folder: how the model's folder looked when the run made its own copy"""
 FROM_PEERS = "swarm"
@@ -94,14 +94,14 @@ def resolve_base_folder(run: RunConfig, folder: Path, base: str | None) -> str |
     """The folder with the frozen base model and the tokenizer: the user's copy, or the one for what other peers send.
     A given `base` is saved in the run's `folder` and found there at the next start. None: the run needs none.
     Raises ConfigError."""
-    file, received = folder / "base.txt", folder / RECEIVED_FOLDER
+    store = RunStore(folder)
+    received = store.received
     if base == FROM_PEERS:
-        file.unlink(missing_ok=True)
+        store.base.delete()
     elif base is not None:
         check_has_base(run, base)
-        atomic_write(file, str(Path(base).expanduser().resolve()).encode())
-    if file.is_file():
-        copy = file.read_text(encoding="utf-8")
+        store.base.write(os.fsencode(Path(base).expanduser().resolve()))
+    if copy := store.base.read_path():
         if (kept := kept_base(run, folder)) and not is_unchanged(copy, folder):
             return kept  # the user's copy has been replaced or deleted
         allow_local_copy(run, copy)
@@ -113,13 +113,14 @@ def resolve_base_folder(run: RunConfig, folder: Path, base: str | None) -> str |
 
 def kept_base(run: RunConfig, folder: Path) -> str | None:
     """The copy of the base that the starter has made in the run's `folder`, if it is complete."""
-    files = [folder / STAMP_FILE, *(base_file(folder / RECEIVED_FOLDER, index) for index in range(run.fragments))]
-    return str(folder / RECEIVED_FOLDER) if all(map(Path.is_file, files)) else None
+    store = RunStore(folder)
+    has_all = all(base_file(store.received, index).is_file() for index in range(run.fragments))
+    return str(store.received) if has_all and store.base_stamp.exists() else None
 
 
 def is_unchanged(model: str, folder: Path) -> bool:
     """Whether the folder `model` has the weights that the run in `folder` has copied."""
-    return (folder / STAMP_FILE).is_file() and (folder / STAMP_FILE).read_bytes() == folder_stamp(model)
+    return RunStore(folder).base_stamp.read(bytes) == folder_stamp(model)
 
 
 def folder_stamp(model: str) -> bytes:
@@ -166,51 +167,50 @@ def trusted_peers(folder: Path, config: PeerConfig, *, me: str, told: Sequence[s
     joined = sorted({peer_id_of(maddr) for maddr in config.initial_peers} - {me})[:MAX_TRUSTED]
     named = [me] if config.new_swarm else list(dict.fromkeys([*told[: MAX_TRUSTED - len(joined)], *joined]))
     if named:
-        atomic_write(folder / TRUSTED_FILE, "\n".join(named).encode())
+        RunStore(folder).joined_through.write_words(named)
     return _saved_trusted(folder)
 
 
 def _saved_trusted(folder: Path) -> list[str]:
-    file = folder / TRUSTED_FILE
-    return file.read_text(encoding="utf-8").split() if file.is_file() else []
+    return RunStore(folder).joined_through.read_words()
 
 
 def choose_files(run: RunConfig, folder: Path, config: PeerConfig, *, is_resumed: bool = False) -> LocalFiles:
     """The files of this machine that the run may read: all that it names, if it was started here, or those below the
     folder of `config.data`. Which of the two is saved in the run's `folder` for the next start.
     `is_resumed`: the run is from the home folder, and not from the swarm."""
+    store = RunStore(folder)
     parts = dict(named.split("=", 1) for named in config.column)
     named = {"text_field": config.text_field, "prompt_field": config.prompt_field, "columns": parts}
     if columns := {key: value for key, value in named.items() if value}:
-        atomic_write(folder / COLUMNS_FILE, json.dumps(columns).encode())
+        store.data_columns.write(json.dumps(columns))
     elif config.data is not None and config.initial_peers:
-        (folder / COLUMNS_FILE).unlink(missing_ok=True)
+        store.data_columns.delete()
     if config.data is not None:
-        atomic_write(folder / DATA_FILE, os.fsencode(os.path.abspath(os.path.expanduser(config.data))))
+        store.data.write(os.fsencode(os.path.abspath(os.path.expanduser(config.data))))
     elif config.new_swarm:
-        atomic_write(folder / DATA_FILE, STARTED_HERE.encode())
+        store.data.write(STARTED_HERE)
     elif run.text_digest and config.initial_peers and not is_text_origin(folder):
-        (folder / DATA_FILE).unlink(missing_ok=True)  # a join command without --data takes back this peer's own text
+        store.data.delete()  # a join command without --data takes back this peer's own text
     return noted_files(run, folder) or FilesBelow(run, None, origin=NOT_KNOWN if is_resumed else FROM_NETWORK)
 
 
 def noted_files(run: RunConfig, folder: Path) -> LocalFiles | None:
     """The same from the run's `folder` alone; None: nothing is written there, and the run shares no text."""
-    file, local = folder / DATA_FILE, None
-    if file.is_file():
-        noted = os.fsdecode(file.read_bytes())
+    local = None
+    if noted := RunStore(folder).data.read_path():
         local = LocalFiles() if noted == STARTED_HERE else _files_below(run, folder, Path(noted))
-    return SharedFiles(run, folder / TEXT_FOLDER, local=local) if run.text_digest else local
+    return SharedFiles(run, RunStore(folder).shared_text, local=local) if run.text_digest else local
 
 
 def _files_below(run: RunConfig, folder: Path, data: Path) -> FilesBelow:
     """Runs before format 5 read the same files as before, since their checkpoints hold positions in them."""
-    with contextlib.suppress(OSError, ValueError):
-        return MemberFiles(run, data, json.loads((folder / COLUMNS_FILE).read_bytes()))
+    if columns := RunStore(folder).data_columns.read_dict():
+        return MemberFiles(run, data, columns)
     return MemberFiles(run, data, {}) if run.format >= 5 else FilesBelow(run, data)
 
 
 def noted_folder(folder: Path) -> str | None:
     """The `--data` with which another peer of this user reads the same files as the one with this run's `folder`."""
-    noted = os.fsdecode((folder / DATA_FILE).read_bytes()) if (folder / DATA_FILE).is_file() else None
+    noted = RunStore(folder).data.read_path()
     return "/" if noted == STARTED_HERE else noted

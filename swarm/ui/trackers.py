@@ -17,6 +17,7 @@ from swarm.config import RunConfig
 from swarm.errors import ConfigError, one_line
 from swarm.events import Event, Progress, Validation
 from swarm.host.installation import require
+from swarm.host.store.run_store import RunStore
 
 _WANDB_HINT = "run `wandb login`, or set WANDB_MODE=offline"
 
@@ -33,8 +34,8 @@ class TensorBoardTracker:
     def __init__(self, run: RunConfig, folder: Path, peer_id: str) -> None:
         from torch.utils.tensorboard import SummaryWriter
 
-        self._writer = SummaryWriter(folder / "tensorboard", flush_secs=10)  # type: ignore[no-untyped-call]
-        self.location = f"tensorboard --logdir {folder / 'tensorboard'}"
+        self._writer = SummaryWriter(RunStore(folder).tensorboard, flush_secs=10)  # type: ignore[no-untyped-call]
+        self.location = f"tensorboard --logdir {RunStore(folder).tensorboard}"
 
     def log(self, metrics: dict[str, float], tokens: int) -> None:
         for name, value in metrics.items():
@@ -49,7 +50,7 @@ class WandbTracker:
 
     def __init__(self, run: RunConfig, folder: Path, peer_id: str) -> None:
         for name in ("WANDB_CACHE_DIR", "WANDB_DATA_DIR"):  # a peer writes only to its home folder (I7)
-            os.environ.setdefault(name, str(folder / "wandb"))
+            os.environ.setdefault(name, str(RunStore(folder).wandb))
         os.environ.setdefault("WANDB_ERROR_REPORTING", "false")
         import wandb
 
@@ -64,7 +65,7 @@ class WandbTracker:
             settings=settings,
         )
         self._run.define_metric("*", step_metric="tokens")
-        self.location = self._run.url or f"offline, in {folder / 'wandb'}"
+        self.location = self._run.url or f"offline, in {RunStore(folder).wandb}"
 
     def log(self, metrics: dict[str, float], tokens: int) -> None:
         self._run.log({**metrics, "tokens": tokens})

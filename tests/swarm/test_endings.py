@@ -14,7 +14,6 @@ from swarm.inference.global_weights import from_home
 from swarm.session import shutdown_deadline
 from swarm.testing import forked
 from swarm.train.loop.trainer import Trainer
-from swarm.train.storage.result_file import RESULT_FILE
 from tests.swarm.support import GPTJ, QUICK, Swarm, write_run
 from tests.swarm.test_result import digests, exported, wait_for, wait_for_exit
 
@@ -67,7 +66,7 @@ def test_four_stages_end_with_the_same_model(tmp_path, last):
 
 def test_the_owner_gets_the_fragment_of_a_stage_that_never_proposes_a_result(tmp_path):
     def is_signed():
-        return any(json.loads(file.read_text()).get("signature") for file in owner.home.glob(f"runs/*/{RESULT_FILE}"))
+        return any(json.loads(file.read_text()).get("signature") for file in owner.home.glob("runs/*/result.json"))
 
     with Swarm(tmp_path) as swarm:
         owner, stuck = start_stages(swarm, tmp_path, [forked.peer, peer_with_a_stuck_trainer])

@@ -11,7 +11,6 @@ from swarm.cli import run as run_command
 from swarm.host.home import Home
 from swarm.host.saved_run import saved_run
 from swarm.host.store.run_store import RunStore
-from swarm.participant.mailbox.run_key import RUN_KEY_FILE
 from swarm.participant.mailbox.snapshot import RunCipher
 from swarm.participant.mailbox.snapshot_files import stage_state
 from tests.swarm.support import QUICK, Swarm, write_run
@@ -72,7 +71,7 @@ def test_each_friend_is_scored_on_their_own_rows_which_stay_at_home(tmp_path, ca
     folder = home.run_folder((run := saved_run(home)).run_id)
     store = RunStore(folder)
     stage_state(store, run, store.newest_checkpoint(run), tmp_path / "deposit")  # the owner may have been first
-    cipher = RunCipher((folder / RUN_KEY_FILE).read_bytes(), run.run_id)
+    cipher = RunCipher((folder / "mailbox.key").read_bytes(), run.run_id)
     (pieces,) = rendezvous.home.glob("mailbox/*/pieces")
     mailbox = content_of(pieces, cipher.unseal) + content_of(rendezvous.home)
     exports, owners, friends = map(content_of, (tmp_path / "exports", owner.home, friend.home))

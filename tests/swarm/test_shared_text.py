@@ -16,7 +16,6 @@ from swarm.errors import ConfigError, JoinError
 from swarm.evaluation.validation_set import ValidationSet
 from swarm.events import Activity, Check, Ready, Warning
 from swarm.participant.text import shared_text, text_watch
-from swarm.participant.text.text_origin import TEXT_FOLDER
 from tests.swarm.support import peers_in_process, wait_until, write_run
 from tests.swarm.test_invited_run import ask_everything
 from tests.unit.data.task_sets import write_jsonl
@@ -142,7 +141,7 @@ def test_a_wrong_chunk_is_refused_and_fetched_from_another_peer(make, tmp_path):
     with pytest.raises(JoinError, match="no peer has sent the shared text") as caught:
         misled.join()
     run = first.participant.run
-    chunks = ChunkStore.open(misled.home.run_folder(run.run_id) / TEXT_FOLDER, run.text_digest)
+    chunks = ChunkStore.open(misled.home.run_folder(run.run_id) / "shared-text", run.text_digest)
     assert "does not match its digest" in caught.value.why and chunks.num_present == 0
     assert len([text for text in said(misled, Warning) if "not asked again" in text]) == 1
     misled.close()

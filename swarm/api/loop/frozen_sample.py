@@ -16,7 +16,8 @@ import numpy as np
 import torch
 
 from swarm.errors import ConfigError, NetworkError
-from swarm.host.home import atomic_write
+from swarm.host.store.entries import StoredFile
+from swarm.host.store.run_store import RunStore
 from swarm.network.network import Network
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.wire.call_rates import CallRate
@@ -53,7 +54,7 @@ class FrozenSample:
 
 def check_and_share(own: FrozenSample, digest: str, network: Network, run_folder: Path) -> None:
     """Raises ConfigError unless `own` matches the sample with the run's `digest`, which this peer then serves."""
-    file = run_folder / FROZEN_SAMPLE_FILE
+    file = RunStore(run_folder).frozen_sample
     content = next((one for one in _candidates(own, file, network) if _digest(one) == digest), None)
     if content is None or not (own.digest == digest or own.is_close(content)):
         dtype = " and dtype" if content is None else ""
@@ -63,7 +64,7 @@ def check_and_share(own: FrozenSample, digest: str, network: Network, run_folder
             do=f"load the owner's pretrained weights, with the same quantization{dtype}, or use the same seed",
         )
     if own.digest != digest:
-        atomic_write(file, content)  # so that it can resume alone
+        file.write(content)  # so that it can resume alone
 
     async def answer(*_: Any) -> Answer:
         return {}, content
@@ -71,13 +72,13 @@ def check_and_share(own: FrozenSample, digest: str, network: Network, run_folder
     network.endpoint.register_handler("frozen_sample", answer, rate=CallRate(0.1, burst=4))
 
 
-def _candidates(own: FrozenSample, file: Path, network: Network) -> Iterator[bytes]:
+def _candidates(own: FrozenSample, file: StoredFile, network: Network) -> Iterator[bytes]:
     async def holders() -> list[str]:
         return [peer_id for peer_id, status in network.directory.alive().items() if status.held()]
 
     yield own.content
-    with contextlib.suppress(OSError):
-        yield file.read_bytes()
+    if stored := file.read(bytes):
+        yield stored
     for peer_id in network.run(holders())[:SAMPLE_SENDERS]:
         with contextlib.suppress(NetworkError):  # peers of earlier releases lack this method
             call = network.endpoint.call(

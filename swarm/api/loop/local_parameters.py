@@ -18,6 +18,7 @@ from swarm.api.loop.shared_tensors import SharedTensors
 from swarm.errors import ConfigError, HomeError, NetworkError, StateError
 from swarm.events import Bus, Warning
 from swarm.host.home import atomic_write
+from swarm.host.store.run_store import RunStore
 from swarm.network.network import Network
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.wire.call_rates import CallRate
@@ -31,7 +32,7 @@ class LocalParameters:
     """Use it on the training thread."""
 
     def __init__(self, tensors: SharedTensors, run_folder: Path, bus: Bus) -> None:
-        self.file = run_folder / "local-parameters.safetensors"
+        self.file = RunStore(run_folder).local_parameters.path
         self._tensors, self._bus = tensors, bus
         self._changed: dict[str, nn.Parameter] = {}
         self._trained = ""

@@ -137,15 +137,32 @@ def held_out_chats(
 
 def sample_held_out(source: SampleSource, *, count: int = 0, chars: float = 0) -> list[SplitSample]:
     """A random sample of the held-out set, in the order of its files: the fewest samples that are at least `count` and
-    have at least `chars` characters, or all. Exact copies count once. Raises the errors of `SampleSource.shards`.
+    have at least `chars` characters, or all. Exact copies count once. Raises the errors of `SampleSource.shards`."""
+    if source.source.is_legacy:  # so that the results of its run stay comparable
+        return _first_samples(_held(source), count, chars)
+    return _lowest_hashes(_in_pieces(_held(source)), count, chars)
 
-    The samples with the lowest hashes are chosen, so the choice does not depend on their order. A legacy source gives
-    its first ones, to keep the results of its run comparable."""
-    is_legacy = source.source.is_legacy
+
+def _first_samples(samples: Iterable[SplitSample], count: int, chars: float) -> list[SplitSample]:
+    if not count and not chars:
+        return []
+    chosen = []
+    size = 0
+    for found in samples:
+        chosen.append(found)
+        size += _chars(found)
+        if len(chosen) >= count and size >= chars:
+            break
+    return chosen
+
+
+def _lowest_hashes(samples: Iterable[SplitSample], count: int, chars: float) -> list[SplitSample]:
+    """A choice that does not depend on the order of the samples. The heap has the highest chosen hash on top."""
     chosen: list[tuple[int, int, SplitSample]] = []
-    ranks, size = set[int](), 0
-    for index, found in enumerate(_held(source) if is_legacy else _in_pieces(_held(source))):
-        rank = index if is_legacy else int.from_bytes(hashlib.sha256(sample_content(found.sample)).digest(), "big")
+    ranks = set[int]()
+    size = 0
+    for index, found in enumerate(samples):
+        rank = int.from_bytes(hashlib.sha256(sample_content(found.sample)).digest(), "big")
         if rank in ranks:
             continue
         ranks.add(rank)
@@ -155,8 +172,6 @@ def sample_held_out(source: SampleSource, *, count: int = 0, chars: float = 0) -
             highest, _, dropped = heapq.heappop(chosen)
             ranks.remove(-highest)
             size -= _chars(dropped)
-        if is_legacy and len(chosen) >= count and size >= chars:
-            break
     return [found for _, _, found in sorted(chosen, key=lambda entry: entry[1])]
 
 

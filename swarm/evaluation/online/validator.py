@@ -37,12 +37,13 @@ from swarm.evaluation.validation_set import MILESTONES
 from swarm.events import Check, Event, Round, Validation, Warning
 from swarm.host.malloc import trim_heaps
 from swarm.host.memory import MemoryPlan
+from swarm.host.store.run_store import RunStore
 from swarm.participant.participant import Participant
 from swarm.participant.run_folder import noted_folder
 from swarm.participant.text.own_text import has_private_scores
 from swarm.train.loop.stage import StageTrainer
 from swarm.train.loop.trainer import lower_thread_priority
-from swarm.train.storage.checkpoint import BEST_FOLDER, load_newest
+from swarm.train.storage.checkpoint import load_newest
 from swarm.train.storage.member_scores import read_member_scores
 from swarm.train.storage.scorecard import MAX_SAMPLES
 from swarm.train.storage.validation_record import ValidationRecord, change_of, read_validations, write_validations
@@ -338,7 +339,7 @@ class Validator:
         """Results on different texts cannot be compared. So a new record begins with the best checkpoint, which stays
         until a later one does better on the new text."""
         saved = load_newest(
-            self._peer.entry.folder / BEST_FOLDER,
+            RunStore(self._peer.entry.folder).best,
             numels={state.fragment: state.weights.numel() for state in states},
             num_fragments=len(states),
             num_buffers=len(states[0].buffers),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 import json
+import os
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
@@ -61,7 +62,10 @@ class StoredFile:
             return None
 
     def read_text(self) -> str | None:
-        return self.read(_parse_text)
+        return self.read(bytes.decode)
+
+    def read_path(self) -> str | None:
+        return self.read(_parse_path)
 
     def read_words(self) -> list[str]:
         return (self.read_text() or "").split()
@@ -106,10 +110,10 @@ class Folder(Entry):
         return self._path_in(store) if store else Path(self.name)
 
 
-def _parse_text(content: bytes) -> str:
-    if b"\0" in content:  # as after a power failure
-        raise ValueError("it is not text")
-    return content.decode()
+def _parse_path(content: bytes) -> str:
+    if not content or b"\0" in content:  # an empty path would mean the working directory
+        raise ValueError("it does not contain a path")
+    return os.fsdecode(content)
 
 
 def _parse_dict(content: bytes) -> dict[str, Any]:

@@ -58,7 +58,7 @@ class RunStore:
     local_parameters = File(
         "local-parameters.safetensors",
         "Frozen parameters that a training script has changed. The metadata `trained` names an unfrozen one",
-        Refuse("delete it to continue without them"),
+        Refuse("delete it to continue with the script's frozen parameters"),
     )
 
     # Transfers
@@ -80,7 +80,7 @@ class RunStore:
     # Text
     shared_text = Folder("shared-text", "Manifests and chunks of the text that the run shares", REBUILD)
     own_text = Folder("own-text", "The same for the text that this peer adds, which is never sent", REBUILD)
-    shared_files = File("shared-files.txt", "At the starter, the list of the files that were shared", NOT_READ)
+    shared_files = File("shared-files.txt", "At the starter, the list of the files that were shared", SKIP)
     text_files = File("text-files.json", "Stamps of the files that were read, to detect changes", IGNORE)
     added_files = File("added-files.json", "The same for the files of `swarm run add-text`", IGNORE)
 

@@ -28,6 +28,7 @@ from transformers import (
 from swarm.config import DataConfig, ModelConfig, RunConfig
 from swarm.errors import ConfigError, SwarmError, one_line
 from swarm.host.installation import require
+from swarm.host.store.run_store import RunStore
 from swarm.model.adapters.folder_kind import MODEL_WEIGHTS, is_whole_model
 from swarm.model.architecture import architecture, hub_error
 from swarm.model.export.peft_adapter import CONFIG_FILE, WEIGHTS_FILE
@@ -35,7 +36,16 @@ from swarm.model.safetensors_reader import download_weights
 from swarm.model.support.extras import composite_prefixes
 from swarm.units import is_path
 
-_HUB_FILES = [CONFIG_FILE, WEIGHTS_FILE, "run.json", "*token*.json", "*.model", "*.jinja", "vocab.*", "merges.txt"]
+_HUB_FILES = [
+    CONFIG_FILE,
+    WEIGHTS_FILE,
+    RunStore.config.path.name,
+    "*token*.json",
+    "*.model",
+    "*.jinja",
+    "vocab.*",
+    "merges.txt",
+]
 _NAME_BASE = f"set base_model_name_or_path in its {CONFIG_FILE}; chat, serve and evaluate also take --base"
 _LOAD_ERRORS = (OSError, ValueError, KeyError, TypeError, RuntimeError, ImportError, AttributeError, SafetensorError)
 

@@ -20,13 +20,14 @@ import torch
 from transformers import AddedToken, PreTrainedModel, PreTrainedTokenizerBase
 
 from swarm.errors import ConfigError, HomeError
+from swarm.host.store.run_store import RunStore
 from swarm.model.export import export_settings
 from swarm.model.export.plain_weights import NO_EXTRAS, PlainWeights
 from swarm.model.support.extras import Extras
 
 MARKER = ".swarm-export"
 """file that lists the exported files; a folder that has it and no unlisted files may be replaced"""
-RUN_FILE = "run.json"
+RUN_FILE = RunStore.config.path.name
 MAX_SHARD_BYTES = 5_000_000_000
 FILE_MANAGER_FILES = {".DS_Store", "Thumbs.db", "desktop.ini", ".directory"}
 """files that a file manager writes into every folder that the user opens"""

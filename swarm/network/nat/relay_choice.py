@@ -8,9 +8,10 @@ from pathlib import Path
 from swarm.config.relay import is_relay_choice
 from swarm.host.home import atomic_write
 from swarm.host.installation import require
+from swarm.host.store.run_store import RunStore
 from swarm.network.wire.relay_address import PUBLIC_DOMAIN, PUBLIC_RELAYS
 
-RELAY_FILE = "relay.txt"
+RELAY_FILE = RunStore.relay.path.name
 """In the home folder, the user's choice. In a run's folder, the relay of the invitation."""
 
 

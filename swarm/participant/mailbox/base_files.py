@@ -8,7 +8,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from swarm.config import RunConfig
-from swarm.host.saved_run import RECEIVED_FOLDER, base_file
+from swarm.host.saved_run import base_file
+from swarm.host.store.run_store import RunStore
 from swarm.participant.mailbox.snapshot import RunSnapshot
 from swarm.participant.run_folder import kept_base
 
@@ -32,8 +33,8 @@ def missing_uploads(snapshot: RunSnapshot, run: RunConfig, folder: Path) -> list
     """The files in the run's `folder` that the snapshot lacks, grouped by commit."""
     if _has_folder_base(run) and not kept_base(run, folder):
         return []
-    fragments = [base_file(folder / RECEIVED_FOLDER, index) for index in range(run.fragments)]
-    groups = [[path for path in (folder / RECEIVED_FOLDER).glob("[a-z]*") if path not in fragments]]
+    fragments = [base_file(RunStore(folder).received, index) for index in range(run.fragments)]
+    groups = [[path for path in RunStore(folder).received.glob("[a-z]*") if path not in fragments]]
     groups += [[path] for path in fragments if _has_folder_base(run)]
     named = ({snapshot_name(path): path for path in group} for group in groups)
     return [group for group in named if not group.keys() <= snapshot.files.keys()]

@@ -7,16 +7,16 @@ is against other members. The key is not derived from the run config, because ev
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import secrets
 from pathlib import Path
 
 from swarm.config import RunConfig
-from swarm.host.home import atomic_write
+from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import Keypair
 
-RUN_KEY_FILE, RUN_KEY_BYTES = "mailbox.key", 16
+RUN_KEY_FILE = "mailbox.key"
+RUN_KEY_BYTES = 16
 FIRST_MAILBOX_FORMAT = 4
 """invitations to runs of earlier formats have no key"""
 _NO_KEY = bytes(RUN_KEY_BYTES)
@@ -31,10 +31,8 @@ def load_run_key(folder: Path, keypair: Keypair, *, owner: str | None) -> bytes 
     """`folder`: of the run. None if this peer has none."""
     if keypair.peer_id == owner:  # Ed25519 signatures are deterministic, and this one is never sent
         return hashlib.sha256(keypair.sign(b"swarm mailbox key\0" + folder.name.encode())).digest()[:RUN_KEY_BYTES]
-    with contextlib.suppress(OSError):
-        key = (folder / RUN_KEY_FILE).read_bytes()
-        return key if len(key) == RUN_KEY_BYTES else None
-    return None
+    key = RunStore(folder).mailbox_key.read(bytes)
+    return key if key and len(key) == RUN_KEY_BYTES else None
 
 
 def invitation_secret(run: RunConfig, folder: Path, keypair: Keypair) -> bytes:
@@ -47,4 +45,4 @@ def invitation_secret(run: RunConfig, folder: Path, keypair: Keypair) -> bytes:
 def save_run_key(folder: Path, secret: bytes) -> None:
     """Keep the key in the secret of an invitation. Raises HomeError."""
     if secret and not secret.startswith(_NO_KEY):
-        atomic_write(folder / RUN_KEY_FILE, secret[:RUN_KEY_BYTES])
+        RunStore(folder).mailbox_key.write(secret[:RUN_KEY_BYTES])

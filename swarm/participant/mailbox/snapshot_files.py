@@ -48,7 +48,3 @@ def stage_state(store: RunStore, run: RunConfig, newest: StoredCheckpoint, stage
 def install_state(store: RunStore, run: RunConfig, stage: Path) -> Adopted:
     """Adopt the downloaded files in `stage`. Raises DamagedCheckpoint."""
     return store.adopt(stage, run, with_scores=not has_private_scores(run, store.folder))
-
-
-def keep_checkpoint(folder: Path, path: Path) -> Path:
-    return RunStore(folder).keep_checkpoint(path)

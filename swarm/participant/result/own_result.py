@@ -9,6 +9,7 @@ from pathlib import Path
 from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
 from swarm.errors import StateError
+from swarm.host.store.run_store import RunStore
 from swarm.network.wire.records import Tip
 from swarm.train.storage import checkpoint, state_file
 from swarm.train.storage.member_scores import is_best_for_all, read_member_scores
@@ -49,7 +50,7 @@ def is_best_the_result(folder: Path, record: ValidationRecord, newest: Sequence[
 
 def is_best_rolled_back(folder: Path, current: GlobalState) -> bool:
     """Whether the best checkpoint in a run's folder has training that a rollback before `current` has discarded."""
-    for path in checkpoint.all_checkpoints(folder / checkpoint.BEST_FOLDER)[-1:]:
+    for path in checkpoint.all_checkpoints(RunStore(folder).best)[-1:]:
         with contextlib.suppress(StateError, OSError):
             file = path / "fragment-000.safetensors"
             version, applied = state_file.read_tip(file)[1].version, state_file.read_control(file).changes
@@ -61,7 +62,7 @@ def is_best_rolled_back(folder: Path, current: GlobalState) -> bool:
 
 
 def _best_tips(folder: Path) -> list[Tip]:
-    for path in checkpoint.all_checkpoints(folder / checkpoint.BEST_FOLDER)[-1:]:
+    for path in checkpoint.all_checkpoints(RunStore(folder).best)[-1:]:
         with contextlib.suppress(StateError, OSError):
             return [state_file.read_tip(file)[1] for file in sorted(path.glob("fragment-*.safetensors"))]
     return []

@@ -11,9 +11,11 @@ from swarm.data.files.local_files import LocalFiles
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.shared.manifest import file_sources
 from swarm.data.shared.shared_files import SharedFiles
+from swarm.host.store.run_store import RunStore
 
-OWN_TEXT_FOLDER, OWN_TEXT_NOTE = "own-text", "made-from.json"
-"""in a run's folder: the chunks of the text that this peer adds, which no other peer is sent; and in that folder"""
+OWN_TEXT_FOLDER = "own-text"
+OWN_TEXT_NOTE = "made-from.json"
+"""beside the chunks of the text that this peer adds"""
 NOT_READ = (
     "your text is not trained on or scored, since only peers with fragment 0 read text. To use it, start with more "
     "memory, or with --fragments 0:N. Peers with later fragments can then read it"
@@ -32,7 +34,8 @@ def own_validation_files(run: RunConfig, files: LocalFiles) -> LocalFiles | None
         return None
     if not isinstance(files, SharedFiles):
         return files
-    digest, folder = _added_digest(files.folder.parent, with_held_out=True), files.folder.parent / OWN_TEXT_FOLDER
+    digest = _added_digest(files.folder.parent, with_held_out=True)
+    folder = RunStore(files.folder.parent).own_text
     return SharedFiles(replace(run, text_digest=digest), folder, local=files.local) if digest else None
 
 
@@ -44,9 +47,9 @@ def has_private_scores(run: RunConfig, folder: Path) -> bool:
 def _added_digest(folder: Path, *, with_held_out: bool = False) -> str:
     """The digest of what this peer has added to a shared text; empty if nothing."""
     try:
-        digest: str = json.loads((folder / OWN_TEXT_FOLDER / OWN_TEXT_NOTE).read_bytes())["digest"]
+        digest: str = json.loads((RunStore(folder).own_text / OWN_TEXT_NOTE).read_bytes())["digest"]
     except (OSError, ValueError, KeyError, TypeError):
         return ""
-    store = ChunkStore.open(folder / OWN_TEXT_FOLDER, digest)
+    store = ChunkStore.open(RunStore(folder).own_text, digest)
     sources = store.manifest.sources.values() if store is not None else ()
     return digest if any(source.held_out or not with_held_out for source in sources) else ""

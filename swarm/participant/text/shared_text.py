@@ -23,9 +23,10 @@ from swarm.data.stream.shared_stream import ReadingReports, SharedStream
 from swarm.errors import DiskFull, JoinError, SwarmError
 from swarm.events import Check, Event, Warning
 from swarm.host.home import atomic_write
+from swarm.host.store.run_store import RunStore
 from swarm.network.network import Network
 from swarm.network.wire.records import MAX_TOKENS, DeclaredText
-from swarm.participant.text.own_text import OWN_TEXT_FOLDER, OWN_TEXT_NOTE
+from swarm.participant.text.own_text import OWN_TEXT_NOTE
 from swarm.participant.text.reading_status import reports_of_others
 from swarm.participant.text.text_exchange import FETCH_POLL_S, TextFetcher, TextSender
 from swarm.participant.text.text_found import own_shards
@@ -212,7 +213,7 @@ class SharedText:
 
     def _own_store(self, stamps: dict[str, list[str]], write: Callable[[Path], str]) -> ChunkStore:
         """The chunks of the peer's own text, which are made again only when its files have changed."""
-        folder = self._folder / OWN_TEXT_FOLDER
+        folder = RunStore(self._folder).own_text
         try:
             noted = json.loads((folder / OWN_TEXT_NOTE).read_bytes())
             store = ChunkStore.open(folder, noted["digest"]) if noted["stamps"] == stamps else None

@@ -18,8 +18,9 @@ from swarm.data.sources.shards import find_shards
 from swarm.data.stream.shared_stream import TextRows
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError
+from swarm.host.store.run_store import RunStore
 from swarm.participant.text.text_found import needed_form
-from swarm.participant.text.text_origin import TEXT_FOLDER, note_shared_files
+from swarm.participant.text.text_origin import note_shared_files
 from swarm.participant.text.text_watch import note_added_stamps
 from swarm.participant.text.training_text import vocabulary_of
 
@@ -39,11 +40,11 @@ class TextAddition:
                 do="add the files to your --data folder and start your peer again; friends do the same",
             )
         self._run, self._folder, self._source = run, folder, _choose_source(run, source)
-        store = ChunkStore.open(folder / TEXT_FOLDER, run.text_digest)
+        store = ChunkStore.open(RunStore(folder).shared_text, run.text_digest)
         if store is None or (added_digest and not store.load_additions(added_digest)):
             raise ConfigError(
                 "the list of the run's shared text is not on this machine",
-                why=f"looked in {folder / TEXT_FOLDER}",
+                why=f"looked in {RunStore(folder).shared_text}",
                 do="start your peer while another one is online, and it fetches the text",
             )
         self._store = store

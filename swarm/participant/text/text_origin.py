@@ -19,13 +19,13 @@ from swarm.data.shared.manifest import file_sources
 from swarm.data.sources.chunk_writer import write_shared_text
 from swarm.errors import SwarmError
 from swarm.events import Check, Event, Warning
-from swarm.host.home import Home, atomic_write
+from swarm.host.home import Home
+from swarm.host.store.run_store import RunStore
 from swarm.participant.text.text_watch import note_stamps, text_stamps
 from swarm.train.storage.amendment_file import load_amendment
 from swarm.units import format_bytes, printable
 
-TEXT_FOLDER, SHARED_FILE_LIST = "shared-text", "shared-files.txt"
-"""in a run's folder: the chunks, and at the peer that has started the run the names of the files that are in them"""
+TEXT_FOLDER = "shared-text"
 MAX_SHARED_SHOWN = 8
 SLOW_TEXT_BYTES = 20_000_000
 """more than this takes seconds to prepare"""
@@ -37,10 +37,11 @@ def prepare_shared_text(run: RunConfig, home: Home, files: LocalFiles, emit: Cal
     if not run.share_text or not file_sources(run):
         return run
     if run.text_digest:
-        store = ChunkStore.open(home.run_folder(run.run_id) / TEXT_FOLDER, run.text_digest)
+        store = ChunkStore.open(RunStore(home.run_folder(run.run_id)).shared_text, run.text_digest)
         if store is not None and store.is_complete:
             return run
-    draft, names = home.path / "cache" / TEXT_FOLDER, list[str]()
+    draft = home.path / "cache" / RunStore.shared_text.name
+    names: list[str] = []
     shutil.rmtree(draft, ignore_errors=True)  # left by a peer that was killed
     try:
         stamps = text_stamps(run, files)
@@ -53,9 +54,9 @@ def prepare_shared_text(run: RunConfig, home: Home, files: LocalFiles, emit: Cal
         folder = home.run_folder(run.run_id)
         note_shared_files(folder, names)
         note_stamps(folder, stamps)
-        (folder / TEXT_FOLDER).mkdir(mode=0o700, exist_ok=True)
+        RunStore(folder).shared_text.mkdir(mode=0o700, exist_ok=True)
         for file in list(draft.iterdir()):  # one by one, because the folder may hold added text
-            shutil.move(file, folder / TEXT_FOLDER / file.name)
+            shutil.move(file, RunStore(folder).shared_text / file.name)
     except OSError as error:
         raise no_room_for_text(draft, error) from None
     finally:
@@ -65,26 +66,26 @@ def prepare_shared_text(run: RunConfig, home: Home, files: LocalFiles, emit: Cal
 
 def is_text_origin(folder: Path) -> bool:
     """Whether the shared text of the run with this folder was made on this machine."""
-    return (folder / SHARED_FILE_LIST).is_file()
+    return RunStore(folder).shared_files.exists()
 
 
 def note_shared_files(folder: Path, names: Sequence[str]) -> None:
     """Add these to the list of files that have left this machine. Raises HomeError."""
-    file = folder / SHARED_FILE_LIST
-    listed = file.read_text(encoding="utf-8").splitlines() if file.is_file() else []
-    atomic_write(file, "".join(f"{name}\n" for name in dict.fromkeys([*listed, *map(printable, names)])).encode())
+    file = RunStore(folder).shared_files
+    listed = (file.read_text() or "").splitlines()
+    file.write("".join(f"{name}\n" for name in dict.fromkeys([*listed, *map(printable, names)])).encode())
 
 
 def sharing_checks(run: RunConfig, folder: Path) -> Iterator[Check]:
     """Which files leave this machine, and who can read them. `folder`: of the run."""
-    store = ChunkStore.open(folder / TEXT_FOLDER, run.text_digest) if is_text_origin(folder) else None
+    store = ChunkStore.open(RunStore(folder).shared_text, run.text_digest) if is_text_origin(folder) else None
     if store is None:
         return
     with contextlib.suppress(SwarmError):  # the running peer warns of a damaged file
         if (amendment := load_amendment(folder)) and amendment.changes.added_text:
             store.load_additions(amendment.changes.added_text.digest)
-    names = (folder / SHARED_FILE_LIST).read_text(encoding="utf-8").splitlines()
-    listed = f", all listed in {folder / SHARED_FILE_LIST}" if len(names) > MAX_SHARED_SHOWN else ""
+    names = (RunStore(folder).shared_files.read_text() or "").splitlines()
+    listed = f", all listed in {RunStore(folder).shared_files.path}" if len(names) > MAX_SHARED_SHOWN else ""
     yield Check("shared", describe_shared_files(names) + listed, 0.0)
     yield Check("readers", describe_readers(run), 0.0)
 

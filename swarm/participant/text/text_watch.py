@@ -15,8 +15,8 @@ from swarm.data.shared.manifest import file_sources
 from swarm.data.sources.shards import find_shards
 from swarm.errors import HomeError, SwarmError
 from swarm.events import Check, Event, Warning
-from swarm.host.home import atomic_write
 from swarm.host.program import start_words
+from swarm.host.store.run_store import RunStore
 from swarm.units import format_count, printable
 
 STAMPS_FILE = "text-files.json"
@@ -144,18 +144,16 @@ def text_stamps(run: RunConfig, files: LocalFiles) -> dict[str, str]:
 
 def note_stamps(folder: Path, stamps: TextStamps) -> None:
     """Raises HomeError."""
-    atomic_write(folder / STAMPS_FILE, json.dumps(stamps).encode())
+    RunStore(folder).text_files.write(json.dumps(stamps))
 
 
 def note_added_stamps(folder: Path, stamps: Iterable[str]) -> None:
     """Raises HomeError."""
-    atomic_write(folder / ADDED_STAMPS_FILE, json.dumps(sorted({*_added_stamps(folder), *stamps})).encode())
+    RunStore(folder).added_files.write(json.dumps(sorted({*_added_stamps(folder), *stamps})))
 
 
 def _added_stamps(folder: Path) -> set[str]:
-    with contextlib.suppress(OSError, ValueError, TypeError):
-        return set(map(str, json.loads((folder / ADDED_STAMPS_FILE).read_bytes())))
-    return set()
+    return RunStore(folder).added_files.read(lambda content: set(map(str, json.loads(content)))) or set()
 
 
 def describe_changes(before: TextStamps, now: TextStamps) -> str:
@@ -171,7 +169,4 @@ def describe_changes(before: TextStamps, now: TextStamps) -> str:
 
 
 def _noted_stamps(folder: Path) -> TextStamps | None:
-    with contextlib.suppress(OSError, ValueError):
-        noted = json.loads((folder / STAMPS_FILE).read_bytes())
-        return noted if isinstance(noted, dict) else None
-    return None
+    return RunStore(folder).text_files.read_dict()

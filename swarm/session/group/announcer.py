@@ -11,7 +11,8 @@ from pathlib import Path
 from swarm.config import PeerConfig, RunConfig
 from swarm.errors import BadMessage, NetworkError, SwarmError
 from swarm.events import Check, Event, Warning
-from swarm.host.home import Home, atomic_write
+from swarm.host.home import Home
+from swarm.host.store.run_store import RunStore
 from swarm.network.access.invitation_word import Invitation, encode_invitation, invitation_in
 from swarm.network.access.tickets import Ticket, decode, encode
 from swarm.network.group.board import GROUP_PROTOCOL, MAX_CARDS, Board, Roll
@@ -29,11 +30,10 @@ from swarm.participant.inviting import needs_own_text
 from swarm.participant.participant import Participant
 from swarm.participant.result.delivery import DeliveryServer, collect_earlier_runs
 from swarm.session.group.letter_poller import POLL_S
-from swarm.session.group.owned_group import OwnedGroup, read_stored, refusal_of
+from swarm.session.group.owned_group import OwnedGroup, refusal_of
 from swarm.units import DURATIONS, printable
 
 ANNOUNCE_S, LAST_POST_S = 2.0, 3.0
-RUN_TICKETS_FILE, NO_GROUP_FILE = "group-tickets.json", "no-group"
 RUN_TICKET_S = 3650 * DURATIONS["d"]
 """a member's invitation to a run ends by removal, not by date"""
 
@@ -44,19 +44,21 @@ class _RunTickets(Strict):
 
 def invited_members(folder: Path) -> dict[str, str]:
     """Member -> its invitation to the run with this folder. Raises HomeError."""
-    return (read_stored(folder / RUN_TICKETS_FILE, _RunTickets, do="delete it") or _RunTickets()).by_member
+    return (RunStore(folder).group_tickets.read(_RunTickets.model_validate_json) or _RunTickets()).by_member
 
 
 @contextlib.contextmanager
 def announcing(peer: Participant, config: PeerConfig, emit: Callable[[Event], None]) -> Iterator[None]:
     """Announce the peer's run to its group and collect earlier results, or deliver them if another peer owns it."""
-    run, network, marker = peer.run, peer.network, peer.entry.folder / NO_GROUP_FILE
+    run = peer.run
+    network = peer.network
+    marker = RunStore(peer.entry.folder).no_group
     if run.access is None or run.access.owner != network.peer_id:
         DeliveryServer(network.endpoint, peer.home, peer.write_checkpoint)
         yield
         return
     if config.no_group:
-        atomic_write(marker, b"")
+        marker.write(b"")
     announcer = Announcer(
         network, peer.home, run, peer.entry.connection.join_maddrs, emit, is_offered=not marker.exists()
     )
@@ -204,12 +206,12 @@ class Announcer:
     def _run_tickets(self, members: Iterable[str] = ()) -> dict[str, str]:
         """Member -> its invitation to this run, which is created for those of `members` that have none. They are
         stored, so that a removal can withdraw them."""
-        file = self._folder / RUN_TICKETS_FILE
+        file = RunStore(self._folder).group_tickets
         tickets = invited_members(self._folder)
         if new := [member for member in members if member not in tickets]:
             lines = [invite_line(self._home, self._run, until=time.time() + RUN_TICKET_S) for _ in new]
             tickets = tickets | {one: invitation_in(line.command).ticket for one, line in zip(new, lines, strict=True)}
-            atomic_write(file, _RunTickets(by_member=tickets).model_dump_json().encode())
+            file.write(_RunTickets(by_member=tickets).model_dump_json().encode())
         return tickets
 
     def _report(self, topic: str, problem: str) -> None:

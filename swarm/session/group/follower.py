@@ -23,6 +23,7 @@ from swarm.errors import ConfigError, HomeError, NotAdmitted
 from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Event, Left, Warning
 from swarm.host.home import Home
 from swarm.host.program import LAUNCHD_VARIABLE
+from swarm.host.store.run_store import RunStore
 from swarm.network.access.invitation_word import decode_invitation
 from swarm.network.group.letters import Letter, write_card
 from swarm.network.nat.relay_choice import chosen_relay, relay_notice, store_relay
@@ -193,7 +194,7 @@ class Follower:
                 offered_at = now if _run_of(self._following.letter) else offered_at
                 newest = self._following.letter
                 is_closed = newest is not None and newest.run_id == run_id and not newest.invitation
-                may_finish = is_closed and (self._home / "runs" / run_id / "run.json").exists()  # it has joined
+                may_finish = is_closed and RunStore.of(self._home, run_id).config.exists()  # it has joined
                 if self._is_superseded(run_id) and (not may_finish or now - offered_at > FINISH_S):
                     break
                 if now - checked_at > CHECK_LIMITS_S:

@@ -12,6 +12,7 @@ from swarm.config import PeerConfig
 from swarm.errors import ConfigError
 from swarm.host.disk_use import folder_bytes
 from swarm.host.home import atomic_write
+from swarm.host.store.run_store import RunStore
 from swarm.network.group.letters import Letter
 from swarm.network.wire.records import Maddr, Strict
 from swarm.session.group.owned_group import read_stored
@@ -32,7 +33,6 @@ _PER_RUN_OPTIONS = (
     "stay",
     "role",
 )
-_DOWNLOADED_FOLDERS = ("received-from-peers", "shared-text")
 
 
 class Consent(Strict):
@@ -122,7 +122,8 @@ def hub_cache_bytes() -> int:
 
 def exceeded_limit(home: Path, run_id: str, consent: Consent, *, hub_bytes: int) -> str:
     """Which limit this run has exceeded, and what to do; empty if none. `hub_bytes`: its downloads from the hub."""
-    downloads = hub_bytes + folder_bytes(home / "runs" / run_id / name for name in _DOWNLOADED_FOLDERS)
+    store = RunStore.of(home, run_id)
+    downloads = hub_bytes + folder_bytes([store.received, store.shared_text])
     if downloads > consent.max_download:
         return f"its downloads exceed {format_bytes(consent.max_download)}; swarm follow --max-download allows more"
     if folder_bytes([home]) > consent.max_disk:

@@ -16,6 +16,7 @@ from typing import TypeVar
 from swarm.config import PeerConfig
 from swarm.errors import BadMessage, HomeError, one_line
 from swarm.host.home import atomic_write
+from swarm.host.store.run_store import RunStore
 from swarm.network.access.tickets import Ticket, decode, encode
 from swarm.network.group.letters import GROUP_ID, MAX_MEMBERS, Card, Serial
 from swarm.network.wire.keys import Keypair
@@ -84,12 +85,12 @@ class OwnedGroup:
 
     def rendezvous(self) -> list[str]:
         """Addresses of the rendezvous peers at which members may wait, the newest first."""
-        return self._words("rendezvous.txt")
+        return self._words(RunStore.rendezvous.path.name)
 
     def remember_rendezvous(self, maddrs: Iterable[str]) -> None:
         """Earlier ones are kept, so that members who wait there learn of the change."""
         if (merged := list(dict.fromkeys([*maddrs, *self.rendezvous()]))[:6]) != self.rendezvous():
-            atomic_write(self.folder / "rendezvous.txt", "\n".join(merged).encode())
+            atomic_write(self.folder / RunStore.rendezvous.path.name, "\n".join(merged).encode())
 
     def _words(self, name: str) -> list[str]:
         try:

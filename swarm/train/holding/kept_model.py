@@ -17,7 +17,8 @@ from swarm.config import RunConfig
 from swarm.data.text.tokenizer_files import read_tokenizer_files, tokenizer_folder
 from swarm.errors import DiskFull
 from swarm.host.home import atomic_write
-from swarm.host.saved_run import RECEIVED_FOLDER, base_file, saved_runs
+from swarm.host.saved_run import base_file, saved_runs
+from swarm.host.store.run_store import RunStore
 from swarm.model.lora import base_digest, frozen_tensors
 from swarm.model.received_base import base_layouts, wire_bytes, wire_dtype
 from swarm.train.holding.base_cache import DISK_RESERVE_BYTES, BaseCache
@@ -29,7 +30,7 @@ from swarm.units import format_bytes
 def keep_model(run: RunConfig, home: Path, source: str | None, held: HeldModel | None) -> None:
     """Copy the run's tokenizer, and its frozen base from the folder `source`. Fragments that are not in `held` are
     read one at a time. Raises SwarmError."""
-    folder = home / "runs" / run.run_id / RECEIVED_FOLDER
+    folder = RunStore.of(home, run.run_id).received
     if run.shares_tokenizer and (original := tokenizer_folder(run, source)) is not None:
         folder.mkdir(exist_ok=True)
         for name, content in read_tokenizer_files(str(original)).items():
@@ -60,7 +61,7 @@ def link_base(run: RunConfig, index: int, folder: Path, home: Path) -> bool:
     if target.is_file():
         return True
     copies = [
-        base_file(home / "runs" / other.run_id / RECEIVED_FOLDER, other.base_digests.index(digest))
+        base_file(RunStore.of(home, other.run_id).received, other.base_digests.index(digest))
         for other in saved_runs(home)
         if digest in other.base_digests
     ]

@@ -27,6 +27,7 @@ from swarm.data.text.template_traits import TemplateTraits
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError
 from swarm.events import Check, Warning
+from swarm.host.store.run_store import RunStore
 from swarm.model.adapters.experts import fused_names
 from swarm.model.architecture import architecture, from_values, match_folder, read_config
 from swarm.model.fragments import embedding_rows, find_blocks
@@ -132,9 +133,9 @@ def _is_stored(run: RunConfig, home: Path) -> bool:
             )
         )
 
-    for file in home.glob(f"runs/{run.name}-*/run.json"):
+    for store in RunStore.all_in(home, f"{run.name}-*"):
         with contextlib.suppress(OSError, ConfigError):
-            if settings(run_from_json(file.read_bytes())) == settings(run):
+            if settings(run_from_json(store.config.path.read_bytes())) == settings(run):
                 return True
     return False
 

@@ -30,7 +30,8 @@ from swarm.data.text.tokenizer_files import TOKENIZER_FILES, files_digest, read_
 from swarm.errors import BadMessage, ConfigError, HomeError, NetworkError, PeerRefused
 from swarm.host.device import is_single_threaded
 from swarm.host.home import atomic_write
-from swarm.host.saved_run import RECEIVED_FOLDER, base_file
+from swarm.host.saved_run import base_file
+from swarm.host.store.run_store import RunStore
 from swarm.model.lora import base_digest
 from swarm.model.received_base import base_layouts, wire_bytes, wire_dtype
 from swarm.model.support.extras import EXTRAS_FILE, extras_digest, pack_extras
@@ -98,7 +99,7 @@ class ModelSender:
         self._files = {} if folder is None else read_tokenizer_files(str(folder))
         endpoint.register_handler("base", self._on_base, rate=SHARED_CHUNKS)
         endpoint.register_handler("tokenizer", self._on_tokenizer, rate=SHARED_CHUNKS)
-        self._extras_file = run_folder / RECEIVED_FOLDER / EXTRAS_FILE
+        self._extras_file = RunStore(run_folder).received / EXTRAS_FILE
         if run.extras_digest:
             endpoint.register_handler("extras", self._on_extras, rate=SHARED_CHUNKS)
 
@@ -328,7 +329,7 @@ def _to_bytes(tensor: torch.Tensor, span: slice, dtype: torch.dtype) -> bytes:
 
 def store_extras(run: RunConfig, source: str | None, run_folder: Path) -> None:
     """At the peer that starts a run from the folder `source`. Raises ConfigError and HomeError."""
-    file = run_folder / RECEIVED_FOLDER / EXTRAS_FILE
+    file = RunStore(run_folder).received / EXTRAS_FILE
     if not run.extras_digest or source is None or file.is_file():
         return
     content = pack_extras(run, source)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from swarm.averaging.commits.colleagues import Colleagues
 from swarm.errors import HomeError
-from swarm.host.home import atomic_write
+from swarm.host.store.run_store import RunStore
 
 COLLEAGUE_FILE = "colleagues.txt"
 WRITE_PAUSE_S = 10.0
@@ -16,10 +16,7 @@ WRITE_PAUSE_S = 10.0
 
 
 def load_colleagues(folder: Path) -> list[str]:
-    try:
-        return (folder / COLLEAGUE_FILE).read_text(encoding="ascii", errors="replace").split()
-    except OSError:
-        return []
+    return RunStore(folder).colleagues.read_words()
 
 
 async def save_colleagues_forever(folder: Path, colleagues: Colleagues) -> None:
@@ -29,5 +26,5 @@ async def save_colleagues_forever(folder: Path, colleagues: Colleagues) -> None:
         await has_grown.wait()
         has_grown.clear()
         with contextlib.suppress(HomeError):  # a full disk is reported with the next checkpoint
-            await asyncio.to_thread(atomic_write, folder / COLLEAGUE_FILE, "\n".join(colleagues).encode())
+            await asyncio.to_thread(RunStore(folder).colleagues.write_words, list(colleagues))
         await asyncio.sleep(WRITE_PAUSE_S)

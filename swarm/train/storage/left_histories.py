@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from swarm.averaging.state.global_state import GlobalState
+from swarm.host.store.run_store import RunStore
 from swarm.train.storage import checkpoint
 from swarm.train.storage.checkpoint import Checkpoint
 
@@ -23,7 +24,7 @@ KEPT_HISTORIES = 3
 def keep_left_history(run_folder: Path, num_fragments: int, states: Sequence[GlobalState], tokens: int) -> Path:
     """Write `states` as a checkpoint and return its path. `tokens`: how many of theirs the other history lacks. Raises
     HomeError."""
-    folder = run_folder / LEFT_FOLDER
+    folder = RunStore(run_folder).left_histories
     path = checkpoint.add_checkpoint(
         folder, Checkpoint(list(states), notes={"abandoned_tokens": tokens}), num_fragments=num_fragments
     )

@@ -27,10 +27,11 @@ from swarm.codec.quantise import QuantisedVector
 from swarm.errors import HomeError
 from swarm.host.home import atomic_write, sync_folder
 from swarm.host.store.checkpoints import MANIFEST
+from swarm.host.store.run_store import RunStore
 from swarm.train.optim.fragment_optimizer import FragmentOptimizer
 from swarm.train.storage import state_file
 
-PAUSED_FOLDER = "paused"
+PAUSED_FOLDER = RunStore.paused.name
 
 
 class _Fragment(BaseModel):
@@ -52,7 +53,8 @@ class PausedState:
     warnings, since a peer can always continue from its checkpoint."""
 
     def __init__(self, run_folder: Path, *, warn: Callable[[str], None]) -> None:
-        self._folder, self._warn = run_folder / PAUSED_FOLDER, warn
+        self._folder = RunStore(run_folder).paused
+        self._warn = warn
         self._manifest = _Manifest()
 
     def resume_ledgers(self, ledgers: Mapping[int, Ledger]) -> dict[str, Any] | None:

@@ -121,9 +121,5 @@ def save_result(folder: Path, result: RunResult) -> None:
     RunStore(folder).result.write(result.model_dump_json())
 
 
-def save_stopped_tokens(folder: Path, tokens: int) -> None:
-    RunStore(folder).save_stopped_tokens(tokens)
-
-
 def load_stopped_tokens(folder: Path) -> int:
     return RunStore(folder).stopped_tokens()

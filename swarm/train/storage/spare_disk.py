@@ -17,6 +17,7 @@ from pathlib import Path
 
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import HomeError, StateError
+from swarm.host.store.run_store import RunStore
 from swarm.network.wire.records import Tip
 from swarm.train.storage import state_file
 from swarm.units import format_bytes
@@ -53,7 +54,7 @@ def with_spares(
     rollback = min((state.control.changes.rollback_number for state in found.values()), default=0)
     for index, numel in numels.items():
         with contextlib.suppress(StateError, OSError):
-            path = run_folder / "spares" / f"fragment-{index:03d}.safetensors"
+            path = RunStore(run_folder).spares / f"fragment-{index:03d}.safetensors"
             tip = state_file.read_tip(path)[1]
             spare = state_file.read_state(path, fragment=index, tip=tip, numel=numel, num_buffers=num_buffers)
             if progress(spare) > (progress(found[index]) if index in found else (rollback, -1)):

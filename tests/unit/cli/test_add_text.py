@@ -28,7 +28,7 @@ from swarm.events import Validation
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.network.wire.keys import Keypair
-from swarm.participant.text.text_origin import TEXT_FOLDER, prepare_shared_text, sharing_checks
+from swarm.participant.text.text_origin import prepare_shared_text, sharing_checks
 from swarm.participant.text.text_watch import TextWatch
 from swarm.train.storage.amendment_file import load_amendment, next_amendment
 from swarm.train.storage.checkpoint import Checkpoint, write_checkpoint
@@ -81,7 +81,7 @@ class Owner:
         return amendment.changes if amendment else NO_CHANGES
 
     def store(self):
-        store = ChunkStore.open(self.folder / TEXT_FOLDER, self.run.text_digest)
+        store = ChunkStore.open(self.folder / "shared-text", self.run.text_digest)
         assert self.changes.added_text is None or store.load_additions(self.changes.added_text.digest)
         return store
 

@@ -11,7 +11,6 @@ import pytest
 from swarm.cli import runs, status
 from swarm.config import DataConfig, LoraConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.events import Activity, Complete, Progress, Validation
-from swarm.host.first_command import COMMAND_FILE
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.inference.opened_model import model_folder
@@ -32,7 +31,7 @@ ENDING = Complete(["The run is complete."], {"export it": "swarm export notes-mo
 
 def store(home, run, tokens, *events):
     folder = save_run(run, home)
-    (folder / COMMAND_FILE).write_text("start")
+    (folder / "first-command.txt").write_text("start")
     write_weights(folder / "checkpoints", run, tokens)
     (folder / "checkpoints/000001/weights").write_bytes(bytes(2_000_000))
     first, newest = Validation(0, 5.0, 1, 20), Validation(tokens, 0.5, 18, 20)

@@ -15,7 +15,6 @@ from swarm.inference import run_export
 from swarm.inference.global_weights import GlobalWeights, from_folder, from_home
 from swarm.model.export.model_card import FILE
 from swarm.network.wire.keys import Keypair, friendly_name
-from swarm.participant.contributor_book import NAMES_FILE
 from swarm.train.storage.state_file import write_state
 from swarm.ui.journal import Journal
 from tests.unit.inference.support import make_home, make_weights, moved
@@ -123,7 +122,7 @@ def test_credit_and_names_of_contributors_come_with_a_checkpoint(found: GlobalWe
     ada, bob = (Keypair(bytes([i]) * 32).peer_id for i in range(1, 3))
     states = [dataclasses.replace(state, credit={ada: state.tokens - 100, bob: 100}) for state in found.states]
     run_folder = make_home(tmp_path, dataclasses.replace(found, states=states))
-    (run_folder / NAMES_FILE).write_text(json.dumps({ada: "Ada"}))
+    (run_folder / "names.json").write_text(json.dumps({ada: "Ada"}))
     again = from_folder(tmp_path, say=print)
     assert [state.credit for state in again.states] == [state.credit for state in states]
     assert again.chosen_names == {ada: "Ada"}

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from swarm.cli import chat, evaluate
-from swarm.participant.run_folder import DATA_FILE, STARTED_HERE
+from swarm.participant.run_folder import STARTED_HERE
 from tests.hub_support import small_hub
 from tests.unit.inference.support import adapted, make_home, make_weights
 
@@ -30,7 +30,7 @@ def answer(tmp_path, monkeypatch, capsys):
 def test_the_original_is_measured_on_the_text_that_its_run_holds_out(answer, tmp_path):
     assert "nothing was measured" in answer(evaluate, "ada/tiny")[1]["warnings"][0]
     weights = make_weights(tmp_path, model={"config": None, "source": "ada/tiny"})
-    (make_home(tmp_path / "home", weights) / DATA_FILE).write_text(STARTED_HERE)
+    (make_home(tmp_path / "home", weights) / "data.txt").write_text(STARTED_HERE)
     (_, original, said), (_, trained, _) = answer(evaluate, "ada/tiny", "--data", "text.txt"), answer(evaluate)
     assert weights.run.run_id in said and original["model"] == "ada/tiny"
     assert original["tokens"] == trained["tokens"] and original["nats_per_token"] != trained["nats_per_token"]

@@ -10,7 +10,7 @@ import pytest
 
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Status
-from swarm.participant.contributor_book import MAX_KEPT_NAMES, NAMES_FILE, ContributorBook, learnt_names, read_names
+from swarm.participant.contributor_book import MAX_KEPT_NAMES, ContributorBook, learnt_names, read_names
 
 
 def called(name: str) -> Status:
@@ -49,7 +49,7 @@ def test_a_peer_that_contributes_and_leaves_between_two_checkpoints_keeps_its_na
 @pytest.mark.parametrize("text", ["", "[1]", "{", "[" * 5000, '{"ada": 3}'])
 def test_a_damaged_file_has_no_names(tmp_path: Path, text: str) -> None:
     assert read_names(tmp_path) == {}
-    (tmp_path / NAMES_FILE).write_text(text)
+    (tmp_path / "names.json").write_text(text)
     assert read_names(tmp_path) == {}
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from swarm.events import Bus, Warning
 from swarm.ui import journal as journal_module
-from swarm.ui.journal import JOURNAL_FILE, Journal, json_line
+from swarm.ui.journal import Journal, json_line
 
 
 def lines_of(path):
@@ -26,7 +26,7 @@ def test_every_event_is_a_json_line_with_its_time(tmp_path, run, warnings):
     journal = Journal(tmp_path, warn=warnings.append, clock=lambda: next(times))
     journal(run.progress())
     journal(run.left())
-    assert lines_of(tmp_path / JOURNAL_FILE) == [
+    assert lines_of(tmp_path / "events.jsonl") == [
         {"time": 100.0, **run.progress().as_json()},
         {"time": 101.123, "event": "left", "reason": "finished"},
     ]
@@ -38,8 +38,8 @@ def test_every_event_is_a_json_line_with_its_time(tmp_path, run, warnings):
 def test_events_are_flushed_at_once(tmp_path, run, warnings):
     journal = Journal(tmp_path, warn=warnings.append)
     journal(run.committed())
-    assert len(lines_of(tmp_path / JOURNAL_FILE)) == 1
-    assert (tmp_path / JOURNAL_FILE).stat().st_mode & 0o777 == 0o600
+    assert len(lines_of(tmp_path / "events.jsonl")) == 1
+    assert (tmp_path / "events.jsonl").stat().st_mode & 0o777 == 0o600
     journal.close()
 
 
@@ -48,7 +48,7 @@ def test_the_next_start_goes_on_below_the_events_of_the_last(tmp_path, run, warn
         journal = Journal(tmp_path, warn=warnings.append, clock=lambda number=number: 100.0 + number)
         journal(event)
         journal.close()
-    assert [(line["time"], line["event"]) for line in lines_of(tmp_path / JOURNAL_FILE)] == [
+    assert [(line["time"], line["event"]) for line in lines_of(tmp_path / "events.jsonl")] == [
         (100.0, "progress"),
         (101.0, "left"),
     ]
@@ -56,11 +56,11 @@ def test_the_next_start_goes_on_below_the_events_of_the_last(tmp_path, run, warn
 
 
 def test_a_restart_goes_on_below_even_after_half_a_line(tmp_path, run, warnings):
-    (tmp_path / JOURNAL_FILE).write_text('{"event": "left"}\n{"event": "prog')
+    (tmp_path / "events.jsonl").write_text('{"event": "left"}\n{"event": "prog')
     journal = Journal(tmp_path, warn=warnings.append)
     journal(run.left())
     journal.close()
-    text = (tmp_path / JOURNAL_FILE).read_text().splitlines()
+    text = (tmp_path / "events.jsonl").read_text().splitlines()
     assert text[:2] == ['{"event": "left"}', '{"event": "prog']
     assert json.loads(text[2])["reason"] == "finished"
 
@@ -69,13 +69,13 @@ def test_events_after_the_close_are_let_go(tmp_path, run, warnings):
     journal = Journal(tmp_path, warn=warnings.append)
     journal.close()
     journal(run.left())
-    assert lines_of(tmp_path / JOURNAL_FILE) == []
+    assert lines_of(tmp_path / "events.jsonl") == []
     assert warnings == []
 
 
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="this system has no /dev/full")
 def test_on_a_full_disk_it_stops_with_one_warning(tmp_path, run, warnings):
-    (tmp_path / JOURNAL_FILE).symlink_to("/dev/full")
+    (tmp_path / "events.jsonl").symlink_to("/dev/full")
     journal = Journal(tmp_path, warn=warnings.append)
     for _ in range(3):
         journal(run.progress())
@@ -86,7 +86,7 @@ def test_on_a_full_disk_it_stops_with_one_warning(tmp_path, run, warnings):
 
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="this system has no /dev/full")
 def test_write_warning_can_be_emitted_as_an_event(tmp_path, run):
-    (tmp_path / JOURNAL_FILE).symlink_to("/dev/full")
+    (tmp_path / "events.jsonl").symlink_to("/dev/full")
     bus, seen = Bus(), []
     bus.listen(Journal(tmp_path, warn=lambda text: bus.emit(Warning(text))))
     bus.listen(seen.append)
@@ -105,7 +105,7 @@ def test_a_disk_that_fills_up_keeps_every_whole_line(tmp_path, run, warnings):
         for _ in range(1000):
             journal(run.progress())
         assert len(warnings) == 1
-        whole = (tmp_path / JOURNAL_FILE).read_text().split("\n")[:-1]
+        whole = (tmp_path / "events.jsonl").read_text().split("\n")[:-1]
         assert len(whole) > 20
         assert all(json.loads(line)["event"] == "progress" for line in whole)
     finally:
@@ -130,7 +130,7 @@ def test_a_line_is_valid_json_whatever_the_numbers_and_names(run):
 
 def test_journal_stays_within_its_limit_and_covers_the_whole_run(tmp_path, run, warnings, monkeypatch):
     monkeypatch.setattr(journal_module, "MAX_JOURNAL_BYTES", 100_000)
-    path, seconds = tmp_path / JOURNAL_FILE, itertools.count()
+    path, seconds = tmp_path / "events.jsonl", itertools.count()
     journal = Journal(tmp_path, warn=warnings.append, clock=lambda: float(next(seconds)))
     for number in range(4000):
         journal(Warning(f"number {number}") if number % 500 == 0 else run.progress())
@@ -146,7 +146,7 @@ def test_journal_stays_within_its_limit_and_covers_the_whole_run(tmp_path, run, 
 
 def test_an_oversized_journal_of_an_earlier_version_is_thinned_out(tmp_path, run, warnings, monkeypatch):
     monkeypatch.setattr(journal_module, "MAX_JOURNAL_BYTES", 20_000)
-    path = tmp_path / JOURNAL_FILE
+    path = tmp_path / "events.jsonl"
     path.write_text("".join(json_line(run.progress(), time=float(second)) for second in range(1000)) + '{"time": 1')
     journal = Journal(tmp_path, warn=warnings.append, clock=lambda: 1000.0)
     journal(run.left())

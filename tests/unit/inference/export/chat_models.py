@@ -8,7 +8,7 @@ import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from swarm.config import SPOKEN_FORMATS
-from swarm.participant.run_folder import DATA_FILE, STARTED_HERE
+from swarm.participant.run_folder import STARTED_HERE
 from tests.unit.data.chat_support import letter_tokenizer
 from tests.unit.inference.support import make_home, make_weights
 
@@ -72,5 +72,5 @@ def chat_home(folder, *, source=None, **model):
         format=SPOKEN_FORMATS[1],
         train={"sequence_length": 128},
     )
-    (make_home(folder / "home", weights) / DATA_FILE).write_text(STARTED_HERE)
+    (make_home(folder / "home", weights) / "data.txt").write_text(STARTED_HERE)
     return folder / "home"

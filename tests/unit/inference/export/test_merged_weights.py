@@ -18,7 +18,7 @@ from swarm.inference.current_model import load_current_model
 from swarm.inference.merged_weights import plain_weights
 from swarm.inference.opened_model import open_model
 from swarm.model.lora import is_adapted
-from swarm.participant.run_folder import DATA_FILE, STARTED_HERE, resolve_base_folder
+from swarm.participant.run_folder import STARTED_HERE, resolve_base_folder
 from tests.unit.inference.support import make_home, make_weights
 from tests.unit.model.parts_support import trained
 
@@ -140,7 +140,7 @@ def test_a_large_export_is_evaluated_and_sampled_like_a_small_one(folder, logits
         assert export.main(words) == 0
         return json.loads(capsys.readouterr().out)
 
-    (next((folder / "home/runs").iterdir()) / DATA_FILE).write_text(STARTED_HERE)
+    (next((folder / "home/runs").iterdir()) / "data.txt").write_text(STARTED_HERE)
     monkeypatch.setattr("swarm.cli.export.SAMPLE_TOKENS", 8)
     small = evaluate("small")
     monkeypatch.setattr(model_placement, "MAX_FP32_BYTES", 0)

@@ -20,7 +20,7 @@ from swarm.errors import DiskFull
 from swarm.network.wire.records import Tip
 from swarm.testing.simulated_swarm import play
 from swarm.train.storage import checkpoint
-from swarm.train.storage.left_histories import LEFT_FOLDER, keep_left_history
+from swarm.train.storage.left_histories import keep_left_history
 
 ANN, BOB = "A" * 20, "B" * 20
 
@@ -63,7 +63,7 @@ def test_all_fragments_are_kept_once_and_the_user_learns_how_to_export_them(tmp_
             new = state(applier.fragment, 30, ann=100, bob=2900)
             await departures.before_leaving(applier, new, Reconciliation())
             applier.ledger.state = new
-        [path], [warning] = checkpoint.all_checkpoints(tmp_path / LEFT_FOLDER), events
+        [path], [warning] = checkpoint.all_checkpoints(tmp_path / "left-histories"), events
         assert warning.text.endswith(f"swarm export FOLDER --home {path}")
         kept = checkpoint.load(path, numels={0: 4, 1: 4}, num_fragments=2, num_buffers=0)
         assert [one.digest for one in kept.states] == [one.digest for one in left]
@@ -82,7 +82,7 @@ def test_a_peer_that_was_only_behind_leaves_nothing() -> None:
 
 def test_small_forks_do_not_push_out_a_large_one(tmp_path: Path) -> None:
     paths = [keep_left_history(tmp_path, 1, [state(0, 1, ann=1)], tokens) for tokens in (5, 10**6, 7, 9, 8, 1)]
-    assert checkpoint.all_checkpoints(tmp_path / LEFT_FOLDER) == [paths[1], paths[3], paths[5]]
+    assert checkpoint.all_checkpoints(tmp_path / "left-histories") == [paths[1], paths[3], paths[5]]
 
 
 def test_a_full_disk_is_reported_and_does_not_hold_the_peer_back(
