@@ -45,7 +45,8 @@ def start(
     Args:
         model: A folder, an id on the Hugging Face hub, or a loaded transformers model. `tokenizer=` names the tokenizer
             of a loaded model, if that is not the one from where it was loaded.
-        data: A file, folder or pattern; or rows: a list of dicts or strings, a `datasets.Dataset` or a DataFrame.
+        data: A file, folder or pattern; the id of a data set on the hub, with `subset=` and `split=`; or rows: a list
+            of dicts or strings, a `datasets.Dataset` or a DataFrame.
             Of a `DatasetDict`, `train` is trained on and `validation` validated on. `eval_data=` takes a path or rows.
         lora: Train LoRA adapters instead of all weights: True, a `LoraConfig` of PEFT or swarm, or a dict.
         progress: Show the steps of the start, warnings and a progress bar on stderr.

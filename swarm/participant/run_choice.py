@@ -138,7 +138,7 @@ def _plan_start(run: RunConfig, config: PeerConfig, device: torch.device, peer_i
     try:
         return plan_part(run, config, device, statuses={}, peer_id=peer_id, has_own_text=has_own_text)
     except DoesNotFit as error:
-        if run.share_text:
+        if run.share_text or (run.has_common_text and is_needed_owner(run, peer_id)):
             return None
         error.do += ". With --share-text, your friends can train it without this machine"
         raise

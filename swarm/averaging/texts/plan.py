@@ -38,7 +38,9 @@ class TextPlan(NamedTuple):
 
 def balances_texts(run: RunConfig) -> bool:
     """Whether the run lists its members' texts. An open run does not, since nobody can verify a stranger's size."""
-    reads_files = run.loop is None and all(source.files for source in run.named_sources().values())
+    reads_files = run.loop is None and all(
+        source.files and not source.commit for source in run.named_sources().values()
+    )
     return rules_of(run).balances_texts and run.is_private and run.averaging.adaptive and reads_files
 
 

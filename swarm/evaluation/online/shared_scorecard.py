@@ -48,7 +48,7 @@ class SharedScorecard:
         self.evaluator = Evaluator(peer)
         self._owner = peer.run.access.owner if peer.run.access is not None else None
         self._will_measure = not peer.config.no_validation and peer.config.role == "trainer"
-        self._is_fallback = peer.collects and peer.run.share_text and peer.run.is_private
+        self._is_fallback = peer.collects and peer.run.has_common_text and peer.run.is_private
         """An owner that trains nothing measures only if no friend does"""
         self._tips: Sequence[Tip | None] = ()
         self._own_rows: str | None = None

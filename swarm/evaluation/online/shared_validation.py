@@ -112,4 +112,4 @@ class SharedValidation:
     def _shown(self, result: Validation) -> Validation:
         if self._is_private:
             return result.totals()
-        return result if self._run.share_text else dataclasses.replace(result, samples=[])
+        return result if self._run.has_common_text else dataclasses.replace(result, samples=[])

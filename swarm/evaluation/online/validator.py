@@ -17,7 +17,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from swarm.averaging.state.global_state import GlobalState
-from swarm.errors import HomeError, SwarmError, one_line
+from swarm.errors import HomeError, NetworkError, SwarmError, one_line
 from swarm.evaluation.dataset import Subset
 from swarm.evaluation.measurement import Measurement
 from swarm.evaluation.metrics import is_loss_only
@@ -60,6 +60,8 @@ BACKLOG_S, LAST_VALIDATION_S, ABANDON_S = 20.0, 900.0, 30.0
 """timeouts: for pending milestones and for the final weights after training, and for the thread when closing"""
 
 log = logging.getLogger(__name__)
+
+HUB_RETRY_S = 10.0
 
 
 class _Abandoned(Exception):
@@ -194,7 +196,7 @@ class Validator:
     def _measure_forever(self) -> None:
         snapshot, is_extra, is_last = self._start, False, False
         del self._start
-        self._shared.held_out = self._evaluator.held_out.digest
+        self._shared.held_out = self._load_held_out()
         while not (self._budget.tokens_per_s or self._waiting or self._finished_at):  # the budget needs the speed
             self._check_open()
             self._wake.wait(POLL_S)
@@ -209,6 +211,18 @@ class Validator:
             if is_last:
                 return
             snapshot, is_extra, is_last = self._next(max(SHORTEST_PAUSE_S, self._last_s / EXTRA_TIME_SHARE))
+
+    def _load_held_out(self) -> str:
+        """Returns its digest. An outage of the hub is waited out for as long as the peer trains."""
+        while True:
+            try:
+                return self._evaluator.held_out.digest
+            except NetworkError:
+                if self._finished_at:
+                    raise
+            self._wake.wait(HUB_RETRY_S)
+            self._wake.clear()
+            self._check_open()
 
     def _begin_record(self, snapshot: _Snapshot) -> None:
         """Find the result of the original model: in the record, at another peer, or by measuring it."""

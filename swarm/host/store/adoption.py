@@ -103,15 +103,21 @@ def adopt(store: RunStore, run: RunConfig, parcel: Parcel, *, with_scores: bool,
 
 
 def continued_position(own: Any, theirs: Any) -> Any:
-    """This peer's position in its text, with the shared rows that the other peer has read (data/stream/
-    shared_stream.py). The rest of a position is about text that only its peer has."""
+    """This peer's position in its text, with the shared or divided rows that the other peer has read (data/stream/
+    shared_stream.py, data/shared/division.py). The rest of a position is about text that only its peer has."""
     with contextlib.suppress(*UNREADABLE):
-        if own or not theirs["unshared"]:
+        if "divided" in theirs:
+            position = own or {}
+            return {**position, "divided": _read_by_either(position.get("divided", {}), theirs["divided"])}
+        if own or not theirs["unshared"] or "divided" in theirs["unshared"]:
             position = own or {"shared": {}, "own": {}, "unshared": {}, "tokens": {}, "own_rows": {}}
-            keys = position["shared"].keys() | theirs["shared"].keys()
-            read = {key: _ranges(position["shared"].get(key, ()), theirs["shared"].get(key, ())) for key in keys}
-            return {**position, "shared": read}
+            unshared = continued_position(position["unshared"], theirs["unshared"])
+            return {**position, "shared": _read_by_either(position["shared"], theirs["shared"]), "unshared": unshared}
     return own or {}
+
+
+def _read_by_either(own: Any, theirs: Any) -> dict[str, list[tuple[int, int]]]:
+    return {key: _ranges(own.get(key, ()), theirs.get(key, ())) for key in own.keys() | theirs.keys()}
 
 
 def _ranges(*lists: Iterable[Collection[int]]) -> list[tuple[int, int]]:

@@ -12,14 +12,16 @@ from benches.quality.distinct_rows import Readers, numbered_row, numbers_in, rea
 
 from swarm.config import SourceConfig
 from swarm.data.files.local_files import FilesBelow
+from swarm.data.files.text_cache import TextCache
 from swarm.data.sources import block_layout
 from swarm.data.sources.block_layout import BlockLayout, BlockReader
 from swarm.data.sources.shards import find_shards
-from swarm.data.stream import prefetcher, row_source
+from swarm.data.stream import concatenated_stream, prefetcher, row_source
 from swarm.data.stream.held_out_data import sample_held_out
 from swarm.data.stream.row_source import SampleSource
 from swarm.data.stream.sample_reader import ChunkCursor, ReadSettings, SampleFile
 from swarm.errors import ConfigError
+from swarm.host.store.adoption import continued_position
 from tests.hub_support import small_hub
 
 
@@ -158,6 +160,39 @@ def test_copies_are_recognized_by_content(tmp_path, kind):
             readers.join(name, files=FilesBelow(run, tmp_path / name))
         ada, ben, eve = (stream.state()["divided"].keys() for stream in readers.streams.values())
     assert ada == ben != eve
+
+
+@pytest.mark.parametrize("kind", ["streamed", "data"])
+def test_friends_who_take_turns_through_a_mailbox_share_a_pass(tmp_path, kind):
+    write_corpus(tmp_path / "corpus", "text", ".jsonl", files=1, rows=600)
+    read = []
+    saved = {}
+    for name, other in [("ada", "ben"), ("ben", "ada"), ("ada", "ben")]:
+        with contextlib.closing(Readers(run_with(kind, tmp_path / "corpus"), tmp_path)) as readers:
+            readers.join(name, saved=continued_position(saved.get(name), saved.get(other)))
+            read += map(tuple, readers.streams[name].next_batch(12).tokens.tolist())
+            saved[name] = readers.streams[name].state()
+    assert len(set(read)) == 36
+
+
+@pytest.mark.parametrize("kind", ["memory", "data"])
+def test_a_long_text_is_read_beyond_the_prefix_that_training_began_with(tmp_path, monkeypatch, kind):
+    def held_back(store, ending, blocks, open_file):
+        return write(store, ending, (block for block in blocks if may_write.wait()), open_file)
+
+    write = TextCache.write_in_background
+    may_write = threading.Event()
+    monkeypatch.setattr(TextCache, "write_in_background", held_back)
+    monkeypatch.setattr(row_source, "CHARS_IN_MEMORY", 3000)
+    for name, value in {"PREFIX_CHARS": 3000, "TEXTS_AT_ONCE": 100, "REST_PATIENCE_S": 0}.items():
+        monkeypatch.setattr(concatenated_stream, name, value)
+    write_corpus(tmp_path / "corpus", "text", ".jsonl", files=1, rows=600)
+    with contextlib.closing(Readers(run_with(kind, tmp_path / "corpus"), tmp_path)) as readers:
+        readers.join("ada")
+        assert max(islice(readers.read(), 50)) < 200
+        may_write.set()
+        assert any(number > 500 for number in readers.read())
+        assert len(readers.streams["ada"].state()["divided"]) == 2
 
 
 def test_a_source_without_training_rows_is_an_error(tmp_path):
