@@ -37,6 +37,8 @@ if TYPE_CHECKING:
     from swarm.testing.faults.outcome import Outcome
 
 PROGRESS_S = 10.0
+PROTECTED_FORMAT = 2
+"""What `protected` selects, which earlier releases had instead of `format`"""
 MOST_PLACES = 64
 AT_ONCE = 20
 """schedules that a process is given at a time"""
@@ -129,7 +131,9 @@ def play_one(
     liar: bool = False,
     long: bool = False,
     busy: bool = False,
+    protected: bool = False,
 ) -> Played:
+    format = PROTECTED_FORMAT if protected else format
     began = time.process_time()
     try:
         outcome = _outcome(seed, places=places, format=format, liar=liar, long=long, busy=busy)
@@ -158,7 +162,9 @@ def play_many(
     liar: bool,
     long: bool = False,
     busy: bool = False,
+    protected: bool = False,
 ) -> int:
+    format = PROTECTED_FORMAT if protected else format
     began = said = time.monotonic()
     total = Sum()
     context = multiprocessing.get_context("spawn")
@@ -202,7 +208,17 @@ def play_without(name: str, first: int, count: int, **kind: Any) -> int:
     return 1
 
 
-def play_with_log(seed: int, *, places: int, format: int, liar: bool, long: bool = False, busy: bool = False) -> int:
+def play_with_log(
+    seed: int,
+    *,
+    places: int,
+    format: int = SPOKEN_FORMATS[1],
+    liar: bool = False,
+    long: bool = False,
+    busy: bool = False,
+    protected: bool = False,
+) -> int:
+    format = PROTECTED_FORMAT if protected else format
     _quiet()
     outcome = _outcome(seed, places=places, format=format, liar=liar, long=long, busy=busy, notes=True)
     print(outcome.schedule.text())
