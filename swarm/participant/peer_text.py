@@ -20,6 +20,7 @@ from swarm.data.sources.hub_commits import describe_hub_source
 from swarm.data.sources.text_size import measure_text
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.events import Check, Event, Warning
+from swarm.host.store.run_store import RunStore
 from swarm.network.network import Network
 from swarm.network.wire.records import DeclaredText, TextStatus
 from swarm.participant.arrive import SwarmEntry
@@ -111,7 +112,7 @@ class PeerText:
         if (summary := files.summary()) and (self.shared is None or (readers and not is_origin)):
             self._emit(Check("text", f"{summary}{readers}", round(time.monotonic() - began, 1)))
         watch = TextWatch(entry.run, entry.folder, files, self._emit, is_shared=is_origin)
-        watch.begin(is_complete=self._swarm_tokens() >= entry.run.train.total_tokens)
+        watch.begin(is_complete=RunStore(entry.folder).progress(entry.run, is_quick=True).is_complete)
         self._watch = watch
         return stream
 

@@ -26,6 +26,7 @@ from swarm.config import SPOKEN_FORMATS, RunConfig
 from swarm.errors import NetworkError, StateError
 from swarm.events import Event
 from swarm.host.retention import Retention
+from swarm.host.store.run_store import RunStore
 from swarm.network.discovery.peer_directory import HEARTBEAT_S
 from swarm.network.discovery.peer_table import ALIVE_S, UNSURE_S
 from swarm.network.wire.keys import Keypair
@@ -74,7 +75,7 @@ class Disk:
 
     def keep_left_history(self, states: Sequence[GlobalState], tokens: int) -> Path:
         self.left.append({state.digest for state in states})
-        return Path(f"left-histories/{len(self.left):06d}")
+        return RunStore.left_histories / f"{len(self.left):06d}"
 
 
 @dataclass(frozen=True)
