@@ -7,7 +7,7 @@ import contextlib
 import json
 import shutil
 import tempfile
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -139,8 +139,10 @@ def from_home(
     with_base: bool = True,
     say: Say,
     which: Which = "newest",
+    other_homes: Sequence[Path] = (),
 ) -> GlobalWeights:
-    """A checkpoint in a home folder. Raises SwarmError."""
+    """A checkpoint in a home folder. `other_homes`, of the run's other stages, add their fragments. Raises
+    SwarmError."""
     home = Home.open(path, exclusive=False)
     if run_id is None and home.last_run_id is None:
         raise HomeError(
@@ -149,7 +151,8 @@ def from_home(
             do="give the --home of a peer that has, or --initial-peers to use a live swarm",
         )
     run = saved_run(home, run_id)
-    return _saved(run, home.run_folder(run.run_id), which, base=base, with_base=with_base, say=say)
+    others = [Home.open(other, exclusive=False).run_folder(run.run_id) for other in other_homes]
+    return _saved(run, home.run_folder(run.run_id), which, base=base, with_base=with_base, say=say, others=others)
 
 
 def from_swarm(
@@ -238,7 +241,14 @@ def _unloaded(run: RunConfig, base: str | None, *, with_base: bool) -> HeldModel
 
 
 def _saved(
-    run: RunConfig, run_folder: Path, which: Which | Path, *, base: str | None, with_base: bool, say: Say
+    run: RunConfig,
+    run_folder: Path,
+    which: Which | Path,
+    *,
+    base: str | None,
+    with_base: bool,
+    say: Say,
+    others: Sequence[Path] = (),
 ) -> GlobalWeights:
     check_has_base(run, base)
     if base is not None:
@@ -270,6 +280,10 @@ def _saved(
         )
     if which in ("newest", "auto") and (len(saved.states) < run.fragments or load_result(run_folder, run) is None):
         saved = Checkpoint(with_spares(saved.states, run_folder, numels=numels, num_buffers=num_buffers))
+    for other in others:
+        theirs = newest_in(other / "checkpoints") or Checkpoint([])
+        by_age = sorted([*theirs.states, *saved.states], key=lambda state: state.tokens)  # the last one counts
+        saved = Checkpoint(with_spares(by_age, other, numels=numels, num_buffers=num_buffers))
     if len(saved.states) < run.fragments:
         raise StateError(
             f"the newest checkpoint in {folder} is not the whole model",
