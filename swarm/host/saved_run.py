@@ -12,8 +12,6 @@ from swarm.host.store.run_store import RunStore
 
 DISPOSABLE_MARKER = ".swarm-disposable"
 """In a model folder that is deleted with its last run. An exported adapter needs its base, so that removes the mark"""
-RECEIVED_FOLDER = "received-from-peers"
-"""name of a subfolder of the run's folder; the name distinguishes it from an ordinary model folder"""
 
 
 def base_file(folder: Path, fragment: int) -> Path:

@@ -23,6 +23,10 @@ from swarm.data.files.local_files import LocalFiles
 from swarm.errors import ConfigError, HomeError, StateError
 from swarm.host.home import Home
 from swarm.host.saved_run import saved_run
+from swarm.host.store.checkpoints import MANIFEST
+from swarm.host.store.progress import StoredProgress
+from swarm.host.store.run_store import RunStore
+from swarm.host.store.states import Schedule
 from swarm.model.fragments import fragments_of
 from swarm.model.received_base import is_received
 from swarm.model.skeleton import build_skeleton
@@ -37,13 +41,11 @@ from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.held_model import CPU, HeldModel
 from swarm.train.holding.model_sharing import ModelReceiver
 from swarm.train.storage import checkpoint
-from swarm.train.storage.amendment_file import load_amendment
 from swarm.train.storage.checkpoint import Checkpoint
-from swarm.train.storage.result_file import load_result, load_stopped_tokens
+from swarm.train.storage.result_file import load_result
 from swarm.train.storage.scorecard import Scorecard, read_scorecard
 from swarm.train.storage.spare_disk import with_spares
 from swarm.train.storage.validation_record import read_validations
-from swarm.ui.journal import JOURNAL_FILE
 from swarm.ui.status import validation_line
 
 Say = Callable[[str], None]
@@ -77,6 +79,7 @@ class GlobalWeights:
     """tokens that remain until the end of the run; 0 if it is complete"""
     scorecard: Scorecard | None = None
     """of these weights, if they are the result of the run"""
+    is_complete: bool = True
 
     @property
     def tokens(self) -> int:
@@ -124,9 +127,9 @@ def from_folder(
     False: only the adapters are needed, so it is an error if the run has none. Raises SwarmError."""
     folder = path.expanduser().resolve()
     for run_folder in (folder, folder.parent, folder.parent.parent):
-        if (run_folder / "run.json").is_file() and not (folder / "runs").is_dir():
-            run = _read_run(run_folder / "run.json")
-            only = folder if (folder / checkpoint.MANIFEST).is_file() else None
+        if RunStore(run_folder).config.exists() and not (folder / "runs").is_dir():
+            run = _read_run(RunStore(run_folder).config.path)
+            only = folder if (folder / MANIFEST).is_file() else None
             return _saved(run, run_folder, only or which, base=base, with_base=with_base, say=say)
     return from_home(path, run_id=run_id, base=base, with_base=with_base, say=say, which=which)
 
@@ -176,7 +179,8 @@ def from_swarm(
         for note in observer.notes:
             say(note)
         chosen_names = {seen.peer_id: seen.status.name for seen in observer.seen()}
-        _say_if_incomplete(observer.run, None, states, say)
+        progress = _progress_of(observer.run, None, states)
+        _say_if_incomplete(progress, say)
         return GlobalWeights(
             observer.run,
             held,
@@ -184,7 +188,8 @@ def from_swarm(
             given_names(observer),
             chosen_names,
             base=base,
-            missing_tokens=_missing_tokens(observer.run, None, states),
+            missing_tokens=progress.missing_tokens,
+            is_complete=progress.is_complete,
         )
 
 
@@ -260,7 +265,8 @@ def _saved(
     newest_in = partial(
         checkpoint.load_newest, numels=numels, num_fragments=run.fragments, num_buffers=num_buffers, warn=say
     )
-    folder = run_folder / (checkpoint.BEST_FOLDER if which == "best" else "checkpoints")
+    store = RunStore(run_folder)
+    folder = store.best if which == "best" else store.checkpoints
     saved: Checkpoint | None
     if isinstance(which, Path):
         saved = checkpoint.load(which, numels=numels, num_fragments=run.fragments, num_buffers=num_buffers)
@@ -281,7 +287,7 @@ def _saved(
     if which in ("newest", "auto") and (len(saved.states) < run.fragments or load_result(run_folder, run) is None):
         saved = Checkpoint(with_spares(saved.states, run_folder, numels=numels, num_buffers=num_buffers))
     for other in others:
-        theirs = newest_in(other / "checkpoints") or Checkpoint([])
+        theirs = newest_in(RunStore(other).checkpoints) or Checkpoint([])
         by_age = sorted([*theirs.states, *saved.states], key=lambda state: state.tokens)  # the last one counts
         saved = Checkpoint(with_spares(by_age, other, numels=numels, num_buffers=num_buffers))
     if len(saved.states) < run.fragments:
@@ -290,25 +296,28 @@ def _saved(
             why=f"that peer has {len(saved.states)} of its {run.fragments} fragments; others hold the rest",
             do="use the live swarm with --initial-peers",
         )
-    is_best, newest = which == "best", saved
+    is_best = which == "best"
+    newest = saved
+    progress = _progress_of(run, store, newest.states)
     if which == "auto":
-        saved = _result_of(run, run_folder, newest, partial(newest_in, run_folder / checkpoint.BEST_FOLDER), say)
+        saved = _result_of(run, run_folder, newest, partial(newest_in, store.best), say)
         is_best = saved is not newest
     if not isinstance(which, Path) and which != "best":
-        _say_if_incomplete(run, run_folder, newest.states, say)
+        _say_if_incomplete(progress, say, ". Start your peer to continue, or to fetch what others have trained")
     card = read_scorecard(run_folder)
     return GlobalWeights(
         run,
         held,
         saved.states,
-        journal_names(run_folder / JOURNAL_FILE),
+        journal_names(store.events.path),
         read_names(run_folder),
         noted_files(run, run_folder) or LocalFiles(),
         base,
         is_best,
         BaseCache(run_folder.parent.parent, writable=False, say=say),
-        _missing_tokens(run, run_folder, newest.states),
+        progress.missing_tokens,
         card if card is not None and card.digests == [state.digest for state in saved.states] else None,
+        progress.is_complete,
     )
 
 
@@ -326,7 +335,7 @@ def _result_of(
         return newest
     if not has_best:
         return newest
-    is_wanted = _missing_tokens(run, folder, newest.states) == 0 and run.format >= BEST_BY_DEFAULT_FORMAT
+    is_wanted = _progress_of(run, RunStore(folder), newest.states).is_complete and run.format >= BEST_BY_DEFAULT_FORMAT
     best = load_best() if is_wanted else None
     if best is not None and result is not None and result.weights[1] != [state.digest for state in best.states]:
         best = None
@@ -340,21 +349,18 @@ def _result_of(
     return best or newest
 
 
-def _missing_tokens(run: RunConfig, folder: Path | None, states: list[GlobalState]) -> int:
-    """How far these states are from the end of the run. `folder`: of the run, for the owner's newest change."""
-    known = [state.control.changes for state in states]
-    with contextlib.suppress(HomeError):
-        known += [amendment.changes] if folder and (amendment := load_amendment(folder)) else []
-    changes, tokens = max(known, key=lambda one: one.number), min(state.tokens for state in states)
-    if changes.is_stopped:
-        return max(0, load_stopped_tokens(folder) - tokens) if folder else 0
-    return max(0, (changes.total_tokens or run.train.total_tokens) - tokens)
+def _progress_of(run: RunConfig, store: RunStore | None, states: list[GlobalState]) -> StoredProgress:
+    """The store's answer for the loaded states, since a running peer may have written newer ones meanwhile."""
+    fragments = [(state.tokens, Schedule.of(state.control.changes.model_dump())) for state in states]
+    return StoredProgress.of(run, fragments, store)
 
 
-def _say_if_incomplete(run: RunConfig, folder: Path | None, states: list[GlobalState], say: Say) -> None:
-    if missing := _missing_tokens(run, folder, states):
-        tokens = min(state.tokens for state in states)
-        total, is_stopped = tokens + missing, folder is not None and load_stopped_tokens(folder) > 0
-        why = "a friend has the newer one at which the run was stopped" if is_stopped else "the run is incomplete"
-        do = ". Start your peer to continue, or to fetch what others have trained" if folder else ""
-        say(f"this model is {100 * tokens // total} % trained ({tokens:,} of {total:,} tokens): {why}{do}")
+def _say_if_incomplete(progress: StoredProgress, say: Say, advice: str = "") -> None:
+    if progress.missing_tokens:
+        total = progress.tokens + progress.missing_tokens
+        why = "the run is incomplete"
+        if progress.is_stopped:
+            why = "a friend has the newer one at which the run was stopped"
+        say(f"this model is {progress.percent} % trained ({progress.tokens:,} of {total:,} tokens): {why}{advice}")
+    elif progress.awaits_rollback:
+        say(f"this model is from before the owner's rollback: the run is incomplete{advice}")

@@ -17,8 +17,6 @@ from swarm.network.discovery.join import not_admitted
 from swarm.network.wire.keys import Keypair
 from swarm.participant.mailbox.run_key import save_run_key
 
-ACCESS_FILE = "access.json"
-
 
 def load_access(folder: Path) -> AccessMemory:
     """`folder`: of the run. Raises HomeError if the file is damaged."""

@@ -22,7 +22,6 @@ from swarm.network.network import Network
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Status
 
-NAMES_FILE = "names.json"
 SMALL_SWARM = 64
 LOOKED_S = 10.0
 """a page that is open in a browser looks more often than this"""

@@ -23,9 +23,6 @@ from swarm.host.saved_run import saved_runs
 from swarm.host.store.run_store import RunStore
 from swarm.units import is_path
 
-PINNED_FOR_FILE = "pinned-for.txt"
-"""In a run's folder: the id of the run file's settings, without the values that the starting peer fills in."""
-
 
 def with_hub_revisions(run: RunConfig, file: Path, home: Path) -> RunConfig:
     """`run`, which was read from `file`, with commits in `model.revision`, `tokenizer_revision` and its sources, as far

@@ -15,8 +15,6 @@ from swarm.network.wire.maddr import is_forwarded, ranked, through
 from swarm.network.wire.relay_address import through_relay
 from swarm.units import maddr_problem
 
-RENDEZVOUS_FILE = "rendezvous.txt"
-"""in a run's folder: the addresses of the rendezvous peers that the user has named for it"""
 GROUP_RENDEZVOUS_FILE = RunStore.rendezvous.path.name
 """a group keeps its rendezvous peers in the same way as a run"""
 MAX_RUN_FORWARDERS = 2

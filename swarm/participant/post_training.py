@@ -19,9 +19,6 @@ from swarm.host.store.run_store import RunStore
 from swarm.participant.text.training_text import vocabulary_of
 from swarm.train.holding.planner import plan_holding
 
-REWARD_NOTE = "reward.txt"
-"""in a run's folder: the reward file and function that the user has named"""
-
 
 def describe_objective(run: RunConfig) -> str:
     """Empty for a supervised run."""

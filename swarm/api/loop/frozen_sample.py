@@ -23,7 +23,6 @@ from swarm.network.transport.incoming_requests import Answer
 from swarm.network.wire.call_rates import CallRate
 
 FROZEN_SAMPLE_VALUES = 1024
-FROZEN_SAMPLE_FILE = "frozen-sample.bin"
 BF16_SPACING, FP16_SUBNORMAL_SPACING = 2**-7, 2**-24
 SAMPLE_DEADLINE_S, SAMPLE_SENDERS = 60.0, 8
 

@@ -44,7 +44,6 @@ from swarm.participant.text.own_text import own_validation_files
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.storage.scorecard import Scorecard
 
-BASELINE_FILE = "baseline.json"
 POLL_S = 0.1
 KEPT_MEASUREMENTS = 16
 """The scorecard may be that of the best checkpoint, which was measured several validations ago"""

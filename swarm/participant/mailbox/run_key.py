@@ -15,7 +15,6 @@ from swarm.config import RunConfig
 from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import Keypair
 
-RUN_KEY_FILE = "mailbox.key"
 RUN_KEY_BYTES = 16
 FIRST_MAILBOX_FORMAT = 4
 """invitations to runs of earlier formats have no key"""

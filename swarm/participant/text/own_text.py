@@ -13,7 +13,6 @@ from swarm.data.shared.manifest import file_sources
 from swarm.data.shared.shared_files import SharedFiles
 from swarm.host.store.run_store import RunStore
 
-OWN_TEXT_FOLDER = "own-text"
 OWN_TEXT_NOTE = "made-from.json"
 """beside the chunks of the text that this peer adds"""
 NOT_READ = (

@@ -25,7 +25,6 @@ from swarm.participant.text.text_watch import note_stamps, text_stamps
 from swarm.train.storage.amendment_file import load_amendment
 from swarm.units import format_bytes, printable
 
-TEXT_FOLDER = "shared-text"
 MAX_SHARED_SHOWN = 8
 SLOW_TEXT_BYTES = 20_000_000
 """more than this takes seconds to prepare"""

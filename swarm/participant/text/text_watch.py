@@ -19,10 +19,6 @@ from swarm.host.program import start_words
 from swarm.host.store.run_store import RunStore
 from swarm.units import format_count, printable
 
-STAMPS_FILE = "text-files.json"
-"""in a run's folder: the files that were last trained on"""
-ADDED_STAMPS_FILE = "added-files.json"
-"""beside it: the stamps of the files that `swarm run add-text` has read"""
 RESCAN_S, RESCAN_TIME_SHARE = 30.0, 0.01
 MAX_CHANGED_SHOWN = 3
 MANY_PASSES = 5

@@ -43,8 +43,6 @@ from swarm.network.wire.records import Tip
 from swarm.train.storage import state_file
 
 KEPT_CHECKPOINTS = 3
-BEST_FOLDER = "best"
-"""beside `checkpoints`, with the one that did best on held-out text"""
 NOT_HELD = {"held": False}
 """The notes of a checkpoint of fragments that the peer does not train, and so cannot roll back"""
 

@@ -10,7 +10,6 @@ from swarm.averaging.commits.colleagues import Colleagues
 from swarm.errors import HomeError
 from swarm.host.store.run_store import RunStore
 
-COLLEAGUE_FILE = "colleagues.txt"
 WRITE_PAUSE_S = 10.0
 """in a large swarm every commit has new contributors"""
 

@@ -17,7 +17,6 @@ from swarm.host.store.run_store import RunStore
 from swarm.train.storage import checkpoint
 from swarm.train.storage.checkpoint import Checkpoint
 
-LEFT_FOLDER = "left-histories"
 KEPT_HISTORIES = 3
 
 

@@ -119,7 +119,3 @@ def load_result(folder: Path, run: RunConfig, *, even_obsolete: bool = False) ->
 def save_result(folder: Path, result: RunResult) -> None:
     """Raises HomeError."""
     RunStore(folder).result.write(result.model_dump_json())
-
-
-def load_stopped_tokens(folder: Path) -> int:
-    return RunStore(folder).stopped_tokens()
