@@ -35,7 +35,7 @@ def add_gguf_options(parser: argparse.ArgumentParser) -> None:
         type=int,
         choices=(4, 8),
         metavar="BITS",
-        help="for --gguf and --ollama: 4 (Q4_K_M) or 8 (Q8_0) bits per weight; --gguf then needs llama.cpp",
+        help="for --gguf and --ollama: 8 (Q8_0) or 4 bits per weight (Q4_K_M with llama.cpp, otherwise Q4_0)",
     )
     parser.add_argument(
         "--converter",

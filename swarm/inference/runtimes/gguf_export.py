@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import shutil
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,10 +18,9 @@ from swarm.inference.exported_tokenizer import exported_tokenizer
 from swarm.inference.global_weights import GlobalWeights, Say
 from swarm.inference.prompt_format import prompt_format_of_run
 from swarm.inference.run_export import export_run
-from swarm.inference.runtimes.llama_server import find_llama_program
 from swarm.inference.runtimes.ollama_model import OllamaModel
 from swarm.inference.runtimes.ollama_template import go_template
-from swarm.inference.runtimes.quantization import QUANTIZATIONS, QUANTIZER_PROGRAM, quantize_gguf
+from swarm.inference.runtimes.quantization import choose_quantization, quantize_gguf
 from swarm.inference.system_prompt import chat_rows
 from swarm.inference.trained_template import with_trained_template
 from swarm.model.architecture import architecture
@@ -59,13 +57,7 @@ class GgufExport:
         three more bits of the training's small changes than bf16. `bits`, `converter`: the values of --quantize and
         --converter. Raises ConfigError if the model cannot be converted."""
         self._file, self._place, self._dtype = file, file or scratch / "swarm.gguf", dtype or torch.float16
-        self._quantization = None if bits is None else QUANTIZATIONS[bits]
-        if bits and file is not None:
-            find_llama_program(QUANTIZER_PROGRAM)
-        # llama.cpp is preferred, because Ollama keeps the unquantized file until it is restarted
-        self._left_to_ollama = None if shutil.which(QUANTIZER_PROGRAM) else self._quantization
-        if self._left_to_ollama and dtype == torch.bfloat16:
-            raise ConfigError("Ollama quantizes only fp16 and fp32", do="use one of these, or install llama.cpp")
+        self._quantization = None if bits is None else choose_quantization(bits)
         config = architecture(found.run)
         rows = config.get_text_config().vocab_size
         self._found, self._say = found, say
@@ -85,9 +77,7 @@ class GgufExport:
         elsewhere = "set TMPDIR to a folder" if self._file is None else "write the file"
         check_disk_space((self._place, 2 * plain), do=f"free some space, or {elsewhere} on another disk")
         if ollama is not None and (store := ollama.models_folder()) is not None:
-            # Ollama quantizes into a temporary file, which it then copies
-            sent, added = (plain, 2 * final) if self._left_to_ollama else (final, 0)
-            check_disk_space((self._place, sent), (store, sent + added), do="free some space, as with ollama rm")
+            check_disk_space((self._place, final), (store, final), do="free some space, as with ollama rm")
 
     @contextlib.contextmanager
     def written(self) -> Iterator[Path]:
@@ -100,8 +90,8 @@ class GgufExport:
                 with scratch_folder(made) as folder:
                     export_run(self._found, folder, dtype=dtype, say=self._say)
                     write_gguf(folder, made, name=self._found.run.name, dtype=dtype, converter=self._converter)
-                if self._quantization and not self._left_to_ollama:
-                    self._say(f"quantizing to {self._quantization.name} with llama.cpp")
+                if self._quantization:
+                    self._say(f"quantizing to {self._quantization.name}")
                     quantize_gguf(made, self._quantization)
                 if file is not None and file.exists():
                     keep_replaced(file, time.strftime("%Y%m%d-%H%M%S", time.localtime(file.stat().st_mtime)), self._say)
@@ -121,10 +111,9 @@ class GgufExport:
             self._say(f"the earlier model is kept. To get it back: ollama cp {model.keep_previous()} {model.name}")
         ids = dict.fromkeys(token for token in (self._format.end, self._format.end_of_turn) if token is not None)
         stops = [str(self._tokenizer.convert_ids_to_tokens(token)) for token in ids]
-        quantize = self._left_to_ollama.name if self._left_to_ollama else None
-        self._say("copying the model to Ollama" + (f", which quantizes it to {quantize}" if quantize else ""))
+        self._say("copying the model to Ollama")
         system, greedy = self._format.system_prompt, prefers_greedy(self._found.scorecard)
-        model.create(file, template=template, system=system, stops=stops, quantize=quantize, greedy=greedy)
+        model.create(file, template=template, system=system, stops=stops, greedy=greedy)
 
     def _template_for(self, model: OllamaModel) -> str | None:
         """None where Ollama does better with the file's own template. That lacks the tools which training adds."""

@@ -64,22 +64,13 @@ class OllamaModel:
             self._client.copy(self.name, previous := f"{self.name}-previous")
         return previous
 
-    def create(
-        self, file: Path, *, template: str | None, system: str, stops: Sequence[str], quantize: str | None, greedy: bool
-    ) -> None:
+    def create(self, file: Path, *, template: str | None, system: str, stops: Sequence[str], greedy: bool) -> None:
         """Create or replace the model. Ollama keeps its own copy of the GGUF `file`."""
         # Ollama's default penalty of 1.1 changes answers that repeat a token of the prompt
         parameters = {"stop": list(stops), "repeat_penalty": 1.0, **({"temperature": 0} if greedy else {})}
         with _explained(f"create {self.name}"):
             files = {"model.gguf": self._client.create_blob(file)}
-            self._client.create(
-                self.name,
-                files=files,
-                template=template,
-                system=system or None,
-                parameters=parameters,
-                quantize=quantize,
-            )
+            self._client.create(self.name, files=files, template=template, system=system or None, parameters=parameters)
 
     def ask(self, prompt: ProbePrompt, max_tokens: int) -> str:
         """The greedy answer, with the model's stored template and parameters."""

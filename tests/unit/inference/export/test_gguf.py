@@ -18,6 +18,7 @@ from swarm.inference.runtimes.comparison import compare_answers, own_answer
 from swarm.inference.runtimes.ollama_template import go_template
 from swarm.model.export import hf_folder
 from swarm.model.export.gguf_file import write_gguf
+from swarm.model.export.gguf_quantizer import write_quantized
 from tests.unit.data.chat_support import CHATML, letter_tokenizer
 from tests.unit.inference.export.chat_models import LLAMA3_ROPE, chat_home, chat_model
 from tests.unit.inference.support import make_home, make_weights
@@ -77,6 +78,24 @@ def test_a_gguf_file_gives_the_same_logits(tmp_path, family):
     torch.testing.assert_close(loaded(ids).logits, model(ids).logits)
 
 
+@pytest.mark.parametrize(
+    "kind, dtype, error", [("Q8_0", torch.bfloat16, 0.01), ("Q8_0", torch.float32, 0.01), ("Q4_0", torch.float16, 0.12)]
+)
+def test_a_quantized_file_keeps_the_metadata_and_approximates_the_weights(tmp_path, kind, dtype, error):
+    model = chat_model(tmp_path / "base")
+    hf_folder.export(model, letter_tokenizer(), tmp_path / "model")
+    write_gguf(tmp_path / "model", tmp_path / "plain.gguf", name="tiny", dtype=dtype)
+    write_quantized(tmp_path / "plain.gguf", tmp_path / "small.gguf", kind)
+    plain, small = (gguf.GGUFReader(tmp_path / name) for name in ("plain.gguf", "small.gguf"))
+    changed = {name for name, field in plain.fields.items() if field.contents() != small.fields[name].contents()}
+    assert changed == {"GGUF.kv_count", "general.file_type"}
+    types = {tensor.name.removesuffix(".weight"): tensor.tensor_type.name for tensor in small.tensors}
+    assert [types[name] for name in ("blk.0.attn_q", "output", "output_norm")] == [kind, "Q8_0", "F32"]
+    loaded = AutoModelForCausalLM.from_pretrained(tmp_path, gguf_file="small.gguf", dtype=torch.float32).state_dict()
+    for name, weight in model.state_dict().items():
+        assert (loaded[name] - weight).norm() <= error * weight.norm(), name
+
+
 def test_llama_cpp_cannot_replace_the_date_in_a_template(tmp_path):
     hf_folder.export(chat_model(tmp_path / "base"), letter_tokenizer("{{ date_string }}"), tmp_path / "model")
     write_gguf(tmp_path / "model", tmp_path / "model.gguf", name="tiny", dtype=torch.float32)
@@ -133,7 +152,6 @@ def test_mistakes_are_explained_before_anything_is_written(command, tmp_path, mo
             (command("out", "--ollama", "my model"), "not a name for a local Ollama model"),
             (command("out", "--gguf", "notes"), "not a GGUF file: not overwritten"),
             (command("out", "--gguf", "out/model.gguf"), "not outside FOLDER"),
-            (command("out", "--gguf", "--quantize", 4), "there is no program llama-quantize"),
             (command("out", "--gguf", "--adapter"), "leave out --adapter"),
             (command("out", "--gguf", "--converter", "nowhere"), "there is no nowhere"),
             (command("out", "--gguf", home=other), "then add --converter llama.cpp"),
@@ -157,10 +175,12 @@ def install(tmp_path, name, script):
     program.chmod(0o755)
 
 
-def test_llama_cpp_quantizes_if_it_is_installed_and_otherwise_ollama(command, ollama, home, tmp_path, monkeypatch):
+def test_llama_cpp_quantizes_if_it_is_installed_and_otherwise_swarm(command, ollama, home, tmp_path, monkeypatch):
     monkeypatch.delenv("TMPDIR", raising=False)
     assert "closer with --quantize 8" in command("--ollama", "mine", "--quantize", 4, "--compare", 2)[1]
-    assert json.loads(ollama["create"])["quantize"] == "Q4_K_M"
+    (tmp_path / "sent").write_bytes(ollama["blobs"])
+    assert "Q4_0" in {tensor.tensor_type.name for tensor in gguf.GGUFReader(tmp_path / "sent").tensors}
+    assert "quantize" not in json.loads(ollama["create"])
     install(tmp_path, "llama-quantize", 'echo "GGUF $3 $1" > "$2"')
     assert command("--ollama", "mine", "--quantize", 8, "--compare", 0)[0] == 0
     assert ollama["blobs"].decode().startswith(f"GGUF Q8_0 {home}/") and not list(home.glob(".*scratch*"))
@@ -171,7 +191,7 @@ def test_llama_cpp_quantizes_if_it_is_installed_and_otherwise_ollama(command, ol
 
 
 @pytest.mark.parametrize(
-    ("words", "free"), [(["out"], 100_000), (["--gguf"], 100_000), (["--ollama", "mine", "--quantize", 8], 180_000)]
+    ("words", "free"), [(["out"], 100_000), (["--gguf"], 100_000), (["--ollama", "mine", "--quantize", 8], 100_000)]
 )
 def test_a_full_disk_is_reported_before_anything_is_written(command, ollama, tmp_path, monkeypatch, words, free):
     """The model takes 71 kB in fp16."""
