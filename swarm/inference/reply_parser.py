@@ -49,17 +49,31 @@ class ReplyParser:
     @cached_property
     def call_format(self) -> dict[str, Any] | None:
         """The one that reads a tool call as training writes it for this chat template; None if none does."""
-        template, own = ChatTemplate(self._tokenizer), getattr(self._tokenizer, "response_template", None) or {}
-        call = {"role": "assistant", "content": "", "tool_calls": [{"type": "function", "function": PROBE_CALL}]}
-        try:
-            [(text, [(start, _)])] = template.write({"messages": [{"role": "user", "content": "Hi"}, call]})
-        except TemplateError:
-            return None
-        written = self._decode(template.tokens.encode(text[start:]).ids).strip()
+        own = getattr(self._tokenizer, "response_template", None) or {}
+        written = self._decode(self._encode(self._written_call)).strip()
         for candidate in filter(None, [own.get("fields", {}).get("tool_calls"), *_CALL_FORMATS]):
             if _parse(written, candidate, None, is_final=True).calls == [PROBE_CALL]:
                 return dict(candidate)
         return None
+
+    @cached_property
+    def json_call_start(self) -> tuple[list[int], str]:
+        """The tokens before the JSON object of a tool call, and the key of its arguments. A template that does not
+        write calls as such objects gets the most common format."""
+        written = re.split(_THOUGHT_END, self._written_call)[-1].lstrip()
+        if found := re.search(rf'\{{"name": "{PROBE_CALL["name"]}", "(\w+)":', written):
+            return self._encode(written[: found.start()]), found[1]
+        return self._encode("<tool_call>\n"), "arguments"
+
+    @cached_property
+    def _written_call(self) -> str:
+        call = {"role": "assistant", "content": "", "tool_calls": [{"type": "function", "function": PROBE_CALL}]}
+        chat = {"messages": [{"role": "user", "content": "Hi"}, call]}
+        try:
+            [(text, [(start, _)])] = ChatTemplate(self._tokenizer).write(chat)
+        except TemplateError:
+            return ""
+        return text[start:]
 
     def parse(self, prompt: Sequence[int], ids: Sequence[int], *, is_final: bool, tools: Any = None) -> ParsedReply:
         """The reply in the tokens `ids` that follow `prompt`. Calls are read only if `tools` were offered. Until the
@@ -71,8 +85,17 @@ class ReplyParser:
             opened[0] + text if opened else text, self.call_format if tools else None, tools, is_final=is_final
         )
 
+    def _encode(self, text: str) -> list[int]:
+        return ChatTemplate(self._tokenizer).tokens.encode(text).ids
+
     def _decode(self, ids: Sequence[int]) -> str:
         return str(self._tokenizer.decode([token for token in ids if token not in self._hidden]))
+
+
+def close_thought(prompt: str) -> str:
+    """If a prompt ends by opening a thought, close that, so that the answer comes next."""
+    opened = re.search(rf"({_THOUGHT_START})\s*\Z", prompt)
+    return f"{prompt}\n{opened[1][0]}/{opened[1][1:]}\n\n" if opened else prompt
 
 
 def _parse(text: str, call_format: dict[str, Any] | None, tools: Any, *, is_final: bool) -> ParsedReply:

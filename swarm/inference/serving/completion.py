@@ -17,6 +17,7 @@ from swarm.inference.opened_model import OpenedModel
 from swarm.inference.reply_parser import ParsedReply
 from swarm.inference.serving.prompts import PromptEncoder
 from swarm.inference.serving.schemas import ChatRequest, CompletionRequest
+from swarm.inference.serving.structured_output import StructuredAnswer
 from swarm.train.storage.scorecard import prefers_greedy
 
 GREEDY_BELOW = 1e-5
@@ -38,10 +39,13 @@ class ServedAnswer:
     def __init__(
         self, encoder: PromptEncoder, request: ChatRequest | CompletionRequest, defaults: dict[str, Any]
     ) -> None:
-        """`defaults`: from `default_sampling`. Raises RequestError as `PromptEncoder.encode` does."""
+        """`defaults`: from `default_sampling`. Raises RequestError for an unusable prompt or schema."""
         self._target, self._parser, self._request = encoder.target, encoder.parser, request
         self._format = dataclasses.replace(self._target.prompt_format, sequence_length=encoder.context_length)
         self._prompt = encoder.encode(request)
+        self._structure = None
+        if isinstance(request, ChatRequest) and request.is_structured:
+            self._structure = StructuredAnswer(request, encoder.vocabulary, encoder.parser)
         self._sampling = defaults | request.model_dump(include=set(defaults), exclude_none=True)
         room, is_greedy = encoder.room_after(self._prompt), self._sampling["temperature"] < GREEDY_BELOW
         self._max_tokens = min(request.max_completion_tokens or request.max_tokens or room, room)
@@ -77,6 +81,8 @@ class ServedAnswer:
             self._target.model, self._prompt, self._format, choose=self._choose, max_tokens=self._max_tokens
         ):
             self._ids.append(token)
+            if self._structure is not None:
+                self._structure.advance(token)
             reply = self._parse(is_final=False)
             if any(stop in reply.content for stop in stops):
                 break
@@ -93,6 +99,8 @@ class ServedAnswer:
         yield reply._replace(content=reply.content[:end])
 
     def _parse(self, *, is_final: bool) -> ParsedReply:
+        if self._structure is not None:
+            return self._structure.parse(self._ids, is_final=is_final)
         tokenizer, request = self._target.tokenizer, self._request
         if isinstance(request, CompletionRequest):
             before = self._prompt[-8:]  # SentencePiece drops the space in front of the first token that it decodes
@@ -105,6 +113,8 @@ class ServedAnswer:
 
     def _choose(self, logits: torch.Tensor) -> int:
         request, sampling = self._request, self._sampling
+        if self._structure is not None:
+            logits = self._structure.restrict(logits)
         scores: Any = logits[None, : self._format.num_tokens]
         seen: Any = torch.tensor([self._prompt + self._ids], dtype=torch.long)
         if request.repetition_penalty != 1:

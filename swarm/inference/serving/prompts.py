@@ -15,14 +15,16 @@ from swarm.errors import ConfigError, one_line
 from swarm.inference.conversation import with_system_message
 from swarm.inference.generation import text_to_ids
 from swarm.inference.opened_model import OpenedModel
-from swarm.inference.reply_parser import ReplyParser
+from swarm.inference.reply_parser import ReplyParser, close_thought
 from swarm.inference.serving.schemas import ChatRequest, CompletionRequest, RequestError
+from swarm.inference.serving.structured_output import GrammarVocabulary
 
 
 class PromptEncoder:
     def __init__(self, target: OpenedModel, context_length: int) -> None:
         self.target, self.context_length, self.parser = target, context_length, ReplyParser(target.tokenizer)
         self._template, self._lock = ChatTemplate(target.tokenizer), threading.Lock()
+        self.vocabulary = GrammarVocabulary(target)
         self._max_chars = context_length * max(map(len, target.tokenizer.get_vocab()))
 
     def encode(self, request: ChatRequest | CompletionRequest) -> list[int]:
@@ -49,9 +51,10 @@ class PromptEncoder:
             raise RequestError("this model has no chat template: use /v1/completions", param="messages")
         messages = with_system_message(self.target, [one.model_dump(exclude_none=True) for one in request.messages])
         try:
-            if request.offered_tools and self.parser.call_format is None:
+            if request.offered_tools and not request.forces_call and self.parser.call_format is None:
                 raise RequestError("this model's format of tool calls is not supported: use llama.cpp", param="tools")
-            return self._template.question_text(messages, request.offered_tools, **self._options(request))
+            text = self._template.question_text(messages, request.offered_tools, **self._options(request))
+            return close_thought(text) if request.is_structured else text
         except (TemplateError, ConfigError) as error:
             raise RequestError(
                 f"the chat template refuses these messages: {one_line(error)}", param="messages"
@@ -63,7 +66,9 @@ class PromptEncoder:
         source, options = str(tokenizer.chat_template), dict[str, Any]()
         reserved = {"self", "messages", "tools", *inspect.signature(tokenizer.apply_chat_template).parameters}
         known = set(re.findall(r"(?<![\w.'\"])\w+", source)) - reserved
-        if effort is not None:
+        if request.is_structured:
+            options = dict.fromkeys(THINKING_OPTIONS, False)
+        elif effort is not None:
             options = dict.fromkeys(THINKING_OPTIONS, effort != "none") | {"reasoning_effort": effort}
             if not known & options.keys() and (effort != "none") != ("think" in source):
                 raise RequestError(

@@ -20,7 +20,7 @@ UNSUPPORTED_FIELDS: dict[str, list[Any]] = {
     "suffix": [""],
     "tools": [[]],  # in /v1/completions
     "functions": [[]],
-    "response_format": [{"type": "text"}],
+    "response_format": [{"type": "text"}],  # in /v1/completions
     "modalities": [["text"]],
     **{name: [1] for name in ("typical_p", "length_penalty")},
     **{name: [0] for name in ("min_tokens", "ignore_eos", "use_beam_search", "mirostat", "top_a", "dry_multiplier")},
@@ -111,10 +111,36 @@ class ChatMessage(BaseModel):
         return "\n".join(part["text"] for part in value)
 
 
+class FunctionName(BaseModel):
+    name: str
+
+
+class NamedToolChoice(BaseModel):
+    type: Literal["function"] = "function"
+    function: FunctionName
+
+
+class ResponseSchema(BaseModel):
+    definition: dict[str, Any] = Field(alias="schema")
+    strict: bool | None = None
+
+
+class ResponseFormat(BaseModel):
+    type: Literal["text", "json_object", "json_schema"]
+    json_schema: ResponseSchema = ResponseSchema(schema={"type": "object"})
+
+    @model_validator(mode="after")
+    def _has_schema(self) -> ResponseFormat:
+        if self.type == "json_schema" and "json_schema" not in self.model_fields_set:
+            raise ValueError("this type needs json_schema")
+        return self
+
+
 class ChatRequest(GenerationRequest):
     messages: list[ChatMessage] = Field(min_length=1, max_length=MAX_MESSAGES)
     tools: list[dict[str, Any]] = []
-    tool_choice: Literal["auto", "none"] = "auto"
+    tool_choice: Literal["auto", "none", "required"] | NamedToolChoice = "auto"
+    response_format: ResponseFormat = ResponseFormat(type="text")
     parallel_tool_calls: bool = True
     reasoning_effort: Literal["none", "minimal", "low", "medium", "high", "xhigh"] | None = None
     chat_template_kwargs: dict[str, bool | int | str | None] = {}
@@ -125,12 +151,42 @@ class ChatRequest(GenerationRequest):
     def offered_tools(self) -> list[dict[str, Any]] | None:
         return self.tools if self.tools and self.tool_choice != "none" else None
 
+    @property
+    def callable_functions(self) -> list[dict[str, Any]]:
+        functions = [tool["function"] for tool in self.offered_tools or ()]
+        if isinstance(self.tool_choice, NamedToolChoice):
+            return [one for one in functions if one["name"] == self.tool_choice.function.name]
+        return functions
+
+    @property
+    def forces_call(self) -> bool:
+        return self.tool_choice not in ("auto", "none")
+
+    @property
+    def is_structured(self) -> bool:
+        """Whether the answer must follow a grammar."""
+        return self.forces_call or self.response_format.type != "text"
+
     @model_validator(mode="after")
     def _is_supported(self) -> ChatRequest:
         if not all(isinstance(tool.get("function"), dict) and tool["function"].get("name") for tool in self.tools):
             raise ValueError("each of the tools must be a function with a name")
         if not (self.add_generation_prompt or self.continue_final_message):
             raise ValueError("add_generation_prompt can be false only with continue_final_message")
+        return self
+
+    @model_validator(mode="after")
+    def _can_be_structured(self) -> ChatRequest:
+        if not self.is_structured:
+            return self
+        if self.forces_call and not self.callable_functions:
+            raise ValueError("tool_choice asks for a function that is not among the tools")
+        if not all(isinstance(one.get("parameters") or {}, dict) for one in self.callable_functions):
+            raise ValueError("the parameters of a function must be a JSON schema")
+        if self.continue_final_message:
+            raise ValueError("continue_final_message cannot be combined with response_format or a forced tool_choice")
+        if self.reasoning_effort not in (None, "none"):
+            raise ValueError("structured output is written without thinking: leave out reasoning_effort")
         return self
 
 
