@@ -19,7 +19,11 @@ Commands print `str(error)` and exit; the traceback appears only with -v. `asser
 from __future__ import annotations
 
 import difflib
+import os
 from collections.abc import Iterable
+from pathlib import Path
+
+from swarm.units import without_controls
 
 
 class SwarmError(Exception):
@@ -45,7 +49,7 @@ class SwarmError(Exception):
         if self.do:
             lines.append(f"  do:   {self.do}")
         # file names and keys can contain escape sequences, which a terminal would interpret
-        return "".join(c if c.isprintable() or c in "\n\t" else "?" for c in "\n".join(lines))
+        return without_controls("\n".join(lines), keep="\n\t")
 
 
 class ConfigError(SwarmError):
@@ -97,6 +101,17 @@ def one_line(error: BaseException, *, whole: bool = False) -> str:
     message, the error's type."""
     text = str(error).strip()
     return " ".join((text if whole else text.partition("\n")[0]).split())[:300] or type(error).__name__
+
+
+def similar_path(path: str | Path) -> str:
+    """Suggest an existing path in place of a mistyped one; empty if none is similar."""
+    path = Path(path)
+    try:
+        names = set(os.listdir(os.path.expanduser(path.parent))) - {path.name}
+    except OSError:
+        return ""
+    alike = difflib.get_close_matches(path.name, names, n=1, cutoff=0.75)
+    return f"did you mean {path.parent / alike[0]}?" if alike else ""
 
 
 def did_you_mean(word: str, known: Iterable[str]) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import ipaddress
 import math
 import re
+import unicodedata
 from collections.abc import Iterable, Mapping
 
 _BYTE_UNITS = {
@@ -122,7 +123,23 @@ def printable(text: str, *, max_chars: int = 500) -> str:
     clipboard.
     """
     shown = text if len(text) <= max_chars else text[: max_chars - 3] + "..."
-    return "".join(c if c.isprintable() else "?" for c in " ".join(re.split(r"[\t\n\r]+", shown)))
+    return without_controls(re.sub("[\t\n\r\u2028\u2029]+", " ", shown))
+
+
+def without_controls(text: str, *, keep: str = "") -> str:
+    """Replace control codes other than `keep` with "?", and also the overrides that make a text read backwards.
+
+    `str.isprintable` is too strict for this: it rejects spaces, joiners and direction marks of ordinary writing."""
+
+    def is_control(character: str) -> bool:
+        return unicodedata.category(character) in ("Cc", "Cs") or character in "\u202d\u202e"
+
+    return "".join("?" if is_control(character) and character not in keep else character for character in text)
+
+
+def is_peer_name(text: str) -> bool:
+    """Whether it has at most 40 characters, of which some are visible and none is a control code."""
+    return len(text) <= 40 and printable(text) == text and any(map(str.isprintable, text))
 
 
 def is_path(name: str) -> bool:

@@ -17,7 +17,7 @@ PACKAGE = {path: path.read_text(encoding="utf-8") for path in sorted((ROOT / "sw
 
 # A part may import from the rows above it, and from the parts to its left.
 LAYERS = [
-    ["_moved", "version", "errors", "units", "events", "config"],
+    ["_moved", "version", "units", "errors", "events", "config"],
     ["host", "codec", "placement", "network", "model", "data"],
     ["averaging", "pipeline"],
     ["train", "participant"],

@@ -12,7 +12,7 @@ from swarm.config.data import BUILTIN_REWARDS, COLUMN_PARTS, REWARD_CHOICES, REW
 from swarm.config.hours import parse_hours
 from swarm.config.option import Group, Value, choice, count, declared_options, matching, option, positive
 from swarm.config.relay import RELAY
-from swarm.units import format_bytes, parse_bytes, parse_count, parse_rate
+from swarm.units import format_bytes, is_peer_name, parse_bytes, parse_count, parse_rate
 
 MAX_FRAGMENTS = 256
 TRACKERS = ("tensorboard", "wandb")
@@ -33,7 +33,7 @@ OUTPUT = Group("output")
 
 _FOLDER = Value("FOLDER", str, "a folder", str.strip)
 _FIELD = Value("NAME", str, "the name of a column or key", bool)
-_NAME = Value("TEXT", str, "1 to 40 visible characters", lambda name: 0 < len(name) <= 40 and name.isprintable())
+_NAME = Value("TEXT", str, "1 to 40 visible characters", is_peer_name)
 _HOURS = Value("HOURS", str, "hours of the day, such as 22:00-07:00", lambda text: parse_hours(text or "0-24"))
 _PAGE = Value(
     "PORT",

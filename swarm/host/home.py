@@ -27,6 +27,7 @@ from typing import Any
 from filelock import BaseFileLock, FileLock, Timeout
 
 from swarm.errors import DiskFull, HomeError
+from swarm.units import is_peer_name
 
 KEY_BYTES = 32
 RUNS_FOLDER = "runs"
@@ -202,7 +203,7 @@ class Home:
         name = found.get("name")
         return {
             **books,
-            "name": name if isinstance(name, str) and len(name) <= 40 and name.isprintable() else None,
+            "name": name if isinstance(name, str) and is_peer_name(name) else None,
             "listen_port": port if type(port) is int and 0 < port < 65536 else None,
             "last_run_id": run_id if isinstance(run_id, str) and _RUN_ID.fullmatch(run_id) else None,
         }

@@ -19,6 +19,7 @@ from swarm.errors import ConfigError
 from swarm.units import format_bytes, printable
 
 FROM_NETWORK = "the run comes from the network"
+CHECK_PERMISSIONS = "check the owner and permissions"
 MAX_PATTERNS_SHOWN = 3
 MAX_FILES = 1_000_000
 """Limit on the files and folders that one pattern may match."""
@@ -64,6 +65,10 @@ class LocalFiles:
         for pattern in patterns:
             top, matches, excluded = self._select(pattern, all_files=all_files)
             readable = {path: path.resolve() for path in matches}
+            if closed := self._closed_folders(pattern, all_files=all_files):
+                if not readable:
+                    raise ConfigError(f"cannot read {closed}", why="permission denied", do=CHECK_PERMISSIONS)
+                warn(f"left out {closed}: permission denied; {CHECK_PERMISSIONS}")
             if excluded and not readable:
                 raise ConfigError(
                     f"every file that matches {pattern!r} is left out",
@@ -140,6 +145,29 @@ class LocalFiles:
         if matches or self._waived_if_empty.isdisjoint(excluded.values()):
             return top, matches, excluded
         return select(FileFilter(folder, waived=self._waived_if_empty))
+
+    def _closed_folders(self, pattern: str, *, all_files: bool) -> str:
+        """Names the folders that a pattern leads into, but which the user may not read; `glob` skips them silently."""
+        root, inner = self._locate(pattern)
+        if self.may_read(Path(root, inner)):
+            return ""
+        fixed, rest = (Path(inner), EVERYTHING_BELOW) if self.find_folder(pattern) else split_pattern(inner)
+        top = Path(root, fixed)
+        filtered = self._filtered_folder(pattern, all_files=all_files)
+        chosen = FileFilter(filtered, waived={Exclusion.IGNORED_ABOVE}) if filtered else None
+
+        def is_wanted(folder: Path) -> bool:
+            return self.may_enter(folder) and (chosen is None or chosen.allows_folder(folder))
+
+        parts = Path(rest).parts
+        folders = {top}
+        for depth, part in enumerate(parts, 1):
+            if depth < len(parts) or part == ANY_FOLDERS:
+                folders.update(filter(os.path.isdir, match_paths(top, os.path.join(*parts[:depth]), is_wanted)))
+        closed = sorted(one for one in folders if os.path.isdir(one) and not _is_open(one) and is_wanted(one))
+        shown = ", ".join(printable(f"{folder}/") for folder in closed[:MAX_PATTERNS_SHOWN])
+        more = len(closed) - MAX_PATTERNS_SHOWN
+        return f"{shown} and {more:,} more folders" if more > 0 else shown
 
     def _filtered_folder(self, pattern: str, *, all_files: bool) -> Path | None:
         """The folder below which files are filtered; None if all that match are read."""
@@ -314,13 +342,17 @@ def match_paths(top: Path, pattern: str, may_enter: Callable[[Path], bool]) -> I
             yield from match_paths(folder, os.path.join(*rest), may_enter)
 
 
+def _is_open(folder: Path) -> bool:
+    return os.access(folder, os.R_OK | os.X_OK)
+
+
 def _folders_from(top: Path, may_enter: Callable[[Path], bool]) -> Iterator[Path]:
     """`top` and the folders below it, each once, since links can form cycles. Links come last."""
     starts, seen = [str(top)], set()
     for start in starts:  # grows by the links that are found
         for folder, names, _ in os.walk(start):
             real = os.path.realpath(folder)
-            if real in seen or not may_enter(Path(folder)):
+            if real in seen or not _is_open(Path(folder)) or not may_enter(Path(folder)):
                 names.clear()
                 continue
             seen.add(real)

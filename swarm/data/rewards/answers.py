@@ -10,9 +10,11 @@ import json
 import re
 import unicodedata
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 from swarm.data.rewards.math_answers import find_math, is_same_math, parse_number
+from swarm.data.rewards.unicode_forms import plain_form, with_decimal_points, with_plain_magnitudes
 
 THOUGHT_TOKENS = 1_024
 """Room for the thought of a reasoning model, beyond that for its answer"""
@@ -22,16 +24,28 @@ _THOUGHT_START = re.compile(rf"<{_THOUGHT}>|\[THINK\]|<\|begin_of_thought\|>|<\|
 _THOUGHT_END = re.compile(rf"</{_THOUGHT}>|\[/THINK\]|<\|end_of_thought\|>|<\|channel\|>final<\|message\|>")
 _ANSWER_TAGS = re.compile(r"<(answer|solution)>((?:(?!<\1>).)*?)</\1>", re.DOTALL | re.IGNORECASE)
 _BOX = re.compile(r"\\(?:boxed|fbox)\s*\{")
+_MARKS = {
+    kind: f"(?:{'|'.join(patterns)})"
+    for kind, patterns in json.loads(Path(__file__).with_name("answer_marks.json").read_bytes()).items()
+}
+"""How languages introduce an answer. A label needs a colon, and unless it is a final one, the start of a sentence"""
 _ANSWER_LINE = re.compile(
     r"(?:^|\s)####[ \t]*(.+)\s*\Z"  # only in the last line, since it is also a heading in Markdown
-    r"|(?:\banswer is\b|\bfinal answer[*_]*:|(?:^|(?<=[.!] ))[*_# ]*answer[*_]*:)(?:[*_]*:)?(?:\*\*(?=\s))?\s*(.+)",
+    rf"|(?:\b{_MARKS['phrases']}\b|{_MARKS['unspaced_phrases']}|\b{_MARKS['final_labels']}[*_]*:"
+    rf"|(?:^|(?<=[.!] )|(?<=\u3002))[*_# ]*{_MARKS['labels']}[*_]* ?[:\uff1a])"
+    r"(?:[*_]* ?[:\uff1a])?(?:\*\*(?=\s))?\s*(.+)",
     re.IGNORECASE | re.MULTILINE,
 )
 _ENCLOSED = re.compile(
-    r"\*{1,2}([^*]+)\*{1,2}|`([^`]+)`|\"(.+)\"|'(.+)'|\u201c(.+)\u201d|\u2018(.+)\u2019|\$([^$]+)\$"
-    r"|\\text(?:bf)?\{([^{}]+)\}|\(([a-z])\)|([a-z])\)|(.*[^.!])[.!\u3002]"
+    r"\*{1,2}([^*]+)\*{1,2}|`([^`]+)`|\"(.+)\"|'(.+)'|\u3010([^\u3011]+)\u3011|\u300a([^\u300b]+)\u300b|\$([^$]+)\$"
+    r"|\\text(?:bf)?\{([^{}]+)\}|\(?([^\W\d_])\)|(.*[^.!])[.!\u3002]"
+    rf"|(.+){_MARKS['polite_endings']}"
 )
-_CHOICE = re.compile(r"[*(]*([A-J])[.):]\** (?!.*\b[A-J][.):] ).+")
+_LETTER = "[A-J\u0391-\u0395\u0410-\u0415\u05d0-\u05d4\u0623\u0628\u062c\u062f]"
+"""Of a choice, in Latin, Greek, Cyrillic, Hebrew or Arabic"""
+_UNSPACED = "[\u0e00-\u0e7f\u3040-\u9fff\uac00-\ud7af]"
+_SEPARATOR = rf"(?:[.):]\**(?: |(?={_UNSPACED}))|\u3001(?! ?{_LETTER}\b))"
+_CHOICE = re.compile(rf"[*(]*({_LETTER}){_SEPARATOR}(?!.*(?:\b|(?<={_UNSPACED})){_LETTER}{_SEPARATOR}).+")
 """A letter with the text of its option, as in "B. Paris", and no further option"""
 _CODE_BLOCK = re.compile(r"```\w*\s*(.*?)```", re.DOTALL)
 
@@ -77,17 +91,20 @@ def final_answer(text: str) -> str:
 
 
 def normalize(text: str) -> str:
-    """The text without differences in case, spacing, enclosing quotes or emphasis, and a final period."""
-    text = " ".join(unicodedata.normalize("NFC", text).casefold().split())
+    """The text without differences in Unicode form, case, spacing, enclosing quotes or emphasis, and a final period."""
+    text = " ".join(plain_form(text).casefold().split())
+    text = text.replace("i\u0307", "i")  # the Turkish capital keeps its dot when it is folded
+    text = re.sub(f"(?<={_UNSPACED}), ", ",", text)
     while match := _ENCLOSED.fullmatch(text):
         text = match[match.lastindex or 0].strip()
-    return text.replace("\u2019", "'")
+    return text
 
 
 def exact_reward(completion: str, answer: str) -> float:
     """1 if the final answers are the same text, the same letter of a choice, or the same plain number."""
-    found, wanted = final_answer(completion), final_answer(answer)
-    if re.fullmatch("[a-j]", normalize(wanted)) and (choice := _CHOICE.fullmatch(found)):
+    found = final_answer(plain_form(completion))
+    wanted = final_answer(plain_form(answer))
+    if re.fullmatch(_LETTER, normalize(wanted).upper()) and (choice := _CHOICE.fullmatch(found)):
         found = choice[1]
     found, wanted = normalize(found), normalize(wanted)
     if found == wanted:
@@ -99,7 +116,19 @@ def exact_reward(completion: str, answer: str) -> float:
 
 def number_reward(completion: str, answer: str) -> float:
     """1 if the final numbers or formulas have the same value."""
-    found, wanted = _final_math(completion), _final_math(answer)
+    completion = with_plain_magnitudes(plain_form(completion))
+    answer = with_plain_magnitudes(plain_form(answer))
+    wanted = _final_math(with_decimal_points(answer))
+    if not (wanted and parse_number(wanted)):
+        return _math_reward(completion, answer)
+    may_be_list = _final_math(answer) == wanted.replace(".", ",") != wanted  # such as the solutions 1,2
+    reward = _math_reward(with_decimal_points(completion), with_decimal_points(answer))
+    return _math_reward(completion, answer) if may_be_list and not reward else reward
+
+
+def _math_reward(completion: str, answer: str) -> float:
+    found = _final_math(completion)
+    wanted = _final_math(answer)
     if wanted is None:
         raise ValueError("contains no number or formula")
     return float(found is not None and (is_same_math(found, wanted) or normalize(found) == normalize(wanted)))
@@ -118,10 +147,15 @@ def _final_math(text: str) -> str | None:
 def regex_reward(completion: str, answer: str) -> float:
     """1 if the whole completion, with or without its thought, matches the answer, which is a regular expression."""
     try:
-        pattern = re.compile(answer, re.DOTALL)
+        pattern = re.compile(_composed(answer), re.DOTALL)
     except (re.error, OverflowError, RecursionError) as error:
         raise ValueError(f"is not a regular expression: {error}") from None
-    return float(any(pattern.fullmatch(text) for text in (completion.strip(), without_thought(completion))))
+    texts = (completion.strip(), without_thought(completion))
+    return float(any(pattern.fullmatch(text) or pattern.fullmatch(_composed(text)) for text in texts))
+
+
+def _composed(text: str) -> str:
+    return unicodedata.normalize("NFC", text)
 
 
 def json_reward(completion: str, answer: str) -> float:
@@ -152,6 +186,8 @@ def _is_same_json(found: Any, wanted: Any) -> bool:
         return found.keys() == wanted.keys() and all(_is_same_json(found[key], wanted[key]) for key in wanted)
     if isinstance(found, list) and isinstance(wanted, list):
         return len(found) == len(wanted) and all(map(_is_same_json, found, wanted))
+    if isinstance(found, str) and isinstance(wanted, str):
+        return _composed(found) == _composed(wanted)
     return bool(found == wanted) and isinstance(found, bool) == isinstance(wanted, bool)
 
 

@@ -80,7 +80,7 @@ def find_math(text: str, *, is_marked: bool) -> str | None:
 def _in_plain_spelling(text: str) -> str:
     for spelling, plain in _SPELLINGS.items():
         text = text.replace(spelling, plain)
-    text = text.strip().removesuffix(".")
+    text = text.strip().removesuffix(".").removesuffix("\u3002")
     spaces = " " if re.fullmatch(r"-?\d{1,3}(?: \d{3})+", text) else r"\\,|[\u2009\u202f]"
     text = re.sub(rf"(?<=\d)(?:{spaces})(?=\d{{3}}\b)", ",", text)
     text = re.sub(r"(?<=\d )([cdkm]m|ft|in|units)\^\{?[23]\}?", r"\1", text)

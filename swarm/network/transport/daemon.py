@@ -33,7 +33,7 @@ START_TIMEOUT_S = 60.0
 """p2pd takes 0.1 s on an idle machine; hivemind's own limit of 15 s fails on slow and busy ones"""
 SHUTDOWN_S = 2.0
 MAX_SOCKET_PATH = 60
-"""limit on the length of the folder's path. A Unix socket's path must be under 108 bytes, of which the runtime folder
+"""limit on the bytes of the folder's path. A Unix socket's path must be under 108 bytes, of which the runtime folder
 takes 13 and the socket's name 30"""
 
 _watchdogs: weakref.WeakSet[subprocess.Popen[bytes]] = weakref.WeakSet()
@@ -73,7 +73,7 @@ class Daemon:
         for maddr in listen if accept_incoming else []:
             _check_port_is_free(maddr)
         try:
-            runtime = Path(tempfile.mkdtemp(prefix="p2p-", dir=folder if len(str(folder)) < MAX_SOCKET_PATH else None))
+            runtime = Path(tempfile.mkdtemp(prefix="p2p-", dir=socket_folder(folder)))
             key_file = runtime / "key"
             with os.fdopen(os.open(key_file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
                 file.write(keypair.libp2p_bytes())
@@ -186,6 +186,14 @@ def _last_line(log: Path) -> str:
         if lines:
             return lines[-1][-400:]
     return "no output"
+
+
+def socket_folder(preferred: Path) -> Path:
+    """A folder whose path is short enough for Unix sockets."""
+    for folder in (preferred, Path(tempfile.gettempdir())):
+        if len(os.fsencode(folder)) < MAX_SOCKET_PATH:
+            return folder
+    return Path("/tmp")
 
 
 def _check_port_is_free(maddr: str) -> None:
