@@ -27,6 +27,8 @@ from typing import TYPE_CHECKING, Any, TextIO
 from swarm.cli.model_options import add_options, add_system_option, at_least_zero, check_options, open_target, positive
 from swarm.errors import SwarmError
 from swarm.host.program import CommandParser, guarded, print_stderr, start
+from swarm.inference.model_target import check_target
+from swarm.units import without_controls
 
 if TYPE_CHECKING:
     from swarm.inference.conversation import Conversation
@@ -40,7 +42,11 @@ CHAT_HELP = "/new: clear the history   /quit (or Ctrl+D): exit   Ctrl+C: stop an
 
 def main(argv: Sequence[str] | None = None) -> int:
     parser = make_parser()
-    options = parser.parse_args(argv)
+    options = parser.parse_intermixed_args(argv)
+    if options.question is not None:
+        if options.prompt is not None:
+            parser.error("give only one of QUESTION and --prompt, and put it in quotes")
+        options.prompt = options.question
     check_options(parser, options)
     if options.plain and options.system:
         parser.error("--system needs a chat template, which --plain turns off")
@@ -48,6 +54,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
+    check_target(options.target)
     from swarm.inference.conversation import Conversation
     from swarm.inference.generation import make_token_sampler
     from swarm.train.storage.scorecard import prefers_greedy
@@ -149,7 +156,7 @@ def print_answer(
 
 
 class AnswerPrinter:
-    """Prints a text as it grows. Only printable characters reach the terminal, since unknown people have trained the
+    """Prints a text as it grows. No control codes reach the terminal, since unknown people have trained the
     model and it could write anything."""
 
     def __init__(self, file: TextIO | None = None) -> None:
@@ -160,7 +167,7 @@ class AnswerPrinter:
         known = text if is_all else text.rstrip("\ufffd")
         new = known[self._shown :].expandtabs()
         self._shown = max(self._shown, len(known))
-        safe = "".join(c if c.isprintable() or c == "\n" else "?" for c in new)
+        safe = without_controls(new, keep="\n")
         print(safe, end="\n" if is_all else "", file=self._file, flush=True)
 
 
@@ -184,6 +191,7 @@ def _ends_at_once() -> Iterator[None]:
 def make_parser() -> argparse.ArgumentParser:
     parser = CommandParser("chat", __doc__)
     add_options(parser)
+    parser.add_argument("question", nargs="?", metavar="QUESTION", help="the same as --prompt")
     parser.add_argument("--prompt", metavar="TEXT", help="answer or continue this, and exit")
     add_system_option(parser)
     parser.add_argument("--plain", action="store_true", help="continue the text, without a chat template")

@@ -29,9 +29,10 @@ from swarm.host.program import (
     default_home,
     guarded,
     import_quickly,
-    print_stderr,
+    print_wrapped,
     start,
 )
+from swarm.inference.model_target import enclosing_run_folder, home_with_run
 
 if TYPE_CHECKING:
     import torch
@@ -41,7 +42,7 @@ if TYPE_CHECKING:
     from swarm.data.files.local_files import LocalFiles
     from swarm.inference.global_weights import GlobalWeights
 
-say = print_stderr
+say = print_wrapped
 SAMPLE_TOKENS = 160
 SHARD = "5GB"
 DTYPES = {"fp32": "float32", "bf16": "bfloat16", "fp16": "float16"}
@@ -60,10 +61,6 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def run(options: argparse.Namespace) -> int:
     targets = GgufTargets(options) if wants_gguf(options) else None
-    import_quickly(["swarm.inference.run_export"])
-    from swarm.inference import global_weights
-    from swarm.model.export.hf_folder import check_replaceable
-
     if options.adapter and options.evaluate:
         raise ConfigError(
             "--evaluate is for a whole model",
@@ -79,6 +76,12 @@ def run(options: argparse.Namespace) -> int:
             why="each peer chooses its best checkpoint on its own held-out text",
             do="leave out --initial-peers or --best",
         )
+    if not options.initial_peers and enclosing_run_folder(options.home) is None:
+        home_with_run(options.home, options.run_id)
+    import_quickly(["swarm.inference.run_export"])
+    from swarm.inference import global_weights
+    from swarm.model.export.hf_folder import check_replaceable
+
     if options.out is not None:
         check_replaceable(options.out.expanduser().resolve())
     if options.initial_peers:

@@ -15,6 +15,7 @@ peer, or through another one that the command names. Only the run's owner and de
 from __future__ import annotations
 
 import argparse
+import os
 import shlex
 import sys
 import textwrap
@@ -28,12 +29,12 @@ from swarm.config.relay import RELAY
 from swarm.errors import ConfigError
 from swarm.host.first_command import began_with_peer
 from swarm.host.home import Home
-from swarm.host.program import CommandParser, confirm, default_home, guarded, print_stderr, start
+from swarm.host.program import CommandParser, confirm, default_home, guarded, print_stderr, print_wrapped, start
 from swarm.network.nat.relay_choice import relay_notice, store_relay, stored_relay
 from swarm.network.wire.relay_address import PUBLIC_RELAYS
 from swarm.session.current_run import current_run, wait_for_peer
 from swarm.session.spoken_code import add_wormhole_option, send_by_code
-from swarm.units import DURATIONS, parse_quantity
+from swarm.units import DURATIONS, is_peer_name, parse_quantity
 
 if TYPE_CHECKING:
     from swarm.participant.inviting import FriendMessage
@@ -52,7 +53,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def run(options: argparse.Namespace) -> int:
     from swarm.network.access.invitation_word import shortened  # here, because --help must not wait for hivemind
-    from swarm.participant.invitation import describe_run, invite_line, with_name
+    from swarm.participant.invitation import invite_line, with_name
 
     if options.name is not None and options.uses > 1:
         raise ConfigError("a name is for one person", why=f"--uses is {options.uses}", do="leave out one of the two")
@@ -71,18 +72,16 @@ def run(options: argparse.Namespace) -> int:
         if not is_short and began_with_peer(home.run_folder(config.run_id), config):
             join = join.replace("swarm join", "python -m swarm.peer", 1)
         print_line(join, config, options.name, is_short=is_short, folder=home.path)
-    _print_notes([describe_run(config)])
     if line.ticket_id is None:
-        print("This run is open: anyone who has the line can join, and pass it on.", file=sys.stderr)
+        print_stderr(f"For {config.run_id}.\nThis run is open: anyone who has the line can join, and pass it on.")
         return 0
-    _print_terms(options, until, f"The owner of the run withdraws it with:\nswarm remove {line.ticket_id}")
+    _print_terms(options, until, f"The owner of {config.run_id} withdraws it with:\nswarm remove {line.ticket_id}")
     return 0
 
 
 def _invite_to_group(until: float, options: argparse.Namespace) -> int:
     from swarm.network.access.invitation_word import encode_invitation
     from swarm.network.wire.maddr import who_can_join
-    from swarm.participant.inviting import friend_message
     from swarm.session.group.group_invitation import group_invitation
 
     if options.role != "member" or options.run_id is not None:
@@ -97,7 +96,7 @@ def _invite_to_group(until: float, options: argparse.Namespace) -> int:
     if options.wormhole is not None:
         _send_code(join, options, home, None)
     else:
-        _print_message(friend_message(join, invitation.maddrs, home.path, None), options.name, for_scripts=join)
+        _print_message(_message(join, invitation.maddrs, home.path, None), options.name, for_scripts=join)
     access = "Members can join all runs that you start or resume without --no-group, and get their shared text."
     _print_notes([access, who_can_join(invitation.maddrs)])
     _print_terms(options, until, f"You withdraw it with:\nswarm group remove {ticket_id}")
@@ -106,15 +105,14 @@ def _invite_to_group(until: float, options: argparse.Namespace) -> int:
 
 def _print_terms(options: argparse.Namespace, until: float, withdrawal: str) -> None:
     people = options.name or ("one person" if options.uses == 1 else f"{options.uses} people")
-    print_stderr(f"For {people}, until {time.strftime('%Y-%m-%d %H:%M', time.localtime(until))}. {withdrawal}")
+    print_wrapped(f"For {people}, until {time.strftime('%Y-%m-%d %H:%M', time.localtime(until))}. {withdrawal}")
 
 
 def _send_code(join: str, options: argparse.Namespace, home: Home, config: RunConfig | None) -> None:
-    from swarm.participant.inviting import friend_message
 
     def show(code: str) -> None:
         line = shlex.join(["swarm", "join", code, "--wormhole", options.wormhole])
-        _print_message(friend_message(line, home.join_maddrs, home.path, config), options.name, for_scripts=line)
+        _print_message(_message(line, home.join_maddrs, home.path, config), options.name, for_scripts=line)
         print_stderr(f"Waiting until {options.name or 'your friend'} runs it.")
 
     send_by_code(join, server=options.wormhole, on_code=show)
@@ -140,27 +138,35 @@ def print_line(
     """Print the message with this join command. `is_short`: as one word. `folder`: for the file to attach."""
     from swarm.network.access.invitation_word import shortened
     from swarm.participant.invitation import with_name
-    from swarm.participant.inviting import friend_message, invitation_notes
+    from swarm.participant.inviting import invitation_notes
 
     line = shortened(with_name(join, name)) if is_short else with_name(join, name)
-    message = friend_message(line, shlex.split(join), folder or default_home().expanduser(), config)
+    message = _message(line, shlex.split(join), folder or default_home().expanduser(), config)
     _print_message(message, name, for_scripts=line)
     _print_notes(invitation_notes(join, config))
 
 
+def _message(line: str, maddrs: list[str], home: Path, config: RunConfig | None) -> FriendMessage:
+    """File dialogs do not show hidden folders, so a person gets the attachment in their own folder."""
+    from swarm.participant.inviting import friend_message
+
+    is_hidden = sys.stdout.isatty() and any(part.startswith(".") for part in home.parts)
+    folder = Path.home() if is_hidden and os.access(Path.home(), os.W_OK) else home
+    return friend_message(line, maddrs, home, config, attachment_folder=folder)
+
+
 def _print_message(message: FriendMessage, name: str | None, *, for_scripts: str) -> None:
     """Only the join command goes to stdout. Scripts add their own options, so they get it without a placeholder."""
-    if sys.stdout.isatty():
-        print_stderr(f"Send this message to {name or 'your friend'}:")
-    print_stderr(f"{_RULE}\n{message.opening}\n")
+    title = f"--- Send this message to {name or 'your friend'}: " if sys.stdout.isatty() else ""
+    print_stderr(f"{title.ljust(len(_RULE), '-')}\n{message.opening}")
     print(message.line if sys.stdout.isatty() else for_scripts, flush=True)
-    print_stderr("".join(f"\n{paragraph}\n" for paragraph in message.details) + _RULE)
+    print_stderr("\n".join(["", *message.details, _RULE]))
     _print_notes(message.sender_notes)
 
 
 def _print_notes(notes: list[str]) -> None:
     for note in filter(None, notes):
-        print_stderr(textwrap.fill(note, 79, break_on_hyphens=False, break_long_words=False) + "\n")
+        print_stderr(textwrap.fill(note, 79, break_on_hyphens=False, break_long_words=False))
 
 
 def relay_choice(text: str) -> str:
@@ -170,7 +176,7 @@ def relay_choice(text: str) -> str:
 
 
 def person_name(text: str) -> str:
-    if not (0 < len(text) <= 40 and text.isprintable()):
+    if not is_peer_name(text):
         raise argparse.ArgumentTypeError("must be 1 to 40 visible characters")
     return text
 

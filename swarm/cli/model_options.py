@@ -8,7 +8,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from swarm.host.program import add_join_timeout, default_home, print_stderr
+from swarm.host.program import add_join_timeout, default_home, print_wrapped
+from swarm.inference.model_target import check_target
 
 if TYPE_CHECKING:
     from swarm.inference.global_weights import Which
@@ -42,6 +43,7 @@ def add_system_option(parser: argparse.ArgumentParser) -> None:
 @contextlib.contextmanager
 def open_target(options: argparse.Namespace) -> Iterator[OpenedModel]:
     """The model that the options name, with their system prompt. Raises SwarmError."""
+    check_target(options.target)
     from swarm.inference.opened_model import open_model
 
     with open_model(
@@ -51,7 +53,7 @@ def open_target(options: argparse.Namespace) -> Iterator[OpenedModel]:
         base=options.base,
         device=options.device,
         join_timeout_s=options.join_timeout_s,
-        say=print_stderr,
+        say=print_wrapped,
         which=chosen_checkpoint(options),
     ) as target:
         system = getattr(options, "system", None)

@@ -20,13 +20,14 @@ from __future__ import annotations
 import argparse
 import asyncio
 import functools
+import shlex
 import sys
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from swarm.errors import ConfigError, NetworkError
+from swarm.errors import ConfigError, NetworkError, did_you_mean
 from swarm.host.home import Home
 from swarm.host.program import CommandParser, add_join_timeout, guarded
 from swarm.host.store.run_store import RunStore
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
 MAX_AMENDED_TOKENS = 10**15
 TELL_PEERS_S = 10.0
 TEXT_ACTIONS = ("texts", "without")
+ACTIONS = ("set", "add-text", *TEXT_ACTIONS, "stop", "rollback")
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -301,9 +303,17 @@ def _in_range(parse: Callable[[str], Any], most: float) -> Callable[[str], Any]:
     return checked
 
 
+def _action(word: str) -> str:
+    """In Ollama, `run MODEL` starts a chat."""
+    if word not in ACTIONS:
+        hint = did_you_mean(word, ACTIONS) or f"to talk to a model, use: swarm chat {shlex.quote(word)}"
+        raise argparse.ArgumentTypeError(f"invalid choice: {word!r}; {hint}")
+    return word
+
+
 def make_parser() -> argparse.ArgumentParser:
     parser = CommandParser("run", __doc__)
-    parser.add_argument("action", choices=("set", "add-text", *TEXT_ACTIONS, "stop", "rollback"), help="what to do")
+    parser.add_argument("action", type=_action, choices=ACTIONS, help="what to do")
     parser.add_argument(
         "path", nargs="?", metavar="PATH", help="for add-text: a file, a folder or a pattern; or a member"
     )

@@ -14,6 +14,7 @@ import argparse
 import contextlib
 import hashlib
 import json
+import shlex
 import shutil
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -23,14 +24,15 @@ from typing import Any
 from swarm.config import RunConfig
 from swarm.config.describe import DERIVED_KEYS, differing_settings, format_setting, model_name
 from swarm.errors import ConfigError, HomeError, SwarmError, one_line
+from swarm.events import Validation
 from swarm.host.disk_use import folder_bytes
 from swarm.host.home import Home
-from swarm.host.program import CommandParser, confirm, guarded, print_stderr
+from swarm.host.program import CommandParser, confirm, guarded, print_stderr, print_wrapped, start_words
 from swarm.host.saved_run import find_run_id, saved_run, saved_runs, stored_run_ids
 from swarm.host.store.run_store import RunStore
 from swarm.new_run.unused_models import freed_with_run
 from swarm.session.control_socket import NotRunning, ask_peer
-from swarm.train.storage.validation_record import read_validations
+from swarm.train.storage.validation_record import change_of, read_validations
 from swarm.ui.journal import json_safe
 from swarm.ui.status import fold_fields, score_fields
 from swarm.ui.stored_run import stored_ending
@@ -68,7 +70,14 @@ def run(options: argparse.Namespace) -> int:
             raise ConfigError("swarm runs delete needs a run, and only one", do="swarm runs lists the ids")
         return delete_run(folder, chosen[0], is_confirmed=options.yes)
     rows = list_runs(folder, chosen)
-    print(json.dumps(json_safe(rows)) if options.json else "\n".join(_format_runs(rows, folder)))
+    if options.json:
+        print(json.dumps(json_safe(rows)))
+    elif not rows:
+        print(f"There are no runs in {folder}. Start one with: swarm start MODEL DATA")
+    else:
+        run_ids = chosen[::-1] or [row["run_id"] for row in rows]
+        footer = _verdicts(folder, run_ids) if options.action == "compare" else _disk_advice(folder)
+        print_wrapped("\n".join([*_format_runs(rows), "", *footer]), sys.stdout)
     return 0
 
 
@@ -198,10 +207,7 @@ def _data_version(run: RunConfig, store: RunStore) -> str:
     return run.text_digest[:6]  # only a fallback, since it also depends on the run's settings
 
 
-def _format_runs(rows: list[dict[str, Any]], home: Path) -> Iterator[str]:
-    if not rows:
-        yield f"There are no runs in {home}. Start one with: swarm start MODEL DATA"
-        return
+def _format_runs(rows: list[dict[str, Any]]) -> Iterator[str]:
     width = shutil.get_terminal_size().columns - 4
     for row in rows:
         state = f"{row['state']} at {row['percent']} %" if row.get("percent", 100) < 100 else row["state"]
@@ -209,7 +215,41 @@ def _format_runs(rows: list[dict[str, Any]], home: Path) -> Iterator[str]:
         for fields in (row.get("score"), row.get("model") and [row["model"], *_setting_fields(row["settings"])]):
             if fields:
                 yield from (f"    {line}" for line in fold_fields("  ".join(map(printable, fields)), width).split("\n"))
-    yield f"\nTo free the space of a run: swarm runs delete {rows[-1]['run_id']}"
+
+
+def _verdicts(home: Path, run_ids: Sequence[str]) -> Iterator[str]:
+    """Judges the first run against each other one, by the rule of the scorecard."""
+    name, *others = run_ids
+    own = _exported_result(home, name)
+    for other in others:
+        theirs = _exported_result(home, other)
+        if own is None or theirs is None:
+            reason = f"{other if own else name} has no held-out result here"
+        # what follows a dash in a digest says only for how many of the rows there was time
+        elif len({(one.held_out.partition("-")[0], one.ranks_pairs) for one in (own, theirs)}) > 1:
+            reason = "they were measured on different rows or tokens"
+        else:
+            change = change_of(theirs, own)
+            is_clear = change in ("better", "worse")
+            yield (
+                f"Verdict: {name} is {change} than {other}."
+                if is_clear
+                else f"Verdict: {change} from {other} to {name}."
+            )
+            continue
+        yield f"No verdict, since {reason}. To measure both:"
+        yield f"  {start_words('evaluate')} " + shlex.join([f"{home}/runs/{name}", "--compare", f"{home}/runs/{other}"])
+
+
+def _exported_result(home: Path, run_id: str) -> Validation | None:
+    record = read_validations(home / "runs" / run_id)
+    if record is None or not record.newest.swarm_tokens:
+        return None
+    return record.best if record.prefers_best else record.newest
+
+
+def _disk_advice(home: Path) -> Iterator[str]:
+    yield "To free the space of a run: swarm runs delete ID"
     if cached := folder_bytes([home / "cache"], exclusive=True):
         yield f"{home / 'cache'} ({format_bytes(cached)}) can be deleted while no peer runs."
     if models := folder_bytes([home / "models"]):
@@ -220,7 +260,7 @@ def _setting_fields(settings: dict[str, Any]) -> list[str]:
     """The usual options come first, since most other settings follow from them."""
     named = [(key.rpartition(".")[2], value) for key, value in settings.items() if value not in (None, "", [], {})]
     named.sort(key=lambda one: (*_FIRST_SETTINGS, one[0]).index(one[0]))
-    fields = [f"{name} {format_setting(value)}" for name, value in named]
+    fields = list(dict.fromkeys(f"{name} {format_setting(value)}" for name, value in named))
     more = len(fields) - _MAX_SETTINGS_SHOWN
     return fields[:_MAX_SETTINGS_SHOWN] + ([f"and {more} more (--json)"] if more > 0 else [])
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import os
+import shlex
 import sys
 import textwrap
 from collections.abc import Sequence
@@ -22,9 +23,11 @@ from pathlib import Path
 from swarm.config import PeerConfig
 from swarm.config.peer import MODEL_OPTIONS
 from swarm.errors import ConfigError
-from swarm.host.program import confirm, guarded, print_stderr
+from swarm.host.presets import run_file
+from swarm.host.program import confirm, guarded, print_stderr, start_words
+from swarm.inference.model_target import is_hub_id
 from swarm.new_run.chosen_text import choose_data
-from swarm.new_run.early_checks import check_early
+from swarm.new_run.early_checks import check_early, is_model_folder
 from swarm.new_run.label_column import with_label_column
 from swarm.new_run.moved_text import run_of_moved_text
 from swarm.new_run.run_files import list_run_files, options_of
@@ -56,6 +59,8 @@ def start_config(arguments: Sequence[str]) -> PeerConfig:
     if not operands and not flags & {"--model", *_OPPOSITES}:
         return parse_peer_config(words, os.environ, command="start")
     missing = [flag for flag in ("--model", "--data") if flag not in flags]
+    if "--model" in missing:
+        _check_first_operand(operands)
     if len(operands) != len(missing):
         raise ConfigError(
             "swarm start needs one model and one file or folder with data",
@@ -72,6 +77,24 @@ def start_config(arguments: Sequence[str]) -> PeerConfig:
     config = with_label_column(config)
     shares = "--no-share-text" not in flags and (config.share_text or _agrees_to_share(config))
     return dataclasses.replace(config, share_text=shares)
+
+
+def _check_first_operand(operands: Sequence[str]) -> None:
+    """Raises ConfigError if a preset, a run file or the data stands in the model's place."""
+    if len(operands) == 1 and not os.path.isdir(operands[0]):
+        presets = [file.stem for file in run_file(None).parent.glob("*.yaml")]
+        if operands[0] in presets or operands[0].endswith((".yaml", ".yml")):
+            raise ConfigError(
+                f"{operands[0]} describes a whole run, and swarm start takes a model and data",
+                do=f"{start_words('peer')} --new-swarm --run {shlex.quote(operands[0])}",
+            )
+    if len(operands) == 2:
+        first, second = (Path(operand).expanduser() for operand in operands)
+        is_data = first.exists() and not is_model_folder(first) and first.suffix not in (".gguf", ".safetensors")
+        if is_data and (is_model_folder(second) or is_hub_id(second)):
+            raise ConfigError(
+                "the model comes first, and then the data", do=f"{start_words('start')} {shlex.join(operands[::-1])}"
+            )
 
 
 def _agrees_to_share(config: PeerConfig) -> bool:

@@ -7,6 +7,7 @@ import argparse
 import contextlib
 import gc
 import importlib
+import io
 import logging
 import os
 import shlex
@@ -14,10 +15,11 @@ import shutil
 import signal
 import sys
 import textwrap
+import unicodedata
 import warnings
 from collections.abc import Callable, Collection, Iterable, Sequence
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any, NoReturn, TextIO
 
 from swarm.errors import SwarmError, did_you_mean
 from swarm.host.huge_pages import use_huge_pages
@@ -77,12 +79,24 @@ def print_stderr(text: str) -> None:
 
 
 def print_error(error: SwarmError) -> None:
-    """A terminal wraps it between words. Rows are padded instead of ended, so that a copied command stays one line."""
+    print_wrapped(str(error))
+
+
+def print_wrapped(text: str, file: TextIO | None = None) -> None:
+    """Print to `file` (default: stderr), wrapped between words in a terminal. Rows are padded instead of ended, so
+    that a copied command stays one line."""
+    file = file or sys.stderr
     width = shutil.get_terminal_size().columns
-    for line in str(error).split("\n"):
-        rows = textwrap.wrap(line, max(1, width - 1), break_long_words=False, break_on_hyphens=False)
-        padded = "".join(row + " " * (width - len(row) % width) for row in rows).rstrip()
-        print_stderr(padded if sys.stderr.isatty() else line)
+    for line in text.split("\n"):
+        if file.isatty() and len(line) > width:
+            rows = textwrap.wrap(line, max(1, width - 1), break_long_words=False, break_on_hyphens=False)
+            line = "".join(row + " " * (width - _columns(row) % width) for row in rows).rstrip()
+        print(line, file=file, flush=True)
+
+
+def _columns(text: str) -> int:
+    visible = [character for character in text if unicodedata.category(character) not in ("Mn", "Cf")]
+    return len(visible) + sum(unicodedata.east_asian_width(character) in ("W", "F") for character in visible)
 
 
 def confirm(question: str, *, default: bool = False) -> bool:
@@ -121,10 +135,28 @@ def typos(typed: Iterable[str], options: Collection[str]) -> list[str]:
     return [hint for word in words if word not in options and (hint := did_you_mean(word, options))]
 
 
+def prepare_streams() -> None:
+    """Treat a closed standard stream as /dev/null, and replace characters that the locale cannot show."""
+    for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
+        if getattr(sys, name) is None:
+            setattr(sys, name, open(os.devnull, mode, encoding="utf-8"))  # noqa: SIM115
+    stdout = sys.stdout
+    if isinstance(stdout, io.TextIOWrapper) and stdout.errors in ("strict", "surrogateescape"):
+        # in UTF-8, only the bytes of file names in other encodings can fail, and scripts need those unchanged
+        stdout.reconfigure(errors="surrogateescape" if stdout.encoding.lower() == "utf-8" else "replace")
+
+
 def guarded(work: Callable[[], int]) -> int:
     """Run `work` and return the exit code, which is 130 after Ctrl+C. A SwarmError is printed."""
+    prepare_streams()
     try:
         code = work()
+    except PermissionError as error:
+        if error.filename is None:
+            raise
+        do = "check the owner and permissions of its folders, or choose another folder; sudo may have created them"
+        print_error(SwarmError(f"cannot access {error.filename}", why="permission denied", do=do))
+        code = SwarmError.exit_code
     except SwarmError as error:
         print_error(error)
         code = error.exit_code

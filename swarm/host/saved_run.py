@@ -31,9 +31,9 @@ def saved_run(home: Home, run_id: str | None = None) -> RunConfig:
     run_id = run_id or home.last_run_id
     if run_id is None:
         raise ConfigError(
-            f"there is no run to resume in {home.path}",
-            why="neither --new-swarm nor --initial-peers was given",
-            do="start one with swarm start MODEL DATA, or join one with the line that a friend sent you",
+            f"there is no run in {home.path}",
+            why="none has been started or joined with this home folder",
+            do="start a run first with swarm start MODEL DATA, or join one with the line that a friend sent you",
         )
     if stored_run_ids(home.path, run_id):
         run_id = find_run_id(home.path, run_id)

@@ -8,7 +8,7 @@ import json
 import shutil
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Literal
@@ -20,13 +20,14 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
 from swarm.config import RunConfig, run_from_json
 from swarm.data.files.local_files import LocalFiles
-from swarm.errors import ConfigError, HomeError, StateError
+from swarm.errors import ConfigError, JoinError, NetworkError, StateError
 from swarm.host.home import Home
 from swarm.host.saved_run import saved_run
 from swarm.host.store.checkpoints import MANIFEST
 from swarm.host.store.progress import StoredProgress
 from swarm.host.store.run_store import RunStore
 from swarm.host.store.states import Schedule
+from swarm.inference.model_target import enclosing_run_folder, home_with_run
 from swarm.model.fragments import fragments_of
 from swarm.model.received_base import is_received
 from swarm.model.skeleton import build_skeleton
@@ -53,6 +54,10 @@ Which = Literal["newest", "best", "auto"]
 """auto: the newest checkpoint, unless the run is complete and the best one is clearly better"""
 BEST_BY_DEFAULT_FORMAT = 3
 """scripts rely on getting the newest checkpoint of a run in an older format"""
+
+
+class _PartialModel(StateError):
+    """The checkpoint is that of a stage."""
 
 
 @dataclass(frozen=True)
@@ -126,11 +131,10 @@ def from_folder(
     `base`: folder of the frozen base of a run with adapters, if it is not the one that the peer used. `with_base`
     False: only the adapters are needed, so it is an error if the run has none. Raises SwarmError."""
     folder = path.expanduser().resolve()
-    for run_folder in (folder, folder.parent, folder.parent.parent):
-        if RunStore(run_folder).config.exists() and not (folder / "runs").is_dir():
-            run = _read_run(RunStore(run_folder).config.path)
-            only = folder if (folder / MANIFEST).is_file() else None
-            return _saved(run, run_folder, only or which, base=base, with_base=with_base, say=say)
+    if (run_folder := enclosing_run_folder(folder)) is not None:
+        run = _read_run(RunStore(run_folder).config.path)
+        only = folder if (folder / MANIFEST).is_file() else None
+        return _saved(run, run_folder, only or which, base=base, with_base=with_base, say=say)
     return from_home(path, run_id=run_id, base=base, with_base=with_base, say=say, which=which)
 
 
@@ -144,18 +148,31 @@ def from_home(
     which: Which = "newest",
     other_homes: Sequence[Path] = (),
 ) -> GlobalWeights:
-    """A checkpoint in a home folder. `other_homes`, of the run's other stages, add their fragments. Raises
-    SwarmError."""
-    home = Home.open(path, exclusive=False)
-    if run_id is None and home.last_run_id is None:
-        raise HomeError(
-            f"there is no run in {home.path}",
-            why="no peer with this home folder has started or joined one",
-            do="give the --home of a peer that has, or --initial-peers to use a live swarm",
-        )
+    """A checkpoint in a home folder. `other_homes`, of the run's other stages, add their fragments. If some are still
+    missing, the model is fetched from the live swarm. Raises SwarmError."""
+    home = home_with_run(path, run_id)
     run = saved_run(home, run_id)
     others = [Home.open(other, exclusive=False).run_folder(run.run_id) for other in other_homes]
-    return _saved(run, home.run_folder(run.run_id), which, base=base, with_base=with_base, say=say, others=others)
+    try:
+        return _saved(run, home.run_folder(run.run_id), which, base=base, with_base=with_base, say=say, others=others)
+    except _PartialModel as stored:
+        if other_homes or not home.join_maddrs:
+            raise
+        try:
+            return _from_own_swarm(home, run, base=base, with_base=with_base, say=say)
+        except (JoinError, NetworkError, StateError) as error:
+            raise StateError(stored.what, why=f"{stored.why}, but {error.what}", do=stored.do) from None
+
+
+def _from_own_swarm(home: Home, run: RunConfig, *, base: str | None, with_base: bool, say: Say) -> GlobalWeights:
+    say("this peer has stored only a part of the model, so it is fetched from the swarm")
+    folder = home.run_folder(run.run_id)
+    base = base or resolve_base_folder(run, folder, None)
+    if base is not None and is_received(base):  # the running peer writes to that folder
+        base = None
+    peers = [*home.join_maddrs, *home.address_book]
+    found = from_swarm(peers, run_id=run.run_id, base=base, with_base=with_base, say=say, home=home.path)
+    return replace(found, files=noted_files(run, folder) or LocalFiles())
 
 
 def from_swarm(
@@ -166,9 +183,11 @@ def from_swarm(
     with_base: bool = True,
     say: Say,
     join_timeout_s: float = 20.0,
+    home: Path | None = None,
 ) -> GlobalWeights:
-    """Each fragment at its newest version that several peers attest, downloaded from them. Raises SwarmError."""
-    with Observer(initial_peers, run_id=run_id, join_timeout_s=join_timeout_s) as observer:
+    """Each fragment at its newest version that several peers attest, downloaded from them. `home` has the ticket
+    of a private run. Raises SwarmError."""
+    with Observer(initial_peers, run_id=run_id, join_timeout_s=join_timeout_s, home=home) as observer:
         observer.ask_everybody()
         base = fetch_model(observer, base, with_base=with_base, say=say)
         held = _unloaded(observer.run, base, with_base=with_base)
@@ -282,7 +301,7 @@ def _saved(
         raise StateError(
             f"there is no checkpoint of {run.run_id} in {folder}",
             why="a peer writes one each minute and when it leaves",
-            do="wait for the first one, or use the live swarm with --initial-peers",
+            do="try again in a minute, or give the address of a live peer with --initial-peers",
         )
     if which in ("newest", "auto") and (len(saved.states) < run.fragments or load_result(run_folder, run) is None):
         saved = Checkpoint(with_spares(saved.states, run_folder, numels=numels, num_buffers=num_buffers))
@@ -291,10 +310,10 @@ def _saved(
         by_age = sorted([*theirs.states, *saved.states], key=lambda state: state.tokens)  # the last one counts
         saved = Checkpoint(with_spares(by_age, other, numels=numels, num_buffers=num_buffers))
     if len(saved.states) < run.fragments:
-        raise StateError(
+        raise _PartialModel(
             f"the newest checkpoint in {folder} is not the whole model",
             why=f"that peer has {len(saved.states)} of its {run.fragments} fragments; others hold the rest",
-            do="use the live swarm with --initial-peers",
+            do="try again while those peers are online, or give the address of one with --initial-peers",
         )
     is_best = which == "best"
     newest = saved

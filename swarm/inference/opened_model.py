@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -18,7 +17,6 @@ from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError, SwarmError, one_line
 from swarm.events import Event, Warning
 from swarm.host.program import default_home
-from swarm.host.saved_run import find_run_id, stored_run_ids
 from swarm.inference import global_weights
 from swarm.inference.generation import InferenceModel, PromptFormat
 from swarm.inference.global_weights import GlobalWeights, Which
@@ -33,6 +31,7 @@ from swarm.inference.model_placement import (
     place_model,
     plain_model,
 )
+from swarm.inference.model_target import check_target, is_hub_id, model_folder
 from swarm.inference.prompt_format import CAUSAL, is_pretrained, make_prompt_format, prompt_format_of_run
 from swarm.inference.swarm_model import SwarmModel
 from swarm.inference.trained_template import with_trained_template
@@ -143,12 +142,7 @@ def open_model(
     assert path is not None
     folder = model_folder(path)
     is_on_hub = is_hub_id(path)
-    if not folder.is_dir() and not is_on_hub:
-        raise ConfigError(
-            f"there is no folder {folder}",
-            why="TARGET is an export, an adapter, a home folder, a checkpoint, a run's id, or OWNER/NAME on the hub",
-            do="check the path, start a peer first, or use a live swarm: --initial-peers MADDR",
-        )
+    check_target(path)
     place = _placer(device, say, folder if (folder / "runs").is_dir() else None)
     is_checkpoint = not is_on_hub and not _is_model_folder(folder)
     adapter = find_adapter(path.as_posix(), base=base)
@@ -183,19 +177,6 @@ def _placer(device: str, say: Callable[[str], None], home: Path | None = None) -
     return partial(
         place_model, placement=Placement(chosen, say, config.weights == "fp32"), may_use_cpu=device == "auto"
     )
-
-
-def model_folder(path: Path) -> Path:
-    """`path`, or the folder of the run whose id it abbreviates. A bare name may be a missing export, so it is no id."""
-    folder, home = path.expanduser(), default_home().expanduser()
-    if not folder.exists() and any(len(str(path)) > one.rfind("-") for one in stored_run_ids(home, str(path))):
-        return home / "runs" / find_run_id(home, str(path))
-    return folder
-
-
-def is_hub_id(path: Path) -> bool:
-    """Whether it has the form OWNER/NAME. If OWNER is a folder here, it is a path, even one that is mistyped."""
-    return re.fullmatch(r"\w[\w.-]*/\w[\w.-]*", path.as_posix(), re.ASCII) is not None and not path.parent.exists()
 
 
 def _is_model_folder(folder: Path) -> bool:

@@ -10,7 +10,7 @@ from pathlib import Path
 from swarm.config import PeerConfig
 from swarm.data.files.local_files import LocalFiles, NoFileMatches, split_pattern
 from swarm.data.files.named_splits import divide_files
-from swarm.errors import ConfigError
+from swarm.errors import ConfigError, similar_path
 from swarm.host.installation import require
 
 MAX_EVAL_FILES_NAMED = 8
@@ -79,7 +79,7 @@ def choose_text(data: str, *, all_files: bool = False, option: str = "--data") -
         raise ConfigError(
             f"there is no file in {data}" if path.is_dir() else f"there is no file or folder {data}",
             why=error.why,
-            do=f"check {option}: it is the text that the new run {'trains' if option == '--data' else 'validates'} on",
+            do=similar_path(data) or f"check the path of the {'training' if option == '--data' else option} text",
         ) from None
     num_bytes = sum(file.stat().st_size for _, file in found)
     if not num_bytes:

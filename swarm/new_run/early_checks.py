@@ -63,9 +63,20 @@ def warn_of_little_text(num_bytes: int) -> str:
     )
 
 
+def is_model_folder(folder: Path) -> bool:
+    """Whether it holds a model or an adapter."""
+    return any((folder / name).is_file() for name in ("config.json", "adapter_config.json"))
+
+
 def check_model_path(model: str) -> None:
     """Raises ConfigError for a folder that does not exist, or that has neither a model nor an adapter."""
     folder = Path(model).expanduser()
+    if not folder.exists() and re.fullmatch(r"\w[\w./-]*:[\w.-]+", model):
+        raise ConfigError(
+            f"{model} is a name from Ollama",
+            why="swarm trains a model's original weights, which Ollama does not keep",
+            do="find the model on huggingface.co and give its id, such as HuggingFaceTB/SmolLM2-135M-Instruct",
+        )
     if is_path(model) and not folder.is_dir():
         beside = [path.name for path in folder.parent.iterdir()] if folder.parent.is_dir() else []
         raise ConfigError(
@@ -73,7 +84,7 @@ def check_model_path(model: str) -> None:
             why="--model is a folder with a model, or its id on the Hugging Face hub",
             do=did_you_mean(folder.name, beside) or "check the path",
         )
-    if folder.is_dir() and not any((folder / name).is_file() for name in ("config.json", "adapter_config.json")):
+    if folder.is_dir() and not is_model_folder(folder):
         raise ConfigError(
             f"there is no model in {model}",
             why="it has no config.json",

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from swarm.config import PeerConfig, RunConfig, load_run
-from swarm.config.describe import DERIVED_KEYS, differing_settings, format_setting
+from swarm.config.describe import DERIVED_KEYS, differing_settings, format_setting, model_name
 from swarm.errors import SwarmError
 from swarm.events import Check, Warning
 from swarm.host.home import Home
@@ -99,6 +99,9 @@ def _restart_notes(
         return
     is_default = home.path == default_home().expanduser().absolute()
     where = f"--run-id {earlier.run_id}" + ("" if is_default else f" --home {shlex.quote(str(home.path))}")
+    if not _is_related(earlier, run) and model_name(earlier) != model_name(run):
+        yield Check("new run", f"the unfinished run is kept; `{start_words('peer')} {where}` resumes it", 0.0)
+        return
     folder = f"./{earlier.run_id}"
     if config.model is not None:
         then = f"repeat this command with {folder} as its model"

@@ -56,12 +56,12 @@ def invite_line(home: Home, run: RunConfig, *, until: float, role: GrantKind = "
 
 
 def describe_run(run: RunConfig) -> str:
-    """Tells the sender what an invitation gives access to."""
+    """The model and its data, such as `EleutherAI/pythia-14m on bank.csv`."""
     names = []
     for source in run.named_sources().values():
         names += [source.hub] if source.hub else [PurePath(file).name for file in source.files]
     data = f" on {printable(', '.join(names), max_chars=100)}" if names else ""
-    return f"Run {run.run_id}: {printable(model_name(run))}{data}."
+    return printable(model_name(run)) + data
 
 
 def invitation_maddrs(home: Home, invited: str = "") -> list[str]:

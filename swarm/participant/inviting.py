@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import shlex
 import textwrap
 import time
@@ -15,13 +16,15 @@ from swarm.errors import ConfigError, SwarmError
 from swarm.host.gated_models import access_note
 from swarm.host.home import Home
 from swarm.host.installation import ARCHIVE, install_and_join, installable_copy, public_url
+from swarm.host.store.run_store import RunStore
 from swarm.network.access.invitation_word import invitation_in, shortened
 from swarm.network.nat.relay_choice import relay_notice
+from swarm.network.wire.keys import Keypair, friendly_name
 from swarm.network.wire.maddr import who_can_join
 from swarm.network.wire.relay_address import relay_in
 from swarm.participant.access_file import own_ticket
-from swarm.participant.invitation import invite_line, with_name
-from swarm.units import DURATIONS
+from swarm.participant.invitation import describe_run, invite_line, with_name
+from swarm.units import DURATIONS, is_peer_name
 
 
 def may_invite(run: RunConfig, home: Home, peer_id: str) -> bool:
@@ -42,7 +45,7 @@ def invitation_notes(command: str, run: RunConfig) -> list[str]:
     if relay_in(maddrs) and not run.is_private:
         notes.append("The relay's operator sees enough to join an open run such as this one.")
     if run.share_text:
-        notes.append("Your friend needs no text: everyone who joins receives a copy of the run's text.")
+        notes.append("Everyone who joins receives a copy of the run's text.")
     return [note for note in notes if note]
 
 
@@ -54,21 +57,52 @@ class FriendMessage(NamedTuple):
     details: list[str]
     sender_notes: list[str]
     """not part of the message"""
+    attachment: Path | None
 
 
-def friend_message(line: str, maddrs: list[str], folder: Path, run: RunConfig | None) -> FriendMessage:
-    """`line`: the join command, with these addresses. `folder`: for the file to attach. `run`: None for a group."""
-    opening, details, join = "Help me train a model. Run this in a terminal (Linux, macOS or WSL2):", [], line
+def friend_message(
+    line: str, maddrs: list[str], folder: Path, run: RunConfig | None, *, attachment_folder: Path | None = None
+) -> FriendMessage:
+    """`line`: the join command, with these addresses. `folder`: the home folder, which by default also gets the file
+    to attach. `run`: None for a group."""
+    request = _request(folder, run)
+    opening = _wrapped(f"{request} Run this in a terminal (Linux, macOS or WSL2):")
+    details: list[str] = []
+    join = line
     if run is not None and run.loop is not None:
-        opening, join = _wrapped(f"Help me train a model. To join, {HOW_TO_JOIN_LOOP}. The invitation:"), ""
+        opening = _wrapped(f"{request} To join, {HOW_TO_JOIN_LOOP}. The invitation:")
+        join = ""
     elif run is not None and needs_own_text(run):
         line = join = f"{line} --data FOLDER"
         details.append("The line needs --data FOLDER: a folder with your own text, or files from me.")
-    steps, attachment = _install_steps(join, folder)
+    steps, attachment = _install_steps(join, attachment_folder or folder)
     details += steps
     if relay := relay_in(maddrs):
         details.append(_wrapped(f"{relay_notice(relay)} To refuse this, add --relay off."))
-    return FriendMessage(opening, line, details, [f"Attach {attachment} if they need swarm."] if attachment else [])
+    notes = [f"Attach {attachment} if they need swarm."] if attachment else []
+    return FriendMessage(opening, line, details, notes, attachment)
+
+
+def _request(folder: Path, run: RunConfig | None) -> str:
+    """Says what is trained, how large it is, and under which name the friend will see the sender."""
+    request = f"Help me train {describe_run(run) if run else 'my models'}."
+    with contextlib.suppress(SwarmError):
+        home = Home.open(folder, exclusive=False)
+        if home.join_maddrs:
+            name = home.remembered_name(None) or friendly_name(Keypair(home.key_bytes()).peer_id)
+            memory = _planned_memory(home.run_folder(run.run_id)) if run else ""
+            request += f" My peer, {name}, needs {memory}." if memory else f" My peer is called {name}."
+    return request
+
+
+def _planned_memory(folder: Path) -> str:
+    """What the peer needed at its last start in a run, such as `3.6 GB of memory`; empty if it is unknown."""
+    needed = ""
+    with contextlib.suppress(OSError), RunStore(folder).events.path.open(encoding="utf-8", errors="replace") as events:
+        for line in events:
+            if found := re.search(r'"name": "memory".*?[,;] needs ([0-9.]+ [kMGT]B)([\w. ]*)', line):
+                needed = f"{found[1]} of memory{found[2]}"
+    return needed
 
 
 def _install_steps(join: str, folder: Path) -> tuple[list[str], Path | None]:
@@ -89,9 +123,13 @@ def _wrapped(text: str) -> str:
 
 def named_invitation(home: Home, run: RunConfig, name: str) -> dict[str, Any]:
     """An invitation for one person and one week, as the web page shows it. Raises SwarmError."""
-    if not (len(name) <= 40 and name.isprintable()):
+    if name and not is_peer_name(name):
         raise ConfigError("a name must be at most 40 visible characters")
     command = with_name(invite_line(home, run, until=time.time() + 7 * DURATIONS["d"]).command, name.strip() or None)
-    opening, line, details, notes = friend_message(shortened(command), invitation_in(command).maddrs, home.path, run)
-    message = "\n\n".join([opening, line, *details])
-    return {"line": line, "message": message, "notes": [*notes, *invitation_notes(command, run)]}
+    message = friend_message(shortened(command), invitation_in(command).maddrs, home.path, run)
+    return {
+        "line": message.line,
+        "message": "\n\n".join([message.opening, message.line, *message.details]),
+        "notes": [*message.sender_notes, *invitation_notes(command, run)],
+        "attachment": message.attachment.name if message.attachment else "",
+    }

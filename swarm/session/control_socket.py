@@ -79,7 +79,9 @@ def ask_peer(home: Path, command: str, **arguments: Any) -> dict[str, Any]:
             with link.makefile("rb") as lines:
                 answer: dict[str, Any] = json.loads(lines.readline())
     except (FileNotFoundError, ConnectionError, ValueError):
-        do = "resume it with swarm start, or give another home folder: --home DIR"
+        has_run = os.path.isdir(home.expanduser() / "runs")
+        start = "resume it with swarm start" if has_run else "start a run first with swarm start MODEL DATA"
+        do = f"{start}, or give another home folder: --home DIR"
         raise NotRunning(f"no peer is running in {home}", do=do) from None
     except OSError as error:
         do = "run this as the user who started it; if it hangs, end its process"

@@ -15,6 +15,7 @@ from swarm.config.describe import model_name
 from swarm.errors import SwarmError
 from swarm.events import Event, Progress
 from swarm.host.home import Home
+from swarm.host.installation import ARCHIVE
 from swarm.host.store.run_store import RunStore
 from swarm.participant.stage_map import format_stage
 from swarm.train.storage.validation_record import read_validations, shown_curve
@@ -94,6 +95,11 @@ class Dashboard:
         if self._peer is None:
             raise SwarmError("this peer has not joined its run yet", do="try again when it trains")
         return named_invitation(self._peer.home, self._peer.run, name)
+
+    def attachment(self) -> Path | None:
+        """The copy of swarm that `invite` has written for a friend, if any."""
+        file = self._peer.home.path / ARCHIVE if self._peer else None
+        return file if file and file.is_file() else None
 
     def recall(self, folder: Path) -> None:
         """Restore the last progress from a run's folder, so that a paused peer can show it."""

@@ -26,7 +26,7 @@ from typing import Any
 
 import uvicorn
 from starlette.requests import Request
-from starlette.responses import HTMLResponse, PlainTextResponse, Response
+from starlette.responses import FileResponse, HTMLResponse, PlainTextResponse, Response
 from starlette.types import Receive, Scope, Send
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
@@ -145,6 +145,8 @@ class Page:
                 document["validations"] = [{**one, "samples": []} for one in document["validations"]]
             self.read_at = time.monotonic()
             return _json(document)
+        if name == "attachment" and has_key and (file := self.dashboard.attachment()):
+            return FileResponse(file, filename=file.name, media_type="application/gzip")
         if name == "metrics":
             return Response(self.dashboard.metrics(), media_type="text/plain; version=0.0.4")
         return PlainTextResponse("not found: use /, /status.json or /metrics; swarm status shows the page's link", 404)

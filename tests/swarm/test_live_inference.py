@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -142,7 +143,7 @@ def test_generation_may_exceed_the_training_length(
     code = chat.main(["--prompt", "", *how])
     out, err = capsys.readouterr()
     assert code == 0 and "40 tokens in" in err, "a training sequence has 32, and an empty prompt is a beginning, too"
-    assert len(out) > 20 and all(c.isprintable() or c == "\n" for c in out)
+    assert len(out) > 20 and not re.search(r"[\x00-\x09\x0b-\x1f\x7f-\x9f]", out)
 
 
 def test_inference_leaves_no_state_on_peers(exact: list[InProcessPeer]) -> None:

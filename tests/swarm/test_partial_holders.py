@@ -117,6 +117,8 @@ def test_a_partial_checkpoint_is_not_a_model(
         assert document["fragments"][0]["digest"] == averager(peer).states()[0].digest
         with pytest.raises(StateError, match="not the whole model"):
             from_folder(newest.parent, say=print)
+    fetched = from_folder(halves[0].home.path, say=print)
+    assert [state.fragment for state in fetched.states] == [0, 1], "a home folder leads to the other stages"
 
 
 def test_a_whole_newcomer_takes_each_fragment_from_its_holder(halves: list[InProcessPeer], tmp_path: Path) -> None:

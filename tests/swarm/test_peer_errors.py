@@ -72,7 +72,7 @@ def test_a_bad_config_file_is_a_usage_error(run_peer: RunPeer, tmp_path: Path, c
     (["--run", "x.yaml", "--initial-peers", DEAD], "only for --new-swarm"),
     (["--initial-peers", DEAD, "--bits", "8"], "decided by the swarm"),
     (["--new-swarm", "--bits", "8"], "is a setting of the run file"),
-    ([], "there is no run to resume"),
+    ([], "there is no run in"),
 ])  # fmt: skip
 def test_bad_flags_are_usage_errors(run_peer: RunPeer, tmp_path: Path, arguments: list[str], said: str) -> None:
     code, err = run_peer(*arguments, "--home", tmp_path / "home")

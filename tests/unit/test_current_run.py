@@ -6,12 +6,14 @@ import dataclasses
 import pytest
 
 from swarm.cli import invite, remove, run
+from swarm.events import Check
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.network.wire.keys import Keypair
 from swarm.session import current_run
 from swarm.session.control_socket import ControlSocket, NotRunning
 from swarm.ui.dashboard import Dashboard
+from swarm.ui.journal import Journal
 from tests.unit.inference.support import make_weights
 
 STARTING = Dashboard().document() | {"pause": ""}
@@ -61,6 +63,17 @@ def test_a_failed_start_does_not_lead_to_the_previous_run(home, monkeypatch, cap
     assert command.main([*words, "--home", str(home.path)]) == 1
     out, err = capsys.readouterr()
     assert not out and "ended before its run started" in err
+
+
+def test_an_invitation_says_what_and_how_large_on_one_screen(home, previous, capsys, monkeypatch):
+    with contextlib.closing(Journal(home.run_folder(previous.run_id), warn=print)) as journal:
+        journal(Check("memory", "the whole model: it fits; needs 3.6 GB\nweights 1 GB", 0.0))
+    home.remembered_name("Ada")
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    assert invite.main(["bob", "--home", str(home.path)]) == 0
+    text = "".join(capsys.readouterr())
+    assert "gptj on text.txt. My peer, Ada, needs 3.6 GB of memory" in " ".join(text.split())
+    assert sum(1 + len(line) // 81 for line in text.splitlines()) < 24
 
 
 def test_a_peer_that_is_paused_before_its_start_is_not_waited_for(home, previous, capsys):

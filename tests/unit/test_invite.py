@@ -154,7 +154,7 @@ def test_mistakes_on_the_command_line(wrong):
 def test_without_a_run_or_an_address_there_is_nothing_to_join(tmp_path, capsys):
     assert "no home folder" in refused(capsys, invite, "--home", tmp_path / "none")
     with Home.open(tmp_path) as home:
-        assert "no run to resume" in refused(capsys, invite, "--home", tmp_path)
+        assert "start a run first" in refused(capsys, invite, "--home", tmp_path)
         save_run(RUN, home)
     assert "start it once" in refused(capsys, invite, "--home", tmp_path)
 
@@ -240,7 +240,7 @@ def test_the_line_asks_for_text_only_where_it_is_not_shared(tmp_path, capsys, mo
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
     assert invite.main(["Ada L", "--home", str(folder)]) == 0
     shown = capsys.readouterr()
-    assert shown.err.startswith("Send this message to Ada L:\n") and "Send this" not in piped.err
+    assert shown.err.startswith("--- Send this message to Ada L: -") and "Send this" not in piped.err
     friend = join_config(shlex.split(shown.out))
     assert (friend.name, friend.data) == ("Ada L", None if share_text else "FOLDER") and friend.ticket
     assert "a name is for one person" in refused(capsys, invite, "ada", "--uses", "2", "--home", folder)

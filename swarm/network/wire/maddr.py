@@ -198,7 +198,7 @@ def who_can_join(maddrs: Sequence[str]) -> str:
         )
     if local:
         return (
-            "This works only in your own network or VPN. For friends elsewhere, swarm invite in a terminal offers a "
-            "relay (--relay). docs/networking.md has other ways, such as --open-port and --rendezvous."
+            "This works only in your own network or VPN. For friends elsewhere, use swarm invite NAME --relay public, "
+            "or see docs/networking.md for --open-port and --rendezvous."
         )
     return "This works only on this machine: it listens on no network interface."

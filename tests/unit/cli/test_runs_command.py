@@ -13,7 +13,7 @@ from swarm.config import DataConfig, LoraConfig, ModelConfig, RunConfig, TrainCo
 from swarm.events import Activity, Complete, Progress, Validation
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
-from swarm.inference.opened_model import model_folder
+from swarm.inference.model_target import model_folder
 from swarm.session.control_socket import ControlSocket
 from swarm.train.storage.validation_record import ValidationRecord, write_validations
 from swarm.ui.journal import Journal
@@ -66,6 +66,16 @@ def test_runs_are_listed_with_progress_score_differences_and_size(say, tmp_path)
     assert rows[SECOND.run_id]["settings"] == {"model.lora.rank": 4}
 
 
+@pytest.mark.parametrize(
+    ("held_out", "verdict"), [("-9-9", f"{SECOND.run_id} is worse than {FIRST.run_id}"), ("other", "--compare")]
+)
+def test_a_comparison_gives_a_verdict_on_the_same_rows_only(say, tmp_path, held_out, verdict):
+    result = Validation(400, 3.0, 2, 20, held_out=held_out)
+    write_validations(tmp_path / "runs" / SECOND.run_id, ValidationRecord(held_out, result, result, result))
+    text = say(runs, "compare", FIRST.run_id, SECOND.run_id)
+    assert verdict in text and "delete" not in text
+
+
 def test_a_run_is_deleted_only_after_a_yes(say, tmp_path, monkeypatch):
     for words, message in [([], "needs a run"), (["notes"], "matches 2 runs"), ([".."], "matches no runs")]:
         assert message in say(runs, "delete", *words, "--yes", code=2)
@@ -110,7 +120,8 @@ def test_the_start_of_an_id_names_a_run(say, tmp_path, monkeypatch):
     both = say(runs)
     with Home.open(tmp_path) as home:
         store(home, dataclasses.replace(FIRST, seed=7), 5)
-    assert say(runs, "compare", start, SECOND.run_id) == both != say(runs)
+    listed = both.partition("\n\n")[0]
+    assert say(runs, "compare", start, SECOND.run_id).startswith(f"{listed}\n\nVerdict") and both != say(runs)
     monkeypatch.setenv("SWARM_HOME", str(tmp_path))
     assert model_folder(Path(start)) == tmp_path / "runs" / FIRST.run_id
     assert model_folder(Path("notes")) == Path("notes")

@@ -97,6 +97,13 @@ def test_a_run_on_other_files_warns_only_if_it_displaces_an_unfinished_run(home,
     assert len(warnings(home, replace(FIRST, name="poems", data=DataConfig(files=["poems"])))) == num_warnings
 
 
+def test_an_unfinished_run_of_another_model_and_text_gets_one_line(home):
+    store(home, FIRST, 5)
+    other = replace(FIRST, name="poems", data=DataConfig(files=["poems"]), model=ModelConfig(source="other/model"))
+    _, note = start_notes(ONE_LINE, other, home)
+    assert note.name == "new run" and f"--run-id {FIRST.run_id}" in note.text
+
+
 def test_no_warning_appears_if_no_training_is_dropped(home, tmp_path):
     store(home, FIRST, 0)
     assert warnings(home, CHANGED) == [], "nothing was trained"
