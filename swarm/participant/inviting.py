@@ -46,6 +46,8 @@ def invitation_notes(command: str, run: RunConfig) -> list[str]:
         notes.append("The relay's operator sees enough to join an open run such as this one.")
     if run.share_text:
         notes.append("Everyone who joins receives a copy of the run's text.")
+    elif run.has_common_text:
+        notes.append("Your friend needs no text: each peer reads its part from the Hugging Face hub.")
     return [note for note in notes if note]
 
 
