@@ -28,6 +28,7 @@ from swarm.host.program import confirm, guarded, print_stderr, start_words
 from swarm.inference.model_target import is_hub_id
 from swarm.new_run.chosen_text import choose_data
 from swarm.new_run.early_checks import check_early, is_model_folder
+from swarm.new_run.encoding_question import with_encoding
 from swarm.new_run.label_column import with_label_column
 from swarm.new_run.moved_text import run_of_moved_text
 from swarm.new_run.run_files import list_run_files, options_of
@@ -35,7 +36,7 @@ from swarm.session.peer_options import parse_peer_config
 from swarm.session.peer_session import launch
 from swarm.session.verbs import split_operands, verb_parser
 
-_RARE = ("lora", "chat", "expected_peers", "expected_upload")
+_RARE = ("encoding", "lora", "chat", "expected_peers", "expected_upload")
 _SHOWN = ("check", *(key for key in MODEL_OPTIONS if key not in _RARE), "share_text", "reward", "name", "home")
 _OPPOSITES = {
     "--no-share-text": ("--share-text", "keep the text on this machine, without asking; friends bring their own"),
@@ -74,7 +75,7 @@ def start_config(arguments: Sequence[str]) -> PeerConfig:
     config = parse_peer_config(words, os.environ, command="start")
     # these flags override SWARM_* variables and the config file
     config = dataclasses.replace(config, lora="--full" not in flags, private="--open" not in flags)
-    config = with_label_column(config)
+    config = with_label_column(with_encoding(config))
     shares = "--no-share-text" not in flags and (config.share_text or _agrees_to_share(config))
     return dataclasses.replace(config, share_text=shares)
 

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from swarm.config.formats import FORMAT_RULES
 from swarm.config.objectives import OBJECTIVE_SPECS, ObjectiveSpec
 from swarm.config.reader import need
+from swarm.errors import ConfigError
 
 
 @dataclass(frozen=True)
@@ -62,6 +63,8 @@ COLUMN_PARTS = (
 """The parts of a row whose column a source can name"""
 FORMAT_4_KEYS = ("eval_files", "columns", "system_prompt")
 """The keys of a source that older peers do not know"""
+LAYOUT_KEYS = ("encoding", "documents")
+"""The keys of a source that need the rule `detects_layouts`"""
 REWARD_CHOICES = "exact, number, regex, json, or FILE.py:FUNCTION"
 
 
@@ -94,6 +97,8 @@ class DataConfig:
     format 4"""
     commit: str = ""
     """Commit of the hub data set that all peers read. Filled in by the peer that starts the run. Needs format 6"""
+    encoding: str = ""
+    """[Encoding](data.md#encodings) of the local files that are not Unicode. Default: detected. Needs format 6"""
 
 
 @dataclass(frozen=True)
@@ -147,6 +152,11 @@ class SourceConfig:
     """System message for the chats, pairs and prompts that have none. Needs format 4"""
     commit: str = ""
     """Commit of the hub data set that all peers read. Filled in by the peer that starts the run. Needs format 6"""
+    encoding: str = ""
+    """[Encoding](data.md#encodings) of the local files that are not Unicode. Default: detected. Needs format 6"""
+    documents: bool = False
+    """With `format: chat`: also learn the [plain text among its files](data.md#documents-beside-chats). Needs
+    format 6"""
 
     rules = FORMAT_RULES[max(FORMAT_RULES)]  # not a key: the reading rules, see `source_to_read`
     is_legacy = False  # not a key: see `LegacySource`
@@ -245,8 +255,23 @@ def check_later_keys(sources: dict[str, SourceConfig]) -> None:
             need(not (source.is_legacy and getattr(source, key)), f"{key} of {name} needs format 4")
         need(source.rules.divides_sources or not source.commit, f"commit of {name} needs format 6")
         need(re.fullmatch("([0-9a-f]{40})?", source.commit) is not None, f"commit of {name} must be 40 hex digits")
+        for key in LAYOUT_KEYS:
+            need(source.rules.detects_layouts or not getattr(source, key), f"{key} of {name} needs format 6")
+        need(source.format == "chat" or not source.documents, f"documents of {name} needs format: chat")
+        check_encoding(source.encoding)
         is_local = source.hub is None and not source.stdlib
         need(is_local or not source.eval_files, f"eval_files of {name} is only for a source of local files")
+
+
+def check_encoding(name: str) -> None:
+    """Raises ConfigError unless the name is empty or that of a text encoding."""
+    try:
+        b"\n".decode(name or "utf-8", "surrogateescape")
+    except (LookupError, ValueError):
+        raise ConfigError(
+            f"the encoding {name[:60]!r} cannot be used",
+            do="use a name such as windows-1252, gb18030 or shift_jis. UTF-8 and UTF-16 need none",
+        ) from None
 
 
 def check_sources(sources: dict[str, SourceConfig]) -> None:

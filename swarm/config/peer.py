@@ -225,8 +225,8 @@ class PeerConfig:
     share_model: bool = option(False, MODEL)
     """send a gated model to the friends you invite, if its licence allows that"""
     text_timeout_s: float | None = option(None, RUN, positive("SECONDS", 10**9))
-    """stop after waiting this long for a member whose text the run needs (default: 600 in a script, no limit on a
-    terminal or in a service)"""
+    """stop after waiting this long for a member whose text the run needs (default: no limit on a terminal or in a
+    service, otherwise 600)"""
     relay: str | None = option(None, MACHINE, RELAY)
     """reach a run's peers in other networks through an iroh relay: public (run by iroh's makers), a URL, or off; it is
     remembered (default: the relay in your invitation, if any)"""
@@ -238,6 +238,8 @@ class PeerConfig:
     """subset of a data set on the hub (default: its default one)"""
     split: str | None = option(None, MODEL, Value("NAME", str, "a name", bool), sets="data.split")
     """split of a data set on the hub (default: train)"""
+    encoding: str | None = option(None, MODEL, Value("NAME"), sets="data.encoding")
+    """encoding of your files that are not UTF-8, such as windows-1250 (default: detected)"""
 
     def without_model(self) -> PeerConfig:
         """Without the options that a new run file is made from."""

@@ -310,7 +310,7 @@ def canonical_json(run: RunConfig) -> bytes:
             for key in keys:
                 if document[section][key] == getattr(defaults, key):
                     del document[section][key]
-        for key in ("all_files", "eval_files", "commit"):
+        for key in ("all_files", "eval_files", "encoding", "commit"):
             if run.data is not None and not document["data"][key]:
                 del document["data"][key]
         document["sources"] = {name: _non_defaults(source) for name, source in run.sources.items()}

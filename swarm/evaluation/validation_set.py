@@ -168,13 +168,24 @@ def held_out_sequences(
     with_chats: bool = False,
 ) -> list[Batch]:
     """Up to `sequences` single sequences of each source, cut and packed as in training. Raises SwarmError."""
-    names = {name for name, source in run.named_sources().items() if with_chats or source.format not in CHAT_FORMATS}
+    names = {
+        name
+        for name, source in run.named_sources().items()
+        if with_chats or source.documents or source.format not in CHAT_FORMATS
+    }
     if not (names and sequences):
         return []
     if run.is_mixture:
         objective = "prefix" if run.objective.has_prefix else "answers"
         batches = held_out_rows(
-            run, tokenizer, vocabulary=vocabulary, cache=cache, files=files, sequences=sequences, objective=objective
+            run,
+            tokenizer,
+            vocabulary=vocabulary,
+            cache=cache,
+            files=files,
+            sequences=sequences,
+            objective=objective,
+            with_chats=with_chats,
         )
         rows = [row for name, batch in batches.items() if name in names for row in batch.split(1)]
         return [_without_padding(row) for row in rows if row.num_targets]

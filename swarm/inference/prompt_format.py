@@ -81,7 +81,9 @@ def is_pretrained(run: RunConfig) -> bool:
 
 def separators_of_run(run: RunConfig, tokenizer: PreTrainedTokenizerBase) -> set[int]:
     """The tokens with which the model has learned to end a text."""
-    return {document_separator(tokenizer, source) for source in run.named_sources().values()}
+    return {
+        document_separator(tokenizer, None if source.documents else source) for source in run.named_sources().values()
+    }
 
 
 def special_tokens_of(tokenizer: PreTrainedTokenizerBase, vocabulary: int) -> SpecialTokens:

@@ -51,7 +51,8 @@ def chat_rows(run: RunConfig, files: LocalFiles) -> Iterator[dict[str, Any]]:
         if source.source.format in CHAT_FORMATS and (source.is_shared or source.source.hub is None):
             with contextlib.suppress(SwarmError):  # the data may have moved
                 for row in itertools.islice(source.split(), INSPECTED_CHATS):
-                    yield json.loads(row.sample.text)
+                    if row.sample.prompt:
+                        yield json.loads(row.sample.text)
 
 
 def with_default_system(tokenizer: PreTrainedTokenizerBase, prompt: str) -> PreTrainedTokenizerBase:

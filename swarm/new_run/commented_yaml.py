@@ -36,6 +36,8 @@ COMMENTS = {
     "data.streaming": "each peer fetches only its part, and stores none",
     "data.eval_files": "never trained on, to measure the model",
     "data.system_prompt": "for the rows that have none",
+    "data.encoding": "of the files that are not UTF-8",
+    "data.documents": "also learn the plain text beside the chats",
     "data.columns": "the column of each part of a row",
     "data.all_files": "also credentials and files in .gitignore",
     "data.format": "chat: only the answers are learnt; pairs: dpo; prompts: grpo",

@@ -26,7 +26,12 @@ def with_label_column(config: PeerConfig) -> PeerConfig:
     with contextlib.suppress(ConfigError):  # the start reports it
         text = choose_text(str(config.data), all_files=config.all_files)
         for path in [path for path in text.paths if ROW_READERS.keys() & path.suffixes][:1]:
-            next(read_samples(path, path.name, SourceConfig(streaming=True), note=remarks.append), None)
+            next(
+                read_samples(
+                    path, path.name, SourceConfig(streaming=True, encoding=config.encoding or ""), note=remarks.append
+                ),
+                None,
+            )
     if not (hint := LABEL_HINT.search(" ".join(remarks))):
         return config
     labelled = replace(config, text_field=hint["answer"], prompt_field=hint["prompt"])

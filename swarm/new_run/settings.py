@@ -29,6 +29,7 @@ from swarm.config import (
 )
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.rewards.reward import RewardSource
+from swarm.data.sources.found_format import with_mixed_files
 from swarm.data.sources.text_size import TextSize, measure_text
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.forecast.needs import costs_of
@@ -137,6 +138,7 @@ def choose_settings(
         text_field=field,
         held_out_percent=HELD_OUT_PERCENT,
         all_files=text.all_files,
+        encoding=given.get("data.encoding", ""),
         eval_files=[] if text.hub else choose_eval_files(text, eval_data),
     )
     chats = SourceConfig(
@@ -159,6 +161,8 @@ def choose_settings(
         reward=source,
         may_use_pairs=may_use_pairs,
     )
+    if not given.keys() & {"format", "data.format", "phases.objective"}:
+        run = with_mixed_files(run)
     if not run.phases and any(one.format not in ("text", "chat") for one in run.sources.values()):
         run = replace(run, phases=[PhaseConfig(objective="answers")])  # as for chats, which need no objective
     run = with_settings(run, given, without=("train", "averaging", "phases"))

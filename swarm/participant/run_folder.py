@@ -181,7 +181,12 @@ def choose_files(run: RunConfig, folder: Path, config: PeerConfig, *, is_resumed
     `is_resumed`: the run is from the home folder, and not from the swarm."""
     store = RunStore(folder)
     parts = dict(named.split("=", 1) for named in config.column)
-    named = {"text_field": config.text_field, "prompt_field": config.prompt_field, "columns": parts}
+    named = {
+        "text_field": config.text_field,
+        "prompt_field": config.prompt_field,
+        "columns": parts,
+        "encoding": config.encoding,
+    }
     if columns := {key: value for key, value in named.items() if value}:
         store.data_columns.write(json.dumps(columns))
     elif config.data is not None and config.initial_peers:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from swarm.config import PeerConfig
+from swarm.config.data import check_encoding
 from swarm.config.peer import MODEL_OPTIONS, OPTIONS, SHARING_OPTIONS
 from swarm.errors import ConfigError
 from swarm.new_run.overrides import given_settings
@@ -64,10 +65,12 @@ def _check_start_or_join(config: PeerConfig, need: _Requirement) -> None:
 
 
 def _check_new_run(config: PeerConfig, need: _Requirement) -> None:
+    check_encoding(config.encoding or "")
     for key in MODEL_OPTIONS:
         if config.model is not None or getattr(config, key) == getattr(PeerConfig(), key):
             continue
-        if key in ("text_field", "prompt_field", "column") and config.data is not None and not config.new_swarm:
+        is_about_files = key in ("text_field", "prompt_field", "column", "encoding")
+        if is_about_files and config.data is not None and not config.new_swarm:
             continue  # they describe this member's own files
         is_run_key = key in ALL_RUN_KEYS and key != "lora"
         if is_run_key and not config.new_swarm:

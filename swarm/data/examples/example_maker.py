@@ -13,10 +13,10 @@ from swarm.config.objectives import OBJECTIVE_SPECS
 from swarm.data.base.sample import Objective, TrainingExample
 from swarm.data.examples.chat_examples import ChatExamples
 from swarm.data.examples.few_shot import SampleGroup, render_prompt_and_answer
-from swarm.data.examples.objectives import make_objective
+from swarm.data.examples.objectives import CausalObjective, make_objective
 from swarm.data.examples.post_training import PairRows, PromptRows
 from swarm.data.examples.row_packing import PackedRow
-from swarm.data.text.special_tokens import SpecialTokens
+from swarm.data.text.special_tokens import SpecialTokens, document_separator
 from swarm.data.text.tokenizer import tokenise_answers, tokenise_texts, without_end
 
 
@@ -65,6 +65,19 @@ class WordedExamples:
             )
 
 
+class MixedExamples:
+    """An ExampleMaker for chats, which may have documents among them."""
+
+    def __init__(self, chats: ExampleMaker, documents: ExampleMaker) -> None:
+        self._chats = chats
+        self._documents = documents
+
+    def make(self, groups: Sequence[SampleGroup], rng: np.random.RandomState) -> Iterator[TrainingExample | PackedRow]:
+        yield from self._chats.make([group for group in groups if group.samples[-1].prompt], rng)
+        if documents := [group for group in groups if not group.samples[-1].prompt]:
+            yield from self._documents.make(documents, rng)
+
+
 def make_example_maker(
     format_name: str,
     objective: str,
@@ -85,7 +98,12 @@ def make_example_maker(
         return PromptRows(length=length, end=special.end)
     learnt = make_objective(objective, sequence_length=length, special=special)
     if format_name in CHAT_FORMATS:
-        return ChatExamples(
+        chats = ChatExamples(
             tokenizer, length=length, end=special.end, train_on_inputs=train_on_inputs, warn=warn, is_legacy=is_legacy
+        )
+        end = document_separator(tokenizer)
+        causal = CausalObjective(length, end)
+        return MixedExamples(
+            chats, WordedExamples(causal, tokenizer, length=length, end=end, warn=warn, is_legacy=False)
         )
     return WordedExamples(learnt, tokenizer, length=length, end=special.end, warn=warn, is_legacy=is_legacy)

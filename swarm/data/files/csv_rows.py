@@ -1,17 +1,18 @@
-"""Reads the rows of CSV and TSV files. A header names the columns."""
+"""Reads the rows of CSV and TSV files. Columns are named by a header, or by their numbers."""
 
 from __future__ import annotations
 
 import csv
 import io
 import re
+from collections import Counter
 from collections.abc import Iterator
 from itertools import chain, dropwhile, islice
 from pathlib import Path
 
 from swarm.data.files.file_content import MAX_ROW_BYTES, ending, not_utf8, open_utf8, too_large
 from swarm.data.files.file_offsets import FilePosition
-from swarm.data.files.file_rows import HEADER_LINES, Pick, Row, column_indices, find_header
+from swarm.data.files.file_rows import HEADER_LINES, Pick, Row, column_indices, find_header, numbered_header
 from swarm.errors import ConfigError
 
 TSV = ".tsv"
@@ -25,18 +26,32 @@ _QUOTED_CELL = re.compile(r'"[^"]*(?:""[^"]*)*"')
 csv.field_size_limit(MAX_ROW_BYTES)  # the module's own is 128 KB, and texts are longer
 
 
-def read_csv(path: Path, pick: Pick, position: FilePosition, *, is_always_quoted: bool = False) -> Iterator[Row]:
+def read_csv(
+    path: Path,
+    pick: Pick,
+    position: FilePosition,
+    *,
+    is_always_quoted: bool = False,
+    encoding: str = "",
+    is_numbered: bool = False,
+) -> Iterator[Row]:
     """Read the rows, always from the start of the file. `is_always_quoted`: quotes have their meaning in CSV even
-    between tabs.
+    between tabs. `is_numbered`: the table has no header.
 
     Raises ConfigError if the header lacks the columns that `pick` selects, and the errors of `open_utf8`."""
-    with _open_text(path) as text:
+    with _open_text(path, encoding) as text:
         lines = _bounded_lines(text, path)
         first = list(islice(lines, HEADER_LINES))
         if not any(map(str.strip, first)):
             return
-        skipped, delimiter = _find_header_line(first, path, pick)
-        is_quoted = is_always_quoted or delimiter != "\t" or _has_quoted_cells(path, skipped)
+        if is_numbered:
+            delimiter, records = _find_delimiter(first, path)
+            start, header = numbered_header(records)
+            skipped = 0
+        else:
+            skipped, delimiter = _find_header_line(first, path, pick)
+            header = []
+        is_quoted = is_always_quoted or delimiter != "\t" or _has_quoted_cells(path, encoding, skipped, len(header))
         rows = csv.reader(
             chain(["\n"] * skipped, first[skipped:], lines),
             delimiter=delimiter,
@@ -44,7 +59,8 @@ def read_csv(path: Path, pick: Pick, position: FilePosition, *, is_always_quoted
             quoting=csv.QUOTE_MINIMAL if is_quoted else csv.QUOTE_NONE,
             skipinitialspace=f"{delimiter} " in first[skipped],  # typed by hand, as in "question, answer"
         )
-        header = _names(next(islice(rows, skipped, None)))
+        above = list(islice(rows, start if is_numbered else skipped + 1))
+        header = header or _names(above[-1])
         wanted = column_indices(header, pick, str(path))
         number = -1
         while True:
@@ -74,20 +90,20 @@ def read_csv(path: Path, pick: Pick, position: FilePosition, *, is_always_quoted
                 yield where, number, row
 
 
-def _open_text(path: Path) -> io.TextIOWrapper:
-    return io.TextIOWrapper(open_utf8(path), "utf-8", errors="surrogateescape", newline="")
+def _open_text(path: Path, encoding: str) -> io.TextIOWrapper:
+    return io.TextIOWrapper(open_utf8(path, encoding), "utf-8", errors="surrogateescape", newline="")
 
 
-def _has_quoted_cells(path: Path, header_line: int) -> bool:
+def _has_quoted_cells(path: Path, encoding: str, header_line: int, width: int) -> bool:
     """Whether the quotes in a file with tabs enclose cells, as pandas and spreadsheets write them. In most such files
-    they belong to the text. The lines from the first quote on decide."""
-    with _open_text(path) as text:
+    they belong to the text. The lines from the first quote on decide. `width`: 0 if there is a header."""
+    with _open_text(path, encoding) as text:
         lines = islice(_bounded_lines(text, path), header_line, header_line + LINES_SEARCHED)
-        header = next(lines)
+        header = "" if width else next(lines)
         sample = list(islice(dropwhile(lambda line: '"' not in line, lines), LINES_COMPARED))
     if '"' in header:
         return True
-    width = header.count("\t") + 1
+    width = width or header.count("\t") + 1
     as_written = [line.rstrip("\r\n").split("\t") for line in sample if line.strip()]
     misfits, quoted_misfits = sum(len(cells) != width for cells in as_written), _count_misfits(sample, width)
     if misfits != quoted_misfits:
@@ -122,7 +138,7 @@ def _bounded_lines(text: io.TextIOWrapper, path: Path) -> Iterator[str]:
 def _find_header_line(lines: list[str], path: Path, pick: Pick) -> tuple[int, str]:
     """The index of the header, and the delimiter with which it has the wanted columns. Lines above it, such as a title,
     have fewer cells. Raises the errors of `find_header`."""
-    order = sorted(DELIMITERS, key=lambda delimiter: ending(path) == TSV and delimiter != "\t")
+    order = _delimiters(path)
     candidates: dict[tuple[int, str], list[str]] = {}
     widest = dict.fromkeys(order, 0)
     for index, line in enumerate(lines):
@@ -131,6 +147,25 @@ def _find_header_line(lines: list[str], path: Path, pick: Pick) -> tuple[int, st
             if (width := sum(map(bool, names))) > widest[delimiter]:
                 candidates[index, delimiter], widest[delimiter] = names, width
     return list(candidates)[find_header(list(candidates.values()), pick, str(path))]
+
+
+def _find_delimiter(lines: list[str], path: Path) -> tuple[str, list[list[str]]]:
+    """The delimiter that gives the most rows the same number of cells, and those rows. Prose has commas, so a rarer
+    delimiter wins a tie."""
+    tables = {delimiter: list(csv.reader(lines, delimiter=delimiter)) for delimiter in "\t;|,"}
+
+    def num_regular(delimiter: str) -> int:
+        widths = Counter(len(cells) for cells in tables[delimiter] if len(cells) > 1)
+        return max(widths.values(), default=0)
+
+    best = max(tables, key=num_regular)
+    if 2 * num_regular(best) < sum(map(any, tables[best])):  # a single column
+        best = _delimiters(path)[0]
+    return best, tables[best]
+
+
+def _delimiters(path: Path) -> list[str]:
+    return sorted(DELIMITERS, key=lambda delimiter: ending(path) == TSV and delimiter != "\t")
 
 
 def _names(header: list[str]) -> list[str]:

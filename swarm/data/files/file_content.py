@@ -83,10 +83,10 @@ class _Unpacked(_Blocks):
         return block
 
 
-class _Utf16AsUtf8(_Blocks):
+class _AsUtf8(_Blocks):
     def _next_block(self) -> bytes:
         text: str = self._source.read(BLOCK)
-        return text.encode()
+        return text.encode("utf-8", "surrogatepass")  # undecodable bytes stay invalid, so their row is reported
 
 
 def read_whole(path: Path, open_file: Callable[[Path], io.BufferedReader] = open_unpacked) -> bytes:
@@ -100,14 +100,17 @@ def read_whole(path: Path, open_file: Callable[[Path], io.BufferedReader] = open
     return bytes(content)
 
 
-def open_utf8(path: Path) -> io.BufferedReader:
-    """The text of a file as UTF-8 without a byte-order mark. UTF-16 is read if it has one.
+def open_utf8(path: Path, encoding: str = "") -> io.BufferedReader:
+    """The text of a file as UTF-8 without a byte-order mark. Without an `encoding`, it is UTF-8, or UTF-16 if it
+    has that mark.
 
     Raises the errors of `open_unpacked`, UnicodeDecodeError, and ConfigError for UTF-16 without a mark."""
     stream = open_unpacked(path)
+    if encoding:
+        return io.BufferedReader(_AsUtf8(io.TextIOWrapper(stream, encoding, "surrogateescape", newline="")), BLOCK)
     start = stream.peek()
     if start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return io.BufferedReader(_Utf16AsUtf8(io.TextIOWrapper(stream, "utf-16", newline="")), BLOCK)
+        return io.BufferedReader(_AsUtf8(io.TextIOWrapper(stream, "utf-16", newline="")), BLOCK)
     if start.startswith(codecs.BOM_UTF8):
         stream.read(len(codecs.BOM_UTF8))
     elif _looks_like_utf16(start):
@@ -140,7 +143,7 @@ def not_utf8(where: str, error: UnicodeError) -> ConfigError:
     return ConfigError(
         f"{where} is not UTF-8 text",
         why=why,
-        do="save it as UTF-8; if it is Latin-1: iconv -f WINDOWS-1252 -t UTF-8 OLD > NEW",
+        do="convert it to UTF-8 with an editor or iconv, or start a run with its --encoding, such as windows-1252",
     )
 
 

@@ -3,6 +3,7 @@ files and spreadsheets, possibly below a title."""
 
 from __future__ import annotations
 
+import statistics
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -174,9 +175,21 @@ def find_header(candidates: Sequence[Sequence[str]], pick: Pick, where: str) -> 
     try:
         pick(likely, where)
     except ConfigError as error:
-        do = f"{error.do}. The first line must name the columns"
+        do = f"{error.do}. The first line must name the columns, or else use their numbers, from 0"
         raise MissingColumn(error.what, likely, why=error.why, do=do) from None
     raise AssertionError("pick is deterministic")
+
+
+def numbered_header(rows: Sequence[Sequence[str]]) -> tuple[int, list[str]]:
+    """For a table whose columns are named by number: (the index of its first row, the names). Only a title is skipped,
+    and the numbers that pandas writes above unnamed columns."""
+    widths = [sum(map(bool, cells)) for cells in rows]
+    fewest = min(2, statistics.median_high([width for width in widths if width] or [0]))
+    start = next(index for index, width in enumerate(widths) if width >= fewest)
+    names = [str(index) for index in range(len(rows[start]))]
+    if len(names) > 1 and list(rows[start]) in (names, ["", *names[:-1]]):
+        return start + 1, list(rows[start])
+    return start, names
 
 
 def column_indices(header: Sequence[str], pick: Pick, where: str) -> dict[str, int]:

@@ -32,12 +32,14 @@ _SPREAD = re.compile(rb'(```\w*\s*)?(\[|\{\s*("[^"]*":\s*[\[{]\s*)?\n)')
 _Values = Iterator[tuple[str, int, Any]]
 
 
-def read_json(path: Path, pick: Pick, position: FilePosition, *, is_before_format_5: bool = False) -> Iterator[Row]:
+def read_json(
+    path: Path, pick: Pick, position: FilePosition, *, is_before_format_5: bool = False, encoding: str = ""
+) -> Iterator[Row]:
     """Empty lines count for the row numbers but are skipped. Raises ConfigError if a list is damaged after some rows,
     and the errors of `open_utf8`."""
     pick = _only_if_new(pick)
     rows_inside = partial(_rows_inside, pick=pick, is_before_format_5=is_before_format_5)
-    with open_utf8(path) as lines:
+    with open_utf8(path, encoding) as lines:
         start = lines.peek().lstrip()
         values = _read_list(path, lines) if _SPREAD.match(start) else _read_lines(path, lines, position)
         for where, number, value in values if position.row else _unwrap(values, path, rows_inside, position):

@@ -15,13 +15,14 @@ class MemberFiles(FilesBelow):
     may_lack_eval_files = True
 
     def __init__(self, run: RunConfig, folder: Path, columns: Mapping[str, Any]) -> None:
-        """`columns`: the values of `text_field`, `prompt_field` and `columns` that this member has chosen."""
+        """`columns`: the `text_field`, `prompt_field`, `columns` and `encoding` that this member has chosen."""
         super().__init__(run, folder)
         self._columns = columns
 
     def readings(self, source: SourceConfig) -> list[SourceConfig]:
+        source = replace(source, encoding=self._columns.get("encoding", ""))  # the owner's says nothing about ours
         usual = replace(source, text_field=SourceConfig.text_field, prompt_field=None, columns={})
-        if self._columns:
+        if self._columns.keys() - {"encoding"}:
             return [replace(usual, **self._columns)]
         return [source] if source == usual else [source, usual]
 

@@ -6,7 +6,6 @@ import contextlib
 import datetime
 import functools
 import json
-import logging
 import warnings
 import zipfile
 from collections.abc import Callable, Iterator
@@ -17,7 +16,8 @@ from typing import Any, NamedTuple
 
 from swarm.data.files.file_content import MAX_WHOLE_BYTES, ending, explain, open_utf8, read_whole, too_large
 from swarm.data.files.file_offsets import FilePosition
-from swarm.data.files.file_rows import HEADER_LINES, Pick, Row, column_indices, find_header
+from swarm.data.files.file_rows import HEADER_LINES, Pick, Row, column_indices, find_header, numbered_header
+from swarm.data.files.pdf_text import pdfium_pages, pypdf_pages, why_implausible
 from swarm.data.files.text_cache import stamp_of
 from swarm.data.files.word_parts import note_texts, parts_left_out, with_breaks_and_formulas
 from swarm.data.text.cell_values import Note, cell_text, ignore_note
@@ -30,7 +30,7 @@ MAX_DOCX_XML_BYTES = 2**25
 CACHED_DOCUMENTS = 256
 
 
-def read_workbook(path: Path, pick: Pick, position: FilePosition) -> Iterator[Row]:
+def read_workbook(path: Path, pick: Pick, position: FilePosition, *, is_numbered: bool = False) -> Iterator[Row]:
     """The rows of every sheet, always from the beginning. A sheet without the wanted columns is one bad row."""
     require("openpyxl", path.name)
     import openpyxl
@@ -43,7 +43,7 @@ def read_workbook(path: Path, pick: Pick, position: FilePosition) -> Iterator[Ro
         for sheet in book.worksheets:
             sheet.reset_dimensions()  # some programs write wrong ones
             try:
-                for where, row in _sheet_rows(sheet, pick, f"{path}, sheet {sheet.title!r}"):
+                for where, row in _sheet_rows(sheet, pick, f"{path}, sheet {sheet.title!r}", is_numbered):
                     yield where, number, row
                     number += 1
             except ConfigError as error:
@@ -53,16 +53,20 @@ def read_workbook(path: Path, pick: Pick, position: FilePosition) -> Iterator[Ro
     yield from ((str(path), number, error) for error in problems)
 
 
-def _sheet_rows(sheet: Any, pick: Pick, where: str) -> Iterator[tuple[str, dict[str, Any]]]:
+def _sheet_rows(sheet: Any, pick: Pick, where: str, is_numbered: bool) -> Iterator[tuple[str, dict[str, Any]]]:
     lines = enumerate(([_spreadsheet_text(cell) for cell in cells] for cells in sheet.values), 1)
     filled = ((line, cells) for line, cells in lines if any(map(str.strip, cells)))
     first = list(islice(filled, HEADER_LINES))
     if not first:
         return
     candidates = [[name.strip() for name in cells] for _, cells in first]
-    at = find_header(candidates, pick, where)
-    wanted = column_indices(candidates[at], pick, where)
-    for line, cells in chain(first[at + 1 :], filled):
+    if is_numbered:
+        start, header = numbered_header(candidates)
+    else:
+        start = find_header(candidates, pick, where) + 1
+        header = candidates[start - 1]
+    wanted = column_indices(header, pick, where)
+    for line, cells in chain(first[start:], filled):
         yield f"{where}, row {line}", {name: cells[i] if i < len(cells) else "" for name, i in wanted.items()}
 
 
@@ -77,21 +81,26 @@ class Extracted(NamedTuple):
     """A remark on each kind of content that the text lacks."""
 
 
-def extract_text(path: Path, note: Note = ignore_note, *, is_legacy: bool = False) -> str:
+def extract_text(path: Path, note: Note = ignore_note, *, is_legacy: bool = False, uses_pdfium: bool = True) -> str:
     """The text of a file whose type is in `EXTRACTORS`. `is_legacy`: without Word's line breaks, formulas and notes.
     Raises ConfigError and OSError."""
-    text, left_out = _extract(path, stamp_of(path), is_legacy)
+    text, left_out = _extract(path, stamp_of(path), is_legacy, uses_pdfium)
     for remark in left_out:
         note(remark)
     return text
 
 
 @functools.lru_cache(CACHED_DOCUMENTS)
-def _extract(path: Path, stamp: str, is_legacy: bool) -> Extracted:
+def _extract(path: Path, stamp: str, is_legacy: bool, uses_pdfium: bool) -> Extracted:
     """Cached, because a start reads its files several times and a PDF can take seconds."""
     with _library_errors(path):
         kind = ending(path)
-        text, left_out = _docx_text(path, is_legacy) if kind == ".docx" else EXTRACTORS[kind](path)
+        if kind == ".docx":
+            text, left_out = _docx_text(path, is_legacy)
+        elif kind == ".pdf":
+            text, left_out = _pdf_text(path, uses_pdfium)
+        else:
+            text, left_out = EXTRACTORS[kind](path)
         return Extracted(text.encode("utf-8", "replace").decode().replace("\0", ""), left_out)
 
 
@@ -115,19 +124,15 @@ def _docx_text(path: Path, is_legacy: bool = False) -> Extracted:
     return Extracted(f"{text}{notes}".strip(), tuple(f"the {kind} of Word documents are left out" for kind in kinds))
 
 
-def _pdf_text(path: Path) -> Extracted:
-    require("pypdf", path.name)
-    import pypdf
-
-    logging.getLogger("pypdf").setLevel(logging.CRITICAL)  # it logs each irregularity that it works around
-    reader = pypdf.PdfReader(BytesIO(read_whole(path)))
-    if reader.is_encrypted and not reader.decrypt(""):
-        raise ConfigError(f"{path} is protected by a password", do="save a copy without one")
-    pages = [page.extract_text().strip() for page in reader.pages]
+def _pdf_text(path: Path, uses_pdfium: bool = True) -> Extracted:
+    pages = pdfium_pages(path) if uses_pdfium else pypdf_pages(path)
     if not any(pages):
         raise ConfigError(f"{path} has no text", why="its pages may be scans", do="add it, for example with ocrmypdf")
-    remark = "pages of PDFs that have no text, such as scans, are left out"
-    return Extracted("\n\n".join(pages).strip(), () if all(pages) else (remark,))
+    text = "\n\n".join(pages).strip()
+    remarks = [] if all(pages) else ["pages of PDFs that have no text, such as scans, are left out"]
+    if why := why_implausible(text):
+        remarks.append(f"the text of {path.name} looks wrong: {why}. Use its source, or try ocrmypdf --force-ocr")
+    return Extracted(text, tuple(remarks))
 
 
 EXTRACTORS: dict[str, Callable[[Path], Extracted]] = {".ipynb": _notebook_text, ".docx": _docx_text, ".pdf": _pdf_text}

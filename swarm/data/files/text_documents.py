@@ -33,7 +33,7 @@ _SEARCHED = 2**16
 
 
 def read_documents(
-    path: Path, name: str, position: FilePosition, *, is_streamed: bool
+    path: Path, name: str, position: FilePosition, *, is_streamed: bool, encoding: str = ""
 ) -> Iterator[Sample | ConfigError]:
     """The documents of a file, or what is wrong with one. A single one has the file's name; several are numbered.
     The parts of a long one have the same name.
@@ -43,7 +43,7 @@ def read_documents(
     converter = CONVERTERS.get(ending(path))
     if converter is not None:
         raise ConfigError(f"{path} is not plain text", do=f"convert it, for example with {converter}")
-    with open_utf8(path) as text:
+    with open_utf8(path, encoding) as text:
         if b"\0" in text.peek():  # before a large binary file is read into memory
             raise _has_zeros(str(path))
         position.skip_to(text)

@@ -85,7 +85,12 @@ def write_own_text(run: RunConfig, folder: Path, shards: dict[str, list[Shard]],
         source = run.named_sources()[name]
         # before format 5 nothing is held out, and stored positions depend on that
         eval_shards: list[Shard] | None = [] if source.is_before_format_5 else None
-        rule = HeldOutRule(source.held_out_percent, eval_shards=eval_shards, by_size=source.rules.holds_out_by_size)
+        rule = HeldOutRule(
+            source.held_out_percent,
+            eval_shards=eval_shards,
+            by_size=source.rules.holds_out_by_size,
+            is_mixed=source.documents,
+        )
         with SampleSpool(folder) as train, SampleSpool(folder) as held_out:
             for sample, is_held_out, _ in split_samples([partial(_without, known, read) for read in new], rule):
                 (held_out if is_held_out else train).add(sample)

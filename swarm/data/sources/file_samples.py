@@ -4,30 +4,37 @@ from __future__ import annotations
 
 import contextlib
 import csv
+import re
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 from swarm.config import SourceConfig
 from swarm.data.base.sample import Sample
 from swarm.data.files.csv_rows import read_csv
-from swarm.data.files.file_content import begins_with, ending, explain
+from swarm.data.files.file_content import BLOCK, begins_with, ending, explain
 from swarm.data.files.file_offsets import FilePosition
 from swarm.data.files.file_rows import Pick, Row, read_tables
 from swarm.data.files.json_rows import read_json
 from swarm.data.files.office import EXTRACTORS, extract_text, read_workbook
 from swarm.data.files.task_files import JSON_READERS
-from swarm.data.files.text_documents import read_documents
+from swarm.data.files.text_documents import CONVERTERS, read_documents
+from swarm.data.files.text_encoding import SEARCHED_BYTES, find_encoding
 from swarm.data.sources.row_reader import RowReader
 from swarm.data.text.cell_values import Note, ignore_note
 from swarm.errors import ConfigError
 
+ReadRows = Callable[[Path, Pick, FilePosition], Iterator[Row]]
 JSON, JSON_LINES = ".json", ".jsonl"
-ROW_READERS: dict[str, Callable[[Path, Pick, FilePosition], Iterator[Row]]] = {
+ROW_READERS: dict[str, ReadRows] = {
     JSON_LINES: read_json, ".ndjson": read_json, JSON: read_json, ".csv": read_csv, ".tsv": read_csv,
     ".parquet": read_tables, ".arrow": read_tables, ".xlsx": read_workbook,
 }  # fmt: skip
 """Maps an extension to its row reader. Any file may be compressed. Other files are read as text."""
+_COLUMN_NUMBER = re.compile("[0-9]{1,2}")
+"""A larger number, such as a year, is a name in a header."""
+_BINARY = {".parquet", ".arrow", ".xlsx", *EXTRACTORS, *CONVERTERS}
 
 
 def read_samples(
@@ -42,14 +49,18 @@ def read_samples(
         kind = ending(path)
         if not kind and begins_with(path, b'{"'):
             kind = JSON_LINES
+        if source.documents and source.format == "chat" and (kind not in ROW_READERS or is_text_table(path, source)):
+            source = as_plain_text(source)
         if kind == JSON and source.format in JSON_READERS and _is_own_structure(path, source):
             yield from JSON_READERS[source.format](path)
         elif kind in ROW_READERS:
             yield from _read_rows(ROW_READERS[kind], path, name, source, position, note)
         elif source.format == "text" and kind in EXTRACTORS:
-            yield Sample(name, extract_text(path, note, is_legacy=source.is_legacy))
+            text = extract_text(path, note, is_legacy=source.is_legacy, uses_pdfium=source.rules.detects_layouts)
+            yield Sample(name, text)
         elif source.format == "text":
-            yield from read_documents(path, name, position, is_streamed=source.streaming)
+            encoding = encoding_of(path, source, note)
+            yield from read_documents(path, name, position, is_streamed=source.streaming, encoding=encoding)
         else:
             raise ConfigError(
                 f"{path} has no rows",
@@ -60,10 +71,37 @@ def read_samples(
         raise explain(path, error) from None
 
 
+def encoding_of(path: Path, source: SourceConfig, note: Note = ignore_note) -> str:
+    """See `find_encoding`. `note` receives the name of a detected encoding."""
+    if not source.rules.detects_layouts or source.hub is not None or ending(path) in _BINARY:
+        return ""
+    encoding = find_encoding(path, source.encoding, searched_bytes=BLOCK if source.streaming else SEARCHED_BYTES)
+    if encoding and not source.encoding:
+        note(f"text that is not UTF-8 is read as {encoding}; if that is wrong, use --encoding")
+    return encoding
+
+
+def as_plain_text(source: SourceConfig) -> SourceConfig:
+    """How a source of chats reads its documents."""
+    return replace(source, format="text", text_field="text", prompt_field=None, columns={}, documents=False)
+
+
+def is_text_table(path: Path, source: SourceConfig) -> bool:
+    """Whether a table in a source of chats holds plain text instead."""
+
+    def is_readable(reading: SourceConfig) -> bool:
+        with contextlib.suppress(ConfigError):
+            return isinstance(next(read_samples(path, path.name, reading), None), Sample)
+        return False
+
+    return not is_readable(replace(source, documents=False)) and is_readable(as_plain_text(source))
+
+
 def has_validation_rows(path: Path, source: SourceConfig) -> bool:
     """Whether a table has a validation split beside the split of `source`."""
-    with contextlib.suppress(OSError, UnicodeError, csv.Error):  # reading the samples reports it
-        reader = RowReader(source, lambda pick: ROW_READERS[ending(path)](path, pick, FilePosition()))
+    with contextlib.suppress(OSError, UnicodeError, csv.Error, ConfigError):  # reading the samples reports it
+        read = _with_options(ROW_READERS[ending(path)], path, source, ignore_note)
+        reader = RowReader(source, lambda pick: read(path, pick, FilePosition()))
         return "validation" in reader.splits
     return False
 
@@ -80,16 +118,28 @@ def _is_own_structure(path: Path, source: SourceConfig) -> bool:
 
 
 def _read_rows(
-    read: Callable[[Path, Pick, FilePosition], Iterator[Row]],
+    read: ReadRows,
     path: Path,
     name: str,
     source: SourceConfig,
     position: FilePosition,
     note: Note,
 ) -> Iterator[Sample | ConfigError]:
-    if read is read_csv:
-        read = partial(read_csv, is_always_quoted=source.is_legacy)
-    elif read is read_json:
-        read = partial(read_json, is_before_format_5=source.is_before_format_5)
+    read = _with_options(read, path, source, note)
     reader = RowReader(source, lambda pick: read(path, pick, FilePosition()))
     return reader.samples(read(path, reader.pick, position), name, note, on_joined=position.reset)
+
+
+def _with_options(read: ReadRows, path: Path, source: SourceConfig, note: Note) -> ReadRows:
+    if read is read_tables:
+        return read
+    encoding = encoding_of(path, source, note)
+    if read is read_json:
+        return partial(read_json, is_before_format_5=source.is_before_format_5, encoding=encoding)
+    named = {source.text_field, source.prompt_field or "", *source.columns.values()} - {"", "text"}
+    is_numbered = source.rules.detects_layouts and bool(named) and all(map(_COLUMN_NUMBER.fullmatch, named))
+    if is_numbered:
+        note("columns are named by number, so the table is read without a header")
+    if read is read_csv:
+        return partial(read_csv, is_always_quoted=source.is_legacy, encoding=encoding, is_numbered=is_numbered)
+    return partial(read_workbook, is_numbered=is_numbered)

@@ -23,7 +23,7 @@ from swarm.data.files.file_rows import PARQUET_ENDING, Pick, Row, read_parquet_m
 from swarm.data.files.json_rows import first_line_bytes, read_line_range
 from swarm.data.files.ranged_file import RangedFile
 from swarm.data.files.text_documents import split_text
-from swarm.data.sources.file_samples import JSON, JSON_LINES, ROW_READERS, read_samples
+from swarm.data.sources.file_samples import JSON, JSON_LINES, ROW_READERS, encoding_of, read_samples
 from swarm.data.sources.row_reader import RowReader
 from swarm.data.text.cell_values import Note
 from swarm.errors import ConfigError
@@ -101,7 +101,7 @@ class FileSections:
                 metadata = _footer(self._file)
                 reader.pick(metadata.schema.to_arrow_schema().names, str(self._file))
                 smallest = self.size // max(1, metadata.num_row_groups)
-            elif self.kind in (JSON, JSON_LINES, ".ndjson"):
+            elif self.kind in (JSON, JSON_LINES, ".ndjson") and not encoding_of(self._file.as_path(), self._source()):
                 smallest = first_line_bytes(self._file, reader.pick)
         return (reader, smallest) if smallest and not reader.joins_rows else None
 

@@ -14,14 +14,16 @@ from pathlib import Path
 
 from swarm.config import RunConfig, SourceConfig
 from swarm.data.base.sample import Sample
+from swarm.data.base.spread_sample import spread_sample
 from swarm.data.files.file_content import ending
 from swarm.data.files.local_files import LocalFiles
-from swarm.data.sources.file_samples import ROW_READERS, read_samples
+from swarm.data.sources.file_samples import ROW_READERS, is_text_table, read_samples
 from swarm.data.sources.shards import find_paths, find_shards
 from swarm.data.text.row_formats import MissingColumn, OtherFormat
 from swarm.errors import ConfigError, SwarmError
 
 FILES_PROBED, ROWS_PROBED = 32, 20
+PROSE = (".txt", ".md", ".markdown", ".rst", ".tex", ".html", ".pdf", ".docx")
 _ABOUT_THE_DATA = re.compile(r"(readme|licen[cs]e|notice|changelog|citation|dataset_infos?)([._-].*)?|chat\.html", re.I)
 _Reading = tuple[str, str]
 """(format, text_field)"""
@@ -37,6 +39,24 @@ def with_found_formats(run: RunConfig) -> RunConfig:
     if run.data is not None and first.format == "text":
         return replace(run, data=replace(run.data, text_field=first.text_field))
     return run.with_sources(found)
+
+
+def with_mixed_files(run: RunConfig) -> RunConfig:
+    """The run on both kinds, if its only source has documents and chats. A README or a script beside chats is no such
+    mix. Raises ConfigError if there are no files."""
+    ((name, source),) = run.named_sources().items()
+    if source.hub is not None or source.format not in ("text", "chat"):
+        return run
+    paths = [path for _, path in find_paths(source, LocalFiles()) if not _ABOUT_THE_DATA.fullmatch(path.name)]
+    tables = spread_sample((path for path in paths if ending(path) in ROW_READERS), FILES_PROBED)
+    probe = replace(source, streaming=True)
+    readings = [_reading_of(partial(read_samples, path, path.name, probe), source) for path in tables]
+    if source.format == "text":
+        is_mixed = ("chat", "text") in readings
+    else:
+        has_text = any(ending(path) in PROSE for path in paths) or any(is_text_table(path, probe) for path in tables)
+        is_mixed = has_text and any(readings)
+    return run.with_sources({name: replace(source, format="chat", documents=True)}) if is_mixed else run
 
 
 def holds_pairs(source: SourceConfig) -> bool:

@@ -90,6 +90,8 @@ class HeldOutRule:
     """The validation files. If there are any, they take the place of `percent`."""
     by_size: bool = False
     """Whether `percent` is a share of the size of plain text, instead of the number of its documents."""
+    is_mixed: bool = False
+    """Whether there may be plain text among rows with prompts."""
 
     @classmethod
     def of(
@@ -103,7 +105,7 @@ class HeldOutRule:
         """Raises the errors of `find_eval_shards`."""
         shards = find_eval_shards(source, cache=cache, files=files, warn=warn)
         by_size = source.rules.holds_out_by_size and not source.stdlib and shards is None
-        return cls(source.held_out_percent, source.is_legacy or source.stdlib, shards, by_size)
+        return cls(source.held_out_percent, source.is_legacy or source.stdlib, shards, by_size, source.documents)
 
     def pieces(self, sample: Sample) -> list[tuple[Sample, bool]]:
         """The parts of a non-empty sample, each with whether it is excluded from training."""
@@ -156,11 +158,12 @@ def _corrected_sides(shards: Sequence[ReadSamples], rule: HeldOutRule) -> dict[b
     sizes: dict[bytes, int] = {}
     num_bytes = 0
     for sample in (sample for read in shards for sample in read() if sample.text):
-        if sample.prompt:
+        if sample.prompt and not rule.is_mixed:
             return None
         size = utf8_size(sample.text)
         num_bytes += size
-        sizes[content_key(sample)] = size
+        if not sample.prompt:
+            sizes[content_key(sample)] = size
         if num_bytes > BALANCED_BYTES or len(sizes) > BALANCED_DOCUMENTS:
             return {}
     return balanced_sides(sizes, largest_whole=WHOLE_DOCUMENT_BYTES, percent=rule.percent)
@@ -170,7 +173,7 @@ def _split_by_size(shards: Sequence[ReadSamples], rule: HeldOutRule, sides: dict
     for read in shards:
         last = None
         for sample in (sample for sample in read() if sample.text):
-            side = sides.get(content_key(sample)) if sides else None
+            side = sides.get(content_key(sample)) if sides and not sample.prompt else None
             if side is None:
                 pieces = rule.pieces(sample)
             elif side is Side.BOTH:

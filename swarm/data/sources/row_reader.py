@@ -15,6 +15,7 @@ from swarm.data.files.named_splits import is_split_column, split_named
 from swarm.data.text.cell_values import Note, cell_text, is_verdict_column, normalise_key
 from swarm.data.text.chat_columns import LABELS
 from swarm.data.text.layouts import join_trees
+from swarm.data.text.loose_rows import with_usual_cells
 from swarm.data.text.row_formats import Columns, find_columns, to_sample
 from swarm.errors import ConfigError
 
@@ -86,6 +87,8 @@ class RowReader:
                 yield row
                 continue
             assert self._columns is not None
+            if self._source.rules.detects_layouts:
+                row = with_usual_cells(self._columns, row, note)
             sample: Sample | ConfigError
             try:
                 sample = to_sample(self._columns, row, where, name=f"{name}#{number}", task=name, note=note)

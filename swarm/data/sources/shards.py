@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from swarm.config import SourceConfig
-from swarm.config.data import FORMAT_4_KEYS, ConcatenatedSource
+from swarm.config.data import FORMAT_4_KEYS, LAYOUT_KEYS, ConcatenatedSource
 from swarm.data.base.sample import Sample
 from swarm.data.files.file_content import ending
 from swarm.data.files.file_offsets import FilePosition, KnownOffsets
@@ -157,7 +157,7 @@ def _beginning(shard: Shard) -> Shard:
 def _local_files(paths: list[NamedPath], source: SourceConfig, files: LocalFiles) -> list[ShardFile]:
     readings = files.readings(source)
     first = readings[0]
-    columns = "" if first == source else repr((first.text_field, first.prompt_field, first.columns))
+    columns = "" if first == source else repr((first.text_field, first.prompt_field, first.columns)) + first.encoding
     found = []
     for name, path in paths:
         file = ShardFile(name, stamp_of(path) + columns, partial(_read_file, path, name, readings))
@@ -230,6 +230,7 @@ def cache_settings(source: SourceConfig) -> dict[str, object]:
     settings = {key: value for key, value in vars(source).items() if not (source.is_legacy and key in FORMAT_4_KEYS)}
     if not source.commit:
         del settings["commit"]
+    settings = {key: value for key, value in settings.items() if value or key not in LAYOUT_KEYS}
     if source.is_before_format_5:
         return settings
     return settings | {"run_format": 6 if source.rules.holds_out_by_size else 5}

@@ -47,11 +47,12 @@ def measure_text(
 
     Raises ConfigError for text that cannot be read, and NetworkError."""
     share = 1.0
+    longest = 0
     lengths = array("Q")
     needs = array("Q")
 
     def read() -> Iterator[Sample]:
-        nonlocal share
+        nonlocal share, longest
         for source in run.named_sources().values():
             if source.hub is not None and not with_hub:
                 continue
@@ -60,7 +61,9 @@ def measure_text(
                 if size := utf8_size(sample.prompt + sample.text):
                     messages = sample.text.count('"role": ') if source.format == "chat" else 1
                     lengths.append(size)
-                    needs.append(size * MESSAGES_KEPT_TOGETHER // max(MESSAGES_KEPT_TOGETHER, messages))
+                    if sample.prompt or not source.documents:  # documents continue in further rows
+                        longest = max(longest, size)
+                        needs.append(size * MESSAGES_KEPT_TOGETHER // max(MESSAGES_KEPT_TOGETHER, messages))
                     yield from _excerpts(sample)
 
     excerpts = spread_sample(read(), SAMPLE_CHARS, size=lambda excerpt: len(excerpt.text))
@@ -70,7 +73,7 @@ def measure_text(
     total = sum(lengths) / share
     markers = documents * (1 + len(start_ids(tokenizer)))
     ratio = _tokens_per_byte(excerpts, tokenizer) + markers / max(1, total)
-    sizes = total, max(lengths, default=0), np.quantile(needs or [0], USUAL_SHARE, method="higher")
+    sizes = total, longest, np.quantile(needs or [0], USUAL_SHARE, method="higher")
     return TextSize(documents, *(round(float(size) * ratio) for size in sizes))
 
 

@@ -69,6 +69,7 @@ def held_out_rows(
     vocabulary: int,
     objective: str | None = None,
     sequences: int = MAX_ROWS_PER_SOURCE,
+    with_chats: bool = True,
     cache: Path | None = None,
     files: LocalFiles | None = None,
 ) -> dict[str, Batch]:
@@ -85,7 +86,8 @@ def held_out_rows(
         enough = 2 * sequences * settings.room_chars  # a row may be padded, and a document longer than one
         downloads = cache if source.hub is not None else None  # places in streamed files belong to the trainer
         stock = SampleSource(name, source, cache=downloads, files=files)
-        samples = [found.sample for found in sample_held_out(stock, count=sequences + 1, chars=enough + 1)]
+        held = sample_held_out(stock, count=sequences + 1, chars=enough + 1, without="" if with_chats else "chat")
+        samples = [found.sample for found in held]
         chosen = group_samples(samples, rng, shots=source.shots, room_chars=settings.room_chars)
         length = run.train.sequence_length
         tokens = special.for_source(source, tokenizer)
@@ -131,16 +133,21 @@ def held_out_chats(
         for name, source in run.named_sources().items()
         if source.format in CHAT_FORMATS
     )
-    found = {one.name: [json.loads(held.sample.text) for held in sample_held_out(one, count=most)] for one in sources}
+    found = {
+        one.name: [json.loads(held.sample.text) for held in sample_held_out(one, count=most, without="text")]
+        for one in sources
+    }
     return {name: chats for name, chats in found.items() if chats}
 
 
-def sample_held_out(source: SampleSource, *, count: int = 0, chars: float = 0) -> list[SplitSample]:
+def sample_held_out(source: SampleSource, *, count: int = 0, chars: float = 0, without: str = "") -> list[SplitSample]:
     """A random sample of the held-out set, in the order of its files: the fewest samples that are at least `count` and
-    have at least `chars` characters, or all. Exact copies count once. Raises the errors of `SampleSource.shards`."""
+    have at least `chars` characters, or all. Exact copies count once, and samples of the kind `without` not at all.
+    Raises the errors of `SampleSource.shards`."""
     if source.source.is_legacy:  # so that the results of its run stay comparable
         return _first_samples(_held(source), count, chars)
-    return _lowest_hashes(_in_pieces(_held(source)), count, chars)
+    held = (found for found in _held(source) if found.sample.kind != without)
+    return _lowest_hashes(_in_pieces(held), count, chars)
 
 
 def _first_samples(samples: Iterable[SplitSample], count: int, chars: float) -> list[SplitSample]:

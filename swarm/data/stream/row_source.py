@@ -16,7 +16,7 @@ from transformers import PreTrainedTokenizerBase
 
 from swarm.config import RunConfig, SourceConfig
 from swarm.config.data import CHAT_FORMATS, ConcatenatedSource
-from swarm.data.base.sample import CHAT, Sample, TrainingExample
+from swarm.data.base.sample import Sample, TrainingExample
 from swarm.data.base.seeded_rng import seeded_rng
 from swarm.data.base.text_stream import empty_source
 from swarm.data.examples.example_maker import make_example_maker
@@ -148,7 +148,7 @@ class SampleSource:
             return list(self._side(is_held_out=False))
         store = self.text_cache(self._cache)
         if store.path(COPY_ENDING).exists():
-            return SampleFile(store.path(COPY_ENDING), CHAT if is_chat else "")
+            return SampleFile(store.path(COPY_ENDING))
         samples, first, chars = self._side(is_held_out=False), list[Sample](), 0
         for sample in samples:
             first.append(sample)
@@ -156,7 +156,7 @@ class SampleSource:
             if is_chat and chars > CHAT_CHARS_IN_MEMORY:
                 with store.write(COPY_ENDING) as file:
                     file.writelines(encode_samples(chain(first, samples)))
-                return SampleFile(store.path(COPY_ENDING), CHAT)
+                return SampleFile(store.path(COPY_ENDING))
             if chars > CHARS_IN_MEMORY:
                 content = encode_samples(chain(first, samples))
                 return TextCopy(first, store.write_in_background(COPY_ENDING, content, SampleFile))

@@ -22,13 +22,15 @@ from typing import NamedTuple, Protocol
 
 import numpy as np
 
-from swarm.data.base.sample import Sample
+from swarm.data.base.sample import CHAT, Sample
 from swarm.data.base.seeded_rng import seeded_rng, shuffled_numbers
 from swarm.data.examples.few_shot import SampleGroup, group_samples
 from swarm.data.files.text_cache import CachedFile
 from swarm.data.sources.held_out_split import HeldOutRule
 from swarm.data.sources.shards import FIRST_ROWS, Shard
 
+_CHAT_MARK = b"\xff"
+"""Begins the record of a chat. No UTF-8 text has this byte."""
 _NUMBER = 8
 
 
@@ -36,9 +38,7 @@ class SampleFile:
     """Random access to documents or chats in a file. The file has NAME 0 TEXT of each, then the
     offset at which each ends, then their number, both as uint64."""
 
-    def __init__(self, path: Path, prompt: str = "") -> None:
-        """`prompt`: that of all samples, which is `CHAT` for chats."""
-        self._prompt = prompt
+    def __init__(self, path: Path) -> None:
         self._file = CachedFile(path)
         size = self._file.size
         count = int.from_bytes(self._file.read(size - _NUMBER, size), "little")
@@ -49,15 +49,17 @@ class SampleFile:
 
     def __getitem__(self, index: int, /) -> Sample:
         start = int(self._ends[index - 1]) if index else 0
-        name, _, text = self._file.read(start, int(self._ends[index])).decode().partition("\0")
-        return Sample(name, text, self._prompt)
+        record = self._file.read(start, int(self._ends[index]))
+        name, _, text = record.removeprefix(_CHAT_MARK).decode().partition("\0")
+        return Sample(name, text, CHAT if record.startswith(_CHAT_MARK) else "")
 
 
 def encode_samples(samples: Iterable[Sample]) -> Iterator[bytes]:
-    """The content of a `SampleFile` with the names and texts of the samples, which is all that differs."""
+    """The content of a `SampleFile` with these documents and chats."""
     ends, end = array("Q"), 0
     for sample in samples:
-        yield (record := f"{sample.name}\0{sample.text}".encode())
+        mark = _CHAT_MARK if sample.prompt else b""
+        yield (record := mark + f"{sample.name}\0{sample.text}".encode())
         end += len(record)
         ends.append(end)
     ends.append(len(ends))

@@ -30,8 +30,8 @@ _SPELLINGS = {
     _CALL: (_CALL, "tool_call"),
 }  # fmt: skip
 _ROLES = {spelling: role for role, spellings in _SPELLINGS.items() for spelling in spellings}
-_ROLE_KEYS = ("role", "from", "sender", "speaker", "author")
-_CONTENT_KEYS = ("content", "value", "text", "parts", "output", "refusal")
+ROLE_KEYS = ("role", "from", "sender", "speaker", "author")
+CONTENT_KEYS = ("content", "value", "text", "parts", "output", "refusal")
 _WEIGHT_KEYS = ("weight", "loss_weight", "train", "training", "label")
 _TEXT_PARTS = ("text", "input_text", "output_text", "refusal")
 _SPEAKER = re.compile(r"(?:\A\s*|\n\n)(Human|Assistant|USER|ASSISTANT|SYSTEM|FUNCTION RESPONSE): ")
@@ -43,8 +43,8 @@ def is_message(value: object) -> bool:
     if not isinstance(value, dict):
         return False
     keys = _by_key(value)
-    says = not keys.keys().isdisjoint((*_CONTENT_KEYS, "tool_calls", _CALL, "arguments"))
-    return says and normalise_key(_pop(keys, *_ROLE_KEYS, "type")) in _ROLES
+    says = not keys.keys().isdisjoint((*CONTENT_KEYS, "tool_calls", _CALL, "arguments"))
+    return says and normalise_key(_pop(keys, *ROLE_KEYS, "type")) in _ROLES
 
 
 def read_messages(items: Sequence[object], note: Note) -> list[Message]:
@@ -57,7 +57,7 @@ def read_messages(items: Sequence[object], note: Note) -> list[Message]:
                 do='write each as {"role": "user", "content": "..."}',
             )
         keys = _by_key(item)
-        role = _role(_pop(keys, *_ROLE_KEYS, "type"))
+        role = _role(_pop(keys, *ROLE_KEYS, "type"))
         new = _read_message(role, keys, note)
         if role == _CALL and messages and messages[-1]["role"] == "assistant":  # several calls of one turn
             messages[-1].setdefault("tool_calls", []).extend(new[0].get("tool_calls", []))
@@ -101,7 +101,7 @@ def _read_message(role: str, keys: dict[str, Any], note: Note) -> list[Message]:
     """One message, after the results of tools that its content holds."""
     message: Message = {"role": "assistant" if role == _CALL else role, "content": ""}
     results: list[Message] = []
-    contents = [keys.pop(key) for key in _CONTENT_KEYS if key in keys]
+    contents = [keys.pop(key) for key in CONTENT_KEYS if key in keys]
     content = next((content for content in contents if content not in ("", [])), "")
     if role == _CALL and "name" in keys and not content:
         keys = {"tool_calls": keys}
@@ -192,9 +192,9 @@ def _role(spelling: object) -> str:
     role = _ROLES.get(normalise_key(spelling))
     if role is None:
         raise ConfigError(
-            f"a message of {str(spelling)[:60]!r}",
+            "a message has no role" if spelling is None else f"a message of {str(spelling)[:60]!r}",
             why=f"the roles are {', '.join(_SPELLINGS)}",
-            do="rename the role, or leave the row out",
+            do="give it one of these roles, or leave the row out",
         )
     return role
 

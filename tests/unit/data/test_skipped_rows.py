@@ -47,7 +47,7 @@ def names(path: Path, warnings: list[str], **options: Any) -> list[str]:
     [
         (CUT, "line 3 is not JSON"),
         (b'{"text": 3}', "line 3: 'text' is not text"),
-        (b'{"text": ["x"]}', "it is a list"),
+        (b'{"text": ["x", 1]}', "it is a list"),
         (b'{"text": "caf\xe9"}', "line 3 is not UTF-8"),
         (b'{"words": "x"}', "line 3: no field 'text'"),
         (b"3", "line 3: no field 'text'"),

@@ -1,0 +1,72 @@
+"""Extracts the text of a PDF, and notices when the result is implausible."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import re
+import threading
+from io import BytesIO
+from pathlib import Path
+
+from swarm.data.files.file_content import read_whole
+from swarm.errors import ConfigError
+from swarm.host.installation import require
+
+SHORTEST_JUDGED_CHARS = 100
+_SPACED_LETTER = r"[A-Za-z\u00c0-\u06ff]"
+"""The scripts from Latin to Arabic, which put spaces between words."""
+_SYMPTOMS = {
+    "many characters are unknown": (r"[\x00-\x08\x0e-\x1f\ue000-\uf8ff\ufffd]", 0.05),
+    "the spaces between words are missing": (_SPACED_LETTER + "{30,}", 0.3),
+    "words are split into letters": (rf"(?:\b{_SPACED_LETTER} ){{6,}}", 0.3),
+    # these Hebrew and Arabic letters occur only at the end of a word
+    "words are reversed": (r"(?<!\S)[\u05da\u05dd\u05df\u05e3\u05e5\u0629]\w+", 0.05),
+}
+"""A pattern for each, and the share of the text from which it counts."""
+_PDFIUM_LOCK = threading.Lock()
+"""PDFium is not thread-safe, even for different documents."""
+
+
+def pdfium_pages(path: Path) -> list[str]:
+    require("pypdfium2", path.name)
+    import pypdfium2
+
+    pages = []
+    with _PDFIUM_LOCK:
+        try:
+            document = pypdfium2.PdfDocument(read_whole(path))
+        except pypdfium2.PdfiumError as error:
+            if error.err_code == pypdfium2.raw.FPDF_ERR_PASSWORD:
+                raise _protected(path) from None
+            raise
+        with contextlib.closing(document):
+            for page in document:
+                with contextlib.closing(page), contextlib.closing(page.get_textpage()) as text:
+                    pages.append(text.get_text_range())
+    # U+FFFE marks a word that was hyphenated at the end of a line
+    return [page.replace("\r\n", "\n").replace("\ufffe", "").strip() for page in pages]
+
+
+def pypdf_pages(path: Path) -> list[str]:
+    """As runs before format 6 read them."""
+    require("pypdf", path.name)
+    import pypdf
+
+    logging.getLogger("pypdf").setLevel(logging.CRITICAL)  # it logs each irregularity that it works around
+    reader = pypdf.PdfReader(BytesIO(read_whole(path)))
+    if reader.is_encrypted and not reader.decrypt(""):
+        raise _protected(path)
+    return [page.extract_text().strip() for page in reader.pages]
+
+
+def why_implausible(text: str) -> str:
+    """Empty if the text looks like language."""
+    for symptom, (pattern, share) in _SYMPTOMS.items():
+        if len(text) >= SHORTEST_JUDGED_CHARS and sum(map(len, re.findall(pattern, text))) > share * len(text):
+            return symptom
+    return ""
+
+
+def _protected(path: Path) -> ConfigError:
+    return ConfigError(f"{path} is protected by a password", do="save a copy without one")
