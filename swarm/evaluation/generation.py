@@ -19,7 +19,7 @@ from swarm.model.architecture import max_positions
 from swarm.model.objectives.sampling import SampledAnswer, cache_values, sample_answers
 from swarm.model.segment_support import longest_packed_row
 
-FIRST_BATCH_ROWS, BATCH_ROWS, PROMPT_TOKENS = 8, 32, 2_048
+FIRST_BATCH_ROWS, BATCH_ROWS, PROMPT_TOKENS = 8, 48, 2_048
 """An interrupted batch is lost, so the first one is small. The prompts of a batch share one forward pass"""
 CACHE_BYTES = 2**28
 """For keys and values, unless the caller knows how much memory is free"""
@@ -52,6 +52,7 @@ def generate_answers(
     examples: Sequence[Example],
     *,
     cache_bytes: float = CACHE_BYTES,
+    first_batch_rows: int = FIRST_BATCH_ROWS,
     between: Callable[[], None] = lambda: None,
 ) -> Iterator[Answer]:
     """The greedy answer to each example. A prompt that leaves no room for an answer loses its beginning.
@@ -63,7 +64,7 @@ def generate_answers(
     # batches are padded, and recurrent layers would read the padding
     if isinstance(model, LocalModel) and _is_causal(prompt_format) and longest_packed_row(model.module.config) != 0:
         tokens = cache_bytes / (torch.float32.itemsize * cache_values(model.module.config))
-    for batch in _batches([_fit(one, length) for one in examples], length, tokens):
+    for batch in _batches([_fit(one, length) for one in examples], length, tokens, first_batch_rows):
         between()
         found = []
         if len(batch) > 1 and isinstance(model, LocalModel):
@@ -95,10 +96,11 @@ def certain_answer(
         return None
     ids = example.sequences[0].tokens[0, len(example.prompt) :].tolist()
     stops = _stop_ids(prompt_format)
-    is_one_answer = len(ids) == len(log_probs) and ids[-1] in stops and stops.isdisjoint(ids[:-1])
-    if not (is_one_answer and all(value > math.log(0.5) for value in log_probs)):
+    # some templates continue after the stop token, for example with a newline
+    length = next((position for position, token in enumerate(ids, 1) if token in stops), 0)
+    if not (length and len(ids) == len(log_probs) and all(value > math.log(0.5) for value in log_probs[:length])):
         return None
-    return _decode(tokenizer, example, SampledAnswer(ids, -sum(log_probs)), stops)
+    return _decode(tokenizer, example, SampledAnswer(ids[:length], -sum(log_probs[:length])), stops)
 
 
 def _stop_ids(prompt_format: PromptFormat) -> set[int]:
@@ -114,9 +116,10 @@ def _fit(example: Example, length: int) -> Example:
     return replace(example, prompt=example.prompt[limit - length :], max_tokens=limit)
 
 
-def _batches(examples: Sequence[Example], length: int, tokens: float) -> Iterator[list[Example]]:
+def _batches(examples: Sequence[Example], length: int, tokens: float, first_rows: int) -> Iterator[list[Example]]:
     """Consecutive examples whose cache has at most `tokens`."""
-    batch, most = list[Example](), FIRST_BATCH_ROWS
+    batch: list[Example] = []
+    most = min(first_rows, BATCH_ROWS)
     for example in examples:
         larger = [*batch, example]
         prompt = max(len(one.prompt) for one in larger)

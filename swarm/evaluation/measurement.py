@@ -14,7 +14,14 @@ from swarm.data.base.batch import Batch, packed_batch
 from swarm.data.rewards.answers import exact_reward
 from swarm.data.rewards.reward import Completion, Reward, RewardRaised
 from swarm.evaluation.dataset import Dataset, Example, Subset
-from swarm.evaluation.generation import CACHE_BYTES, Answer, certain_answer, context_length, generate_answers
+from swarm.evaluation.generation import (
+    CACHE_BYTES,
+    FIRST_BATCH_ROWS,
+    Answer,
+    certain_answer,
+    context_length,
+    generate_answers,
+)
 from swarm.inference.generation import InferenceModel, PromptFormat
 from swarm.inference.local_model import LocalModel
 from swarm.model.chunked_loss import has_chunked_loss
@@ -52,6 +59,7 @@ class Measurement:
         *,
         reward: Reward | None = None,
         cache_bytes: float = CACHE_BYTES,
+        first_batch_rows: int = FIRST_BATCH_ROWS,
         on_progress: Callable[[int, int], None] = lambda done, total: None,
     ) -> None:
         """Add the missing outcomes of `subset`, in its order. `on_progress` is called before each forward pass, and may
@@ -76,7 +84,15 @@ class Measurement:
             if index in self.log_probs and isinstance(model, LocalModel)  # a pipeline reports only a row's mean
         }
         asked = [examples[index] for index in missing if not certain.get(index)]
-        answers = generate_answers(model, tokenizer, prompt_format, asked, cache_bytes=cache_bytes, between=between)
+        answers = generate_answers(
+            model,
+            tokenizer,
+            prompt_format,
+            asked,
+            cache_bytes=cache_bytes,
+            first_batch_rows=first_batch_rows,
+            between=between,
+        )
         for index in missing:
             answer = certain.get(index) or next(answers)
             self.answers[index] = answer._replace(reward=_reward_of(examples[index], answer, reward))

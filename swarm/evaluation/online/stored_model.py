@@ -132,12 +132,15 @@ class StoredModel:
         with held.model.get_output_embeddings().register_forward_pre_hook(lambda _, args: args[0][:, start - 1 : -1]):
             logits = held.stage.forward(values.to(self.device), **inputs)
         predicted = logits[0, :, : len(tokenizer)].argmax(1).tolist()
-        for position, wanted in enumerate(row.tokens[0, start:].tolist()):
+        reference = row.tokens[0, start:].tolist()
+        if ids_to_text(tokenizer, reference[-1:]).isspace():  # some templates add a newline after the stop token
+            reference.pop()
+        for position, wanted in enumerate(reference):
             if predicted[position] != wanted:
                 ids = tuple(predicted[: position + 1])
                 text = ids_to_text(tokenizer, ids) + "..."
                 return Answer(text, text, ids, reward=0.0)
-        return Answer(example.reference, example.reference, tuple(predicted), reward=1.0)
+        return Answer(example.reference, example.reference, tuple(reference), reward=1.0)
 
     def _forward(self, held: HeldModel, row: Batch, values: torch.Tensor) -> torch.Tensor:
         inputs = attention_inputs(row.segments, dtype=activation_dtype(held.model), device=self.device)
