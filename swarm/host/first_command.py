@@ -19,7 +19,6 @@ if TYPE_CHECKING:
 
 COMMAND_VARIABLE = "SWARM_COMMAND"
 """The command that the user typed. It is inherited by the `swarm peer` processes that the command starts"""
-COMMAND_FILE = "first-command.txt"
 FIRST_FORMAT_OF_START = 4
 """Earlier releases have recorded no command, and those before this format had only `swarm peer`"""
 

@@ -303,7 +303,7 @@ def _saved(
             why="a peer writes one each minute and when it leaves",
             do="try again in a minute, or give the address of a live peer with --initial-peers",
         )
-    if which in ("newest", "auto") and (len(saved.states) < run.fragments or load_result(run_folder, run) is None):
+    if which in ("newest", "auto") and (len(saved.states) < run.fragments or store.result_signature() is None):
         saved = Checkpoint(with_spares(saved.states, run_folder, numels=numels, num_buffers=num_buffers))
     for other in others:
         theirs = newest_in(RunStore(other).checkpoints) or Checkpoint([])

@@ -19,8 +19,8 @@ from typing import Any
 from swarm.errors import HomeError
 from swarm.events import Complete, Event, Progress
 from swarm.host.home import atomic_write
+from swarm.host.store.run_store import RunStore
 
-JOURNAL_FILE = "events.jsonl"
 JOURNAL_TAIL_BYTES = 65_536
 MAX_JOURNAL_BYTES = 32 * 10**6
 _LINE_START = re.compile(rb'\{"time": ([0-9]+(?:\.[0-9]+)?), "event": "(\w+)"')
@@ -31,7 +31,7 @@ class Journal:
 
     def __init__(self, folder: Path, *, warn: Callable[[str], None], clock: Callable[[], float] = time.time) -> None:
         """Appends to an existing file. `warn` is called once if the journal has to stop. `clock` returns Unix time."""
-        self.path = folder / JOURNAL_FILE
+        self.path = RunStore(folder).events.path
         self._warn, self._clock = warn, clock
         self._descriptor: int | None = None
         try:
@@ -117,7 +117,7 @@ def thinned_lines(lines: Sequence[bytes], max_bytes: int) -> list[bytes]:
 
 def last_progress(folder: Path) -> Progress | None:
     """The newest progress near the end of the journal in a run's folder."""
-    with contextlib.suppress(OSError), (folder / JOURNAL_FILE).open("rb") as file:
+    with contextlib.suppress(OSError), RunStore(folder).events.path.open("rb") as file:
         file.seek(max(0, file.seek(0, os.SEEK_END) - JOURNAL_TAIL_BYTES))
         for line in reversed(file.readlines()):
             with contextlib.suppress(ValueError, TypeError, KeyError):
@@ -130,7 +130,7 @@ def last_progress(folder: Path) -> Progress | None:
 def last_ending(folder: Path) -> Complete | None:
     """The summary in the journal in a run's folder, unless training went on after it."""
     ending = None
-    with contextlib.suppress(OSError), (folder / JOURNAL_FILE).open("rb") as file:
+    with contextlib.suppress(OSError), RunStore(folder).events.path.open("rb") as file:
         for line in file:
             if b'"event": "activity", "state": "training"' in line:
                 ending = None

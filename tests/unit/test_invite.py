@@ -13,7 +13,6 @@ import pytest
 from swarm.cli import identity, invite
 from swarm.config import AccessConfig, DataConfig, PeerConfig
 from swarm.errors import ConfigError
-from swarm.host.first_command import COMMAND_FILE
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.network.access.tickets import MAX_USES, decode, encode
@@ -34,7 +33,7 @@ def make_home(folder, *, join="invite", seed=b"\1" * 32, owner=None):
     with Home.open(folder) as home:
         home.replace_key(seed)
         run = dataclasses.replace(RUN, access=AccessConfig(owner=owner or Keypair(seed).peer_id, join=join))
-        (save_run(run, home) / COMMAND_FILE).write_text("start")
+        (save_run(run, home) / "first-command.txt").write_text("start")
         home.remember_join_maddrs([ADDRESS])
         home.remember([OTHER])
     return folder, run

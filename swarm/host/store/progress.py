@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import json
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -75,8 +74,7 @@ class StoredProgress:
 
 
 def read_progress(store: RunStore, run: RunConfig, *, is_quick: bool) -> StoredProgress:
-    schedule = store.schedule()
-    signature = store.result.read(lambda content: _result_signature(content, schedule))
+    signature = store.result_signature()
     newest = next(intact_checkpoints(store.checkpoints, run.fragments, is_quick=is_quick), None)
     states = newest.states if newest else []
     if newest is not None and (not newest.is_whole or signature is None):
@@ -87,23 +85,23 @@ def read_progress(store: RunStore, run: RunConfig, *, is_quick: bool) -> StoredP
     return replace(progress, has_signed_result=bool(signature))
 
 
-def _result_signature(content: bytes, schedule: Schedule) -> str | None:
-    """Empty for a proposal, and None if the owner has changed the run since."""
-    result = json.loads(content)
-    return str(result["signature"]) if result["amendment"] >= schedule.number else None
-
-
-def _with_spares(store: RunStore, held: list[StoredState], num_fragments: int, *, is_quick: bool) -> list[StoredState]:
-    """The choice of `with_spares` (train/storage/spare_disk.py), made from the headers."""
-    ranks = {state.fragment: (state.schedule.rollback_number, state.tokens) for state in held}
-    rollback = min(state.schedule.rollback_number for state in held)
+def newer_spares(store: RunStore, held: Mapping[int, tuple[int, int]], fragments: Iterable[int]) -> list[StoredState]:
+    """The spare copies of `fragments` that complete or update the held states, and are not older than a rollback. Only
+    their headers are checked. `held` has the rollback number and the tokens of each state."""
+    rollback = min((number for number, _ in held.values()), default=0)
     newer = []
-    for index in range(num_fragments):
+    for index in fragments:
         with contextlib.suppress(*UNREADABLE):
             spare = StoredState.read(store.spares / state_name(index))
             rank = spare.schedule.rollback_number, spare.tokens
-            if spare.fragment == index and rank > ranks.get(index, (rollback, -1)):
+            if spare.fragment == index and rank > held.get(index, (rollback, -1)):
                 newer.append(spare)
+    return newer
+
+
+def _with_spares(store: RunStore, held: list[StoredState], num_fragments: int, *, is_quick: bool) -> list[StoredState]:
+    ranks = {state.fragment: (state.schedule.rollback_number, state.tokens) for state in held}
+    newer = newer_spares(store, ranks, range(num_fragments))
     found = {state.fragment: state for state in held}
     for spare in newer:
         with contextlib.suppress(*UNREADABLE):

@@ -137,6 +137,13 @@ class RunStore:
             return self.amendment.read(lambda content: Schedule.of(json.loads(content)["changes"])) or Schedule()
         return Schedule()
 
+    def result_signature(self) -> str | None:
+        """Empty for a proposal. None if there is no result, or if the owner has changed the run since."""
+        found = self.result.read_dict() or {}
+        number = found.get("amendment")
+        is_current = isinstance(number, int) and number >= self.schedule().number
+        return str(found.get("signature", "")) if is_current else None
+
     def stopped_tokens(self) -> int:
         """What `save_stopped_tokens` has recorded for the newest amendment, or 0."""
         found = self.stopped_at.read_dict() or {}

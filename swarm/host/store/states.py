@@ -61,8 +61,7 @@ class StoredState:
         amendments = json.loads(metadata.get("course", "{}")).get("amendments")
         num_buffers = sum(name.startswith("buffer-") for name in header)
         names = ["weights", *(f"buffer-{index}" for index in range(num_buffers))]
-        offsets = [header[name]["data_offsets"] for name in names]
-        spans = [range(start + first, start + end) for first, end in offsets]
+        spans = [_span_of(header[name], start) for name in names]
         if max(span.stop for span in spans) > path.stat().st_size:
             raise ValueError(f"{path.name} is truncated")
         return cls(
@@ -117,6 +116,13 @@ def chunk_digest(data: bytes | memoryview, algorithm: str) -> bytes:
 def state_digest(fragment: int, version: int, tokens: int, content: bytes) -> str:
     """`content` is the digests of the chunks, followed by the canonical contributor history and control state."""
     return hashlib.sha256(b"swarm state\0" + struct.pack("<IQQ", fragment, version, tokens) + content).hexdigest()
+
+
+def _span_of(tensor: Mapping[str, Any], start: int) -> range:
+    first, end = tensor["data_offsets"]
+    if tensor["dtype"] != "F32" or tensor["shape"] != [(end - first) / 4]:
+        raise ValueError("a tensor is not a vector in fp32")
+    return range(start + first, start + end)
 
 
 def _compute_digest(path: Path) -> str:

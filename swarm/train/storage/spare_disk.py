@@ -17,6 +17,7 @@ from pathlib import Path
 
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import HomeError, StateError
+from swarm.host.store.progress import newer_spares
 from swarm.host.store.run_store import RunStore
 from swarm.network.wire.records import Tip
 from swarm.train.storage import state_file
@@ -46,19 +47,14 @@ def with_spares(
 ) -> list[GlobalState]:
     """`states`, completed and updated by the spare copies of the fragments in `numels`. Copies that are damaged or
     older than a rollback are skipped. It only reads, so the peer may be running."""
-
-    def progress(state: GlobalState) -> tuple[int, int]:
-        return state.control.changes.rollback_number, state.tokens
-
     found = {state.fragment: state for state in states}
-    rollback = min((state.control.changes.rollback_number for state in found.values()), default=0)
-    for index, numel in numels.items():
+    ranks = {index: (state.control.changes.rollback_number, state.tokens) for index, state in found.items()}
+    for spare in newer_spares(RunStore(run_folder), ranks, numels):
         with contextlib.suppress(StateError, OSError):
-            path = RunStore(run_folder).spares / f"fragment-{index:03d}.safetensors"
-            tip = state_file.read_tip(path)[1]
-            spare = state_file.read_state(path, fragment=index, tip=tip, numel=numel, num_buffers=num_buffers)
-            if progress(spare) > (progress(found[index]) if index in found else (rollback, -1)):
-                found[index] = spare
+            index, tip = state_file.read_tip(spare.path)
+            found[index] = state_file.read_state(
+                spare.path, fragment=index, tip=tip, numel=numels[index], num_buffers=num_buffers
+            )
     return [found[index] for index in sorted(found)]
 
 
