@@ -1,6 +1,6 @@
 """Converts an export to GGUF, the format of llama.cpp and Ollama.
 
-Families with Llama's layout are written with `gguf`, llama.cpp's Python library, one tensor at a time. All others need
+The `GGUF_FAMILIES` are written with `gguf`, llama.cpp's Python library, one tensor at a time. All others need
 llama.cpp's convert_hf_to_gguf.py, which is published only with its source.
 """
 
@@ -30,6 +30,7 @@ GGUF_FAMILIES = {
     "mistral": gguf.MODEL_ARCH.LLAMA,
     "qwen2": gguf.MODEL_ARCH.QWEN2,
     "qwen3": gguf.MODEL_ARCH.QWEN3,
+    "gpt_neox": gguf.MODEL_ARCH.GPTNEOX,
 }
 CONVERTER_SCRIPT = "convert_hf_to_gguf.py"
 GET_CONVERTER = "git clone --depth 1 https://github.com/ggml-org/llama.cpp, then add --converter llama.cpp"
@@ -92,10 +93,14 @@ def _why_converter_is_needed(config: Any, tokenizer: PreTrainedTokenizerBase) ->
         return f"it is a {config.model_type} model, and swarm itself converts {', '.join(GGUF_FAMILIES)}"
     rope = config.rope_parameters
     is_llama = GGUF_FAMILIES[config.model_type] == gguf.MODEL_ARCH.LLAMA
-    if rope["rope_type"] not in ("default", *(["llama3"] if is_llama else [])) or "partial_rotary_factor" in rope:
+    is_neox = config.model_type == "gpt_neox"
+    is_partial = "partial_rotary_factor" in rope and not is_neox
+    if rope["rope_type"] not in ("default", *(["llama3"] if is_llama else [])) or is_partial:
         return f"swarm itself does not convert its rotary embedding, {rope}"
-    if config.hidden_act != "silu":
+    if config.hidden_act != ("gelu" if is_neox else "silu"):
         return f"swarm itself does not convert its activation, {config.hidden_act}"
+    if is_neox and (config.tie_word_embeddings or not config.attention_bias):
+        return "swarm itself converts only GPT-NeoX models that have biases and an LM head of their own"
     return "" if pre_tokenizer_name(tokenizer) else "swarm itself does not convert its kind of tokenizer"
 
 
@@ -112,9 +117,14 @@ def _add_sizes(writer: gguf.GGUFWriter, config: Any) -> None:
     writer.add_embedding_length(config.hidden_size)
     writer.add_feed_forward_length(config.intermediate_size)
     writer.add_head_count(config.num_attention_heads)
+    writer.add_rope_freq_base(config.rope_parameters["rope_theta"])
+    if config.model_type == "gpt_neox":
+        writer.add_rope_dimension_count(int(_head_size(config) * config.rope_parameters["partial_rotary_factor"]))
+        writer.add_layer_norm_eps(config.layer_norm_eps)
+        writer.add_parallel_residual(config.use_parallel_residual)
+        return
     writer.add_head_count_kv(config.num_key_value_heads)
     writer.add_layer_norm_rms_eps(config.rms_norm_eps)
-    writer.add_rope_freq_base(config.rope_parameters["rope_theta"])
     for add in (writer.add_key_length, writer.add_value_length, writer.add_rope_dimension_count):
         add(_head_size(config))
 
@@ -150,6 +160,9 @@ def _write_tensors(writer: gguf.GGUFWriter, folder: Path, config: Any, dtype: to
         if family == gguf.MODEL_ARCH.LLAMA and name.split(".")[-2] in ("q_proj", "k_proj"):
             # transformers rotates the two halves of a head against each other, and llama.cpp adjacent values
             tensor = tensor.unflatten(0, (-1, 2, _head_size(config) // 2)).transpose(1, 2).flatten(0, 2)
+        elif name.split(".")[-2] == "query_key_value":
+            # transformers keeps the three together for each head, and llama.cpp all heads of each
+            tensor = tensor.unflatten(0, (-1, 3, _head_size(config))).transpose(0, 1).flatten(0, 2)
         writer.write_tensor_data(tensor.contiguous().view(torch.uint8).numpy())
 
 

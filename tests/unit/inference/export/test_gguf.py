@@ -10,7 +10,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import gguf
 import pytest
 import torch
-from transformers import AutoModelForCausalLM
+from transformers import AutoModelForCausalLM, GPTNeoXConfig
 
 from swarm.cli import export
 from swarm.inference.opened_model import open_model
@@ -94,6 +94,20 @@ def test_a_quantized_file_keeps_the_metadata_and_approximates_the_weights(tmp_pa
     loaded = AutoModelForCausalLM.from_pretrained(tmp_path, gguf_file="small.gguf", dtype=torch.float32).state_dict()
     for name, weight in model.state_dict().items():
         assert (loaded[name] - weight).norm() <= error * weight.norm(), name
+
+
+def test_the_fused_attention_of_pythia_is_sorted_into_queries_keys_and_values(tmp_path):
+    """transformers cannot read this family from GGUF."""
+    tokenizer = letter_tokenizer()
+    sizes = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
+    model = AutoModelForCausalLM.from_config(GPTNeoXConfig(vocab_size=len(tokenizer), **sizes))
+    model.gpt_neox.layers[0].attention.query_key_value.bias.data = torch.arange(48.0)
+    hf_folder.export(model, tokenizer, tmp_path / "model")
+    write_gguf(tmp_path / "model", tmp_path / "model.gguf", name="tiny", dtype=torch.float32)
+    reader = gguf.GGUFReader(tmp_path / "model.gguf")
+    tensors = {tensor.name: tensor.data for tensor in reader.tensors}
+    assert tensors["blk.0.attn_qkv.bias"][::8].tolist() == [0, 24, 8, 32, 16, 40] and "output.weight" in tensors
+    assert reader.fields["gptneox.rope.dimension_count"].contents() == 2
 
 
 def test_llama_cpp_cannot_replace_the_date_in_a_template(tmp_path):
