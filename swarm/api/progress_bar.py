@@ -39,7 +39,7 @@ class ProgressBar:
             self._bar = None
 
     def _show(self, now: Progress) -> None:
-        tokens = min(max(now.trained_tokens, now.swarm_tokens), now.total_tokens)
+        tokens = min(now.swarm_tokens, now.total_tokens)
         if self._bar is None:
             layout = "{percentage:3.0f}%|{bar}| {n_fmt}/{total_fmt} tokens [{remaining}{postfix}]"
             self._bar = tqdm(total=now.total_tokens, initial=tokens, unit_scale=True, bar_format=layout)

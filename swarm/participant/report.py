@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Protocol
 
@@ -11,6 +10,7 @@ import psutil
 
 from swarm.averaging.averager import Averager
 from swarm.averaging.state import scaling
+from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
 from swarm.events import Activity, Contributors, Event, Progress, Warning
 from swarm.network.network import Network
@@ -63,7 +63,9 @@ class ProgressReporter:
             progress = dataclasses.replace(progress, stages=stage_texts(own, others.values(), node.blocks))
             amended = run if averager is None else averager.changes().applied_to(run)
             total, adaptive = amended.train.total_tokens, amended if run.averaging.adaptive else None
-            yield with_outlook(progress, statuses.values(), total=total, is_stuck=bool(missing), adaptive=adaptive)
+            is_stuck = bool(missing) or (averager is not None and averager.awaits_round())
+            believed = believed_statuses(run, averager.states() if averager else [], others)
+            yield with_outlook(progress, [own, *believed], total=total, is_stuck=is_stuck, adaptive=adaptive)
         names = new_names(statuses.items(), self._names)
         if names:
             self._names |= set(names)
@@ -96,6 +98,8 @@ class ProgressReporter:
             return Activity("waiting", f"for {awaited}")
         if activity := trainer.waiting or trainer.scoring:
             return activity
+        if node.averager is not None and node.averager.awaits_round():
+            return Activity("waiting", "for an overdue round")
         if is_idle:
             return Activity("waiting", "for a peer that holds only earlier layers: only such peers send work here")
         if own.serving and own.serving[0] > 0 and not trainer.tokens and not own.speed:
@@ -105,28 +109,37 @@ class ProgressReporter:
         return Activity("training")
 
 
+def believed_statuses(run: RunConfig, states: Sequence[GlobalState], others: Mapping[str, Status]) -> list[Status]:
+    """The statuses whose pending tokens and speed count for the time left. In an open run, these are the contributors
+    to this peer's `states`, and the peers of other stages, whose commits it does not see."""
+    held = {state.fragment for state in states}
+    return [
+        status
+        for peer_id, status in others.items()
+        if run.trusts(peer_id)
+        or any(peer_id in state.credit for state in states)
+        or (len(held) < run.fragments and held.isdisjoint(status.held()))
+    ]
+
+
 def with_outlook(
-    progress: Progress, statuses: Collection[Status], *, total: int, is_stuck: bool, adaptive: RunConfig | None = None
+    progress: Progress, statuses: Sequence[Status], *, total: int, is_stuck: bool, adaptive: RunConfig | None = None
 ) -> Progress:
-    """Add the run's progress and remaining time. `statuses` includes this peer, and `total` is the run's length in
-    tokens. `is_stuck`: a fragment has no holder, so the measured speeds are stale. `adaptive`: the run, if it
-    counts progress, which grows more slowly than the tokens of several peers."""
-    committed, pending = Counter[int](), defaultdict[int, list[int]](list)
-    for status in statuses:
-        for index, (tip, tokens) in enumerate(zip(status.tips, status.pending, strict=False)):
-            if tip is not None:
-                committed[index] = max(committed[index], tip.tokens)
-                pending[index].append(tokens)
-    coming = {
-        i: round(scaling.pending_progress(adaptive, each)) if adaptive else sum(each) for i, each in pending.items()
-    }
-    trained = max(progress.swarm_tokens, min((committed[index] + coming[index] for index in committed), default=0))
-    speed = 0.0 if is_stuck else progress.tokens_per_s
+    """Add the remaining time. `statuses` begins with this peer's, and `total` is the run's length in tokens. If
+    training `is_stuck`, the measured speeds are stale. `adaptive` is the run if it counts progress, which grows more
+    slowly than the tokens of several peers."""
+    expected = []
+    for index, tip in statuses[0].held().items():  # the tips of other peers are only claims
+        pending = [tokens for status in statuses for tokens in status.pending[index : index + 1]]
+        coming = round(scaling.pending_progress(adaptive, pending)) if adaptive else sum(pending)
+        expected.append(min(total, tip.tokens + coming))
+    trained = max(progress.swarm_tokens, min(expected, default=0))
+    speed = 0.0 if is_stuck else sum(status.tokens_per_s for status in statuses)
     speeds = [status.tokens_per_s for status in statuses if status.tip(0) is not None]
     progress_per_s = speed * scaling.efficiency(adaptive, speeds) if adaptive else speed
     return dataclasses.replace(
         progress,
-        tokens_per_s=speed,
+        tokens_per_s=0.0 if is_stuck else progress.tokens_per_s,
         trained_tokens=trained,
         total_tokens=total,
         seconds_left=round(max(0, total - trained) / progress_per_s, 1) if speed else None,

@@ -177,7 +177,7 @@ def outlook_fields(status: UiState) -> list[str]:
     if now is None or not now.total_tokens:
         return []
     left = [f"about {format_time_left(now.seconds_left)} left"] if now.seconds_left else []
-    return [f"{min(100, 100 * now.trained_tokens // now.total_tokens)} % done", *left]
+    return [f"{min(100, 100 * now.swarm_tokens // now.total_tokens)} % done", *left]
 
 
 def validation_line(result: Validation) -> str:
@@ -293,7 +293,7 @@ def status_line(status: UiState, wall_time: float | None = None) -> str:
         [
             f"round {status.version}",
             f"loss {now.loss:.3f}",
-            f"tokens {format_count(max(now.trained_tokens, now.swarm_tokens))} (mine {format_count(now.tokens)})",
+            f"tokens {format_count(now.swarm_tokens)} (mine {format_count(now.tokens)})",
             f"{format_count(now.tokens_per_s)} tok/s",
             f"peers {now.peers}",
             f"up {format_bytes(now.bytes_sent)}",

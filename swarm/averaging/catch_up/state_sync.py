@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from swarm.averaging.catch_up.departure import Departures, KeepHistory
 from swarm.averaging.catch_up.download import DownloadTarget, StateShape, download, newest_manifest
 from swarm.averaging.catch_up.reconcile import UNANSWERED_RETRY_S, reconcile_with
-from swarm.averaging.catch_up.tips import ATTEST_S, TIP_RETRY_S, choose_tip
+from swarm.averaging.catch_up.tips import ATTEST_S, TIP_RETRY_S, AttestedTip, choose_tip
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import Reconciliation
@@ -163,7 +163,8 @@ class Synchroniser:
         problem: StateError | None = None
         failed: Counter[str] = Counter()
         for _ in range(DOWNLOAD_ATTEMPTS):
-            manifest, donors = await self._choose(shape, failed, source)
+            manifest, attested = await self._choose(shape, failed, source)
+            donors = attested.peers
             if better_than is not None and not outranks(manifest.tokens, manifest.digest, better_than):
                 return None
             if not await before(manifest, donors):
@@ -171,6 +172,10 @@ class Synchroniser:
             wanted = DownloadTarget(shape.fragment, manifest.digest, shape.numel, shape.num_buffers)
             try:
                 state = await download(self._context.endpoint, wanted, donors)
+                # only now, since anybody can claim a version that this peer then refuses
+                if len(donors) == 1 and attested.num_holders > 1:
+                    text = f"fragment {shape.fragment}: only one peer knows version {manifest.version}"
+                    self._context.emit(Warning(f"{text}; it is used, since no peer has more tokens"))
                 return state, donors
             except StateError as error:  # the swarm replaced this version during the download: take a newer one
                 log.info("download of fragment %d: %s", shape.fragment, error)
@@ -232,7 +237,7 @@ class Synchroniser:
 
     async def _choose(
         self, shape: StateShape, failed: Counter[str], source_wanted: str | None
-    ) -> tuple[Manifest, list[str]]:
+    ) -> tuple[Manifest, AttestedTip]:
         """The newest tip of one peer, attested by a second one if there is one, and the peers that know it, that peer
         first. Of peers with the same tip, the one that has `failed` least is asked. Raises StateError."""
         index, endpoint = shape.fragment, self._context.endpoint
@@ -270,11 +275,4 @@ class Synchroniser:
             raise StateError(f"fragment {index}: no peer answers with its newest version", why=problem)
         if found.num_holders == 1:
             self.attested_by_one = True
-        elif len(found.peers) == 1:
-            self._context.emit(
-                Warning(
-                    f"fragment {index}: only one peer knows version {found.tip.version}; it is used, since no peer has"
-                    " more tokens"
-                )
-            )
-        return manifests[found.tip.digest], found.peers
+        return manifests[found.tip.digest], found

@@ -137,12 +137,24 @@ def test_the_outlook_of_an_adaptive_run_is_in_progress_not_in_tokens() -> None:
 def test_tokens_that_wait_for_a_round_count_towards_the_end() -> None:
     tip = Tip(version=1, tokens=1000, digest="a" * 64)
     statuses = [
-        Status(run_id="run-" + "0" * 12, name="", role="trainer", heads=tips, pending=pending)
+        Status(run_id="run-" + "0" * 12, name="", role="trainer", heads=tips, pending=pending, tokens_per_s=50 / 3)
         for tips, pending in [([tip, tip], [300, 300]), ([None, tip], [0, 200]), ([tip, None], [200, 0])]
     ]
     now = report.Progress(tokens=0, swarm_tokens=1000, loss=1.0, tokens_per_s=50.0, peers=3)
     going, stuck = (report.with_outlook(now, statuses, total=2000, is_stuck=one) for one in (False, True))
     assert (going.trained_tokens, going.seconds_left, stuck.tokens_per_s, stuck.seconds_left) == (1500, 10, 0, None)
+
+
+def test_the_claims_of_a_stranger_change_neither_progress_nor_the_time_left():
+    honest = holding(0, 1, 2, 3, tokens_per_s=5.0)
+    claims = {"heads": [Tip(version=99, digest="b" * 64, tokens=10**9)] * 4, "pending": [10**9] * 4}
+    stranger = honest.model_copy(update={**claims, "tokens_per_s": 1e9})
+    run = SimpleNamespace(fragments=4, trusts=lambda peer_id: False)
+    states = [SimpleNamespace(fragment=index, credit={"ada": 7}) for index in range(4)]
+    believed = report.believed_statuses(run, states, {"ada": honest, "stranger": stranger})
+    now = report.Progress(tokens=0, swarm_tokens=7, loss=1.0, tokens_per_s=1e9, peers=3)
+    found = report.with_outlook(now, [honest, *believed], total=107, is_stuck=False)
+    assert (found.trained_tokens, found.seconds_left) == (7, 10)
 
 
 def test_status_names_the_peer_that_loads_the_missing_layers() -> None:

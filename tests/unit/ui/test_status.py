@@ -121,4 +121,9 @@ def test_a_complete_run_has_no_time_left(run):
 
 
 def test_progress_never_passes_100_percent(run):
-    assert "100 % done" in headline(reduced(dataclasses.replace(run.progress(), trained_tokens=150, total_tokens=100)))
+    assert "100 % done" in headline(reduced(dataclasses.replace(run.progress(), swarm_tokens=150, total_tokens=100)))
+
+
+def test_uncommitted_tokens_are_no_progress(run):
+    stalled = dataclasses.replace(run.progress(), swarm_tokens=10_644, trained_tokens=70_804, total_tokens=40_108)
+    assert "26 % done" in headline(reduced(stalled))
