@@ -91,3 +91,8 @@ def test_drawn_schedules_have_every_lie_and_amendment() -> None:
     assert {fault.lie for fault in faults if isinstance(fault, Infiltrate)} == set(LIES)
     assert {fault.kind for fault in faults if isinstance(fault, Amend)} == {"set", "rollback", "stop"}
     assert {(schedule.adaptive, schedule.liar) for schedule in schedules} >= {(True, False), (False, True)}
+
+
+def test_a_version_that_a_stranger_claims_is_not_announced_as_used():
+    outcome = outcome_of(newest(Crash(25.0, 2, 0, None), liar=True))
+    assert not outcome.problem and not [text for text in outcome.warnings if "it is used" in text]
