@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import random
 import secrets
 import tempfile
 import time
@@ -38,10 +39,13 @@ from swarm.network.wire.records import Status, Tip
 from swarm.network.wire.relay_address import relay_in
 from swarm.network.wire.timeouts import wait_for
 from swarm.participant.access_file import guest_ticket
+from swarm.participant.layer_exchange import ask_blocks
+from swarm.participant.stage_map import Blocks
 
 FORGET_S = 60.0
 """a peer that has been silent for longer is not shown"""
 TRIES = 8
+LAYER_SOURCES = 3
 RECOUNT_S, RECOUNT_LARGE_S = 15.0, 60.0
 """pauses between two counts of the DHT's records, in a swarm with one neighbourhood and in a larger one"""
 
@@ -88,6 +92,7 @@ class Observer:
         self._count: PeerCount | None = None
         self._counting: concurrent.futures.Future[None] | None = None
         self._recount_at = 0.0
+        self._blocks: Blocks = []
         self.notes: list[str] = []
         """notes for the user about the fetched states"""
         self._relay = chosen_relay(home or default_home(), relay_in(initial_peers))
@@ -171,6 +176,16 @@ class Observer:
         """Tokens trained by each contributor, as reported by the holders. Refreshed every half minute."""
         self._network.run(self._credit.refresh({}))
         return self._credit.of_model({})
+
+    def blocks(self) -> Blocks:
+        """The blocks of each fragment, for display. Empty until one of the holders has told them."""
+        if not self._blocks:
+            holders = [peer_id for peer_id, status in self._network.directory.alive().items() if status.held()]
+            for peer_id in random.sample(holders, min(len(holders), LAYER_SOURCES)):
+                self._blocks = self._network.run(ask_blocks(self._network.endpoint, peer_id, self.run.fragments))
+                if self._blocks:
+                    break
+        return self._blocks
 
     async def _start(self, initial_peers: list[str], run_id: str | None, timeout_s: float) -> RunConfig:
         network = self._network

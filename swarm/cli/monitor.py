@@ -1,7 +1,8 @@
-"""swarm monitor: show a run's peers, their contributions, each fragment's newest version, speed and loss.
+"""swarm monitor: show a run's peers, their layers and contributions, each fragment's newest version, speed and loss.
 
     swarm monitor                                       the run of your peer
     swarm monitor --initial-peers /ip4/203.0.113.7/...  any run
+    swarm monitor --html public/index.html              a page to publish
 
 Peers are counted from their records in the DHT: exactly up to about 2,000, with an error bar beyond. The monitor itself
 is not counted and serves nothing. Ends with Ctrl+C; for cron and scripts there are --once, --json and --min-peers (exit
@@ -16,9 +17,11 @@ import shutil
 import sys
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from swarm.host.program import CommandParser, add_join_timeout, guarded, start
+from swarm.participant.stage_map import Blocks, HeldStage, describe_stages, format_stage, held_stages
 from swarm.ui.count_history import CountHistory
 
 if TYPE_CHECKING:
@@ -27,6 +30,7 @@ if TYPE_CHECKING:
 COLUMNS = "{:<16} {:<10} {:>7} {:>7} {:>7} {:>7} {:>6} {:>6}  {}"
 WIDTH_WITH_IDS = 128
 MAX_PEER_ROWS = 64
+STAGES_WIDTH = 79
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -38,17 +42,24 @@ def watch(options: argparse.Namespace) -> int:
     from swarm.host.home import Home
     from swarm.host.saved_run import saved_run
     from swarm.observer import Observer  # imports torch: --help must not wait for it
+    from swarm.ui.public_page import PublicPage, check_page_path
 
+    html = getattr(options, "html", None)  # programs for earlier releases pass options without it
+    if html is not None:
+        check_page_path(html)
     peers, run_id = options.initial_peers, options.run_id
     if not peers:
         home = Home.open(options.home, exclusive=False)
         peers, run_id = [*home.join_maddrs, *home.address_book], saved_run(home, run_id).run_id
     with Observer(peers, run_id=run_id, home=options.home, join_timeout_s=options.join_timeout_s) as observer:
+        page = None if html is None else PublicPage(html, observer.run)
         observer.ask_everybody(at_least=max(1, options.min_peers))
         history = CountHistory()
         try:
             while True:
                 view = show(observer, options, history)
+                if page is not None:
+                    page.write(view, stages_of(observer.seen(), observer.run.fragments), observer.blocks())
                 if view["peers"] < options.min_peers:
                     print(f"{view['peers']} peers, fewer than {options.min_peers}", file=sys.stderr)
                     return 1
@@ -62,13 +73,14 @@ def watch(options: argparse.Namespace) -> int:
 
 def show(observer: Observer, options: argparse.Namespace, history: CountHistory | None = None) -> dict[str, Any]:
     size, seen, run = observer.size(), observer.seen(), observer.run
-    view = summary(run.run_id, seen, num_fragments=run.fragments, credit=observer.credit(), size=size)
+    blocks = observer.blocks()
+    view = summary(run.run_id, seen, num_fragments=run.fragments, credit=observer.credit(), size=size, blocks=blocks)
     if options.json:
         print(json.dumps(view), flush=True)
     else:
         clear = "\x1b[H\x1b[J" if sys.stdout.isatty() and not options.once else ""
         is_narrow = sys.stdout.isatty() and shutil.get_terminal_size().columns < WIDTH_WITH_IDS
-        lines = table(view, seen, ids=not is_narrow)
+        lines = table(view, seen, ids=not is_narrow, blocks=blocks)
         if history is not None:
             history.add(view["time"], view["peers"])
             lines[1:1] = history.lines(encoding=sys.stdout.encoding or "ascii")
@@ -83,6 +95,7 @@ def summary(
     num_fragments: int,
     credit: Mapping[str, int] = {},
     size: SwarmSize | None = None,
+    blocks: Blocks = (),
 ) -> dict[str, Any]:
     """What --json prints. Its keys are a contract; `tokens` are those in committed rounds. A peer's `versions` and
     `digests` have an entry for each fragment, null for those that it does not hold. `contributors` are all peers that
@@ -129,22 +142,33 @@ def summary(
         "peers_error": 0 if size is None else size.error,
         "answering": len(alive),
         "time": round(time.time(), 1),
+        "stages": [
+            {"layers": format_stage(stage.fragments, blocks), "fragments": list(stage.fragments), "names": stage.names}
+            for stage in stages_of(seen, num_fragments)
+        ],
     }
 
 
-def table(view: dict[str, Any], seen: Sequence[Seen], *, ids: bool = True) -> list[str]:
+def stages_of(seen: Sequence[Seen], num_fragments: int) -> list[HeldStage]:
+    statuses = [peer.status for peer in seen if peer.alive and not peer.status.is_dormant]
+    return held_stages(((status.name, status.held()) for status in statuses), num_fragments)
+
+
+def table(view: dict[str, Any], seen: Sequence[Seen], *, ids: bool = True, blocks: Blocks = ()) -> list[str]:
     """The summary as text. Names come from other peers, so control characters are replaced. `ids`: with the peers'
     ids."""
+    from swarm.ui.peer_summary import format_peer_count
+    from swarm.ui.status import fold_fields
     from swarm.units import format_count, printable
 
     loss = "?" if view["loss"] is None else f"{view['loss']:.3f}"
-    peers, error = f"{view['peers']:,}", view["peers_error"]
-    peers += " or more" if error is None else f" +-{error:,}" if error else ""
+    peers = format_peer_count(view["peers"], view["peers_error"])
+    holds = "layers" if blocks else "holds"
     lines = [
         f"run {view['run_id']}  peers {peers}  tokens {format_count(view['tokens'])}"
         f"  {format_count(view['tokens_per_s'])} tok/s  loss {loss}",
         "",
-        COLUMNS.format("peer", "role", "holds", "tokens", "credit", "tok/s", "loss", "heard", "peer id" * ids).rstrip(),
+        COLUMNS.format("peer", "role", holds, "tokens", "credit", "tok/s", "loss", "heard", "peer id" * ids).rstrip(),
     ]
     credit = {row["peer_id"]: row["tokens"] for row in view["contributors"]}
     for peer in seen[:MAX_PEER_ROWS]:
@@ -155,7 +179,7 @@ def table(view: dict[str, Any], seen: Sequence[Seen], *, ids: bool = True) -> li
             COLUMNS.format(
                 printable(status.name, max_chars=16),
                 role,
-                span(status.held(), len(view["fragments"])),
+                span(status.held(), len(view["fragments"]), blocks),
                 format_count(status.tokens),
                 format_count(credit.get(peer.peer_id, 0)),
                 format_count(status.tokens_per_s),
@@ -170,24 +194,30 @@ def table(view: dict[str, Any], seen: Sequence[Seen], *, ids: bool = True) -> li
         lines.append(f"speed, loss and holders are those of the {view['answering']:,} that answer the monitor")
     if not seen:
         lines.append("no peer has answered yet")
+    stages = describe_stages(stages_of(seen, len(view["fragments"])), blocks)
+    lines += ["", *fold_fields("  ".join(stages), STAGES_WIDTH).splitlines()]
     lines += ["", "fragment  version  holders  at this version  digest"]
     for fragment in view["fragments"]:
         index, digest = fragment["fragment"], fragment["digest"]
+        layers = format_stage([index], blocks) if blocks else ""
         if digest is None:
-            lines.append(f"{index:>8}  no peer holds it")
+            lines.append(f"{index:>8}  no peer holds {layers or 'it'}")
             continue
         current = sum(digest in peer["digests"][index : index + 1] for peer in view["peer_list"])
-        lines.append(f"{index:>8}  {fragment['version']:>7}  {fragment['holders']:>7}  {current:>15}  {digest[:16]}")
+        row = f"{index:>8}  {fragment['version']:>7}  {fragment['holders']:>7}  {current:>15}  {digest[:16]}  {layers}"
+        lines.append(row.rstrip())
     return lines
 
 
-def span(held: Iterable[int], num_fragments: int) -> str:
-    """Fragments that a peer holds: "all", "1-2", "3", "-" for none."""
+def span(held: Iterable[int], num_fragments: int, blocks: Blocks = ()) -> str:
+    """The layers that a peer holds, or without `blocks` its fragments: "all", "1-2", "3", "-" for none."""
     known = sorted(index for index in held if index < num_fragments)
     if not known:
         return "-"
     if len(known) == num_fragments:
         return "all"
+    if blocks:
+        known = [block + 1 for index in known for block in range(*blocks[index])]
     first, last = known[0], known[-1]
     if last - first + 1 > len(known):  # honest peers hold consecutive fragments, but a status may claim anything
         return f"{len(known)} of them"
@@ -206,6 +236,12 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--run-id", metavar="ID", help="which run, if several share one network")
     parser.add_argument("--once", action="store_true", help="print once and exit")
     parser.add_argument("--json", action="store_true", help="print one JSON object per update")
+    parser.add_argument(
+        "--html",
+        type=lambda text: Path(text).expanduser(),
+        metavar="FILE",
+        help="also write a static page at each update, without addresses, text or keys",
+    )
     parser.add_argument("--min-peers", type=int, default=0, metavar="N", help="exit with code 1 below N peers")
     parser.add_argument("--interval", type=float, default=3.0, metavar="S", help="seconds between updates (3)")
     add_join_timeout(parser)

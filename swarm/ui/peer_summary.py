@@ -24,3 +24,10 @@ def mean_reported_loss(losses: Iterable[float | None]) -> float | None:
     """The mean loss of the peers that report one; None if none does."""
     known = [loss for loss in losses if loss is not None]
     return sum(known) / len(known) if known else None
+
+
+def format_peer_count(peers: int, error: int | None) -> str:
+    """`error` is as in `SwarmSize`."""
+    if error is None:
+        return f"{peers:,} or more"
+    return f"{peers:,} +-{error:,}" if error else f"{peers:,}"

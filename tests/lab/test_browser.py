@@ -16,6 +16,7 @@ from swarm.network.access.tickets import decode
 from tests.unit.inference.test_result_page import served_result
 from tests.unit.test_invite import make_home
 from tests.unit.ui.test_page import make_page, peer
+from tests.unit.ui.test_public_page import HOSTILE_NAMES, write_page
 
 pytestmark = [pytest.mark.lab, pytest.mark.skipif(not shutil.which("chromium"), reason="there is no chromium")]
 HTML = "<img src=x onerror=document.write(1)>"
@@ -46,7 +47,8 @@ def test_a_swarm_fits_a_phone_and_no_text_is_html(browser, count):
         expect(tab.get_by_role("log")).to_contain_text(HTML)
         tab.get_by_text("Diagnostics").click()
         expect(tab.get_by_role("heading", name="no peer holds layers 3-4")).to_contain_text(f"{count} peer")
-        expect(tab.get_by_role("cell", name="layers 1-2")).to_have_count(min(count, 100))
+        for table in ("#contributors", "#peers"):
+            expect(tab.locator(table).get_by_role("cell", name="layers 1-2")).to_have_count(min(count, 100))
         expect(tab.get_by_role("progressbar", name="done")).to_have_js_property("value", 0.25)
         assert tab.locator("img").count() == 0 and tab.evaluate("document.documentElement.scrollWidth") == 360
 
@@ -170,3 +172,14 @@ def test_a_served_model_shows_its_answers_and_is_compared(browser, tmp_path, wid
         tab.get_by_role("button", name="Ask").click()
         expect(tab.locator("#replies pre")).to_have_text(["old", "new"])
         assert tab.evaluate("document.documentElement.scrollWidth") == width
+
+
+def test_public_page_fits_a_phone_and_shows_names_as_text(browser, tmp_path):
+    write_page(tmp_path / "index.html", HOSTILE_NAMES)
+    requests = []
+    with browser.new_page(viewport={"width": 360, "height": 700}) as tab:
+        tab.on("request", lambda request: requests.append(request.url))
+        tab.goto((tmp_path / "index.html").as_uri())
+        expect(tab.locator("#contributors td").first).to_have_text(HOSTILE_NAMES[0])
+        assert tab.locator("img, script, a").count() == 0 and len(requests) == 1
+        assert tab.evaluate("document.documentElement.scrollWidth") == 360

@@ -37,6 +37,7 @@ KEYS = [
     "peers_error",
     "answering",
     "time",
+    "stages",
 ]
 
 
@@ -98,6 +99,15 @@ def test_monitor_shows_both_peers_and_their_common_tip(pair, capsys):
     assert len({tuple(peer["digests"]) for peer in view["peer_list"]}) == 1
     trained = {row["name"]: row["tokens"] for row in view["contributors"]}
     assert trained == {peer.participant.name: peer.participant.trainer.tokens for peer in pair.peers}
+
+
+def test_public_page_of_a_live_swarm_has_no_addresses_or_ids(pair, capsys, tmp_path):
+    code, view, _ = watch(capsys, "--initial-peers", *pair.maddrs, "--min-peers", "2", "--html", str(tmp_path / "a"))
+    page = (tmp_path / "a").read_text()
+    assert code == 0 and "layers 1-2" in page and "first?[2J, second" in page
+    assert view["stages"] == [{"layers": "layers 1-2", "fragments": [0, 1], "names": ["first\x1b[2J", "second"]}]
+    for private in ("12D3Koo", "/ip4/", "127.0.0.1", pair.run_id, "text.txt", view["fragments"][0]["digest"][:12]):
+        assert private not in page
 
 
 def test_monitor_finds_all_through_any_peer_and_is_not_counted(pair, capsys):
@@ -218,6 +228,10 @@ def test_a_fragment_counts_those_who_hold_it():
     assert [line.split()[2] for line in lines[3:7]] == ["0", "0-1", "1", "-"]
     assert [line.split()[:4] for line in lines[-3:-1]] == [["0", "2", "2", "1"], ["1", "3", "2", "2"]]
     assert lines[-1].split() == ["2", "no", "peer", "holds", "it"]
+    lines = monitor.table(view, peers, blocks=[(0, 2), (2, 5), (5, 6)])
+    assert [line.split()[2] for line in lines[2:7]] == ["layers", "1-2", "1-5", "3-5", "-"]
+    assert "layers 1-2: a  layers 1-5: b  layers 3-5: c  layer 6: no peer" in lines
+    assert lines[-2].endswith("layers 3-5") and lines[-1].endswith("no peer holds layer 6")
 
 
 def test_the_table_fits_a_terminal_where_ids_are_left_out():

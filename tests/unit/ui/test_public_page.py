@@ -1,0 +1,90 @@
+"""The public page shows names as text, continues its charts, and replaces no other file."""
+
+import html
+import re
+from dataclasses import replace
+from itertools import pairwise
+
+import pytest
+
+from swarm.cli import monitor
+from swarm.config import load_run
+from swarm.errors import ConfigError
+from swarm.host.presets import run_file
+from swarm.network.wire.records import Status, Tip
+from swarm.observer import Seen
+from swarm.ui.public_page import MAX_SAMPLES, PublicPage, Sample, check_page_path, downsample
+from swarm.units import printable
+
+RUN = load_run(run_file("gpt-jt-small"))
+HOSTILE_NAMES = [
+    "<img src=x onerror=document.write(1)>",
+    "</table><script>alert(1)</script><!--",
+    '" data-samples="[]" onclick="x',
+    "<a href=javascript:alert(1)>ada</a>",
+    "{{ 7 * 7 }}{% raw %}&lt;",
+    "\u202eada\x1b[2J\x00\n",
+    "Z" + "\u0351" * 39,
+    "W" * 40,
+]
+
+
+def write_page(path, names=("ada", "bob"), *, time_s=0.0, loss=2.5, run=RUN):
+    """Write the page as a new monitor would, for peers that hold the two halves of the model in turn."""
+    tip = Tip(version=3, digest="a" * 64, tokens=96_000)
+    seen = []
+    for number, name in enumerate(names):
+        tips = [tip if index // 2 == number % 2 else None for index in range(4)]
+        status = Status(run_id=run.run_id, name=name, role="trainer", heads=tips, loss=loss)
+        seen.append(Seen(f"id-{number}", status, 0.0, True))
+    view = monitor.summary(run.run_id, seen, num_fragments=4, credit={peer.peer_id: 1000 for peer in seen})
+    PublicPage(path, run).write(view | {"time": time_s}, monitor.stages_of(seen, 4), list(pairwise(range(5))))
+    return path.read_text(encoding="utf-8")
+
+
+def test_page_shows_the_run_and_is_readable_by_a_web_server(tmp_path):
+    text = " ".join(re.sub("<[^>]*>", " ", write_page(tmp_path / "page")).split())
+    for part in ("Training gptj", "Peers 2", "loss 2.500", "trained 96k", "layers 3-4 bob", "ada 1k 50.0 %"):
+        assert part in text
+    assert (tmp_path / "page").stat().st_mode & 0o777 == 0o644
+
+
+@pytest.mark.parametrize("name", HOSTILE_NAMES, ids=range(len(HOSTILE_NAMES)))
+def test_name_stays_text(tmp_path, name):
+    page = write_page(tmp_path / "hostile", [name, "bob"])
+    assert re.findall("<[^>]*>", page) == re.findall("<[^>]*>", write_page(tmp_path / "plain"))
+    assert html.unescape(page).count(printable(name)) == 2
+
+
+def test_charts_and_tokens_survive_restarts_and_the_departure_of_all_peers(tmp_path):
+    write_page(tmp_path / "page", time_s=0.0, loss=4.0)
+    write_page(tmp_path / "page", time_s=60.0, loss=2.0)
+    page = write_page(tmp_path / "page", [], time_s=120.0)
+    assert re.findall('points="([^"]*)"', page) == ["0.00,0.00 100.00,100.00", "0.00,0.00 50.00,0.00 100.00,100.00"]
+    assert "<b>96k</b>" in page and "<td>no peer</td>" in page
+
+
+def test_other_files_are_not_replaced(tmp_path):
+    (tmp_path / "blog").write_text("<html>mine</html>")
+    (tmp_path / "binary").write_bytes(b"\xff\xfe")
+    write_page(tmp_path / "other run", run=replace(RUN, seed=5))
+    for path in tmp_path.iterdir():
+        before = path.read_bytes()
+        with pytest.raises(ConfigError, match="already exists"):
+            write_page(path)
+        assert path.read_bytes() == before
+
+
+@pytest.mark.parametrize(("name", "problem"), [("", "is a folder"), ("missing/index.html", "there is no folder")])
+def test_unusable_path_is_refused(tmp_path, name, problem):
+    with pytest.raises(ConfigError, match=problem):
+        check_page_path(tmp_path / name)
+
+
+def test_samples_of_a_long_run_stay_few_and_evenly_spread():
+    samples = []
+    for second in range(10_000):
+        samples = downsample([*samples, Sample(second, 0, 1, None)])
+    times = [sample.time_s for sample in samples]
+    assert len(times) <= MAX_SAMPLES and (times[0], times[-1]) == (0, 9_999)
+    assert max(later - earlier for earlier, later in pairwise(times)) <= 32
