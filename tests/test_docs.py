@@ -104,20 +104,22 @@ def test_the_readme_links_to_every_page():
     assert set(ROOT.glob("docs/**/*.md")) - linked == set()
 
 
-def test_the_commands_of_the_readme_are_those_of_the_tutorial():
+def test_the_fine_tune_of_the_readme_is_that_of_the_tutorial():
     """tests/swarm/test_getting_started.py runs those as they are written."""
 
     def lines(page):
         return {line for kind in ("sh", "bash") for text in blocks(kind, [page]) for line in text.splitlines()}
 
-    commands = {line.replace("scripts/start", "swarm start") for line in lines(README)}
-    assert commands - lines(ROOT / "docs" / "getting-started.md") == {"scripts/test", ". .venv/bin/activate"}
+    example = BLOCK.search(TEXTS[README].partition("## Fine-tune with friends")[2])[2]
+    commands = set(example.replace("scripts/start", "swarm start").splitlines())
+    assert commands and commands <= lines(ROOT / "docs" / "getting-started.md")
 
 
-def test_the_first_screen_of_the_readme_starts_a_fine_tune_and_runs_the_tests():
-    first_screen = "\n".join(TEXTS[README].splitlines()[:40])
-    start, test = (shlex.split(text) for _, text in BLOCK.findall(first_screen)[:2])
-    assert start[0] == "scripts/start" and (ROOT / start[2]).is_file() and test == ["scripts/test"]
+def test_the_first_screen_of_the_readme_describes_the_system_and_has_two_commands():
+    first_screen = "\n".join(TEXTS[README].splitlines()[:24])
+    assert all(term in first_screen for term in ("DHT", "pipeline stages", "all-reduce"))
+    _, (_, commands) = BLOCK.findall(first_screen)
+    assert shlex.split(commands, comments=True) == ["scripts/quickstart", "scripts/test"]
 
 
 def test_the_api_page_shows_the_example_that_is_tested():
