@@ -44,18 +44,22 @@ def add_system_option(parser: argparse.ArgumentParser) -> None:
 def open_target(options: argparse.Namespace) -> Iterator[OpenedModel]:
     """The model that the options name, with their system prompt. Raises SwarmError."""
     check_target(options.target)
+    from swarm.host.hub_client import prefer_cache
     from swarm.inference.opened_model import open_model
 
-    with open_model(
-        options.target,
-        initial_peers=options.initial_peers,
-        run_id=options.run_id,
-        base=options.base,
-        device=options.device,
-        join_timeout_s=options.join_timeout_s,
-        say=print_wrapped,
-        which=chosen_checkpoint(options),
-    ) as target:
+    with (
+        prefer_cache(except_for=str(options.target)),
+        open_model(
+            options.target,
+            initial_peers=options.initial_peers,
+            run_id=options.run_id,
+            base=options.base,
+            device=options.device,
+            join_timeout_s=options.join_timeout_s,
+            say=print_wrapped,
+            which=chosen_checkpoint(options),
+        ) as target,
+    ):
         system = getattr(options, "system", None)
         yield target if system is None else target.with_system_prompt(system)
 

@@ -43,6 +43,9 @@ def _needs_token(hub_id: str) -> bool:
     import huggingface_hub  # not at the top, since it would slow down every command
     from huggingface_hub.errors import RepositoryNotFoundError
 
+    from swarm.host.hub_client import install_hub_client
+
+    install_hub_client()
     if huggingface_hub.get_token() is None:  # this machine has loaded the model without one
         return False
     try:

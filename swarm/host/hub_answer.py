@@ -30,6 +30,8 @@ class HubAnswer(NamedTuple):
     do: str
     may_pass: bool
     """whether a retry may succeed"""
+    wait_s: float | None = 0.0
+    """how long to wait at least before a retry; None if it would not be sent"""
 
     def error(self, what: str) -> SwarmError:
         return (NetworkError if self.may_pass else ConfigError)(what, why=self.why, do=self.do)
@@ -38,11 +40,14 @@ class HubAnswer(NamedTuple):
 def find_hub_answer(error: BaseException) -> HubAnswer | None:
     """The response that caused an error; None if the error has another cause."""
     for cause in _causes(error):
+        if type(cause).__name__ == "AnsweredFromCache":  # from hub_client.py, which would slow down every command
+            earlier = cause.__cause__ and find_hub_answer(cause.__cause__)
+            return earlier._replace(wait_s=None) if earlier else None
         if "OfflineModeIsEnabled" in f"{type(cause).__name__}: {cause}" or (
             type(cause).__name__ == "LocalEntryNotFoundError" and cause.__cause__ is None  # no request was sent
         ):
             why = "HF_HUB_OFFLINE is set, and this machine has no copy"
-            return HubAnswer(why, "unset it, and connect to the internet", may_pass=True)
+            return HubAnswer(why, "unset it, and connect to the internet", may_pass=True, wait_s=None)
         response = getattr(cause, "response", None)
         code = "RepoNotFound" if type(cause).__name__ == "RepositoryNotFoundError" else ""  # also for a bare 401
         if response is not None and (answer := _read(response.status_code, response.headers, code)) is not None:
@@ -59,7 +64,8 @@ def _read(status: int, headers: Any, default_code: str) -> HubAnswer | None:
         seconds = re.search(r"\d+$", headers.get("Retry-After") or headers.get("RateLimit") or "")
         when = f"in {seconds[0]} seconds" if seconds and int(seconds[0]) else "in a few minutes"
         do = f"try again {when}; for a higher limit, {LOG_IN}"
-        return HubAnswer("the hub answers 429: too many requests from this address", do, may_pass=True)
+        why = "the hub answers 429: too many requests from this address"
+        return HubAnswer(why, do, may_pass=True, wait_s=int(seconds[0]) if seconds else 0)
     if status >= 500:
         return HubAnswer(f"the hub answers {status}: it is unavailable", "try again in a few minutes", may_pass=True)
     if (refusal := REFUSALS.get(headers.get("X-Error-Code", default_code))) is not None:

@@ -18,6 +18,7 @@ from swarm.config.loop import own_loop_error
 from swarm.errors import ConfigError, SwarmError, one_line
 from swarm.host.gated_models import local_copy_or
 from swarm.host.hub_answer import HubAnswer, find_hub_answer
+from swarm.host.hub_client import install_hub_client
 from swarm.units import is_path
 
 INVALID = (
@@ -30,6 +31,8 @@ INVALID = (
     ZeroDivisionError,
 )
 """The errors that transformers raises for invalid sizes."""
+
+install_hub_client()
 
 
 def architecture(run: RunConfig, *, dequantizes: str = "") -> PreTrainedConfig:

@@ -7,14 +7,17 @@ where the library and other programs find it.
 from __future__ import annotations
 
 import contextlib
+import functools
 import hashlib
 import re
 import shutil
-from collections.abc import Iterable, Iterator, Sequence
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
+import httpx2
 import huggingface_hub.utils
 from filelock import FileLock
 from huggingface_hub import constants, get_hf_file_metadata, hf_hub_url, try_to_load_from_cache
@@ -23,11 +26,19 @@ from huggingface_hub.file_download import repo_folder_name
 from swarm.errors import DiskFull, NetworkError, one_line
 from swarm.host.download_progress import download_progress
 from swarm.host.hub_answer import HubAnswer, find_hub_answer
+from swarm.host.hub_client import HUB_TIMEOUT_S, hub_state, install_hub_client
+from swarm.host.program import print_stderr
 from swarm.units import format_bytes
 
 _http: Any = huggingface_hub.utils  # it exports its functions in a way that type checkers do not see
 
-TIMEOUT_S = 60.0
+OUTAGE_S = 600.0
+"""how long a download waits for a hub that has answered before; a router needs minutes to restart"""
+FIRST_CONTACT_S = 7.0
+LONGEST_PAUSE_S = 15.0
+T = TypeVar("T")
+
+install_hub_client()
 
 
 @dataclass(frozen=True)
@@ -94,54 +105,98 @@ def prefetch_files(source: str, names: Iterable[str], *, revision: str | None) -
     describe are left to that function, which explains the reason. Raises SwarmError."""
     cache, repository = Path(constants.HF_HUB_CACHE), repo_folder_name(repo_id=source, repo_type="model")
     downloads = []
-    with contextlib.suppress(Exception):  # which classes a lost connection raises depends on the library's version
-        for name in names:
-            if try_to_load_from_cache(source, name, revision=revision) is not None:
-                continue
-            url = hf_hub_url(source, name, revision=revision)
-            found = get_hf_file_metadata(url)
-            if found.size and found.etag and re.fullmatch("[0-9a-f]+", found.etag):
-                # only the ETag of a file in Xet or LFS storage is known to be its SHA-256
-                is_hash = len(found.etag) == 64 and (found.xet_file_data is not None or found.location != url)
-                url = hf_hub_url(source, name, revision=found.commit_hash)
-                blob = cache / repository / "blobs" / found.etag
-                lock = cache / ".locks" / repository / f"{found.etag}.lock"
-                downloads.append(Download(url, 0, found.size, blob, lock, sha256=found.etag if is_hash else None))
+    for name in names:
+        if try_to_load_from_cache(source, name, revision=revision) is not None:
+            continue
+        url = hf_hub_url(source, name, revision=revision)
+        try:
+            found = with_retries(functools.partial(get_hf_file_metadata, url))
+        except (OSError, httpx2.HTTPError) as error:
+            if (answer := _temporary_failure(error)) is not None:
+                raise answer.error(f"cannot download {source}") from None
+            continue
+        if found.size and found.etag and re.fullmatch("[0-9a-f]+", found.etag):
+            # only the ETag of a file in Xet or LFS storage is known to be its SHA-256
+            is_hash = len(found.etag) == 64 and (found.xet_file_data is not None or found.location != url)
+            url = hf_hub_url(source, name, revision=found.commit_hash)
+            blob = cache / repository / "blobs" / found.etag
+            lock = cache / ".locks" / repository / f"{found.etag}.lock"
+            downloads.append(Download(url, 0, found.size, blob, lock, sha256=found.etag if is_hash else None))
     download_all(source, downloads)
 
 
+def with_retries(request: Callable[[], T]) -> T:
+    """Repeat a request during an outage. Raises its last error."""
+    outage = _Outage()
+    while True:
+        try:
+            return request()
+        except (OSError, httpx2.HTTPError) as error:
+            outage.wait_or_raise(error)
+
+
 def stream_range(url: str, start: int, end: int) -> Iterator[bytes]:
-    """The bytes [start, end) of a file. It reconnects for as long as each connection delivers some. Raises OSError."""
+    """The bytes [start, end) of a file. It reconnects, and waits during an outage. Raises OSError."""
+    outage = _Outage()
     while (first := start) < end:
         try:
             with request_range(url, start, end) as response:
                 position = start if response.status_code == 206 else 0  # a mirror may ignore the range
                 for chunk in response.iter_bytes():
                     wanted = chunk[start - position : end - position] if position < end else b""
-                    position, start = position + len(chunk), start + len(wanted)
+                    position += len(chunk)
+                    start += len(wanted)
                     yield wanted
-        except OSError:
+        except OSError as error:
             if start == first:
-                raise
+                outage.wait_or_raise(error)
+                continue
         if start == first:
             raise OSError(f"the hub sent {end - start:,} bytes too few")
+        outage = _Outage()
 
 
 @contextlib.contextmanager
-def request_range(url: str, start: int, end: int, *, retries: int = 5) -> Iterator[Any]:
+def request_range(url: str, start: int, end: int) -> Iterator[Any]:
     """The streamed response to a range request. Raises OSError."""
     try:
         headers = {**_http.build_hf_headers(), "Range": f"bytes={start}-{end - 1}", "Accept-Encoding": "identity"}
-        with _http.http_stream_backoff("GET", url, headers=headers, timeout=TIMEOUT_S, max_retries=retries) as response:
+        with _http.get_session().stream("GET", url, headers=headers, timeout=HUB_TIMEOUT_S) as response:
             _http.hf_raise_for_status(response)
             yield response
     except Exception as error:
         raise OSError(one_line(error)) from error
 
 
+class _Outage:
+    """The pauses between failures that follow each other without progress."""
+
+    def __init__(self) -> None:
+        self._began = time.monotonic()
+        self._paused_s = 0.0
+        self._is_reported = False
+
+    def wait_or_raise(self, error: Exception) -> None:
+        if (answer := _temporary_failure(error)) is None:
+            raise error
+        state = hub_state()
+        elapsed_s = max(self._paused_s, time.monotonic() - self._began)
+        if elapsed_s >= (OUTAGE_S if state.has_answered else FIRST_CONTACT_S):
+            state.has_answered = False  # so that the next request does not wait as long again
+            raise error
+        pause_s = min(max(min(self._paused_s + 1, LONGEST_PAUSE_S), answer.wait_s or 0), OUTAGE_S)
+        if pause_s >= LONGEST_PAUSE_S and not self._is_reported:
+            self._is_reported = True
+            print_stderr(f"{answer.why}. The download keeps trying for up to {OUTAGE_S / 60:.0f} minutes")
+        self._paused_s += pause_s
+        time.sleep(pause_s)
+
+
+def _temporary_failure(error: Exception) -> HubAnswer | None:
+    answer = find_hub_answer(error)
+    return answer if answer is not None and answer.may_pass and answer.wait_s is not None else None
+
+
 def _sha256(path: Path) -> str:
-    digest = hashlib.sha256()
     with path.open("rb") as file:
-        while chunk := file.read(2**20):
-            digest.update(chunk)
-    return digest.hexdigest()
+        return hashlib.file_digest(file, "sha256").hexdigest()

@@ -19,7 +19,7 @@ from huggingface_hub import cached_assets_path, hf_hub_download, hf_hub_url, try
 from safetensors import safe_open
 from safetensors.torch import load
 
-from swarm.model.hub_download import Download, download_all, request_range, stream_range
+from swarm.model.hub_download import Download, download_all, request_range, stream_range, with_retries
 from swarm.units import format_layers
 
 WHOLE_BYTES = 500_000_000
@@ -97,12 +97,12 @@ def open_large(source: str, name: str, *, revision: str | None = None) -> HubFil
     try:
         # the config is in the cache, so the commit is known without a connection too
         commit = Path(hf_hub_download(source, "config.json", revision=revision)).parent.name
-        if isinstance(try_to_load_from_cache(source, name, revision=commit), str):
+        if try_to_load_from_cache(source, name, revision=commit) is not None:
             return None
         url = hf_hub_url(source, name, revision=commit)
         folder = cached_assets_path("swarm", namespace=source, subfolder=f"{commit}/{name}")
         if not (folder / HEADER).is_file():
-            size = _size(url)
+            size = with_retries(lambda: _size(url))
             if size is None or size <= WHOLE_BYTES:
                 return None
             fresh = folder / f"{HEADER}.{os.getpid()}"
@@ -124,7 +124,7 @@ def _read_header(url: str) -> dict[str, Any]:
 
 def _size(url: str) -> int | None:
     """Bytes in the file; None if the server does not send ranges."""
-    with request_range(url, 0, 8, retries=1) as response:
+    with request_range(url, 0, 8) as response:
         total = response.headers.get("Content-Range", "").rpartition("/")[2]
         return int(total) if response.status_code == 206 and total.isdigit() else None
 

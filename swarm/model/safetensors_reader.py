@@ -17,6 +17,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import httpx2
 import torch
 from huggingface_hub import get_hf_file_metadata, hf_hub_download, hf_hub_url, try_to_load_from_cache
 from huggingface_hub.errors import EntryNotFoundError, LocalEntryNotFoundError
@@ -48,7 +49,7 @@ def check_has_safetensors(source: str, *, revision: str | None) -> None:
             return
         except EntryNotFoundError:
             continue
-        except (OSError, ValueError):  # the hub is unreachable, which reading the weights reports
+        except (OSError, ValueError, httpx2.HTTPError):  # the hub is unreachable, which reading the weights reports
             return
     raise ConfigError(
         f"the weights of {source} are not in safetensors",

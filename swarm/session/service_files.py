@@ -20,6 +20,8 @@ from swarm.host.sensors import is_wsl
 SERVICE_STOP_S, SERVICE_RESTART_S = 120, 30
 PASSED_VARIABLES = ("HF_HOME", "HF_HUB_CACHE", "HF_TOKEN_PATH", "HF_ENDPOINT", "XDG_CACHE_HOME", "CUDA_VISIBLE_DEVICES")
 """a service does not inherit the shell's environment. HF_TOKEN is left out, since a service file is no place for it"""
+NETWORK_VARIABLES = ("HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY", "SSL_CERT_FILE", "SSL_CERT_DIR")
+"""also in lower case"""
 
 
 @dataclass(frozen=True)
@@ -41,6 +43,7 @@ class Service:
         self.remove()
         try:
             self.file.parent.mkdir(parents=True, exist_ok=True)
+            self.file.touch(mode=0o600)  # the URL of a proxy can contain a password
             self.file.write_bytes(self.render(command, folder))
             for step in self.start:
                 _call(step)
@@ -102,7 +105,11 @@ def service_notes(platform: str) -> list[str]:
 
 
 def _environment() -> dict[str, str]:
-    return {name: os.environ[name] for name in PASSED_VARIABLES if name in os.environ}
+    return {
+        name: value
+        for name, value in os.environ.items()
+        if name in PASSED_VARIABLES or name.upper() in NETWORK_VARIABLES
+    }
 
 
 def _systemd_unit(command: list[str], folder: Path) -> bytes:

@@ -34,6 +34,7 @@ from swarm.data.text.cell_values import Note, without_nulls
 from swarm.data.text.row_formats import is_scored_task
 from swarm.errors import ConfigError, NetworkError, one_line
 from swarm.host.hub_answer import LOG_IN, HubAnswer, find_hub_answer
+from swarm.host.hub_client import install_hub_client
 from swarm.host.installation import install_command
 from swarm.units import printable
 
@@ -56,6 +57,8 @@ MAX_TRIED = 4
 """Number of bad parts after which a data set counts as bad. All parts have the same columns, and each is a download."""
 DAMAGE = (ValueError, BadGzipFile, zlib.error, FileNotFoundError)
 """The errors of parsers and archives for a damaged file. Other errors, such as those of sockets, may be temporary."""
+
+install_hub_client()
 
 
 class MissingSubset(ConfigError):

@@ -23,16 +23,25 @@ from swarm.data.base.sample import Ids
 from swarm.data.text.chat_template import plain_template
 from swarm.data.text.chat_tokens import EncodedText, encode_continuation
 from swarm.data.text.completion_template import original_template
-from swarm.data.text.tokenizer_files import files_digest, has_tokenizer_of, read_tokenizer_files, tokenizer_folder
+from swarm.data.text.tokenizer_files import (
+    cache_export_files,
+    files_digest,
+    has_tokenizer_of,
+    read_tokenizer_files,
+    tokenizer_folder,
+)
 from swarm.errors import ConfigError, one_line
 from swarm.host.gated_models import local_copy_or
 from swarm.host.hub_answer import HubAnswer, find_hub_answer
+from swarm.host.hub_client import install_hub_client
 from swarm.units import is_path, printable
 
 BYTES = "bytes"
 EOS = "<eos>"
 EOS_ID = 256
 PROBE = "Hello, world 12"
+
+install_hub_client()
 
 
 def load_tokenizer(run: RunConfig, *, rows: int | None = None, base: str | None = None) -> PreTrainedTokenizerBase:
@@ -134,7 +143,9 @@ def _parse(source: str, revision: str, digest: str) -> object:
     """Parsing a vocabulary takes up to seconds, and training, validation and the scorecard each need it. The `digest`
     of the files is only a part of the cache's key."""
     # trust_remote_code=False also keeps transformers from asking on the terminal whether to run remote code
-    return AutoTokenizer.from_pretrained(source, revision=revision or None, trust_remote_code=False)
+    tokenizer = AutoTokenizer.from_pretrained(source, revision=revision or None, trust_remote_code=False)
+    cache_export_files(source, revision)
+    return tokenizer
 
 
 def byte_tokenizer() -> PreTrainedTokenizerFast:

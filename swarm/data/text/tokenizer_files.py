@@ -5,11 +5,13 @@ Two peers with different tokenizers would train one model on two meanings of eac
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 from collections.abc import Mapping
 from pathlib import Path
 
-from huggingface_hub import try_to_load_from_cache
+import httpx2
+from huggingface_hub import hf_hub_download, try_to_load_from_cache
 
 from swarm.config import RunConfig
 
@@ -44,6 +46,18 @@ def read_tokenizer_files(source: str, revision: str = "") -> dict[str, bytes]:
         if isinstance(path := try_to_load_from_cache(source, name, revision=revision or None), str):
             return {name: Path(path).read_bytes()}
     return {}
+
+
+def cache_export_files(source: str, revision: str) -> None:
+    """Download the small files that only an export copies, so that it will need no hub. It asks again if this fails."""
+    if Path(source).is_dir():
+        return
+    # without tokenizer.json, another vocabulary file could change the result of `read_tokenizer_files`
+    has_json = isinstance(try_to_load_from_cache(source, "tokenizer.json", revision=revision or None), str)
+    for name in ("generation_config.json", *(VOCABULARY_FILES if has_json else ())):
+        if try_to_load_from_cache(source, name, revision=revision or None) is None:
+            with contextlib.suppress(OSError, ValueError, httpx2.HTTPError):
+                hf_hub_download(source, name, revision=revision or None)
 
 
 def files_digest(files: Mapping[str, bytes]) -> str:

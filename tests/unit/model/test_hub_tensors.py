@@ -44,6 +44,7 @@ class Hub(ThreadingHTTPServer):
         self.folder, self.ranges, self.sends_ranges = folder, list[int](), True
         self.remaining_bytes = self.bytes_per_connection = 10**9
         """connections break beyond these"""
+        self.waits: list[float] = []
 
 
 class Page(BaseHTTPRequestHandler):
@@ -99,6 +100,7 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
     monkeypatch.setattr("huggingface_hub.utils._cache_assets.HF_ASSETS_CACHE", str(tmp_path / "assets"))
     monkeypatch.setattr("transformers.utils.hub._hf_api", None, raising=False)  # keeps its first address
     monkeypatch.setattr(hub_tensors, "WHOLE_BYTES", 1000)
+    monkeypatch.setattr("swarm.model.hub_download.time", SimpleNamespace(sleep=server.waits.append, monotonic=float))
     yield server
     server.shutdown()
     thread.join()
@@ -214,6 +216,26 @@ def test_a_damaged_partial_file_never_enters_the_cache(hub: Hub, tmp_path: Path,
     with pytest.raises(NetworkError, match="damaged"):
         download_weights("somebody/something")
     assert not list(partial.parent.iterdir())
+
+
+@pytest.mark.parametrize("method", ["do_HEAD", "do_GET"])
+@pytest.mark.parametrize("status", [503, None])
+def test_a_download_outlasts_an_outage_of_minutes(hub, tmp_path, monkeypatch, capsys, method, status):
+    huggingface_hub.hf_hub_download("somebody/something", "config.json")
+    hub.bytes_per_connection = 7000
+    answer = getattr(Page, method)
+
+    def unreliable(page):
+        if sum(hub.waits) >= 300 or (method == "do_GET" and not hub.ranges):
+            answer(page)
+        elif status:
+            page.send_error(status)
+
+    monkeypatch.setattr(Page, method, unreliable)
+    download_weights("somebody/something")
+    content = (hub.folder / ONE).read_bytes()
+    assert next((tmp_path / "cache").rglob(ONE)).read_bytes() == content and sum(hub.ranges) == len(content)
+    assert capsys.readouterr().err.count("keeps trying") == 1
 
 
 def test_the_disk_is_checked_before_a_download(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -95,8 +95,10 @@ def test_a_service_gets_the_hubs_folder_but_no_token(home, tmp_path, monkeypatch
     monkeypatch.setattr("swarm.session.service_files.is_wsl", lambda: is_wsl)
     monkeypatch.setenv("HF_HOME", "/mnt/my $models")
     monkeypatch.setenv("HF_TOKEN", "hf_secret")
+    monkeypatch.setenv("all_proxy", "socks5://127.0.0.1:1080")
     assert service.main(["install", "--home", home]) == 0
     [text] = [file.read_text() for file in (*tmp_path.rglob("*.service"), *tmp_path.rglob("*.plist"))]
     assert "HF_HOME" in text and "/mnt/my $models" in text and "hf_secret" not in text
+    assert "socks5://127.0.0.1:1080" in text
     printed = " ".join(capsys.readouterr().out.split())
     assert words in printed and "hf auth login" in printed
