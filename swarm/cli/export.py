@@ -151,7 +151,7 @@ def write(
         "digests": [state.digest for state in found.states],
         "names": found.names,
         "is_best": found.is_best,
-        "is_complete": not found.missing_tokens,
+        "is_complete": found.is_complete,
         "folder": None if out is None else str(out.expanduser().resolve()),
     }
 

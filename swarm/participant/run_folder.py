@@ -30,13 +30,8 @@ if TYPE_CHECKING:  # these import transformers, which a user's own loop does not
     from swarm.train.holding.held_model import HeldModel
     from swarm.train.holding.memory_planner import HoldingPlan
 
-DATA_FILE = "data.txt"
-COLUMNS_FILE = "data-columns.json"
-"""in a run's folder: the columns that the join command has named"""
 STARTED_HERE = "started here"
 """Stored in place of `--data` by the peer that has started the run, which may read all files that it names"""
-STAMP_FILE = "base-stamp.json"
-"""in a run's folder: how the model's folder looked when the run made its own copy"""
 FROM_PEERS = "swarm"
 """The value of `--base` that downloads the base from other peers"""
 _KINDS_OF_TEXT = {"text": "text", "chat": "chats", "pairs": "preference pairs", "prompts": "prompts"}
