@@ -245,7 +245,8 @@ def describe_machine(need: FewestMachines, costs: Costs, *, replicas: int) -> di
         traffic = traffic_of(costs, holding.fragment_span, replicas=replicas)
         peers.append({
             "fragments": list(holding.fragment_span), "settings": holding.planner.memory_mode.description,
-            "in_flight": holding.max_in_flight,
+            "in_flight": holding.slots, "whole_in_flight": holding.max_in_flight,
+            "layers": [sum(one.num_blocks for one in holding.planner.sizes[:cut]) for cut in holding.fragment_span],
             "gpu_bytes": holding.memory_plan.gpu_bytes, "main_bytes": holding.memory_plan.main_bytes,
             "table": holding.memory_plan.table(),
             "averaging_bytes": traffic.averaging_bytes, "pipeline_bytes": traffic.pipeline_bytes,
@@ -282,13 +283,13 @@ def describe_forecast(
     )
     slowest = min(result.chains, key=lambda chain: chain.tokens_per_s)
     longest = max(result.rounds, key=lambda one: one.total_s)
-    fullest = min(need.holding_plans, key=lambda holding: holding.max_in_flight)
+    fullest = min(need.holding_plans, key=lambda holding: holding.slots)
     halved = need.holding_plans[0].planner.memory_mode.uses_bf16
     return {
         "machines": result.machines, "computer": computer.name, "flop_per_s": computer.flop_per_s(halved=halved),
         "watts": computer.watts, "tokens_per_s": result.tokens_per_s,
         "chains": [{"tokens_per_s": chain.tokens_per_s, "bound_by": chain.bound_by} for chain in result.chains],
-        "bound_by": slowest.bound_by, "least_in_flight": fullest.max_in_flight,
+        "bound_by": slowest.bound_by, "least_in_flight": fullest.slots, "in_flight": slowest.in_flight,
         **{
             f"{what}_tokens_per_s": _finite(sum(getattr(chain, what) for chain in result.chains))
             for what in ("computing", "line", "memory")
@@ -361,7 +362,7 @@ def make_parser() -> argparse.ArgumentParser:
         choices=(1, 2, 4, 8, 16, 32),
         default=1,
         metavar="N",
-        help="microbatches in flight per stage: 1 needs the fewest machines; with 4 they idle less (1)",
+        help="microbatches that a stage keeps whole: more need more machines, which recompute less (1)",
     )
     add(
         "--line",

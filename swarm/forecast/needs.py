@@ -97,7 +97,7 @@ class Costs:
 
 
 def fewest_machines(planner: MemoryPlanner, machine: MachineMemory) -> FewestMachines:
-    """Greedy, from the first fragment on: each peer holds the longest stage that fits, which gives the fewest peers.
+    """The fewest peers that hold the model, with their work divided as evenly as their memory allows.
     Assumes that machines have bitsandbytes, and GPUs bfloat16. `planner`: what `planner_of` returns for the run; its
     machine does not matter."""
     on_gpu = machine.gpu_bytes > 0
@@ -117,24 +117,29 @@ def fewest_machines(planner: MemoryPlanner, machine: MachineMemory) -> FewestMac
     whole_model = selector.best((0, num_fragments), "alone")
     if whole_model.memory_plan.fits:
         return FewestMachines(machine, (whole_model,))
-    most_compact, first = selector.most_compact(), 0
-    holding_plans: list[HoldingPlan] = []
-    too_large: list[int] = []
-    while first < num_fragments:
-        end = first
-        while end < num_fragments and most_compact.max_in_flight(range(first, end + 1)) >= planner.least_in_flight:
-            end += 1
-        if end == first:
-            too_large.append(first)
-            end = first + 1
-        else:
-            holding_plans.append(selector.best((first, end), "the longest stage that fits"))
-        first = end
+    most_compact = selector.most_compact()
+    stages = _even_stages(list(most_compact.fitting()), planner.fragments().work)
+    holding_plans = [selector.best(stage, "an equal share of the work") for stage in stages]
+    too_large = [index for index in range(num_fragments) if not any(first <= index < end for first, end in stages)]
     table = ""
     if too_large:
         plan = most_compact.plan_span((too_large[0], too_large[0] + 1), "", least=planner.least_in_flight)
         table = plan.memory_plan.table()
     return FewestMachines(machine, tuple(holding_plans), tuple(too_large), table)
+
+
+def _even_stages(fitting: Sequence[tuple[int, int]], work: Sequence[float]) -> list[tuple[int, int]]:
+    """The fewest stages that cover all fragments which fit, with the least work for the busiest one, then for the next.
+    `fitting` must be sorted."""
+    best: dict[int, list[tuple[int, int]]] = {}  # by the fragment at which they begin
+
+    def cost(stages: list[tuple[int, int]]) -> tuple[int, list[float]]:
+        return len(stages), sorted((sum(work[first:end]) for first, end in stages), reverse=True)
+
+    for index in reversed(range(len(work))):
+        options = [[(first, end), *best.get(end, [])] for first, end in reversed(fitting) if first == index]
+        best[index] = min(options, key=cost, default=best.get(index + 1, []))
+    return best[0]
 
 
 def scaled_to(run: RunConfig, replicas: int, *, round_tokens: float = 0) -> RunConfig:

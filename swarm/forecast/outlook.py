@@ -3,7 +3,7 @@
 The forecast is for K identical chains (pipelines). A chain is a set of machines that holds every fragment once
 (needs.py), and all machines of chain k have the k-th line. A chain's throughput is the minimum of three bounds:
 
-    computing      the time of its slowest stage: `passes` forward passes per token, and one more with recomputation
+    computing      the time of its slowest stage: `passes` forward passes per token, and those that it repeats
     the line       hidden states and gradients, in the share of the line's time that rounds leave free
     memory         the microbatches that a stage can keep in flight, divided by the time until their gradients return
 
@@ -14,6 +14,7 @@ rounds at the start of a run, and the reading of text.
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -25,6 +26,7 @@ from swarm.forecast.hardware import HardwareSpec
 from swarm.forecast.needs import Costs
 from swarm.forecast.round_time import TCP_OVER_PAYLOAD, RoundTime, round_time
 from swarm.forecast.topology import Line, LineTopology
+from swarm.pipeline.origin import IDLE
 from swarm.train.holding.memory_planner import HoldingPlan
 from swarm.train.holding.microbatches import own_in_flight
 
@@ -56,6 +58,8 @@ class ChainForecast:
     computing: float
     line: float
     memory: float
+    in_flight: int = 1
+    """The microbatches that its origin keeps in flight"""
 
     @property
     def tokens_per_s(self) -> float:
@@ -138,20 +142,25 @@ def forecast_run(
     def due_s(tokens_per_s: float) -> float:
         return averaging.tokens_per_round / tokens_per_s
 
+    @functools.cache
+    def stages_with(in_flight: int) -> list[StageForecast]:
+        return [forecast_stage(costs, plan, computer, in_flight=in_flight) for plan in plans]
+
+    def chain_on(line: Line, free: float) -> ChainForecast:
+        forecast = functools.partial(
+            forecast_chain,
+            line=line,
+            free=free,
+            microbatch_tokens=microbatch_tokens,
+            step_tokens=step_tokens,
+            crossing_bytes=TCP_OVER_PAYLOAD * (costs.forward_bytes + costs.back_bytes),
+        )
+        return forecast(stages_with(forecast(stages).in_flight))
+
     def chains_at(tokens_per_s: float) -> tuple[ChainForecast, ...]:
         share = line_s / min(due_s(tokens_per_s), averaging.max_round_s)
         free = 1 - min(share, MAX_ROUND_SHARE)
-        return tuple(
-            forecast_chain(
-                stages,
-                line,
-                free=free,
-                microbatch_tokens=microbatch_tokens,
-                step_tokens=step_tokens,
-                crossing_bytes=TCP_OVER_PAYLOAD * (costs.forward_bytes + costs.back_bytes),
-            )
-            for line in lines.lines
-        )
+        return tuple(chain_on(line, free) for line in lines.lines)
 
     speed = _fixed_point(lambda rate: sum(chain.tokens_per_s for chain in chains_at(rate)))
     chains, due = chains_at(speed), due_s(speed)
@@ -180,19 +189,26 @@ def forecast_run(
     )
 
 
-def forecast_stage(costs: Costs, plan: HoldingPlan, computer: HardwareSpec) -> StageForecast:
+def forecast_stage(costs: Costs, plan: HoldingPlan, computer: HardwareSpec, *, in_flight: int = 1) -> StageForecast:
+    """`in_flight`: the microbatches or pieces in the pipeline."""
     first, end = plan.fragment_span
     settings = plan.planner.memory_mode
-    flop = sum(costs.forward_flop[first:end]) * (costs.passes + settings.recompute)
-    flop += sum(costs.step_flop[first:end]) / costs.step_tokens
     on, back = end < len(costs.round_bytes), first > 0
     pieces = plan.planner.concurrency(plan.fragment_span) if plan.planner.work.masked else 1
+    whole = max(1, pieces, plan.max_in_flight)
+    repeated = 0.0  # the share of forward passes whose graph is not kept; the last stage needs to keep none
+    if on and 0 < settings.forward_sequences < plan.planner.work.microbatch_sequences and not settings.keeps_parts:
+        repeated = 1.0
+    elif on and in_flight > whole:
+        repeated = 1 - (whole - 1) / in_flight
+    flop = sum(costs.forward_flop[first:end]) * (costs.passes + settings.recompute + repeated)
+    flop += sum(costs.step_flop[first:end]) / costs.step_tokens
     return StageForecast(
         plan.fragment_span,
         computer.flop_per_s(halved=settings.uses_bf16 or settings.autocast) / flop,
         TCP_OVER_PAYLOAD * (costs.forward_bytes * on + costs.back_bytes * back),
         TCP_OVER_PAYLOAD * (costs.forward_bytes * back + costs.back_bytes * on),
-        max(1, pieces, own_in_flight(plan.planner.run, plan.max_in_flight)),
+        max(1, pieces, own_in_flight(plan.planner.run, plan.slots)),
     )
 
 
@@ -219,11 +235,12 @@ def forecast_chain(
     computing = min(stage.compute_tokens_per_s for stage in stages)
     if step_tokens and len(stages) > 1:  # one microbatch goes all the way, and the others follow at the slowest pace
         computing = step_tokens / (back_s - crossing_s + (step_tokens - microbatch_tokens) / computing)
-    return ChainForecast(
-        computing,
-        min(line_bounds, default=math.inf),
-        min(memory_bounds) if len(stages) > 1 else math.inf,
-    )
+    if len(stages) == 1:
+        return ChainForecast(computing, math.inf, math.inf)
+    line_bound = min(line_bounds, default=math.inf)
+    # Little's law, plus the queue that the origin keeps at the bottleneck
+    needed = math.ceil(min(computing, line_bound) * (back_s - crossing_s) / microbatch_tokens + IDLE)
+    return ChainForecast(computing, line_bound, min(memory_bounds), min(needed, stages[0].in_flight))
 
 
 def describe_peers(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from swarm.units import format_bytes, format_count, format_seconds
+from swarm.units import format_bytes, format_count, format_layers, format_seconds
 
 DAY_S = 86_400
 
@@ -33,6 +33,9 @@ def _machine(machine: dict[str, Any], *, tables: bool) -> list[str]:
         held = "{}:{}".format(one["fragments"][0], same[-1]["fragments"][1])
         each = one["fragments"][1] - one["fragments"][0]
         who = held if len(same) == 1 else f"{held}, {_count(each, 'fragment')} each"
+        if "layers" in one:  # the JSON of earlier releases lacks it
+            who = format_layers(range(one["layers"][0], same[-1]["layers"][1]))
+            who += f" on {len(same)} peers" if len(same) > 1 else ""
         needs = f"{format_bytes(one['gpu_bytes'])} GPU, " if one["gpu_bytes"] else ""
         found.append(
             f"    {who}: {needs}{format_bytes(one['main_bytes'])} main, "
@@ -89,6 +92,8 @@ def _speed(outlook: dict[str, Any]) -> list[str]:
     bounds = {what: outlook[f"{what}_tokens_per_s"] for what in ("computing", "line", "memory")}
     listed = ", ".join(f"{what} {_rate(rate)}" for what, rate in bounds.items() if rate is not None)
     few = f", {outlook['least_in_flight']} in flight in the fullest stage" if "memory" in outlook["bound_by"] else ""
+    if not few and outlook.get("in_flight", 1) > 1:
+        few = f", with {outlook['in_flight']} microbatches in flight"
     return [
         f"{_rate(outlook['tokens_per_s'])} tokens/s, bound by {outlook['bound_by']}{few}",
         f"  (each bound alone would allow: {listed})",

@@ -31,6 +31,8 @@ VALUES_PER_LOGIT = 3
 """fp32 values: logits, their log-probabilities, and their gradient"""
 INPUTS_PER_BLOCK = 1
 """values for each token and hidden unit that a block keeps if it is recomputed: only its inputs"""
+MESSAGES_IN_FLIGHT = 3
+"""messages that a stage holds for a microbatch: the activations that it has received and sent, and a gradient"""
 VALUES_AT_LM_HEAD = 5
 """fp32 values for each token and hidden unit that the final norm and the loss keep"""
 ACTIVATION_MARGIN = 1.05
@@ -126,6 +128,10 @@ class Workload:
     microbatches_in_flight: int = 1
     """microbatches, of others and its own, that wait for their backward or their verdict; 0: a peer with the whole
     model that computes nothing for others"""
+    overflow: int = 0
+    """further microbatches in flight, of which only the inputs are kept (pipeline/graph_store.py)"""
+    message_bytes: int = 0
+    """encoded size of a microbatch's activations or of their gradient, whichever is larger"""
     microbatches_per_step: int = 4
     """microbatches in an inner step"""
     batch_sequences: int = 0
@@ -271,10 +277,9 @@ def _training(size: StageSize, work: Workload) -> list[MemoryItem]:
     # each moment has a byte for each value, and an fp32 scale for each 256 values
     moments = 2 * n + 2 * FP32_BYTES * -(-n // 256) if eight else 0 if work.is_sync else 2 * n * FP32_BYTES
     # a single microbatch's gradient is its own sum
-    sums = n * FP32_BYTES if k and work.microbatches_per_step > 1 else 0
-    # a graph keeps the weights that it was built on, and these change while microbatches are in flight: by inner steps,
-    # or, with one microbatch in flight, by rounds of one or two fragments
-    old = 2 * size.largest_fragment if k == 1 else n * -(-k // work.microbatches_per_step)
+    sums = n * FP32_BYTES if k and (work.microbatches_per_step > 1 or work.overflow) else 0
+    inputs = work.microbatch_sequences * work.sequence_length * work.hidden_size * work.value_bytes
+    overflow = work.overflow * (inputs + MESSAGES_IN_FLIGHT * work.message_bytes)
     many = f"{k} x {work.microbatch_sequences} x {work.sequence_length} tokens"
     at_once, sequences = _graphs(work)
     casts = -(-sequences // at_once) if work.autocast or (work.adapters and work.uses_bf16) else 0
@@ -304,8 +309,17 @@ def _training(size: StageSize, work: Workload) -> list[MemoryItem]:
         MemoryItem("attention masks", _masks(work), gpu),
         MemoryItem(f"{k} unconfirmed gradients", k * n * value, gpu),
         MemoryItem("accumulated gradients", sums, gpu),
-        MemoryItem("weights of microbatches in flight", old * value, gpu),
+        MemoryItem("weights of microbatches in flight", old_weight_values(size, work) * value, gpu),
+        MemoryItem(f"inputs of {work.overflow} more microbatches", overflow, False),
     ]  # fmt: skip
+
+
+def old_weight_values(size: StageSize, work: Workload) -> int:
+    """A graph keeps the weights that it was built on, and these change while microbatches are in flight: by inner
+    steps, or, with one microbatch in flight, by rounds of one or two fragments."""
+    if work.microbatches_in_flight == 1:
+        return 2 * size.largest_fragment
+    return size.num_parameters * math.ceil(work.microbatches_in_flight / work.microbatches_per_step)
 
 
 def _averaging(size: StageSize, work: Workload) -> list[MemoryItem]:

@@ -36,7 +36,7 @@ from swarm.network.nat.hole_punching import HolePuncher
 from swarm.network.nat.port_mapping import PortMapping
 from swarm.network.nat.relayed_links import RelayedLinks
 from swarm.network.nat.rendezvous import RENDEZVOUS_PROTOCOL, RendezvousLinks, serve_pings
-from swarm.network.transport.body_budget import MAX_BYTES, BodyBudget
+from swarm.network.transport.body_budget import BodyBudget, body_limit
 from swarm.network.transport.connection_limits import raise_open_file_limit
 from swarm.network.transport.daemon import Daemon
 from swarm.network.transport.endpoint import PROTOCOL, Endpoint
@@ -51,8 +51,6 @@ T = TypeVar("T")
 P = TypeVar("P", bound="_Part")
 
 WATCH_S = 0.5
-REQUESTS_SHARE = 1 / 8
-"""share of the memory that may hold the bodies of incoming requests"""
 STEP_S = 5.0
 """timeout for each component to start or stop"""
 
@@ -77,7 +75,7 @@ class Network:
         self.membership = Membership(clock=clock)
         """decides which peers this one admits; set what is known about the run here before `start`"""
         self.keypair, self.peer_id, self.clock, self._max_upload = keypair, keypair.peer_id, clock, max_upload
-        self._budget = BodyBudget(limit=int(min(MAX_BYTES, memory_bytes * REQUESTS_SHARE)), is_known=self._takes_part)
+        self._budget = BodyBudget(limit=body_limit(memory_bytes), is_known=self._takes_part)
         self.endpoint: Endpoint
         self.dht: Dht
         self.directory: PeerDirectory

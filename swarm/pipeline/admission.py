@@ -20,9 +20,8 @@ from swarm.errors import BadMessage, PeerRefused
 from swarm.network.wire.records import PieceLimits
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.downstream import ModelShape
-from swarm.pipeline.messages import Bits, MicrobatchRequest
+from swarm.pipeline.messages import BUSY, Bits, MicrobatchRequest
 
-BUSY = "too many microbatches here"
 TRAINING_PER_INFERENCE = 4
 """training slots per inference slot; there is at least one inference slot"""
 PLACES_PER_SPARE = 8

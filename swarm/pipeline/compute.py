@@ -1,14 +1,11 @@
 """Computes forward and backward of microbatches on this peer's stage, on one thread. gradients.py counts the gradients.
 
-The backward of a microbatch uses the weights of its forward, whatever inner steps and rounds come between. Its graph is
-built on aliases of the working weights. Code that is about to change the weights calls `before_write` first, which
-gives them new memory where a graph still needs the old one. This costs a copy of a fragment for each of its steps with
-microbatches in flight, and nothing is recomputed.
+graph_store.py keeps a microbatch between the two passes.
 
 If memory runs out, fewer sequences are computed at once from then on (oom_splitter.py). In this case only the inputs
 are kept. Each part is computed forward once more in its backward, so that only one part's graph exists at a time. The
-gradients are the same, except that dropout draws new masks. Graphs of recomputed blocks (model/recompute.py) are small,
-so those of all parts are kept while they fit.
+gradients are the same. Graphs of recomputed blocks (model/recompute.py) are small, so those of all parts are kept while
+they fit.
 
 If the loss has a reference model, each stage also computes its blocks with the adapters off. These hidden states travel
 forward as further sequences after the microbatch's own, and have no gradient.
@@ -43,7 +40,8 @@ from swarm.model.objectives.training_loss import (
 from swarm.model.stage import Stage
 from swarm.model.support.balancing import with_balancing
 from swarm.pipeline.gradients import MicrobatchGradients
-from swarm.pipeline.graphs import BackwardResult, GraphWeights, MicrobatchGraph, all_finite
+from swarm.pipeline.graph_store import GraphStore
+from swarm.pipeline.graphs import BackwardResult, MicrobatchGraph, RandomState, all_finite
 from swarm.pipeline.oom_splitter import OomSplitter, sequence_slices
 
 
@@ -71,11 +69,8 @@ class StageCompute:
         self.training_loss = training_loss
         prepare_for_loss(stage.model, training_loss)
         self._keeps_parts = keeps_parts
-        self._stage, self.fragments, self._parameters = stage, fragments, parameters
-        self._weights: GraphWeights | None = None
-        self._aliased: list[GraphWeights] = []
-        """all weights that share memory with the working weights, also of earlier stages"""
-        self._graphs: dict[Hashable, MicrobatchGraph] = {}
+        self.fragments = fragments
+        self.graphs = GraphStore(stage, parameters)
         self.gradients = MicrobatchGradients(fragments)
         """Gradients of the microbatches that are computed here"""
         self.device, self._dtype = next(iter(parameters.values())).device, hidden_dtype(stage.model)
@@ -84,12 +79,12 @@ class StageCompute:
 
     @property
     def stage(self) -> Stage:
-        return self._stage
+        return self.graphs.stage
 
     @property
     def in_flight(self) -> int:
         """The number of microbatches whose graphs or gradients are in memory."""
-        return len(self._graphs) + len(self.gradients)
+        return len(self.graphs) + len(self.gradients)
 
     # -- microbatches -----------------------------------------------------------------------------------------------
 
@@ -115,6 +110,7 @@ class StageCompute:
 
         def compute(at_once: int) -> torch.Tensor:
             graph.parts, parts = [], sequence_slices(len(inputs), at_once)
+            graph.random_state = RandomState(inputs)
             if keep and (len(parts) == 1 or self._keeps_parts):
                 with self._giving_up_parts(graph, len(parts)):
                     graph.parts = [self._learn(graph, span) for span in parts]
@@ -128,8 +124,7 @@ class StageCompute:
         reference = None if graph.reference_inputs is None else self.oom_splitter.run(len(inputs), compute_reference)
         result = self._precision.run(lambda: self.oom_splitter.run(len(inputs), compute), lambda out: all_finite([out]))
         if keep:
-            graph.weights.users += 1
-            self._graphs[key] = graph
+            self.graphs.add(key, graph)
         return result if reference is None else torch.cat([result, reference])
 
     def loss(
@@ -153,7 +148,6 @@ class StageCompute:
             start, end, inputs, targets_of(ids, segments), segments, tokens=tokens, trains=keep, ids=ids
         )
         if keep:
-            graph.weights.users += 1
             result = self._back(key, graph, None)
             return result.loss, torch.cat(result.input_gradients) if start else None
 
@@ -183,39 +177,33 @@ class StageCompute:
     def backward(self, key: Hashable, gradient: torch.Tensor) -> torch.Tensor | None:
         """The gradient of the inputs [sequences, length, hidden], fp32 on the stage's device; None at fragment 0.
         `gradient`: of the outputs of `forward`. The gradients of the weights wait for a verdict."""
-        graph = self._graphs.pop(key)
+        graph = self.graphs[key]
+        self.graphs.discard(key)
+        if graph.is_evicted:
+            graph.fragments = self._served(min(graph.fragments), max(graph.fragments) + 1)
+            self.graphs.make_room(graph.batch.numel(), self.gradients)
+            graph.inputs = graph.inputs.to(self.device)
+            graph.weights = self.graphs.current_weights()
         result = self._back(key, graph, gradient)
         return None if graph.begins else torch.cat(result.input_gradients)
 
     def forget(self, key: Hashable) -> None:
         """Discard the state of a microbatch that other peers have completed, or whose origin is gone."""
         self.gradients.forget(key)
-        graph = self._graphs.pop(key, None)
-        if graph is not None:
-            graph.weights.users -= 1
+        self.graphs.discard(key)
 
     # -- a stage that changes ---------------------------------------------------------------------------------------
 
     def before_write(self, fragment: int | None = None) -> None:
-        """To be called before the working weights of a fragment, or of all, are changed: graphs in flight keep the
-        weights that they were built on."""
-        live = [weights for weights in self._aliased if weights.users]
-        if not live:
-            return
+        """To be called before the working weights of a fragment, or of all, are changed."""
         indices = self.fragments if fragment is None else self.fragments.keys() & {fragment}
-        specs = [self.fragments[index] for index in indices]
-        for parameter_name in [tensor.name for spec in specs for tensor in spec.tensors]:
-            parameter = self._parameters[parameter_name]
-            place = parameter.data_ptr()
-            if any(w.leaves[parameter_name].data_ptr() == place for w in live if parameter_name in w.leaves):
-                parameter.data = parameter.data.clone()
-        self._weights = None
+        self.graphs.before_write({tensor.name for index in indices for tensor in self.fragments[index].tensors})
 
     def replace_stage(self, stage: Stage) -> None:
         """Use another stage from now on. Graphs in flight keep the one that they were built on, and their gradients
         count."""
         prepare_for_loss(stage.model, self.training_loss)
-        self._stage, self._weights = stage, None
+        self.graphs.replace_stage(stage)
 
     # -- how it is done ---------------------------------------------------------------------------------------------
 
@@ -233,10 +221,7 @@ class StageCompute:
     ) -> MicrobatchGraph:
         """Raises PeerRefused if the stage has changed since the microbatch arrived, and BadMessage for one that
         does not suit the loss."""
-        fragments = {index: self.fragments[index] for index in range(start, end) if index in self.fragments}
-        blocks = [fragment.blocks for fragment in fragments.values()]
-        if len(blocks) < end - start or blocks[0][0] < self._stage.start or blocks[-1][1] > self._stage.end:
-            raise PeerRefused(f"fragments {start}:{end} are no longer served here")
+        fragments = self._served(start, end)
         loss, inputs, reference = self.training_loss if trains else CROSS_ENTROPY, self._to_device(inputs), None
         if loss.has_reference:
             inputs, reference = inputs.chunk(2) if start else (inputs, inputs)
@@ -246,7 +231,17 @@ class StageCompute:
         if not loss.accepts(batch):
             raise BadMessage("the microbatch does not match the run's objective")
         targets = None if targets is None else targets.to(self.device)
-        return MicrobatchGraph(fragments, inputs, reference, targets, batch, loss, self._current_weights(), tokens)
+        if trains:
+            self.graphs.make_room(batch.numel(), self.gradients)
+        weights = self.graphs.current_weights()
+        return MicrobatchGraph(fragments, inputs, reference, targets, batch, loss, weights, tokens)
+
+    def _served(self, start: int, end: int) -> dict[int, FragmentSpec]:
+        fragments = {index: self.fragments[index] for index in range(start, end) if index in self.fragments}
+        blocks = [fragment.blocks for fragment in fragments.values()]
+        if len(blocks) < end - start or blocks[0][0] < self.stage.start or blocks[-1][1] > self.stage.end:
+            raise PeerRefused(f"fragments {start}:{end} are no longer served here")
+        return fragments
 
     def _back(self, key: Hashable, graph: MicrobatchGraph, gradient: torch.Tensor | None) -> BackwardResult:
         """The backward of a microbatch, whose gradients then wait under `key`. `gradient`: of the outputs; None: the
@@ -260,26 +255,29 @@ class StageCompute:
                 with self._giving_up_parts(graph, len(spans)):
                     return through(spans)
             graph.parts = []
-            return through(spans)
+            with graph.random_state.restored() if graph.random_state else nullcontext():
+                return through(spans)
 
         def through(spans: list[slice]) -> BackwardResult:
             result = BackwardResult()
-            for span in spans:
-                inputs, outputs = graph.parts.pop(0) if graph.parts else self._learn(graph, span)
-                if gradient is None:
-                    of_all = graph.share(span)
-                    self._add(result, graph, inputs, outputs, torch.tensor(of_all, device=self.device))
-                    result.loss += float(outputs.detach()) * of_all
-                else:
-                    self._add(result, graph, inputs, outputs, gradient[span])
+            try:
+                for span in spans:
+                    inputs, outputs = graph.parts.pop(0) if graph.parts else self._learn(graph, span)
+                    if gradient is None:
+                        self._backpropagate(graph, inputs, outputs, torch.tensor(graph.share(span), device=self.device))
+                        result.loss += float(outputs.detach()) * graph.share(span)
+                    else:
+                        self._backpropagate(graph, inputs, outputs, gradient[span])
+                    if inputs.grad is not None:
+                        result.input_gradients.append(inputs.grad.to(torch.float32))
+            finally:  # other microbatches use the same leaves
+                result.gradients = graph.take_gradients()
+            self._precision.unscale(result.tensors())
             return result
 
-        try:
-            result = self._precision.run(
-                lambda: self.oom_splitter.run(len(graph.inputs), compute), BackwardResult.is_finite
-            )
-        finally:
-            graph.weights.users -= 1
+        result = self._precision.run(
+            lambda: self.oom_splitter.run(len(graph.inputs), compute), BackwardResult.is_finite
+        )
         self.gradients.add_pending(key, result.gradients, tokens=graph.tokens, targets=graph.count())
         return result
 
@@ -303,30 +301,15 @@ class StageCompute:
             lambda: graph.scale * row_shares(graph.loss, graph.batch.slice_rows(span), graph.count()),
         )
 
-    def _add(
-        self,
-        result: BackwardResult,
-        graph: MicrobatchGraph,
-        inputs: torch.Tensor,
-        outputs: torch.Tensor,
-        gradient: torch.Tensor | None,
+    def _backpropagate(
+        self, graph: MicrobatchGraph, inputs: torch.Tensor, outputs: torch.Tensor, gradient: torch.Tensor
     ) -> None:
-        """Compute one backward and add it to the result."""
-        names = [(f, t.name) for f, fragment in graph.fragments.items() for t in fragment.tensors]
-        weights = [graph.weights.leaves[name] for _, name in names]
-        wanted = weights if graph.begins else [inputs, *weights]
-        if gradient is not None:
-            gradient = (gradient * self._precision.scale if self._precision.is_scaled else gradient).to(outputs.dtype)
-        gradients = list(torch.autograd.grad(outputs, wanted, gradient, allow_unused=True))
-        self._precision.unscale(gradients)
-        if not graph.begins:
-            result.input_gradients.append(gradients.pop(0).to(torch.float32))
-        for fragment in graph.fragments:
-            result.gradients.setdefault(fragment, {})
-        for (fragment, name), values in zip(names, gradients, strict=True):
-            if values is not None:
-                sums = result.gradients[fragment]
-                sums[name] = sums[name].add_(values) if name in sums else values
+        """Add to the `grad` of the leaves, so that the parts of a microbatch need only one copy of the gradients."""
+        weights = [graph.weights.leaves[tensor.name] for spec in graph.fragments.values() for tensor in spec.tensors]
+        if self._precision.is_scaled:
+            gradient = gradient * self._precision.scale
+        leaves = weights if graph.begins else [inputs, *weights]
+        torch.autograd.backward(outputs, gradient.to(outputs.dtype), inputs=leaves)
 
     def _run(
         self, graph: MicrobatchGraph, span: slice, inputs: torch.Tensor, *, learns: bool, grad: bool = True
@@ -369,15 +352,6 @@ class StageCompute:
     def _to_device(self, values: torch.Tensor) -> torch.Tensor:
         """The values on the stage's device; hidden states also in the type of its weights."""
         return values.to(self.device, self._dtype if values.is_floating_point() else values.dtype)
-
-    def _current_weights(self) -> GraphWeights:
-        if self._weights is None:
-            # not detach(): the result would share autograd's counter of writes even after it has memory of its own
-            names = [name for name, _ in self._stage.held() if name in self._parameters]  # the others are not trained
-            leaves = {name: self._parameters[name].data.requires_grad_() for name in names}
-            self._weights = GraphWeights(self._stage, leaves)
-            self._aliased = [*(weights for weights in self._aliased if weights.users), self._weights]
-        return self._weights
 
 
 def _leaf(values: torch.Tensor, graph: MicrobatchGraph) -> torch.Tensor:

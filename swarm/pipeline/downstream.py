@@ -21,7 +21,16 @@ from swarm.network.transport.incoming_requests import Answer
 from swarm.network.wire import records
 from swarm.network.wire.background_tasks import BackgroundTasks
 from swarm.pipeline import microbatch_codec
-from swarm.pipeline.messages import Bits, Hop, MicrobatchAnswer, MicrobatchNotice, MicrobatchRequest, path_from
+from swarm.pipeline.messages import (
+    BUSY,
+    FULL,
+    Bits,
+    Hop,
+    MicrobatchAnswer,
+    MicrobatchNotice,
+    MicrobatchRequest,
+    path_from,
+)
 from swarm.pipeline.routing import Router, StagePeer
 
 WORKING_S = 0.5
@@ -34,6 +43,8 @@ MAX_SILENT_S = 40.0
 SLOWEST_BYTES_PER_S = 64e3
 """the first notice may take as long as sending the microbatch takes at this rate"""
 MICROBATCH_TIMEOUT_S = 600.0
+TIMEOUT_VALUES_PER_S = 16e3
+"""Timeouts grow by a second for this many values in a microbatch's hidden states, which cross several slow lines"""
 HOLDER_WAIT_S = 60.0
 """how long a training microbatch waits for a peer that holds the next fragment"""
 INFERENCE_HOLDER_WAIT_S = 5.0
@@ -95,6 +106,9 @@ class ModelShape:
         """`positions`: how long a row the model can compute; None: as long as memory allows."""
         length, max_tokens = run.train.sequence_length, run.train.batch_sequences * run.train.sequence_length
         return cls(run.fragments, hidden, vocabulary, max_tokens, length, max(length, positions or max_tokens))
+
+    def transfer_allowance_s(self, request: MicrobatchRequest) -> float:
+        return request.tokens * self.hidden / TIMEOUT_VALUES_PER_S
 
 
 @dataclass
@@ -165,6 +179,7 @@ class DownstreamClient:
         given_up: set[str] = set()
         began = failing_since = clock()
         last_error, again = "", request.again
+        was_full = False
         while True:
             holders = [holder for holder in self._holders() if holder.peer_id != self._me]
             peer = next((h for h in holders if known and h.peer_id == known[0].peer_id), None)
@@ -180,6 +195,7 @@ class DownstreamClient:
                     held = any(holder.first <= start < holder.end for holder in holders)
                     what = "can continue at" if held else "holds"
                     raise PeerRefused(f"no peer {what} fragment {start}", why=last_error)
+                was_full |= BUSY in last_error
                 failed.clear()
                 await asyncio.sleep(DOWNSTREAM_RETRY_S)
                 continue
@@ -212,7 +228,7 @@ class DownstreamClient:
                 known = [hop for hop in path if hop.peer_id not in failed]
             else:
                 self._withdraw(onward, given_up - {peer.peer_id})  # it may have answered when it was asked again
-                return answer, data
+                return answer.model_copy(update={"crowded": FULL}) if was_full else answer, data
 
     def _withdraw(self, request: MicrobatchRequest, peer_ids: set[str]) -> None:
         """Notify these peers that their answers are not needed."""
@@ -230,7 +246,8 @@ class DownstreamClient:
         """Ask one peer, once. Returns the answer and its body, and keeps `path` up to date. Raises NetworkError."""
         clock, peer_id = asyncio.get_running_loop().time, peer.peer_id
         path[:] = request.known or [Hop(peer_id=peer_id, start=request.start, end=peer.end)]
-        pending = self._pending[peer_id, request.key] = _PendingCall(clock() + len(body) / SLOWEST_BYTES_PER_S)
+        sending_s = (self._transport.waiting_bytes(peer_id) + len(body)) / SLOWEST_BYTES_PER_S
+        pending = self._pending[peer_id, request.key] = _PendingCall(clock() + sending_s)
         self._router.asked(peer_id)
         queue_length = self.queue_length(peer_id, len(body))
         began = clock()
@@ -241,7 +258,7 @@ class DownstreamClient:
                 "microbatch",
                 request.model_dump(exclude_defaults=True),
                 body,
-                deadline_s=MICROBATCH_TIMEOUT_S,
+                deadline_s=MICROBATCH_TIMEOUT_S + self._shape.transfer_allowance_s(request),
                 max_answer=size,
                 on_header=pending.on_header,
             )

@@ -4,6 +4,10 @@ The gradients of each microbatch wait separately until its origin has decided wh
 (microbatch_handler.py). Only then does `accumulate` add them up, so each microbatch enters each fragment exactly once.
 It is weighted by the targets that its mean loss is over, so that a step has the gradient of the mean over all its
 targets. Tokens are counted as well, because the swarm's progress is measured in them.
+
+Each waiting microbatch takes as much memory as the trained weights. A stage without that memory adds gradients before
+their verdict. If that turns out negative, the stage has trained on rows that another holder trained on as well. Tokens
+always wait for the verdict, so progress and credit stay exact.
 """
 
 from __future__ import annotations
@@ -13,6 +17,8 @@ from dataclasses import dataclass, field
 
 import torch
 
+from swarm.pipeline.graphs import all_finite
+
 
 @dataclass
 class _Pending:
@@ -21,6 +27,8 @@ class _Pending:
     tokens: int
     targets: int
     gradients: dict[int, dict[str, torch.Tensor]] = field(repr=False)
+    is_separate: bool = True
+    """False once the gradients have been added up"""
 
 
 @dataclass
@@ -74,6 +82,23 @@ class MicrobatchGradients:
     def accumulate(self, key: Hashable) -> None:
         """Count the gradients of a microbatch, which is done."""
         pending = self._pending.pop(key)
+        if pending.is_separate:
+            self._add_up(pending)
+        for fragment in pending.gradients.keys() & set(self._held):
+            self._tokens[fragment] = self.tokens(fragment) + pending.tokens
+        for on_accumulated in self._on_accumulated:
+            on_accumulated()
+
+    def limit_separate(self, count: int) -> None:
+        """Add up the oldest gradients that wait for a verdict, until at most `count` microbatches have their own."""
+        separate = [pending for pending in self._pending.values() if pending.is_separate]
+        for pending in separate[: max(0, len(separate) - count)]:
+            pending.is_separate = False
+            if all_finite([values for own in pending.gradients.values() for values in own.values()]):
+                self._add_up(pending)
+            pending.gradients = {fragment: {} for fragment in pending.gradients}
+
+    def _add_up(self, pending: _Pending) -> None:
         for fragment, gradients in pending.gradients.items():
             if fragment not in self._held:  # this peer gave it up while the verdict took long
                 continue
@@ -81,21 +106,18 @@ class MicrobatchGradients:
             for name in list(gradients):
                 values = gradients.pop(name)  # one after the other, so that there are never two copies of all
                 sums[name] = sums[name].plus(values, pending.targets) if name in sums else _Sum(values, pending.targets)
-            self._tokens[fragment] = self.tokens(fragment) + pending.tokens
             self._targets[fragment] = self.targets(fragment) + pending.targets
-        for on_accumulated in self._on_accumulated:
-            on_accumulated()
 
     def forget(self, key: Hashable) -> None:
         """Drop the gradients of a microbatch that other peers have done, or whose origin is gone."""
         self._pending.pop(key, None)
 
     def tokens(self, fragment: int) -> int:
-        """Tokens whose gradients are added up and not taken yet."""
+        """Tokens that were confirmed since the gradients were last taken."""
         return self._tokens.get(fragment, 0)
 
     def targets(self, fragment: int) -> int:
-        """Targets in these tokens."""
+        """Targets of the gradients that are added up and not taken yet."""
         return self._targets.get(fragment, 0)
 
     def take(self, fragment: int) -> tuple[dict[str, torch.Tensor], int]:

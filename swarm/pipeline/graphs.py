@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 import torch
+from torch.utils.checkpoint import get_device_states, set_device_states
 
 from swarm.data.base.batch import Batch
 from swarm.model.fragments import FragmentSpec
@@ -12,7 +15,7 @@ from swarm.model.objectives.training_loss import TrainingLoss
 from swarm.model.stage import Stage
 
 
-@dataclass
+@dataclass(eq=False)
 class GraphWeights:
     """A stage and its weights as graphs use them. The leaves share memory with the working weights until `before_write`
     moves these."""
@@ -20,8 +23,22 @@ class GraphWeights:
     stage: Stage
     leaves: dict[str, torch.Tensor]
     """by name in the whole model"""
-    users: int = 0
-    """number of microbatches that still need them"""
+
+
+class RandomState:
+    """The state of the random number generators before a forward pass, with which dropout draws its masks again."""
+
+    def __init__(self, inputs: torch.Tensor) -> None:
+        self._device_type = inputs.device.type
+        self._cpu = torch.get_rng_state()
+        self._devices, self._states = get_device_states(inputs)
+
+    @contextmanager
+    def restored(self) -> Iterator[None]:
+        with torch.random.fork_rng(self._devices, device_type=self._device_type):
+            torch.set_rng_state(self._cpu)
+            set_device_states(self._devices, self._states, device_type=self._device_type)
+            yield
 
 
 @dataclass
@@ -45,6 +62,27 @@ class MicrobatchGraph:
     """(inputs, outputs with their autograd graph) of each part; empty: they are computed again"""
     scale: float = 1.0
     """the loss scale when the parts were computed, which their balancing loss contains"""
+    random_state: RandomState | None = None
+    is_evicted: bool = False
+
+    def evict(self) -> None:
+        """Keep only the inputs, in main memory."""
+        self.is_evicted = True
+        self.inputs = self.inputs.cpu()
+        self.reference_inputs = None
+        self.parts = []
+        self.weights = GraphWeights(self.weights.stage, {})
+
+    def take_gradients(self) -> dict[int, dict[str, torch.Tensor]]:
+        """Remove the gradients from the weights, and return them by fragment and name."""
+        gradients: dict[int, dict[str, torch.Tensor]] = {index: {} for index in self.fragments}
+        for index, fragment in self.fragments.items():
+            for tensor in fragment.tensors:
+                leaf = self.weights.leaves[tensor.name]
+                if leaf.grad is not None:
+                    gradients[index][tensor.name] = leaf.grad
+                    leaf.grad = None
+        return gradients
 
     @property
     def begins(self) -> bool:
@@ -69,8 +107,11 @@ class BackwardResult:
     """gradients of the inputs, fp32, one tensor for each part"""
     gradients: dict[int, dict[str, torch.Tensor]] = field(default_factory=dict, repr=False)
 
+    def tensors(self) -> list[torch.Tensor]:
+        return [*self.input_gradients, *(one for own in self.gradients.values() for one in own.values())]
+
     def is_finite(self) -> bool:
-        return all_finite([*self.input_gradients, *(one for own in self.gradients.values() for one in own.values())])
+        return all_finite(self.tensors())
 
 
 def all_finite(tensors: list[torch.Tensor]) -> bool:

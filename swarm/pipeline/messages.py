@@ -24,6 +24,9 @@ MAX_POSITIONS = 1024
 """positions whose logits may be asked for at once; their bytes are limited as well (admission.py)"""
 MAX_LOSS = 1e6
 """nats per token; a larger loss counts as not finite, which it is about to become"""
+BUSY = "too many microbatches here"
+FULL = 1e6
+"""The value of `crowded` for a microbatch that had to be sent again, because no holder of a stage had a free slot"""
 
 Number = Annotated[int, Field(ge=0, le=2**53)]
 FragmentIndex = Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]
@@ -109,7 +112,7 @@ class MicrobatchAnswer(Strict):
     """time spent waiting for this peer's processor"""
     queue: Annotated[int, Field(ge=0, le=10**6)] = 0
     """number of microbatches at this peer that wait for its processor"""
-    crowded: Annotated[float, Field(ge=0, le=1e6)] = 0.0
+    crowded: Annotated[float, Field(ge=0, le=FULL)] = 0.0
     """number of microbatches that wait for the busiest processor or line of the path; if it is high, the origin
     sends fewer at once"""
 

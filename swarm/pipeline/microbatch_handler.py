@@ -16,11 +16,11 @@ pass through no hub: 2(S-1) transfers for S stages, where the origin as hub take
 Petals, arXiv 2209.01188). Every `WORKING_S` a peer notifies those waiting for it that it is still working, and names
 the peers that do the rest.
 
-Each gradient counts exactly once. A microbatch is named by its origin, a number, and the fragment at which a peer
+Each microbatch counts exactly once. It is named by its origin, a number, and the fragment at which a peer
 enters it. A second request for the same one joins the first: it waits for the work under way, or gets the finished
 answer. If the next peer dies or falls silent, its neighbour asks another one, with the activations that it still
 has, and names the peers that work on the later fragments. The new peer hands over to them, and they answer without
-computing anything twice. Gradients are accumulated only on the origin's verdict, which names one peer for each
+computing anything twice. A microbatch is counted only on the origin's verdict, which names one peer for each
 fragment. A slow peer that was replaced and still finishes gets a withdrawal or no verdict at all.
 
 A microbatch whose loss, hidden states or gradient are not finite is answered with just that, all the way up. Its origin
@@ -428,8 +428,11 @@ class MicrobatchHandler:
 
     def _verdict_wait_s(self, entry: _Entry) -> float:
         """Longer while its step is under way, because the backward passes of earlier stages may take minutes."""
-        is_current = entry.request.step and not entry.is_superseded and self._is_alive(entry.request.origin)
-        return MICROBATCH_TIMEOUT_S if is_current else FORGET_MICROBATCH_S
+        if not self._is_alive(entry.request.origin):
+            return FORGET_MICROBATCH_S
+        is_current = entry.request.step and not entry.is_superseded
+        wait_s = MICROBATCH_TIMEOUT_S if is_current else FORGET_MICROBATCH_S
+        return wait_s + self.shape.transfer_allowance_s(entry.request)
 
     def _orphans(self) -> list[tuple[str, int, int]]:
         """Microbatches whose origin seems to be gone: those under way that no call has waited for in `ORPHAN_S` (a peer

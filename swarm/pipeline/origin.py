@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 
@@ -23,7 +24,7 @@ from swarm.model.objectives.training_loss import TrainingLoss
 from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.records import PieceLimits
 from swarm.pipeline.downstream import DOWNSTREAM_RETRY_S, PeerTransport
-from swarm.pipeline.messages import MicrobatchAnswer, Verdict, Verdicts
+from swarm.pipeline.messages import FULL, MicrobatchAnswer, Verdict, Verdicts
 from swarm.pipeline.microbatch_handler import MicrobatchHandler
 from swarm.pipeline.piece_tuner import PieceTuner
 from swarm.pipeline.pieces import Piece, cut, in_pipeline_order, padded
@@ -51,7 +52,7 @@ log = logging.getLogger(__name__)
 
 class InFlightLimit:
     """How many microbatches may be under way. The number doubles until some of them wait, then it grows by one, or
-    shrinks by those that wait too long. It changes after as many answers as microbatches are under way."""
+    shrinks by those that wait too long or find a stage full. It changes after as many answers as are under way."""
 
     def __init__(self, *, largest: int) -> None:
         self.current = min(FIRST_IN_FLIGHT, largest)
@@ -71,10 +72,13 @@ class InFlightLimit:
         self._first_number = following
         # the lower quartile: in a burst only some microbatches wait, in a lasting queue all of them do
         standing = sorted(self._seen)[len(self._seen) // 4]
+        refused = self._seen.count(FULL)
         self._seen.clear()
-        if standing >= IDLE:
+        if standing >= IDLE or refused:
             self._is_doubling = False
-        if standing > CROWDED:
+        if refused:  # each refusal has wasted a transfer
+            self.current = max(math.ceil(LEAST * self.current), self.current - refused)
+        elif standing > CROWDED:
             less = max(LEAST * self.current, min(LESS * self.current, self.current - (standing - AIM)))
             self.current = max(1, int(less))
         elif standing < IDLE:

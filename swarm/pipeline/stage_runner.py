@@ -6,9 +6,10 @@ Which peers want the result, and whether its gradients count, is decided in micr
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
+from statistics import fmean
 
 import torch
 
@@ -19,7 +20,7 @@ from swarm.network.transport.incoming_requests import Answer
 from swarm.pipeline import downstream, microbatch_codec
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.downstream import DOWNSTREAM_RETRY_S, DownstreamClient, ModelShape
-from swarm.pipeline.messages import MAX_LOSS, Bits, Hop, MicrobatchAnswer, MicrobatchRequest
+from swarm.pipeline.messages import FULL, MAX_LOSS, Bits, Hop, MicrobatchAnswer, MicrobatchRequest
 from swarm.pipeline.microbatch_codec import NotFinite
 from swarm.pipeline.work_queue import BACKWARD, FORWARD, INFERENCE, OWN, REPAIR, TrainingThreadExecutor
 
@@ -64,11 +65,13 @@ class StageRunner:
         end, version)`: do these fragments have that version on this peer?"""
         self._me, self._work, self._compute, self._downstream = me, work, compute, downstream_client
         self._shape, self._bits, self._back_bits, self._is_ready = shape, bits, back_bits, is_ready
+        self.fragment_work: Sequence[float] = [1.0] * shape.num_fragments
+        """Relative to the average fragment. Without it, the holder of the LM head would seem to be a slow machine"""
         self.service_s = 0.0
         """running mean of the computing time of a fragment; 0: not known yet"""
-        self._mean_tokens = 0.0
+        self._mean_work = 0.0
         self.speed = 0.0
-        """fragments times tokens per second while it computes, from the same mean; 0: not known yet"""
+        """average fragments times tokens per second while it computes, from the same mean; 0: not known yet"""
 
     async def run(
         self, request: MicrobatchRequest, read: ReadMicrobatch, *, end: int, path: list[Hop], askers: Collection[str]
@@ -90,7 +93,8 @@ class StageRunner:
         except NotFinite:  # an answer: after a refusal, other peers would be asked to compute the same again and again
             result = _StageResult(0.0, b"", service_s=0.0, waited_s=0.0, path=path, finite=False)
         if request.train and result.finite:
-            self._update_speed(result.service_s / (end - request.start), request.counted_tokens or request.tokens)
+            work = (request.counted_tokens or request.tokens) * fmean(self.fragment_work[request.start : end])
+            self._update_speed(result.service_s / (end - request.start), work)
         queues = [self._downstream.queue_length(asker, len(result.body)) for asker in askers if result.body]
         crowded = max(result.crowded, result.waited_s / max(result.service_s, 1e-6), *queues)
         answer = MicrobatchAnswer(
@@ -101,7 +105,7 @@ class StageRunner:
             service_s=result.service_s,
             waited_s=result.waited_s,
             queue=queue,
-            crowded=min(crowded, 1e6),
+            crowded=min(crowded, FULL),
         )
         return answer.model_dump(), result.body
 
@@ -179,11 +183,11 @@ class StageRunner:
             return INFERENCE
         return REPAIR if request.again else OWN if request.origin == self._me else FORWARD
 
-    def _update_speed(self, fragment_s: float, tokens: int) -> None:
+    def _update_speed(self, fragment_s: float, work: float) -> None:
         weight = 0.2 if self.service_s else 1.0
         self.service_s += weight * (fragment_s - self.service_s)
-        self._mean_tokens += weight * (tokens - self._mean_tokens)
-        self.speed = self._mean_tokens / max(self.service_s, 1e-9)
+        self._mean_work += weight * (work - self._mean_work)
+        self.speed = self._mean_work / max(self.service_s, 1e-9)
 
 
 def _begin_encoding(values: torch.Tensor | None, bits: int, prefix: bytes = b"") -> Future[bytes] | None:

@@ -10,6 +10,7 @@ from swarm.host.device import limit_device_memory
 from swarm.model.chunked_loss import LINEAR_LM_HEADS
 from swarm.model.compute import loss_scale
 from swarm.pipeline.compute import StageCompute
+from swarm.pipeline.graph_store import GraphBudget
 from swarm.testing.gpu import kernels
 from swarm.train.holding.memory_modes import NextMode
 from tests.gpu.support import BATCH, LLAMA, error, flat, gradient_of, prepared, tiny_run
@@ -141,6 +142,26 @@ def test_stages_compute_a_packed_row_as_a_tree(meter, capability, bound):
         found |= compute.gradients.take(index)[0]
     exact = gradient_of(prepared(run, "cpu")[1], Batch(ids, segments))
     assert error(flat(found[name] for name in inner.parameters), exact) < bound
+
+
+@pytest.mark.slow
+def test_evicted_microbatches_take_no_memory_on_the_gpu(meter):
+    held, inner, mode = prepared(tiny_run(), "cuda")
+    compute = StageCompute(held.stage, dict(enumerate(held.fragments)), inner.parameters, autocast=mode.autocast)
+    compute.graphs.budget = GraphBudget(1, BATCH.numel(), 0)
+
+    def peak_bytes(in_flight):
+        with meter.measure() as used:
+            for key in range(in_flight):
+                hidden = compute.forward(key, BATCH.tokens, start=0, end=1, tokens=BATCH.numel()).cpu()
+            for key in range(in_flight):
+                compute.backward(key, hidden)
+            for key in range(in_flight):
+                compute.gradients.accumulate(key)
+        assert compute.gradients.take(0)[1] == in_flight * BATCH.numel()
+        return used.peak_bytes
+
+    assert peak_bytes(3) == peak_bytes(12)
 
 
 @pytest.mark.slow

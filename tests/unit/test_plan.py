@@ -90,6 +90,16 @@ def test_gpt_j_on_the_usual_machines(tmp_path: Path, capsys: pytest.CaptureFixtu
     assert max(peer["sent_bytes"] for machine in found["machines"] for peer in machine["peers"]) < 9e12
 
 
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("line", "bound", "share"), [("1000/1000/30ms", "computing", 0.7), ("20/100/30ms", "line", 0.8)]
+)
+def test_memory_does_not_limit_the_stages_of_gpt_jt(capsys, line, bound, share):
+    [machine] = planned("--run", "gpt-jt", "--gpu", "rtx-3090", "--line", line, capsys=capsys)["machines"]
+    assert spans(machine) == [[0, 7], [7, 14], [14, 21], [21, 28]]
+    assert machine["outlook"]["tokens_per_s"] >= share * machine["outlook"][f"{bound}_tokens_per_s"]
+
+
 def test_a_small_gpu_holds_gpt_j_with_adapters(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The promise: nf4, adapters only, 6 GB of GPU memory."""
     lora = document(lora={"rank": 16})["model"]
@@ -143,7 +153,7 @@ def test_text_report_is_short_and_has_the_key_figures(tmp_path: Path, capsys: py
     assert plan.main(["--run", run_file(tmp_path), "--memory", "6GB+28GB", "24GB+56GB"]) == 0
     text = capsys.readouterr().out
     assert "6.1B parameters in 28 fragments" in text and "26 peers, and others for fragments 0, 27" in text
-    assert "1:27, 1 fragment each" in text and "24 GB GPU, 56 GB main: 4 peers" in text
+    assert "layers 2-27 on 26 peers" in text and "24 GB GPU, 56 GB main: 4 peers" in text
     [published] = [line for line in text.splitlines() if "GPT-JT, as published" in line]
     assert published.split()[-5:] == ["12.7", "TB", "633", "TB", "50"] and "--line 20/100/30ms" in text
     assert len(text.splitlines()) <= 30 and "|" not in text
@@ -290,7 +300,7 @@ def test_text_report_names_the_bottleneck(tmp_path: Path, capsys: pytest.Capture
     text = capsys.readouterr().out
     assert "With 4 peers for each fragment, on lines of 40 up, 100 down Mbit/s, 30 ms round trip:" in text
     assert "6 GB GPU, 28 GB main: these machines alone cannot hold the model" in text
-    assert "16 machines, rtx-3090 at 21.4 TFLOP/s" in text and "bound by memory for microbatches, 1 in flight" in text
+    assert "16 machines, rtx-3090 at 21.4 TFLOP/s" in text and "bound by lines, with " in text
     assert "overlapped with training" in text and "opened by max_round_s" in text
     assert " days; a machine sends " in text and "at 0.3 per kWh" in text and "for rent at 0.5 per GPU-hour" in text
     assert "assumed unless given" in text and max(map(len, text.splitlines())) < 135

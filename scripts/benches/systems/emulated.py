@@ -73,8 +73,9 @@ class Padded(StageCompute):
         return found
 
     def backward(self, key: Hashable, gradient: torch.Tensor | None) -> torch.Tensor | None:
-        graph = self._graphs[key]
-        until = time.monotonic() + self.times.backward_s * len(graph.fragments)
+        graph = self.graphs[key]
+        repeated_s = 0.0 if graph.parts else self.times.forward_s
+        until = time.monotonic() + (repeated_s + self.times.backward_s) * len(graph.fragments)
         found = super().backward(key, gradient)
         if gradient is not None:
             sleep_until(until)

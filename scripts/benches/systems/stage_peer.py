@@ -29,6 +29,7 @@ from swarm.pipeline.messages import Hop, MicrobatchAnswer, MicrobatchRequest, Ve
 from swarm.pipeline.microbatch_handler import MicrobatchHandler
 from swarm.pipeline.origin import Origin
 from swarm.pipeline.routing import StagePeer
+from swarm.train.holding.memory_planner import MemoryPlanner
 from swarm.train.loop import serving
 
 
@@ -96,6 +97,7 @@ def parser() -> argparse.ArgumentParser:
     made.add_argument("--emulate", action="store_true", help="compute nothing; else compute, and sleep for the rest")
     made.add_argument("--hub", type=int, nargs="+", metavar="W", help="hub and spoke, so many microbatches under way")
     made.add_argument("--each-s", type=float, default=10.0, metavar="S", help="of each of these")
+    made.add_argument("--in-flight", type=int, nargs=2, metavar="N", help="whole microbatches, and further inputs")
     return made
 
 
@@ -107,6 +109,10 @@ def install(options: argparse.Namespace) -> None:
     parts.MicrobatchHandler, parts.Origin = ToldChain, ToldOrigin
     if options.emulate:
         parts.WorkQueue = Calibrated
+    if options.in_flight:
+        planner: Any = MemoryPlanner
+        planner.max_in_flight = lambda *_: options.in_flight[0]
+        planner.overflow = lambda *_: options.in_flight[1]
     if options.hub:
         Hub.in_flight, Hub.each_s = options.hub, options.each_s
         Hub.on_done = staticmethod(  # type: ignore[method-assign, assignment]

@@ -20,6 +20,8 @@ class StageSpec:
     """fragments [first, end)"""
     service_s: float
     """computing of a microbatch, forward and backward of all of them"""
+    in_flight: tuple[int, int] | None = None
+    """replaces the planned numbers of whole microbatches and of further inputs"""
 
     @property
     def fragment_s(self) -> float:
@@ -51,6 +53,7 @@ class Stages(Ours):
             f"{backward_s:.6f}",
             *(["--emulate"] if self._emulate else []),
             *hub,
+            *(["--in-flight", *map(str, spec.in_flight)] if spec.in_flight else []),
             "--",
             *argv[3:],
             "--fragments",

@@ -1,8 +1,9 @@
 """Benchmarks of a pipeline over home links.
 
-speed   tokens per second of four stages, against a hub and against the bound (pipeline_speed.py)
-churn   speed and work that are kept while holders of stages are killed (pipeline_churn.py)
-loss    the cost of quantized activations and of random paths (pipeline_loss.py)
+speed     tokens per second of four stages, against a hub and against the bound (pipeline_speed.py)
+churn     speed and work that are kept while holders of stages are killed (pipeline_churn.py)
+loss      the cost of quantized activations and of random paths (pipeline_loss.py)
+forecast  the speed that `swarm plan` expects of GPT-JT, against a scale model (pipeline_forecast.py)
 """
 
 from __future__ import annotations
@@ -12,9 +13,9 @@ from typing import Any
 
 from benches import options as common
 
-from experiments.stages import pipeline_churn, pipeline_loss, pipeline_speed
+from experiments.stages import pipeline_churn, pipeline_forecast, pipeline_loss, pipeline_speed
 
-PARTS = {"speed": pipeline_speed, "churn": pipeline_churn, "loss": pipeline_loss}
+PARTS = {"speed": pipeline_speed, "churn": pipeline_churn, "loss": pipeline_loss, "forecast": pipeline_forecast}
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

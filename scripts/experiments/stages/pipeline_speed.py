@@ -172,20 +172,26 @@ def figures(
     }
 
 
-def wide_run(run: RunConfig, num_stages: int) -> RunConfig:
+def wide_run(
+    run: RunConfig, num_stages: int, *, hidden: int = HIDDEN, length: int = 256, sequences: int = 16
+) -> RunConfig:
     """The run with a model as wide as the emulated activations, but otherwise small. It has no rounds, which `bench.py
     wan` measures."""
     document = json.loads(canonical_json(run))
     document["model"]["config"] |= {
         "n_layer": num_stages,
-        "n_embd": HIDDEN,
+        "n_embd": hidden,
         "n_head": 8,
         "n_inner": 16,
         "rotary_dim": 16,
         "n_positions": 256,
     }
     document |= {"fragments": num_stages, "name": "stages", "initial_digests": []}
-    document["train"] |= {"sequence_length": 256, "batch_sequences": 16, "total_tokens": common.ENDLESS_TOKENS}
+    document["train"] |= {
+        "sequence_length": length,
+        "batch_sequences": sequences,
+        "total_tokens": common.ENDLESS_TOKENS,
+    }
     document["averaging"] |= {"tokens_per_round": common.ENDLESS_TOKENS, "max_round_s": 86_400.0}
     return run_from_dict(document, origin="the benchmark's run")
 

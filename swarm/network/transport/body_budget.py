@@ -15,9 +15,15 @@ from swarm.errors import BadMessage
 
 MAX_BYTES = 1024**3
 """limit for all bodies together, if there is enough memory"""
+MEMORY_SHARE = 1 / 8
 PEER_SHARE = 0.25
 """One peer's unfinished bodies may take this share of it, or be a single longer one. This program sends one body after
 another, so usually only one is unfinished"""
+
+
+def body_limit(memory_bytes: float) -> int:
+    """The limit for all bodies of a peer that may use this much main memory."""
+    return int(min(MAX_BYTES, memory_bytes * MEMORY_SHARE))
 
 
 class BodySender(Protocol):

@@ -29,6 +29,9 @@ MAX_BODY_S, BODY_PAUSE_S = 900.0, 120.0
 sends 50 kB/s to 64 others at once needs 80 s for each part of 64 KiB"""
 NO_METHOD = CallRate(10.0, burst=100)
 """rate limit for calls of unknown methods, which newer versions may make"""
+MAX_STEADY_ANSWERS = 32
+"""Answers of a steady stream that are queued at once, however large. Until it has an answer's header, the sender of a
+microbatch cannot tell a busy line from a frozen peer"""
 MAX_QUEUED_FRAMES = 2000
 """limit on the frames that wait to be sent; it is reached by a peer that sends requests and reads no answers"""
 
@@ -197,7 +200,8 @@ class IncomingRequests:
             if request.is_notification:
                 return
             envelope = frames.pack_json({"h": header, "n": len(body)})
-            if body:
+            may_queue = method.steady and self._outbox.waiting_bytes < MAX_STEADY_ANSWERS * len(body)
+            if body and not may_queue:
                 await self._outbox.wait_for_room()
             self._outbox.send(frames.ANSWER, call, envelope, body, steady=method.steady)
         except NetworkError as error:

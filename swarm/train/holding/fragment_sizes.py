@@ -1,4 +1,4 @@
-"""The sizes of a model's fragments that its memory plan depends on, read from its skeleton."""
+"""The sizes of a model's fragments that its memory plan and its placement depend on, read from its skeleton."""
 
 from __future__ import annotations
 
@@ -13,10 +13,28 @@ from swarm.config import RunConfig
 from swarm.host.memory import BF16_BYTES, FP32_BYTES, StageSize
 from swarm.model.architecture import architecture
 from swarm.model.base.tables import table_names
-from swarm.model.fragments import FragmentSpec, block_of_each, frozen_counts
+from swarm.model.fragments import FragmentSpec, block_of_each, find_blocks, frozen_counts
 from swarm.model.lora import frozen_tensors, is_adapted, is_frozen_matrix_name, largest_matrix
 from swarm.model.model_builder import CausalModel
 from swarm.train.holding.base_loader import SOURCE_VALUES_AT_ONCE
+
+ANSWER_SHARE = 0.5
+"""Assumed share of targets among the tokens of chats and tasks. The LM head computes only these"""
+
+
+def fragment_work(run: RunConfig, skeleton: CausalModel, fragments: Sequence[FragmentSpec]) -> tuple[float, ...]:
+    """The multiplications in each fragment, relative to the average one. The last one includes the LM head."""
+    config = skeleton.config.get_text_config()
+    prefix, num_blocks = find_blocks(skeleton)
+    block_of = block_of_each(skeleton)
+    weights = {name: one.numel() for name, one in skeleton.named_parameters()} | frozen_counts(skeleton)
+    blocks = [2.0 * run.train.sequence_length * config.hidden_size] * num_blocks  # attention
+    for name, count in weights.items():
+        if name.startswith(f"{prefix}."):
+            blocks[block_of[name]] += count
+    has_text = any(source.format == "text" for source in run.named_sources().values())
+    blocks[-1] += config.vocab_size * config.hidden_size * (1.0 if has_text else ANSWER_SHARE)
+    return tuple(sum(blocks[slice(*fragment.blocks)]) * len(fragments) / sum(blocks) for fragment in fragments)
 
 
 def fragment_sizes(run: RunConfig, skeleton: CausalModel, fragments: Sequence[FragmentSpec]) -> list[StageSize]:

@@ -21,6 +21,7 @@ from swarm.host.memory import (
     MemoryPlan,
     StageSize,
     Workload,
+    old_weight_values,
     plan_memory,
     sampling_bytes,
 )
@@ -32,22 +33,28 @@ from swarm.model.compute.sliced_head import SLICE_ROWS
 from swarm.model.fragments import fragments_of
 from swarm.model.lora import is_adapted
 from swarm.model.objectives.sampling import cache_values
+from swarm.model.objectives.training_loss import loss_of
 from swarm.model.recompute import BlockForward, plain_forward
 from swarm.model.segment_support import longest_packed_row
 from swarm.model.skeleton import build_skeleton
+from swarm.network.transport.body_budget import body_limit
 from swarm.network.wire.records import PieceLimits
+from swarm.pipeline.graph_store import GraphBudget
+from swarm.pipeline.microbatch_codec import values_bytes
 from swarm.placement.placement_snapshot import (
     FragmentCosts,
     StageSpan,
 )
 from swarm.train.holding.base_placement import BaseSizes
 from swarm.train.holding.block_memory import BlockMeter, BlockSetting
-from swarm.train.holding.fragment_sizes import fragment_sizes
+from swarm.train.holding.fragment_sizes import fragment_sizes, fragment_work
 from swarm.train.holding.memory_modes import MemoryMode
 from swarm.train.holding.microbatches import (
     GPU_FORWARD_TOKENS,
+    LINE_IN_FLIGHT,
     MAX_IN_FLIGHT,
     STAGE_IN_FLIGHT,
+    drains,
     microbatch_sequences,
     own_in_flight,
 )
@@ -69,7 +76,7 @@ class HoldingPlan:
     fragment_span: tuple[int, int]
     """fragments [first, end)"""
     max_in_flight: int
-    """microbatches, its own and those of others, that the peer has memory for at once"""
+    """microbatches, its own and those of others, that the peer can keep whole at once"""
     memory_plan: MemoryPlan
     description: str
     """which fragments, and why"""
@@ -77,6 +84,12 @@ class HoldingPlan:
     """Plans the stages that the peer may move to later"""
     spares_fit: bool = True
     """False: there is no memory left for spare copies of other fragments. They never make a stage smaller"""
+    overflow: int = 0
+    """Further microbatches in flight, of which the peer keeps only the inputs"""
+
+    @property
+    def slots(self) -> int:
+        return self.max_in_flight + self.overflow
 
     @property
     def needed(self) -> MemoryPlan:
@@ -133,6 +146,7 @@ class MemoryPlanner:
     device_type: str = "cpu"
     has_flash_attention: bool = False
     block_meter: BlockMeter | None = None
+    fragment_work: tuple[float, ...] = ()
     base: BaseSizes = field(default_factory=BaseSizes)
     max_fragments: float = math.inf
     """The user's limit on the length of a stage"""
@@ -154,60 +168,113 @@ class MemoryPlanner:
         """Plan the fragments [first, end) of `part`, with as many microbatches in flight as fit, but at least `least`.
         `why` goes into the description."""
         in_flight = max(self.max_in_flight(range(*part)), least)
-        plan = self.memory_of(range(*part), in_flight)
+        overflow = self.overflow(range(*part), in_flight)
+        plan = self.memory_of(range(*part), in_flight, overflow=overflow)
         is_whole = part == (0, len(self.sizes))
         cuts = list(accumulate((size.num_blocks for size in self.sizes), initial=0))
         layers = format_layers(range(cuts[part[0]], cuts[part[1]]))
         which = "the whole model" if is_whole else f"{layers} of {cuts[-1]}"
         text = f"{which}: {why}; {self.memory_mode.description}"
+        holding = HoldingPlan(part, in_flight, plan, text, self, overflow=overflow)
         if is_whole or not self.spares:
-            return HoldingPlan(part, in_flight, plan, text, self)
-        with_spares = self.memory_of(range(*part), in_flight, spares=True)
+            return holding
+        with_spares = self.memory_of(range(*part), in_flight, overflow=overflow, spares=True)
         if with_spares.fits:
-            return HoldingPlan(part, in_flight, with_spares, text, self)
-        return HoldingPlan(part, in_flight, plan, f"{text}; no memory for spare copies", self, spares_fit=False)
+            return replace(holding, memory_plan=with_spares)
+        return replace(holding, description=f"{text}; no memory for spare copies", spares_fit=False)
 
     def max_in_flight(self, held: Collection[int]) -> int:
-        """Microbatches that fit into memory at the same time, beside these fragments; 0: not even one."""
-        in_flight = MAX_IN_FLIGHT
-        while in_flight and not self.memory_of(held, in_flight).fits:
-            in_flight //= 2
-        return in_flight
+        """Whole microbatches that fit into memory at the same time, beside these fragments; 0: not even one."""
+        reserved = self._reserved_slots(held)
+        whole = MAX_IN_FLIGHT
+        while whole and not self.memory_of(held, whole, overflow=max(0, reserved - whole)).fits:
+            whole //= 2
+        return whole
+
+    def overflow(self, held: Collection[int], whole: int) -> int:
+        """Microbatches whose inputs fit beside `whole` complete ones. Only the reserved ones displace spare copies."""
+        if not whole or len(held) == len(self.sizes) or self.run.averaging.method.is_exact:
+            return 0
+        if drains(self.run) and self._concurrency(held) == STAGE_IN_FLIGHT:
+            return 0
+        most = min(self._max_slots, STAGE_IN_FLIGHT if drains(self.run) else MAX_IN_FLIGHT)
+        reserved = max(0, self._reserved_slots(held) - whole)
+        spares = self.spares and self.memory_of(held, whole, overflow=reserved, spares=True).fits
+        counts = range(most - whole, 0, -1)
+        return next((one for one in counts if self.memory_of(held, whole, overflow=one, spares=spares).fits), 0)
+
+    def fills_line(self, held: Collection[int], whole: int = 1) -> bool:
+        """Whether a stage has memory for as many microbatches as a slow line needs, of which it keeps `whole`."""
+        if drains(self.run) or len(held) == len(self.sizes):
+            return False
+        return self.memory_of(held, whole, overflow=max(0, min(LINE_IN_FLIGHT, self._max_slots) - whole)).fits
+
+    def _reserved_slots(self, held: Collection[int]) -> int:
+        return min(LINE_IN_FLIGHT, self._max_slots) if self.fills_line(held) else 0
+
+    @property
+    def _max_slots(self) -> int:
+        """Microbatches leave half of the network's memory for requests to rounds."""
+        return body_limit(self.main_bytes) // 2 // max(1, self.work.message_bytes)
+
+    def graph_budget(self, held: Collection[int], whole: int) -> GraphBudget:
+        work = replace(self.work, microbatches_in_flight=whole)
+        sizes = [self.sizes[index] for index in held]
+        return GraphBudget(
+            count=self._whole_pieces(held, whole, self.overflow(held, whole)) if drains(self.run) else whole,
+            tokens=whole * work.microbatch_sequences * work.sequence_length,
+            old_values=old_weight_values(sum(sizes[1:], start=sizes[0]), work),
+        )
 
     def fills_device(self) -> bool:
         """Whether a forward pass has enough tokens that more would not make training much faster."""
         at_once = self.memory_mode.forward_sequences
         return not (self.work.on_gpu and at_once) or at_once * self.work.sequence_length >= GPU_FORWARD_TOKENS
 
-    def piece_limits(self, held: Collection[int], in_flight: int) -> PieceLimits | None:
+    def piece_limits(self, held: Collection[int], in_flight: int, overflow: int = 0) -> PieceLimits | None:
         """None if the run cuts no microbatches, if this peer has no memory for the graph of a whole one, or if it
         would compile its blocks again for each length."""
         mode, work = self.memory_mode, self.work
         is_sliced = 0 < mode.forward_sequences < work.microbatch_sequences and not mode.keeps_parts
         if not self.run.averaging.adaptive or is_sliced or mode.block_forward is not plain_forward:
             return None
-        # Even a short piece has gradients of its own. They replace its activations, and their sum is one more copy.
-        free = sampling_bytes(self.memory_of(held, in_flight, spares=self.spares), on_gpu=work.on_gpu)
-        value_bytes = FP32_BYTES + BF16_BYTES * (mode.autocast or mode.uses_bf16)
-        copies = free // (value_bytes * sum(self.sizes[index].num_parameters for index in held))
         return PieceLimits(
-            count=in_flight and min(MAX_IN_FLIGHT, in_flight + max(0, copies - 1)),
-            tokens=in_flight * work.microbatch_sequences * work.sequence_length,
+            count=MAX_IN_FLIGHT if overflow else self._whole_pieces(held, in_flight, 0),
+            tokens=(in_flight + overflow) * work.microbatch_sequences * work.sequence_length,
             multiple={"cpu": 1, "mps": METAL_LENGTH_MULTIPLE}.get(self.device_type, GPU_LENGTH_MULTIPLE),
         )
 
+    def _whole_pieces(self, held: Collection[int], in_flight: int, overflow: int) -> int:
+        """Even a short piece has gradients of its own. They replace its activations, and their sum is one more copy."""
+        plan = self.memory_of(held, in_flight, overflow=overflow, spares=self.spares)
+        on_gpu = self.work.on_gpu
+        # with overflow, further pieces use the memory of these activations
+        free = plan.free_bytes(on_gpu=on_gpu) if overflow else sampling_bytes(plan, on_gpu=on_gpu)
+        value_bytes = FP32_BYTES + BF16_BYTES * (self.memory_mode.autocast or self.memory_mode.uses_bf16)
+        copies = free // (value_bytes * sum(self.sizes[index].num_parameters for index in held))
+        return in_flight and min(MAX_IN_FLIGHT, in_flight + max(0, copies - 1))
+
     def concurrency(self, stage: StageSpan) -> int:
-        """How many microbatches or pieces a stage can have in flight: `STAGE_IN_FLIGHT`, half of that, 1 or 0."""
+        """How many whole microbatches or pieces a stage can have in flight: `STAGE_IN_FLIGHT`, half of that, 1 or 0."""
+        return self._concurrency(range(*stage))
+
+    def _concurrency(self, held: Collection[int]) -> int:
         for wanted in (STAGE_IN_FLIGHT, STAGE_IN_FLIGHT // 2, 1):
             whole = own_in_flight(self.run, wanted)
-            if not self.memory_of(range(*stage), whole).fits:
+            if not self.memory_of(held, whole).fits:
                 continue
-            if whole == wanted or ((pieces := self.piece_limits(range(*stage), whole)) and pieces.count >= wanted):
+            if whole == wanted or ((pieces := self.piece_limits(held, whole)) and pieces.count >= wanted):
                 return wanted
         return 0
 
+    def stays_busy(self, stage: StageSpan) -> bool:
+        return self.fills_line(range(*stage)) or self.concurrency(stage) == STAGE_IN_FLIGHT
+
     def for_stage(self, stage: StageSpan) -> MemoryPlanner:
-        """This planner, with recomputation if that allows more microbatches in flight."""
+        """This planner, with recomputation if that is needed for more microbatches in flight."""
+        for planner in (self, self._recomputing):
+            if planner.fills_line(range(*stage)):
+                return planner
         return max(self, self._recomputing, key=lambda planner: planner.concurrency(stage))
 
     @cached_property
@@ -217,6 +284,8 @@ class MemoryPlanner:
         for stage in self._recomputing.fitting():
             planner = self.for_stage(stage)
             busy_share = (1 + planner.concurrency(stage) / STAGE_IN_FLIGHT) / 2
+            if planner.fills_line(range(*stage)):  # it repeats forward passes instead of waiting
+                busy_share = max(busy_share, RECOMPUTE_SPEED)
             speeds[stage] = busy_share * (RECOMPUTE_SPEED if planner.memory_mode.recompute else 1.0)
         return speeds
 
@@ -225,7 +294,7 @@ class MemoryPlanner:
         return self.with_mode(recompute=True)
 
     def fragments(self) -> FragmentCosts:
-        return FragmentCosts(tuple(float(size.num_blocks) for size in self.sizes))
+        return FragmentCosts(self.fragment_work)
 
     def longest(self) -> int:
         """The most consecutive fragments that fit."""
@@ -239,7 +308,9 @@ class MemoryPlanner:
                     break
                 yield first, end
 
-    def memory_of(self, held: Collection[int], in_flight: int, *, spares: bool = False) -> MemoryPlan:
+    def memory_of(
+        self, held: Collection[int], in_flight: int, *, overflow: int = 0, spares: bool = False
+    ) -> MemoryPlan:
         sizes, mode = [self.sizes[index] for index in held], self.memory_mode
         is_whole = len(sizes) == len(self.sizes)
         returns_memory = mode.retention.name == MINIMAL_RETENTION.name  # see participant/first_part.py
@@ -247,6 +318,7 @@ class MemoryPlanner:
         work = replace(
             self.work,
             microbatches_in_flight=in_flight,
+            overflow=overflow,
             uses_bf16=mode.uses_bf16,
             retention=mode.retention,
             optimizer_bits=mode.optimizer_bits,
@@ -293,12 +365,14 @@ def planner_of(run: RunConfig, *, on_gpu: bool, main_bytes: int, gpu_bytes: int)
     hidden = ([tensor.shape for tensor in fragment.tensors if tensor.is_hidden_matrix] for fragment in fragments)
     phase = run.all_phases()[0]
     sampled_tokens = phase.group_size * run.train.sequence_length if phase.spec.samples_answers else 0
+    rows = microbatch_sequences(run) * (1 + loss_of(run).has_reference)
     work = Workload(
         hidden_size=text_config.hidden_size,
         num_heads=getattr(text_config, "num_attention_heads", 0),
         sequence_length=run.train.sequence_length,
         microbatch_sequences=microbatch_sequences(run),
         microbatches_per_step=run.train.batch_sequences // microbatch_sequences(run),
+        message_bytes=values_bytes((rows, run.train.sequence_length, text_config.hidden_size), max(run.wire_bits)),
         averaging_bits=max_bits(run),
         buffers=outer_step.num_buffers(run),
         is_sync=not run.averaging.method.has_inner_steps,
@@ -313,7 +387,15 @@ def planner_of(run: RunConfig, *, on_gpu: bool, main_bytes: int, gpu_bytes: int)
     sizes = fragment_sizes(run, whole, fragments)
     base = BaseSizes.of(whole, is_tied=bool(sizes[-1].tied_bytes))
     return MemoryPlanner(
-        sizes, work, run, main_bytes, gpu_bytes, MemoryMode(), block_meter=BlockMeter(whole), base=base
+        sizes,
+        work,
+        run,
+        main_bytes,
+        gpu_bytes,
+        MemoryMode(),
+        block_meter=BlockMeter(whole),
+        fragment_work=fragment_work(run, whole, fragments),
+        base=base,
     )
 
 

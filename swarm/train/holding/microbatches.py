@@ -11,6 +11,9 @@ MAX_IN_FLIGHT = 32
 """upper limit of the microbatches in flight at one peer"""
 STAGE_IN_FLIGHT = 4
 """microbatches that a stage should have memory for; with fewer, it waits for gradients from the network"""
+LINE_IN_FLIGHT = 16
+"""A stage of a pipeline that never drains reserves memory for the inputs of this many. The origin uses as many as its
+lines need (pipeline/origin.py)"""
 FORWARD_TOKENS = 2048
 """tokens of one forward pass in main memory, at most: more take more memory and are no faster"""
 GPU_FORWARD_TOKENS = 4096
@@ -19,6 +22,11 @@ GPU_FORWARD_TOKENS = 4096
 
 def microbatch_sequences(run: RunConfig) -> int:
     return max(1, run.train.batch_sequences // MICROBATCHES_PER_STEP)
+
+
+def drains(run: RunConfig) -> bool:
+    """Whether an origin finishes each step before it begins the next one."""
+    return run.averaging.adaptive or run.averaging.method.is_lockstep
 
 
 def own_in_flight(run: RunConfig, memory_for: int) -> int:

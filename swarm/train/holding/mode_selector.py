@@ -2,8 +2,8 @@
 
 A peer with the whole model plans its own training and validation first, and gives what is left to the microbatches of
 other peers. Before it gives up the whole model, it streams as few layers of a frozen base as it must. A stage that is
-too large takes a mode with less memory before it gives up its room for four microbatches, without which stages would
-take turns.
+too large takes a mode with less memory before it gives up its room for microbatches in flight, without which
+stages would take turns.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from swarm.train.holding.memory_modes import memory_modes
 from swarm.train.holding.memory_planner import HoldingPlan, MemoryPlanner, encoded_result_bytes
 from swarm.train.holding.microbatches import (
     STAGE_IN_FLIGHT,
+    drains,
 )
 
 
@@ -71,6 +72,9 @@ class MemoryModeSelector:
 
     def _for_stage(self, stage: StageSpan) -> Iterator[tuple[MemoryPlanner, int]]:
         """(planner, microbatches in flight) in the order of preference."""
+        for level in () if drains(self._planner.run) else self._levels():
+            for whole in (STAGE_IN_FLIGHT, 1):
+                yield from ((one, one.least_in_flight) for one in level if one.fills_line(range(*stage), whole))
         for wanted in (STAGE_IN_FLIGHT, STAGE_IN_FLIGHT // 2, 0):
             yield from ((one, one.least_in_flight) for one in self._all() if one.concurrency(stage) >= wanted)
 

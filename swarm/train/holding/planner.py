@@ -26,9 +26,6 @@ from swarm.placement.placement_snapshot import (
 )
 from swarm.train.holding import peer_snapshot
 from swarm.train.holding.memory_planner import DoesNotFit, HoldingPlan, MemoryPlanner, planner_of
-from swarm.train.holding.microbatches import (
-    STAGE_IN_FLIGHT,
-)
 from swarm.train.holding.mode_selector import MemoryModeSelector
 
 
@@ -120,12 +117,21 @@ def _plan_stage(
             do="use a machine with more memory, allow more (--max-memory), or cut the model into more fragments",
         )
     if compact.work.on_gpu and not snapshot.gaps(me).any():
-        stages = {one: speed for one, speed in stages.items() if compact.concurrency(one) == STAGE_IN_FLIGHT} or stages
+        busy = {one: speed for one, speed in stages.items() if compact.stays_busy(one)}
+        sliced = _sliced(compact)
+        stages = {one: speed for one, speed in busy.items() if sliced.fills_line(range(*one))} or busy or stages
     stage = choose_stage(snapshot, replace(me, stages=stages), previous=previous)
     # a running peer can only switch recomputation on, so the rest of its mode must allow it to extend its stage
     longest = max((one for one in stages if contains(one, stage)), key=lambda one: one[1] - one[0])
     planner = modes.best(longest, "").planner.with_mode(recompute=False).for_stage(stage)
+    if planner.memory_mode.recompute and _sliced(planner).fills_line(range(*stage)):
+        planner = _sliced(planner)
     return planner.plan_span(stage, "its share, where the swarm needs it most")
+
+
+def _sliced(planner: MemoryPlanner) -> MemoryPlanner:
+    """With the least memory short of recomputing blocks, which would give evicted graphs a third forward pass."""
+    return planner.with_mode(recompute=False, forward_sequences=1, keeps_parts=False)
 
 
 def _plan_for_sampling(

@@ -10,7 +10,7 @@ import asyncio
 import itertools
 import random
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from swarm.averaging.averager import Averager
@@ -31,7 +31,7 @@ from swarm.pipeline.routing import Router
 from swarm.pipeline.work_queue import WorkQueue
 from swarm.train.holding.held_model import HeldModel
 from swarm.train.holding.memory_modes import NextMode
-from swarm.train.holding.memory_planner import HoldingPlan
+from swarm.train.holding.memory_planner import HoldingPlan, MemoryPlanner
 from swarm.train.holding.microbatches import microbatch_sequences
 from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.stage_steps import StageSteps, make_steps
@@ -55,6 +55,13 @@ class PipelineService:
     """(text, on_done) -> what makes this peer's own microbatches, for a peer that serves the first fragment. `on_done`
     gets loss and tokens of each"""
     boundary: Boundary
+
+    def limit_in_flight(self, planner: MemoryPlanner, held: Collection[int], whole: int) -> None:
+        """Admit the microbatches that fit beside these fragments: `whole` ones, and the inputs of further ones."""
+        overflow = planner.overflow(held, whole)
+        self.compute.graphs.budget = planner.graph_budget(held, whole) if overflow else None
+        self.chain.max_in_flight = whole + overflow
+        self.chain.piece_limits = planner.piece_limits(held, whole, overflow)
 
     def run_pending_work(self, *, is_idle: bool = False) -> None:
         """Between two microbatches of a peer with the whole model: let rounds write to the weights, and compute the
@@ -112,7 +119,6 @@ async def start_pipeline_service(
         ),
         first=first,
         end=end,
-        max_in_flight=plan.max_in_flight,
         holders=lambda: transport.stage_peers(network.directory.alive()),
         bits=bits,
         back_bits=back_bits,
@@ -121,7 +127,7 @@ async def start_pipeline_service(
         first_held=lambda peer_id: transport.first_held(network.directory, peer_id),
         is_caught=reputation.is_caught,
     )
-    chain.piece_limits = plan.planner.piece_limits(range(*plan.fragment_span), plan.max_in_flight)
+    chain.stage_runner.fragment_work = plan.planner.fragments().work
     numbers = itertools.count(int(time.time() * 1000) * NUMBERS_A_MS)
     AnswerChecks(
         network.peer_id,
@@ -146,9 +152,11 @@ async def start_pipeline_service(
             warn=warn,
         )
 
+    service = PipelineService(work, compute, steps, chain, new_origin, boundary)
+    service.limit_in_flight(plan.planner, range(*plan.fragment_span), plan.max_in_flight)
     transport.register_handlers(chain, network.endpoint)
     averager.context.spawn(_forget_forever(chain))  # ends with the averager
-    return PipelineService(work, compute, steps, chain, new_origin, boundary)
+    return service
 
 
 async def _forget_forever(chain: MicrobatchHandler) -> None:

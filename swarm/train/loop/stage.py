@@ -120,10 +120,9 @@ class StageTrainer(Trainer):
 
     def limit_in_flight(self, planner: MemoryPlanner, held: Collection[int]) -> None:
         """From now on, take only the microbatches that fit into memory beside these fragments."""
-        self._serving.chain.max_in_flight = in_flight = planner.max_in_flight(held)
-        self._serving.chain.piece_limits = planner.piece_limits(held, in_flight)
+        self._serving.limit_in_flight(planner, held, planner.max_in_flight(held))
         if self._origin is not None:
-            self._origin.in_flight_limit.largest = in_flight
+            self._origin.in_flight_limit.largest = self._serving.chain.max_in_flight
 
     async def _originate(self, origin: Origin, stream: TextStream) -> None:
         try:

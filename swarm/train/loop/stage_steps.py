@@ -70,7 +70,8 @@ class StageSteps:
         self._compute.before_write(fragment)
         rate = self._averager.learning_rate()
         with self._averager.weights_lock(fragment):
-            if is_finite := self.optimizers.step_fragment(fragment, gradients, rate):
+            # there are no gradients if the previous step has used them before their verdicts
+            if is_finite := not gradients or self.optimizers.step_fragment(fragment, gradients, rate):
                 self._averager.trained_fragment(fragment, tokens)
         return is_finite
 

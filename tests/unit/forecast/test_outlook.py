@@ -119,6 +119,13 @@ def test_a_block_that_is_computed_twice_costs_a_third_more(costs: Costs, whole: 
     assert once / twice == pytest.approx(4 / 3)
 
 
+def test_evicted_graphs_cost_a_forward_pass_except_in_the_last_stage(costs, parts):
+    for plan, slowdown in zip(parts, (4 / 3, 1), strict=True):
+        tight = replace(plan, max_in_flight=1, overflow=15)
+        one, many = (forecast_stage(costs, tight, COMPUTER, in_flight=count) for count in (1, 8))
+        assert one.compute_tokens_per_s / many.compute_tokens_per_s == pytest.approx(slowdown)
+
+
 def test_rounds_are_opened_by_tokens_or_by_time(costs: Costs, whole: tuple[HoldingPlan, ...]) -> None:
     by_tokens = seen(costs, whole)
     assert by_tokens.period_s == pytest.approx(100_000 / by_tokens.tokens_per_s) and not by_tokens.opened_by_time

@@ -141,6 +141,23 @@ def test_peer_that_reads_no_answers_is_disconnected(monkeypatch):
     run(test)
 
 
+def test_headers_of_steady_answers_do_not_wait_for_a_slow_line(monkeypatch):
+    monkeypatch.setattr(send_queue, "MAX_QUEUED_BYTES", MB // 2)
+
+    async def test():
+        async def large(link, header, body):
+            return {}, bytes(MB)
+
+        async with one_link({"large": Method(large, OFTEN, steady=True)}) as (ours, reader, writer):
+            writer.write(b"".join(request(n, "large") for n in range(40)))
+            headers = 0
+            while headers < 32:
+                headers += (await read_frame(reader))[0] == frames.ANSWER
+            assert ours.waiting_bytes <= 33 * MB
+
+    run(test)
+
+
 def test_answers_that_are_not_taken_wait_with_their_handlers(monkeypatch):
     """Else small questions for large answers would fill our memory."""
     monkeypatch.setattr(send_queue, "MAX_QUEUED_BYTES", 2 * MB)

@@ -306,7 +306,7 @@ def test_weights_in_bfloat16_take_and_give_hidden_states_in_fp32() -> None:
     texts = microbatches(1, seed=12)
     whole, parameters = held(0, 3)
     split_bf16.split_parameters(parameters.values())
-    halves = StageCompute(whole._stage, whole.fragments, parameters)
+    halves = StageCompute(whole.stage, whole.fragments, parameters)
     values = halves.forward(0, texts[0], start=0, end=2, tokens=texts[0].numel())
     assert values.dtype == torch.float32
     loss, gradient = halves.loss(1, values, texts[0], start=2, end=3)

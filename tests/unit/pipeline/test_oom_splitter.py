@@ -124,7 +124,7 @@ def test_in_pieces_only_one_piece_has_a_graph_and_goes_forward_again_for_it() ->
     part = Small(0, 1, forward=2)
     values = part.compute.forward(0, tokens, start=0, end=1, tokens=tokens.numel())
     assert part.calls == [("forward", 4), ("forward", 2), ("forward", 2)]
-    assert part.compute.in_flight == 1 and not part.compute._graphs[0].parts
+    assert part.compute.in_flight == 1 and not part.compute.graphs[0].parts
     part.calls.clear()
     part.compute.backward(0, torch.ones_like(values))
     assert part.calls == [("forward", 2), ("backward", 2)] * 2

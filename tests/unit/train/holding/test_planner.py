@@ -154,8 +154,27 @@ def test_the_planner_says_how_many_microbatches_fit_beside_any_fragments() -> No
     counts = [planner.max_in_flight(held) for held in ([1], [1, 4], [1, 3, 4], range(6))]
     assert counts == sorted(counts, reverse=True) and counts[0] > counts[-1]
     assert planner.max_in_flight([1, 2]) == planner.max_in_flight([2, 4]), "wherever they are"
-    sizes = planner.fragments()
-    assert len(sizes) == 6 and sizes.work == (1.0,) * 6
+
+
+def test_the_head_counts_as_work_and_the_embedding_does_not():
+    run = dataclasses.replace(run_with(), model=ModelConfig(config={**GPTJ, "vocab_size": 6400}))
+    work = place(run=run).planner.fragments().work
+    assert work == pytest.approx([0.75] * 5 + [2.25], rel=0.01)
+
+
+@pytest.mark.parametrize(("adaptive", "slots"), [(False, 32), (True, 4)])
+def test_a_full_gpu_keeps_further_inputs_in_main_memory(adaptive, slots):
+    run = dataclasses.replace(run_with(), format=6, averaging=AveragingConfig(adaptive=adaptive))
+    planner = planner_of(run, on_gpu=True, main_bytes=10**10, gpu_bytes=0)
+    one = planner.memory_of(range(1, 3), 1)
+    plan = dataclasses.replace(planner, gpu_bytes=one.gpu_bytes).plan_span((1, 3), "")
+    assert plan.memory_plan.fits and (plan.max_in_flight, plan.slots) == (1, slots)
+    assert plan.planner.graph_budget(range(1, 3), 1).count == 1
+
+
+def test_an_exact_run_keeps_every_microbatch_whole():
+    run = dataclasses.replace(run_with(), averaging=AveragingConfig(mode="sync", bits=32))
+    assert place(run=run).planner.overflow(range(1, 3), 1) == 0
 
 
 def test_spare_copies_are_kept_where_there_is_memory_and_make_no_stage_smaller() -> None:
@@ -383,15 +402,15 @@ def test_products_are_in_bfloat16_where_it_is_faster_and_nothing_must_be_exact(w
     assert mode.autocast == autocast == ("products in bfloat16" in mode.description)
 
 
-def test_a_gpu_keeps_room_for_four_microbatches_once_others_hold_the_model(monkeypatch):
+def test_a_gpu_keeps_room_for_many_microbatches_once_others_hold_the_model(monkeypatch):
     monkeypatch.setattr(torch.accelerator, "get_memory_info", lambda index: (80 * MB, 80 * MB))
     config = PeerConfig(weights="fp32", optimizer_bits="32")
     needed, free = (
         plan_holding(run_with(), config, device=torch.device("cuda"), statuses={"other": holding(0, end)}, peer_id="me")
         for end in (3, 6)
     )
-    assert needed.max_in_flight < 4 <= free.max_in_flight
-    assert len(range(*needed.fragment_span)) > len(range(*free.fragment_span))
+    assert needed.max_in_flight < 4 and free.slots >= 16 and not free.planner.memory_mode.recompute
+    assert (needed.fragment_span, free.fragment_span) == ((3, 6), (0, 3)), "inputs take no memory on the GPU"
 
 
 @pytest.mark.slow
