@@ -294,7 +294,7 @@ def test_gpt_jt_beside_what_others_send(tmp_path: Path, capsys: pytest.CaptureFi
 
 
 def test_text_report_names_the_bottleneck(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    file = run_file(tmp_path, averaging={"tokens_per_round": 6_553_600, "outer_momentum": 0.5, "max_round_s": 7200.0})
+    file = run_file(tmp_path, averaging={"tokens_per_round": 6_553_600, "outer_momentum": 0.5, "max_round_s": 3600.0})
     arguments = ["--memory", "6GB+28GB", "24GB+56GB", "--line", "40/100/30ms"]
     assert plan.main(["--run", file, *arguments, "--price-gpu-hour", "0.5"]) == 0
     text = capsys.readouterr().out
