@@ -125,9 +125,13 @@ def _read_rows(
     position: FilePosition,
     note: Note,
 ) -> Iterator[Sample | ConfigError]:
-    read = _with_options(read, path, source, note)
+    about_all_rows: list[str] = []
+    read = _with_options(read, path, source, about_all_rows.append)
     reader = RowReader(source, lambda pick: read(path, pick, FilePosition()))
-    return reader.samples(read(path, reader.pick, position), name, note, on_joined=position.reset)
+    for sample in reader.samples(read(path, reader.pick, position), name, note, on_joined=position.reset):
+        for remark in about_all_rows:  # warnings say how many rows they concern
+            note(remark)
+        yield sample
 
 
 def _with_options(read: ReadRows, path: Path, source: SourceConfig, note: Note) -> ReadRows:

@@ -2,24 +2,14 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Mapping
-from enum import Enum, auto
-from itertools import accumulate
 
 TOLERANCE = 1.4
 """A held-out share that is within this factor of the intended one needs no correction."""
 FEWEST_DOCUMENTS = 10
-"""Fewer whole documents do not represent a text, which may have several languages."""
-SHORTEST_PIECE_BYTES = 16
-"""A shorter piece measures little, so its document stays whole if the share allows it."""
-
-
-class Side(Enum):
-    TRAIN = auto()
-    HELD_OUT = auto()
-    BOTH = auto()
-    """The intended share of the document is held out."""
+"""Fewer documents do not represent a text, which may have several languages."""
+SHORT_DOCUMENT_BYTES = 256
+"""A piece of a shorter document measures little, so it stays whole if the share allows it."""
 
 
 def hash_rank(key: bytes) -> int:
@@ -27,25 +17,31 @@ def hash_rank(key: bytes) -> int:
     return int.from_bytes(key, "big") % 10_000
 
 
-def balanced_sides(sizes: Mapping[bytes, int], *, largest_whole: int, percent: float) -> dict[bytes, Side]:
-    """The side of each document, by the hash of its text.
+def held_out_percents(sizes: Mapping[bytes, int], *, largest_whole: int, percent: float) -> dict[bytes, float]:
+    """How much of each document is held out, by the hash of its text. `sizes`: the bytes of each distinct document.
 
-    `sizes`: the bytes of each distinct document. Those above `largest_whole` are always split. Whole documents are
-    chosen in the order of their hashes, so that peers with similar files hold out similar documents."""
+    Large documents give their share. Of the others, only those with the lowest hashes give anything, so that most are
+    trained on up to their end, and peers with similar files hold out similar documents."""
     share = percent / 100
-    total = sum(sizes.values())
-    wanted = share * total
-
-    ranked = sorted(sizes, key=lambda key: (hash_rank(key), key))
-    representative = wanted / FEWEST_DOCUMENTS
-    for largest in (max(representative, SHORTEST_PIECE_BYTES / share), representative):
-        whole = [key for key in ranked if sizes[key] <= min(largest, largest_whole)]
-        held = [0, *accumulate(sizes[key] for key in whole)]
-        in_pieces = share * (total - held[-1])
-        by_hash = bisect_left(whole, 100 * percent, key=hash_rank)
-        enough = bisect_left(held, share * held[-1])
-        for count in (by_hash, enough, max(0, enough - 1)):
-            if wanted / TOLERANCE <= in_pieces + held[count] <= wanted * TOLERANCE:
-                sides = dict.fromkeys(sizes, Side.BOTH) | dict.fromkeys(whole, Side.TRAIN)
-                return sides | dict.fromkeys(whole[:count], Side.HELD_OUT)
-    raise AssertionError("with the second limit, one document is less than the tolerance")
+    portion = max(share * sum(sizes.values()) / FEWEST_DOCUMENTS, SHORT_DOCUMENT_BYTES)
+    small = [key for key, size in sizes.items() if size <= min(largest_whole, portion / share)]
+    percents = dict.fromkeys(sizes, percent) | dict.fromkeys(small, 0.0)
+    wanted = share * sum(sizes[key] for key in small)
+    by_hash = {key: sizes[key] for key in small if hash_rank(key) < 100 * percent}
+    if (
+        wanted / TOLERANCE <= sum(by_hash.values()) <= wanted * TOLERANCE
+        and max(by_hash.values(), default=0) <= portion
+    ):
+        return percents | dict.fromkeys(by_hash, 100.0)
+    held = 0.0
+    for key in sorted(small, key=lambda key: (hash_rank(key), key)):
+        taken = min(sizes[key], portion)
+        if held + taken > wanted * TOLERANCE:
+            if held < wanted / TOLERANCE:
+                percents[key] = 100 * (wanted - held) / sizes[key]
+            break
+        percents[key] = 100 * taken / sizes[key]
+        held += taken
+        if held >= wanted:
+            break
+    return percents

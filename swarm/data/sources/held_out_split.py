@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from swarm.config import SourceConfig
 from swarm.data.base.sample import Sample, utf8_size
 from swarm.data.files.local_files import LocalFiles
-from swarm.data.sources.held_out_balance import Side, balanced_sides, hash_rank
+from swarm.data.sources.held_out_balance import hash_rank, held_out_percents
 from swarm.data.sources.shards import Shard, find_eval_shards
 
 HELD_OUT_PIECES, SHORTEST_PIECE_CHARS = 32, 500
@@ -137,8 +137,8 @@ def split_samples(
     if rule.eval_shards is not None:
         yield from rule.eval_samples()
         yield from _without_copies(shards, rule, warn)
-    elif rule.by_size and (sides := _corrected_sides(shards, rule)) is not None:
-        yield from _warn_if_uneven(_split_by_size(shards, rule, sides), rule.percent, warn)
+    elif rule.by_size and (percents := _corrected_percents(shards, rule)) is not None:
+        yield from _warn_if_uneven(_split_by_size(shards, rule, percents), rule.percent, warn)
     elif (lengths := _document_chars(shards, rule)) is not None:
         yield from _split_documents(shards, lengths, rule.percent)
     elif rule.by_name or not all(found.is_held_out for found in _mark_documents(shards, rule.excludes)):
@@ -153,8 +153,8 @@ def split_document(sample: Sample, percent: float) -> list[tuple[Sample, bool]]:
     return [(sample._replace(text=text), is_held) for text, is_held in pieces]
 
 
-def _corrected_sides(shards: Sequence[ReadSamples], rule: HeldOutRule) -> dict[bytes, Side] | None:
-    """See `balanced_sides`. None for rows with prompts, which cannot be split."""
+def _corrected_percents(shards: Sequence[ReadSamples], rule: HeldOutRule) -> dict[bytes, float] | None:
+    """See `held_out_percents`. None for rows with prompts, which cannot be split."""
     sizes: dict[bytes, int] = {}
     num_bytes = 0
     for sample in (sample for read in shards for sample in read() if sample.text):
@@ -166,20 +166,22 @@ def _corrected_sides(shards: Sequence[ReadSamples], rule: HeldOutRule) -> dict[b
             sizes[content_key(sample)] = size
         if num_bytes > BALANCED_BYTES or len(sizes) > BALANCED_DOCUMENTS:
             return {}
-    return balanced_sides(sizes, largest_whole=WHOLE_DOCUMENT_BYTES, percent=rule.percent)
+    return held_out_percents(sizes, largest_whole=WHOLE_DOCUMENT_BYTES, percent=rule.percent)
 
 
-def _split_by_size(shards: Sequence[ReadSamples], rule: HeldOutRule, sides: dict[bytes, Side]) -> Iterator[SplitSample]:
+def _split_by_size(
+    shards: Sequence[ReadSamples], rule: HeldOutRule, percents: dict[bytes, float]
+) -> Iterator[SplitSample]:
     for read in shards:
         last = None
         for sample in (sample for sample in read() if sample.text):
-            side = sides.get(content_key(sample)) if sides and not sample.prompt else None
-            if side is None:
+            percent = percents.get(content_key(sample)) if percents and not sample.prompt else None
+            if percent is None:
                 pieces = rule.pieces(sample)
-            elif side is Side.BOTH:
-                pieces = split_document(sample, rule.percent)
+            elif 0 < percent < 100:
+                pieces = split_document(sample, percent)
             else:
-                pieces = [(sample, side is Side.HELD_OUT)]
+                pieces = [(sample, percent > 0)]
             for piece, is_held in pieces:
                 yield SplitSample(piece, is_held, (sample.name, is_held) != last)
                 last = sample.name, is_held

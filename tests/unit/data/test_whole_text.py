@@ -84,6 +84,13 @@ def test_sample_covers_sorted_and_alternating_rows():
     assert all(40 <= count <= 60 for groups in (chosen // 3200, chosen % 4) for count in np.bincount(groups))
 
 
+@pytest.mark.parametrize(("count", "words"), [(12, 10), (100, 400)])
+def test_most_documents_are_trained_up_to_their_end(count, words):
+    texts = [f"{number:04d} " * words for number in range(count)]
+    touched = {word for piece in held_out(texts, 5) for word in piece.split() if len(word) == 4}
+    assert 1 <= len(touched) <= count / 8
+
+
 def test_short_documents_stay_whole():
     for seed in range(30):
         texts = [f"Note {number} of {seed}." for number in range(60)]
