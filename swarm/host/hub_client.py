@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
-from urllib.parse import unquote
+from urllib.parse import quote, unquote
 
 import httpx2
 import socksio
@@ -94,10 +94,20 @@ class _Question:
         """A path, None if the cache does not know the file, or another object if it is known not to exist."""
         return try_to_load_from_cache(self.model, name, revision=self.revision)
 
+    @property
+    def folder(self) -> Path:
+        return Path(constants.HF_HUB_CACHE, f"models--{self.model.replace('/', '--')}")
+
+    @property
+    def missing_marker(self) -> Path:
+        """Records a 404 of a mirror, which the library does not remember if it lacks the hub's headers."""
+        config = self.lookup("config.json")
+        commit = Path(config).parent.name if isinstance(config, str) else self.revision
+        return self.folder / ".swarm_missing" / quote(f"{commit}/{self.name}", safe="")
+
     def is_optional(self, state: HubState) -> bool:
         """Whether the model can be loaded without the answer."""
-        folder = Path(constants.HF_HUB_CACHE, f"models--{self.model.replace('/', '--')}", "snapshots")
-        found = {file.parent.name for name in _VOCABULARIES for file in folder.glob(f"*/{name}")}
+        found = {file.parent.name for name in _VOCABULARIES for file in self.folder.glob(f"snapshots/*/{name}")}
         commits = state.cached_commits.setdefault(self.model, found)
         if not commits or self.revision is None:
             return bool(commits)
@@ -119,6 +129,13 @@ def _question_of(request: httpx2.Request) -> _Question | None:
     return None
 
 
+def _remember_missing(question: _Question | None) -> None:
+    if question is not None and question.name:
+        with contextlib.suppress(OSError):  # the cache may be read-only, or lack this model
+            question.missing_marker.parent.mkdir(exist_ok=True)
+            question.missing_marker.touch()
+
+
 class _HubClient(httpx2.Client):
     def send(self, request: httpx2.Request, **options: Any) -> httpx2.Response:
         state = hub_state()
@@ -128,7 +145,8 @@ class _HubClient(httpx2.Client):
         cached = question.lookup(question.name) if question.name else ""
         if cached and isinstance(cached, str) and request.method == "GET":  # another process has just completed it
             return self._send(request, state, options)
-        is_answered = cached is not None and state.refreshes_only not in (None, question.model)
+        is_known = cached is not None or question.missing_marker.exists()
+        is_answered = is_known and state.refreshes_only not in (None, question.model)
         if not is_answered and time.monotonic() >= state.silent_until:
             request.extensions["timeout"] = httpx2.Timeout(CACHED_TIMEOUT_S).as_dict()
             try:
@@ -157,6 +175,8 @@ class _HubClient(httpx2.Client):
         if response.status_code < 400:
             state.has_answered = True
             state.silent_until = 0.0
+        elif response.status_code == 404 and "X-Error-Code" not in response.headers:
+            _remember_missing(_question_of(request))
         return response
 
 

@@ -77,6 +77,14 @@ def test_a_stored_run_asks_only_for_what_the_cache_does_not_know(hub):
         assert huggingface_hub.hf_hub_download(MODEL, "LICENSE")
 
 
+def test_a_file_that_a_mirror_lacks_is_not_requested_again(hub):
+    hub.answers[MODEL] = (404, {})
+    for _ in range(2):
+        with hub_client.prefer_cache(), pytest.raises(OSError):
+            huggingface_hub.hf_hub_download(MODEL, "absent.json")
+    assert len(hub.asked) == 1
+
+
 class Socks(socketserver.BaseRequestHandler):
     def handle(self):
         for answer in (b"\5\0", b"\5\0\0\1" + bytes(6)):
