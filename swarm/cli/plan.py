@@ -16,6 +16,7 @@ import argparse
 import dataclasses
 import json
 import math
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -26,7 +27,7 @@ from swarm.errors import ConfigError
 from swarm.forecast.hardware import UTILISATION
 from swarm.forecast.report import format_plan
 from swarm.host.presets import run_file
-from swarm.host.program import CommandParser, guarded, start
+from swarm.host.program import CommandParser, guarded, print_wrapped, start
 from swarm.units import format_bytes, parse_bytes, parse_count
 
 if TYPE_CHECKING:
@@ -61,7 +62,10 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def run(options: argparse.Namespace) -> int:
     result = plan(options)
-    print(json.dumps(result) if options.json else "\n".join(format_plan(result, tables=options.tables)))
+    if options.json:
+        print(json.dumps(result))
+    else:
+        print_wrapped("\n".join(format_plan(result, tables=options.tables)), sys.stdout)
     return 0
 
 

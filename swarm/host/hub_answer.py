@@ -54,7 +54,9 @@ def find_hub_answer(error: BaseException) -> HubAnswer | None:
             return answer
         if response is None and type(cause).__module__.startswith("httpx"):
             why = f"the hub does not answer: {one_line(cause)}"
-            return HubAnswer(why, "check the internet connection", may_pass=True)
+            return HubAnswer(
+                why, "check the internet connection; scripts/quickstart and swarm demo need none", may_pass=True
+            )
     return None
 
 

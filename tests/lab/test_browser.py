@@ -113,16 +113,18 @@ def test_the_result_the_friends_and_an_invitation_fit_a_laptop(browser, tmp_path
         tab.on("pageerror", lambda error: errors.append(error))
         for event in (
             Ready(run.run_id, "12D3KooW0", [], "", invite="swarm invite", model="some/model-135M"),
-            Progress(1, 2, 3.0, 900.0, count - 1, trained_tokens=25, total_tokens=100, seconds_left=720.0),
+            Progress(1, 25, 3.0, 900.0, count - 1, trained_tokens=25, total_tokens=100, seconds_left=720.0),
             Activity("training"),
             Warning("something to know"),
             Validation(0, 5.0, 0, 50, samples),
             Validation(9_000, 1.0, 30, 50),
-            Validation(20_000, 0.5, 41, 50, samples),
+            Validation(20_000, 0.6, 41, 50, samples),
+            Validation(24_000, 0.5),
         ):
             page.dashboard(event)
         tab.goto(page.url)
         tab.get_by_label("name of the friend").fill("Ada & L")
+        assert max(bottom(tab, place) for place in ("#result", "#trained", "#friend")) <= 800
         tab.get_by_role("button", name="Create invitation").click()
         expect(tab.locator("#join")).to_contain_text("swarm join 1")
         expect(tab.locator("#join")).to_contain_text("scripts/install join 1")
@@ -135,7 +137,12 @@ def test_the_result_the_friends_and_an_invitation_fit_a_laptop(browser, tmp_path
         expect(tab.locator("#contributors tr").last).to_contain_text("away")
         expect(tab.locator("#tiles")).to_be_hidden()
         tab.screenshot(path=tmp_path / "training.png")
-        assert max(bottom(tab, place) for place in ("#result", "#trained", "#friend")) <= 800
+        expect(tab.locator("#invitation")).to_be_in_viewport(ratio=1)
+        assert tab.locator("#join").evaluate("box => box.scrollHeight === box.clientHeight")
+        with tab.expect_download() as download:
+            tab.get_by_role("button", name="Download the attachment").click()
+        assert download.value.path().read_bytes() == (folder / download.value.suggested_filename).read_bytes()
+        tab.evaluate("scrollTo(0, 0)")
 
         score = {"name": "answers right", "before": 0, "after": 0.82, "rows": 50, "is_share": True, "verdict": "better"}
         result = {"scores": [score], "warnings": [], "contributors": []}

@@ -23,7 +23,7 @@ from swarm.data.rewards.reward import Reward
 from swarm.errors import ConfigError, HomeError
 from swarm.evaluation.comparison import compare
 from swarm.evaluation.dataset import Subset
-from swarm.evaluation.generation import CACHE_BYTES, Answer
+from swarm.evaluation.generation import CACHE_BYTES, FIRST_BATCH_ROWS, Answer
 from swarm.evaluation.measurement import Measurement
 from swarm.evaluation.metrics import validation_of
 from swarm.evaluation.online.stored_model import WORD_FOR_WORD, StoredModel
@@ -189,6 +189,7 @@ class Evaluator:
         if self._reward is None and peer.reward is not None:
             self._reward = Reward(peer.reward)
         cache_bytes = max(CACHE_BYTES / 2, CACHE_SHARE * self._unplanned_bytes())
+        rows = max(FIRST_BATCH_ROWS, len(self.original.answers))  # there was time for that many before
 
         def run(part: Subset, limit_s: float) -> None:
             needs_answers = bool(part.answers and self.held_out.for_validation.answers)
@@ -206,7 +207,15 @@ class Evaluator:
 
             with contextlib.suppress(OutOfTime):
                 local, form = LocalModel(model), self.held_out.prompt_format
-                into.measure(local, form, part, reward=self._reward, cache_bytes=cache_bytes, on_progress=check)
+                into.measure(
+                    local,
+                    form,
+                    part,
+                    reward=self._reward,
+                    cache_bytes=cache_bytes,
+                    first_batch_rows=rows,
+                    on_progress=check,
+                )
 
         with budget.spending(what, blocks_training=blocks_training) as on_progress, contextlib.ExitStack() as stack:
             if into is self.original:

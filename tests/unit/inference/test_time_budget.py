@@ -9,16 +9,18 @@ import pytest
 import torch
 
 from swarm.averaging.state.layout import fragment_layout
+from swarm.data.base.batch import Batch
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.evaluation import measurement
-from swarm.evaluation.dataset import Subset, make_dataset
-from swarm.evaluation.generation import Answer
+from swarm.evaluation.dataset import Example, Subset, make_dataset
+from swarm.evaluation.generation import Answer, certain_answer
 from swarm.evaluation.online.evaluator import Evaluator
 from swarm.evaluation.online.shared_scorecard import SharedScorecard
 from swarm.evaluation.online.stored_model import WORD_FOR_WORD, StoredModel
 from swarm.evaluation.online.time_budget import TimeBudget
 from swarm.evaluation.online.validator import Validator
 from swarm.events import Activity, Check, Progress, Validation
+from swarm.inference.generation import PromptFormat
 from swarm.inference.local_model import LocalModel
 from swarm.model.fragments import fragments_of
 from swarm.participant.node import PeerPhase
@@ -175,6 +177,16 @@ def test_a_run_has_a_loss_in_each_tenth_and_a_score_in_each_quarter(tmp_path, we
     assert evaluator.budget.spent_s < 0.15 * now[0]
     assert list(read_validations(tmp_path).curve) == scored, "only these compete for the best checkpoint"
     assert sum(isinstance(event, Check) and "skip the answers" in event.text for event in peer.events) == 1
+
+
+@pytest.mark.parametrize(("log_probs", "text"), [([-0.1, -0.6, -9.0], "a"), ([-0.1, -0.7, -0.1], None)])
+def test_an_answer_is_certain_whatever_the_template_writes_after_its_end(log_probs, text):
+    tokenizer = byte_tokenizer()
+    ids = tokenizer.encode("?a\n", add_special_tokens=False)
+    ids.insert(2, tokenizer.eos_token_id)
+    example = Example("", {}, tuple(ids[:1]), "a", 8, (Batch(torch.tensor([ids])),))
+    answer = certain_answer(tokenizer, PromptFormat(64, tokenizer.eos_token_id, 257), example, log_probs)
+    assert (answer and answer.text) == text
 
 
 def test_long_answers_are_cut_short(tmp_path, weights):
