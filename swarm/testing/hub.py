@@ -74,7 +74,7 @@ class _Page(BaseHTTPRequestHandler):
         """The folder of a revision. None: the answer has been sent."""
         if name in self.server.answers:
             status, headers = self.server.answers[name]
-            self._say(status, **headers)
+            self._say(status, b"", **headers)
             return None
         repository = self.server.folder / kind / name
         token = self.server.tokens.get(name)

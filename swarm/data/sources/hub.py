@@ -178,7 +178,7 @@ def _refused(source: SourceConfig, error: Exception) -> ConfigError:
         missing = MissingSubset(
             f"cannot load the data set {source.hub!r} from the hub",
             why=f"its subsets are {printable(listed[1])}",
-            do="set subset to one of them",
+            do=f"set subset to one of them; for one that needs a loading script try revision: {PARQUET}",
         )
         missing.subsets = re.findall("'(.*?)'", listed[1])
         return missing
