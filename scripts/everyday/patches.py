@@ -44,7 +44,7 @@ def without_new_interpreters(main: Callable[[Sequence[str]], int]) -> Iterator[N
 def trusting_stale_copies() -> Iterator[None]:
     """Removes the safeguards of the owner's commands, to show that the stories depend on them."""
     with (
-        mock.patch("swarm.participant.result.handover.overtakes", return_value=False),
+        mock.patch("swarm.participant.result.agreement.overtakes", return_value=False),
         mock.patch("swarm.participant.mailbox.owner_mailbox.OwnerMailbox.collect", return_value=0),
         mock.patch("swarm.cli.remove._fetch_last_copy"),
         mock.patch("swarm.inference.run_export.keep_replaced"),

@@ -1,8 +1,9 @@
 """A member of a swarm, whatever it trains: it joins, reports its status, writes checkpoints and leaves.
 
-    Node(...)        choose the run, meet its peers, and bring the working weights to the swarm's newest state
+    join             choose the run, meet its peers, and bring the working weights to the swarm's newest state
     start_averaging  answer other peers, and take part in rounds
     leave            the last contribution goes into a round, others get what they lack, a checkpoint is written
+    retire           after a complete run, propose a result and serve it from disk (result/)
 
 Subclasses add the model and the training. Failures raise SwarmError, and `close` releases everything from any state.
 """
@@ -17,8 +18,7 @@ import statistics
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
-from enum import Enum, auto
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +32,7 @@ from swarm.events import Activity, Bus, Check, Warning
 from swarm.host.device import available_bytes
 from swarm.host.home import Home
 from swarm.host.retention import FULL_RETENTION, Retention
+from swarm.model.specs import FragmentSpec
 from swarm.network.discovery import join
 from swarm.network.network import Network
 from swarm.network.wire.keys import Keypair, friendly_name
@@ -44,8 +45,12 @@ from swarm.participant.arrive import enter_swarm
 from swarm.participant.contributor_book import ContributorBook
 from swarm.participant.join_command import JoinCommand
 from swarm.participant.late_members import LateMemberWarning
+from swarm.participant.phase import PeerPhase
 from swarm.participant.report import ProgressReporter, outdated_model_warning
 from swarm.participant.restore import LocalWeights, restore_state
+from swarm.participant.result.handover import Handover
+from swarm.participant.result.result_server import ResultServer
+from swarm.participant.result.retirement import Retirement
 from swarm.participant.run_folder import RunChoice, noted_folder
 from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.meter import TrainingMeter
@@ -60,29 +65,21 @@ MAX_OWN_MADDRS = 8
 log = logging.getLogger(__name__)
 
 
-class PeerPhase(Enum):
-    """A peer passes through the phases in this order."""
-
-    ACTIVE = auto()
-    """joins or takes part"""
-    LEAVING = auto()
-    """finishes the microbatches under way; other peers send it no new ones"""
-    STOPPED = auto()
-    """training has ended; the remaining drift goes into a last round"""
-
-
 class Node(ABC):
     def __init__(
         self, config: PeerConfig, home: Home, bus: Bus, *, on_run: Callable[[Path], None], waits: bool = False
     ) -> None:
-        """Join, or raise and leave nothing behind. `on_run` gets the run's folder as soon as the run is known. `waits`:
-        a newcomer waits for its initial peers without a timeout."""
-        self.config, self.home, self.bus = config, home, bus
-        self.keypair = Keypair(home.key_bytes())
-        memory_bytes = min(available_bytes(), config.max_memory or math.inf)
-        self.network = Network(self.keypair, max_upload=config.max_upload or math.inf, memory_bytes=memory_bytes)
-        self.name = home.remembered_name(config.name) or friendly_name(self.keypair.peer_id)
-        self.phase, self.boundary = PeerPhase.ACTIVE, Boundary()
+        """`on_run` gets the run's folder as soon as the run is known. With `waits`, a newcomer waits for its initial
+        peers without a timeout."""
+        self.config = config
+        self.home = home
+        self.bus = bus
+        self.boundary = Boundary()
+        self._on_run = on_run
+        self._waits = waits
+        self._phase = PeerPhase.JOINING
+        self.handover: Handover | None = None
+        """Set from the phase AGREEING on"""
         self.averager: Averager | None = None
         """None at a rendezvous peer"""
         self.trainer: TrainingMeter | None = None
@@ -96,26 +93,51 @@ class Node(ABC):
         self._saving, self._alone, self._reporter = Autosave(bus.emit), AloneWarning(bus.emit), ProgressReporter()
         self._late_members = LateMemberWarning()
         self._closing = threading.Lock()
+
+    @property
+    def phase(self) -> PeerPhase:
+        """Any thread may read it."""
+        return self._phase
+
+    def _advance(self, phase: PeerPhase) -> None:
+        """Enter a phase, unless this peer is past it."""
+        self._phase = max(self._phase, phase)
+
+    # -- join -------------------------------------------------------------------------------------------------------
+
+    def join(self) -> None:
+        """Join the run, or raise and leave nothing behind. Call it once, before any other method."""
+        config = self.config
+        self.keypair = Keypair(self.home.key_bytes())
+        self.name = self.home.remembered_name(config.name) or friendly_name(self.keypair.peer_id)
+        memory_bytes = min(available_bytes(), config.max_memory or math.inf)
+        self.network = Network(self.keypair, max_upload=config.max_upload or math.inf, memory_bytes=memory_bytes)
         try:
-            choice, began = self._choose_run(), time.monotonic()
-            self.entry = enter_swarm(self.config, home, self.network, choice, waits=waits, emit=bus.emit)
+            choice = self._choose_run()
+            began = time.monotonic()
+            self.entry = enter_swarm(
+                self.config, self.home, self.network, choice, waits=self._waits, emit=self.bus.emit
+            )
         except BaseException:
             self.network.stop()
+            self._advance(PeerPhase.CLOSED)
             raise
         self.run = self.entry.run
         try:
-            on_run(self.entry.folder)
+            self._on_run(self.entry.folder)
             self._meet_peers(began)
             self._contributors = ContributorBook(self.entry.folder, self.network, self.run.fragments)
+            self._retirement = Retirement(
+                self.run, self.entry.folder, self.network, self._own_fragments(), config.spare_disk
+            )
             self._load(choice)
         except BaseException as error:
             if isinstance(error, SwarmError):
                 error.peers_have_left = self.entry.connection.is_deserted
             self.close()
             raise
+        self._advance(PeerPhase.ACTIVE)
         self.network.submit(self._background())
-
-    # -- join -------------------------------------------------------------------------------------------------------
 
     @abstractmethod
     def _choose_run(self) -> RunChoice:
@@ -124,6 +146,19 @@ class Node(ABC):
     @abstractmethod
     def _load(self, choice: RunChoice) -> None:
         """Build the working weights, and `restore` them."""
+
+    def _own_fragments(self) -> Sequence[FragmentSpec]:
+        """The fragments of a model that the run config does not describe."""
+        return ()
+
+    def _resume_result(self) -> bool:
+        """Serve the stored result instead of training. Returns False if there is none that still holds."""
+        self.handover = self._retirement.resume(self.context(), self._install)
+        if self.handover is None:
+            self.averager = None
+            return False
+        self._advance(PeerPhase.AGREEING)
+        return True
 
     def _meet_peers(self, began: float) -> None:
         network, entry, max_upload = self.network, self.entry, self.config.max_upload
@@ -138,16 +173,18 @@ class Node(ABC):
         """Bring `weights` to the swarm's newest state. Returns the saved position in the training data."""
         began, context = time.monotonic(), self.context(retention)
         restored = restore_state(weights, context, self.network, self.entry.folder, spare_disk=spare_disk)
-        self.averager, self._paused = restored.averager, restored.paused
+        self._paused = restored.paused
         self._check("state", restored.summary, began)
-        self.follow_amendments(restored.averager)
+        self._install(restored.averager)
         return restored.stream_position
 
     def context(self, retention: Retention = FULL_RETENTION) -> Context:
         links, trusted = (self.network.endpoint, self.network.directory), self.entry.trusted
         return Context(self.run, self.keypair, *links, self.boundary, self.bus.emit, retention, trusted)
 
-    def follow_amendments(self, averager: Averager) -> None:
+    def _install(self, averager: Averager) -> None:
+        """Make this the peer's averager, and bring it the owner's newest changes."""
+        self.averager = averager
         self._amendments = AmendmentKeeper(self.entry.folder, averager)
         self.network.run(averager.amendment_exchange.ask_some())
         self.network.run(self._amendments.refresh())
@@ -195,7 +232,7 @@ class Node(ABC):
             tokens=trainer.tokens if trainer else 0,
             tokens_per_s=trainer.tokens_per_s if trainer and self._is_training() else 0.0,
             loss=trainer.loss if trainer else None,
-            leaving=self.phase is not PeerPhase.ACTIVE,
+            leaving=self.phase >= PeerPhase.LEAVING or isinstance(averager, ResultServer),
             stalled=averager is not None and averager.is_stalled,
             formats=list(SPOKEN_FORMATS),
             abstains=averager.abstains() if averager else [],
@@ -211,7 +248,7 @@ class Node(ABC):
 
     def _is_training(self) -> bool:
         has_seat = self.averager is not None and self.averager.may_train()
-        return has_seat and self.trainer is not None and self.phase is not PeerPhase.STOPPED
+        return has_seat and self.trainer is not None and self.phase < PeerPhase.STOPPED
 
     def leave_reason(self) -> str | None:
         """Why it is time to leave, or None. Raises SwarmError if libp2p's daemon has ended or this peer was removed."""
@@ -305,7 +342,7 @@ class Node(ABC):
     def write_checkpoint(self) -> str | None:
         """Save the global state as it is now. Returns the reason if that fails, as on a full disk."""
         self._contributors.save(self.averager, self.alive_statuses)
-        if self.averager is None or not self._writes_checkpoints():
+        if self.averager is None or self.phase >= PeerPhase.AGREEING or not self._writes_checkpoints():
             return None
         folder = self.entry.folder / "checkpoints"
         return self._saving.write(folder, self.averager, self._data_position, num_fragments=self.run.fragments)
@@ -320,12 +357,12 @@ class Node(ABC):
 
     def leave(self) -> None:
         """Finish: the last contribution goes into a round, others get what they lack, a checkpoint is written."""
-        self.phase = PeerPhase.LEAVING
+        self._advance(PeerPhase.LEAVING)
         self.bus.emit(Activity("leaving", "after its last round"))
         if self.trainer is not None:
             self.network.run(leave.notify_alive_peers(self.network.directory))  # they send microbatches to others now
             self._stop_training()
-            self.phase = PeerPhase.STOPPED
+        self._advance(PeerPhase.STOPPED)
         if self.averager is not None:
             self.averager.leaving = True
             lost = self.network.run(leave.hand_over(self.averager, self.network.directory))
@@ -339,6 +376,20 @@ class Node(ABC):
             self.write_checkpoint()
         with contextlib.suppress(Exception):
             self._emit_progress()
+
+    def retire(self) -> Handover | None:
+        """Stop averaging, and propose a result. Call it when the run is complete and its last checkpoint is written.
+        Returns None at a peer that has no part in the result."""
+        if self.handover is None and self.averager is not None:
+            self.handover = self._retirement.retire(self.averager)
+        if self.handover is not None:
+            self._advance(PeerPhase.AGREEING)
+            self.averager = self.handover.server
+        return self.handover
+
+    def keep_serving(self) -> None:
+        """Record that this peer stays for absent peers, having agreed with the live ones."""
+        self._advance(PeerPhase.SERVING)
 
     def close(self) -> None:
         """End everything, from any state; nothing is left behind. Safe to call twice."""
@@ -357,6 +408,7 @@ class Node(ABC):
                     self._paused.save(averager.ledgers(), self.trainer.fragment_optimizers(), self._data_position())
                 self.averager = None
             self.network.stop()
+            self._advance(PeerPhase.CLOSED)
             save_changes(self.entry.folder, self.network.membership)
 
     def _stop_training(self) -> None:

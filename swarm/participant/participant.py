@@ -1,8 +1,10 @@
 """A peer that trains a language model: a `Node` with a part of the model, a text and a training thread.
 
-create  choose a run, enter the swarm, build this peer's part of the model, and restore its state
+join    choose a run, enter the swarm, build this peer's part of the model, and restore its state
 start   take part in rounds, and train until told to leave or the run is complete
 retire  after a complete run, agree on its result with the other peers and serve it from disk (result/)
+
+roles.py says what each kind of peer holds, and phase.py how far it is.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ import dataclasses
 import functools
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -32,13 +34,25 @@ from swarm.model.skeleton import build_skeleton
 from swarm.participant import post_training
 from swarm.participant.assemble import PartBuilder, set_up_stage
 from swarm.participant.collector import Collector, is_needed_owner
-from swarm.participant.mover import Mover
-from swarm.participant.node import Node, PeerPhase
+from swarm.participant.node import Node
 from swarm.participant.peer_text import PeerText
+from swarm.participant.phase import PeerPhase
 from swarm.participant.recovery import Recovery
 from swarm.participant.restore import LocalWeights
-from swarm.participant.result.handover import Handover
-from swarm.participant.result.retirement import Retirement
+from swarm.participant.roles import (
+    Collecting,
+    Connecting,
+    Holding,
+    Inputs,
+    Joining,
+    Providing,
+    Ready,
+    Role,
+    ServingResult,
+    Training,
+    TrainingStage,
+    TrainingWhole,
+)
 from swarm.participant.run_choice import choose_run
 from swarm.participant.run_folder import RunChoice
 from swarm.participant.text.shared_text import SharedText
@@ -48,7 +62,7 @@ from swarm.participant.text.training_text import LazyText
 from swarm.train.holding.device_check import choose_checked_device
 from swarm.train.holding.held_model import CPU, HeldModel, matches_start
 from swarm.train.holding.memory_planner import DoesNotFit, HoldingPlan
-from swarm.train.holding.model_sharing import HeldTensors, ModelSender, tensors_of
+from swarm.train.holding.model_sharing import ModelSender, tensors_of
 from swarm.train.loop.trainer import Trainer
 from swarm.train.loop.whole import WholeModelTrainer
 from swarm.train.storage.result_file import RESULT_FILE
@@ -67,37 +81,45 @@ class Participant(Node):
         waits: bool = False,
         on_step: Callable[[float, int], None] = lambda loss, tokens: None,
     ) -> None:
-        """Join as a `Node`. `on_step(loss, tokens)` is called on the training thread after each step on its text."""
-        self.plan: HoldingPlan | None = None
-        """which fragments it will hold; None if it trains nothing"""
-        self.collects = False
-        """whether this is an owner that trains nothing (collector.py)"""
-        self.tensors: HeldTensors = lambda index: {}
-        self.reward: RewardSource | None = None
-        self.retirement: Retirement | None = None
-        """None at a rendezvous peer"""
-        self.shared_text: SharedText | None = None
-        self.text_balance: TextBalance | None = None
-        self._balancing: concurrent.futures.Future[None] | None = None
-        self._held: HeldModel | None = None
-        """the part of the model that was built, until training starts: then its memory belongs to the trainer"""
-        self._builder: PartBuilder | None = None
-        self._peer_text: PeerText | None = None
-        self._text: LazyText | None = None
-        self._mover: Mover | None = None
-        self._moving: concurrent.futures.Future[None] | None = None
-        self._recovery: Recovery | None = None
-        self._on_step, self._all_threads = on_step, torch.get_num_threads()
+        """`on_step(loss, tokens)` is called on the training thread after each step on this peer's text."""
         super().__init__(config, home, bus, on_run=on_run, waits=waits)
-
-    @property
-    def handover(self) -> Handover | None:
-        """None until the peer has retired, or has joined with a stored result."""
-        return self.retirement.handover if self.retirement is not None else None
+        self.role: Role = Joining()
+        self.collects = False
+        """Whether this is an owner that trains nothing, even while it joins or only serves a stored result"""
+        self._training_tasks: list[concurrent.futures.Future[None]] = []
+        self._on_step = on_step
+        self._all_threads = torch.get_num_threads()
 
     @property
     def has_model(self) -> bool:
-        return self.plan is not None and self._builder is not None
+        return isinstance(self.role, Holding)
+
+    @property
+    def plan(self) -> HoldingPlan | None:
+        return self.role.plan if isinstance(self.role, Holding) else None
+
+    @property
+    def reward(self) -> RewardSource | None:
+        return self.role.inputs.reward if isinstance(self.role, Providing) else None
+
+    @property
+    def text_balance(self) -> TextBalance | None:
+        return self.role.inputs.balance if isinstance(self.role, Providing) else None
+
+    @property
+    def shared_text(self) -> SharedText | None:
+        text = self._peer_text()
+        return text.shared if text is not None else None
+
+    def tensors(self, fragment: int) -> Mapping[str, torch.Tensor]:
+        """The tensors of a fragment that are in memory."""
+        return self.role.tensors(fragment)
+
+    def _peer_text(self) -> PeerText | None:
+        role = self.role
+        if isinstance(role, Joining):
+            return role.text
+        return role.inputs.text if isinstance(role, Providing) else None
 
     # -- join -------------------------------------------------------------------------------------------------------
 
@@ -111,18 +133,21 @@ class Participant(Node):
                 self.bus.emit(check)
             if self.config.role == "rendezvous" and is_needed_owner(choice.run, self.network.peer_id):
                 stays = self.config.stay or self.config.until_tokens is None  # as every rendezvous peer does
-                self.collects, self.config = True, dataclasses.replace(self.config, role="trainer", stay=stays)
-        self.plan = choice.plan
+                self.collects = True
+                # Peers send amendments and results only to those that call themselves trainers.
+                self.config = dataclasses.replace(self.config, role="trainer", stay=stays)
+        self.role = Joining(choice.plan)
         return choice
 
     def _load(self, choice: RunChoice) -> None:
-        if self.config.role == "trainer":
-            if self.run.loop is not None:
-                raise own_loop_error(self.run.run_id)
-            self.retirement = Retirement(self)
-            self.retirement.resume()
-            if self.handover is None or self.config.stay:  # newcomers need the base model and the text from a peer
-                self._load_model(choice, self._device)
+        if self.config.role != "trainer":
+            self.role = Connecting()
+        elif self.run.loop is not None:
+            raise own_loop_error(self.run.run_id)
+        elif self._resume_result() and not self.config.stay:
+            self.role = ServingResult()
+        else:  # a complete peer that stays loads the base model and the text, which newcomers need
+            self._load_model(choice, self._device)
 
     @functools.cached_property
     def _device(self) -> torch.device:
@@ -133,40 +158,48 @@ class Participant(Node):
 
     def _load_model(self, choice: RunChoice, device: torch.device) -> None:
         config, network, entry = self.config, self.network, self.entry
-        self.reward = post_training.prepare_reward(entry.run, config, entry.folder, device)
+        reward = post_training.prepare_reward(entry.run, config, entry.folder, device)
         if objective := post_training.describe_objective(entry.run):
             self.bus.emit(Check("learns", objective, 0.0))
-        text = self._peer_text = PeerText(
+        text = PeerText(
             entry, network, config, self.bus.emit, cache=self.home.path / "cache", swarm_tokens=self.swarm_tokens
         )
+        joining = Joining(choice.plan, text)
+        self.role = joining
         if text.shared is not None:
-            self.shared_text = text.shared
             text.shared.join()
-        self._builder = PartBuilder(config, entry, network, self.home, self.bus.emit)
-        # building can take minutes, and other peers plan with this
-        self.plan = self._plan(self._builder, choice, device)
-        if self.plan is not None:
-            self._reporter.was_idle = self._builder.is_idle
-            self.plan, self._held = self._builder.build(self.plan, choice.held, device)
-            self.tensors, self.blocks = tensors_of(self._held), [one.blocks for one in self._held.all_fragments]
-        ModelSender(
-            entry.run,
-            network.endpoint,
-            lambda index: self.tensors(index),
-            base=entry.base_folder,
-            run_folder=entry.folder,
-            cache=self._builder.base_cache,
-        )
-        if self.handover is None and self.plan is not None and self._held is not None:
-            self._restore_state(self.plan, self._held, text)
-        elif self.handover is None:
-            self._begin_collecting()
+        builder = PartBuilder(config, entry, network, self.home, self.bus.emit)
+        joining.plan = self._plan(builder, choice, device, joining)
+        if joining.plan is None:
+            self._provide(Collecting(Inputs(text, reward)), builder)
+            if self.phase is PeerPhase.JOINING:
+                self._begin_collecting()
+        else:
+            self._reporter.was_idle = builder.is_idle
+            plan, held = builder.build(joining.plan, choice.held, device)
+            self.blocks = [one.blocks for one in held.all_fragments]
+            holding = Holding(Inputs(text, reward), plan, tensors_of(held))
+            self._provide(holding, builder)
+            if self.phase is PeerPhase.JOINING:
+                self._restore_state(holding, held, builder)
         if config.new_swarm:
             self.write_checkpoint()  # initial weights that came from a folder are on no other disk yet
 
-    def _plan(self, builder: PartBuilder, choice: RunChoice, device: torch.device) -> HoldingPlan | None:
+    def _provide(self, role: Providing, builder: PartBuilder) -> None:
+        self.role = role
+        entry = self.entry
+        ModelSender(
+            entry.run,
+            self.network.endpoint,
+            self.tensors,
+            base=entry.base_folder,
+            run_folder=entry.folder,
+            cache=builder.base_cache,
+        )
+
+    def _plan(self, builder: PartBuilder, choice: RunChoice, device: torch.device, role: Joining) -> HoldingPlan | None:
         try:
-            return None if self.collects else builder.plan(choice, device, functools.partial(setattr, self, "plan"))
+            return None if self.collects else builder.plan(choice, device, functools.partial(setattr, role, "plan"))
         except DoesNotFit as error:
             if not (self.run.share_text and is_needed_owner(self.run, self.network.peer_id)):
                 raise
@@ -178,17 +211,20 @@ class Participant(Node):
         fragments = fragments_of(self.run, build_skeleton(self.run))
         collector = self.network.run(Collector.create(self.context(MINIMAL_RETENTION), fragments, self.entry.folder))
         collector.restore()
-        self.averager, self.blocks = collector, [one.blocks for one in fragments]
-        self.follow_amendments(collector)
+        self.blocks = [one.blocks for one in fragments]
+        self._install(collector)
         self.bus.emit(Check("state", "this peer trains nothing: it serves the run, and collects its result", 0.0))
         if self.shared_text is not None:
             self.shared_text.follow_additions(collector)
         elif file_sources(self.run):
             self.bus.emit(Warning("nobody trains on your text, since it is not shared: --share-text would share it"))
 
-    def _restore_state(self, plan: HoldingPlan, held: HeldModel, text: PeerText) -> None:
+    def _restore_state(self, role: Holding, held: HeldModel, builder: PartBuilder) -> None:
         """Bring the part of the model to the swarm's newest state, and the text to where this peer was."""
-        run, is_whole = self.run, plan.fragment_span == (0, self.run.fragments)
+        run = self.run
+        plan = role.plan
+        text = role.inputs.text
+        is_whole = plan.fragment_span == (0, self.run.fragments)
         weights = LocalWeights(
             held.all_fragments,
             dict(held.model.named_parameters()),
@@ -201,9 +237,10 @@ class Participant(Node):
         position = self.restore(weights, spare_disk=disk, retention=plan.planner.memory_mode.retention)
         if text.shared is not None and self.averager is not None:
             text.shared.follow_additions(self.averager)
-        self._text = LazyText(lambda: text.open(position, is_whole_model=is_whole))
+        stream = LazyText(lambda: text.open(position, is_whole_model=is_whole))
+        self.role = Ready(role.inputs, plan, role.held_tensors, stream, held, builder)
         if held.fragments[0].index == 0:
-            self._text.open()  # now, so that a mistake in the run's data ends the join
+            stream.open()  # now, so that a mistake in the run's data ends the join
 
     # -- train ------------------------------------------------------------------------------------------------------
 
@@ -214,42 +251,51 @@ class Participant(Node):
 
     def start_training(self) -> None:
         began = time.monotonic()
-        if self.averager is not None and self._peer_text is not None and (pacer := self._peer_text.pacer):
-            self.text_balance = TextBalance(self, self.averager, pacer, self.entry.folder)
-            self._balancing = self.network.submit(self.text_balance.run_forever())
-        if self.averager is not None and not self.collects:
-            trainer, self._held = self._make_trainer(), None
+        role = self.role
+        if self.averager is not None and isinstance(role, Providing) and (pacer := role.inputs.text.pacer):
+            role.inputs.balance = TextBalance(self, self.averager, pacer, self.entry.folder)
+            self._training_tasks.append(self.network.submit(role.inputs.balance.run_forever()))
+        if isinstance(role, Ready):
+            is_whole = len(role.held.fragments) == self.run.fragments
+            trainer, training = self._prepare_whole(role) if is_whole else self._prepare_stage(role)
+            self.role = training
             self._begin_training(trainer)
             trainer.start()
             if self.shared_text is not None:
                 self.shared_text.start()
             # now, because other peers would learn only from the next heartbeat that this one serves
             self.network.submit(self.network.directory.exchange_all_statuses())
-            if self._mover is not None:
-                self._moving = self.network.submit(self._mover.run_forever())
+            if isinstance(training, TrainingStage):
+                self._training_tasks.append(self.network.submit(training.mover.run_forever()))
         self._check("training", f'you are "{self.name}"; stop with Ctrl+C (it finishes the round first)', began)
 
-    def _make_trainer(self) -> Trainer:
-        run, held, plan, text, averager = self.run, self._held, self.plan, self._text, self.averager
-        assert held and plan and text and averager and self._builder
-        if len(held.fragments) < run.fragments:
-            stage, self._mover = set_up_stage(self, held, plan, text, self._stepped, self._builder.fetch_base)
-            self.tensors = self._mover.tensors
-            return stage
+    def _prepare_stage(self, role: Ready) -> tuple[Trainer, Training]:
+        trainer, mover = set_up_stage(self, role.held, role.plan, role.stream, self._stepped, role.builder.fetch_base)
+        return trainer, TrainingStage(role.inputs, role.plan, mover.tensors, role.stream, mover)
+
+    def _prepare_whole(self, role: Ready) -> tuple[Trainer, Training]:
+        run = self.run
+        averager = self.averager
+        assert averager is not None
         sampler = post_training.sampler_of(run, self.reward, self.entry.base_folder, self.bus.emit, self.swarm_tokens)
-        whole = WholeModelTrainer(
-            held, plan, text.open(), averager, self.network, self.boundary, sampler=sampler, on_step=self._stepped
+        stream = role.stream.open()
+        trainer = WholeModelTrainer(
+            role.held, role.plan, stream, averager, self.network, self.boundary, sampler=sampler, on_step=self._stepped
         )
+        recovery = None
         if rules_of(run).allows_rollback:
-            self._recovery = Recovery(averager, self.entry.folder)
-            whole.on_skipped_step = functools.partial(self._recovery.on_loss, math.inf)
-        return whole
+            recovery = Recovery(averager, self.entry.folder)
+            trainer.on_skipped_step = functools.partial(recovery.on_loss, math.inf)
+        return trainer, TrainingWhole(role.inputs, role.plan, role.held_tensors, role.stream, recovery)
+
+    def _recovery(self) -> Recovery | None:
+        return self.role.recovery if isinstance(self.role, TrainingWhole) else None
 
     def _stepped(self, loss: float, tokens: int) -> None:
-        assert self._peer_text is not None
-        self._peer_text.on_step(tokens)
-        if self._recovery is not None:
-            self._recovery.on_loss(loss)
+        assert isinstance(self.role, Training)
+        self.role.inputs.text.on_step(tokens)
+        if recovery := self._recovery():
+            recovery.on_loss(loss)
         self._on_step(loss, tokens)
 
     def set_limits(self, config: PeerConfig) -> None:
@@ -263,34 +309,36 @@ class Participant(Node):
     # -- what it adds to a node ---------------------------------------------------------------------------------------
 
     def _more_status(self) -> dict[str, Any]:
-        trainer, mover = self.trainer, self._mover if self.trainer else None
-        planned = list(self.plan.fragment_span) if self.plan is not None else None
-        text = self._peer_text.status() if self._peer_text else None
-        if text is not None and self.averager is not None and not self.averager.may_train():
-            text = text.model_copy(update={"readings": {}})  # others read the rows that it had claimed
-        span, pacer = mover.status_serving() if mover else planned, self._peer_text and self._peer_text.pacer
-        return {
-            "serving": span if self._is_training() else None,
-            "pace": pacer.report() if pacer and span and span[0] == 0 and self.text_balance else None,
-            "target": mover.status_target() if mover else None if trainer else planned,
-            "speed": trainer.speed if trainer else 0.0,
-            "pieces": trainer.piece_limits if trainer else None,
-            "claim": mover.status_claim() if mover else None,
-            "text": text,
-        }
+        role = self.role
+        span = role.span()
+        fields: dict[str, Any] = {"target": span}
+        if self.trainer is not None:
+            fields = {**role.placement(), "speed": self.trainer.speed, "pieces": self.trainer.piece_limits}
+        if self._is_training():
+            fields["serving"] = span
+        text = self._peer_text()
+        if text is None:
+            return fields
+        fields["text"] = text.status()
+        if fields["text"] is not None and self.averager is not None and not self.averager.may_train():
+            fields["text"] = fields["text"].model_copy(update={"readings": {}})  # others read the rows that it claimed
+        if text.pacer and self.text_balance and span and span[0] == 0:
+            fields["pace"] = text.pacer.report()
+        return fields
 
     async def _tick(self) -> None:
-        if self._recovery is not None and self.averager is not None and self.phase is PeerPhase.ACTIVE:
-            self._recovery.poll(time.monotonic())
+        recovery = self._recovery()
+        if recovery is not None and self.averager is not None and self.phase is PeerPhase.ACTIVE:
+            recovery.poll(time.monotonic())
         await super()._tick()
-        if self._peer_text is not None and self.trainer is not None:
-            self._peer_text.report_changes()
+        if isinstance(self.role, TrainingWhole | TrainingStage):
+            self.role.inputs.text.report_changes()
 
     def _writes_checkpoints(self) -> bool:
-        return self._text is not None and self.handover is None
+        return isinstance(self.role, Training)
 
     def _data_position(self) -> dict[str, Any]:
-        return self._text.position() if self._text is not None else {}
+        return self.role.stream.position() if isinstance(self.role, Training) else {}
 
     def leave_reason(self) -> str | None:
         """Also raises SwarmError if training has failed."""
@@ -304,8 +352,9 @@ class Participant(Node):
                 why=f"{type(error).__name__}: {error}",
                 do="start again: the same command resumes; -v shows where it happened",
             ) from error
-        if self._recovery is not None and self._recovery.error is not None:
-            raise self._recovery.error
+        recovery = self._recovery()
+        if recovery is not None and recovery.error is not None:
+            raise recovery.error
         return super().leave_reason()
 
     def leave(self) -> None:
@@ -322,9 +371,9 @@ class Participant(Node):
         super().close()
 
     def _stop_training(self) -> None:
-        for work in filter(None, (self._moving, self._balancing)):
+        for work in self._training_tasks:
             work.cancel()
-        if self._text is not None:
-            self._text.close()  # the training thread may be waiting for text
+        if isinstance(self.role, Training):
+            self.role.stream.close()  # the training thread may be waiting for text
         if self.trainer is not None:
             self.trainer.stop()

@@ -46,6 +46,7 @@ def join_swarm(config: PeerConfig, home: Home, bus: Bus, *, on_run: Callable[[Pa
     while True:
         try:
             peer = Participant(config, home, bus, on_run=once_per_run, waits=waits)
+            peer.join()
         except SwarmError as error:
             if isinstance(error, NotAdmitted) and config.initial_peers:
                 forget_invitation(home)

@@ -31,6 +31,7 @@ from swarm.network.nat.first_contact import lacks_network
 from swarm.new_run.early_checks import check_early
 from swarm.new_run.from_model import write_run_file
 from swarm.new_run.moved_text import run_of_moved_text
+from swarm.participant.result.ending import Action, EndingDriver
 from swarm.session import every_gpu, peer_options, restart
 from swarm.session.joining import join_swarm, watch_first_contact
 from swarm.session.kept_invitation import with_kept_invitation
@@ -39,7 +40,7 @@ from swarm.session.peer_signals import STOPS, Interrupted, Stop
 from swarm.session.process_shell import open_log_and_socket
 from swarm.session.rendezvous_session import is_rendezvous_without_run, serve_as_rendezvous
 from swarm.session.restart import FOLLOWING_VARIABLE, PAUSED, STOPPED_BY_USER, load_libraries
-from swarm.session.run_ending import RunEnding, text_timeout_s
+from swarm.session.run_ending import RunEnding, save_last_checkpoint, text_timeout_s
 from swarm.session.shutdown_deadline import run_or_exit
 from swarm.session.steering import Steering
 from swarm.session.stored_role import store_role
@@ -286,7 +287,7 @@ class PeerSession:
             has_group = OwnedGroup(self._home.path).exists()
             for note in start_notes(self._config, peer.run, self._home, has_group=has_group):
                 self._bus.emit(note)
-        ending, scores = RunEnding(peer, peer.config, self._bus, self._stop), SharedScorecard(peer)
+        scores = SharedScorecard(peer)
         members = ScoreExchange(peer.entry, peer.network, self._bus)
         members.start(peer.name, reads_text=peer.plan is None or peer.plan.fragment_span[0] == 0)
         if peer.is_complete():
@@ -295,7 +296,7 @@ class PeerSession:
             if peer.handover is None:
                 with contextlib.closing(Validator(peer, scores.evaluator)) as validator:
                     self._validate_final_weights(peer, validator, members)
-            return self._end_run(peer, ending, scores)
+            return self._end_run(peer, scores)
         peer.start()
         reason, pause = None, ""
         validator = Validator(
@@ -312,12 +313,12 @@ class PeerSession:
             if self._stop.asked:
                 self._bus.emit(Check("leaving", "finishing the round; Ctrl+C again stops at once", 0.0))
             self._shut_down(peer, peer.leave)
-            ending.save_last_checkpoint()
+            save_last_checkpoint(peer, self._bus, self._stop)
             if reason:
                 reason = peer.leave_reason() or reason  # with the tokens of the last round
                 self._validate_final_weights(peer, validator, members)
         if peer.is_complete():
-            return self._end_run(peer, ending, scores)
+            return self._end_run(peer, scores)
         deposit_work(peer)
         if overdue is not None:
             raise overdue
@@ -333,9 +334,12 @@ class PeerSession:
     def _shut_down(self, peer: Participant, step: Callable[[], None]) -> None:
         run_or_exit(step, save=peer.write_checkpoint, report=lambda error: _report(error, self._config))
 
-    def _end_run(self, peer: Participant, ending: RunEnding, scores: SharedScorecard) -> tuple[str, int]:
+    def _end_run(self, peer: Participant, scores: SharedScorecard) -> tuple[str, int]:
         reason = peer.leave_reason() or TOLD_TO_STOP
-        if ending.end_run(scores, self._page.wait_for_browsers if self._page is not None else lambda: None):
-            is_continued = peer.handover is not None and peer.handover.is_obsolete
-            return "the owner has changed the run" if is_continued else f"{reason}; unloading the model", PAUSED
+        on_summary = self._page.wait_for_browsers if self._page is not None else lambda: None
+        last = EndingDriver(RunEnding(peer, self._stop, scores, on_summary)).run()
+        if last is Action.REJOIN:
+            return "the owner has changed the run", PAUSED
+        if last is Action.UNLOAD:
+            return f"{reason}; unloading the model", PAUSED
         return reason, 0

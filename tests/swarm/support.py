@@ -136,7 +136,9 @@ class InProcessPeer:
         self._closing = contextlib.ExitStack()
 
     def join(self) -> None:
-        self.participant = Participant(self.config, self.home, self.bus, on_step=self._on_step)
+        participant = Participant(self.config, self.home, self.bus, on_step=self._on_step)
+        participant.join()
+        self.participant = participant
         self._closing.callback(self.participant.close)
 
     @property

@@ -95,9 +95,12 @@ def test_the_result_of_a_stopped_run_includes_the_spare_copies_of_a_stage_that_l
         assert exported_digests(owner.home.path, capsys) == digests
         assert run_command.main(["stop", "--home", str(owner.home.path), "--join-timeout-s", "1"]) == 0
         peer = joined(make, tmp_path / "owner", fragments="0:1").participant
-        handover = peer.retirement.retire()
-        handover.poll()
-        assert not handover.missing_fragments and load_result(peer.entry.folder, peer.run).weights[0] == digests
+        handover = peer.retire()
+        handover.fetch()
+        assert (
+            not handover.agreement().missing_fragments
+            and load_result(peer.entry.folder, peer.run).weights[0] == digests
+        )
 
 
 def test_the_result_of_a_stopped_stage_does_not_include_initial_weights(tmp_path):
@@ -111,4 +114,4 @@ def test_the_result_of_a_stopped_stage_does_not_include_initial_weights(tmp_path
         owner.close()
         assert run_command.main(["stop", "--home", str(owner.home.path), "--join-timeout-s", "1"]) == 0
         peer = joined(make, tmp_path / "owner", fragments="0:1").participant
-        assert peer.retirement.retire().missing_fragments == [1] and peer.swarm_tokens() == 100
+        assert peer.retire().agreement().missing_fragments == [1] and peer.swarm_tokens() == 100

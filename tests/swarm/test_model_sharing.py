@@ -62,7 +62,7 @@ def test_a_peer_with_a_part_gets_only_that(make, folder):
 
 def test_another_base_is_not_kept(make, folder):
     first = start(make, folder)
-    for _, tensor in frozen_tensors(first.participant._held.model):
+    for _, tensor in frozen_tensors(first.participant.role.held.model):
         tensor.data.view(-1)[0] += 1
     friend = make(folder / "friend", initial_peers=first.maddrs)
     with pytest.raises(ConfigError, match="frozen base"):
@@ -96,7 +96,7 @@ def test_a_starter_sends_the_fragments_that_it_does_not_hold(make, folder):
     shutil.rmtree(folder / "model")
     friend = make(folder / "friend", initial_peers=first.maddrs)
     friend.join()
-    assert list(friend.participant._held.base_digests.values()) == first.participant.run.base_digests
+    assert list(friend.participant.role.held.base_digests.values()) == first.participant.run.base_digests
 
 
 @pytest.mark.ci

@@ -99,6 +99,26 @@ def test_peers_with_different_classes_end_sooner_with_one_model(folder):
     assert max(owner.steps, friend.steps) < 400 and owner.accuracy() > 0.85
 
 
+def test_only_weights_that_the_owner_has_are_called_final(folder, capsys):
+    owner = Script(folder / "a", steps=30)
+    friend = Script(folder / "b", steps=30, join=owner.optimizer.invite())
+    (run,) = (folder / "b" / "runs").iterdir()
+    with owner.optimizer:
+        owner.train(5)
+    friend.train()
+    said = capsys.readouterr().err
+    assert "have not reached the owner" in said and "final weights" not in said
+
+    owner = Script(folder / "a", steps=30, run_id=run.name)
+    with owner.optimizer, ThreadPoolExecutor() as pool:
+        returning = pool.submit(Script, folder / "b", steps=30, join=owner.optimizer.invite())
+        wait_until(lambda: owner.optimizer.position == 30, timeout_s=120, what="the friend's weights")
+        owner.train()
+        assert returning.result().optimizer.digest == owner.optimizer.digest == friend.optimizer.digest
+    assert torch.equal(values(owner.model), values(friend.model))
+    assert capsys.readouterr().err.count("has its final weights") == 2
+
+
 def test_a_float16_base_joins_a_bfloat16_one_and_resumes_alone(folder):
     def start(name, dtype, *, scale=1.0, **options):
         torch.manual_seed(0)

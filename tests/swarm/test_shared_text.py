@@ -232,7 +232,7 @@ def test_a_friend_adds_text_that_no_other_peer_gets(make, tmp_path):
     friend = join(make, tmp_path / "friend", first, data=str(tmp_path / "mine"))
     assert said(friend, Check, "own text")[0].endswith("is added to the shared text, and is not sent to others")
     train(friend)
-    assert friend.participant._text.position()["own_rows"]["0/data"] > 0
+    assert friend.participant.role.stream.position()["own_rows"]["0/data"] > 0
     friend.close()
     assert not said(join(make, tmp_path / "friend", first), Check, "own text"), "the line without --data takes it back"
 

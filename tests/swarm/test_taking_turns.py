@@ -213,7 +213,7 @@ def test_a_model_from_a_folder_waits_in_the_mailbox_until_the_run_is_complete(fr
     ada.close()
     owner = group.join("owner", **options).participant
     assert owner.is_complete()
-    assert owner.retirement.retire().result.weights[0] == digests and "ada" in owner.contributors()[1].values()
+    assert owner.retire().result.weights[0] == digests and "ada" in owner.contributors()[1].values()
 
 
 def test_a_base_leaves_room_for_checkpoints_and_the_owner_is_told_if_it_does_not_fit(friends, tmp_path, monkeypatch):

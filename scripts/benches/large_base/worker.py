@@ -183,10 +183,11 @@ def train(job: Job, *, may_stream: bool = True) -> dict[str, Any]:
         mock.patch.object(mode_selector, "memory_modes", lambda *_, **__: iter([mode])),
         measured() as row,
         Home.open(config.home) as home,
-        contextlib.closing(
-            Participant(dataclasses.replace(config, no_validation=True), home, Bus(), on_step=on_step)
-        ) as peer,
+        contextlib.ExitStack() as stack,
     ):
+        peer = Participant(dataclasses.replace(config, no_validation=True), home, Bus(), on_step=on_step)
+        peer.join()
+        stack.callback(peer.close)
         peer.start()
         while peer.trainer.error is None:
             time.sleep(0.2)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 
 import torch
@@ -23,6 +23,7 @@ from swarm.errors import ConfigError
 from swarm.events import Bus, Event, Round, Warning
 from swarm.host.home import Home
 from swarm.host.retention import FULL_RETENTION
+from swarm.model.specs import FragmentSpec
 from swarm.participant.leave import FINAL_ROUND_S
 from swarm.participant.node import Node
 from swarm.participant.restore import LocalWeights
@@ -49,7 +50,7 @@ class LoopNode(Node):
         *,
         on_run: Callable[[Path], None],
     ) -> None:
-        """Start, resume or join a run, and load its newest weights. `draft`: the settings of a new run."""
+        """`draft` has the settings of the run that `join` starts if there is none to resume or to join."""
         self.meter = TrainingMeter()
         self._tensors, self._optimizer, self._draft = tensors, tensors.optimizer, draft
         self._starts = tensors.initial_states()
@@ -75,6 +76,14 @@ class LoopNode(Node):
         is_owner = run.access is not None and run.access.owner == self.network.peer_id
         self.config = dataclasses.replace(self.config, new_swarm=is_owner)
         return RunChoice(run, None)
+
+    def _own_fragments(self) -> Sequence[FragmentSpec]:
+        return self._tensors.fragments
+
+    def take_result(self) -> None:
+        """Make `rounds` report the agreed result, which may be another peer's."""
+        if self.handover is not None and not self.handover.agreement().missing_fragments:
+            self.rounds = self.handover.server
 
     def _load(self, choice: RunChoice) -> None:
         tensors, states = self._tensors, self._starts

@@ -20,6 +20,7 @@ import torch
 from torch.optim.lr_scheduler import LRScheduler
 
 from swarm.api.keywords import in_python_terms, keyword_arguments
+from swarm.api.loop.loop_ending import LoopEnding
 from swarm.api.loop.loop_node import POLL_S, LoopNode
 from swarm.api.loop.loop_run import DRAWN_SEED, RUN_KEY, STEP_KEY
 from swarm.api.loop.messages import Messages, complete_error, replaced_error
@@ -32,6 +33,7 @@ from swarm.host.home import Home
 from swarm.host.stay_awake import stay_awake
 from swarm.network.access.invitation_word import shortened
 from swarm.participant.invitation import invite_line
+from swarm.participant.result.ending import Action, EndingDriver
 from swarm.session.mdns_choice import with_mdns_choice
 from swarm.session.peer_options import parse_peer_config
 from swarm.session.process_shell import open_log_and_socket
@@ -109,6 +111,7 @@ class LoopSession:
         open_log_and_socket(self._stack, home, self._bus, self._handle_command)
         self._stack.enter_context(stay_awake())
         node = LoopNode(config, home, self._bus, self._tensors, draft, on_run=self._keep_journal)
+        node.join()
         return self._stack.enter_context(contextlib.closing(node))
 
     def _keep_journal(self, folder: Path) -> None:
@@ -229,8 +232,11 @@ class LoopSession:
                 node.wait_while(lambda: node.others_train() and not self._is_asked_to_stop, timeout_s=math.inf)
             node.leave()
             node.check_accepted()
-            deposit_work(node)
-            problem = node.write_checkpoint()
+            if not node.is_complete():
+                deposit_work(node)
+                self._messages.saved(node.write_checkpoint())
+            if node.is_complete() and EndingDriver(LoopEnding(node, self._messages)).run() is Action.EXIT:
+                node.take_result()
             self._bus.emit(Left("the run is complete" if node.is_complete() else TOLD_TO_STOP))
         finally:
             self.close()
@@ -238,7 +244,8 @@ class LoopSession:
             _COMPLETED.add(node.run.run_id)
         if is_complete or not (was_edited and node.is_alone()):  # early stopping may have loaded better weights
             self._tensors.load(node.rounds.states())
-        self._messages.finished(node.rounds, problem)
+        if not is_complete:
+            self._messages.left(node.rounds)
 
     def close(self) -> None:
         """Release the home folder and end the network at once, without a last round. Safe to call twice."""

@@ -11,6 +11,8 @@ from swarm.events import Activity, Check, Event, Ready, Round, Warning
 from swarm.host.installation import as_invitation
 from swarm.units import printable
 
+_HOW_TO_HAND_OVER = "To hand them over, run this script again while theirs is running"
+
 
 class Messages:
     """A listener for `Bus.listen`. Without `progress` it prints only warnings."""
@@ -35,7 +37,7 @@ class Messages:
             self._say(f"{event.contributors} peers train together")
 
     def complete_already(self) -> None:
-        self._warn("this run is complete, so the model gets its final weights. To train again, pass another run_name")
+        self._warn("this run is complete, so the model gets its trained weights. To train again, pass another run_name")
 
     def resumed(self, run_id: str) -> None:
         self._warn(f"resuming the run {run_id}. For other data or initial weights, pass another run_name")
@@ -43,14 +45,28 @@ class Messages:
     def step_after_end(self) -> None:
         self._warn("this peer has left its run, so step() changes nothing. End the loop when is_finished is true")
 
-    def finished(self, averager: Averager, checkpoint_problem: str | None) -> None:
-        if checkpoint_problem is not None:
-            self._warn(f"the last checkpoint was not written: {checkpoint_problem}")
-        if averager.is_complete():
-            self._say("the run is complete, and the model has its final weights")
-        else:
-            steps = f"{averager.swarm_tokens():,} of {averager.total_tokens():,} steps"
-            self._say(f"left the run with its weights after {steps}; the same script resumes it")
+    def saved(self, problem: str | None) -> None:
+        if problem is not None:
+            self._warn(f"the last checkpoint was not written: {problem}")
+
+    def left(self, averager: Averager) -> None:
+        steps = f"{averager.swarm_tokens():,} of {averager.total_tokens():,} steps"
+        self._say(f"left the run with its weights after {steps}; the same script resumes it")
+
+    def complete(self, *, absent: list[str]) -> None:
+        self._say("the run is complete, and the model has its final weights")
+        if absent:
+            self._say(f"they may not have reached {', '.join(absent)}. {_HOW_TO_HAND_OVER}")
+
+    def complete_without(self, owner: str, *, is_deposited: bool) -> None:
+        advice = "They are in the mailbox, where the owner gets them" if is_deposited else _HOW_TO_HAND_OVER
+        self._warn(
+            f"the run is complete, but these weights have not reached {owner}. An owner who completes the run without"
+            f" them gets another model, which then becomes the result. {advice}"
+        )
+
+    def complete_but_unconfirmed(self) -> None:
+        self._warn("the run is complete, but this peer could not confirm that the others have the same weights")
 
     def _say(self, text: str) -> None:
         if self._progress:

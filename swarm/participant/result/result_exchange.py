@@ -20,6 +20,7 @@ RESULT_CALL_S = 10.0
 MAX_PARTNERS = 32
 """Peers that one peer exchanges results with. In a large swarm the owner's result spreads from peer to peer"""
 FIRST_FORMAT_WITH_RESULTS = 4
+FIRST_FORMAT_WITH_SCRIPT_RESULTS = 6
 
 log = logging.getLogger(__name__)
 
@@ -53,7 +54,7 @@ class ResultExchange:
     async def _exchange(self, peer_id: str, status: Status) -> None:
         directory, own = self._network.directory, self.own
         await directory.exchange_status(peer_id)
-        if not exchanges_results(status) or (self.told.get(peer_id) is own and peer_id in self.offers):
+        if not exchanges_results(self._run, status) or (self.told.get(peer_id) is own and peer_id in self.offers):
             return
         try:
             _, body = await self._network.endpoint.call(
@@ -78,9 +79,10 @@ class ResultExchange:
             self.offers = dict([*{**offers, peer_id: parse_result(body, self._run)}.items()][-2 * MAX_PARTNERS :])
 
 
-def exchanges_results(status: Status) -> bool:
+def exchanges_results(run: RunConfig, status: Status) -> bool:
     """False for peers of earlier releases, which only follow the final states."""
-    return status.formats[1] >= FIRST_FORMAT_WITH_RESULTS
+    first = FIRST_FORMAT_WITH_RESULTS if run.loop is None else FIRST_FORMAT_WITH_SCRIPT_RESULTS
+    return status.formats[1] >= first
 
 
 def _encode(result: RunResult | None) -> bytes:

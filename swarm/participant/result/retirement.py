@@ -2,60 +2,86 @@
 
 from __future__ import annotations
 
+import functools
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
 from swarm.averaging.averager import Averager
 from swarm.averaging.commits.context import Context
 from swarm.averaging.state.global_state import GlobalState
-from swarm.participant.node import Node, PeerPhase
+from swarm.config import RunConfig
+from swarm.model.specs import FragmentSpec
+from swarm.network.network import Network
 from swarm.participant.report import missing_fragments
 from swarm.participant.result.handover import Handover, resumable_result
 from swarm.participant.result.own_result import propose_result
 from swarm.participant.result.result_exchange import ResultExchange
 from swarm.participant.result.stored_weights import StoredWeights
 from swarm.train.storage.result_file import RunResult
+from swarm.train.storage.spare_disk import spare_budget_bytes
 
 
 class Retirement:
-    def __init__(self, node: Node) -> None:
-        self._node, self._entry, self._network = node, node.entry, node.network
-        self._exchange = ResultExchange(node.run, node.network)
-        self.handover: Handover | None = None
-        """Set once the peer has retired"""
+    """Creates the `Handover` of a peer, whose server then replaces the peer's averager."""
 
-    def resume(self) -> None:
-        """Serve the stored result of a complete run, unless other peers know that its owner has continued it."""
-        if (result := resumable_result(self._entry.run, self._entry.folder)) is None:
-            return
-        handover = self._serve(result, self._node.context())
-        self._node.follow_amendments(handover.server)
-        if handover.is_obsolete or not handover.server.held():
-            self.handover = self._node.averager = self._exchange.own = None
-            self._node.phase = PeerPhase.ACTIVE
-        elif not result.is_whole and len(states := self._final_states(handover.server)) == len(result.final):
-            whole = propose_result(self._entry.run, self._entry.folder, states, amendment=result.amendment)
-            self._node.follow_amendments(self._serve(whole, handover.server.context).server)
+    def __init__(
+        self, run: RunConfig, folder: Path, network: Network, fragments: Sequence[FragmentSpec], spare_disk: int | None
+    ) -> None:
+        """`fragments` is as in `StoredWeights`, and `spare_disk` as in `PeerConfig`."""
+        self._run = run
+        self._folder = folder
+        self._network = network
+        self._fragments = fragments
+        self._spare_disk = spare_disk
+        self._is_owner = run.access is not None and run.access.owner == network.peer_id
+        self._exchange = ResultExchange(run, network)
 
-    def retire(self) -> Handover | None:
-        """Stop averaging, and propose a result. Call it when the run is complete and its last checkpoint is written.
-        Returns None at a peer without a seat, since a large swarm cannot send its model to everyone."""
-        run, averager = self._entry.run, self._node.averager
-        if self.handover is not None or averager is None:
-            return self.handover
+    def resume(self, context: Context, follow: Callable[[Averager], None]) -> Handover | None:
+        """Serve the stored result of a complete run, unless other peers know that its owner has continued it.
+        `follow` installs a server, and asks the other peers for amendments."""
+        result = resumable_result(self._run, self._folder)
+        if result is None:
+            return None
+        handover = self._serve(result, context)
+        follow(handover.server)
+        if handover.agreement().is_obsolete or not handover.server.held():
+            self._exchange.own = None
+            return None
+        if not result.is_whole and len(states := self._final_states(handover.server)) == len(result.final):
+            handover = self._serve(propose_result(self._run, self._folder, states, amendment=result.amendment), context)
+            follow(handover.server)
+        return handover
+
+    def retire(self, averager: Averager) -> Handover | None:
+        """Stop averaging, and propose a result. Returns None at a peer without a seat, since a large swarm cannot send
+        its model to everyone."""
         is_dormant = averager.standby.is_dormant()
-        if is_dormant and (run.access is None or run.access.owner != self._network.peer_id):
+        if is_dormant and not self._is_owner:
             return None
         self._network.run(averager.stop())
-        states, amendment = [] if is_dormant else self._final_states(averager), averager.changes().number
-        return self._serve(propose_result(run, self._entry.folder, states, amendment=amendment), averager.context)
+        states = [] if is_dormant else self._final_states(averager)
+        result = propose_result(self._run, self._folder, states, amendment=averager.changes().number)
+        # A script loads its weights even if the run is complete, and must not lose the owner's signature by that.
+        stored = resumable_result(self._run, self._folder)
+        if stored is not None and (stored.amendment, stored.weights) == (result.amendment, result.weights):
+            result = result.model_copy(update={"signature": stored.signature})
+        return self._serve(result, averager.context)
+
+    @functools.cached_property
+    def _weights(self) -> StoredWeights:
+        return StoredWeights(self._run, self._folder, self._fragments)
 
     def _final_states(self, averager: Averager) -> list[GlobalState]:
         """The held states. The owner adds its spare copies of the fragments whose holders have left."""
-        run, states, changes = self._entry.run, averager.states(), averager.changes()
-        if len(states) == run.fragments or run.access is None or run.access.owner != self._network.peer_id:
+        run = self._run
+        states = averager.states()
+        changes = averager.changes()
+        if len(states) == run.fragments or not self._is_owner:
             return states
         missing = missing_fragments(run.fragments, averager.held(), self._network.directory.alive())
         spares = [
             spare
-            for spare in StoredWeights(run, self._entry.folder).spares()
+            for spare in self._weights.spares()
             if spare.fragment in missing
             and (spare.tokens or not any(state.tokens for state in states))  # initial weights do not fit trained ones
             and spare.control.changes.rollback_number == changes.rollback_number
@@ -64,8 +90,9 @@ class Retirement:
         return sorted([*states, *spares], key=lambda state: state.fragment)
 
     def _serve(self, result: RunResult, context: Context) -> Handover:
-        self.handover = Handover(
-            result, context, self._exchange, self._network, self._entry.folder, spare_disk=self._node.config.spare_disk
+        wants_all = self._is_owner or self._weights.model_bytes <= spare_budget_bytes(self._spare_disk, self._folder)
+        handover = Handover(
+            result, context, self._exchange, self._network, self._folder, self._weights, wants_all=wants_all
         )
-        self._node.averager, self._node.phase = self.handover.server, PeerPhase.STOPPED
-        return self.handover
+        handover.start()
+        return handover

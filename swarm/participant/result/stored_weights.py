@@ -19,8 +19,7 @@ from swarm.host.store.adoption import Parcel
 from swarm.host.store.checkpoints import intact_checkpoints
 from swarm.host.store.run_store import RunStore, scratch_folder
 from swarm.host.store.states import state_name
-from swarm.model.fragments import fragments_of
-from swarm.model.skeleton import build_skeleton
+from swarm.model.specs import FragmentSpec
 from swarm.network.wire.records import Tip
 from swarm.train.storage import checkpoint, state_file
 from swarm.train.storage.checkpoint import Checkpoint
@@ -34,12 +33,12 @@ Download = Callable[[DownloadTarget], GlobalState]
 class StoredWeights:
     """The states that it returns are mapped from their files."""
 
-    def __init__(self, run: RunConfig, folder: Path) -> None:
-        """`folder`: of the run."""
+    def __init__(self, run: RunConfig, folder: Path, fragments: Sequence[FragmentSpec] = ()) -> None:
+        """`folder` is that of the run. A training script passes its `fragments`, which the run does not describe."""
         self._run = run
         self._store = RunStore(folder)
         self._num_buffers = outer_step.num_buffers(run)
-        self._numels = {one.index: fragment_layout(one).numel for one in fragments_of(run, build_skeleton(run))}
+        self._numels = {one.index: fragment_layout(one).numel for one in fragments or _model_fragments(run)}
 
     @property
     def model_bytes(self) -> int:
@@ -131,6 +130,13 @@ class StoredWeights:
         with contextlib.suppress(StateError):
             return checkpoint.load(path, numels=numels, num_fragments=len(self._numels), num_buffers=self._num_buffers)
         return Checkpoint([])
+
+
+def _model_fragments(run: RunConfig) -> Sequence[FragmentSpec]:
+    from swarm.model.fragments import fragments_of  # these import transformers, which training scripts do not need
+    from swarm.model.skeleton import build_skeleton
+
+    return fragments_of(run, build_skeleton(run))
 
 
 def _matching(path: Path, tips: Sequence[Tip | None]) -> list[int]:

@@ -22,8 +22,9 @@ def save(*, failures, asked_to_stop=False):
     peer, bus, stop, events = mock.Mock(), Bus(), Stop(), []
     peer.write_checkpoint.side_effect = ["the disk is full"] * failures + [None]
     bus.listen(events.append)
+    peer.config = PeerConfig(ui="json")
     stop.asked = asked_to_stop
-    run_ending.RunEnding(peer, PeerConfig(ui="json"), bus, stop).save_last_checkpoint()
+    run_ending.save_last_checkpoint(peer, bus, stop)
     return peer, events
 
 

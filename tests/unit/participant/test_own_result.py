@@ -10,7 +10,7 @@ from swarm.config import SPOKEN_FORMATS
 from swarm.evaluation.online.best_checkpoint import keep_if_best
 from swarm.events import Validation
 from swarm.inference.global_weights import from_folder
-from swarm.participant.result.handover import Handover
+from swarm.participant.result.agreement import Agreement
 from swarm.participant.result.own_result import propose_result
 from swarm.train.storage.member_scores import MemberScores, write_member_scores
 from tests.unit.inference.support import make_home, make_weights, moved
@@ -96,7 +96,7 @@ def test_an_owner_takes_a_friends_best_checkpoint_only_if_all_have_the_same_text
     own = propose_result(weights.run, tmp_path, final, amendment=0)
     keep_if_best(tmp_path, Validation(500, 1.0), states_at(weights, 500), run=weights.run)
     keep_if_best(tmp_path, Validation(1000, 2.0), None, run=weights.run)
-    exchange = Mock(offers={"ada": propose_result(weights.run, tmp_path, final, amendment=0)})
-    write_member_scores(tmp_path, {"cy": MemberScores.of("Cy", [])} if has_other_text else {})
-    owner = Mock(result=own, is_owner=True, _exchange=exchange, _run=Mock(fragments=2), _folder=tmp_path)
-    assert bool(Handover._candidates(owner, {})[0].best) != has_other_text
+    offers = {"ada": propose_result(weights.run, tmp_path, final, amendment=0)}
+    run = Mock(fragments=2, access=Mock(owner="bo"))
+    owner = Agreement(run, "bo", own, [0, 1], {}, offers, {}, total_tokens=1000, has_several_texts=has_other_text)
+    assert bool(owner.candidates()[0].best) != has_other_text
