@@ -1,9 +1,10 @@
-"""Plays a schedule with real averagers, and checks the invariants throughout. It has four phases:
+"""Plays a schedule with real averagers, and checks the invariants throughout. It has five phases:
 
 faults     as scheduled; the ledgers of each process are checked every second, and at each commit
 recovery   partitions heal unless they are permanent; each process must reach a new commit or the end (I3, I5)
 settling   training stops; what is not stale must get into commits that all peers agree on (I1, I2)
 quiet      no task may still be waiting (I3)
+ending     if the run is complete, its peers must agree on one result (ending.py)
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from swarm.events import Warning
 from swarm.host import retention
 from swarm.host.retention import FULL_RETENTION, MINIMAL_RETENTION, Retention
 from swarm.network.wire.keys import Keypair
+from swarm.testing.faults.ending import Ending, play_ending
 from swarm.testing.faults.fragments import layouts_with, starts_of
 from swarm.testing.faults.harm import BROKEN, Broken
 from swarm.testing.faults.insiders import Insider, check_guards, wrong_reducers
@@ -41,6 +43,7 @@ from swarm.testing.faults.owner import Owner
 from swarm.testing.faults.peer import Disk, Environment, Peer
 from swarm.testing.faults.schedule import Amend, BusyLine, Crash, Cut, Fault, Freeze, Infiltrate, Join, Schedule, Storm
 from swarm.testing.faults.shortcuts import shortcuts
+from swarm.train.storage.result_file import RunResult
 
 MAX_ROUND_S = 8.0
 GO_ON_S = 60.0
@@ -128,6 +131,19 @@ class Scenario:
             liar.process.kill()
             self.network.dies(liar)
         await self.be_quiet()
+        self.end_run()
+
+    def end_run(self) -> None:
+        for side in self.sides():
+            if side and all(peer.averager.is_serving and peer.averager.is_complete() for peer in side):
+                averager = side[0].averager
+                changes = averager.changes()
+                proposals = [
+                    (peer.key, RunResult(amendment=changes.number, final=peer.averager.tips())) for peer in side
+                ]
+                play_ending(
+                    Ending(self.schedule.seed, self.around.run, proposals, averager.total_tokens(), changes.is_stopped)
+                )
 
     def begin(self, number: int) -> None:
         """A new process of a peer."""

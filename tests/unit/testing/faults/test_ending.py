@@ -1,0 +1,72 @@
+"""Simulated endings terminate, and peers that meet keep the same weights."""
+
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+from swarm.participant.result import agreement
+from swarm.participant.result.agreement import Agreement
+from swarm.participant.result.ending import Action, EndingDriver, EndingEffects, EndingView
+from swarm.testing.faults.ending import DRAWN_KEYS, RUN_TOKENS, _tips, draw_ending, play_ending
+from swarm.testing.faults.harm import Broken
+from swarm.train.storage.result_file import RunResult
+
+
+def play_endings(count):
+    return sum((play_ending(draw_ending(seed)) for seed in range(count)), Counter())
+
+
+@pytest.mark.parametrize("count", [60, pytest.param(1000, marks=pytest.mark.ci)])
+def test_endings_terminate_with_one_model(count):
+    counts = play_endings(count)
+    assert counts.keys() == {"crash", "absent owner", *(action.name for action in Action)} - {"REJOIN"}
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "rule", "problem"),
+    [
+        (agreement, "overtakes", lambda further, signed, total_tokens: further.tokens > signed.tokens, "different"),
+        (Agreement, "awaited_peers", lambda self: [], "different"),
+        (Agreement, "may_sign", lambda self: self.is_owner and not self.result.signature, "weights that it lacks"),
+        (Agreement, "may_sign", lambda self: False, "different|terminate"),
+    ],
+    ids=["more tokens beat a signature", "nobody is awaited", "the owner signs at once", "the owner never signs"],
+)
+def test_a_wrong_rule_is_found(monkeypatch, owner, name, rule, problem):
+    monkeypatch.setattr(owner, name, rule)
+    with pytest.raises(Broken, match=problem):
+        play_endings(1000)
+
+
+class LoneFriend(EndingEffects):
+    """Presses Ctrl+C at its first wait."""
+
+    def __init__(self, is_obsolete=False, **options):
+        result = RunResult(amendment=0, final=_tips(RUN_TOKENS))
+        known = Agreement(draw_ending(0).run, DRAWN_KEYS[1].peer_id, result, [0, 1], {}, {}, {}, RUN_TOKENS)
+        self.seen = EndingView(replace(known, is_obsolete=is_obsolete), **options)
+        self.actions = []
+
+    def view(self):
+        return replace(self.seen, is_interrupted="WAIT" in self.actions)
+
+    def perform(self, action, view):
+        self.actions.append(action.name)
+
+
+@pytest.mark.parametrize(
+    ("options", "end"),
+    [
+        ({}, "SUMMARIZE CONCLUDE EXIT"),
+        ({"is_patient": True, "is_deposited": True}, "SUMMARIZE CONCLUDE EXIT"),
+        ({"is_patient": True, "can_unload": True}, "UNLOAD"),
+        ({"is_patient": True}, "SUMMARIZE SERVE EXCHANGE WAIT RESCORE CONCLUDE EXIT"),
+        ({"stays": True, "can_unload": True}, "SUMMARIZE SERVE EXCHANGE WAIT RESCORE CONCLUDE EXIT"),
+        ({"stays": True, "is_obsolete": True}, "REJOIN"),
+    ],
+)
+def test_the_actions_of_a_friend_whose_owner_is_absent(options, end):
+    friend = LoneFriend(**options)
+    EndingDriver(friend).run()
+    assert " ".join(friend.actions) == f"SAVE DEPOSIT PROPOSE FETCH_BASE EXCHANGE SCORE DEPOSIT_RESULT {end}"
