@@ -204,7 +204,7 @@ def test_a_clock_that_is_10_s_off(
     config = PeerConfig(home=str(tmp_path), initial_peers=running.maddrs, listen=[LOOPBACK], device="cpu")
     monkeypatch.setattr(node, "Network", functools.partial(node.Network, clock=lambda: time.time() + off_s))
     with Home.open(tmp_path) as home, pytest.raises(JoinError, match="clock is 10 s") as caught:
-        Participant(config, home, Bus())
+        Participant(config, home, Bus()).join()
     assert "timedatectl" in caught.value.do
 
 
