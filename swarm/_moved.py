@@ -103,7 +103,8 @@ _RENAMED = {
     "network.places": "network.transport.connection_limits",
     "participant.join_line": "participant.join_command",
     "participant.mailbox.owner_changes": "participant.mailbox.owner_mailbox",
-    "participant.own_status": "participant.node",
+    "participant.node": "participant.base",
+    "participant.own_status": "participant.base",
     "pipeline.finished": "pipeline.admission",
     "plan_report": "forecast.report",
     "session.option_table": "config.peer",
@@ -112,7 +113,7 @@ _RENAMED = {
     "train.life.address_book": "participant.address_book",
     "train.life.join_line": "participant.join_command",
     "train.life.lazy_text": "participant.text.training_text",
-    "train.life.own_status": "participant.node",
+    "train.life.own_status": "participant.base",
     "train.life.text": "participant.text.training_text",
 }
 NEW_NAMES = {

@@ -118,7 +118,7 @@ def test_the_modules_of_participant_have_no_import_cycle():
         if part_of(path) == "participant"
     }
     order = list(graphlib.TopologicalSorter(graph).static_order())
-    assert order.index("swarm.participant.report") < order.index("swarm.participant.node")
+    assert order.index("swarm.participant.report") < order.index("swarm.participant.base")
 
 
 def test_the_package_imports_nothing_from_beside_it():

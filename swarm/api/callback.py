@@ -62,7 +62,7 @@ class TrainerCallback(transformers.TrainerCallback):
         _close_after_training(session)
         if session.seed is not None and not _reseed(parts["train_dataloader"], session.seed):
             text = "this peer cannot shuffle its data differently from the others; give each peer other data or order"
-            session.node.bus.emit(Warning(text))
+            session.peer.bus.emit(Warning(text))
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any) -> None:
         if self._started().is_finished:  # what the trainer does after its last step

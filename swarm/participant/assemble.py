@@ -17,10 +17,10 @@ from swarm.model.received_base import is_received
 from swarm.network.network import Network
 from swarm.network.wire.records import Status
 from swarm.participant.arrive import SwarmEntry
+from swarm.participant.base import BaseParticipant
 from swarm.participant.first_part import first_part, plan_part, uncontested_plan
 from swarm.participant.layer_exchange import serve_blocks
 from swarm.participant.mover import Mover, MoverContext
-from swarm.participant.node import Node
 from swarm.participant.report import no_work_warning
 from swarm.participant.run_folder import RunChoice
 from swarm.participant.text.own_text import NOT_READ, has_own_text
@@ -136,7 +136,7 @@ class PartBuilder:
 
 
 def set_up_stage(
-    node: Node,
+    peer: BaseParticipant,
     held: HeldModel,
     plan: HoldingPlan,
     text: LazyText,
@@ -145,13 +145,13 @@ def set_up_stage(
 ) -> tuple[StageTrainer, Mover]:
     """`held`: all fragments of the plan, or one of them, with the swarm's newest weights. The caller should not keep
     it, so that the mover can free fragments. `on_step`: as in `Trainer`. `fetch_base`: as in `MoverContext`."""
-    run, averager, network, emit, mode = node.run, node.averager, node.network, node.bus.emit, plan.planner.memory_mode
+    run, averager, network, emit, mode = peer.run, peer.averager, peer.network, peer.bus.emit, plan.planner.memory_mode
     assert averager is not None
     optimizers = OptimizerSet(run, warn=lambda text: emit(Warning(text)), bits=mode.optimizer_bits)
     fragments = split_fragments(held)
     for fragment in fragments:
         optimizers.add(fragment.spec, fragment.parameters)
-    serving = network.run(start_pipeline_service(run, held, optimizers, averager, network, node.boundary, plan=plan))
+    serving = network.run(start_pipeline_service(run, held, optimizers, averager, network, peer.boundary, plan=plan))
     span = held.fragments[0].index, held.fragments[-1].index + 1
     trainer = StageTrainer(
         run, serving, averager, network, stream=text.open() if span[0] == 0 else None, on_step=on_step
@@ -167,7 +167,7 @@ def set_up_stage(
         text.open_async,
         fetch_base,
         emit,
-        node.blocks,
+        peer.blocks,
     )
     return trainer, Mover(
         network.peer_id,
@@ -175,7 +175,7 @@ def set_up_stage(
         fragments,
         serving=span,
         target=plan.fragment_span,
-        may_move=node.config.fragment_span is None and not run.averaging.method.is_lockstep,
-        may_read_text=node.entry.files.problem() is None,
-        has_own_text=run.trusts(network.peer_id) and has_own_text(run, node.entry.files),
+        may_move=peer.config.fragment_span is None and not run.averaging.method.is_lockstep,
+        may_read_text=peer.entry.files.problem() is None,
+        has_own_text=run.trusts(network.peer_id) and has_own_text(run, peer.entry.files),
     )

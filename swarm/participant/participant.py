@@ -1,4 +1,4 @@
-"""A peer that trains a language model: a `Node` with a part of the model, a text and a training thread.
+"""A peer that trains a language model: a `BaseParticipant` with a part of the model, a text and a training thread.
 
 join    choose a run, enter the swarm, build this peer's part of the model, and restore its state
 start   take part in rounds, and train until told to leave or the run is complete
@@ -33,8 +33,8 @@ from swarm.model.fragments import find_blocks, fragments_of
 from swarm.model.skeleton import build_skeleton
 from swarm.participant import post_training
 from swarm.participant.assemble import PartBuilder, set_up_stage
+from swarm.participant.base import BaseParticipant
 from swarm.participant.collector import Collector, is_needed_owner
-from swarm.participant.node import Node
 from swarm.participant.peer_text import PeerText
 from swarm.participant.phase import PeerPhase
 from swarm.participant.recovery import Recovery
@@ -68,7 +68,7 @@ from swarm.train.loop.whole import WholeModelTrainer
 from swarm.train.storage.result_file import RESULT_FILE
 
 
-class Participant(Node):
+class Participant(BaseParticipant):
     trainer: Trainer | None
 
     def __init__(
@@ -306,7 +306,7 @@ class Participant(Node):
             self.network.endpoint.limit_upload(config.max_upload or math.inf)
         self.config = dataclasses.replace(self.config, threads=config.threads, max_upload=config.max_upload)
 
-    # -- what it adds to a node ---------------------------------------------------------------------------------------
+    # -- what it adds to a base ---------------------------------------------------------------------------------------
 
     def _more_status(self) -> dict[str, Any]:
         role = self.role

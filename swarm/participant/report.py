@@ -26,7 +26,7 @@ DOWNLOAD_METHODS = ("state", "chunk", "base", "extras", "tokenizer", "text_manif
 """RPC methods that other peers call to join or catch up"""
 
 
-class ReportedNode(Protocol):
+class ReportedPeer(Protocol):
     run: RunConfig
     network: Network
     averager: Averager | None
@@ -49,18 +49,18 @@ class ProgressReporter:
         """Fragments that had no holder at the last check"""
         self._data_parallel: DataParallelTraffic | None = None
 
-    def events(self, node: ReportedNode, own: Status, others: Mapping[str, Status]) -> Iterator[Event]:
-        """`own` and `others`: the statuses of the node and of the other live peers."""
-        run, trainer, averager = node.run, node.trainer, node.averager
-        statuses = {node.network.peer_id: own, **others}
+    def events(self, peer: ReportedPeer, own: Status, others: Mapping[str, Status]) -> Iterator[Event]:
+        """`own` and `others`: the statuses of the peer and of the other live peers."""
+        run, trainer, averager = peer.run, peer.trainer, peer.averager
+        statuses = {peer.network.peer_id: own, **others}
         if self._data_parallel is None and own.serving == [0, run.fragments] and averager is not None:
             self._data_parallel = DataParallelTraffic(
                 sum(state.weights.numel() for state in averager.states()),
                 run.train.batch_sequences * run.train.sequence_length,
             )
         missing = missing_fragments(run.fragments, averager.held(), others) if averager is not None else []
-        if progress := progress_event(node, others.values(), self._data_parallel):
-            progress = dataclasses.replace(progress, stages=stage_texts(own, others.values(), node.blocks))
+        if progress := progress_event(peer, others.values(), self._data_parallel):
+            progress = dataclasses.replace(progress, stages=stage_texts(own, others.values(), peer.blocks))
             amended = run if averager is None else averager.changes().applied_to(run)
             total, adaptive = amended.train.total_tokens, amended if run.averaging.adaptive else None
             is_stuck = bool(missing) or (averager is not None and averager.awaits_round())
@@ -74,10 +74,10 @@ class ProgressReporter:
             return  # a peer that leaves does not warn: the others may have left before it
         if missing and trainer is not None and not trainer.tokens:
             trainer.restart_clock()
-        loading = loading_activity(statuses.values(), missing, node.blocks)
+        loading = loading_activity(statuses.values(), missing, peer.blocks)
         if averager is not None and averager.is_serving and missing != self._missing and not loading:
             self._missing = missing
-            yield missing_fragments_warning(missing, node.blocks)
+            yield missing_fragments_warning(missing, peer.blocks)
         if trainer is not None or averager is None or (averager.is_serving and not averager.held()):
             span = own.serving
             idle = no_work_warning(span, others.values(), run.fragments) if span and not missing else None
@@ -85,20 +85,20 @@ class ProgressReporter:
                 self.was_idle = idle is not None
                 yield idle or Warning("this peer receives work now", NO_WORK_TOPIC, is_over=True)
             standing_by = standby_activity(averager) if averager is not None else None
-            activity = standing_by or loading or self._activity_of(node, missing, own, is_idle=idle is not None)
+            activity = standing_by or loading or self._activity_of(peer, missing, own, is_idle=idle is not None)
             if activity != self._activity:
                 self._activity = activity
                 yield activity
 
-    def _activity_of(self, node: ReportedNode, missing: list[int], own: Status, *, is_idle: bool) -> Activity:
+    def _activity_of(self, peer: ReportedPeer, missing: list[int], own: Status, *, is_idle: bool) -> Activity:
         if missing:
-            return Activity("waiting", f"for a peer with {format_stage(missing, node.blocks)}")
-        if (trainer := node.trainer) is None:
-            awaited = "the result, while other peers train" if node.averager else "peers that join through this one"
+            return Activity("waiting", f"for a peer with {format_stage(missing, peer.blocks)}")
+        if (trainer := peer.trainer) is None:
+            awaited = "the result, while other peers train" if peer.averager else "peers that join through this one"
             return Activity("waiting", f"for {awaited}")
         if activity := trainer.waiting or trainer.scoring:
             return activity
-        if node.averager is not None and node.averager.awaits_round():
+        if peer.averager is not None and peer.averager.awaits_round():
             return Activity("waiting", "for an overdue round")
         if is_idle:
             return Activity("waiting", "for a peer that holds only earlier layers: only such peers send work here")
@@ -165,17 +165,17 @@ class DataParallelTraffic:
 
 
 def progress_event(
-    node: ReportedNode, others: Collection[Status], data_parallel: DataParallelTraffic | None
+    peer: ReportedPeer, others: Collection[Status], data_parallel: DataParallelTraffic | None
 ) -> Progress | None:
     """None until a loss is known. A peer that reads no data reports the mean loss of the others."""
-    trainer, averager, endpoint = node.trainer, node.averager, node.network.endpoint
+    trainer, averager, endpoint = peer.trainer, peer.averager, peer.network.endpoint
     known = [status.loss for status in others if status.loss is not None]
     loss = trainer.loss if trainer and trainer.loss is not None else (sum(known) / len(known) if known else None)
     if loss is None:
         return None
     return Progress(
         tokens=trainer.tokens if trainer else 0,
-        swarm_tokens=node.swarm_tokens(),
+        swarm_tokens=peer.swarm_tokens(),
         loss=round(loss, 4),
         tokens_per_s=round((trainer.tokens_per_s if trainer else 0.0) + sum(s.tokens_per_s for s in others), 1),
         peers=len(others) + 1,

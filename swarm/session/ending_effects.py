@@ -10,7 +10,7 @@ from swarm.session.taking_turns import deposit_work
 from swarm.units import printable
 
 if TYPE_CHECKING:
-    from swarm.participant.node import Node
+    from swarm.participant.base import BaseParticipant
 
 EXCHANGE_INTERVAL_S = 0.2
 IDLE_EXCHANGE_INTERVAL_S = 1.0
@@ -19,7 +19,7 @@ IDLE_EXCHANGE_INTERVAL_S = 1.0
 class PeerEffects(EndingEffects):
     """Subclasses add the last checkpoint, scores and messages. Not for the network's thread."""
 
-    def __init__(self, peer: Node) -> None:
+    def __init__(self, peer: BaseParticipant) -> None:
         self._peer = peer
         self._is_deposited = False
         self._is_serving = False

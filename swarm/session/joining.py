@@ -36,7 +36,7 @@ def watch_first_contact(config: PeerConfig, bus: Bus) -> AbstractContextManager[
 
 
 def join_swarm(config: PeerConfig, home: Home, bus: Bus, *, on_run: Callable[[Path], None]) -> Participant:
-    """A peer that has joined, which the caller must close. `on_run`: see `Node`. Raises SwarmError."""
+    """A peer that has joined, which the caller must close. `on_run`: see `BaseParticipant`. Raises SwarmError."""
     from swarm.network.access.membership import run_of_ticket  # these import hivemind and torch
     from swarm.participant.participant import Participant
 

@@ -21,7 +21,7 @@ from swarm.errors import JoinError
 from swarm.events import Bus
 from swarm.host.home import Home
 from swarm.network.discovery import join
-from swarm.participant import node
+from swarm.participant import base
 from swarm.participant.participant import Participant
 from swarm.session.peer_options import EXAMPLE_PEER
 from tests.swarm.network_support import DEAD, Nets
@@ -202,7 +202,7 @@ def test_a_clock_that_is_10_s_off(
     running: InProcessPeer, tmp_path: Path, off_s: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = PeerConfig(home=str(tmp_path), initial_peers=running.maddrs, listen=[LOOPBACK], device="cpu")
-    monkeypatch.setattr(node, "Network", functools.partial(node.Network, clock=lambda: time.time() + off_s))
+    monkeypatch.setattr(base, "Network", functools.partial(base.Network, clock=lambda: time.time() + off_s))
     with Home.open(tmp_path) as home, pytest.raises(JoinError, match="clock is 10 s") as caught:
         Participant(config, home, Bus()).join()
     assert "timedatectl" in caught.value.do

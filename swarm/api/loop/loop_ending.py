@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from swarm.api.loop.messages import Messages
 from swarm.averaging.state.credit import OTHERS
-from swarm.participant.node import Node
+from swarm.participant.base import BaseParticipant
 from swarm.participant.result.agreement import Agreement
 from swarm.participant.result.ending import Action, EndingView
 from swarm.participant.result.handover import resumable_result
@@ -14,7 +14,7 @@ from swarm.session.ending_effects import PeerEffects
 
 
 class LoopEnding(PeerEffects):
-    def __init__(self, peer: Node, messages: Messages) -> None:
+    def __init__(self, peer: BaseParticipant, messages: Messages) -> None:
         super().__init__(peer)
         self._messages = messages
         self._stored = resumable_result(peer.run, peer.entry.folder)

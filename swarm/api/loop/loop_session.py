@@ -1,4 +1,4 @@
-"""Everything around a `LoopNode`: options, the home folder, messages, the control socket, and how it all ends."""
+"""Everything around a `LoopParticipant`: options, the home folder, messages, the control socket, and how it all ends."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from swarm.api.keywords import in_python_terms, keyword_arguments
 from swarm.api.loop.loop_ending import LoopEnding
-from swarm.api.loop.loop_node import POLL_S, LoopNode
+from swarm.api.loop.loop_participant import POLL_S, LoopParticipant
 from swarm.api.loop.loop_run import DRAWN_SEED, RUN_KEY, STEP_KEY
 from swarm.api.loop.messages import Messages, complete_error, replaced_error
 from swarm.api.loop.schedule import SwarmSchedule
@@ -87,22 +87,22 @@ class LoopSession:
             earlier._refusal = replaced_error()
             earlier.close()
         try:
-            self.node = self._open(config, draft)
-            self._dashboard.watch(self.node)
+            self.peer = self._open(config, draft)
+            self._dashboard.watch(self.peer)
             leads = self._reconcile(was_loaded=False)
-            self.seed = None if leads and self.node.config.new_swarm else self._reseed()
-            if self.node.is_complete():
-                if self.node.is_resumed and self.node.run.run_id in _COMPLETED:
-                    self._refusal = complete_error(self.node.run.run_id)
+            self.seed = None if leads and self.peer.config.new_swarm else self._reseed()
+            if self.peer.is_complete():
+                if self.peer.is_resumed and self.peer.run.run_id in _COMPLETED:
+                    self._refusal = complete_error(self.peer.run.run_id)
                 self._messages.complete_already()
                 self.finish()
-            elif self.node.is_resumed and self._group.get(RUN_KEY) != self.node.run.run_id:
-                self._messages.resumed(self.node.run.run_id)
+            elif self.peer.is_resumed and self._group.get(RUN_KEY) != self.peer.run.run_id:
+                self._messages.resumed(self.peer.run.run_id)
         except BaseException:
             self.close()
             raise
 
-    def _open(self, config: PeerConfig, draft: RunConfig) -> LoopNode:
+    def _open(self, config: PeerConfig, draft: RunConfig) -> LoopParticipant:
         home = self._stack.enter_context(Home.open(config.home))
         _OPEN[self._key] = self
         self._stack.callback(_OPEN.pop, self._key)
@@ -110,9 +110,9 @@ class LoopSession:
         self._bus.listen(self._dashboard)
         open_log_and_socket(self._stack, home, self._bus, self._handle_command)
         self._stack.enter_context(stay_awake())
-        node = LoopNode(config, home, self._bus, self._tensors, draft, on_run=self._keep_journal)
-        node.join()
-        return self._stack.enter_context(contextlib.closing(node))
+        peer = LoopParticipant(config, home, self._bus, self._tensors, draft, on_run=self._keep_journal)
+        peer.join()
+        return self._stack.enter_context(contextlib.closing(peer))
 
     def _keep_journal(self, folder: Path) -> None:
         journal = Journal(folder, warn=lambda text: self._bus.emit(Warning(text)))
@@ -126,20 +126,20 @@ class LoopSession:
         return self._dashboard.document() | own
 
     def _reconcile(self, *, was_loaded: bool) -> bool:
-        """`LoopNode.continue_from` the step of the script's own checkpoint, which is 0 if it has restored none."""
+        """`LoopParticipant.continue_from` the step of the script's own checkpoint, which is 0 if it has restored none."""
         self._group, step = self._tensors.optimizer.param_groups[0], self._start_step
-        if self._group.get(RUN_KEY) == self.node.run.run_id:
+        if self._group.get(RUN_KEY) == self.peer.run.run_id:
             step = self._group[STEP_KEY]
         elif step is None and self.schedule is not None:
             step = self.schedule.own_position()
-        leads = self.node.continue_from(step if step and step < self._steps else 0, was_loaded=was_loaded)
+        leads = self.peer.continue_from(step if step and step < self._steps else 0, was_loaded=was_loaded)
         self._writes = self._tensors.num_writes()
         return leads
 
     def _reseed(self) -> int:
         """Peers that run the same script with the same seed would draw the same batches, and a peer that resumes
         without a checkpoint of its own would repeat its first ones."""
-        seed = int.from_bytes(hashlib.sha256(f"{self.node.network.peer_id} {self.digest}".encode()).digest()[:4], "big")
+        seed = int.from_bytes(hashlib.sha256(f"{self.peer.network.peer_id} {self.digest}".encode()).digest()[:4], "big")
         seed |= DRAWN_SEED
         torch.manual_seed(seed)
         np.random.seed(seed)
@@ -148,24 +148,24 @@ class LoopSession:
 
     @property
     def digest(self) -> str:
-        return hashlib.sha256("".join(state.digest for state in self.node.rounds.states()).encode()).hexdigest()
+        return hashlib.sha256("".join(state.digest for state in self.peer.rounds.states()).encode()).hexdigest()
 
     @property
     def position(self) -> int:
         """How far the swarm is, in this script's `steps`."""
-        rounds = self.node.rounds
-        with self.node.locked():
+        rounds = self.peer.rounds
+        with self.peer.locked():
             return min(self._steps, rounds.estimated_tokens() * self._steps // rounds.total_tokens())
 
     def invite(self, uses: int) -> str:
         until = time.time() + 7 * DURATIONS["d"]
-        return shortened(invite_line(self.node.home, self.node.run, until=until, uses=uses).command)
+        return shortened(invite_line(self.peer.home, self.peer.run, until=until, uses=uses).command)
 
     def step(self, optimizer_step: Callable[[], T], loss: torch.Tensor | float | None = None) -> T | None:
         """Call `optimizer_step` unless the session has finished, and finish it if the run is complete."""
         if self._refusal is not None:
             raise self._refusal
-        if self.node.script_weights and not self.is_finished:
+        if self.peer.script_weights and not self.is_finished:
             self._before_first_step()
         if self.schedule is not None:
             self.schedule.move_to(min(self.position, self._steps - 1))
@@ -173,7 +173,7 @@ class LoopSession:
             self._messages.step_after_end()
             return None
         try:
-            with self.node.stepping():
+            with self.peer.stepping():
                 result = optimizer_step()
             self._after_step(loss)
         except SwarmError as error:
@@ -187,65 +187,65 @@ class LoopSession:
         was_loaded = self._tensors.num_writes() != self._writes
         if was_loaded or self._tensors.optimizer.param_groups[0] is not self._group:
             self._reconcile(was_loaded=was_loaded)
-        self.node.script_weights.clear()
+        self.peer.script_weights.clear()
 
     def _after_step(self, loss: torch.Tensor | float | None) -> None:
         """Values are not read at each step, since that waits for a GPU. Powers of two cover a loop that ends soon."""
-        node, now, is_last = self.node, time.monotonic(), self.node.awaits_last_round()
-        reads_values = is_last or node.meter.tokens.bit_count() == 1 or now - self._checked_at >= VALUES_CHECK_S
-        node.local.check(compare_values=reads_values, is_alone=node.is_alone)
+        peer, now, is_last = self.peer, time.monotonic(), self.peer.awaits_last_round()
+        reads_values = is_last or peer.meter.tokens.bit_count() == 1 or now - self._checked_at >= VALUES_CHECK_S
+        peer.local.check(compare_values=reads_values, is_alone=peer.is_alone)
         if reads_values:
-            node.discard_if_diverged()
+            peer.discard_if_diverged()
             self._checked_at = time.monotonic()
         if is_last or now - self._polled_at >= POLL_S:
             self.record_loss(loss)
             self._poll()
-        self._tensors.optimizer.param_groups[0].update({RUN_KEY: node.run.run_id, STEP_KEY: self.position})
+        self._tensors.optimizer.param_groups[0].update({RUN_KEY: peer.run.run_id, STEP_KEY: self.position})
         self._writes = self._tensors.num_writes()
 
     def record_loss(self, loss: torch.Tensor | float | None) -> None:
         value = loss.item() if isinstance(loss, torch.Tensor) else loss
         if value is not None and 0 <= value <= MAX_SHOWN_LOSS:
-            self.node.meter.record_loss(value)
+            self.peer.meter.record_loss(value)
 
     def _poll(self) -> None:
-        node = self.node
-        node.wait_while(node.awaits_last_round)
-        node.wait_while(self._must_wait, timeout_s=math.inf)
+        peer = self.peer
+        peer.wait_while(peer.awaits_last_round)
+        peer.wait_while(self._must_wait, timeout_s=math.inf)
         self._polled_at = time.monotonic()
-        if self._is_asked_to_stop or node.leave_reason() is not None:
+        if self._is_asked_to_stop or peer.leave_reason() is not None:
             self.finish()
 
     def _must_wait(self) -> bool:
-        rounds = self.node.rounds
+        rounds = self.peer.rounds
         return (rounds.awaits_round() or not rounds.may_train()) and not self._is_asked_to_stop
 
     def finish(self, *, wait: bool = False) -> None:
         """Hand over the last steps, leave, and load the swarm's newest weights into the model."""
         if self.is_finished:
             return
-        node, was_edited = self.node, self._tensors.num_writes() != self._writes
+        peer, was_edited = self.peer, self._tensors.num_writes() != self._writes
         try:
-            node.discard_if_diverged()
+            peer.discard_if_diverged()
             if wait:
-                node.rounds.leaving = True  # its last steps go into a round now
-                node.wait_while(lambda: node.others_train() and not self._is_asked_to_stop, timeout_s=math.inf)
-            node.leave()
-            node.check_accepted()
-            if not node.is_complete():
-                deposit_work(node)
-                self._messages.saved(node.write_checkpoint())
-            if node.is_complete() and EndingDriver(LoopEnding(node, self._messages)).run() is Action.EXIT:
-                node.take_result()
-            self._bus.emit(Left("the run is complete" if node.is_complete() else TOLD_TO_STOP))
+                peer.rounds.leaving = True  # its last steps go into a round now
+                peer.wait_while(lambda: peer.others_train() and not self._is_asked_to_stop, timeout_s=math.inf)
+            peer.leave()
+            peer.check_accepted()
+            if not peer.is_complete():
+                deposit_work(peer)
+                self._messages.saved(peer.write_checkpoint())
+            if peer.is_complete() and EndingDriver(LoopEnding(peer, self._messages)).run() is Action.EXIT:
+                peer.take_result()
+            self._bus.emit(Left("the run is complete" if peer.is_complete() else TOLD_TO_STOP))
         finally:
             self.close()
-        if is_complete := node.rounds.is_complete():
-            _COMPLETED.add(node.run.run_id)
-        if is_complete or not (was_edited and node.is_alone()):  # early stopping may have loaded better weights
-            self._tensors.load(node.rounds.states())
+        if is_complete := peer.rounds.is_complete():
+            _COMPLETED.add(peer.run.run_id)
+        if is_complete or not (was_edited and peer.is_alone()):  # early stopping may have loaded better weights
+            self._tensors.load(peer.rounds.states())
         if not is_complete:
-            self._messages.left(node.rounds)
+            self._messages.left(peer.rounds)
 
     def close(self) -> None:
         """Release the home folder and end the network at once, without a last round. Safe to call twice."""

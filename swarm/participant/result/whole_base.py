@@ -7,26 +7,26 @@ from pathlib import Path
 from swarm.events import Check
 from swarm.host.saved_run import base_file
 from swarm.model.received_base import base_layouts, is_received, wire_bytes
-from swarm.participant.node import Node
+from swarm.participant.base import BaseParticipant
 from swarm.train.holding.model_sharing import ModelReceiver
 from swarm.train.storage.spare_disk import spare_budget_bytes
 
 
-def missing_base_fragments(node: Node) -> list[int]:
-    run, folder = node.run, node.entry.base_folder
+def missing_base_fragments(peer: BaseParticipant) -> list[int]:
+    run, folder = peer.run, peer.entry.base_folder
     if folder is None or not is_received(folder) or not run.shares_base or run.model.source is not None:
         return []
     return [index for index in range(run.fragments) if not base_file(Path(folder), index).is_file()]
 
 
-def fetch_whole_base(node: Node) -> None:
+def fetch_whole_base(peer: BaseParticipant) -> None:
     """Download the missing fragments from live peers, if `--spare-disk` allows it. Raises HomeError."""
-    if not (missing := missing_base_fragments(node)):
+    if not (missing := missing_base_fragments(peer)):
         return
-    run, folder = node.run, Path(str(node.entry.base_folder))
+    run, folder = peer.run, Path(str(peer.entry.base_folder))
     size = sum(wire_bytes(run, layout) for index, layout in enumerate(base_layouts(run)) if index in missing)
-    if size <= spare_budget_bytes(node.config.spare_disk, folder):
+    if size <= spare_budget_bytes(peer.config.spare_disk, folder):
         receiver = ModelReceiver(
-            run, node.network, folder, say=lambda text: node.bus.emit(Check("model", text, 0.0)), home=node.home.path
+            run, peer.network, folder, say=lambda text: peer.bus.emit(Check("model", text, 0.0)), home=peer.home.path
         )
-        node.network.run(receiver.fetch(missing))
+        peer.network.run(receiver.fetch(missing))

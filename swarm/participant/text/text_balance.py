@@ -36,7 +36,7 @@ BALANCE_TOPIC = "texts"
 log = logging.getLogger(__name__)
 
 
-class BalancedNode(Protocol):
+class BalancedPeer(Protocol):
     run: RunConfig
     network: Network
     bus: Bus
@@ -50,10 +50,10 @@ class BalancedNode(Protocol):
 class TextBalance:
     """On the network's event loop."""
 
-    def __init__(self, node: BalancedNode, averager: Averager, pacer: TextPacer, folder: Path) -> None:
-        assert node.run.access is not None
-        self._node, self._averager, self._pacer, self._folder = node, averager, pacer, folder
-        self._owner, self._is_owner = node.run.access.owner, node.run.access.owner == node.network.peer_id
+    def __init__(self, peer: BalancedPeer, averager: Averager, pacer: TextPacer, folder: Path) -> None:
+        assert peer.run.access is not None
+        self._peer, self._averager, self._pacer, self._folder = peer, averager, pacer, folder
+        self._owner, self._is_owner = peer.run.access.owner, peer.run.access.owner == peer.network.peer_id
         averager.take_turn, averager.context.lacks_text = pacer.take_turn, self._lacks_text
         self._others: Mapping[str, Status] = {}
         self._asked: dict[str, asyncio.Task[None]] = {}
@@ -73,7 +73,7 @@ class TextBalance:
         """If the others cannot go on without this peer."""
         own, texts = self._pacer.own, {text.key: text for text in self._texts() if text.share}
         if own is not None and own.key in texts and len(texts) > 1 and not _readers(texts[own.key], self._others):
-            self._node.bus.emit(Warning("the run needs your text, so the others wait until you start this peer again"))
+            self._peer.bus.emit(Warning("the run needs your text, so the others wait until you start this peer again"))
 
     async def run_forever(self) -> None:
         while True:
@@ -89,10 +89,10 @@ class TextBalance:
         return newest.texts if newest is not None else []
 
     def _poll(self) -> None:
-        node, pacer, directory = self._node, self._pacer, self._node.network.directory
+        peer, pacer, directory = self._peer, self._pacer, self._peer.network.directory
         others = self._others = directory.alive()
-        everyone = {node.network.peer_id: node.status(), **others}
-        is_active = not everyone[node.network.peer_id].leaving and not self._averager.is_complete()
+        everyone = {peer.network.peer_id: peer.status(), **others}
+        is_active = not everyone[peer.network.peer_id].leaving and not self._averager.is_complete()
         if self._is_owner and is_active:
             self._list_declared(everyone)
         readers = {text.key: _readers(text, everyone) for text in self._texts()}
@@ -123,11 +123,11 @@ class TextBalance:
 
     def _lacks_text(self, failed: Collection[str]) -> bool:
         averager = self._averager
-        gone = self._others.keys() - self._node.network.directory.alive().keys()
+        gone = self._others.keys() - self._peer.network.directory.alive().keys()
         return bool(self._pacer.missing({*failed, *gone})) and not (averager.leaving or averager.is_complete())
 
     def _list_declared(self, statuses: Mapping[str, Status]) -> None:
-        node, averager, run, folder = self._node, self._averager, self._node.run, self._folder
+        peer, averager, run, folder = self._peer, self._averager, self._peer.run, self._folder
         before, listed, total = averager.context.amendments.newest, self._texts(), averager.total_tokens()
         if run.share_text and not listed:
             listed = [RunText(holder="", name="", tokens=tokens_per_epoch(run, total), num_bytes=0)]
@@ -137,7 +137,7 @@ class TextBalance:
             for peer_id, status in statuses.items()
             if status.pace is not None and status.pace.own is not None and not status.pace.own.is_shared
         ]
-        texts = with_declarations(listed, declared, is_removed=node.network.membership.is_removed)
+        texts = with_declarations(listed, declared, is_removed=peer.network.membership.is_removed)
         if texts == listed or not any(text.counted_tokens for text in texts):
             return
         if any(text.holder != self._owner for text in [*listed, *texts]):
@@ -154,7 +154,7 @@ class TextBalance:
             save_amendment(folder, amendment)
 
     def _report(self, absent: list[RunText], *, has_owner: bool) -> None:
-        node, pacer, texts, now = self._node, self._pacer, self._texts(), time.monotonic()
+        peer, pacer, texts, now = self._peer, self._pacer, self._texts(), time.monotonic()
         listed = next((text for text in texts if pacer.own is not None and text.key == pacer.own.key), None)
         if texts != self._shown_texts:
             self._shown_texts = texts
@@ -164,22 +164,22 @@ class TextBalance:
             self._problem, self._problem_at = problem, now
         if problem != self._shown_problem and (not problem or now - self._problem_at >= WARN_S):
             self._shown_problem = problem
-            node.bus.emit(Warning(problem or "the run has all of its texts", BALANCE_TOPIC, is_over=not problem))
-        is_blocked = node.trainer is not None and (absent or (problem and pacer.must_wait() and not has_owner))
+            peer.bus.emit(Warning(problem or "the run has all of its texts", BALANCE_TOPIC, is_over=not problem))
+        is_blocked = peer.trainer is not None and (absent or (problem and pacer.must_wait() and not has_owner))
         self._blocked_at = min(self._blocked_at, now) if is_blocked else math.inf
         if not (absent or (pacer.must_wait() and (pacer.own or pacer.report().times))):
             self._had_turn_at = now
         awaited = _names(absent) or ("the other texts to catch up" if listed or not problem else "the owner")
         is_waiting = now - self._had_turn_at > SHOW_WAIT_S
-        if node.trainer is not None:
-            node.trainer.waiting = Activity("waiting", f"for {awaited}") if is_waiting else None
+        if peer.trainer is not None:
+            peer.trainer.waiting = Activity("waiting", f"for {awaited}") if is_waiting else None
 
     def _announce(self, texts: list[RunText], own: RunText | None) -> None:
-        emit = self._node.bus.emit
+        emit = self._peer.bus.emit
         if len(texts) > 1:
             sizes = ", ".join(f"{_names([text])} {format_count(text.counted_tokens)}" for text in texts)
             emit(Check("texts", f"{sizes} tokens; the run has {format_count(self._averager.total_tokens())}", 0.0))
-        if own is not None and own.holder != self._node.network.peer_id:
+        if own is not None and own.holder != self._peer.network.peer_id:
             note = f"yours has exactly the size of {_names([own])}'s, so it counts as a copy"
             emit(Check("texts", f"{note}. If it is not one, add or remove a row and start again", 0.0))
 

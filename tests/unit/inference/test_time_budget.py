@@ -23,7 +23,7 @@ from swarm.events import Activity, Check, Progress, Validation
 from swarm.inference.generation import PromptFormat
 from swarm.inference.local_model import LocalModel
 from swarm.model.fragments import fragments_of
-from swarm.participant.node import PeerPhase
+from swarm.participant.phase import PeerPhase
 from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.meter import TrainingMeter
 from swarm.train.storage.scorecard import read_scorecard

@@ -65,7 +65,7 @@ MAX_OWN_MADDRS = 8
 log = logging.getLogger(__name__)
 
 
-class Node(ABC):
+class BaseParticipant(ABC):
     def __init__(
         self, config: PeerConfig, home: Home, bus: Bus, *, on_run: Callable[[Path], None], waits: bool = False
     ) -> None:

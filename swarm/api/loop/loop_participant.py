@@ -1,4 +1,4 @@
-"""A `Node` whose weights are trained by the user's loop. All methods run on the thread of that loop."""
+"""A `BaseParticipant` whose weights are trained by the user's loop. All methods run on the thread of that loop."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from swarm.events import Bus, Event, Round, Warning
 from swarm.host.home import Home
 from swarm.host.retention import FULL_RETENTION
 from swarm.model.specs import FragmentSpec
+from swarm.participant.base import BaseParticipant
 from swarm.participant.leave import FINAL_ROUND_S
-from swarm.participant.node import Node
 from swarm.participant.restore import LocalWeights
 from swarm.participant.run_folder import RunChoice, resumed_run
 from swarm.train.loop.meter import TrainingMeter
@@ -36,7 +36,7 @@ MAX_RATE_RATIO = 3.0
 """A peer whose learning rate differs more from the run's is warned"""
 
 
-class LoopNode(Node):
+class LoopParticipant(BaseParticipant):
     rounds: Averager
     """the averager, also after `close`"""
 
