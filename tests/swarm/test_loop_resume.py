@@ -63,7 +63,7 @@ def test_weights_that_early_stopping_has_loaded_stay(folder):
     best, loop = Loop().train(10), Loop()
     with loop.wrap(folder) as optimizer:
         loop.train(20)
-        node = optimizer._session.node
+        node = optimizer._session.peer
         node.wait_while(lambda: not node.swarm_tokens())
         loop.model.load_state_dict(best.model.state_dict())
     assert_same_weights(loop.model, best.model)

@@ -1,4 +1,4 @@
-"""Everything around a `LoopParticipant`: options, the home folder, messages, the control socket, and how it all ends."""
+"""What surrounds a `LoopParticipant`: options, the home folder, messages, the control socket, and how it all ends."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ class LoopSession:
         return self._dashboard.document() | own
 
     def _reconcile(self, *, was_loaded: bool) -> bool:
-        """`LoopParticipant.continue_from` the step of the script's own checkpoint, which is 0 if it has restored none."""
+        """Continue from the step of the script's own checkpoint, which is 0 if it has restored none."""
         self._group, step = self._tensors.optimizer.param_groups[0], self._start_step
         if self._group.get(RUN_KEY) == self.peer.run.run_id:
             step = self._group[STEP_KEY]
