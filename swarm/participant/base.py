@@ -32,6 +32,7 @@ from swarm.events import Activity, Bus, Check, Warning
 from swarm.host.device import available_bytes
 from swarm.host.home import Home
 from swarm.host.retention import FULL_RETENTION, Retention
+from swarm.host.store.run_store import RunStore
 from swarm.model.specs import FragmentSpec
 from swarm.network.discovery import join
 from swarm.network.network import Network
@@ -344,7 +345,7 @@ class BaseParticipant(ABC):
         self._contributors.save(self.averager, self.alive_statuses)
         if self.averager is None or self.phase >= PeerPhase.AGREEING or not self._writes_checkpoints():
             return None
-        folder = self.entry.folder / "checkpoints"
+        folder = RunStore(self.entry.folder).checkpoints
         return self._saving.write(folder, self.averager, self._data_position, num_fragments=self.run.fragments)
 
     def _writes_checkpoints(self) -> bool:

@@ -20,6 +20,7 @@ from swarm.averaging.state.layout import fragment_layout
 from swarm.config import RunConfig
 from swarm.errors import HomeError
 from swarm.events import Warning
+from swarm.host.store.run_store import RunStore
 from swarm.model.specs import FragmentSpec
 from swarm.participant.run_folder import needs_model_from_peers
 from swarm.train.storage import checkpoint
@@ -42,7 +43,7 @@ class Collector(Averager):
         self._num_buffers, self._saving = outer_step.num_buffers(context.run), threading.Lock()
         self._saved = Checkpoint([])
         self._disk = SpareDisk(
-            folder / "spares",
+            RunStore(folder).spares,
             room_bytes=MAX_ROOM_BYTES,
             numels=self._numels,
             num_buffers=self._num_buffers,
@@ -60,7 +61,7 @@ class Collector(Averager):
     def restore(self) -> None:
         """Update the copies from the newest checkpoint, which may have come from the mailbox."""
         self._saved = checkpoint.load_newest(
-            self._folder / "checkpoints",
+            RunStore(self._folder).checkpoints,
             numels=self._numels,
             num_fragments=len(self._numels),
             num_buffers=self._num_buffers,
@@ -74,7 +75,7 @@ class Collector(Averager):
     def write_checkpoint(self) -> None:
         """Save the copies as a checkpoint, for the mailbox and `swarm runs`. On a full disk the copies suffice."""
         with self._saving, contextlib.suppress(HomeError, OSError):
-            states, folder = self._newest_states(), self._folder / "checkpoints"
+            states, folder = self._newest_states(), RunStore(self._folder).checkpoints
             if [state.digest for state in states] != [state.digest for state in self._saved.states]:
                 saved = Checkpoint(states, self._saved.stream, notes=NOT_HELD)
                 checkpoint.write_checkpoint(folder, saved, num_fragments=len(self._numels), keep=None)

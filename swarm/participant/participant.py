@@ -29,6 +29,7 @@ from swarm.errors import SwarmError
 from swarm.events import Bus, Check, Warning
 from swarm.host.home import Home
 from swarm.host.retention import MINIMAL_RETENTION
+from swarm.host.store.run_store import RunStore
 from swarm.model.fragments import find_blocks, fragments_of
 from swarm.model.skeleton import build_skeleton
 from swarm.participant import post_training
@@ -65,7 +66,6 @@ from swarm.train.holding.memory_planner import DoesNotFit, HoldingPlan
 from swarm.train.holding.model_sharing import ModelSender, tensors_of
 from swarm.train.loop.trainer import Trainer
 from swarm.train.loop.whole import WholeModelTrainer
-from swarm.train.storage.result_file import RESULT_FILE
 
 
 class Participant(BaseParticipant):
@@ -125,7 +125,7 @@ class Participant(BaseParticipant):
 
     def _choose_run(self) -> RunChoice:
         last_run = self.home.last_run_id
-        may_be_complete = last_run is not None and (self.home.run_folder(last_run) / RESULT_FILE).is_file()
+        may_be_complete = last_run is not None and RunStore(self.home.run_folder(last_run)).result.exists()
         device = self._device if self.config.new_swarm or not may_be_complete else CPU  # a GPU stays untouched
         choice = choose_run(self.config, self.home, device, peer_id=self.network.peer_id, emit=self.bus.emit)
         if choice.run is not None:  # before any other peer can connect
