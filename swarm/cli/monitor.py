@@ -109,7 +109,9 @@ def summary(
     fragments, tokens = [], []
     for index in range(num_fragments):
         tips = [tip for peer in following if (tip := peer.status.tip(index)) is not None]
-        newest = rank_tips(tips)[0] if tips else None
+        # anybody can claim a version, whereas credit comes from commits, and one holder alone cannot add any
+        proven = [tip for peer in following if peer.peer_id in credit and (tip := peer.status.tip(index)) is not None]
+        newest = rank_tips(proven or tips)[0] if tips else None
         tokens.append(newest.tokens if newest else 0)
         fragments.append(
             {

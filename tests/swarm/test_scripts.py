@@ -174,6 +174,11 @@ def test_the_tip_with_most_tokens_is_shown_while_a_round_spreads():
     assert rank_tips([old, new, rival, old]) == [rival, new, old]
 
 
+def test_the_tip_of_a_stranger_is_not_shown_as_progress():
+    peers = [seen("a", tips=[tip(20, "a")]), seen("stranger", tips=[tip(10**9, "b")])]
+    assert monitor.summary("demo-0123456789ab", peers, num_fragments=1, credit={"id-a": 20})["tokens"] == 20
+
+
 def test_silent_peers_and_observers_are_not_counted_and_rendezvous_peers_are():
     peers = [
         seen("a", tips=[tip(10, "a")], loss=2.0, tokens_per_s=5.0),
