@@ -30,6 +30,7 @@ from swarm.network.group.board import GROUP_PROTOCOL, Board
 from swarm.network.mailbox.server import MailboxServer
 from swarm.network.mailbox.store import MailboxStore
 from swarm.network.nat import reachability
+from swarm.network.nat.dial_chain import install_dial_chain
 from swarm.network.nat.forwarded_links import ForwardedLinks
 from swarm.network.nat.forwarder import RENDEZVOUS_CAPACITY, RUN_PEER_CAPACITY, Forwarder
 from swarm.network.nat.hole_punching import HolePuncher
@@ -151,7 +152,7 @@ class Network:
             ForwardedLinks(self.endpoint, self.rendezvous, identity, find_forwarders=self._find_forwarders)
         )
         self.relayed_links = self._own(RelayedLinks(self.keypair, identity, self._forwarded_maddrs))
-        self.relayed_links.attach(self.endpoint)
+        install_dial_chain(self.endpoint, self.relayed_links, self.forwarded_links)
         await self.relayed_links.use(relay)
         visible = await self._serve(daemon, capacity=RUN_PEER_CAPACITY if introduce else 0, observe=observe)
         listening = [address for address in map(host_and_port, visible) if address is not None]

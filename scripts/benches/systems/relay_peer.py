@@ -15,6 +15,7 @@ import time
 from pathlib import Path
 from typing import Any
 
+from swarm.network.nat.dial_chain import install_dial_chain
 from swarm.network.transport.without_torch import skip_hivemind_init
 
 PIECE_MB = 2
@@ -56,7 +57,7 @@ async def main(folder: str, relays: str, other: str = "", megabytes: str = "0") 
     )
     endpoint.register_handler("piece", on_piece, rate=CallRate(1000.0, burst=1000))
     links = RelayedLinks(keypair, TlsIdentity(keypair, daemon.folder))
-    links.attach(endpoint)
+    install_dial_chain(endpoint, links)
     await links.use(PUBLIC_RELAYS)
     assert await links.go_online()
     if not other:

@@ -13,6 +13,7 @@ from swarm.errors import PeerGone
 from swarm.network.access.membership import Membership
 from swarm.network.group.board import GROUP_PROTOCOL, MAX_POST_BYTES, Letters, Roll
 from swarm.network.group.letters import MAX_LETTER_BYTES, Card
+from swarm.network.nat.dial_chain import install_dial_chain
 from swarm.network.nat.relayed_links import RelayedLinks
 from swarm.network.transport.body_budget import BodyBudget
 from swarm.network.transport.daemon import Daemon
@@ -64,7 +65,7 @@ async def outgoing_endpoint(folder: Path, relay: str = "") -> AsyncIterator[Endp
         protocol=GROUP_PROTOCOL,
     )
     relayed = RelayedLinks(keypair, TlsIdentity(keypair, daemon.folder))
-    relayed.attach(endpoint)
+    install_dial_chain(endpoint, relayed)
     try:
         await relayed.use(relay)
         yield endpoint

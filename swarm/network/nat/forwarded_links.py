@@ -24,7 +24,7 @@ from swarm.network.nat.forwarder import (
 )
 from swarm.network.nat.rendezvous import RendezvousLinks
 from swarm.network.transport.direct_streams import open_stream
-from swarm.network.transport.endpoint import Endpoint
+from swarm.network.transport.endpoint import Dial, Endpoint
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.transport.tls import TlsIdentity, TlsStream
@@ -66,11 +66,11 @@ class ForwardedLinks:
         self._background = BackgroundTasks()
         for one in (endpoint, rendezvous.endpoint):
             one.register_handler("offer", self._on_offer, rate=FORWARD_REQUESTS)
-        endpoint.dial = self._dial
 
-    async def _dial(self, peer_id: str, maddrs: list[str]) -> Link:
+    async def dial(self, dial_directly: Dial, peer_id: str, maddrs: list[str]) -> Link:
+        """Try forwarders if `dial_directly` fails or takes long."""
         named = self._find_forwarders(peer_id, maddrs)
-        direct = asyncio.ensure_future(self._endpoint.dial_directly(peer_id, maddrs))
+        direct = asyncio.ensure_future(dial_directly(peer_id, maddrs))
         self._background.spawn(direct)
         await asyncio.wait([direct], timeout=HEAD_START_S if named else None)
         if named is None or (direct.done() and not isinstance(direct.exception(), PeerGone)):

@@ -7,15 +7,14 @@ and keep trying to connect directly.
 from __future__ import annotations
 
 import asyncio
-import functools
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from swarm.errors import PeerGone
 from swarm.network.nat.forwarded_links import FORWARDING_FAILED, HEAD_START_S, go_direct
 from swarm.network.nat.relay_choice import require_iroh
 from swarm.network.transport.direct_streams import DIAL_S
-from swarm.network.transport.endpoint import Endpoint
+from swarm.network.transport.endpoint import Dial, Endpoint
 from swarm.network.transport.link import Link
 from swarm.network.transport.tls import TlsIdentity
 from swarm.network.wire.background_tasks import BackgroundTasks
@@ -44,10 +43,9 @@ class RelayedLinks:
         self._tunnel: IrohTunnel | None = None
         self._starting, self._background = asyncio.Lock(), BackgroundTasks()
 
-    def attach(self, endpoint: Endpoint) -> None:
-        """Dial and accept this endpoint's links through the relay, too."""
+    def accept_for(self, endpoint: Endpoint) -> None:
+        """Accept this endpoint's links through the relay, too."""
         self._endpoints[endpoint.protocol] = endpoint
-        endpoint.dial = functools.partial(self._dial, endpoint, endpoint.dial)
         if self._tunnel is not None:
             self._tunnel.serve(self._endpoints)
 
@@ -77,9 +75,8 @@ class RelayedLinks:
                 self._tunnel.serve(self._endpoints)
             return self._tunnel
 
-    async def _dial(
-        self, endpoint: Endpoint, dial: Callable[[str, list[str]], Awaitable[Link]], peer_id: str, maddrs: list[str]
-    ) -> Link:
+    async def dial(self, endpoint: Endpoint, dial: Dial, peer_id: str, maddrs: list[str]) -> Link:
+        """Try the relay if `dial` fails or takes long."""
         has_relay = self.relay and any(map(is_relayed, [*maddrs, *self._known_maddrs(peer_id)]))
         if not has_relay or endpoint.membership.is_removed(peer_id):
             return await dial(peer_id, maddrs)

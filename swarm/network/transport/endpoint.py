@@ -46,6 +46,9 @@ SAME_IDENTITY = "this identity is in use"
 TWIN_ALIVE_S = 5.0
 """a peer heard from within this time is alive (heartbeats come every 1.5 s)"""
 
+Dial = Callable[[str, list[str]], Coroutine[Any, Any, Link]]
+"""Opens a link, given a peer id and addresses"""
+
 
 class Endpoint:
     def __init__(
@@ -75,8 +78,8 @@ class Endpoint:
         self.p2p, self._clock, self.protocol = daemon.p2p, clock, protocol
         self.hints: dict[str, int] = {}
         """sent with each hello (greeting.py)"""
-        self.dial: Callable[[str, list[str]], Coroutine[Any, Any, Link]] = self.dial_directly
-        """how `link_to` gets a new link; nat/forwarded_links.py replaces it to add forwarders"""
+        self.dial: Dial = self.dial_directly
+        """how `link_to` gets a new link; nat/dial_chain.py adds forwarders and the relay"""
         self._links: defaultdict[str, list[Link]] = defaultdict(list)
         self._dialling: dict[str, asyncio.Future[Link]] = {}
         self._backing_off: set[str] = set()

@@ -18,6 +18,7 @@ from swarm.network.access.tickets import Ticket, decode, encode
 from swarm.network.group.board import GROUP_PROTOCOL, MAX_CARDS, Board, Roll
 from swarm.network.group.board_client import board_maddrs, by_peer, post_letters
 from swarm.network.group.letters import GROUP_ID, Card, Letter, seal_letter, ticket_digest
+from swarm.network.nat.dial_chain import install_dial_chain
 from swarm.network.network import Network
 from swarm.network.transport.direct_streams import WRONG_PROTOCOL
 from swarm.network.transport.endpoint import Endpoint
@@ -121,7 +122,7 @@ class Announcer:
             return
         if self._endpoint is None:
             self._endpoint = await self._network.add_endpoint(GROUP_PROTOCOL, self._board.serve)
-            self._network.relayed_links.attach(self._endpoint)
+            install_dial_chain(self._endpoint, self._network.relayed_links)
             self._emit(Check("group", "this run is announced to your group; swarm group lists its members", 0.0))
             if needs_own_text(self._run):
                 self._emit(Warning("this run does not share its text, so only members who gave --data take part"))
