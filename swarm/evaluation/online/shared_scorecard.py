@@ -138,7 +138,7 @@ class SharedScorecard:
         return [
             peer_id
             for peer_id, status in self._peer.network.directory.alive().items()
-            if status.role == "trainer" and not status.is_dormant and exchanges_results(status)
+            if status.role == "trainer" and not status.is_dormant and exchanges_results(self._peer.run, status)
         ]
 
     def _fetch(self, peer_ids: Sequence[str], digests: list[str]) -> bool:
