@@ -187,7 +187,7 @@ def _describe_run(run: RunConfig, home: Path, status: dict[str, Any]) -> dict[st
     percent = stored.percent
     if status.get("run_id") == run.run_id and not status["complete"]:
         state, now = status["activity"]["state"], status["progress"]
-        percent = min(100, 100 * now["trained_tokens"] // max(1, now["total_tokens"])) if now else percent
+        percent = min(100, 100 * now["swarm_tokens"] // max(1, now["total_tokens"])) if now else percent
     return {
         "run_id": run.run_id,
         "model": model_name(run),

@@ -36,7 +36,7 @@ def test_a_swarm_fits_a_phone_and_no_text_is_html(browser, count):
     made = make_page(statuses=dict.fromkeys(names, peer(HTML)), credit=(dict.fromkeys(names, 5), names))
     with contextlib.closing(made) as page, browser.new_page(viewport={"width": 360, "height": 700}) as tab:
         for event in (
-            Progress(1, 2, 3.0, 0.0, count, trained_tokens=25, total_tokens=100),
+            Progress(1, 25, 3.0, 0.0, count, trained_tokens=90, total_tokens=100),
             Warning(HTML),
             Activity("waiting", "for a peer with layers 3-4"),
             Validation(0, 5.0, samples=[{"prompt": HTML, "text": HTML}]),
