@@ -15,7 +15,6 @@ import time
 from pathlib import Path
 from typing import Any
 
-from swarm.network.nat.dial_chain import install_dial_chain
 from swarm.network.transport.without_torch import skip_hivemind_init
 
 PIECE_MB = 2
@@ -23,6 +22,7 @@ PIECE_MB = 2
 
 async def main(folder: str, relays: str, other: str = "", megabytes: str = "0") -> None:
     from swarm.network.access.membership import Membership
+    from swarm.network.nat.dial_chain import install_dial_chain
     from swarm.network.nat.relayed_links import RelayedLinks
     from swarm.network.transport import iroh_tunnel
     from swarm.network.transport.body_budget import BodyBudget
