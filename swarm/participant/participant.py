@@ -201,7 +201,7 @@ class Participant(BaseParticipant):
         try:
             return None if self.collects else builder.plan(choice, device, functools.partial(setattr, role, "plan"))
         except DoesNotFit as error:
-            if not (self.run.share_text and is_needed_owner(self.run, self.network.peer_id)):
+            if not (self.run.has_common_text and is_needed_owner(self.run, self.network.peer_id)):
                 raise
             self.collects = True
             self.bus.emit(Warning(f"{error.what} into this machine's memory, so only your friends will train it"))
