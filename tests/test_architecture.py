@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from swarm.host.store.run_store import RunStore
+
 ROOT = Path(__file__).parent.parent
 PACKAGE = {path: path.read_text(encoding="utf-8") for path in sorted((ROOT / "swarm").rglob("*.py"))}
 
@@ -235,3 +237,24 @@ def test_no_two_modules_answer_the_same_request():
                 modules[method].add(name_of(path))
     assert {"notice", "roster_notice", "status"} <= modules.keys()
     assert {method: names for method, names in modules.items() if len(names) > 1} == {}
+
+
+def stored_names_in(tree):
+    """A name that is also a plain word, such as "best", counts only in a path or as a constant."""
+    names = {entry.name for entry in RunStore.entries()}
+    for parent in ast.walk(tree):
+        is_path = isinstance(parent, ast.BinOp) and isinstance(parent.op, ast.Div)
+        is_constant = isinstance(parent, ast.Assign) and parent in tree.body
+        is_thread_name = isinstance(parent, ast.keyword) and parent.arg == "name"
+        for node in ast.iter_child_nodes(parent):
+            if isinstance(node, ast.Constant) and isinstance(node.value, str) and " " not in node.value:
+                for name in names.intersection(node.value.split("/")):
+                    if is_path or is_constant or not (node.value.isalpha() or is_thread_name):
+                        yield name
+
+
+def test_only_the_store_names_the_files_of_a_run():
+    examples = ast.parse('a / "best"; glob(f"{b}/run.json"); FOLDER = "spares"; state == "paused"')
+    assert set(stored_names_in(examples)) == {"best", "run.json", "spares"}
+    outside = {path: tree for path, tree in trees().items() if path.parent != ROOT / "swarm/host/store"}
+    assert [(name_of(path), name) for path, tree in outside.items() for name in stored_names_in(tree)] == []

@@ -20,7 +20,6 @@ from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import Keypair, verify
 from swarm.network.wire.records import Strict, Tip
 
-RESULT_FILE = "result.json"
 MAX_RESULT_BYTES = 512 * 1024
 
 
