@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from typing import Any
 
 import torch
 from transformers import PreTrainedTokenizerBase
@@ -128,8 +129,9 @@ class StoredModel:
         row = example.sequences[0]
         inputs = attention_inputs(row.segments, dtype=activation_dtype(held.model), device=self.device)
         start = len(example.prompt)
+        model: Any = held.model
         # the logits of a long prompt can take gigabytes
-        with held.model.get_output_embeddings().register_forward_pre_hook(lambda _, args: args[0][:, start - 1 : -1]):
+        with model.get_output_embeddings().register_forward_pre_hook(lambda _, args: args[0][:, start - 1 : -1]):
             logits = held.stage.forward(values.to(self.device), **inputs)
         predicted = logits[0, :, : len(tokenizer)].argmax(1).tolist()
         reference = row.tokens[0, start:].tolist()
