@@ -29,7 +29,8 @@ def hub_source(name: str, source: SourceConfig, given: Mapping[str, Any]) -> Sou
 
     Raises ConfigError and NetworkError."""
     chosen = {key.removeprefix("data."): value for key, value in given.items() if key.startswith("data.")}
-    source = _pinned(replace(source, files=[], **{"hub": name} | chosen))
+    chosen.setdefault("hub", name)
+    source = _pinned(replace(source, files=[], **chosen))
     if "[" in source.split:  # only a download can be sliced
         return source
     try:

@@ -183,7 +183,7 @@ def _read_lines(path: Path, lines: io.BufferedReader, position: FilePosition) ->
             yield where, number, value
 
 
-def _next_line(lines: io.BufferedReader, where: str) -> tuple[int, list[Any]]:
+def _next_line(lines: io.BufferedReader[Any], where: str) -> tuple[int, list[Any]]:
     """The size of the next line, and its value unless it is empty or a comment."""
     line = rest = lines.readline(MAX_ROW_BYTES + 1)
     size = len(line)

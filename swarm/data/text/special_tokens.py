@@ -29,7 +29,7 @@ def document_separator(tokenizer: PreTrainedTokenizerBase, source: SourceConfig 
         added = tokenizer.get_added_vocab()
         for name in DOCUMENT_SEPARATORS:
             if name in added:
-                return added[name]
+                return int(added[name])
     return int(tokenizer.eos_token_id)
 
 
