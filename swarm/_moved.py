@@ -71,6 +71,7 @@ _MOVED = {  # (old package, new package): modules
     ("train.life", "participant.text"): "shared_text text_exchange text_found text_origin text_watch",
 }
 _RENAMED = {
+    "api.loop.loop_node": "api.loop.loop_participant",
     "averaging.commits.oversized": "averaging.commits.result_fetcher",
     "averaging.commits.result_sources": "averaging.commits.result_fetcher",
     "averaging.reduce.pace": "averaging.reduce.trust",

@@ -27,7 +27,6 @@ from typing import TYPE_CHECKING, Any, TextIO
 from swarm.cli.model_options import add_options, add_system_option, at_least_zero, check_options, open_target, positive
 from swarm.errors import SwarmError
 from swarm.host.program import CommandParser, guarded, print_stderr, start
-from swarm.inference.model_target import check_target
 from swarm.units import without_controls
 
 if TYPE_CHECKING:
@@ -54,6 +53,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
+    from swarm.inference.model_target import check_target
+
     check_target(options.target)
     from swarm.inference.conversation import Conversation
     from swarm.inference.generation import make_token_sampler

@@ -29,7 +29,6 @@ from typing import TYPE_CHECKING, Any
 from swarm.cli.model_options import add_options, check_options, chosen_checkpoint, positive
 from swarm.host.installation import require
 from swarm.host.program import CommandParser, default_home, guarded, print_stderr, start
-from swarm.inference.model_target import check_target
 
 DEFAULT_SEQUENCES = 256
 EXAMPLES = 100
@@ -61,6 +60,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
+    from swarm.inference.model_target import check_target
+
     check_target(options.target)
     from swarm.evaluation.offline import evaluation_report
     from swarm.inference import opened_model

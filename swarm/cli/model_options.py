@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from swarm.host.program import add_join_timeout, default_home, print_wrapped
-from swarm.inference.model_target import check_target
 
 if TYPE_CHECKING:
     from swarm.inference.global_weights import Which
@@ -43,6 +42,8 @@ def add_system_option(parser: argparse.ArgumentParser) -> None:
 @contextlib.contextmanager
 def open_target(options: argparse.Namespace) -> Iterator[OpenedModel]:
     """The model that the options name, with their system prompt. Raises SwarmError."""
+    from swarm.inference.model_target import check_target
+
     check_target(options.target)
     from swarm.host.hub_client import prefer_cache
     from swarm.inference.opened_model import open_model

@@ -148,7 +148,7 @@ def test_there_is_no_verdict_without_the_original():
 )
 def test_every_answer_that_the_file_accepts_is_right(tmp_path, monkeypatch, cells, reward):
     run = chat_run(tmp_path, [{"question": f"{number}?", **cell} for number in range(60) for cell in cells]).run
-    monkeypatch.setattr(measurement, "generate_answers", lambda *args, **_: [Answer("uno", "uno")] * len(args[3]))
+    monkeypatch.setattr(measurement, "generate_answers", lambda *args, **_: iter([Answer("uno", "uno")] * len(args[3])))
     given = read_given_text(str(tmp_path / "rows.jsonl"), run).rows()[:5]
     for rows in (held_out_examples(run, most=5, files=LocalFiles()), {"rows": given}):
         measured = Measurement(make_dataset(rows, [], byte_tokenizer(), length=64))
