@@ -141,7 +141,10 @@ class Voters:
                 return False  # it comes from strangers, while some that have trained are here
             if self._me in others:
                 others[self._me] = self._looked_at < self._asleep_until  # who begins a run alone has missed nothing
-        return not against and len(set(supporters)) > sum(not abstains for abstains in others.values())
+        if against or not supporters:
+            return False
+        margin = len(set(supporters)) - sum(not abstains for abstains in others.values())
+        return margin > 0 or (is_half_enough and margin == 0)
 
     def prefers(self, before: GlobalState, mine: Candidate, other: Candidate) -> bool:
         """Of two commits that both lead on from `before`, whether the `other` one counts. Without its digest, which

@@ -160,6 +160,19 @@ def test_half_of_the_votes_suffice_for_a_continued_history() -> None:
     assert not prefers_history(here, CommitHistory(), mine, ahead, Reconciliation(common=5))
 
 
+@pytest.mark.parametrize(
+    ("trusted", "others", "moves"),
+    [([], [], True), ([BOB], [], True), ([BOB], [STRANGER], False), ([BOB], [BOB], False), ([ME], [], False)],
+)
+def test_half_of_the_holders_suffice_for_a_continued_history_if_none_is_a_voter(trusted, others, moves):
+    """Otherwise the second holder of a stage could neither follow the first one nor commit without it."""
+    start = GlobalState(0, 0, 0, torch.zeros(1), ())
+    ahead = Tip(version=5, digest=THERE, tokens=1000)
+    here = voters({ANN: status(THERE), **dict.fromkeys(others, status(start.digest))}, trusted=trusted)
+    assert not here.accept(start, [ANN])
+    assert prefers_history(here, CommitHistory(), start, ahead, Reconciliation(common=0)) is moves
+
+
 @pytest.mark.parametrize(("trusted", "moves"), [([BOB], True), ([ANN], True), ([ME], False), ([ME, ANN], True)])
 def test_survivors_of_a_young_run_converge(trusted: list[str], moves: bool) -> None:
     """They have gone on apart from its start. Where nobody is left whom they trusted, all count alike."""
