@@ -28,11 +28,13 @@ from benches.soak import bench as soak
 from benches.systems import own_loop
 from benches.throughput import compare as throughput
 from benches.tuning import first_tune, real_size, relayed, reunion, speed_up
+from benches.worth import bench as worth
 from experiments import EXPERIMENTS
 
 from swarm.host.program import guarded, start
 
 BENCHES = (
+    worth,
     speed_up,
     real_size,
     relayed,

@@ -87,7 +87,9 @@ def plan(options: argparse.Namespace) -> dict[str, Any]:
     )
     from swarm.forecast.outlook import describe_peers
     from swarm.train.holding.memory_planner import planner_of
+    from swarm.train.optim.long_run_defaults import with_file_defaults
 
+    run = with_file_defaults(run, run_file(options.run))
     if found is not None and run.averaging.method.is_lockstep:
         raise ConfigError(
             "speed and rounds can be forecast for `local` runs only",

@@ -44,6 +44,7 @@ AVERAGING_METHODS = {
             "averaging.first_round_tokens",
             "averaging.whiten",
             "averaging.adaptive",
+            "averaging.long_run",
             "averaging.seats",
             "averaging.min_round_s",
             "train.optimizer",
@@ -109,6 +110,9 @@ class AveragingConfig:
     adaptive: bool = False
     """[Follow the peers that contribute](tuning.md#adaptive-runs): `train` and `tokens_per_round` describe a run of
     one peer, and learning rates, whitening, rounds and the end of the run are scaled from there. Needs format 3"""
+    long_run: bool = False
+    """Use the outer step of [long runs](tuning.md#long-runs), whose momentum follows the peers that contribute. New
+    long runs on all weights get `true`, together with defaults that suit it. Needs format 6"""
     seats: int = 48
     """The most peers that train a fragment at a time, 2 to 48. [Further peers stand by](large-swarms.md) and take
     turns. For `local` runs from format 3 on"""
@@ -132,6 +136,7 @@ LATER_AVERAGING = (
     "last_bits",
     "fine_embeddings",
     "adaptive",
+    "long_run",
     "seats",
     "min_round_s",
 )
@@ -158,6 +163,8 @@ def check_averaging(averaging: AveragingConfig) -> None:
     fixed = [key for key in CHOSEN_IF_ADAPTIVE if getattr(averaging, key) != getattr(AveragingConfig, key)]
     why = "an adaptive run chooses this itself; remove the key, or turn off averaging.adaptive"
     need(not (averaging.adaptive and fixed), f"averaging.{', '.join(fixed)} cannot be set with averaging.adaptive", why)
+    why = "a long run chooses this itself; remove the key, or turn off averaging.long_run"
+    need(not (averaging.long_run and fixed), f"averaging.{', '.join(fixed)} cannot be set with averaging.long_run", why)
     need(2 <= averaging.seats <= MAX_SEATS, f"averaging.seats must be 2 to {MAX_SEATS}", f"got {averaging.seats}")
     need(0 <= averaging.min_round_s <= 86_400, "averaging.min_round_s must be 0 to 86400")
     need(0 <= averaging.warm_steps <= 10_000, "averaging.warm_steps must be 0 to 10000")

@@ -36,7 +36,7 @@ class FormatRules:
     trusts_scripts: bool = False
     """in the run of a training script, a round of one peer is exact, and a round of trusted peers has no size limit"""
     scales_long_runs: bool = False
-    """a long adaptive run on all weights has outer momentum, and a critical batch size that grows with its length"""
+    """a run may have `averaging.long_run` and `train.plateau` (long_run.py)"""
     holds_out_by_size: bool = False
     """the held-out share of plain text is a share of its size, and long documents are split (held_out_split.py)"""
     uses_document_separator: bool = False

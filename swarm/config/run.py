@@ -32,6 +32,7 @@ from swarm.config.data import (
     check_sources,
     source_to_read,
 )
+from swarm.config.formats import rules_of_format
 from swarm.config.loop import LoopConfig
 from swarm.config.lora import LoraConfig
 from swarm.config.objectives import ObjectiveSpec
@@ -80,7 +81,7 @@ class TrainConfig:
     """Optimizer of the inner steps: `adamw`, or `muon` for the matrices in the blocks. From random weights `muon`
     needs fewer tokens, but each step takes longer. Fine-tune a model with the optimizer that it was pretrained with"""
     learning_rate: float = 1e-3
-    """Learning rate after the warm-up. It then falls on a cosine"""
+    """Learning rate after the warm-up. It then falls on a cosine, unless there is a `plateau`"""
     final_learning_rate: float = 0.1
     """Learning rate at the end of the run, as a fraction of `learning_rate`"""
     warmup_tokens: int = 0
@@ -104,6 +105,9 @@ class TrainConfig:
     epochs: float = 0.0
     """Passes over each text that a member of a private, adaptive run brings. The run grows by them. With 0, the texts
     share `total_tokens`. Needs format 5"""
+    plateau: float = 0.0
+    """Share of the run until which the learning rate stays at its peak, before it falls linearly. Until then the run
+    can be extended without a jump in the rate. 0: a cosine. Needs format 6"""
 
     @property
     def embeddings_differ(self) -> bool:
@@ -111,7 +115,7 @@ class TrainConfig:
         return (self.embedding_epsilon, self.embedding_rate) != (0, 1)
 
 
-LATER_TRAIN = ("optimizer", "embedding_epsilon", "embedding_rate", "ramp_steps", "epochs")
+LATER_TRAIN = ("optimizer", "embedding_epsilon", "embedding_rate", "ramp_steps", "epochs", "plateau")
 """settings of `train` that were added after the first runs had begun: see `canonical_json`"""
 OMITTED_IF_EMPTY = (
     "data",
@@ -453,6 +457,11 @@ def _check_run(run: RunConfig) -> None:
     need(not averaging.adaptive or run.format >= 3, "averaging.adaptive needs format 3", why)
     need(not run.share_text or run.format >= 3, "share_text needs format 3", why)
     need(not train.epochs or run.format >= 5, "train.epochs needs format 5", why)
+    is_long = averaging.long_run or train.plateau
+    allows_long = rules_of_format(run.format).scales_long_runs
+    need(not is_long or allows_long, "averaging.long_run and train.plateau need format 6", why)
+    need(not averaging.long_run or (whole and not is_script), "averaging.long_run needs a model without adapters")
+    need(0 <= train.plateau < 1, "train.plateau must be 0 to below 1")
     need(0 <= train.epochs <= 10**6, "train.epochs must be 0 to 1000000")
     need(not run.tokenizer_revision or run.format >= PINNED_FORMAT, "tokenizer_revision needs format 4", why)
     need(re.fullmatch(r"([0-9a-f]{64})?", run.text_digest) is not None, "text_digest must be SHA-256 in hex")

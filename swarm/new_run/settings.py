@@ -48,6 +48,7 @@ from swarm.new_run.post_training import (
     with_prompt_rows,
 )
 from swarm.new_run.row_length import row_limit
+from swarm.train.optim.long_run_defaults import with_long_run_defaults
 
 HELD_OUT_PERCENT = 5.0
 ONE_EPOCH_TOKENS = 50_000_000
@@ -207,7 +208,9 @@ def choose_settings(
     run = replace(run, train=replace(train, learning_rate=learning_rate or rate))
     run = with_settings(run, given, without=("averaging",))
     averaging = choose_rounds(run, expected.upload_bytes_per_s, chosen_bits=given.get("averaging.bits"))
-    return with_settings(replace(run, averaging=averaging), given), size
+    run = with_settings(replace(run, averaging=averaging), given)
+    chosen_keys = [*given, "train.learning_rate"] if learning_rate else list(given)
+    return with_long_run_defaults(run, chosen_keys, is_pretrained=not from_scratch), size
 
 
 def _with_enough_held_out(run: RunConfig, rows: int) -> RunConfig:

@@ -247,7 +247,8 @@ def average(
         if rules_of(run).holds_back:
             kept = {name: (*shares, KeptShare(start, end, weighting.kept[name])) for name, shares in kept.items()}
     decay = outer_step.outer_optimizer(run).decay_mask(layout)
-    return RoundResult(proposal, outer_step.advance(run, state, counts, torch.cat(results), decay), sent, kept)
+    new = outer_step.advance(run, state, counts, torch.cat(results), decay, layout=layout)
+    return RoundResult(proposal, new, sent, kept)
 
 
 def _never_decoded() -> torch.Tensor:

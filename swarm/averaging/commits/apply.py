@@ -252,7 +252,8 @@ class Applier:
         run = self.run_at(state)
         peaks = result_size.block_peaks(average)
         check_sizes(run, state, commit, peaks)
-        new = outer_step.advance(run, state, commit.counted_tokens(run, state), average, self._decay, peaks=peaks)
+        tokens = commit.counted_tokens(run, state)
+        new = outer_step.advance(run, state, tokens, average, self._decay, peaks=peaks, layout=self.layout)
         if (roster := commit.roster_after(run, state.control.roster)) is not new.control.roster:
             new = replace(new, control=new.control.model_copy(update={"roster": roster}))
         if commit.proposal.amendment is not None:

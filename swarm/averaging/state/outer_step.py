@@ -3,7 +3,8 @@
 All peers must get the same bits (I1). So every operation is elementary and rounded by itself as IEEE 754 says: add,
 multiply, divide, square root, but never addcmul, lerp or `alpha=`, whose kernels may fuse two of them.
 
-An adaptive run has no momentum, and its learning rate follows from the contributors (scaling.py).
+The momentum of a long run follows from its contributors (long_run.py). Any other adaptive run has no momentum, and its
+learning rate follows from them instead (scaling.py).
 
 Where another run leaves learning rate and momentum open, they follow from the number of rounds (`outer_settings`).
 Momentum m remembers about 1 / (1 - m) rounds. If that is a third of the run, it still pushes in a direction from which
@@ -23,7 +24,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from swarm.averaging.state import contributor_history, credit, result_size, scaling
+from swarm.averaging.state import contributor_history, credit, long_run, result_size, scaling
 from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.averaging.state.drift import Drift, GradientAccumulator
 from swarm.averaging.state.global_state import GlobalState
@@ -103,7 +104,9 @@ def expected_rounds(run: RunConfig) -> float:
 
 
 def inner_rate(run: RunConfig, swarm_tokens: int, history: ContributorHistory) -> float:
-    """`learning_rate`, scaled for the recent contributors if the run is adaptive."""
+    """`learning_rate`, scaled for the recent contributors if the run is adaptive or long."""
+    if run.averaging.long_run:
+        return long_run.inner_rate_scale(run, swarm_tokens, history) * learning_rate(run, swarm_tokens)
     scale = scaling.inner_rate_scale(run, history) if run.averaging.adaptive else 1.0
     return scale * learning_rate(run, swarm_tokens)
 
@@ -114,14 +117,16 @@ def progress_of_commit(run: RunConfig, contributions: Mapping[str, int]) -> Mapp
 
 
 def learning_rate(run: RunConfig, swarm_tokens: int) -> float:
-    """Learning rate of inner steps: linear warm-up, then a cosine down to a fraction. It follows the tokens of the
-    whole swarm, so it does not depend on how many peers there are."""
+    """Learning rate of inner steps: linear warm-up, then a cosine, or a plateau and a line, down to a fraction. It
+    follows the tokens of the whole swarm, so it does not depend on how many peers there are."""
     train = run.train
     if swarm_tokens < train.warmup_tokens:
         return train.learning_rate * (swarm_tokens + 1) / (train.warmup_tokens + 1)
+    floor = train.final_learning_rate
+    if train.plateau:
+        return train.learning_rate * (floor + (1 - floor) * long_run.linear_decay(train, swarm_tokens))
     span = max(1, train.total_tokens - train.warmup_tokens)
     done = min(1.0, (swarm_tokens - train.warmup_tokens) / span)
-    floor = train.final_learning_rate
     return train.learning_rate * (floor + (1 - floor) * 0.5 * (1 + math.cos(math.pi * done)))
 
 
@@ -133,10 +138,12 @@ def advance(
     decay: Tensor,
     *,
     peaks: Tensor | None = None,
+    layout: FragmentLayout | None = None,
 ) -> GlobalState:
     """The next version. `contributions`: peer id -> tokens that count; `average`, `decay`: see `apply`; `peaks`:
-    `result_size.block_peaks(average)`, if the caller has them already."""
-    rate = scaling.outer_rate(run, state.contributor_history, contributions.values())
+    `result_size.block_peaks(average)`, if the caller has them already. A long run needs the fragment's `layout`."""
+    trained = contributions.values()
+    rate = scaling.outer_rate(run, state.contributor_history, trained)
     if run.is_buffer_fragment(state.fragment):  # the plain mean, since each peer's statistics are a whole estimate
         rate = scaling.parallelism(contributions.values()) / max(1, len(contributions))
     contributions = progress_of_commit(run, contributions)
@@ -152,7 +159,12 @@ def advance(
         control = control.model_copy(update={"result_size": result_size.usual_size(control.result_size, peaks)})
     if rules_of(run).hashes_with_blake3:
         control = control.model_copy(update={"chunk_hash": "blake3"})
-    weights, buffers = apply(step, state.weights, list(state.buffers), average, decay)
+    if run.averaging.long_run:
+        assert layout is not None
+        beta = 0.0 if shock else long_run.momentum(run, state, trained)
+        weights, *buffers = long_run.nesterov_step(layout, state.weights, state.buffers[0], average, beta=beta)
+    else:
+        weights, buffers = apply(step, state.weights, list(state.buffers), average, decay)
     return GlobalState(
         state.fragment,
         version,
@@ -180,7 +192,7 @@ class OuterSgd:
     work_type = Drift
 
     def num_buffers(self, run: RunConfig) -> int:
-        return 1 if outer_settings(run)[1] > 0 else 0
+        return 1 if run.averaging.long_run or outer_settings(run)[1] > 0 else 0
 
     def decay_mask(self, layout: FragmentLayout) -> Tensor:
         """Empty, since only inner steps decay the weights."""

@@ -20,6 +20,8 @@ a task needs some number of sequential steps that no batch size replaces. Its do
 their minimum, so whitening, which shrinks them, would leave the model undertrained. And it gains more from a higher
 inner learning rate than from a longer outer step.
 
+With `averaging.long_run`, the critical batch size keeps growing with the run, and long_run.py applies the speed-up.
+
 Results that enter the state use only the basic operations of IEEE 754, which give the same bits everywhere (I1).
 The constants were chosen with `scripts/bench.py speed-up`.
 """
@@ -50,6 +52,10 @@ FORMAT_3_LIMITS = Limits(critical_peers=9.0, round_share=math.inf)
 FULL_LIMITS = Limits(critical_peers=9.0, round_share=0.3)
 LORA_LIMITS = Limits(critical_peers=24.0, round_share=0.1)
 """adapters tolerate a higher speed-up than all weights in short rounds, and overshoot sooner in long ones"""
+STEPS_PER_SQUARED_PEER = 36
+"""with `averaging.long_run`, the critical batch size grows with the square root of the run's steps"""
+MOMENTUM_ROUND_SHARE = 0.05
+"""`Limits.round_share` of such a run, whose momentum takes several rounds to apply an average"""
 LONG_RUN_STEPS = 800
 """a run with fewer steps is short"""
 INNER_SHARE = 0.25
@@ -77,17 +83,21 @@ def last_parallelism(history: ContributorHistory) -> float:
     return parallelism(last_contributions(history).values())
 
 
+def _steps_of(run: RunConfig) -> float:
+    return run.train.total_tokens / (run.train.sequence_length * run.train.batch_sequences)
+
+
 def length_share(run: RunConfig) -> float:
     """The steps of the run as a share of `LONG_RUN_STEPS`, at most 1. Format 3 treats every run as long."""
-    train = run.train
-    steps = train.total_tokens / (train.sequence_length * train.batch_sequences)
-    return min(1.0, steps / LONG_RUN_STEPS) if rules_of(run).limits_speed_up else 1.0
+    return min(1.0, _steps_of(run) / LONG_RUN_STEPS) if rules_of(run).limits_speed_up else 1.0
 
 
 def limits_of(run: RunConfig) -> Limits:
     """The square is a fit to the speed-ups at which short runs end at the score of one peer."""
     if not rules_of(run).limits_speed_up:
         return FORMAT_3_LIMITS
+    if run.averaging.long_run:
+        return Limits(math.sqrt(_steps_of(run) / STEPS_PER_SQUARED_PEER), MOMENTUM_ROUND_SHARE)
     limits, share = FULL_LIMITS if run.model.lora is None else LORA_LIMITS, length_share(run)
     short = LORA_LIMITS.critical_peers * share * share
     return limits._replace(critical_peers=min(limits.critical_peers, short))
@@ -96,6 +106,8 @@ def limits_of(run: RunConfig) -> Limits:
 def speed_up_of(run: RunConfig, tokens: Collection[float]) -> float:
     """The speed-up of a commit whose contributions have these token counts. It advances the run by this multiple of
     the largest one, which is why the limit has a square root."""
+    if not run.averaging.adaptive:  # such a run counts every token
+        return min(_short_round_speed_up(run, tokens), _allowed_speed_up(run, sum(tokens)))
     return min(_short_round_speed_up(run, tokens), math.sqrt(_allowed_speed_up(run, max(tokens, default=0))))
 
 

@@ -38,6 +38,8 @@ DAMPING = 0.01
 
 def is_whitened(run: RunConfig, tokens: int, history: ContributorHistory) -> bool:
     """Whether contributions are whitened in the round that follows a state with these tokens and contributors."""
+    if run.averaging.long_run:  # Muon has whitened each step already
+        return False
     if run.averaging.adaptive:
         return scaling.whitens(history)
     return run.averaging.whiten and not is_last_round(run, tokens)  # which is a plain average

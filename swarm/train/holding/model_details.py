@@ -38,6 +38,7 @@ from swarm.model.skeleton import skeleton_from_config
 from swarm.model.support.extras import extras_digest, pack_extras
 from swarm.model.support.trial import trial_step
 from swarm.model.support.untrained_rows import untrained_tokens
+from swarm.train.optim.long_run_defaults import with_file_defaults
 from swarm.units import printable
 
 DETAILS_FORMAT = 3
@@ -60,8 +61,9 @@ def run_to_start(
 ) -> RunConfig:
     """The run that a peer with this home folder starts from the settings `run`, which are those of the run `file`.
 
-    It has the details of its model, unless the home folder has that run without them, or the file names a format whose
-    peers would not understand them. The other arguments and the errors are those of `with_model_details`."""
+    It has the details of its model and the defaults of a long run, unless the home folder has that run without them,
+    or the file names a format whose peers would not understand them.
+    The other arguments and the errors are those of `with_model_details`."""
     if _is_stored(run, home):
         return run
     notes: list[str] = []
@@ -70,6 +72,11 @@ def run_to_start(
         if lacking := _differences(run, detailed):
             emit(Warning(f"a run of format {run.format} {lacking}. To avoid that, remove `format` from the run file"))
         return run
+    if file is not None and not _is_stored(detailed, home):
+        as_written = detailed
+        detailed = with_file_defaults(as_written, file)
+        if detailed != as_written:
+            notes.append("keys that the file leaves out have the defaults of a long run (docs/tuning.md)")
     for note in notes:
         emit(Check("model", note, 0.0))
     return detailed

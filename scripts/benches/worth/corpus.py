@@ -1,0 +1,100 @@
+"""A corpus with its tokenizer and a small Llama, and the plain PyTorch loop with which swarms are compared."""
+
+from __future__ import annotations
+
+import functools
+import json
+import math
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+from tokenizers import ByteLevelBPETokenizer
+from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig, PreTrainedTokenizerFast
+
+from swarm.config import TrainConfig
+from swarm.train.optim.muon import Muon
+
+DATASET = "bench/corpus"
+DOCUMENT_CHARS = 4000
+ROW_TOKENS = 128
+VOCABULARY = 1024
+TEST_ROWS = 800
+
+
+def documents(file: Path) -> list[str]:
+    text = file.read_text(encoding="utf-8")
+    return [text[start : start + DOCUMENT_CHARS] for start in range(0, len(text), DOCUMENT_CHARS)]
+
+
+def write_architecture(folder: Path, train: Path, *, width: int) -> None:
+    """Write a model folder without weights."""
+    pairs = ByteLevelBPETokenizer()
+    pairs.train_from_iterator(documents(train), vocab_size=VOCABULARY, special_tokens=["<|end|>"], show_progress=False)
+    PreTrainedTokenizerFast(tokenizer_object=pairs._tokenizer, eos_token="<|end|>").save_pretrained(folder)
+    LlamaConfig(
+        hidden_size=width,
+        intermediate_size=width * 11 // 4,
+        num_hidden_layers=4,
+        num_attention_heads=width // 32,
+        vocab_size=VOCABULARY,
+        max_position_embeddings=ROW_TOKENS,
+        bos_token_id=0,
+        eos_token_id=0,
+    ).save_pretrained(folder)
+
+
+@dataclass(frozen=True)
+class Corpus:
+    train: Path
+    test: Path
+    model: Path
+    is_pretrained: bool
+
+    def write_dataset(self, hub: Path) -> Path:
+        """Write the training text as `DATASET` of a mock hub, and return its file."""
+        file = hub / "datasets" / DATASET / "main" / "train.jsonl"
+        file.parent.mkdir(parents=True)
+        file.write_text("".join(json.dumps({"text": text}) + "\n" for text in documents(self.train)))
+        return file
+
+    @functools.cached_property
+    def train_rows(self) -> torch.Tensor:
+        return self._rows(self.train)
+
+    def _rows(self, file: Path) -> torch.Tensor:
+        tokenizer = AutoTokenizer.from_pretrained(self.model)
+        ids = [token for one in tokenizer(documents(file)).input_ids for token in [*one, tokenizer.eos_token_id]]
+        return torch.tensor(ids).unfold(0, ROW_TOKENS, ROW_TOKENS)
+
+    @torch.no_grad()
+    def loss_of(self, model: Any) -> float:
+        rows = self._rows(self.test)
+        rows = rows[torch.randperm(len(rows), generator=torch.Generator().manual_seed(0))[:TEST_ROWS]]
+        model.eval()
+        return sum(model(batch, labels=batch).loss.item() * len(batch) for batch in rows.split(16)) / len(rows)
+
+    def train_alone(self, *, tokens: int, rate: float, step_tokens: int) -> float:
+        """The test loss of one process with Muon, a warm-up of 3 %, and a linear decay over the last 60 %."""
+        torch.manual_seed(0)
+        if self.is_pretrained:
+            model = AutoModelForCausalLM.from_pretrained(self.model).float().train()
+        else:
+            model = AutoModelForCausalLM.from_config(LlamaConfig.from_pretrained(self.model))
+        named = dict(model.named_parameters())
+        matrices = [named.pop(name) for name, one in list(named.items()) if one.ndim == 2 and ".layers." in name]
+        muon = Muon(matrices, TrainConfig(weight_decay=0.01), bits=32)
+        adamw = torch.optim.AdamW(named.values(), betas=(0.8, 0.998), weight_decay=0.0, fused=True)
+        rows = self.train_rows
+        order = torch.cat([torch.randperm(len(rows)) for _ in range(math.ceil(tokens / rows.numel()))])
+        steps = tokens // step_tokens
+        for step, batch in enumerate(order.split(step_tokens // ROW_TOKENS)[:steps]):
+            model(rows[batch], labels=rows[batch]).loss.backward()
+            torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            scheduled = rate * min((step + 1) / (0.03 * steps), 1.0, (1 - step / steps) / 0.6)
+            muon.step([one.grad for one in matrices], scheduled)
+            adamw.param_groups[0]["lr"] = scheduled
+            adamw.step()
+            model.zero_grad()
+        return self.loss_of(model)

@@ -1,0 +1,24 @@
+import json
+import math
+
+import bench
+import pytest
+from benches.worth.bench import tokens_alone
+
+
+def test_tokens_are_interpolated_but_never_extrapolated():
+    curve = [(100, 4.0), (400, 3.0)]
+    assert tokens_alone(curve, 3.5) == pytest.approx(200)
+    assert tokens_alone(curve, 2.9) is None
+    assert tokens_alone(curve, 4.1) is None
+
+
+def test_one_process_and_a_simulated_swarm_learn_from_random_weights(tmp_path):
+    text = tmp_path / "text.txt"
+    text.write_text("".join(f"Line {number} of a text that is easy to learn. " for number in range(2000)))
+    out = tmp_path / "worth.json"
+    options = ["--quick", "--width=32", "--alone=8192:0.004:128", "--simulated=2", f"--out={out}"]
+    assert bench.main(["worth", str(text), str(text), *options]) == 0
+    result = json.loads(out.read_text())["result"]
+    assert result["alone"][0][1] < math.log(1024) / 2
+    assert result["swarms"]["2 simulated"]["loss"] < math.log(1024) / 2

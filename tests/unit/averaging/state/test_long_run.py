@@ -1,0 +1,96 @@
+from dataclasses import replace
+
+import pytest
+import torch
+
+from swarm.averaging.state import long_run, outer_step, scaling
+from swarm.averaging.state.global_state import initial_state
+from swarm.averaging.state.layout import fragment_layout
+from swarm.config import run_from_dict
+from swarm.errors import ConfigError
+from swarm.model.specs import FragmentSpec, TensorSpec
+
+TOTAL = 10_000_000
+ROUND = 8192
+TENSORS = (
+    TensorSpec("head", (16, 16), False, is_by_token=True),
+    TensorSpec("matrix", (16, 16), False, is_hidden_matrix=True),
+    TensorSpec("norm", (16,), True),
+)
+LAYOUT = fragment_layout(FragmentSpec(0, (0, 1), TENSORS))
+
+
+def run_of(total=TOTAL, *, adaptive=True, **changes):
+    document = {
+        "name": "long",
+        "format": 6,
+        "model": {"config": {"model_type": "gptj"}},
+        "data": {"stdlib": True},
+        "train": {"total_tokens": total, "plateau": 0.4, "final_learning_rate": 0.0},
+        "averaging": {"adaptive": adaptive, "long_run": True, "tokens_per_round": ROUND},
+    }
+    return run_from_dict(document | changes, origin="test")
+
+
+def commit(run, state, peers):
+    """The next state, and how far an average of 1 has moved each tensor."""
+    tokens = {f"peer-{number}": ROUND for number in range(peers)}
+    new = outer_step.advance(run, state, tokens, torch.ones(LAYOUT.numel), torch.zeros(0), layout=LAYOUT)
+    return new, {name: float(values.mean()) for name, values in LAYOUT.views(state.weights - new.weights)}
+
+
+def steady(run, peers):
+    state = initial_state(0, torch.zeros(LAYOUT.numel), outer_step.num_buffers(run))
+    for _ in range(50):
+        state, moved = commit(run, state, peers)
+    return state, moved
+
+
+@pytest.mark.parametrize("adaptive", [True, False])
+def test_matrices_move_by_the_speed_up_and_vectors_by_the_plain_average(adaptive):
+    run = run_of(adaptive=adaptive)
+    state, moved = steady(run, 8)
+    inner = outer_step.inner_rate(run, state.tokens, state.contributor_history) / run.train.learning_rate
+    assert inner * moved["matrix"] == pytest.approx(5.71, abs=0.01)
+    assert moved["norm"] == 1
+    assert moved["head"] == pytest.approx(1 + (moved["matrix"] - 1) / 4, rel=1e-4)
+
+
+def test_a_peer_that_is_left_alone_and_the_last_rounds_have_no_momentum():
+    run = run_of()
+    state, _ = steady(run, 8)
+    for new, moved in (commit(run, state, 1), commit(run, replace(state, tokens=TOTAL * 9 // 10), 8)):
+        assert moved == pytest.approx({"head": 1, "matrix": 1, "norm": 1})
+        assert not new.buffers[0].any()
+
+
+def test_a_round_after_an_outage_is_not_amplified():
+    run = run_of()
+    state, _ = steady(run, 8)
+    assert long_run.momentum(run, state, [ROUND] * 8) > 0.7
+    assert long_run.momentum(run, state, [TOTAL // 20] * 8) == 0
+
+
+def test_a_longer_run_gains_more_from_many_peers():
+    speed_ups = [scaling.speed_up_of(run_of(total), [ROUND] * 48) for total in (10**7, 10**8, 10**9)]
+    assert speed_ups == pytest.approx([7.8, 24.7, 37.4], abs=0.1)
+
+
+def test_extending_a_run_on_its_plateau_keeps_the_learning_rate():
+    rates = [outer_step.learning_rate(run_of(), TOTAL * percent // 100) for percent in (10, 40, 70, 100, 110)]
+    assert rates == pytest.approx([1e-3, 1e-3, 5e-4, 0, 0])
+    assert outer_step.learning_rate(run_of(3 * TOTAL), TOTAL * 4 // 10) == 1e-3
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"format": 5},
+        {"model": {"source": "some/model", "lora": {}}},
+        {"averaging": {"long_run": True, "outer_momentum": 0.5}},
+        {"averaging": {"long_run": True, "mode": "sync", "bits": 32}},
+    ],
+)
+def test_settings_that_a_long_run_cannot_have_are_refused(changes):
+    with pytest.raises(ConfigError, match="long_run"):
+        run_of(**changes)
