@@ -2,6 +2,7 @@
 
 import gc
 import os
+import signal
 import sys
 import tempfile
 import time
@@ -57,6 +58,9 @@ watch = Watch()
 
 
 def pytest_configure(config):
+    # A script's background job ignores SIGINT, and so would the commands in which tests press Ctrl+C.
+    if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
     config.addinivalue_line("markers", "current_share: a slow test or an experiment that CI runs for this commit")
     config.addinivalue_line("markers", "other_share: one that CI runs for other commits (tests/rotation.py)")
 

@@ -250,7 +250,7 @@ def test_a_script_that_ends_without_finish_hands_over_its_steps(folder):
     assert "Traceback" not in done.stderr and not (folder / "control.sock").exists()
 
 
-def make_trainer(folder, *, step_s=0.0, fails_at=None, **options):
+def make_trainer(folder, *, step_s=0.0, fails_at=None):
     import transformers
 
     class Rows(torch.utils.data.Dataset):
@@ -278,16 +278,24 @@ def make_trainer(folder, *, step_s=0.0, fails_at=None, **options):
         disable_tqdm=True,
         use_cpu=True,
     )
-    callback = swarm.TrainerCallback(home=folder, listen=LOOPBACK, **options)
-    return transformers.Trainer(model, settings, train_dataset=rows, callbacks=[callback]), callback
+    return transformers.Trainer(model, settings, train_dataset=rows)
+
+
+def add_callback(trainer, home, **options):
+    callback = swarm.TrainerCallback(home=home, listen=LOOPBACK, **options)
+    trainer.add_callback(callback)
+    return callback
 
 
 def test_two_trainers_read_different_batches_and_save_the_same_model(folder):
-    owner, callback = make_trainer(folder / "a", step_s=0.05)
+    # TrainingArguments resets accelerate's global state, which would crash a trainer that runs in another thread.
+    owner = make_trainer(folder / "a", step_s=0.05)
+    friend = make_trainer(folder / "b", step_s=0.05)
+    callback = add_callback(owner, folder / "a")
     with ThreadPoolExecutor() as pool:
         training = pool.submit(owner.train)
         wait_until(lambda: bool(owner.train_dataset.seen) or training.done(), timeout_s=60, what="the first step")
-        friend, other = make_trainer(folder / "b", step_s=0.05, join=callback.invite(), join_timeout_s=20)
+        other = add_callback(friend, folder / "b", join=callback.invite(), join_timeout_s=20)
         friend.train()
         training.result()
     assert callback.digest == other.digest and torch.equal(values(owner.model), values(friend.model))
@@ -298,7 +306,9 @@ def test_two_trainers_read_different_batches_and_save_the_same_model(folder):
 
 
 def test_an_exception_in_a_trainer_leaves_no_lock_or_process(folder):
-    before, (trainer, _) = daemons(), make_trainer(folder, fails_at=9)
+    before = daemons()
+    trainer = make_trainer(folder, fails_at=9)
+    add_callback(trainer, folder)
     with pytest.raises(OSError, match="a file is gone"):
         trainer.train()
     wait_until(lambda: daemons() == before and not (folder / "control.sock").exists(), timeout_s=30, what="the end")

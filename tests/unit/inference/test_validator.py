@@ -201,7 +201,11 @@ def no_samples(monkeypatch):
     monkeypatch.setattr(Validator, "_samples", lambda *_, **__: [])
 
 
-def test_even_the_quickest_run_is_measured_after_each_tenth_and_overfitting_is_told_once(tmp_path, no_samples):
+def test_even_the_quickest_run_is_measured_after_each_tenth_and_overfitting_is_told_once(
+    tmp_path, no_samples, monkeypatch
+):
+    # The thread has a low priority, so the load of the machine would decide how many milestones fit into the limit.
+    monkeypatch.setattr("swarm.evaluation.online.validator.BACKLOG_S", math.inf)
     peer = Peer(tmp_path, make_weights(tmp_path), others=3)
     results = peer.train(*((2_500 * step, max(0, step - 16) / 20) for step in range(1, 41)))
     assert [one.swarm_tokens for one in results] == list(range(0, 100_001, 10_000))
