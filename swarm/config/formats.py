@@ -45,6 +45,8 @@ class FormatRules:
     """files are also read in legacy encodings and without a header or roles, and PDFs are read with PDFium"""
     divides_sources: bool = False
     """peers divide each pass over a hub data set, which is pinned, or over equal local files (shared/division.py)"""
+    has_personal_texts: bool = False
+    """a text belongs to a person, is identified by its rows, and can be paused or unreadable (averaging/texts/)"""
 
 
 FORMAT_RULES = {
@@ -72,6 +74,7 @@ FORMAT_RULES[6] = replace(
     holds_out_by_size=True,
     uses_document_separator=True,
     detects_layouts=True,
+    has_personal_texts=True,
 )
 
 

@@ -19,7 +19,15 @@ from swarm.averaging.state.rules import rules_of
 from swarm.config import MAX_FRAGMENTS, RunConfig
 from swarm.errors import BadMessage, ConfigError
 from swarm.network.wire.keys import Keypair, verify
-from swarm.network.wire.records import MAX_TOKENS, DeclaredText, Digest, Strict, TokenCount
+from swarm.network.wire.records import (
+    MAX_TOKENS,
+    OMITTED_IF_EMPTY,
+    DeclaredText,
+    Digest,
+    Fingerprint,
+    Strict,
+    TokenCount,
+)
 from swarm.units import format_bytes
 
 MAX_LISTED_AMENDMENTS = 24
@@ -27,6 +35,7 @@ MAX_LISTED_AMENDMENTS = 24
 SAME_SCHEDULE = "no change"
 MAX_TEXTS = 32
 """an amendment lists them all, and must fit into a round's proposal"""
+MAX_EARLIER_VERSIONS = 4
 
 _Count = Annotated[int, Field(ge=0, le=2**40)]
 
@@ -53,10 +62,18 @@ class RunText(DeclaredText):
     """the most tokens that count; 0 if the run goes on without this text"""
     share: Annotated[float, Field(ge=0, le=1)] = 1.0
     """of the tokens that the run has left"""
+    earlier: Annotated[list[Fingerprint], Field(max_length=MAX_EARLIER_VERSIONS), OMITTED_IF_EMPTY] = []
+    """the versions that it has replaced, newest first"""
+    num_similar: Annotated[_Count, OMITTED_IF_EMPTY] = 0
+    """how many of those differ so little that they count as copies"""
+    new_tokens: Annotated[TokenCount, OMITTED_IF_EMPTY] = 0
+    """tokens in rows that the previous version lacks"""
+    is_suspended: Annotated[bool, OMITTED_IF_EMPTY] = False
+    """the run goes on without it until a peer reads it again"""
 
     @property
     def counted_tokens(self) -> int:
-        return min(self.tokens, self.limit)
+        return 0 if self.is_suspended else min(self.tokens, self.limit)
 
     @property
     def label(self) -> str:

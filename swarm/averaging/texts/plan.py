@@ -29,6 +29,9 @@ EMPHASIS_POWER, MAX_EMPHASIS = 1 / 3, 1.5
 """A smaller text is read more often, by this power of the ratio of sizes. In pooled rows, its higher loss would give it
 larger gradients than the others; each peer's own AdamW normalizes that away"""
 MIN_REMAINING_ROUNDS = 2
+SMALL_EDIT_SHARE = 0.1
+"""A peer reads all its rows equally often, so new rows get their epochs only if the whole text does. An edit of less
+than this share gets a proportional part of them, so that a corrected typo does not repeat the run"""
 
 
 class TextPlan(NamedTuple):
@@ -56,8 +59,8 @@ def default_limit(run: RunConfig, owner_tokens: int) -> int:
 def with_declarations(
     listed: Sequence[RunText], declared: Sequence[RunText], *, is_removed: Callable[[str], bool]
 ) -> list[RunText]:
-    """The list after the declarations of the live peers. A text stays while its member is absent. It goes if they were
-    removed or have another text now, unless a live peer has a copy."""
+    """The list of a format 5 run after the declarations of the live peers. A text stays while its member is absent. It
+    goes if they were removed or have another text now, unless a live peer has a copy."""
     declared = [text for text in declared if not is_removed(text.holder)]
     keys, limits = {text.holder: text.key for text in declared}, {text.holder: text.limit for text in listed}
     texts = {
@@ -75,10 +78,9 @@ def replan(run: RunConfig, before: TextPlan, texts: Sequence[RunText], *, tokens
     sizes, epochs = [text.counted_tokens for text in texts], run.train.epochs
     if not epochs:
         return TextPlan(_with_shares(texts, sizes), before.total_tokens)
-    left, keys = max(1, before.total_tokens - tokens), {text.key for text in texts}
-    earlier = {text.key if text.key in keys else text.holder: text for text in before.texts}
-    olds = [earlier.get(text.key) or earlier.get(text.holder) for text in texts]
-    known = [min(size, old.counted_tokens) if old else 0 for size, old in zip(sizes, olds, strict=True)]
+    left = max(1, before.total_tokens - tokens)
+    olds = [_previous_version(text, before.texts, texts) for text in texts]
+    known = [_known_tokens(text, old) for text, old in zip(texts, olds, strict=True)]
     epochs_left = [left * old.share / max(1, _emphasized(old, before.texts)) if old else 0.0 for old in olds]
     replay = epochs * min(1.0, REPLAY_RATIO * (sum(sizes) - sum(known)) / max(1, sum(known)))
     weights = [_emphasized(text, texts) for text in texts]
@@ -98,6 +100,24 @@ def with_added_text(run: RunConfig, texts: Sequence[RunText], *, share: float, l
     added = tokens_per_epoch(run, share * left)
     grown = [text.model_copy(update={"tokens": text.tokens + added}) if text.is_shared else text for text in texts]
     return _with_shares(grown, [(1 - share) * text.share + share * text.is_shared for text in texts])
+
+
+def _previous_version(text: RunText, before: Sequence[RunText], texts: Sequence[RunText]) -> RunText | None:
+    by_key = {old.key: old for old in before}
+    if text.key in by_key:
+        return by_key[text.key]
+    if text.fingerprint:
+        return by_key.get(text.earlier[0]) if text.earlier else None
+    kept = {one.key for one in texts}
+    return next((old for old in before if old.holder == text.holder and old.key not in kept), None)
+
+
+def _known_tokens(text: RunText, old: RunText | None) -> float:
+    """The tokens of a text that continue with the epochs that `old` has left, instead of starting again."""
+    if old is None:
+        return 0
+    restarted = 0.0 if old.key == text.key else min(1.0, text.new_tokens / text.tokens / SMALL_EDIT_SHARE)
+    return min((1 - restarted) * text.counted_tokens, old.counted_tokens)
 
 
 def _emphasized(text: RunText, texts: Sequence[RunText]) -> float:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from array import array
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import NamedTuple
 
@@ -41,9 +41,15 @@ class TextSize(NamedTuple):
 
 
 def measure_text(
-    run: RunConfig, tokenizer: PreTrainedTokenizerBase, files: LocalFiles, *, with_hub: bool = False
+    run: RunConfig,
+    tokenizer: PreTrainedTokenizerBase,
+    files: LocalFiles,
+    *,
+    with_hub: bool = False,
+    on_sample: Callable[[Sample], None] = lambda sample: None,
 ) -> TextSize:
-    """The size of all local sources of the run, or with `with_hub`, of its only source wherever that is.
+    """The size of all local sources of the run, or with `with_hub`, of its only source wherever that is. `on_sample` is
+    called with each sample.
 
     Raises ConfigError for text that cannot be read, and NetworkError."""
     share = 1.0
@@ -60,6 +66,7 @@ def measure_text(
             for sample in samples:
                 if size := utf8_size(sample.prompt + sample.text):
                     messages = sample.text.count('"role": ') if source.format == "chat" else 1
+                    on_sample(sample)
                     lengths.append(size)
                     if sample.prompt or not source.documents:  # documents continue in further rows
                         longest = max(longest, size)

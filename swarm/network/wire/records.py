@@ -14,6 +14,7 @@ from __future__ import annotations
 import functools
 import json
 import math
+import operator
 from collections.abc import Callable, Mapping
 from typing import Annotated, Any, ClassVar, Literal, TypeVar
 
@@ -155,6 +156,10 @@ class TextStatus(Strict):
 SHARED_TEXT = "shared"
 _TextKey = Annotated[str, Field(max_length=40)]
 _VirtualTime = Annotated[float, Field(ge=0)]
+Fingerprint = Annotated[str, Field(pattern=r"^([0-9a-f]{12})?$")]
+OMITTED_IF_EMPTY = Field(exclude_if=operator.not_)
+"""For fields that a later format has added to a signed message, so that earlier signatures stay valid"""
+MAX_PAUSES = 64
 
 
 class DeclaredText(Strict):
@@ -163,6 +168,10 @@ class DeclaredText(Strict):
     tokens: Annotated[int, Field(ge=1, le=MAX_TOKENS)]
     num_bytes: TokenCount
     """0 for the run's shared text"""
+    num_rows: Annotated[TokenCount, OMITTED_IF_EMPTY] = 0
+    """the distinct rows that `fingerprint` covers"""
+    fingerprint: Annotated[Fingerprint, OMITTED_IF_EMPTY] = ""
+    """one digest of all parsed rows together (participant/text/own_rows.py); empty in format 5"""
 
     @property
     def is_shared(self) -> bool:
@@ -170,8 +179,10 @@ class DeclaredText(Strict):
 
     @property
     def key(self) -> str:
-        """Texts of exactly the same size are taken to be copies, since a digest would confirm a guessed content."""
-        return SHARED_TEXT if self.is_shared else f"{self.tokens}/{self.num_bytes}"
+        """The same for copies. Format 5 takes texts of exactly the same size to be copies."""
+        if self.is_shared:
+            return SHARED_TEXT
+        return self.fingerprint or f"{self.tokens}/{self.num_bytes}"
 
 
 class TextPace(Strict):
@@ -182,6 +193,31 @@ class TextPace(Strict):
     times: Annotated[dict[_TextKey, _VirtualTime], Field(max_length=2)]
     read: Annotated[dict[_TextKey, TokenCount], Field(max_length=2)]
     """tokens since its process started"""
+    new_tokens: Annotated[dict[_TextKey, TokenCount], Field(max_length=1)] = {}
+    """if the run lists another version of this person's text: its key -> the tokens of `own` that it lacks"""
+
+
+class Pause(Strict):
+    """A peer's announcement that it will return (averaging/texts/states.py)."""
+
+    number: Annotated[int, Field(ge=0, le=2**53)]
+    """a peer's announcement with the highest number applies"""
+    name: Annotated[str, Field(max_length=40)]
+    text: _TextKey
+    """the key of its own text; empty if it has none"""
+    until: Annotated[float, Field(ge=0, le=2**34)] | None
+    """seconds since 1970; None if the end is unknown, and 0 if the pause is over"""
+
+
+class TextPresence(Strict):
+    """What decides the state of a text, besides who reads it."""
+
+    pauses: Annotated[dict[PeerIdText, Pause], Field(max_length=MAX_PAUSES)] = {}
+    """all that this peer has heard of, by peer id"""
+    is_unreadable: bool = False
+    """this peer has a text, but its stage lacks fragment 0"""
+    finishes_without_absent: bool = False
+    """this is the owner's peer, and it will end a wait for a member who is gone"""
 
 
 Duty = Literal["training", "following", "applying", "waiting"]
@@ -238,6 +274,8 @@ class Status(Strict):
     """None if the run shares no text, or this peer does not train"""
     pace: TextPace | None = None
     """None if the run does not balance texts, or this peer reads none"""
+    presence: TextPresence | None = None
+    """None if the run does not balance texts, or has format 5"""
     duty: Duty = "training"
     notices: Annotated[list[Annotated[int, Field(ge=0, le=2**40)]], Field(max_length=MAX_FRAGMENTS)] = []
     """by fragment, the version of which it can give a notice (averaging/seats/notices.py); 0: none"""
@@ -254,7 +292,7 @@ class Status(Strict):
 
     def as_format_1(self) -> Status:
         """A copy without the keys that peers of format 1 refuse."""
-        later = ("stalled", "formats", "abstains", "caught", "text", "pace", "duty", "notices", "pieces")
+        later = ("stalled", "formats", "abstains", "caught", "text", "pace", "presence", "duty", "notices", "pieces")
         return self.model_copy(update={key: Status.model_fields[key].default for key in later})
 
     @property
