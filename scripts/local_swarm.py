@@ -8,7 +8,7 @@ sys.path.append(str(Path(__file__).resolve().parents[1]))  # for a Python outsid
 
 from swarm.host.program import start
 from swarm.network.transport.watchdog import PR_SET_PDEATHSIG
-from swarm.session.local_swarm import (
+from swarm.peer.local_swarm import (
     LEAVE_S,
     START_S,
     TELL_S,
@@ -22,7 +22,7 @@ from swarm.session.local_swarm import (
     run,
     summary,
 )
-from swarm.session.peer_signals import finish_with_parent
+from swarm.peer.peer_signals import finish_with_parent
 
 # Earlier releases defined these names here, and programs import them.
 __all__ = [

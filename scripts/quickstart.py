@@ -9,7 +9,7 @@ sys.path.append(str(Path(__file__).resolve().parents[1]))  # for a Python outsid
 from swarm.cli import demo
 from swarm.cli.demo import Clock, main, make_parser, result, sent, train
 from swarm.host.program import start
-from swarm.session.local_swarm import LocalSwarm
+from swarm.peer.local_swarm import LocalSwarm
 
 # Earlier releases defined these names here, and programs import them.
 __all__ = ["QUIET_S", "START_S", "Clock", "main", "make_parser", "progress", "quickstart", "result", "sent", "train"]

@@ -21,11 +21,11 @@ _MOVED = {  # (old package, new package): modules
     ),
     ("", "config"): "hours",
     ("", "host"): "hub_answer installation pasted program",
-    ("", "session"): "every_gpu peer_options peer_session peer_signals restart",
+    ("", "peer"): "every_gpu peer_options peer_signals restart",
     ("averaging.sync", "averaging.catch_up"): (
         "amendment_exchange ask_credit departure download reconcile state_sync tips"
     ),
-    ("control", "session"): "service_files steering",
+    ("control", "peer"): "service_files steering",
     ("data", "data.base"): "batch sample seeded_rng text_stream",
     ("data", "data.examples"): "chat_examples denoising example_maker few_shot objectives row_packing",
     ("data", "data.files"): (
@@ -63,7 +63,15 @@ _MOVED = {  # (old package, new package): modules
     ),
     ("network", "network.wire"): "background_tasks call_rates frames interfaces keys maddr records",
     ("pipeline", "placement"): "placement placement_snapshot stage_transition throughput",
-    ("testing", "session"): "local_swarm",
+    ("session", "peer"): (
+        "control_socket every_gpu joining kept_invitation local_swarm mdns_choice option_checks peer_options "
+        "peer_signals process_shell restart run_ending run_settings run_survey service_files shutdown_deadline "
+        "spoken_code steering taking_turns verbs"
+    ),
+    ("session.group", "peer.group"): (
+        "announcer follower following group_invitation letter_poller owned_group owner_boards"
+    ),
+    ("testing", "peer"): "local_swarm",
     ("train.life", "participant"): (
         "access_file amendment_keeper arrive assemble contributor_book first_part leave mover "
         "participant peer_text recovery report restore run_choice"
@@ -72,6 +80,7 @@ _MOVED = {  # (old package, new package): modules
 }
 _RENAMED = {
     "api.loop.loop_node": "api.loop.loop_participant",
+    "api.loop.loop_session": "api.loop.loop_peer",
     "averaging.commits.oversized": "averaging.commits.result_fetcher",
     "averaging.commits.result_sources": "averaging.commits.result_fetcher",
     "averaging.reduce.pace": "averaging.reduce.trust",
@@ -83,7 +92,7 @@ _RENAMED = {
     "config_lora": "config.lora",
     "config_peer": "config.peer",
     "config_reader": "config.reader",
-    "control.owner_socket": "session.control_socket",
+    "control.owner_socket": "peer.control_socket",
     "data.copied_text": "data.stream.sample_reader",
     "data.file_patterns": "data.files.local_files",
     "data.file_places": "data.files.file_offsets",
@@ -106,9 +115,12 @@ _RENAMED = {
     "participant.mailbox.owner_changes": "participant.mailbox.owner_mailbox",
     "participant.node": "participant.base",
     "participant.own_status": "participant.base",
+    "peer_session": "peer.process",
     "pipeline.finished": "pipeline.admission",
     "plan_report": "forecast.report",
     "session.option_table": "config.peer",
+    "session.peer_session": "peer.process",
+    "session.rendezvous_session": "peer.rendezvous",
     "testing.faults.books": "testing.faults.invariants",
     "testing.faults.story": "testing.faults.scenario",
     "train.life.address_book": "participant.address_book",
@@ -122,15 +134,21 @@ NEW_NAMES = {
     for (old, new), modules in _MOVED.items()
     for module in modules.split()
 } | {f"swarm.{old}": f"swarm.{new}" for old, new in _RENAMED.items()}
-_REMOVED_PACKAGES = ("swarm.averaging.sync", "swarm.control", "swarm.train.life")
+_REMOVED_PACKAGES = (
+    "swarm.averaging.sync",
+    "swarm.control",
+    "swarm.session",
+    "swarm.session.group",
+    "swarm.train.life",
+)
 _ATTRIBUTES = {  # module: {old name: new name, preceded by its module if that is another one}
     "cli": {
-        "EXAMPLE_PEER": "session.option_checks.EXAMPLE_PEER",
+        "EXAMPLE_PEER": "peer.option_checks.EXAMPLE_PEER",
         "MIN_MEMORY_BYTES": "config.peer.MIN_MEMORY_BYTES",
         "MIN_UPLOAD_BYTES": "config.peer.MIN_UPLOAD_BYTES_PER_S",
         "RUN_ID_PATTERN": "config.peer.RUN_ID_PATTERN",
-        "make_parser": "session.peer_options.make_parser",
-        "parse": "session.peer_options.parse_peer_config",
+        "make_parser": "peer.peer_options.make_parser",
+        "parse": "peer.peer_options.parse_peer_config",
     },
     "cli.chat": {
         "HELP": "CHAT_HELP",
@@ -159,12 +177,26 @@ _ATTRIBUTES = {  # module: {old name: new name, preceded by its module if that i
     "config.reader": {"build": "dataclass_from_dict", "shown": "short_repr"},
     "forecast.report": {"lines": "format_plan"},
     "host.installation": {"NEED_EXTRAS": "_retired.NEED_EXTRAS"},
-    "session.peer_options": {
+    "peer": {
+        "CalledOff": "peer.peer_signals.CalledOff",
+        "ECHO_S": "peer.process.ECHO_S",
+        "POLL_S": "peer.process.POLL_S",
+        "Stop": "peer.peer_signals.Stop",
+        "launch": "peer.process.launch",
+        "live": "peer.process.run_and_report",
+        "make_parser": "peer.peer_options.make_parser",
+        "parse_peer_config": "peer.peer_options.parse_peer_config",
+        "run": "peer.process.run",
+        "run_and_report": "peer.process.run_and_report",
+        "show_preview": "peer.process.show_preview",
+    },
+    "peer.peer_options": {
         "MIN_MEMORY_BYTES": "config.peer.MIN_MEMORY_BYTES",
         "MIN_UPLOAD_BYTES_PER_S": "config.peer.MIN_UPLOAD_BYTES_PER_S",
         "RUN_ID_PATTERN": "config.peer.RUN_ID_PATTERN",
     },
-    "session.restart": {
+    "peer.process": {"PeerSession": "Peer"},
+    "peer.restart": {
         "ALIVE_S": "SUPERVISOR_POLL_S",
         "LIBRARIES": "PRELOADED_MODULES",
         "Live": "PeerMain",

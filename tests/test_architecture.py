@@ -24,7 +24,7 @@ LAYERS = [
     ["averaging", "pipeline"],
     ["train", "participant"],
     ["ui", "forecast", "observer", "new_run", "inference", "evaluation"],
-    ["session", "peer", "api", "cli", "_retired", "__main__"],
+    ["peer", "api", "cli", "_retired", "__main__"],
     ["testing"],
 ]
 # The same inside the packages that have subfolders. Files beside these may import from all of them.
@@ -40,7 +40,7 @@ ONLY_IN = {
     "transformers": {"model", "data", "inference", "evaluation", "cli", "api"},
     "datasets": {"data", "evaluation", "cli"},
     "rich": {"ui"},
-    "configargparse": {"session"},
+    "configargparse": {"peer"},
     "shtab": {"cli"},
 }
 MAX_LINES = 600

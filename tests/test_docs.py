@@ -54,9 +54,9 @@ def parser_of(words):
         if not arguments:
             return None
         if name in ("monitor", "export", "quickstart", "local_swarm"):  # ways in to the package's own
-            name = {"quickstart": "swarm.demo", "local_swarm": "swarm.session.local_swarm"}.get(name, f"swarm.{name}")
+            name = {"quickstart": "swarm.demo", "local_swarm": "swarm.peer.local_swarm"}.get(name, f"swarm.{name}")
     if name == "swarm.peer":
-        from swarm.session.peer_options import make_parser
+        from swarm.peer.peer_options import make_parser
 
         return make_parser(), arguments
     module = importlib.import_module(name) if importlib.util.find_spec(name) else None

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from swarm.errors import ConfigError, SwarmError
-from swarm.session.local_swarm import LocalPeer, agree, environment
+from swarm.peer.local_swarm import LocalPeer, agree, environment
 
 ROOT = Path(__file__).parents[2]
 

@@ -20,22 +20,20 @@ from swarm.testing.forked import Forked
 def without_new_interpreters(main: Callable[[Sequence[str]], int]) -> Iterator[None]:
     """A follower forks its peers, and a peer restarts within its process. Importing torch again would cost more than
     the rest of a story. `main` runs a command of swarm."""
-    from swarm.session import peer_session, restart
-    from swarm.session.group import follower
+    from swarm.peer import process, restart
+    from swarm.peer.group import follower
 
     def fork(command: list[str], *, env: dict[str, str], **_: Any) -> Forked:
         del env[restart.PARENT_VARIABLE]  # its parent is the fork server
-        process = Forked(main, ["peer", *command[3:]], enter=functools.partial(_enter_session, env))
-        for streams in ((process.stdout, sys.stdout), (process.stderr, sys.stderr)):
+        child = Forked(main, ["peer", *command[3:]], enter=functools.partial(_enter_session, env))
+        for streams in ((child.stdout, sys.stdout), (child.stderr, sys.stderr)):
             threading.Thread(target=_copy_lines, args=streams, daemon=True).start()
-        return process
+        return child
 
     with (
         mock.patch("multiprocessing.forkserver.ForkServer.ensure_running"),  # the server of this process is used
         mock.patch.object(follower, "subprocess", SimpleNamespace(Popen=fork, DEVNULL=subprocess.DEVNULL)),
-        mock.patch.object(
-            peer_session, "_replace_process", lambda old: peer_session.launch(restart.resume_config(old))
-        ),
+        mock.patch.object(process, "_replace_process", lambda old: process.launch(restart.resume_config(old))),
     ):
         yield
 

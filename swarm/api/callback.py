@@ -14,7 +14,7 @@ import transformers
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from transformers import TrainerControl, TrainerState, TrainingArguments
 
-from swarm.api.loop.loop_session import LoopSession, peer_config
+from swarm.api.loop.loop_peer import LoopPeer, peer_config
 from swarm.api.optimizer import Optimizer
 from swarm.errors import ConfigError
 from swarm.events import Warning
@@ -37,7 +37,7 @@ class TrainerCallback(transformers.TrainerCallback):
         peer_options = {key: value for key, value in options.items() if key not in _RUN_OPTIONS}
         peer_config(options.get("join"), peer_options)  # a mistake should not wait for the data to be prepared
         self._options = options
-        self._session: LoopSession | None = None
+        self._peer: LoopPeer | None = None
 
     @property
     def digest(self) -> str:
@@ -54,15 +54,15 @@ class TrainerCallback(transformers.TrainerCallback):
         optimizer, scheduler = parts["optimizer"], getattr(parts["lr_scheduler"], "scheduler", parts["lr_scheduler"])
         counts_steps = isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau)
         options = {"steps": state.max_steps, "scheduler": scheduler if counts_steps else None, **self._options}
-        session = self._session = Optimizer(parts["model"], optimizer, start_step=state.global_step, **options)._session
+        peer = self._peer = Optimizer(parts["model"], optimizer, start_step=state.global_step, **options)._peer
         # in place of two callbacks around the step, between which an exception would leave the weights locked
         step = getattr(optimizer.step, "local_step", optimizer.step)  # an earlier train() may have wrapped it
-        optimizer.step = update_wrapper(partial(session.step, step), step)  # with the scheduler's mark on it
+        optimizer.step = update_wrapper(partial(peer.step, step), step)  # with the scheduler's mark on it
         optimizer.step.local_step = step
-        _close_after_training(session)
-        if session.seed is not None and not _reseed(parts["train_dataloader"], session.seed):
+        _close_after_training(peer)
+        if peer.seed is not None and not _reseed(parts["train_dataloader"], peer.seed):
             text = "this peer cannot shuffle its data differently from the others; give each peer other data or order"
-            session.peer.bus.emit(Warning(text))
+            peer.participant.bus.emit(Warning(text))
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any) -> None:
         if self._started().is_finished:  # what the trainer does after its last step
@@ -78,18 +78,18 @@ class TrainerCallback(transformers.TrainerCallback):
         self._started().finish()
 
     def on_log(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **parts: Any) -> None:
-        if self._session is not None:
-            self._session.record_loss(parts["logs"].get("loss"))
+        if self._peer is not None:
+            self._peer.record_loss(parts["logs"].get("loss"))
 
     def _finish_if_stopping(self, control: TrainerControl) -> None:
         """Before the trainer evaluates and saves the model for the last time, or loads its best one."""
         if control.should_training_stop:
             self._started().finish()
 
-    def _started(self) -> LoopSession:
-        if self._session is None:
+    def _started(self) -> LoopPeer:
+        if self._peer is None:
             raise ConfigError("the trainer has not joined a run yet", do="call trainer.train() first")
-        return self._session
+        return self._peer
 
 
 def _reseed(loader: Any, seed: int) -> bool:
@@ -104,7 +104,7 @@ def _reseed(loader: Any, seed: int) -> bool:
     return True
 
 
-def _close_after_training(session: LoopSession) -> None:
+def _close_after_training(peer: LoopPeer) -> None:
     """A trainer does not tell its callbacks of an exception. So a thread waits until the trainer's method that has
     called this one has returned, and then releases what is left."""
     trainer_thread = threading.get_ident()
@@ -118,7 +118,7 @@ def _close_after_training(session: LoopSession) -> None:
     def watch() -> None:
         while is_training():
             time.sleep(WATCH_S)
-        session.close()
+        peer.close()
 
     if loop is not None:
         threading.Thread(target=watch, name="trainer-watch", daemon=True).start()

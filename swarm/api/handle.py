@@ -18,7 +18,7 @@ from swarm.host.home import Home
 from swarm.host.installation import as_invitation
 from swarm.host.program import print_stderr
 from swarm.host.saved_run import saved_run
-from swarm.session.control_socket import NotRunning, ask_peer, pause_peer
+from swarm.peer.control_socket import NotRunning, ask_peer, pause_peer
 from swarm.ui.stored_run import stored_status
 from swarm.units import DURATIONS
 

@@ -8,8 +8,8 @@ from typing import Any
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 
+from swarm.api.loop.loop_peer import LoopPeer, peer_config
 from swarm.api.loop.loop_run import draft_run
-from swarm.api.loop.loop_session import LoopSession, peer_config
 from swarm.api.loop.shared_tensors import SharedTensors
 from swarm.errors import ConfigError
 
@@ -65,7 +65,7 @@ class Optimizer(torch.optim.Optimizer):
         draft = draft_run(tensors, name=run_name, steps=steps, round_steps=steps_per_round, private=private)
         if start_step is not None and (type(start_step) is not int or start_step < 0):
             raise ConfigError("start_step must be a non-negative integer", why=f"got {start_step!r}")
-        self._session = LoopSession(config, tensors, draft, scheduler, start_step=start_step, progress=progress)
+        self._peer = LoopPeer(config, tensors, draft, scheduler, start_step=start_step, progress=progress)
 
     def step(  # type: ignore[override]
         self, closure: Callable[[], Any] | None = None, *, loss: torch.Tensor | float | None = None
@@ -80,14 +80,14 @@ class Optimizer(torch.optim.Optimizer):
         Raises:
             SwarmError: The run cannot share this step, the owner has removed this peer, or its daemon has ended.
         """
-        session, optimizer = self._session, self.optimizer
+        peer, optimizer = self._peer, self.optimizer
         step = optimizer.step if closure is None else lambda: optimizer.step(closure)
         if hasattr(optimizer, "gradient_state") and not optimizer.gradient_state.sync_gradients:
             return step()  # accelerate is accumulating gradients, so this is no step
-        if session.schedule is not None and not getattr(optimizer, "step_was_skipped", False):
-            session.schedule.check_stepped()
-        was_finished = session.is_finished
-        result = session.step(step, loss)
+        if peer.schedule is not None and not getattr(optimizer, "step_was_skipped", False):
+            peer.schedule.check_stepped()
+        was_finished = peer.is_finished
+        result = peer.step(step, loss)
         return closure() if was_finished and closure is not None else result  # Lightning requires the call
 
     def finish(self, *, wait: bool = False) -> None:
@@ -96,37 +96,37 @@ class Optimizer(torch.optim.Optimizer):
         Args:
             wait: Stay until the run is complete or no other peer trains, so that the model gets the final weights.
         """
-        self._session.finish(wait=wait)
+        self._peer.finish(wait=wait)
 
     def invite(self, uses: int = 1) -> str:
         """Return an invitation for `uses` people that is valid for a week, as `swarm invite` prints it."""
-        return self._session.invite(uses)
+        return self._peer.invite(uses)
 
     @property
     def is_finished(self) -> bool:
         """Whether this peer has left: the run is complete, or `finish` or `swarm stop` has ended its part."""
-        return self._session.is_finished
+        return self._peer.is_finished
 
     @property
     def position(self) -> int:
         """How far the swarm is, from 0 to `steps`, including an estimate of the steps that await a round."""
-        return self._session.position
+        return self._peer.position
 
     @property
     def digest(self) -> str:
         """SHA-256 of the swarm's newest weights. It is the same at all peers that have applied the same rounds."""
-        return self._session.digest
+        return self._peer.digest
 
     @property
     def seed(self) -> int | None:
         """This peer's seed, for samplers with a generator of their own. None if it keeps the script's seed."""
-        return self._session.seed
+        return self._peer.seed
 
     def __enter__(self) -> Optimizer:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        self._session.end(error)
+        self._peer.end(error)
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         self.optimizer.zero_grad(set_to_none)

@@ -29,8 +29,8 @@ from swarm.host.installation import as_invitation
 from swarm.host.presets import run_file
 from swarm.host.program import CommandParser, default_home, guarded, import_quickly, start, start_words
 from swarm.participant.stage_map import describe_stages, format_stage
-from swarm.session import demo_stages
-from swarm.session.local_swarm import ALL_FILES, LocalPeer, LocalSwarm, agree, progress_of, summary
+from swarm.peer import demo_stages
+from swarm.peer.local_swarm import ALL_FILES, LocalPeer, LocalSwarm, agree, progress_of, summary
 from swarm.ui.peer_summary import format_peer_count
 from swarm.units import format_bytes, format_count, format_seconds
 

@@ -22,7 +22,7 @@ from swarm.host import sensors
 from swarm.host.home import Home
 from swarm.host.program import CommandParser, guarded
 from swarm.network.wire.interfaces import usable_addresses
-from swarm.session.control_socket import ask_peer
+from swarm.peer.control_socket import ask_peer
 from swarm.units import format_bytes
 from swarm.version import VERSION
 

@@ -27,12 +27,12 @@ from swarm.host.home import Home
 from swarm.host.program import guarded
 from swarm.network.transport.without_torch import skip_hivemind_init
 from swarm.network.wire.relay_address import relay_in
-from swarm.session.peer_options import parse_peer_config
-from swarm.session.verbs import line_arguments, split_operands, verb_parser
+from swarm.peer.peer_options import parse_peer_config
+from swarm.peer.verbs import line_arguments, split_operands, verb_parser
 from swarm.units import parse_bytes
 
 if TYPE_CHECKING:
-    from swarm.session.group.following import Following
+    from swarm.peer.group.following import Following
 
 _SHOWN = ("name", "hours", "data", "device", "max_memory", "max_upload", "home")
 _NOT_REMEMBERED = ("home", "name", "ui", "verbose", "relay")
@@ -62,14 +62,14 @@ def follow_group(invitation: list[str], options: list[str], *, once: bool = Fals
         return _leave(parse_peer_config(_own_parser().parse_known_args(options)[1], os.environ, command="follow"))
     config, following = prepare(invitation, options, once=once)
     skip_hivemind_init()
-    from swarm.session.group.follower import follow
+    from swarm.peer.group.follower import follow
 
     return follow(config, following, once=once)
 
 
 def prepare(invitation: list[str], options: list[str], *, once: bool = False) -> tuple[PeerConfig, Following]:
     """Accept the invitation, merge the options with the remembered ones, and store both. Raises SwarmError."""
-    from swarm.session.group.following import (  # imported here, because --help must not wait for pydantic
+    from swarm.peer.group.following import (  # imported here, because --help must not wait for pydantic
         Consent,
         check_follow_options,
         load_following,
@@ -107,7 +107,7 @@ def _accept(invited: PeerConfig, home: Home, stored: Following | None) -> Follow
     from swarm.network.access.tickets import decode, encode
     from swarm.network.group.letters import GROUP_ID
     from swarm.network.wire.keys import Keypair
-    from swarm.session.group.following import Following
+    from swarm.peer.group.following import Following
 
     me, now = Keypair(home.key_bytes()).peer_id, time.time()
     try:
@@ -132,7 +132,7 @@ def _accept(invited: PeerConfig, home: Home, stored: Following | None) -> Follow
 
 
 def _leave(config: PeerConfig) -> int:
-    from swarm.session.group.following import FOLLOWING_FILE
+    from swarm.peer.group.following import FOLLOWING_FILE
 
     with Home.open(config.home) as home:
         if not (home.path / FOLLOWING_FILE).exists():

@@ -22,12 +22,12 @@ from swarm.host.home import Home
 from swarm.host.program import CommandParser, add_join_timeout, guarded, print_stderr
 from swarm.host.saved_run import saved_run
 from swarm.network.transport.without_torch import skip_hivemind_init
-from swarm.session.control_socket import NotRunning, ask_peer
+from swarm.peer.control_socket import NotRunning, ask_peer
 from swarm.units import printable
 
 if TYPE_CHECKING:
     from swarm.network.wire.keys import Keypair
-    from swarm.session.group.owned_group import OwnedGroup
+    from swarm.peer.group.owned_group import OwnedGroup
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -37,7 +37,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def run(options: argparse.Namespace) -> int:
     from swarm.network.wire.keys import Keypair  # imported here, so that --help does not wait
-    from swarm.session.group.owned_group import OwnedGroup
+    from swarm.peer.group.owned_group import OwnedGroup
 
     if (options.action == "remove") != (options.peer is not None):
         raise ConfigError("only swarm group remove takes a name, and it needs one", do="swarm group remove NAME")
@@ -53,8 +53,8 @@ def run(options: argparse.Namespace) -> int:
 
 def _list(options: argparse.Namespace, home: Home, group: OwnedGroup, keypair: Keypair) -> int:
     skip_hivemind_init()
-    from swarm.session.group.owned_group import refusal_of
-    from swarm.session.group.owner_boards import call_boards
+    from swarm.peer.group.owned_group import refusal_of
+    from swarm.peer.group.owner_boards import call_boards
 
     rolls = asyncio.run(call_boards(home))
     roster = group.roster()

@@ -32,8 +32,8 @@ from swarm.host.home import Home
 from swarm.host.program import CommandParser, confirm, default_home, guarded, print_stderr, print_wrapped, start
 from swarm.network.nat.relay_choice import relay_notice, store_relay, stored_relay
 from swarm.network.wire.relay_address import PUBLIC_RELAYS
-from swarm.session.current_run import current_run, wait_for_peer
-from swarm.session.spoken_code import add_wormhole_option, send_by_code
+from swarm.peer.current_run import current_run, wait_for_peer
+from swarm.peer.spoken_code import add_wormhole_option, send_by_code
 from swarm.units import DURATIONS, is_peer_name, parse_quantity
 
 if TYPE_CHECKING:
@@ -82,7 +82,7 @@ def run(options: argparse.Namespace) -> int:
 def _invite_to_group(until: float, options: argparse.Namespace) -> int:
     from swarm.network.access.invitation_word import encode_invitation
     from swarm.network.wire.maddr import who_can_join
-    from swarm.session.group.group_invitation import group_invitation
+    from swarm.peer.group.group_invitation import group_invitation
 
     if options.role != "member" or options.run_id is not None:
         raise ConfigError(

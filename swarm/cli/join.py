@@ -20,10 +20,10 @@ from collections.abc import Sequence
 from swarm.cli.follow import add_follow_options, follow_group, is_for_group
 from swarm.host.pasted import note_altered_line
 from swarm.host.program import confirm, guarded, print_stderr
-from swarm.session.peer_options import parse_peer_config
-from swarm.session.peer_session import launch
-from swarm.session.spoken_code import add_wormhole_option, is_spoken_code, receive_by_code
-from swarm.session.verbs import line_arguments, split_operands, verb_parser
+from swarm.peer.peer_options import parse_peer_config
+from swarm.peer.process import launch
+from swarm.peer.spoken_code import add_wormhole_option, is_spoken_code, receive_by_code
+from swarm.peer.verbs import line_arguments, split_operands, verb_parser
 from swarm.units import printable
 
 _SHOWN = ("initial_peers", "ticket", "name", "data", "device", "max_memory", "max_upload", "hours", "home")

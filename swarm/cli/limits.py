@@ -12,8 +12,8 @@ import argparse
 from collections.abc import Sequence
 
 from swarm.host.program import CommandParser, guarded
-from swarm.session.control_socket import ask_peer
-from swarm.session.peer_options import LIMITS_HELP
+from swarm.peer.control_socket import ask_peer
+from swarm.peer.peer_options import LIMITS_HELP
 from swarm.units import format_bytes
 
 

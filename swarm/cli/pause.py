@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from swarm.cli.invite import duration_s
 from swarm.cli.stop import FINISH_S
 from swarm.host.program import CommandParser, guarded
-from swarm.session.control_socket import pause_peer
+from swarm.peer.control_socket import pause_peer
 
 
 def main(argv: Sequence[str] | None = None) -> int:

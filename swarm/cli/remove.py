@@ -35,7 +35,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
-    from swarm.session.current_run import current_run
+    from swarm.peer.current_run import current_run
 
     home, config = current_run(options.home, options.run_id)
     remove_from_run(home, config, options.peer, timeout_s=options.join_timeout_s)
@@ -48,7 +48,7 @@ def remove_from_run(home: Home, config: RunConfig, peer: str, *, timeout_s: floa
     from swarm.network.wire.keys import Keypair, friendly_name
     from swarm.participant.access_file import load_access
     from swarm.participant.contributor_book import read_names
-    from swarm.session.run_survey import survey_run
+    from swarm.peer.run_survey import survey_run
 
     keypair = Keypair(home.key_bytes())
     check_owner(config, keypair.peer_id)

@@ -6,7 +6,7 @@ import argparse
 from collections.abc import Sequence
 
 from swarm.host.program import CommandParser, guarded
-from swarm.session.control_socket import ask_peer
+from swarm.peer.control_socket import ask_peer
 
 
 def main(argv: Sequence[str] | None = None) -> int:

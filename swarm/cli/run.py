@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from swarm.config import RunConfig
     from swarm.data.sources.added_text import NewText
     from swarm.observer import Observer
-    from swarm.session.run_survey import RunSurvey
+    from swarm.peer.run_survey import RunSurvey
     from swarm.train.storage.amendment_file import KeptVersion
 
 MAX_AMENDED_TOKENS = 10**15
@@ -75,8 +75,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 def run(options: argparse.Namespace) -> int:
     from swarm.network.wire.keys import Keypair  # imported here, because --help must not wait for torch
     from swarm.participant.text.text_limits import describe_texts
-    from swarm.session.current_run import current_run
-    from swarm.session.run_survey import RunSurvey, is_running, survey_run
+    from swarm.peer.current_run import current_run
+    from swarm.peer.run_survey import RunSurvey, is_running, survey_run
     from swarm.train.storage.amendment_file import load_amendment
 
     home, config = current_run(options.home, options.run_id)

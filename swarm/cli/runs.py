@@ -31,7 +31,7 @@ from swarm.host.program import CommandParser, confirm, guarded, print_stderr, pr
 from swarm.host.saved_run import find_run_id, saved_run, saved_runs, stored_run_ids
 from swarm.host.store.run_store import RunStore
 from swarm.new_run.unused_models import freed_with_run
-from swarm.session.control_socket import NotRunning, ask_peer
+from swarm.peer.control_socket import NotRunning, ask_peer
 from swarm.train.storage.validation_record import change_of, read_validations
 from swarm.ui.journal import json_safe
 from swarm.ui.status import fold_fields, score_fields
@@ -137,8 +137,8 @@ def delete_run(home: Path, run_id: str, *, is_confirmed: bool) -> int:
 def _withdraw(home: Home, run_id: str, agrees: Callable[[str], bool]) -> bool:
     """Return whether the user `agrees`, given a note about other copies. If so, a run of theirs is withdrawn."""
     from swarm.network.wire.keys import Keypair  # imported here, because a list must not wait for torch
-    from swarm.session.group.owner_boards import withdraw_from_group
-    from swarm.session.run_survey import survey_run
+    from swarm.peer.group.owner_boards import withdraw_from_group
+    from swarm.peer.run_survey import survey_run
     from swarm.train.storage.result_file import load_result
 
     try:

@@ -21,11 +21,11 @@ from swarm.errors import ConfigError
 from swarm.host.home import Home
 from swarm.host.program import CommandParser, guarded
 from swarm.host.saved_run import saved_run
-from swarm.session.mdns_choice import with_mdns_choice
-from swarm.session.peer_options import parse_peer_config, peer_command
-from swarm.session.rendezvous_session import is_rendezvous_without_run
-from swarm.session.restart import resume_config
-from swarm.session.service_files import service_notes, service_of
+from swarm.peer.mdns_choice import with_mdns_choice
+from swarm.peer.peer_options import parse_peer_config, peer_command
+from swarm.peer.rendezvous import is_rendezvous_without_run
+from swarm.peer.restart import resume_config
+from swarm.peer.service_files import service_notes, service_of
 from swarm.ui.log_file import LOG_FILE
 
 
@@ -35,7 +35,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
-    from swarm.session.group.following import check_follow_options, load_following  # slow for --help
+    from swarm.peer.group.following import check_follow_options, load_following  # slow for --help
 
     config = parse_peer_config(options.options, os.environ)
     folder = Path(config.home).expanduser().absolute()

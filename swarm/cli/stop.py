@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from swarm.errors import SwarmError
 from swarm.host.program import CommandParser, guarded
-from swarm.session.control_socket import NotRunning, ask_peer
+from swarm.peer.control_socket import NotRunning, ask_peer
 
 FINISH_S = 300.0
 
@@ -19,7 +19,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
-    from swarm.session.group.following import FOLLOWING_FILE  # slow for --help
+    from swarm.peer.group.following import FOLLOWING_FILE  # slow for --help
 
     status = ask_peer(options.home, "finish")
     then = "swarm status shows the result" if status.get("complete") else "swarm start resumes from here"

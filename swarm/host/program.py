@@ -109,7 +109,7 @@ def confirm(question: str, *, default: bool = False) -> bool:
 
 def command_name(command: str) -> str:
     """`python -m swarm.chat` if the program was started that way, otherwise `swarm chat`."""
-    started = getattr(sys.modules["__main__"].__dict__.get("__spec__"), "name", "")
+    started = getattr(sys.modules["__main__"].__dict__.get("__spec__"), "name", "").removesuffix(".__main__")
     return f"python -m {started}" if started == f"swarm.{command}" else f"swarm {command}"
 
 

@@ -18,10 +18,10 @@ from collections.abc import Callable, Sequence
 from multiprocessing import get_context
 from multiprocessing.connection import Connection
 
-from swarm.session.restart import PRELOADED_MODULES
+from swarm.peer.restart import PRELOADED_MODULES
 
 _TINY_MODEL_MODULES = ["transformers.models.auto.modeling_auto", "transformers.models.gptj.modeling_gptj"]
-LOADED = ["swarm.peer", *PRELOADED_MODULES, *_TINY_MODEL_MODULES]
+LOADED = ["swarm.peer.process", *PRELOADED_MODULES, *_TINY_MODEL_MODULES]
 
 _context = get_context("forkserver")
 _context.set_forkserver_preload(LOADED)

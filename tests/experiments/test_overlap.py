@@ -14,7 +14,7 @@ from experiments.links import overlap
 
 from swarm.data.base.batch import Batch
 from swarm.errors import ConfigError
-from swarm.session.local_swarm import ALL_FILES
+from swarm.peer.local_swarm import ALL_FILES
 
 
 def told(*steps: tuple[float, int, int]) -> list[dict[str, Any]]:

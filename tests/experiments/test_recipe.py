@@ -20,7 +20,7 @@ from swarm.config import run_from_dict
 from swarm.errors import SwarmError
 from swarm.host.presets import preset_path
 from swarm.inference.opened_model import open_model
-from swarm.session.local_swarm import LocalPeer, environment
+from swarm.peer.local_swarm import LocalPeer, environment
 from swarm.train.holding import held_model
 
 

@@ -9,7 +9,7 @@ import os
 import subprocess
 import time
 
-from swarm.session.local_swarm import ALL_FILES, LocalSwarm
+from swarm.peer.local_swarm import ALL_FILES, LocalSwarm
 from swarm.testing.forked import Forked, peer
 from tests.swarm.support import write_run
 

@@ -12,7 +12,7 @@ import pytest
 
 from swarm.cli import invite
 from swarm.cli import run as run_command
-from swarm.session.local_swarm import LocalSwarm, environment
+from swarm.peer.local_swarm import LocalSwarm, environment
 from swarm.testing.forked import Forked, peer
 from tests.lab import lab_support
 from tests.lab.homes import enter

@@ -6,7 +6,7 @@ import time
 import pytest
 
 from swarm.cli import run as run_command
-from swarm.session.local_swarm import ALL_FILES, LocalSwarm, agree
+from swarm.peer.local_swarm import ALL_FILES, LocalSwarm, agree
 from swarm.testing.forked import Forked, peer
 from tests.lab import lab_support as support
 from tests.lab.homes import enter

@@ -16,7 +16,7 @@ from swarm.config import SPOKEN_FORMATS, PeerConfig
 from swarm.events import Bus, Event
 from swarm.host.home import Home
 from swarm.participant.participant import Participant
-from swarm.session.local_swarm import ALL_FILES, LocalPeer, LocalSwarm
+from swarm.peer.local_swarm import ALL_FILES, LocalPeer, LocalSwarm
 from swarm.testing.forked import Forked, peer
 
 TEXT = "The quick brown fox jumps over the lazy dog, and the dog does not mind at all. "

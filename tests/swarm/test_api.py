@@ -14,8 +14,8 @@ from transformers import AutoModelForCausalLM
 import swarm
 from swarm.errors import NobodyAnswers
 from swarm.events import Left, Round
-from swarm.session.control_socket import NotRunning
-from swarm.session.peer_options import EXAMPLE_PEER
+from swarm.peer.control_socket import NotRunning
+from swarm.peer.peer_options import EXAMPLE_PEER
 from tests.unit.inference.support import adapted
 
 ROWS = [{"prompt": f"{number}?", "completion": f"It is {number + 1}."} for number in range(400)]

@@ -31,7 +31,7 @@ SHARED_SEEDS = [seed for seed in SEEDS if draw(seed).freezing != "at first"][:10
 
 def train_in_rounds(loops, until):
     """These loops are so fast that they would end before their first round."""
-    nodes = [loop.optimizer._session.peer for loop in loops]
+    nodes = [loop.optimizer._peer.participant for loop in loops]
     for step in until:
         before = max(node.swarm_tokens() for node in nodes)
         for loop in loops:
@@ -62,7 +62,7 @@ def test_two_peers_end_with_equal_models(seed, folder):
                 owner.train(2 * STEPS)
             waiting.result()
     assert first.position == STEPS and first.digest == second.digest
-    assert len(first._session.peer.rounds.states()[0].credit) == 2
+    assert len(first._peer.participant.rounds.states()[0].credit) == 2
     torch.testing.assert_close(owner.layers.state_dict(), friend.layers.state_dict(), rtol=0, atol=0)
     assert owner.loss() < untrained / 2
 

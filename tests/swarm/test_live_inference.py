@@ -13,8 +13,8 @@ import pytest
 from swarm.cli import chat, evaluate, export
 from swarm.evaluation.held_out_evaluation import held_out_report
 from swarm.inference.local_model import LocalModel
+from swarm.peer.local_swarm import ALL_FILES
 from swarm.pipeline import inference_client
-from swarm.session.local_swarm import ALL_FILES
 from tests.swarm.support import GPTJ, InProcessPeer, peers_in_process, wait_until, write_run
 from tests.unit.inference.support import greedy_text
 

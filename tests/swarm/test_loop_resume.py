@@ -63,7 +63,7 @@ def test_weights_that_early_stopping_has_loaded_stay(folder):
     best, loop = Loop().train(10), Loop()
     with loop.wrap(folder) as optimizer:
         loop.train(20)
-        node = optimizer._session.peer
+        node = optimizer._peer.participant
         node.wait_while(lambda: not node.swarm_tokens())
         loop.model.load_state_dict(best.model.state_dict())
     assert_same_weights(loop.model, best.model)
@@ -102,7 +102,7 @@ def test_a_trainer_continues_from_a_checkpoint_without_swarm(folder):
 
     plain, callback = train(), swarm.TrainerCallback(home=folder / "home", listen=LOOPBACK)
     assert_same_weights(train(callback, checkpoint=str(folder / "out" / "checkpoint-30")), plain)
-    assert callback._session.position == STEPS
+    assert callback._peer.position == STEPS
 
 
 def test_lightning_resumes_with_a_scheduler_and_may_step_past_the_end(folder):

@@ -18,7 +18,7 @@ import swarm
 from swarm.cli import command_module
 from swarm.errors import ConfigError
 from swarm.host.home import Home
-from swarm.session.control_socket import ask_peer
+from swarm.peer.control_socket import ask_peer
 from tests.conftest import daemons
 from tests.swarm.support import GPTJ, wait_until
 
@@ -142,7 +142,7 @@ def test_a_script_keeps_the_computer_awake_and_its_forks_do_not_keep_the_daemon(
     worker = multiprocessing.get_context("fork").Process(target=time.sleep, args=(300,), daemon=True)
     with Script(folder).optimizer as optimizer:
         assert "stay awake" in [thread.name for thread in threading.enumerate()]
-        watchdog = optimizer._session.peer.network._daemon._process
+        watchdog = optimizer._peer.participant.network._daemon._process
         worker.start()
     worker.kill()
     worker.join()

@@ -11,9 +11,9 @@ from swarm.errors import NobodyAnswers, PeerRefused
 from swarm.inference.global_weights import from_home
 from swarm.network.access.tickets import Ticket, encode
 from swarm.participant.result.delivery import DeliveryServer
-from swarm.session.control_socket import ControlSocket
-from swarm.session.group.owned_group import OwnedGroup
-from swarm.session.taking_turns import deposit_work
+from swarm.peer.control_socket import ControlSocket
+from swarm.peer.group.owned_group import OwnedGroup
+from swarm.peer.taking_turns import deposit_work
 from tests.swarm.test_taking_turns import friends, train, warnings, write_private_run  # noqa: F401
 
 pytestmark = pytest.mark.ci

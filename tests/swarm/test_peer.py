@@ -22,8 +22,8 @@ import pytest
 
 from swarm.host.home import Home
 from swarm.network.wire.keys import Keypair
-from swarm.session import peer_options
-from swarm.session.local_swarm import LocalPeer, LocalSwarm, finish_with_parent
+from swarm.peer import peer_options
+from swarm.peer.local_swarm import LocalPeer, LocalSwarm, finish_with_parent
 from tests.swarm.support import QUICK, RunPeer, Swarm, own_ports, write_run
 
 START_S = 60.0
@@ -197,7 +197,9 @@ def test_peer_life_cycle_from_first_start_to_sigkill(folder: Path) -> None:
             swarm.wait_for(lambda: False, timeout_s=0.0, what="nothing")
         told = str(failed.value)
         mains = told.count("in _run_module_as_main\n")  # a signal may come to a thread of C++: none is "current" then
-        assert mains == 2 and "swarm/peer.py" in told, f"where every thread of each peer is, the main one last: {told}"
+        assert mains == 2 and "swarm/peer/__init__.py" in told, (
+            f"where every thread of each peer is, the main one last: {told}"
+        )
 
         traces = [Traces(peer) for peer in again]
         again[0].process.kill()

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from swarm.averaging.catch_up import state_sync
-from swarm.session.local_swarm import LocalPeer
+from swarm.peer.local_swarm import LocalPeer
 from tests.seeds import slow
 from tests.swarm.support import QUICK, InProcessPeer, Swarm, peers_in_process, wait_until, write_run
 

@@ -7,7 +7,7 @@ import yaml
 
 from swarm.cli import export
 from swarm.config import SPOKEN_FORMATS
-from swarm.session.local_swarm import LocalSwarm
+from swarm.peer.local_swarm import LocalSwarm
 from tests.unit.post_training.support import LLAMA, write_rows
 
 WAIT_S = 200

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from swarm.network.wire.records import Tip
-from swarm.session.local_swarm import LocalPeer, LocalSwarm
+from swarm.peer.local_swarm import LocalPeer, LocalSwarm
 from swarm.train.storage import state_file
 from tests.swarm.support import GPTJ, Swarm, write_run
 from tests.swarm.test_faults import Watch, assert_gone, kill, rounds_go_on

@@ -14,7 +14,7 @@ from swarm.config import PeerConfig, load_run
 from swarm.errors import SwarmError
 from swarm.host.memory import PROGRAM_BYTES
 from swarm.model.model_builder import embed_local_config
-from swarm.session.local_swarm import LocalPeer
+from swarm.peer.local_swarm import LocalPeer
 from swarm.train.holding.planner import plan_holding
 from tests.swarm.support import Swarm
 from tests.swarm.test_faults import Watch, assert_gone, kill

@@ -15,7 +15,7 @@ from swarm.network.mailbox.client import MailboxClient
 from swarm.network.mailbox.store import MailboxStore
 from swarm.participant.invitation import invite_line
 from swarm.participant.mailbox import base_files, run_mailbox
-from swarm.session.taking_turns import deposit_work, reason_to_rejoin
+from swarm.peer.taking_turns import deposit_work, reason_to_rejoin
 from tests.swarm.network_support import LOOPBACK, Nets
 from tests.swarm.support import QUICK, Swarm, peers_in_process, wait_until, write_run
 from tests.unit.inference.support import adapted

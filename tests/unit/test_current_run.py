@@ -10,8 +10,8 @@ from swarm.events import Check
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.network.wire.keys import Keypair
-from swarm.session import current_run
-from swarm.session.control_socket import ControlSocket, NotRunning
+from swarm.peer import current_run
+from swarm.peer.control_socket import ControlSocket, NotRunning
 from swarm.ui.dashboard import Dashboard
 from swarm.ui.journal import Journal
 from tests.unit.inference.support import make_weights

@@ -21,13 +21,13 @@ from swarm.network.group.board import MAX_GROUPS, ONLINE_S, Board
 from swarm.network.group.board_client import fetch_letter, outgoing_endpoint, post_letters
 from swarm.network.group.letters import GROUP_ID, Letter, open_letter, seal_letter, ticket_digest, write_card
 from swarm.network.wire.keys import Keypair
-from swarm.session import restart
-from swarm.session.group import follower
-from swarm.session.group.announcer import Announcer
-from swarm.session.group.following import Consent, load_following, peer_environment
-from swarm.session.group.letter_poller import LetterPoller
-from swarm.session.group.owned_group import OwnedGroup, Roster, refusal_of, with_group_rendezvous
-from swarm.session.verbs import line_arguments
+from swarm.peer import restart
+from swarm.peer.group import follower
+from swarm.peer.group.announcer import Announcer
+from swarm.peer.group.following import Consent, load_following, peer_environment
+from swarm.peer.group.letter_poller import LetterPoller
+from swarm.peer.group.owned_group import OwnedGroup, Roster, refusal_of, with_group_rendezvous
+from swarm.peer.verbs import line_arguments
 from tests.swarm.network_support import LOOPBACK
 from tests.unit.test_invitation_word import WORD
 from tests.unit.test_invite import make_home
@@ -201,7 +201,7 @@ def test_a_member_has_neither_torch_nor_the_hub_login(tmp_path):
     assert peer_environment(environ, Consent(use_hub_login=True)).keys() == {"HF_HOME", "HF_TOKEN"}
     program = (
         "import sys, swarm.cli.join as join; from swarm.network.transport.without_torch import skip_hivemind_init; "
-        "join.is_for_group(['x']); skip_hivemind_init(); import swarm.session.group.follower, huggingface_hub; "
+        "join.is_for_group(['x']); skip_hivemind_init(); import swarm.peer.group.follower, huggingface_hub; "
         "print('torch' in sys.modules, huggingface_hub.get_token())"
     )
     environ = peer_environment(environ, Consent())

@@ -17,7 +17,7 @@ from swarm.network.access.invitation_word import Invitation, decode_invitation, 
 from swarm.network.access.tickets import Ticket, decode, encode
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.maddr import through
-from swarm.session.verbs import line_arguments
+from swarm.peer.verbs import line_arguments
 from tests.join_support import join_config
 from tests.swarm.support import wait_until
 from tests.unit.test_invite import ADDRESS, make_home

@@ -11,7 +11,7 @@ from swarm.host import installation
 from swarm.network.nat import first_contact
 from swarm.network.wire import interfaces
 from swarm.network.wire.maddr import join_command, who_can_join
-from swarm.session.peer_options import EXAMPLE_PEER, parse_peer_config
+from swarm.peer.peer_options import EXAMPLE_PEER, parse_peer_config
 
 A, B = (f"/{host}/tcp/31337{EXAMPLE_PEER}" for host in ("ip4/203.0.113.7", "ip6/2001:db8::5"))
 

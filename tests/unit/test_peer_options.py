@@ -14,9 +14,9 @@ from swarm.config import PeerConfig, RunConfig
 from swarm.config.data import COLUMN_PARTS
 from swarm.config.peer import OPTIONS
 from swarm.errors import ConfigError
-from swarm.session import peer_options
-from swarm.session.peer_options import EXAMPLE_PEER, parse_peer_config
-from swarm.session.run_settings import RUN_KEYS
+from swarm.peer import peer_options
+from swarm.peer.peer_options import EXAMPLE_PEER, parse_peer_config
+from swarm.peer.run_settings import RUN_KEYS
 
 GOOD = f"/ip4/203.0.113.7/tcp/31337{EXAMPLE_PEER}"
 OTHER = f"/dns4/peer.example.org/tcp/31338{EXAMPLE_PEER}"
@@ -378,7 +378,7 @@ def test_help_names_the_two_ways_and_exits_0(capsys):
 
 def test_help_imports_nothing_heavy():
     program = (
-        "import sys\nfrom swarm.session.peer_options import parse_peer_config\n"
+        "import sys\nfrom swarm.peer.peer_options import parse_peer_config\n"
         "try:\n    parse_peer_config(['--help'], {})\nexcept SystemExit as left:\n    assert left.code == 0\n"
         "print('\\n'.join(sys.modules), file=sys.stderr)\n"
     )

@@ -13,7 +13,7 @@ import pytest
 
 from swarm.config import PeerConfig
 from swarm.errors import ConfigError
-from swarm.session import restart
+from swarm.peer import restart
 from swarm.testing.forked import Forked
 
 END_S = 60

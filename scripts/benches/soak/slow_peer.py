@@ -9,7 +9,7 @@ import time
 from typing import Any
 
 from swarm import peer
-from swarm.session import peer_options, peer_session, restart
+from swarm.peer import peer_options, process, restart
 
 MODULE = "benches.soak.slow_peer"
 STEP_VARIABLE = "SOAK_STEP_S"
@@ -25,8 +25,8 @@ def main() -> int:
         module: Any = sys.modules[restart.PRELOADED_MODULES[0]]
         module.Participant = functools.partial(module.Participant, on_step=lambda loss, tokens: time.sleep(step_s))
 
-    session: Any = peer_session
-    session.load_libraries = load_and_slow_down
+    patched: Any = process
+    patched.load_libraries = load_and_slow_down
     options: Any = peer_options  # a pause replaces the process by this command
     options.peer_command = lambda config: [MODULE if word == "swarm.peer" else word for word in peer_command(config)]
     return peer.main()

@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 from benches.systems.system import THREADS, Setup, run_file
-from swarm.session.local_swarm import ALL_FILES
+from swarm.peer.local_swarm import ALL_FILES
 
 PORT = 31337
 """The first port; the peers of a loopback swarm share one address and count up from it"""

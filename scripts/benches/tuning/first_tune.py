@@ -28,7 +28,7 @@ from benches import table as tables
 from benches.commands import outcome, output_of, say
 from benches.public_tasks import TASKS, Pair, bash_pairs, grimm_text, score_tokens, task_folder
 from swarm.model.compute.segment_attention import IGNORED
-from swarm.session.local_swarm import LocalSwarm
+from swarm.peer.local_swarm import LocalSwarm
 
 NAME = "first-tune"
 HELP = "README's fine-tune on public data with real peers, beside PEFT: held-out loss and processor time"

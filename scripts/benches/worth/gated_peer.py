@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 
 from swarm.host.program import quiet_libraries
-from swarm.session.restart import load_libraries
+from swarm.peer.restart import load_libraries
 
 
 def wait_before_training(gate: Path) -> None:

@@ -28,7 +28,7 @@ from transformers import AutoTokenizer
 
 from swarm.averaging.state.outer_step import learning_rate
 from swarm.config import RunConfig, load_run
-from swarm.session.local_swarm import LocalSwarm
+from swarm.peer.local_swarm import LocalSwarm
 
 COLUMNS = ("before", "swarm", "one process")
 PEOPLE = "Ada Ben Clara Dan Eve Finn Grace Hal Ida Jon Kate Leo Mia Nick Olga Paul".split()

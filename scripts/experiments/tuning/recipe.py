@@ -27,7 +27,7 @@ from experiments.links.traffic import ddp_bytes_per_token, parameters_of
 from swarm.config import RunConfig, canonical_json, load_run
 from swarm.errors import SwarmError
 from swarm.host.presets import preset_path
-from swarm.session.local_swarm import ALL_FILES, LocalPeer, LocalSwarm
+from swarm.peer.local_swarm import ALL_FILES, LocalPeer, LocalSwarm
 from swarm.train.holding import held_model
 from swarm.train.storage import checkpoint
 from swarm.units import format_bytes

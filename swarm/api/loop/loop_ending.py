@@ -10,7 +10,7 @@ from swarm.participant.base import BaseParticipant
 from swarm.participant.result.agreement import Agreement
 from swarm.participant.result.ending import Action, EndingView
 from swarm.participant.result.handover import resumable_result
-from swarm.session.ending_effects import PeerEffects
+from swarm.peer.ending_effects import PeerEffects
 
 
 class LoopEnding(PeerEffects):

@@ -14,7 +14,7 @@ from swarm.events import Activity, Complete, Progress, Validation
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.inference.model_target import model_folder
-from swarm.session.control_socket import ControlSocket
+from swarm.peer.control_socket import ControlSocket
 from swarm.train.storage.validation_record import ValidationRecord, write_validations
 from swarm.ui.journal import Journal
 from tests.unit.host.store_support import write_weights

@@ -7,8 +7,8 @@ import pytest
 from swarm.config import PeerConfig
 from swarm.errors import HomeError
 from swarm.events import Bus
-from swarm.session import run_ending
-from swarm.session.peer_signals import Stop
+from swarm.peer import run_ending
+from swarm.peer.peer_signals import Stop
 
 
 @pytest.fixture(autouse=True)

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Any
 
 from swarm.host.program import HelpFormatter
-from swarm.session.peer_signals import finish_with_parent
+from swarm.peer.peer_signals import finish_with_parent
 from swarm.ui.peer_summary import mean_reported_loss
 
 START_S = 120.0
@@ -159,7 +159,9 @@ class LocalSwarm:
         for peer in asked:
             peer.process.send_signal(signal.SIGUSR1)
         deadline = time.monotonic() + TELL_S
-        while time.monotonic() < deadline and not all("swarm/peer.py" in "".join(peer.stderr) for peer in asked):
+        while time.monotonic() < deadline and not all(
+            "swarm/peer/__init__.py" in "".join(peer.stderr) for peer in asked
+        ):
             time.sleep(0.1)
         time.sleep(1.0 if asked else 0.0)  # the main thread comes last, and a thread of ours has to read it
         return "\n".join(

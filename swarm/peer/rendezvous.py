@@ -16,9 +16,9 @@ from swarm.config import PeerConfig
 from swarm.errors import ConfigError, HomeError, NetworkError
 from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Event, Left, NewAddress, Ready
 from swarm.host.home import Home
-from swarm.session.peer_signals import Interrupted, Stop
-from swarm.session.process_shell import open_log_and_socket
-from swarm.session.steering import Steering
+from swarm.peer.peer_signals import Interrupted, Stop
+from swarm.peer.process_shell import open_log_and_socket
+from swarm.peer.steering import Steering
 from swarm.ui.console import make_ui
 from swarm.ui.status import activity_line
 from swarm.units import format_bytes
@@ -60,15 +60,15 @@ def serve_as_rendezvous(config: PeerConfig, on_ready: Callable[[], object]) -> i
         steering.start()
         screen = make_ui("json" if config.ui == "json" else "plain", sys.stdout, verbose=config.verbose)
         bus.listen(stack.enter_context(contextlib.closing(screen)))
-        session = _RendezvousSession(home, steering, stop, bus.emit)
-        open_log_and_socket(stack, home, bus, session.handle_command)
+        peer = _RendezvousPeer(home, steering, stop, bus.emit)
+        open_log_and_socket(stack, home, bus, peer.handle_command)
         with contextlib.suppress(Interrupted):
-            session.run(on_ready)
+            peer.run(on_ready)
         bus.emit(Left(TOLD_TO_STOP))
     return 0
 
 
-class _RendezvousSession:
+class _RendezvousPeer:
     def __init__(self, home: Home, steering: Steering, stop: Stop, emit: Callable[[Event], None]) -> None:
         self._home, self._steering, self._stop, self._emit = home, steering, stop, emit
         self._activity = Activity("starting")

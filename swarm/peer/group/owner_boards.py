@@ -14,8 +14,8 @@ from swarm.network.group.board import Roll
 from swarm.network.group.board_client import by_peer, outgoing_endpoint, post_letters
 from swarm.network.group.letters import GROUP_ID, Letter, seal_letter
 from swarm.network.wire.keys import Keypair
-from swarm.session.control_socket import NotRunning, ask_peer
-from swarm.session.group.owned_group import OwnedGroup
+from swarm.peer.control_socket import NotRunning, ask_peer
+from swarm.peer.group.owned_group import OwnedGroup
 
 
 async def call_boards(home: Home, letters: Mapping[str, str] | None = None) -> list[Roll]:

@@ -21,7 +21,7 @@ from types import FrameType
 from swarm.config import PeerConfig
 from swarm.errors import ConfigError, NotAdmitted
 from swarm.host.program import import_quickly
-from swarm.session.peer_signals import STOPS, on_stop_signals
+from swarm.peer.peer_signals import STOPS, on_stop_signals
 
 PRELOADED_MODULES = ("swarm.participant.participant", "swarm.evaluation.online.validator")
 """the modules that a peer needs; they import torch, transformers and hivemind"""

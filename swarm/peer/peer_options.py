@@ -24,9 +24,9 @@ from swarm.config.reader import BoundedYaml, load_yaml
 from swarm.errors import ConfigError, did_you_mean
 from swarm.host.pasted import plain_addresses, plain_arguments, plain_word
 from swarm.host.program import command_name, typos
-from swarm.session.option_checks import EXAMPLE_PEER as EXAMPLE_PEER
-from swarm.session.option_checks import PEER_LISTS, check_peer_options
-from swarm.session.run_settings import RUN_KEYS, decided_by_the_swarm, refuse_run_settings
+from swarm.peer.option_checks import EXAMPLE_PEER as EXAMPLE_PEER
+from swarm.peer.option_checks import PEER_LISTS, check_peer_options
+from swarm.peer.run_settings import RUN_KEYS, decided_by_the_swarm, refuse_run_settings
 from swarm.version import VERSION
 
 LIMITS_HELP = {key: (one.value.metavar, one.help) for key, one in OPTIONS.items() if one.group == LIMITS}
@@ -74,7 +74,7 @@ def peer_command(config: PeerConfig) -> list[str]:
 
 
 def _default_role(config: PeerConfig) -> str:
-    from swarm.session.stored_role import resumed_role  # imports asyncio, which --help should not wait for
+    from swarm.peer.stored_role import resumed_role  # imports asyncio, which --help should not wait for
 
     return resumed_role(config)
 

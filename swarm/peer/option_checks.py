@@ -9,7 +9,7 @@ from swarm.config.data import check_encoding
 from swarm.config.peer import MODEL_OPTIONS, OPTIONS, SHARING_OPTIONS
 from swarm.errors import ConfigError
 from swarm.new_run.overrides import given_settings
-from swarm.session.run_settings import ALL_RUN_KEYS, decided_by_the_swarm
+from swarm.peer.run_settings import ALL_RUN_KEYS, decided_by_the_swarm
 from swarm.units import format_bytes, maddr_problem, parse_bytes, parse_rate, printable
 
 EXAMPLE_PEER = "/p2p/12D3KooWDpJ7As7BWAwRMfu1VU2WCqNjvq387JEYKDBj4kx6nXTN"

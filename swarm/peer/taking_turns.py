@@ -1,4 +1,4 @@
-"""What a session does for the mailbox of its run (participant/mailbox/)."""
+"""What a peer does for the mailbox of its run (participant/mailbox/)."""
 
 from __future__ import annotations
 

@@ -30,8 +30,8 @@ from swarm.network.nat.relay_choice import chosen_relay, relay_notice, store_rel
 from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.keys import Keypair, friendly_name
 from swarm.network.wire.relay_address import is_relayed, through_relay
-from swarm.session import restart
-from swarm.session.group.following import (
+from swarm.peer import restart
+from swarm.peer.group.following import (
     Following,
     describe_consent,
     exceeded_limit,
@@ -39,12 +39,12 @@ from swarm.session.group.following import (
     peer_environment,
     save_following,
 )
-from swarm.session.group.letter_poller import LetterPoller
-from swarm.session.mdns_choice import with_mdns_choice
-from swarm.session.peer_options import peer_command
-from swarm.session.peer_signals import Stop
-from swarm.session.process_shell import open_log_and_socket
-from swarm.session.steering import Steering
+from swarm.peer.group.letter_poller import LetterPoller
+from swarm.peer.mdns_choice import with_mdns_choice
+from swarm.peer.peer_options import peer_command
+from swarm.peer.peer_signals import Stop
+from swarm.peer.process_shell import open_log_and_socket
+from swarm.peer.steering import Steering
 from swarm.ui.console import make_ui
 from swarm.ui.status import activity_line
 

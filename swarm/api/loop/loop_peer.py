@@ -34,11 +34,11 @@ from swarm.host.stay_awake import stay_awake
 from swarm.network.access.invitation_word import shortened
 from swarm.participant.invitation import invite_line
 from swarm.participant.result.ending import Action, EndingDriver
-from swarm.session.mdns_choice import with_mdns_choice
-from swarm.session.peer_options import parse_peer_config
-from swarm.session.process_shell import open_log_and_socket
-from swarm.session.taking_turns import deposit_work
-from swarm.session.verbs import line_arguments
+from swarm.peer.mdns_choice import with_mdns_choice
+from swarm.peer.peer_options import parse_peer_config
+from swarm.peer.process_shell import open_log_and_socket
+from swarm.peer.taking_turns import deposit_work
+from swarm.peer.verbs import line_arguments
 from swarm.ui.dashboard import Dashboard
 from swarm.ui.journal import Journal
 from swarm.units import DURATIONS
@@ -54,13 +54,13 @@ VALUES_CHECK_S = 5.0
 MAX_SHOWN_LOSS = 1e6
 """A status has room for losses from 0 to this"""
 
-_OPEN: dict[tuple[int, Path], LoopSession] = {}
-"""By process id and home folder. The workers of a DataLoader are forks, and must not close their parent's session"""
+_OPEN: dict[tuple[int, Path], LoopPeer] = {}
+"""By process id and home folder. The workers of a DataLoader are forks, and must not close their parent's peer"""
 _COMPLETED: set[str] = set()
 """The runs that this process has seen complete. If it trains one again, it means another experiment"""
 
 
-class LoopSession:
+class LoopPeer:
     """One script's part in one run."""
 
     def __init__(
@@ -87,17 +87,17 @@ class LoopSession:
             earlier._refusal = replaced_error()
             earlier.close()
         try:
-            self.peer = self._open(config, draft)
-            self._dashboard.watch(self.peer)
+            self.participant = self._open(config, draft)
+            self._dashboard.watch(self.participant)
             leads = self._reconcile(was_loaded=False)
-            self.seed = None if leads and self.peer.config.new_swarm else self._reseed()
-            if self.peer.is_complete():
-                if self.peer.is_resumed and self.peer.run.run_id in _COMPLETED:
-                    self._refusal = complete_error(self.peer.run.run_id)
+            self.seed = None if leads and self.participant.config.new_swarm else self._reseed()
+            if self.participant.is_complete():
+                if self.participant.is_resumed and self.participant.run.run_id in _COMPLETED:
+                    self._refusal = complete_error(self.participant.run.run_id)
                 self._messages.complete_already()
                 self.finish()
-            elif self.peer.is_resumed and self._group.get(RUN_KEY) != self.peer.run.run_id:
-                self._messages.resumed(self.peer.run.run_id)
+            elif self.participant.is_resumed and self._group.get(RUN_KEY) != self.participant.run.run_id:
+                self._messages.resumed(self.participant.run.run_id)
         except BaseException:
             self.close()
             raise
@@ -110,9 +110,9 @@ class LoopSession:
         self._bus.listen(self._dashboard)
         open_log_and_socket(self._stack, home, self._bus, self._handle_command)
         self._stack.enter_context(stay_awake())
-        peer = LoopParticipant(config, home, self._bus, self._tensors, draft, on_run=self._keep_journal)
-        peer.join()
-        return self._stack.enter_context(contextlib.closing(peer))
+        participant = LoopParticipant(config, home, self._bus, self._tensors, draft, on_run=self._keep_journal)
+        participant.join()
+        return self._stack.enter_context(contextlib.closing(participant))
 
     def _keep_journal(self, folder: Path) -> None:
         journal = Journal(folder, warn=lambda text: self._bus.emit(Warning(text)))
@@ -128,18 +128,20 @@ class LoopSession:
     def _reconcile(self, *, was_loaded: bool) -> bool:
         """Continue from the step of the script's own checkpoint, which is 0 if it has restored none."""
         self._group, step = self._tensors.optimizer.param_groups[0], self._start_step
-        if self._group.get(RUN_KEY) == self.peer.run.run_id:
+        if self._group.get(RUN_KEY) == self.participant.run.run_id:
             step = self._group[STEP_KEY]
         elif step is None and self.schedule is not None:
             step = self.schedule.own_position()
-        leads = self.peer.continue_from(step if step and step < self._steps else 0, was_loaded=was_loaded)
+        leads = self.participant.continue_from(step if step and step < self._steps else 0, was_loaded=was_loaded)
         self._writes = self._tensors.num_writes()
         return leads
 
     def _reseed(self) -> int:
         """Peers that run the same script with the same seed would draw the same batches, and a peer that resumes
         without a checkpoint of its own would repeat its first ones."""
-        seed = int.from_bytes(hashlib.sha256(f"{self.peer.network.peer_id} {self.digest}".encode()).digest()[:4], "big")
+        seed = int.from_bytes(
+            hashlib.sha256(f"{self.participant.network.peer_id} {self.digest}".encode()).digest()[:4], "big"
+        )
         seed |= DRAWN_SEED
         torch.manual_seed(seed)
         np.random.seed(seed)
@@ -148,24 +150,24 @@ class LoopSession:
 
     @property
     def digest(self) -> str:
-        return hashlib.sha256("".join(state.digest for state in self.peer.rounds.states()).encode()).hexdigest()
+        return hashlib.sha256("".join(state.digest for state in self.participant.rounds.states()).encode()).hexdigest()
 
     @property
     def position(self) -> int:
         """How far the swarm is, in this script's `steps`."""
-        rounds = self.peer.rounds
-        with self.peer.locked():
+        rounds = self.participant.rounds
+        with self.participant.locked():
             return min(self._steps, rounds.estimated_tokens() * self._steps // rounds.total_tokens())
 
     def invite(self, uses: int) -> str:
         until = time.time() + 7 * DURATIONS["d"]
-        return shortened(invite_line(self.peer.home, self.peer.run, until=until, uses=uses).command)
+        return shortened(invite_line(self.participant.home, self.participant.run, until=until, uses=uses).command)
 
     def step(self, optimizer_step: Callable[[], T], loss: torch.Tensor | float | None = None) -> T | None:
-        """Call `optimizer_step` unless the session has finished, and finish it if the run is complete."""
+        """Call `optimizer_step` unless the peer has finished, and finish it if the run is complete."""
         if self._refusal is not None:
             raise self._refusal
-        if self.peer.script_weights and not self.is_finished:
+        if self.participant.script_weights and not self.is_finished:
             self._before_first_step()
         if self.schedule is not None:
             self.schedule.move_to(min(self.position, self._steps - 1))
@@ -173,7 +175,7 @@ class LoopSession:
             self._messages.step_after_end()
             return None
         try:
-            with self.peer.stepping():
+            with self.participant.stepping():
                 result = optimizer_step()
             self._after_step(loss)
         except SwarmError as error:
@@ -187,65 +189,67 @@ class LoopSession:
         was_loaded = self._tensors.num_writes() != self._writes
         if was_loaded or self._tensors.optimizer.param_groups[0] is not self._group:
             self._reconcile(was_loaded=was_loaded)
-        self.peer.script_weights.clear()
+        self.participant.script_weights.clear()
 
     def _after_step(self, loss: torch.Tensor | float | None) -> None:
         """Values are not read at each step, since that waits for a GPU. Powers of two cover a loop that ends soon."""
-        peer, now, is_last = self.peer, time.monotonic(), self.peer.awaits_last_round()
-        reads_values = is_last or peer.meter.tokens.bit_count() == 1 or now - self._checked_at >= VALUES_CHECK_S
-        peer.local.check(compare_values=reads_values, is_alone=peer.is_alone)
+        participant, now, is_last = self.participant, time.monotonic(), self.participant.awaits_last_round()
+        reads_values = is_last or participant.meter.tokens.bit_count() == 1 or now - self._checked_at >= VALUES_CHECK_S
+        participant.local.check(compare_values=reads_values, is_alone=participant.is_alone)
         if reads_values:
-            peer.discard_if_diverged()
+            participant.discard_if_diverged()
             self._checked_at = time.monotonic()
         if is_last or now - self._polled_at >= POLL_S:
             self.record_loss(loss)
             self._poll()
-        self._tensors.optimizer.param_groups[0].update({RUN_KEY: peer.run.run_id, STEP_KEY: self.position})
+        self._tensors.optimizer.param_groups[0].update({RUN_KEY: participant.run.run_id, STEP_KEY: self.position})
         self._writes = self._tensors.num_writes()
 
     def record_loss(self, loss: torch.Tensor | float | None) -> None:
         value = loss.item() if isinstance(loss, torch.Tensor) else loss
         if value is not None and 0 <= value <= MAX_SHOWN_LOSS:
-            self.peer.meter.record_loss(value)
+            self.participant.meter.record_loss(value)
 
     def _poll(self) -> None:
-        peer = self.peer
-        peer.wait_while(peer.awaits_last_round)
-        peer.wait_while(self._must_wait, timeout_s=math.inf)
+        participant = self.participant
+        participant.wait_while(participant.awaits_last_round)
+        participant.wait_while(self._must_wait, timeout_s=math.inf)
         self._polled_at = time.monotonic()
-        if self._is_asked_to_stop or peer.leave_reason() is not None:
+        if self._is_asked_to_stop or participant.leave_reason() is not None:
             self.finish()
 
     def _must_wait(self) -> bool:
-        rounds = self.peer.rounds
+        rounds = self.participant.rounds
         return (rounds.awaits_round() or not rounds.may_train()) and not self._is_asked_to_stop
 
     def finish(self, *, wait: bool = False) -> None:
         """Hand over the last steps, leave, and load the swarm's newest weights into the model."""
         if self.is_finished:
             return
-        peer, was_edited = self.peer, self._tensors.num_writes() != self._writes
+        participant, was_edited = self.participant, self._tensors.num_writes() != self._writes
         try:
-            peer.discard_if_diverged()
+            participant.discard_if_diverged()
             if wait:
-                peer.rounds.leaving = True  # its last steps go into a round now
-                peer.wait_while(lambda: peer.others_train() and not self._is_asked_to_stop, timeout_s=math.inf)
-            peer.leave()
-            peer.check_accepted()
-            if not peer.is_complete():
-                deposit_work(peer)
-                self._messages.saved(peer.write_checkpoint())
-            if peer.is_complete() and EndingDriver(LoopEnding(peer, self._messages)).run() is Action.EXIT:
-                peer.take_result()
-            self._bus.emit(Left("the run is complete" if peer.is_complete() else TOLD_TO_STOP))
+                participant.rounds.leaving = True  # its last steps go into a round now
+                participant.wait_while(
+                    lambda: participant.others_train() and not self._is_asked_to_stop, timeout_s=math.inf
+                )
+            participant.leave()
+            participant.check_accepted()
+            if not participant.is_complete():
+                deposit_work(participant)
+                self._messages.saved(participant.write_checkpoint())
+            if participant.is_complete() and EndingDriver(LoopEnding(participant, self._messages)).run() is Action.EXIT:
+                participant.take_result()
+            self._bus.emit(Left("the run is complete" if participant.is_complete() else TOLD_TO_STOP))
         finally:
             self.close()
-        if is_complete := peer.rounds.is_complete():
-            _COMPLETED.add(peer.run.run_id)
-        if is_complete or not (was_edited and peer.is_alone()):  # early stopping may have loaded better weights
-            self._tensors.load(peer.rounds.states())
+        if is_complete := participant.rounds.is_complete():
+            _COMPLETED.add(participant.run.run_id)
+        if is_complete or not (was_edited and participant.is_alone()):  # early stopping may have loaded better weights
+            self._tensors.load(participant.rounds.states())
         if not is_complete:
-            self._messages.left(peer.rounds)
+            self._messages.left(participant.rounds)
 
     def close(self) -> None:
         """Release the home folder and end the network at once, without a last round. Safe to call twice."""
@@ -274,11 +278,11 @@ def peer_config(join: str | None, options: Mapping[str, Any]) -> PeerConfig:
         raise in_python_terms(error) from None
 
 
-def _end_open_sessions() -> None:
-    for (pid, _), session in list(_OPEN.items()):
+def _end_open_peers() -> None:
+    for (pid, _), peer in list(_OPEN.items()):
         if pid == os.getpid():
-            session.end(getattr(sys, "last_value", None))
+            peer.end(getattr(sys, "last_value", None))
 
 
 # `atexit` would be too late: rounds and checkpoints need thread pools, which Python has shut down by then
-threading._register_atexit(_end_open_sessions)  # type: ignore[attr-defined]
+threading._register_atexit(_end_open_peers)  # type: ignore[attr-defined]

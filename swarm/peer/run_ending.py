@@ -16,8 +16,8 @@ from swarm.events import Activity, Bus, Check, Complete, Warning
 from swarm.host.program import start_words
 from swarm.participant.result.ending import Action, EndingView
 from swarm.participant.stage_map import format_stage
-from swarm.session.ending_effects import PeerEffects
-from swarm.session.peer_signals import Interrupted, Stop
+from swarm.peer.ending_effects import PeerEffects
+from swarm.peer.peer_signals import Interrupted, Stop
 from swarm.ui.ending import ending_of, home_option
 
 if TYPE_CHECKING:
@@ -200,7 +200,7 @@ class RunEnding(PeerEffects):
 
     def _notes(self, agreement: Agreement, *, waits: bool) -> list[str]:
         """What the summary says about people who lack the result, or may have a further one."""
-        from swarm.session.run_survey import absent_members  # imports torch
+        from swarm.peer.run_survey import absent_members  # imports torch
 
         if not agreement.owner_lacks_result:
             is_open = agreement.is_owner and agreement.may_be_overtaken

@@ -20,9 +20,9 @@ from swarm.participant.access_file import load_access
 from swarm.participant.contributor_book import read_names
 from swarm.participant.mailbox.owner_mailbox import OwnerMailbox, deputy_of
 from swarm.participant.mailbox.snapshot_files import progress_of
-from swarm.session.control_socket import NotRunning, ask_peer
-from swarm.session.group.announcer import invited_members
-from swarm.session.group.owned_group import OwnedGroup
+from swarm.peer.control_socket import NotRunning, ask_peer
+from swarm.peer.group.announcer import invited_members
+from swarm.peer.group.owned_group import OwnedGroup
 from swarm.units import printable
 
 MAX_NAMED_MEMBERS = 5

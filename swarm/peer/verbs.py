@@ -11,7 +11,7 @@ from swarm.config.peer import OPTIONS
 from swarm.errors import ConfigError
 from swarm.host.pasted import plain_arguments, plain_word
 from swarm.host.program import CommandParser
-from swarm.session.peer_options import add_option, dashed
+from swarm.peer.peer_options import add_option, dashed
 
 _LINE_OPTIONS = ("--initial-peers", "--ticket", "--run-id", "--name")
 """An invitation comes from another person, so it must not choose files, folders or code on this machine."""

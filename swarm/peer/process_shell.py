@@ -7,7 +7,7 @@ from contextlib import ExitStack, closing
 from swarm.errors import HomeError
 from swarm.events import Bus, Warning
 from swarm.host.home import Home
-from swarm.session.control_socket import CommandHandler, ControlSocket
+from swarm.peer.control_socket import CommandHandler, ControlSocket
 from swarm.ui.log_file import LogFile
 
 

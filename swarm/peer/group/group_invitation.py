@@ -11,7 +11,7 @@ from swarm.network.group.letters import MAX_MEMBERS
 from swarm.network.wire.keys import Keypair, friendly_name
 from swarm.network.wire.maddr import located_forwarders
 from swarm.participant.invitation import invitation_maddrs
-from swarm.session.group.owned_group import OwnedGroup
+from swarm.peer.group.owned_group import OwnedGroup
 
 
 def group_invitation(home: Home, *, name: str, until: float, uses: int) -> tuple[Invitation, str]:

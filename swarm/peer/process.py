@@ -1,4 +1,4 @@
-"""A peer's process: `launch` sets it up, and `PeerSession` puts the terminal output, the web page and the control
+"""A peer's process: `launch` sets it up, and `Peer` puts the terminal output, the web page and the control
 socket around the `Participant` that trains.
 
 These are available within a second and during a pause, so nothing here imports torch until training starts.
@@ -32,19 +32,19 @@ from swarm.new_run.early_checks import check_early
 from swarm.new_run.from_model import write_run_file
 from swarm.new_run.moved_text import run_of_moved_text
 from swarm.participant.result.ending import Action, EndingDriver
-from swarm.session import every_gpu, peer_options, restart
-from swarm.session.joining import join_swarm, watch_first_contact
-from swarm.session.kept_invitation import with_kept_invitation
-from swarm.session.mdns_choice import with_mdns_choice
-from swarm.session.peer_signals import STOPS, Interrupted, Stop
-from swarm.session.process_shell import open_log_and_socket
-from swarm.session.rendezvous_session import is_rendezvous_without_run, serve_as_rendezvous
-from swarm.session.restart import FOLLOWING_VARIABLE, PAUSED, STOPPED_BY_USER, load_libraries
-from swarm.session.run_ending import RunEnding, save_last_checkpoint, text_timeout_s
-from swarm.session.shutdown_deadline import run_or_exit
-from swarm.session.steering import Steering
-from swarm.session.stored_role import store_role
-from swarm.session.taking_turns import deposit_work, reason_to_rejoin
+from swarm.peer import every_gpu, peer_options, restart
+from swarm.peer.joining import join_swarm, watch_first_contact
+from swarm.peer.kept_invitation import with_kept_invitation
+from swarm.peer.mdns_choice import with_mdns_choice
+from swarm.peer.peer_signals import STOPS, Interrupted, Stop
+from swarm.peer.process_shell import open_log_and_socket
+from swarm.peer.rendezvous import is_rendezvous_without_run, serve_as_rendezvous
+from swarm.peer.restart import FOLLOWING_VARIABLE, PAUSED, STOPPED_BY_USER, load_libraries
+from swarm.peer.run_ending import RunEnding, save_last_checkpoint, text_timeout_s
+from swarm.peer.shutdown_deadline import run_or_exit
+from swarm.peer.steering import Steering
+from swarm.peer.stored_role import store_role
+from swarm.peer.taking_turns import deposit_work, reason_to_rejoin
 from swarm.ui.console import ViewThread, make_ui
 from swarm.ui.dashboard import Dashboard
 from swarm.ui.journal import Journal, json_line
@@ -133,18 +133,18 @@ def run(config: PeerConfig, on_ready: Callable[[], object] = lambda: None) -> in
     SwarmError."""
     if is_rendezvous_without_run(config):
         return serve_as_rendezvous(config, on_ready)
-    with PeerSession(config) as session:
-        return session.take_part(on_ready)
+    with Peer(config) as peer:
+        return peer.take_part(on_ready)
 
 
-class PeerSession:
+class Peer:
     """Runs one peer. It is a context manager, and must be used on the main thread."""
 
     def __init__(self, config: PeerConfig) -> None:
         """Raises SwarmError if the home folder or the page's port cannot be used."""
         self._config, self._bus, self._dashboard = config, Bus(), Dashboard()
         self._stop = Stop(echo_s=ECHO_S if config.restart else 0.0)
-        self._peer: Participant | None = None
+        self._participant: Participant | None = None
         """set once the peer has joined"""
         self._page: Page | None = None
         self._stop.install()
@@ -156,7 +156,7 @@ class PeerSession:
             self._stack.close()
             raise
 
-    def __enter__(self) -> PeerSession:
+    def __enter__(self) -> Peer:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
@@ -189,22 +189,24 @@ class PeerSession:
                 bus.emit(Check("phone", page.phone_url() or "this machine has no local network address", 0.0))
 
     def _show_download(self, text: str) -> None:
-        if self._peer is None:
+        if self._participant is None:
             self._bus.emit(Activity("waiting", f"for the download of {text}") if text else Activity("starting"))
         elif text:  # a peer that has joined keeps training while it downloads further layers
             self._bus.emit(Check("download", text, 0.0))
 
     def _handle_command(self, request: dict[str, Any]) -> dict[str, Any]:
         """Execute a command of the user, on any thread, and return the status. Raises SwarmError."""
-        steering, peer = self._steering, self._peer
-        steering.execute(request, finish=self._stop.ask, checkpoint=peer.write_checkpoint if peer else lambda: None)
+        steering, participant = self._steering, self._participant
+        steering.execute(
+            request, finish=self._stop.ask, checkpoint=participant.write_checkpoint if participant else lambda: None
+        )
         return {
             **self._dashboard.document(),
             "lines": self._dashboard.lines(),
             "pid": os.getpid(),
             "pause": steering.pause_reason(),
             "limits": steering.limits(),
-            **(peer.diagnostics() if peer else {}),
+            **(participant.diagnostics() if participant else {}),
         }
 
     def take_part(self, on_ready: Callable[[], object]) -> int:
@@ -214,12 +216,12 @@ class PeerSession:
             try:
                 with self._stop.at_once():
                     self._wait_until_free()
-                    self._peer = self._join(stack)
+                    self._participant = self._join(stack)
             except (Interrupted, Exception):  # a library that is interrupted while it loads raises errors of its own
                 if not self._stop.asked:
                     raise
-            if self._peer is not None and not self._stop.asked:
-                reason, code = self._train(self._peer, on_ready)
+            if self._participant is not None and not self._stop.asked:
+                reason, code = self._train(self._participant, on_ready)
         self._bus.emit(Left(reason))
         if self._stop.asked:
             return STOPPED_BY_USER if FOLLOWING_VARIABLE in os.environ else 0
@@ -241,26 +243,29 @@ class PeerSession:
             self._bus.emit(Activity("starting"))
 
     def _join(self, stack: contextlib.ExitStack) -> Participant:
-        from swarm.session.group.owned_group import with_group_rendezvous  # pydantic would delay the first output
+        from swarm.peer.group.owned_group import with_group_rendezvous  # pydantic would delay the first output
 
         config, bus = with_mdns_choice(with_group_rendezvous(self._steering.config)), self._bus
         with watch_first_contact(config, bus):
             load_libraries()
             if config.model is not None:
                 config = write_run_file(config, self._home, bus.emit)
-            peer = join_swarm(config, self._home, bus, on_run=self._begin_records)
-            stack.callback(self._shut_down, peer, peer.close)
-        from swarm.session.group.announcer import announcing  # imports torch
+            participant = join_swarm(config, self._home, bus, on_run=self._begin_records)
+            stack.callback(self._shut_down, participant, participant.close)
+        from swarm.peer.group.announcer import announcing  # imports torch
 
-        stack.enter_context(announcing(peer, config, bus.emit))
-        self._dashboard.recall_validations(peer.entry.folder)
-        self._dashboard.watch(peer)
+        stack.enter_context(announcing(participant, config, bus.emit))
+        self._dashboard.recall_validations(participant.entry.folder)
+        self._dashboard.watch(participant)
         for name in dict.fromkeys(config.report_to):
-            self._report_to(name, peer)
-        return peer
+            self._report_to(name, participant)
+        return participant
 
-    def _report_to(self, name: str, peer: Participant) -> None:
-        bus, tracker = self._bus, open_tracker(name, peer.run, peer.entry.folder, peer.network.peer_id)
+    def _report_to(self, name: str, participant: Participant) -> None:
+        bus, tracker = (
+            self._bus,
+            open_tracker(name, participant.run, participant.entry.folder, participant.network.peer_id),
+        )
         view = TrackerView(name, tracker, warn=lambda text: bus.emit(Warning(text)))
         thread = ViewThread(view, sys.stdout, clock=time.monotonic)
         self._stack.callback(thread.close, TRACKER_CLOSE_S)
@@ -275,69 +280,74 @@ class PeerSession:
         self._stack.callback(journal.close)
         self._bus.listen(journal)
 
-    def _train(self, peer: Participant, on_ready: Callable[[], object]) -> tuple[str, int]:
+    def _train(self, participant: Participant, on_ready: Callable[[], object]) -> tuple[str, int]:
         """Train until the peer leaves. Returns the reason for leaving, and the exit code."""
         from swarm.evaluation.online.score_exchange import ScoreExchange
         from swarm.evaluation.online.shared_scorecard import SharedScorecard
         from swarm.evaluation.online.validator import Validator
         from swarm.new_run.start_notes import start_notes
-        from swarm.session.group.owned_group import OwnedGroup
+        from swarm.peer.group.owned_group import OwnedGroup
 
         if self._config.new_swarm:
             has_group = OwnedGroup(self._home.path).exists()
-            for note in start_notes(self._config, peer.run, self._home, has_group=has_group):
+            for note in start_notes(self._config, participant.run, self._home, has_group=has_group):
                 self._bus.emit(note)
-        scores = SharedScorecard(peer)
-        members = ScoreExchange(peer.entry, peer.network, self._bus)
-        members.start(peer.name, reads_text=peer.plan is None or peer.plan.fragment_span[0] == 0)
-        if peer.is_complete():
-            if peer.config.stay:
-                peer.start_averaging()
-            if peer.handover is None:
-                with contextlib.closing(Validator(peer, scores.evaluator)) as validator:
-                    self._validate_final_weights(peer, validator, members)
-            return self._end_run(peer, scores)
-        peer.start()
+        scores = SharedScorecard(participant)
+        members = ScoreExchange(participant.entry, participant.network, self._bus)
+        members.start(participant.name, reads_text=participant.plan is None or participant.plan.fragment_span[0] == 0)
+        if participant.is_complete():
+            if participant.config.stay:
+                participant.start_averaging()
+            if participant.handover is None:
+                with contextlib.closing(Validator(participant, scores.evaluator)) as validator:
+                    self._validate_final_weights(participant, validator, members)
+            return self._end_run(participant, scores)
+        participant.start()
         reason, pause = None, ""
         validator = Validator(
-            peer, scores.evaluator, should_stop=lambda: self._stop.asked or bool(pause and not reason)
+            participant, scores.evaluator, should_stop=lambda: self._stop.asked or bool(pause and not reason)
         )
         with contextlib.closing(validator):
             on_ready()
             overdue: SwarmError | None = None
             while not (reason or pause or overdue or self._stop.asked):
-                peer.set_limits(self._steering.config)
+                participant.set_limits(self._steering.config)
                 time.sleep(POLL_S)
-                reason, pause = peer.leave_reason(), self._steering.pause_reason() or reason_to_rejoin(peer)
-                overdue = peer.text_balance.overdue(text_timeout_s(self._config)) if peer.text_balance else None
+                reason, pause = (
+                    participant.leave_reason(),
+                    self._steering.pause_reason() or reason_to_rejoin(participant),
+                )
+                overdue = (
+                    participant.text_balance.overdue(text_timeout_s(self._config)) if participant.text_balance else None
+                )
             if self._stop.asked:
                 self._bus.emit(Check("leaving", "finishing the round; Ctrl+C again stops at once", 0.0))
-            self._shut_down(peer, peer.leave)
-            save_last_checkpoint(peer, self._bus, self._stop)
+            self._shut_down(participant, participant.leave)
+            save_last_checkpoint(participant, self._bus, self._stop)
             if reason:
-                reason = peer.leave_reason() or reason  # with the tokens of the last round
-                self._validate_final_weights(peer, validator, members)
-        if peer.is_complete():
-            return self._end_run(peer, scores)
-        deposit_work(peer)
+                reason = participant.leave_reason() or reason  # with the tokens of the last round
+                self._validate_final_weights(participant, validator, members)
+        if participant.is_complete():
+            return self._end_run(participant, scores)
+        deposit_work(participant)
         if overdue is not None:
             raise overdue
         if reason or self._stop.asked:
             return reason or TOLD_TO_STOP, 0
         return f"paused {pause}", PAUSED
 
-    def _validate_final_weights(self, peer: Participant, validator: Validator, members: ScoreExchange) -> None:
+    def _validate_final_weights(self, participant: Participant, validator: Validator, members: ScoreExchange) -> None:
         with contextlib.suppress(Interrupted), self._stop.at_once():
             validator.finish()
-            members.wait_for_final_scores(peer.swarm_tokens() if peer.is_complete() else None)
+            members.wait_for_final_scores(participant.swarm_tokens() if participant.is_complete() else None)
 
-    def _shut_down(self, peer: Participant, step: Callable[[], None]) -> None:
-        run_or_exit(step, save=peer.write_checkpoint, report=lambda error: _report(error, self._config))
+    def _shut_down(self, participant: Participant, step: Callable[[], None]) -> None:
+        run_or_exit(step, save=participant.write_checkpoint, report=lambda error: _report(error, self._config))
 
-    def _end_run(self, peer: Participant, scores: SharedScorecard) -> tuple[str, int]:
-        reason = peer.leave_reason() or TOLD_TO_STOP
+    def _end_run(self, participant: Participant, scores: SharedScorecard) -> tuple[str, int]:
+        reason = participant.leave_reason() or TOLD_TO_STOP
         on_summary = self._page.wait_for_browsers if self._page is not None else lambda: None
-        last = EndingDriver(RunEnding(peer, self._stop, scores, on_summary)).run()
+        last = EndingDriver(RunEnding(participant, self._stop, scores, on_summary)).run()
         if last is Action.REJOIN:
             return "the owner has changed the run", PAUSED
         if last is Action.UNLOAD:

@@ -30,8 +30,8 @@ from swarm.participant.invitation import invite_line
 from swarm.participant.inviting import needs_own_text
 from swarm.participant.participant import Participant
 from swarm.participant.result.delivery import DeliveryServer, collect_earlier_runs
-from swarm.session.group.letter_poller import POLL_S
-from swarm.session.group.owned_group import OwnedGroup, refusal_of
+from swarm.peer.group.letter_poller import POLL_S
+from swarm.peer.group.owned_group import OwnedGroup, refusal_of
 from swarm.units import DURATIONS, printable
 
 ANNOUNCE_S, LAST_POST_S = 2.0, 3.0

@@ -1,4 +1,4 @@
-"""Joins a swarm for a session. On a terminal, a newcomer waits for the people who invited it, however long it takes."""
+"""Joins a swarm for a peer. On a terminal, a newcomer waits for the people who invited it, however long it takes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from swarm.errors import HomeError, NotAdmitted, SwarmError
 from swarm.events import Bus, Warning
 from swarm.host.home import Home
 from swarm.network.nat.first_contact import warn_if_unreachable
-from swarm.session.kept_invitation import forget_invitation, keep_invitation
+from swarm.peer.kept_invitation import forget_invitation, keep_invitation
 
 if TYPE_CHECKING:
     from swarm.participant.participant import Participant

@@ -6,7 +6,7 @@ import time
 from typing import TYPE_CHECKING
 
 from swarm.participant.result.ending import Action, EndingEffects, EndingView
-from swarm.session.taking_turns import deposit_work
+from swarm.peer.taking_turns import deposit_work
 from swarm.units import printable
 
 if TYPE_CHECKING:

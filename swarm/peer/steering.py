@@ -20,7 +20,7 @@ from swarm.config.hours import format_minute, minute_of_day, parse_hours
 from swarm.errors import ConfigError, HomeError
 from swarm.host import sensors
 from swarm.host.home import atomic_write
-from swarm.session.peer_options import LIMITS_HELP, parse_peer_config
+from swarm.peer.peer_options import LIMITS_HELP, parse_peer_config
 
 STEERING_FILE = "steering.json"
 NO_LIMIT = "off"

@@ -9,8 +9,8 @@ import pytest
 from swarm.config import PeerConfig
 from swarm.errors import ConfigError
 from swarm.host import sensors
-from swarm.session import steering
-from swarm.session.steering import COOL_DOWN_S, STEERING_FILE, Steering
+from swarm.peer import steering
+from swarm.peer.steering import COOL_DOWN_S, STEERING_FILE, Steering
 
 
 def test_a_changed_limit_holds_until_the_peer_is_started_with_another(tmp_path):

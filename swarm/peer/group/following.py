@@ -15,8 +15,8 @@ from swarm.host.home import atomic_write
 from swarm.host.store.run_store import RunStore
 from swarm.network.group.letters import Letter
 from swarm.network.wire.records import Maddr, Strict
-from swarm.session.group.owned_group import read_stored
-from swarm.session.peer_options import without_settings
+from swarm.peer.group.owned_group import read_stored
+from swarm.peer.peer_options import without_settings
 from swarm.units import format_bytes
 
 FOLLOWING_FILE = "following.json"

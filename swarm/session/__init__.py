@@ -1,1 +1,0 @@
-"""The peer's process: options, signals, pauses, restarts, and the control socket. Nothing here needs torch."""
