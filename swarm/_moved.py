@@ -64,7 +64,7 @@ _MOVED = {  # (old package, new package): modules
     ("network", "network.wire"): "background_tasks call_rates frames interfaces keys maddr records",
     ("pipeline", "placement"): "placement placement_snapshot stage_transition throughput",
     ("session", "peer"): (
-        "control_socket every_gpu joining kept_invitation local_swarm mdns_choice option_checks peer_options "
+        "every_gpu joining kept_invitation local_swarm mdns_choice option_checks peer_options "
         "peer_signals process_shell restart run_ending run_settings run_survey service_files shutdown_deadline "
         "spoken_code steering taking_turns verbs"
     ),
@@ -92,7 +92,7 @@ _RENAMED = {
     "config_lora": "config.lora",
     "config_peer": "config.peer",
     "config_reader": "config.reader",
-    "control.owner_socket": "peer.control_socket",
+    "control.owner_socket": "host.control_socket",
     "data.copied_text": "data.stream.sample_reader",
     "data.file_patterns": "data.files.local_files",
     "data.file_places": "data.files.file_offsets",
@@ -118,6 +118,7 @@ _RENAMED = {
     "peer_session": "peer.process",
     "pipeline.finished": "pipeline.admission",
     "plan_report": "forecast.report",
+    "session.control_socket": "host.control_socket",
     "session.option_table": "config.peer",
     "session.peer_session": "peer.process",
     "session.rendezvous_session": "peer.rendezvous",

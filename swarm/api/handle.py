@@ -14,11 +14,11 @@ from swarm.api.progress_bar import ProgressBar
 from swarm.api.rows import PathLike
 from swarm.errors import SwarmError
 from swarm.events import Activity, Complete, Event, Ready
+from swarm.host.control_socket import NotRunning, ask_peer, pause_peer
 from swarm.host.home import Home
 from swarm.host.installation import as_invitation
 from swarm.host.program import print_stderr
 from swarm.host.saved_run import saved_run
-from swarm.peer.control_socket import NotRunning, ask_peer, pause_peer
 from swarm.ui.stored_run import stored_status
 from swarm.units import DURATIONS
 

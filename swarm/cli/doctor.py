@@ -19,10 +19,10 @@ import psutil
 
 from swarm.errors import SwarmError, one_line
 from swarm.host import sensors
+from swarm.host.control_socket import ask_peer
 from swarm.host.home import Home
 from swarm.host.program import CommandParser, guarded
 from swarm.network.wire.interfaces import usable_addresses
-from swarm.peer.control_socket import ask_peer
 from swarm.units import format_bytes
 from swarm.version import VERSION
 

@@ -18,11 +18,11 @@ from typing import TYPE_CHECKING
 
 from swarm.cli import remove
 from swarm.errors import ConfigError, NetworkError, SwarmError
+from swarm.host.control_socket import NotRunning, ask_peer
 from swarm.host.home import Home
 from swarm.host.program import CommandParser, add_join_timeout, guarded, print_stderr
 from swarm.host.saved_run import saved_run
 from swarm.network.transport.without_torch import skip_hivemind_init
-from swarm.peer.control_socket import NotRunning, ask_peer
 from swarm.units import printable
 
 if TYPE_CHECKING:

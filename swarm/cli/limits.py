@@ -11,8 +11,8 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
+from swarm.host.control_socket import ask_peer
 from swarm.host.program import CommandParser, guarded
-from swarm.peer.control_socket import ask_peer
 from swarm.peer.peer_options import LIMITS_HELP
 from swarm.units import format_bytes
 

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 
 from swarm.cli.invite import duration_s
 from swarm.cli.stop import FINISH_S
+from swarm.host.control_socket import pause_peer
 from swarm.host.program import CommandParser, guarded
-from swarm.peer.control_socket import pause_peer
 
 
 def main(argv: Sequence[str] | None = None) -> int:

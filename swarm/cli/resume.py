@@ -5,8 +5,8 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
+from swarm.host.control_socket import ask_peer
 from swarm.host.program import CommandParser, guarded
-from swarm.peer.control_socket import ask_peer
 
 
 def main(argv: Sequence[str] | None = None) -> int:

@@ -25,13 +25,13 @@ from swarm.config import RunConfig
 from swarm.config.describe import DERIVED_KEYS, differing_settings, format_setting, model_name
 from swarm.errors import ConfigError, HomeError, SwarmError, one_line
 from swarm.events import Validation
+from swarm.host.control_socket import NotRunning, ask_peer
 from swarm.host.disk_use import folder_bytes
 from swarm.host.home import Home
 from swarm.host.program import CommandParser, confirm, guarded, print_stderr, print_wrapped, start_words
 from swarm.host.saved_run import find_run_id, saved_run, saved_runs, stored_run_ids
 from swarm.host.store.run_store import RunStore
 from swarm.new_run.unused_models import freed_with_run
-from swarm.peer.control_socket import NotRunning, ask_peer
 from swarm.train.storage.validation_record import change_of, read_validations
 from swarm.ui.journal import json_safe
 from swarm.ui.status import fold_fields, score_fields

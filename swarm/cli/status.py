@@ -12,11 +12,11 @@ import shutil
 from collections.abc import Sequence
 from typing import Any
 
+from swarm.host.control_socket import NotRunning, ask_peer
 from swarm.host.first_command import began_with_peer
 from swarm.host.home import Home
 from swarm.host.program import CommandParser, guarded
 from swarm.host.saved_run import saved_run, stored_run_ids
-from swarm.peer.control_socket import NotRunning, ask_peer
 from swarm.ui.status import fold_fields
 from swarm.ui.stored_run import stored_status
 

@@ -7,8 +7,8 @@ import time
 from collections.abc import Sequence
 
 from swarm.errors import SwarmError
+from swarm.host.control_socket import NotRunning, ask_peer
 from swarm.host.program import CommandParser, guarded
-from swarm.peer.control_socket import NotRunning, ask_peer
 
 FINISH_S = 300.0
 

@@ -7,10 +7,10 @@ from pathlib import Path
 
 from swarm.config import RunConfig
 from swarm.errors import SwarmError
+from swarm.host.control_socket import NotRunning, ask_peer
 from swarm.host.home import Home
 from swarm.host.program import print_stderr
 from swarm.host.saved_run import saved_run
-from swarm.peer.control_socket import NotRunning, ask_peer
 
 POLL_S = 0.25
 START_TIMEOUT_S = 600.0

@@ -20,8 +20,8 @@ import psutil
 
 from swarm.config import PeerConfig
 from swarm.errors import ConfigError, SwarmError
+from swarm.host.control_socket import ask_peer
 from swarm.host.sensors import query_gpus
-from swarm.peer.control_socket import ask_peer
 from swarm.peer.peer_options import peer_command, without_settings
 from swarm.peer.peer_signals import finish_with_parent, on_stop_signals
 from swarm.peer.restart import resume_config

@@ -6,8 +6,8 @@ from contextlib import ExitStack, closing
 
 from swarm.errors import HomeError
 from swarm.events import Bus, Warning
+from swarm.host.control_socket import CommandHandler, ControlSocket
 from swarm.host.home import Home
-from swarm.peer.control_socket import CommandHandler, ControlSocket
 from swarm.ui.log_file import LogFile
 
 

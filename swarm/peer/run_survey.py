@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from swarm.averaging.catch_up.tips import attested_tokens
 from swarm.config import RunConfig
 from swarm.errors import SwarmError
+from swarm.host.control_socket import NotRunning, ask_peer
 from swarm.host.home import Home, HomeInUse
 from swarm.host.program import print_stderr
 from swarm.host.store.run_store import RunStore
@@ -20,7 +21,6 @@ from swarm.participant.access_file import load_access
 from swarm.participant.contributor_book import read_names
 from swarm.participant.mailbox.owner_mailbox import OwnerMailbox, deputy_of
 from swarm.participant.mailbox.snapshot_files import progress_of
-from swarm.peer.control_socket import NotRunning, ask_peer
 from swarm.peer.group.announcer import invited_members
 from swarm.peer.group.owned_group import OwnedGroup
 from swarm.units import printable

@@ -14,7 +14,7 @@ from transformers import AutoModelForCausalLM
 import swarm
 from swarm.errors import NobodyAnswers
 from swarm.events import Left, Round
-from swarm.peer.control_socket import NotRunning
+from swarm.host.control_socket import NotRunning
 from swarm.peer.peer_options import EXAMPLE_PEER
 from tests.unit.inference.support import adapted
 

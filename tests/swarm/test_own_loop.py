@@ -17,8 +17,8 @@ from torch import nn
 import swarm
 from swarm.cli import command_module
 from swarm.errors import ConfigError
+from swarm.host.control_socket import ask_peer
 from swarm.host.home import Home
-from swarm.peer.control_socket import ask_peer
 from tests.conftest import daemons
 from tests.swarm.support import GPTJ, wait_until
 

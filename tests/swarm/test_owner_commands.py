@@ -8,10 +8,10 @@ import pytest
 from swarm.cli import remove, runs
 from swarm.cli import run as run_command
 from swarm.errors import NobodyAnswers, PeerRefused
+from swarm.host.control_socket import ControlSocket
 from swarm.inference.global_weights import from_home
 from swarm.network.access.tickets import Ticket, encode
 from swarm.participant.result.delivery import DeliveryServer
-from swarm.peer.control_socket import ControlSocket
 from swarm.peer.group.owned_group import OwnedGroup
 from swarm.peer.taking_turns import deposit_work
 from tests.swarm.test_taking_turns import friends, train, warnings, write_private_run  # noqa: F401

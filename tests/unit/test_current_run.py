@@ -7,11 +7,11 @@ import pytest
 
 from swarm.cli import invite, remove, run
 from swarm.events import Check
+from swarm.host.control_socket import ControlSocket, NotRunning
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.network.wire.keys import Keypair
 from swarm.peer import current_run
-from swarm.peer.control_socket import ControlSocket, NotRunning
 from swarm.ui.dashboard import Dashboard
 from swarm.ui.journal import Journal
 from tests.unit.inference.support import make_weights

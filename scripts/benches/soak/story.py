@@ -11,7 +11,7 @@ from pathlib import Path
 from benches.labpeer import DidNotFinish
 from benches.labrun import LabSwarm
 from swarm.cli.run import main as swarm_run
-from swarm.peer.control_socket import ask_peer
+from swarm.host.control_socket import ask_peer
 
 NUM_PEERS = 4
 OWNER = 0

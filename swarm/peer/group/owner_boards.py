@@ -8,13 +8,13 @@ import time
 from collections.abc import Callable, Mapping
 
 from swarm.errors import BadMessage
+from swarm.host.control_socket import NotRunning, ask_peer
 from swarm.host.home import Home
 from swarm.network.access.tickets import GUEST_S, Ticket, encode
 from swarm.network.group.board import Roll
 from swarm.network.group.board_client import by_peer, outgoing_endpoint, post_letters
 from swarm.network.group.letters import GROUP_ID, Letter, seal_letter
 from swarm.network.wire.keys import Keypair
-from swarm.peer.control_socket import NotRunning, ask_peer
 from swarm.peer.group.owned_group import OwnedGroup
 
 

@@ -11,10 +11,10 @@ import pytest
 from swarm.cli import runs, status
 from swarm.config import DataConfig, LoraConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.events import Activity, Complete, Progress, Validation
+from swarm.host.control_socket import ControlSocket
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.inference.model_target import model_folder
-from swarm.peer.control_socket import ControlSocket
 from swarm.train.storage.validation_record import ValidationRecord, write_validations
 from swarm.ui.journal import Journal
 from tests.unit.host.store_support import write_weights
