@@ -57,7 +57,8 @@ def spans(machine: dict[str, Any]) -> list[list[int]]:
             5,
             "stand by and take turns\n  rounds are then at least 10",
         ),
-        ({"averaging": {"adaptive": True, "seats": 9}}, 9, "5.0 times as fast as one"),
+        ({"averaging": {"adaptive": True, "seats": 9, "long_run": False}}, 9, "5.0 times as fast as one"),
+        ({"averaging": {"seats": 9}}, 9, "7.9 times as fast as one"),
     ],
 )
 def test_plan_reports_how_many_peers_a_run_can_use(
