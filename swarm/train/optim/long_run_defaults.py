@@ -27,7 +27,8 @@ PRETRAINING_TOKENS_PER_PARAMETER = 20
 """A shorter run on trained weights has a lower learning rate, since it could not relearn what a high one destroys"""
 DECAY_PER_RUN = 0.5
 """Learning rate times weight decay times steps, so that the weights decay equally in runs of any length"""
-SHORTEST_ROUND_STEPS = 8
+SHORTEST_ROUND_STEPS = 12
+"""For the same traffic, longer rounds cost less loss than one bit per value does"""
 LONGEST_ROUND_STEPS = 30
 USUAL_ROUNDS = 4000
 OWN_METHOD_KEYS = frozenset(
@@ -89,6 +90,7 @@ def with_long_run_defaults(run: RunConfig, given: Collection[str], *, is_pretrai
         tokens_per_round=round_steps * step,
         bits=2,
         last_bits=2,
+        error_feedback=1.0,
         fine_embeddings=False,
         warm_steps=0,
     )
