@@ -79,6 +79,22 @@ def test_a_dht_whose_calls_have_all_timed_out_gives_no_count_and_recovers(nets, 
     until(lambda: counted() == 2, "one DHT again")
 
 
+def test_a_look_up_that_asked_nobody_has_no_answer_although_a_neighbour_appears(nets, monkeypatch):
+    a = nets.start("a")
+    get = a.dht._node.get
+
+    async def get_and_meet(*arguments, **options):
+        found = await get(*arguments, **options)
+        await asyncio.to_thread(nets.start, "b", initial_peers=a.maddrs)
+        await asyncio.to_thread(until, a.dht._has_neighbours, "a neighbour")
+        return found
+
+    with monkeypatch.context() as patch:
+        patch.setattr(a.dht._node, "get", get_and_meet)
+        assert a.run(a.dht._entries_or_none("key")) is None
+    assert a.run(a.dht._entries_or_none("key")) == {}
+
+
 async def _maddrs(network, peer_id):
     return network.directory.maddrs(peer_id)
 

@@ -222,13 +222,15 @@ class Dht:
         return await self._entries_or_none(key) or {}
 
     async def _entries_or_none(self, key: str) -> dict[str, str] | None:
+        had_neighbours = self._has_neighbours()  # one that calls during the look-up has not been asked
         try:
             found = await wait_for(self._node.get(key, latest=True), CALL_S)
         except Exception as error:
             log.debug("the DHT did not find %s: %s", key, error)
             return None
         if found is None or not isinstance(found.value, dict):
-            return {} if self._has_neighbours() else None  # hivemind returns the same if nobody has answered
+            # hivemind returns the same if nobody has answered
+            return {} if had_neighbours and self._has_neighbours() else None
         key_bytes = DHTID.generate(source=key).to_bytes()
         entries = {}
         for peer_id, entry in found.value.items():
