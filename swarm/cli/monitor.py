@@ -25,6 +25,7 @@ from swarm.participant.stage_map import Blocks, HeldStage, describe_stages, form
 from swarm.ui.count_history import CountHistory
 
 if TYPE_CHECKING:
+    from swarm.network.wire.records import Status
     from swarm.observer import Observer, Seen, SwarmSize
 
 COLUMNS = "{:<16} {:<10} {:>7} {:>7} {:>7} {:>7} {:>6} {:>6}  {}"
@@ -175,12 +176,10 @@ def table(view: dict[str, Any], seen: Sequence[Seen], *, ids: bool = True, block
     credit = {row["peer_id"]: row["tokens"] for row in view["contributors"]}
     for peer in seen[:MAX_PEER_ROWS]:
         status = peer.status
-        role = "standby" if status.stands_by else status.role
-        role = role if peer.alive and not status.leaving else "leaving" if peer.alive else "silent"
         lines.append(
             COLUMNS.format(
                 printable(status.name, max_chars=16),
-                role,
+                _shown_role(status) if peer.alive else "silent",
                 span(status.held(), len(view["fragments"]), blocks),
                 format_count(status.tokens),
                 format_count(credit.get(peer.peer_id, 0)),
@@ -209,6 +208,14 @@ def table(view: dict[str, Any], seen: Sequence[Seen], *, ids: bool = True, block
         row = f"{index:>8}  {fragment['version']:>7}  {fragment['holders']:>7}  {current:>15}  {digest[:16]}  {layers}"
         lines.append(row.rstrip())
     return lines
+
+
+def _shown_role(status: Status) -> str:
+    if status.leaving:
+        return "leaving"
+    if status.collects:
+        return "collector"
+    return "standby" if status.stands_by else status.role
 
 
 def span(held: Iterable[int], num_fragments: int, blocks: Blocks = ()) -> str:

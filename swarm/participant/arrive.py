@@ -99,21 +99,23 @@ def enter_swarm(
     network: Network,
     choice: RunChoice,
     *,
+    collects: bool = False,
     waits: bool = False,
     emit: Callable[[Event], None] = lambda event: None,
 ) -> SwarmEntry:
     """Start networking, ask the swarm for its run if none was chosen, and save the run. `waits`: a newcomer waits for
-    its initial peers without a timeout. Raises SwarmError."""
+    its initial peers without a timeout. `collects`: it keeps the weights without training. Raises SwarmError."""
     run_id = prepare_membership(
         network.membership, home, network.keypair, word=config.ticket, run=choice.run, run_id=config.run_id
     )
     rendezvous, mailbox = named_rendezvous(config, home, choice.run), None
     is_private = can_use_mailbox(choice.run) if choice.run is not None else not network.membership.is_open
-    if run_id and is_private and config.role == "trainer" and (rendezvous or located_forwarders(config.initial_peers)):
+    keeps_weights = collects or config.role == "trainer"
+    if run_id and is_private and keeps_weights and (rendezvous or located_forwarders(config.initial_peers)):
         mailbox = RunMailbox(network, home.run_folder(run_id), emit)
     connection = SwarmConnection(config, home, network, waits=waits, emit=emit, mailbox=mailbox)
     expected = choice.run or run_joined_before(config, home)
-    connection.connect(rendezvous, run=expected, run_id=run_id)
+    connection.connect(rendezvous, run=expected, run_id=run_id, keeps_weights=keeps_weights)
     run = choice.run or (mailbox and mailbox.run) or (None if connection.named_that_answered() else expected)
     run = run or network.run(connection.find_run(run_id))
     folder = save_run(run, home)
@@ -178,7 +180,12 @@ class SwarmConnection:
         return self._needs_peers and not self._network.endpoint.linked_peers()
 
     def connect(
-        self, rendezvous: Sequence[str] = (), *, run: RunConfig | None = None, run_id: str | None = None
+        self,
+        rendezvous: Sequence[str] = (),
+        *,
+        run: RunConfig | None = None,
+        run_id: str | None = None,
+        keeps_weights: bool,
     ) -> None:
         """Start networking. `run`: the one that this peer expects, if any; `run_id`: the one that it looks for. Raises
         JoinError (no peer answers, clock off, identity in use) or NetworkError (port)."""
@@ -194,7 +201,7 @@ class SwarmConnection:
             )
         folder = None if run is None else home.run_folder(run.run_id, make=False)
         is_resumed = folder is not None and RunStore(folder).config.exists()
-        has_state = folder is not None and (config.role != "trainer" or RunStore(folder).has_checkpoints())
+        has_state = folder is not None and (not keeps_weights or RunStore(folder).has_checkpoints())
         known = [maddr for maddrs in self._book.known_peers().values() for maddr in maddrs] if is_resumed else []
         self._initial_maddrs = list(dict.fromkeys([*wanted, *known]))
         self._needs_peers = bool(wanted) and not has_state

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import dataclasses
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
 import torch
 
+from swarm.averaging.averager import Averager
 from swarm.config import PeerConfig
 from swarm.events import Check, Event, Warning
 from swarm.host.home import Home
@@ -17,7 +18,6 @@ from swarm.model.received_base import is_received
 from swarm.network.network import Network
 from swarm.network.wire.records import Status
 from swarm.participant.arrive import SwarmEntry
-from swarm.participant.base import BaseParticipant
 from swarm.participant.first_part import first_part, plan_part, uncontested_plan
 from swarm.participant.layer_exchange import serve_blocks
 from swarm.participant.mover import Mover, MoverContext
@@ -31,6 +31,7 @@ from swarm.train.holding.fragment_tensors import split_fragments
 from swarm.train.holding.held_model import HeldModel, build_held_model, slow_base_note
 from swarm.train.holding.memory_planner import HoldingPlan
 from swarm.train.holding.model_sharing import ModelReceiver
+from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.serving import start_pipeline_service
 from swarm.train.loop.stage import StageTrainer
 from swarm.train.optim.optimizers import OptimizerSet
@@ -134,48 +135,51 @@ class PartBuilder:
     def _say(self, text: str) -> None:
         self._emit(Check("model", text, 0.0))
 
-
-def set_up_stage(
-    peer: BaseParticipant,
-    held: HeldModel,
-    plan: HoldingPlan,
-    text: LazyText,
-    on_step: Callable[[float, int], None],
-    fetch_base: Callable[[Iterable[int]], Awaitable[None]],
-) -> tuple[StageTrainer, Mover]:
-    """`held`: all fragments of the plan, or one of them, with the swarm's newest weights. The caller should not keep
-    it, so that the mover can free fragments. `on_step`: as in `Trainer`. `fetch_base`: as in `MoverContext`."""
-    run, averager, network, emit, mode = peer.run, peer.averager, peer.network, peer.bus.emit, plan.planner.memory_mode
-    assert averager is not None
-    optimizers = OptimizerSet(run, warn=lambda text: emit(Warning(text)), bits=mode.optimizer_bits)
-    fragments = split_fragments(held)
-    for fragment in fragments:
-        optimizers.add(fragment.spec, fragment.parameters)
-    serving = network.run(start_pipeline_service(run, held, optimizers, averager, network, peer.boundary, plan=plan))
-    span = held.fragments[0].index, held.fragments[-1].index + 1
-    trainer = StageTrainer(
-        run, serving, averager, network, stream=text.open() if span[0] == 0 else None, on_step=on_step
-    )
-    context = MoverContext(
-        run,
-        plan.planner,
-        averager,
-        optimizers,
-        serving,
-        trainer,
-        network.directory,
-        text.open_async,
-        fetch_base,
-        emit,
-        peer.blocks,
-    )
-    return trainer, Mover(
-        network.peer_id,
-        context,
-        fragments,
-        serving=span,
-        target=plan.fragment_span,
-        may_move=peer.config.fragment_span is None and not run.averaging.method.is_lockstep,
-        may_read_text=peer.entry.files.problem() is None,
-        has_own_text=run.trusts(network.peer_id) and has_own_text(run, peer.entry.files),
-    )
+    def set_up_stage(
+        self,
+        averager: Averager,
+        boundary: Boundary,
+        held: HeldModel,
+        plan: HoldingPlan,
+        text: LazyText,
+        on_step: Callable[[float, int], None],
+    ) -> tuple[StageTrainer, Mover]:
+        """`held`: all fragments of the plan, or one of them, with the swarm's newest weights. The caller should not
+        keep it, so that the mover can free fragments. `on_step`: as in `Trainer`."""
+        run = self._entry.run
+        network = self._network
+        emit = self._emit
+        optimizers = OptimizerSet(
+            run, warn=lambda text: emit(Warning(text)), bits=plan.planner.memory_mode.optimizer_bits
+        )
+        fragments = split_fragments(held)
+        for fragment in fragments:
+            optimizers.add(fragment.spec, fragment.parameters)
+        serving = network.run(start_pipeline_service(run, held, optimizers, averager, network, boundary, plan=plan))
+        span = held.fragments[0].index, held.fragments[-1].index + 1
+        trainer = StageTrainer(
+            run, serving, averager, network, stream=text.open() if span[0] == 0 else None, on_step=on_step
+        )
+        context = MoverContext(
+            run,
+            plan.planner,
+            averager,
+            optimizers,
+            serving,
+            trainer,
+            network.directory,
+            text.open_async,
+            self.fetch_base,
+            emit,
+            [one.blocks for one in held.all_fragments],
+        )
+        return trainer, Mover(
+            network.peer_id,
+            context,
+            fragments,
+            serving=span,
+            target=plan.fragment_span,
+            may_move=self._config.fragment_span is None and not run.averaging.method.is_lockstep,
+            may_read_text=self._entry.files.problem() is None,
+            has_own_text=run.trusts(network.peer_id) and has_own_text(run, self._entry.files),
+        )

@@ -79,6 +79,8 @@ class BaseParticipant(ABC):
         self._on_run = on_run
         self._waits = waits
         self._phase = PeerPhase.JOINING
+        self.collects = False
+        """Whether this is an owner that trains nothing, even while it joins or only serves a stored result"""
         self.handover: Handover | None = None
         """Set from the phase AGREEING on"""
         self.averager: Averager | None = None
@@ -117,7 +119,13 @@ class BaseParticipant(ABC):
             choice = self._choose_run()
             began = time.monotonic()
             self.entry = enter_swarm(
-                self.config, self.home, self.network, choice, waits=self._waits, emit=self.bus.emit
+                self.config,
+                self.home,
+                self.network,
+                choice,
+                collects=self.collects,
+                waits=self._waits,
+                emit=self.bus.emit,
             )
         except BaseException:
             self.network.stop()
@@ -223,7 +231,9 @@ class BaseParticipant(ABC):
         return Status(
             run_id=self.run.run_id,
             name=self.name,
-            role=self.config.role,
+            # Released peers refuse a new role, and send amendments and results only to trainers.
+            role="trainer" if self.collects else self.config.role,
+            collects=self.collects,
             maddrs=connection.dialable_maddrs()[:MAX_OWN_MADDRS],
             reach=connection.reachability.reach,
             heads=averager.tips() if averager else [],

@@ -1,6 +1,7 @@
 """An owner's peer that trains nothing: it keeps a spare copy of every fragment, and collects the result.
 
-To other peers of any release it is a trainer without fragments, so they send it amendments and results as usual.
+Its status is that of a trainer without fragments, marked `collects`, so peers of any release send it
+amendments and results as usual.
 """
 
 from __future__ import annotations

@@ -33,7 +33,7 @@ from swarm.host.store.run_store import RunStore
 from swarm.model.fragments import find_blocks, fragments_of
 from swarm.model.skeleton import build_skeleton
 from swarm.participant import post_training
-from swarm.participant.assemble import PartBuilder, set_up_stage
+from swarm.participant.assemble import PartBuilder
 from swarm.participant.base import BaseParticipant
 from swarm.participant.collector import Collector, is_needed_owner
 from swarm.participant.peer_text import PeerText
@@ -84,8 +84,6 @@ class Participant(BaseParticipant):
         """`on_step(loss, tokens)` is called on the training thread after each step on this peer's text."""
         super().__init__(config, home, bus, on_run=on_run, waits=waits)
         self.role: Role = Joining()
-        self.collects = False
-        """Whether this is an owner that trains nothing, even while it joins or only serves a stored result"""
         self._training_tasks: list[concurrent.futures.Future[None]] = []
         self._on_step = on_step
         self._all_threads = torch.get_num_threads()
@@ -134,13 +132,12 @@ class Participant(BaseParticipant):
             if self.config.role == "rendezvous" and is_needed_owner(choice.run, self.network.peer_id):
                 stays = self.config.stay or self.config.until_tokens is None  # as every rendezvous peer does
                 self.collects = True
-                # Peers send amendments and results only to those that call themselves trainers.
-                self.config = dataclasses.replace(self.config, role="trainer", stay=stays)
+                self.config = dataclasses.replace(self.config, stay=stays)
         self.role = Joining(choice.plan)
         return choice
 
     def _load(self, choice: RunChoice) -> None:
-        if self.config.role != "trainer":
+        if self.config.role == "rendezvous" and not self.collects:
             self.role = Connecting()
         elif self.run.loop is not None:
             raise own_loop_error(self.run.run_id)
@@ -270,7 +267,10 @@ class Participant(BaseParticipant):
         self._check("training", f'you are "{self.name}"; stop with Ctrl+C (it finishes the round first)', began)
 
     def _prepare_stage(self, role: Ready) -> tuple[Trainer, Training]:
-        trainer, mover = set_up_stage(self, role.held, role.plan, role.stream, self._stepped, role.builder.fetch_base)
+        assert self.averager is not None
+        trainer, mover = role.builder.set_up_stage(
+            self.averager, self.boundary, role.held, role.plan, role.stream, self._stepped
+        )
         return trainer, TrainingStage(role.inputs, role.plan, mover.tensors, role.stream, mover)
 
     def _prepare_whole(self, role: Ready) -> tuple[Trainer, Training]:

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING
 
 from swarm.participant.result.ending import Action, EndingEffects, EndingView
+from swarm.peer.participant_views import ResultHolder
 from swarm.peer.taking_turns import deposit_work
 from swarm.units import printable
-
-if TYPE_CHECKING:
-    from swarm.participant.base import BaseParticipant
 
 EXCHANGE_INTERVAL_S = 0.2
 IDLE_EXCHANGE_INTERVAL_S = 1.0
@@ -19,7 +16,7 @@ IDLE_EXCHANGE_INTERVAL_S = 1.0
 class PeerEffects(EndingEffects):
     """Subclasses add the last checkpoint, scores and messages. Not for the network's thread."""
 
-    def __init__(self, peer: BaseParticipant) -> None:
+    def __init__(self, peer: ResultHolder) -> None:
         self._peer = peer
         self._is_deposited = False
         self._is_serving = False

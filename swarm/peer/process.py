@@ -254,7 +254,7 @@ class Peer:
             stack.callback(self._shut_down, participant, participant.close)
         from swarm.peer.group.announcer import announcing  # imports torch
 
-        stack.enter_context(announcing(participant, config, bus.emit))
+        stack.enter_context(announcing(participant, self._home, config, bus.emit))
         self._dashboard.recall_validations(participant.entry.folder)
         self._dashboard.watch(participant)
         for name in dict.fromkeys(config.report_to):
@@ -299,31 +299,29 @@ class Peer:
             if participant.config.stay:
                 participant.start_averaging()
             if participant.handover is None:
-                with contextlib.closing(Validator(participant, scores.evaluator)) as validator:
+                with Validator(participant, scores.evaluator) as validator:
                     self._validate_final_weights(participant, validator, members)
             return self._end_run(participant, scores)
         participant.start()
-        reason, pause = None, ""
+        reason = None
+        pause = ""
         validator = Validator(
             participant, scores.evaluator, should_stop=lambda: self._stop.asked or bool(pause and not reason)
         )
-        with contextlib.closing(validator):
+        with validator:
             on_ready()
             overdue: SwarmError | None = None
             while not (reason or pause or overdue or self._stop.asked):
                 participant.set_limits(self._steering.config)
                 time.sleep(POLL_S)
-                reason, pause = (
-                    participant.leave_reason(),
-                    self._steering.pause_reason() or reason_to_rejoin(participant),
-                )
-                overdue = (
-                    participant.text_balance.overdue(text_timeout_s(self._config)) if participant.text_balance else None
-                )
+                reason = participant.leave_reason()
+                pause = self._steering.pause_reason() or reason_to_rejoin(participant)
+                if participant.text_balance is not None:
+                    overdue = participant.text_balance.overdue(text_timeout_s(self._config))
             if self._stop.asked:
                 self._bus.emit(Check("leaving", "finishing the round; Ctrl+C again stops at once", 0.0))
             self._shut_down(participant, participant.leave)
-            save_last_checkpoint(participant, self._bus, self._stop)
+            save_last_checkpoint(participant, participant.config, self._bus, self._stop)
             if reason:
                 reason = participant.leave_reason() or reason  # with the tokens of the last round
                 self._validate_final_weights(participant, validator, members)
@@ -347,7 +345,18 @@ class Peer:
     def _end_run(self, participant: Participant, scores: SharedScorecard) -> tuple[str, int]:
         reason = participant.leave_reason() or TOLD_TO_STOP
         on_summary = self._page.wait_for_browsers if self._page is not None else lambda: None
-        last = EndingDriver(RunEnding(participant, self._stop, scores, on_summary)).run()
+        ending = RunEnding(
+            participant,
+            participant.config,
+            self._home,
+            self._bus,
+            self._stop,
+            scores,
+            on_summary,
+            has_model=participant.has_model,
+            blocks=participant.blocks,
+        )
+        last = EndingDriver(ending).run()
         if last is Action.REJOIN:
             return "the owner has changed the run", PAUSED
         if last is Action.UNLOAD:

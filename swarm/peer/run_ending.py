@@ -13,16 +13,17 @@ from typing import TYPE_CHECKING
 from swarm.config import PeerConfig
 from swarm.errors import HomeError
 from swarm.events import Activity, Bus, Check, Complete, Warning
+from swarm.host.home import Home
 from swarm.host.program import start_words
 from swarm.participant.result.ending import Action, EndingView
-from swarm.participant.stage_map import format_stage
+from swarm.participant.stage_map import Blocks, format_stage
 from swarm.peer.ending_effects import PeerEffects
+from swarm.peer.participant_views import ResultHolder, StateHolder
 from swarm.peer.peer_signals import Interrupted, Stop
 from swarm.ui.ending import ending_of, home_option
 
 if TYPE_CHECKING:
     from swarm.evaluation.online.shared_scorecard import SharedScorecard
-    from swarm.participant.participant import Participant
     from swarm.participant.result.agreement import Agreement
     from swarm.train.storage.scorecard import Scorecard
 
@@ -47,7 +48,7 @@ def text_timeout_s(config: PeerConfig) -> float:
     return config.text_timeout_s or (math.inf if _is_patient(config) else SCRIPT_TEXT_TIMEOUT_S)
 
 
-def save_last_checkpoint(peer: Participant, bus: Bus, stop: Stop) -> None:
+def save_last_checkpoint(peer: StateHolder, config: PeerConfig, bus: Bus, stop: Stop) -> None:
     """Wait for disk space rather than give up weights that may exist only in memory. Raises HomeError."""
     give_up_at = math.inf
     shown = ""
@@ -57,7 +58,7 @@ def save_last_checkpoint(peer: Participant, bus: Bus, stop: Stop) -> None:
         if problem != shown:
             shown = problem
             bus.emit(Activity("waiting", f"for disk space: {problem}. Ctrl+C twice gives up the newest weights"))
-        if stop.asked and not is_attended(peer.config):
+        if stop.asked and not is_attended(config):
             give_up_at = min(give_up_at, time.monotonic() + DISK_GRACE_S)
         if time.monotonic() >= give_up_at:
             raise HomeError(
@@ -68,7 +69,7 @@ def save_last_checkpoint(peer: Participant, bus: Bus, stop: Stop) -> None:
         time.sleep(DISK_RETRY_S)
 
 
-def _others_have_same_states(peer: Participant) -> bool:
+def _others_have_same_states(peer: StateHolder) -> bool:
     others = [status for status in peer.network.directory.alive().values() if not status.leaving]
     return all(any(status.tip(index) == tip for status in others) for index, tip in peer.status().held().items())
 
@@ -76,14 +77,25 @@ def _others_have_same_states(peer: Participant) -> bool:
 class RunEnding(PeerEffects):
     """Adds scores, messages and Ctrl+C to the ending of a language model's run. Use it on the main thread."""
 
-    _peer: Participant
-
     def __init__(
-        self, peer: Participant, stop: Stop, scores: SharedScorecard, on_summary: Callable[[], object]
+        self,
+        peer: ResultHolder,
+        config: PeerConfig,
+        home: Home,
+        bus: Bus,
+        stop: Stop,
+        scores: SharedScorecard,
+        on_summary: Callable[[], object],
+        *,
+        has_model: bool,
+        blocks: Blocks,
     ) -> None:
         super().__init__(peer)
-        self._config = peer.config
-        self._bus = peer.bus
+        self._config = config
+        self._home = home
+        self._bus = bus
+        self._has_model = has_model
+        self._blocks = blocks
         self._stop = stop
         self._scores = scores
         self._on_summary = on_summary
@@ -100,7 +112,7 @@ class RunEnding(PeerEffects):
             has_returned=self._has_returned,
             is_patient=_is_patient(self._config),
             stays=self._config.stay,
-            can_unload=self._peer.has_model and handover is not None and handover.can_resume,
+            can_unload=self._has_model and handover is not None and handover.can_resume,
             is_interrupted=self._stop.asked,
         )
 
@@ -110,7 +122,7 @@ class RunEnding(PeerEffects):
             self._report_further(agreement)
         match action:
             case Action.SAVE:
-                save_last_checkpoint(self._peer, self._bus, self._stop)
+                save_last_checkpoint(self._peer, self._config, self._bus, self._stop)
             case Action.FETCH_BASE:
                 self._fetch_base()
             case Action.EXCHANGE | Action.FETCH | Action.SIGN | Action.WAIT if agreement:
@@ -135,7 +147,7 @@ class RunEnding(PeerEffects):
         from swarm.participant.result.whole_base import fetch_whole_base  # imports torch
 
         with contextlib.suppress(Interrupted, HomeError), self._stop.at_once():
-            fetch_whole_base(self._peer)
+            fetch_whole_base(self._peer.entry, self._peer.network, self._home, self._config.spare_disk, self._bus.emit)
 
     def _score(self, agreement: Agreement) -> None:
         if not agreement.is_obsolete and self._scores.begin(agreement.result.best or agreement.result.final):
@@ -185,7 +197,7 @@ class RunEnding(PeerEffects):
         """Anyone can claim a further model in an open run, so its owner decides whether to take it."""
         if agreement.is_owner and not self._has_reported_further and (tokens := agreement.further_tokens):
             self._has_reported_further = True
-            stop = f"{start_words('run')} stop{home_option(self._peer.home)}"
+            stop = f"{start_words('run')} stop{home_option(self._home)}"
             self._bus.emit(
                 Warning(
                     f"another peer reports {tokens:,} tokens, and your result has {agreement.result.tokens:,}. If you"
@@ -195,7 +207,7 @@ class RunEnding(PeerEffects):
 
     def _absent(self, agreement: Agreement) -> str:
         if agreement.is_owner:
-            return f"a peer with {format_stage(agreement.missing_fragments, self._peer.blocks)} of the finished model"
+            return f"a peer with {format_stage(agreement.missing_fragments, self._blocks)} of the finished model"
         return f"{self._name(agreement.owner)} to fetch the finished model"
 
     def _notes(self, agreement: Agreement, *, waits: bool) -> list[str]:
@@ -204,7 +216,7 @@ class RunEnding(PeerEffects):
 
         if not agreement.owner_lacks_result:
             is_open = agreement.is_owner and agreement.may_be_overtaken
-            if is_open and (absent := absent_members(self._peer.home, self._peer.run, list(agreement.offers))):
+            if is_open and (absent := absent_members(self._home, self._peer.run, list(agreement.offers))):
                 fetch = f"To get their model, run `{self._command()} --stay` while their peer is running."
                 return [f"{absent} may have trained further.", fetch]
             return []
@@ -220,17 +232,19 @@ class RunEnding(PeerEffects):
     def _summary(self, notes: list[str], card: Scorecard | None = None) -> Complete:
         from swarm.participant.result.whole_base import missing_base_fragments  # imports torch
 
-        peer, network = self._peer, self._peer.network
+        peer = self._peer
+        network = peer.network
         assert peer.averager is not None
         is_whole = len(peer.averager.held()) == peer.run.fragments
         maddrs = [] if is_whole else [*network.maddrs[:1], *network.rendezvous.own_maddrs(located=True)]
-        tokens, stays = peer.swarm_tokens(), self._config.stay
-        if is_whole and missing_base_fragments(peer):
+        tokens = peer.averager.swarm_tokens()
+        stays = self._config.stay
+        if is_whole and missing_base_fragments(peer.entry):
             notes = [*notes, "This peer lacks a part of the frozen base: export with --adapter or --base FOLDER."]
-        return ending_of(peer.run, peer.home, tokens=tokens, swarm=maddrs, stays=stays, notes=notes, scorecard=card)
+        return ending_of(peer.run, self._home, tokens=tokens, swarm=maddrs, stays=stays, notes=notes, scorecard=card)
 
     def _command(self) -> str:
-        return start_words("peer") + home_option(self._peer.home)
+        return start_words("peer") + home_option(self._home)
 
     def _show(self, activity: Activity) -> None:
         if activity != self._shown:

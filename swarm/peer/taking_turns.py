@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from swarm.participant.base import BaseParticipant
+from swarm.peer.participant_views import StateHolder
 
 
-def reason_to_rejoin(peer: BaseParticipant) -> str:
+def reason_to_rejoin(peer: StateHolder) -> str:
     """Why the peer has to pause and join again; empty if it need not. States are collected only while a peer joins."""
     mailbox, averager = peer.entry.mailbox, peer.averager
     if mailbox is None or averager is None or any(status.held() for status in peer.network.directory.alive().values()):
@@ -21,7 +18,7 @@ def reason_to_rejoin(peer: BaseParticipant) -> str:
     return "to get a newer model from the mailbox" if is_behind else ""
 
 
-def deposit_work(peer: BaseParticipant) -> bool:
+def deposit_work(peer: StateHolder) -> bool:
     """Upload the last checkpoint, unless a peer that stays will do so. Returns whether the mailbox has it."""
     mailbox = peer.entry.mailbox
     if mailbox is None:

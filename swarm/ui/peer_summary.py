@@ -14,6 +14,7 @@ def summarise_peer(status: Status) -> dict[str, Any]:
     return {
         "name": status.name,
         "role": status.role,
+        "collects": status.collects,
         "loss": status.loss,
         "tokens_per_s": round(status.tokens_per_s, 1),
         "leaving": status.leaving,

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import torch
+from swarm.network.keys import Keypair
+from swarm.network.records import Tip
 
 from swarm.averaging.state.contributor_history import Entry
 from swarm.averaging.state.global_state import GlobalState
-from swarm.network.keys import Keypair
-from swarm.network.records import Tip
 from swarm.train.storage import state_file
 from tests.compat.released import run_in
 

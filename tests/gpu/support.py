@@ -1,6 +1,5 @@
 """Tiny models and real peers on the stand-in GPU."""
 
-import contextlib
 import threading
 
 import torch
@@ -85,7 +84,7 @@ def train_alone(folder, device, *, lora, is_streamed=False):
         for name, tensor in peer.participant.tensors(0).items():
             assert tensor.device.type == ("cpu" if is_streamed and is_frozen_matrix_name(name) else device)
         peer.participant.start()
-        with contextlib.closing(Validator(peer.participant)):
+        with Validator(peer.participant):
             wait_until(lambda: events_of(peer, Validation), timeout_s=200, what="a validation")
             wait_for_rounds(peer, 2)
             peer.participant.leave()

@@ -1,7 +1,5 @@
 """Real peers train on a streamed data set, although the hub is down when they begin."""
 
-import contextlib
-
 import pytest
 from benches.quality.distinct_rows import write_corpus
 
@@ -36,7 +34,7 @@ def test_training_and_validation_wait_for_the_hub(tmp_path, monkeypatch, fragmen
             texts = [status.text for status in peer.participant.network.directory.alive().values() if status.text]
             return any(reading.read for text in texts for reading in text.readings.values())
 
-        with contextlib.closing(Validator(owner.participant)):
+        with Validator(owner.participant):
             owner.participant.start_training()
             friend.participant.start()
             wait_until(has_warned, timeout_s=120, what="a warning")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import math
 from pathlib import Path
 
@@ -51,7 +50,7 @@ def test_peers_agree_and_the_exported_model_has_learned(tmp_path: Path) -> None:
             timeout_s=120,
             what="the same weights at the end of the run",
         )
-        with contextlib.closing(Validator(first.participant)) as validator:
+        with Validator(first.participant) as validator:
             validator.finish()
         layout = build_held_model(first.participant.run).layouts[0]
         for peer in peers:

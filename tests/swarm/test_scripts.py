@@ -239,6 +239,13 @@ def test_a_fragment_counts_those_who_hold_it():
     assert lines[-2].endswith("layers 3-5") and lines[-1].endswith("no peer holds layer 6")
 
 
+def test_an_owner_that_trains_nothing_is_shown_as_a_collector():
+    peers = [seen("a"), seen("b", collects=True)]
+    view = monitor.summary("demo-0123456789ab", peers, num_fragments=1)
+    assert [peer["collects"] for peer in view["peer_list"]] == [False, True]
+    assert [line.split()[1] for line in monitor.table(view, peers)[3:5]] == ["trainer", "collector"]
+
+
 def test_the_table_fits_a_terminal_where_ids_are_left_out():
     peers = [seen("a" * 40, role="rendezvous", tips=[tip(123_456_789, "a")], loss=12.3456, tokens_per_s=123_456.0)]
     view = monitor.summary("demo-0123456789ab", peers, num_fragments=1, credit={f"id-{'a' * 40}": 123_456_789})

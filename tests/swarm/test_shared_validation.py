@@ -38,9 +38,9 @@ def test_a_friend_measures_only_what_the_owner_does_not(tmp_path, monkeypatch, c
         friend = make(tmp_path / "friend", initial_peers=owner.maddrs)
         friend.join()
         friend.participant.start_averaging()
-        validators = [stack.enter_context(contextlib.closing(Validator(owner.participant)))]
+        validators = [stack.enter_context(Validator(owner.participant))]
         wait_until(lambda: sets or is_silent, timeout_s=60, what="the owner's held-out text")
-        validators.append(stack.enter_context(contextlib.closing(Validator(friend.participant))))
+        validators.append(stack.enter_context(Validator(friend.participant)))
         for peer in (owner, friend):
             peer.participant.start_training()
         wait_until(

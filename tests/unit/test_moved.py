@@ -16,8 +16,9 @@ def test_an_old_name_gives_the_same_module_as_the_new_one():
 
 
 def test_an_old_name_is_an_attribute_of_its_package():
-    from swarm import export
     from swarm.train.life import participant
+
+    from swarm import export
 
     assert (export.__name__, participant.__name__) == ("swarm.cli.export", "swarm.participant.participant")
 

@@ -15,13 +15,13 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
+from swarm.data.batch import Batch
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 from torch.utils.flop_counter import FlopCounterMode
 from transformers import AutoModelForCausalLM
 
 from swarm.config import LoraConfig, ModelConfig, PeerConfig, RunConfig, TrainConfig, load_run
-from swarm.data.batch import Batch
 from swarm.host.presets import preset_path
 from swarm.model import split_bf16
 from swarm.model.architecture import architecture

@@ -6,15 +6,15 @@ from dataclasses import replace
 
 from swarm.api.loop.messages import Messages
 from swarm.averaging.state.credit import OTHERS
-from swarm.participant.base import BaseParticipant
 from swarm.participant.result.agreement import Agreement
 from swarm.participant.result.ending import Action, EndingView
 from swarm.participant.result.handover import resumable_result
 from swarm.peer.ending_effects import PeerEffects
+from swarm.peer.participant_views import ResultHolder
 
 
 class LoopEnding(PeerEffects):
-    def __init__(self, peer: BaseParticipant, messages: Messages) -> None:
+    def __init__(self, peer: ResultHolder, messages: Messages) -> None:
         super().__init__(peer)
         self._messages = messages
         self._stored = resumable_result(peer.run, peer.entry.folder)

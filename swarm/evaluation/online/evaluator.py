@@ -26,6 +26,7 @@ from swarm.evaluation.dataset import Subset
 from swarm.evaluation.generation import CACHE_BYTES, FIRST_BATCH_ROWS, Answer
 from swarm.evaluation.measurement import Measurement
 from swarm.evaluation.metrics import validation_of
+from swarm.evaluation.online.measured_peer import MeasuredPeer
 from swarm.evaluation.online.stored_model import WORD_FOR_WORD, StoredModel
 from swarm.evaluation.online.time_budget import OutOfTime, TimeBudget
 from swarm.evaluation.validation_set import ValidationSet
@@ -38,7 +39,6 @@ from swarm.model.lora import adapters_off
 from swarm.model.model_builder import CausalModel
 from swarm.model.objectives.training_loss import loss_of
 from swarm.model.skeleton import build_skeleton, share_tensors
-from swarm.participant.participant import Participant
 from swarm.participant.phase import PeerPhase
 from swarm.participant.text.own_text import own_validation_files
 from swarm.train.holding.base_cache import BaseCache
@@ -64,7 +64,7 @@ class _Baseline(BaseModel):
 class Evaluator:
     """Its methods raise SwarmError, for example if the peer has no held-out text."""
 
-    def __init__(self, peer: Participant) -> None:
+    def __init__(self, peer: MeasuredPeer) -> None:
         self._peer, self.budget = peer, TimeBudget(peer)
         self.between: Callable[[], None] = lambda: None
         """Called before each forward pass; may raise to abort"""
@@ -246,7 +246,7 @@ class Evaluator:
         )  # a GPU recovers from a batch that is too large
 
 
-def model_with_states(peer: Participant, states: Sequence[GlobalState]) -> CausalModel:
+def model_with_states(peer: MeasuredPeer, states: Sequence[GlobalState]) -> CausalModel:
     """A model with these global weights, which shares all other tensors with the one that the peer trains."""
     model = build_skeleton(peer.run)
     for fragment, state in zip(fragments_of(peer.run, model), states, strict=True):

@@ -14,13 +14,13 @@ from typing import Any
 
 from swarm.errors import HomeError, NetworkError, SwarmError, one_line
 from swarm.evaluation.online.evaluator import Evaluator
+from swarm.evaluation.online.measured_peer import ScoringPeer
 from swarm.evaluation.online.time_budget import QUIET_S
 from swarm.events import Activity, Check
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.records import Tip
-from swarm.participant.participant import Participant
 from swarm.participant.result.result_exchange import exchanges_results
 from swarm.participant.result.stored_weights import StoredWeights
 from swarm.participant.text.own_text import has_private_scores, own_validation_files
@@ -43,11 +43,11 @@ log = logging.getLogger(__name__)
 class SharedScorecard:
     """Answers other peers from its creation on. At the end, call `begin` and `finish` on the main thread."""
 
-    def __init__(self, peer: Participant) -> None:
+    def __init__(self, peer: ScoringPeer) -> None:
         self._peer, self.card = peer, read_scorecard(peer.entry.folder)
         self.evaluator = Evaluator(peer)
         self._owner = peer.run.access.owner if peer.run.access is not None else None
-        self._will_measure = not peer.config.no_validation and peer.config.role == "trainer"
+        self._will_measure = not peer.config.no_validation and (peer.config.role == "trainer" or peer.collects)
         self._is_fallback = peer.collects and peer.run.has_common_text and peer.run.is_private
         """An owner that trains nothing measures only if no friend does"""
         self._tips: Sequence[Tip | None] = ()

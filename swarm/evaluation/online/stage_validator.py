@@ -20,11 +20,11 @@ from swarm.errors import NetworkError, SwarmError, one_line
 from swarm.evaluation.measurement import Measurement
 from swarm.evaluation.metrics import validation_of
 from swarm.evaluation.online.best_checkpoint import RECOVERED, is_overfitting, overfitting_warning
+from swarm.evaluation.online.measured_peer import ScoringPeer
 from swarm.evaluation.online.shared_validation import SharedResult, SharedValidation
 from swarm.evaluation.online.time_budget import SHORTEST_LOSS_S, TimeBudget, skipped_validation
 from swarm.evaluation.validation_set import MILESTONES, ValidationSet
 from swarm.events import Check, Validation
-from swarm.participant.participant import Participant
 from swarm.participant.text.own_text import own_validation_files
 from swarm.train.loop.stage import StageTrainer
 from swarm.train.storage.validation_record import ValidationRecord, change_of, extend_curve, is_better
@@ -40,14 +40,18 @@ log = logging.getLogger(__name__)
 class StageValidator:
     """Runs on a thread of its own until `close`. One peer with the first fragment measures, and the others ask it."""
 
-    def __init__(self, peer: Participant, trainer: StageTrainer, budget: TimeBudget) -> None:
-        self._peer, self._trainer, self._closed = peer, trainer, threading.Event()
+    def __init__(self, peer: ScoringPeer, trainer: StageTrainer, budget: TimeBudget) -> None:
+        self._peer = peer
+        self._trainer = trainer
+        self._closed = threading.Event()
         self._budget = budget
         self._shared = SharedValidation(peer.run, peer.network)
         self._own_files = own_validation_files(peer.run, peer.entry.files)
         self._record: ValidationRecord | None = None
         self._is_overfitting = False
         self._thread = threading.Thread(target=self._run, name="validation", daemon=True)
+
+    def start(self) -> None:
         self._thread.start()
 
     def close(self) -> None:

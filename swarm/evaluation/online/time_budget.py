@@ -8,8 +8,8 @@ import time
 from collections.abc import Callable, Iterator
 
 from swarm.evaluation.generation import FIRST_BATCH_ROWS
+from swarm.evaluation.online.measured_peer import TimedPeer
 from swarm.events import Activity, Check, Event, Progress
-from swarm.participant.participant import Participant
 from swarm.units import format_count
 
 LOSS_SHARE = 0.007
@@ -38,7 +38,7 @@ def skipped_validation(tokens: int, reason: str) -> Check:
 class TimeBudget:
     """Only one thread measures at a time."""
 
-    def __init__(self, peer: Participant, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, peer: TimedPeer, clock: Callable[[], float] = time.monotonic) -> None:
         self._peer, self._clock, self._began = peer, clock, clock()
         self.spent_s = self.tokens_per_s = 0.0
         self.is_training = True

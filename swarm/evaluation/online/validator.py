@@ -30,6 +30,7 @@ from swarm.evaluation.online.best_checkpoint import (
     overfitting_warning,
 )
 from swarm.evaluation.online.evaluator import Evaluator
+from swarm.evaluation.online.measured_peer import ScoringPeer
 from swarm.evaluation.online.shared_validation import SharedResult, SharedValidation
 from swarm.evaluation.online.stage_validator import StageValidator
 from swarm.evaluation.online.time_budget import skipped_validation
@@ -38,7 +39,6 @@ from swarm.events import Check, Event, Round, Validation, Warning
 from swarm.host.malloc import trim_heaps
 from swarm.host.memory import MemoryPlan
 from swarm.host.store.run_store import RunStore
-from swarm.participant.participant import Participant
 from swarm.participant.run_folder import noted_folder
 from swarm.participant.text.own_text import has_private_scores
 from swarm.train.loop.stage import StageTrainer
@@ -88,20 +88,22 @@ class _Snapshot(NamedTuple):
 
 
 class Validator:
-    """Runs from the start of a peer's training until `close`. Does nothing if the peer cannot measure the model."""
+    """A context manager around a peer's training. Does nothing if the peer cannot measure the model."""
 
     def __init__(
         self,
-        participant: Participant,
+        peer: ScoringPeer,
         evaluator: Evaluator | None = None,
         *,
         should_stop: Callable[[], bool] = lambda: False,
     ) -> None:
         """`should_stop` is asked before each forward pass, so that a peer that leaves need not wait for a result."""
-        self._peer, self._should_stop = participant, should_stop
-        self._evaluator = evaluator or Evaluator(participant)
+        self._peer = peer
+        self._should_stop = should_stop
+        self._evaluator = evaluator or Evaluator(peer)
         self._budget = self._evaluator.budget
-        self._wake, self._is_closed = threading.Event(), False
+        self._wake = threading.Event()
+        self._is_closed = False
         self._finished_at: float | None = None
         self._began = self._written_at = time.monotonic()
         self._last_s = self._sampling_s = 0.0
@@ -113,25 +115,36 @@ class Validator:
         process aborts when it exits while the thread is inside torch."""
         self._has_ended.set()
         self._in_stages: StageValidator | None = None
-        plan = participant.plan
-        if participant.config.no_validation or plan is None:
+
+    def __enter__(self) -> Validator:
+        self.start()
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+    def start(self) -> None:
+        peer = self._peer
+        plan = peer.plan
+        if peer.config.no_validation or plan is None:
             return
-        if plan.fragment_span != (0, participant.run.fragments):
-            if isinstance(participant.trainer, StageTrainer):
-                self._in_stages = StageValidator(participant, participant.trainer, self._budget)
+        if plan.fragment_span != (0, peer.run.fragments):
+            if isinstance(peer.trainer, StageTrainer):
+                self._in_stages = StageValidator(peer, peer.trainer, self._budget)
+                self._in_stages.start()
             return
         if not plan.planner.validates:
             self._say_not_measured("there is no memory for a second copy of the trained weights")
             return
         self._room = self._snapshots_that_fit(plan.memory_plan)
-        self._is_starter = participant.config.new_swarm or noted_folder(participant.entry.folder) == "/"
+        self._is_starter = peer.config.new_swarm or noted_folder(peer.entry.folder) == "/"
         self._start = self._snapshot()
         self._milestone = self._milestone_of(self._start)
         self._waiting: deque[_Snapshot | None] = deque(maxlen=max(2, self._room - 1))
         """milestones that are not measured yet. None: the newest weights, if there is no memory to keep older ones"""
-        is_private = has_private_scores(participant.run, participant.entry.folder)
-        self._shared = SharedValidation(participant.run, participant.network, is_private=is_private)
-        participant.bus.listen(self._on_event)
+        is_private = has_private_scores(peer.run, peer.entry.folder)
+        self._shared = SharedValidation(peer.run, peer.network, is_private=is_private)
+        peer.bus.listen(self._on_event)
         self._has_ended.clear()
         self._thread.start()
 

@@ -240,6 +240,8 @@ class Status(Strict):
     run_id: RunId
     name: Annotated[str, Field(max_length=40)]
     role: Annotated[str, Field(pattern=r"^(trainer|rendezvous|observer)$")]
+    collects: bool = False
+    """it exchanges amendments and results like a trainer, but trains nothing (participant/collector.py)"""
     maddrs: Annotated[list[Maddr], Field(max_length=8)] = []
     reach: Reach = ""
     """whether others can dial it (reachability.py); empty if unknown"""
@@ -292,7 +294,7 @@ class Status(Strict):
 
     def as_format_1(self) -> Status:
         """A copy without the keys that peers of format 1 refuse."""
-        later = ("stalled", "formats", "abstains", "caught", "text", "pace", "presence", "duty", "notices", "pieces")
+        later = "stalled formats abstains caught text pace presence duty notices pieces collects".split()
         return self.model_copy(update={key: Status.model_fields[key].default for key in later})
 
     @property

@@ -2,31 +2,36 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 
-from swarm.events import Check
+from swarm.events import Check, Event
+from swarm.host.home import Home
 from swarm.host.saved_run import base_file
 from swarm.model.received_base import base_layouts, is_received, wire_bytes
-from swarm.participant.base import BaseParticipant
+from swarm.network.network import Network
+from swarm.participant.arrive import SwarmEntry
 from swarm.train.holding.model_sharing import ModelReceiver
 from swarm.train.storage.spare_disk import spare_budget_bytes
 
 
-def missing_base_fragments(peer: BaseParticipant) -> list[int]:
-    run, folder = peer.run, peer.entry.base_folder
+def missing_base_fragments(entry: SwarmEntry) -> list[int]:
+    run = entry.run
+    folder = entry.base_folder
     if folder is None or not is_received(folder) or not run.shares_base or run.model.source is not None:
         return []
     return [index for index in range(run.fragments) if not base_file(Path(folder), index).is_file()]
 
 
-def fetch_whole_base(peer: BaseParticipant) -> None:
+def fetch_whole_base(
+    entry: SwarmEntry, network: Network, home: Home, spare_disk: int | None, emit: Callable[[Event], None]
+) -> None:
     """Download the missing fragments from live peers, if `--spare-disk` allows it. Raises HomeError."""
-    if not (missing := missing_base_fragments(peer)):
+    if not (missing := missing_base_fragments(entry)):
         return
-    run, folder = peer.run, Path(str(peer.entry.base_folder))
+    run = entry.run
+    folder = Path(str(entry.base_folder))
     size = sum(wire_bytes(run, layout) for index, layout in enumerate(base_layouts(run)) if index in missing)
-    if size <= spare_budget_bytes(peer.config.spare_disk, folder):
-        receiver = ModelReceiver(
-            run, peer.network, folder, say=lambda text: peer.bus.emit(Check("model", text, 0.0)), home=peer.home.path
-        )
-        peer.network.run(receiver.fetch(missing))
+    if size <= spare_budget_bytes(spare_disk, folder):
+        receiver = ModelReceiver(run, network, folder, say=lambda text: emit(Check("model", text, 0.0)), home=home.path)
+        network.run(receiver.fetch(missing))

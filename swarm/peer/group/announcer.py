@@ -28,10 +28,10 @@ from swarm.network.wire.records import PeerIdText, Strict
 from swarm.participant.access_file import save_changes
 from swarm.participant.invitation import invite_line
 from swarm.participant.inviting import needs_own_text
-from swarm.participant.participant import Participant
 from swarm.participant.result.delivery import DeliveryServer, collect_earlier_runs
 from swarm.peer.group.letter_poller import POLL_S
 from swarm.peer.group.owned_group import OwnedGroup, refusal_of
+from swarm.peer.participant_views import StateHolder
 from swarm.units import DURATIONS, printable
 
 ANNOUNCE_S, LAST_POST_S = 2.0, 3.0
@@ -49,22 +49,20 @@ def invited_members(folder: Path) -> dict[str, str]:
 
 
 @contextlib.contextmanager
-def announcing(peer: Participant, config: PeerConfig, emit: Callable[[Event], None]) -> Iterator[None]:
+def announcing(peer: StateHolder, home: Home, config: PeerConfig, emit: Callable[[Event], None]) -> Iterator[None]:
     """Announce the peer's run to its group and collect earlier results, or deliver them if another peer owns it."""
     run = peer.run
     network = peer.network
     marker = RunStore(peer.entry.folder).no_group
     if run.access is None or run.access.owner != network.peer_id:
-        DeliveryServer(network.endpoint, peer.home, peer.write_checkpoint)
+        DeliveryServer(network.endpoint, home, peer.write_checkpoint)
         yield
         return
     if config.no_group:
         marker.write(b"")
-    announcer = Announcer(
-        network, peer.home, run, peer.entry.connection.join_maddrs, emit, is_offered=not marker.exists()
-    )
+    announcer = Announcer(network, home, run, peer.entry.connection.join_maddrs, emit, is_offered=not marker.exists())
     task = network.submit(announcer.run_forever())
-    collecting = network.submit(collect_earlier_runs(network, peer.home, run, emit, OwnedGroup(peer.home.path).removed))
+    collecting = network.submit(collect_earlier_runs(network, home, run, emit, OwnedGroup(home.path).removed))
     try:
         yield
     finally:

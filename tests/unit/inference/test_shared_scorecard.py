@@ -130,7 +130,7 @@ def test_runs_with_preferences_and_rewards_are_measured_against_their_base(tmp_p
     assert [score.name for score in card.scores] == names and None not in [score.before for score in card.scores]
     assert {sample.expected for sample in card.samples} == {"yes"}
 
-    with contextlib.closing(Validator(peer)) as validator:
+    with Validator(peer) as validator:
         validator.finish()
     first, newest = read_validations(peer.entry.folder).curve
     assert newest.verdict == card.verdict and newest.questions == card.scores[0].rows
@@ -151,7 +151,7 @@ def test_the_scorecard_reuses_the_validations_answers_for_the_same_weights_only(
     )
     peer, asked, generate = make_peer(tmp_path / "ada", weights, {}, "Ada"), [], generation._decode
     evaluator = Evaluator(peer)
-    with contextlib.closing(Validator(peer, evaluator)) as validator:
+    with Validator(peer, evaluator) as validator:
         validator.finish()
     monkeypatch.setattr(generation, "_decode", lambda *args: asked.append(args) or generate(*args))
 
@@ -198,7 +198,8 @@ def test_a_run_in_stages_is_measured_at_its_milestones_and_warned_of_overfitting
     peer.alive_statuses = {"Ada": SimpleNamespace(serving=(0, 1)), "Bo": SimpleNamespace(serving=(0, 2))}
     peer.network.submit, peer.swarm_tokens = submit, lambda: 10_000 * max(1, now.step)
     trainer = SimpleNamespace(tokens=0, measure_loss=lambda row: None)
-    with contextlib.closing(stage_validator.StageValidator(peer, trainer, TimeBudget(peer))):
+    with contextlib.closing(stage_validator.StageValidator(peer, trainer, TimeBudget(peer))) as validator:
+        validator.start()
         seen = [events.get(timeout=60) for _ in range(7)]
     assert [one.loss if isinstance(one, Validation) else one.is_over for one in seen] == [5, 2, 3, 3.5, False, 1, True]
     assert "at 20k tokens (loss 2.000, now 3.500)" in seen[4].text

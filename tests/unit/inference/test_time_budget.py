@@ -1,6 +1,5 @@
 """Scoring on a slow machine, with a clock that advances at each forward pass."""
 
-import contextlib
 import itertools
 from dataclasses import replace
 from unittest import mock
@@ -96,7 +95,7 @@ def test_an_interrupted_scorecard_keeps_its_rows(tmp_path, weights):
 def test_a_stop_ends_the_baseline_at_the_next_pass_and_the_next_start_continues_it(tmp_path, monkeypatch):
     peer, passes, predict = Peer(tmp_path, make_weights(tmp_path)), [], measurement.predictions_of
     monkeypatch.setattr(measurement, "predictions_of", lambda *args: passes.append(1) or predict(*args))
-    with contextlib.closing(Validator(peer, should_stop=lambda: len(passes) == 2)) as validator:
+    with Validator(peer, should_stop=lambda: len(passes) == 2) as validator:
         validator.finish()
     assert len(passes) == 2
     (first,) = peer.train()
@@ -166,7 +165,7 @@ def test_a_run_has_a_loss_in_each_tenth_and_a_score_in_each_quarter(tmp_path, we
     monkeypatch.setattr("swarm.evaluation.online.validator.BACKLOG_S", 600)
     peer.bus.listen(lambda event: isinstance(event, Validation) and event.swarm_tokens < 100_000 and wait(60))
     peer.bus.emit(Progress(0, 0, 1.0, 100_000 / 600 / slowdown, 1))
-    with contextlib.closing(Validator(peer, evaluator)) as validator:
+    with Validator(peer, evaluator) as validator:
         for tenth in range(1, 11):
             peer.commit(10_000 * tenth)
         validator.finish()

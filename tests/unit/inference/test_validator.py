@@ -1,6 +1,5 @@
 """When a peer measures its model, which checkpoint it keeps, and which one the commands then use."""
 
-import contextlib
 import dataclasses
 import json
 import math
@@ -189,7 +188,7 @@ class Peer:
         self.bus.emit(Round(0, 1, "", 1, 1, 0, 0, 0.0))
 
     def train(self, *rounds):
-        with contextlib.closing(Validator(self)) as running:
+        with Validator(self) as running:
             for one in rounds:
                 self.commit(*one)
             running.finish()
@@ -265,6 +264,7 @@ def test_after_ctrl_c_in_the_last_measurement_close_waits_for_its_thread(tmp_pat
     running = Validator(Peer(tmp_path, make_weights(tmp_path)))
     try:
         with pytest.raises(KeyboardInterrupt):
+            running.start()
             running.finish()
     finally:
         signal.signal(signal.SIGUSR2, before)

@@ -1,7 +1,6 @@
 """The panel, the export, the scorecard and `swarm evaluate` reach one verdict on the same rows."""
 
 import asyncio
-import contextlib
 import json
 import random
 from dataclasses import replace
@@ -105,7 +104,7 @@ def test_a_late_peer_its_scorecard_and_evaluate_agree_on_a_real_model(tmp_path, 
     model = {**adapted(tmp_path / "base")["model"], "lora": {"rank": 2, "base": "fp32"}}
     weights = chat_run(tmp_path, rows, model=model)
     peer = make_peer(tmp_path / "ada", weights, {}, "Ada")
-    with contextlib.closing(Validator(peer)) as validator:
+    with Validator(peer) as validator:
         validator.finish()
     curve, evaluator = read_validations(peer.entry.folder).curve, Evaluator(peer)
     evaluator.measure_result(weights.states)

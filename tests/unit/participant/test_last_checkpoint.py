@@ -22,9 +22,8 @@ def save(*, failures, asked_to_stop=False):
     peer, bus, stop, events = mock.Mock(), Bus(), Stop(), []
     peer.write_checkpoint.side_effect = ["the disk is full"] * failures + [None]
     bus.listen(events.append)
-    peer.config = PeerConfig(ui="json")
     stop.asked = asked_to_stop
-    run_ending.save_last_checkpoint(peer, bus, stop)
+    run_ending.save_last_checkpoint(peer, PeerConfig(ui="json"), bus, stop)
     return peer, events
 
 

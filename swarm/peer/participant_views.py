@@ -1,0 +1,43 @@
+"""What the mailbox, a group and the ending may use of a participant, which only the peer itself starts and closes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Protocol
+
+if TYPE_CHECKING:  # these import torch
+    from swarm.averaging.averager import Averager
+    from swarm.averaging.state.credit import Credit
+    from swarm.config import RunConfig
+    from swarm.network.network import Network
+    from swarm.network.wire.records import Status
+    from swarm.participant.arrive import SwarmEntry
+    from swarm.participant.result.handover import Handover
+
+
+class StateHolder(Protocol):
+    """Has weights of a run to save and pass on."""
+
+    run: RunConfig
+    entry: SwarmEntry
+    network: Network
+    averager: Averager | None
+
+    def status(self) -> Status: ...
+
+    def is_complete(self) -> bool: ...
+
+    def write_checkpoint(self) -> str | None: ...
+
+
+class ResultHolder(StateHolder, Protocol):
+    """Also agrees on the result of a complete run."""
+
+    handover: Handover | None
+    alive_statuses: dict[str, Status]
+
+    def contributors(self) -> tuple[Credit, Mapping[str, str]]: ...
+
+    def retire(self) -> Handover | None: ...
+
+    def keep_serving(self) -> None: ...
