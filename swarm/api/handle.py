@@ -52,9 +52,9 @@ class PeerHandle:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        if kind is None:
+        if kind is None and not self._process.has_raised:
             self.finish()
-        else:  # an error of the peer must not hide the one that is being raised
+        else:  # an error of the peer must not hide the one that is being raised, or come again after it was handled
             self._process.finish()
 
     def __repr__(self) -> str:

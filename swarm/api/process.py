@@ -46,6 +46,7 @@ class PeerProcess:
         """The newest `Ready` event"""
         self._events: collections.deque[Event] = collections.deque(maxlen=KEPT_EVENTS)
         self._num_events, self._has_ended, self._changed = 0, False, threading.Condition()
+        self.has_raised = False
         self._failed: Failed | None = None
         self._is_asked_to_finish = False
         self._stderr: collections.deque[str] = collections.deque(maxlen=KEPT_STDERR_LINES)
@@ -97,6 +98,7 @@ class PeerProcess:
         if not self._has_ended or code == 0:
             return
         if (failed := self._failed) is not None:
+            self.has_raised = True
             raise getattr(errors, failed.type, errors.SwarmError)(failed.what, why=failed.why, do=failed.do)
         # the peer has no signal handlers while Python starts and exits, and nothing to lose then
         if not (self._is_asked_to_finish and code == -signal.SIGTERM):

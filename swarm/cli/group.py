@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 from swarm.cli import remove
 from swarm.errors import ConfigError, NetworkError, SwarmError
-from swarm.host.control_socket import NotRunning, ask_peer
+from swarm.host.control_socket import NotRunning, ask_peer, text_states
 from swarm.host.home import Home
 from swarm.host.program import CommandParser, add_join_timeout, guarded, print_stderr
 from swarm.host.saved_run import saved_run
@@ -73,9 +73,12 @@ def _list(options: argparse.Namespace, home: Home, group: OwnedGroup, keypair: K
     ]
     problems = {member: problem for roll in rolls for member, problem in roll.problems.items()}
     members = [one | ({"problem": problems[one["id"]]} if one["id"] in problems else {}) for one in members]
+    texts = {text["name"]: text["state"] for text in text_states(home.path) if text["state"] != "read"}
+    members = [one | ({"text": texts[one["name"]]} if one["name"] in texts else {}) for one in members]
     width = max((len(member["name"]) for member in members), default=0)
     lines = [f"{printable(one['name']):<{width}}  {one['state']:<7}  {one['id']}" for one in members]
     lines += [printable(f"{one['name']} is not taking part: {one['problem']}") for one in members if "problem" in one]
+    lines += [printable(f"The text of {one['name']} is {one['text']}") for one in members if "text" in one]
     print(json.dumps({"members": members}) if options.json else "\n".join(lines) or "nobody has joined your group yet")
     if not rolls:
         print_stderr("note: neither your peer nor a rendezvous peer answers, so who is online is unknown")

@@ -11,8 +11,9 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
+from swarm.cli.pause import OTHERS_WAIT
 from swarm.host.control_socket import ask_peer
-from swarm.host.program import CommandParser, guarded
+from swarm.host.program import CommandParser, guarded, print_stderr
 from swarm.peer.peer_options import LIMITS_HELP
 from swarm.units import format_bytes
 
@@ -30,6 +31,8 @@ def run(options: argparse.Namespace) -> int:
         print(f"--{key.replace('_', '-'):<17}{shown}")
     if status["pause"]:
         print(f"paused {status['pause']}")
+        if status.get("text_is_needed"):
+            print_stderr(OTHERS_WAIT)
     return 0
 
 

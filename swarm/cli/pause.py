@@ -7,13 +7,15 @@ swarm pause 2h    for two hours
 from __future__ import annotations
 
 import argparse
-import functools
 from collections.abc import Sequence
+from typing import Any
 
 from swarm.cli.invite import duration_s
 from swarm.cli.stop import FINISH_S
 from swarm.host.control_socket import pause_peer
-from swarm.host.program import CommandParser, guarded
+from swarm.host.program import CommandParser, guarded, print_stderr
+
+OTHERS_WAIT = "note: the run needs your text, so the others wait until this pause is over"
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -22,7 +24,11 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
-    announce = functools.partial(print, "handing over the peer's work ...", flush=True)
+    def announce(status: dict[str, Any]) -> None:
+        if status.get("text_is_needed"):
+            print_stderr(OTHERS_WAIT)
+        print("handing over the peer's work ...", flush=True)
+
     print(f"paused {pause_peer(options.home, options.time, timeout_s=FINISH_S, on_asked=announce)}")
     return 0
 

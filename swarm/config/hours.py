@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import time
 from dataclasses import dataclass
+from datetime import datetime, timedelta
 
 DAY_MINUTES = 24 * 60
 
@@ -22,6 +23,14 @@ class Hours:
     def next_begin(self, minute: int) -> int:
         """The next start of a span, in minutes after midnight. `minute`: the current time, outside of all spans."""
         return min((begin for begin, _ in self.spans), key=lambda begin: (begin - minute) % DAY_MINUTES)
+
+    def first_moment(self, moment: float) -> float:
+        """The first time from `moment` on that is within the hours. Both are in seconds since 1970."""
+        local = datetime.fromtimestamp(moment).replace(second=0, microsecond=0)
+        minute = 60 * local.hour + local.minute
+        if minute in self:
+            return moment
+        return (local + timedelta(minutes=(self.next_begin(minute) - minute) % DAY_MINUTES)).timestamp()
 
 
 def parse_hours(text: str) -> Hours:
@@ -49,3 +58,8 @@ def minute_of_day() -> int:
 
 def format_minute(minute: int) -> str:
     return f"{minute // 60 % 24:02d}:{minute % 60:02d}"
+
+
+def format_clock_time(moment: float, now: float) -> str:
+    """The local time, with the date if it is a day or more ahead. Both arguments are in seconds since 1970."""
+    return time.strftime("%H:%M" if moment - now < 86_400 else "%Y-%m-%d %H:%M", time.localtime(moment))

@@ -77,6 +77,8 @@ _UPLOAD = Value(
     do="write it as 10mbit or 1MB, or leave it out",
 )
 
+TEXT_TIMEOUT_S = 600.0
+
 
 @dataclass(frozen=True)
 class PeerConfig:
@@ -225,8 +227,8 @@ class PeerConfig:
     share_model: bool = option(False, MODEL)
     """send a gated model to the friends you invite, if its licence allows that"""
     text_timeout_s: float | None = option(None, RUN, positive("SECONDS", 10**9))
-    """stop after waiting this long for a member whose text the run needs (default: no limit on a terminal or in a
-    service, otherwise 600)"""
+    """stop after waiting this long for a member whose text the run needs, and who has announced no pause (default:
+    no limit on a terminal or in a service, otherwise 600)"""
     relay: str | None = option(None, MACHINE, RELAY)
     """reach a run's peers in other networks through an iroh relay: public (run by iroh's makers), a URL, or off; it is
     remembered (default: the relay in your invitation, if any)"""
@@ -240,6 +242,9 @@ class PeerConfig:
     """split of a data set on the hub (default: train)"""
     encoding: str | None = option(None, MODEL, Value("NAME"), sets="data.encoding")
     """encoding of your files that are not UTF-8, such as windows-1250 (default: detected)"""
+    finish_without_absent: bool = option(False, RUN)
+    """in your own run, go on without a member who has been gone for --text-timeout-s (600), instead of stopping; the
+    model can forget their text"""
 
     def without_model(self) -> PeerConfig:
         """Without the options that a new run file is made from."""

@@ -91,13 +91,26 @@ def ask_peer(home: Path, command: str, **arguments: Any) -> dict[str, Any]:
     return answer
 
 
+def text_states(home: Path, run_id: str | None = None) -> list[dict[str, str]]:
+    """The name, id and state of each text as the running peer sees it. Empty if no peer is in that run."""
+    with contextlib.suppress(SwarmError):
+        status = ask_peer(home, "status")
+        if run_id in (None, status.get("run_id")):
+            return list(status.get("texts", []))
+    return []
+
+
 def pause_peer(
-    home: Path, seconds: float | None, *, timeout_s: float, on_asked: Callable[[], None] = lambda: None
+    home: Path,
+    seconds: float | None,
+    *,
+    timeout_s: float,
+    on_asked: Callable[[dict[str, Any]], None] = lambda status: None,
 ) -> str:
     """Pause the peer and wait until it has handed over its work. Returns the pause's description. Raises SwarmError."""
     status = ask_peer(home, "pause", seconds=seconds)
     deadline = time.monotonic() + timeout_s
-    on_asked()
+    on_asked(status)
     while status["pause"] and status["activity"]["state"] not in ("paused", "complete"):
         if time.monotonic() > deadline:
             raise SwarmError("the peer has not paused yet", do="swarm status shows what it is doing")

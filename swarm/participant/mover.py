@@ -98,6 +98,8 @@ class Mover:
         self._load_s = FIRST_LOAD_S
         self._last_warning = ""
         self._first_allowed, self._has_own_text = 0 if may_read_text else 1, has_own_text
+        self.text_share: Callable[[], float] = lambda: 0.0
+        """See `PlacedPeer.text_share`"""
         self._has_declined = False
         self._holder_versions: dict[int, int] = {}
         """The version of each fragment when another peer was last seen holding it"""
@@ -175,6 +177,7 @@ class Mover:
             speed,
             first_allowed=self._first_allowed,
             has_own_text=self._has_own_text,
+            text_share=self.text_share(),
         )
 
     def _decide(self, snapshot: PlacementSnapshot, me: PlacedPeer) -> None:

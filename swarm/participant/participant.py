@@ -20,13 +20,15 @@ from typing import Any
 
 import torch
 
+from swarm.averaging.averager import Averager
 from swarm.averaging.state.rules import rules_of
 from swarm.config import PeerConfig
 from swarm.config.loop import own_loop_error
+from swarm.config.peer import TEXT_TIMEOUT_S
 from swarm.data.rewards.reward import RewardError, RewardSource
 from swarm.data.shared.manifest import file_sources
 from swarm.errors import SwarmError
-from swarm.events import Bus, Check, Warning
+from swarm.events import Activity, Bus, Check, Warning
 from swarm.host.home import Home
 from swarm.host.retention import MINIMAL_RETENTION
 from swarm.host.store.run_store import RunStore
@@ -249,9 +251,8 @@ class Participant(BaseParticipant):
     def start_training(self) -> None:
         began = time.monotonic()
         role = self.role
-        if self.averager is not None and isinstance(role, Providing) and (pacer := role.inputs.text.pacer):
-            role.inputs.balance = TextBalance(self, self.averager, pacer, self.entry.folder)
-            self._training_tasks.append(self.network.submit(role.inputs.balance.run_forever()))
+        if self.averager is not None and isinstance(role, Providing):
+            self._balance_texts(self.averager, role.inputs)
         if isinstance(role, Ready):
             is_whole = len(role.held.fragments) == self.run.fragments
             trainer, training = self._prepare_whole(role) if is_whole else self._prepare_stage(role)
@@ -266,11 +267,33 @@ class Participant(BaseParticipant):
                 self._training_tasks.append(self.network.submit(training.mover.run_forever()))
         self._check("training", f'you are "{self.name}"; stop with Ctrl+C (it finishes the round first)', began)
 
+    def _balance_texts(self, averager: Averager, inputs: Inputs) -> None:
+        if inputs.text.pacer is None:
+            return
+        timeout_s = self.config.text_timeout_s or TEXT_TIMEOUT_S
+        inputs.balance = TextBalance(
+            averager,
+            inputs.text.pacer,
+            inputs.text,
+            self.entry.folder,
+            status=self.status,
+            is_removed=self.network.membership.is_removed,
+            show_wait=self._show_wait,
+            finish_after_s=timeout_s if self.config.finish_without_absent else math.inf,
+        )
+        self._training_tasks.append(self.network.submit(inputs.balance.run_forever()))
+
+    def _show_wait(self, activity: Activity | None) -> None:
+        if self.trainer is not None:
+            self.trainer.waiting = activity
+
     def _prepare_stage(self, role: Ready) -> tuple[Trainer, Training]:
         assert self.averager is not None
         trainer, mover = role.builder.set_up_stage(
             self.averager, self.boundary, role.held, role.plan, role.stream, self._stepped
         )
+        if role.inputs.balance is not None:
+            mover.text_share = role.inputs.balance.sole_share
         return trainer, TrainingStage(role.inputs, role.plan, mover.tensors, role.stream, mover)
 
     def _prepare_whole(self, role: Ready) -> tuple[Trainer, Training]:
@@ -322,9 +345,15 @@ class Participant(BaseParticipant):
         fields["text"] = text.status()
         if fields["text"] is not None and self.averager is not None and not self.averager.may_train():
             fields["text"] = fields["text"].model_copy(update={"readings": {}})  # others read the rows that it claimed
-        if text.pacer and self.text_balance and span and span[0] == 0:
-            fields["pace"] = text.pacer.report()
+        if (balance := self.text_balance) is not None:
+            stage = fields.get("target") or span
+            fields["presence"] = balance.presence(is_unreadable=stage is not None and stage[0] > 0 and text.has_own)
+            if span and span[0] == 0 and text.is_open:
+                fields["pace"] = balance.pace()
         return fields
+
+    def diagnostics(self) -> dict[str, Any]:
+        return super().diagnostics() | (self.text_balance.diagnostics() if self.text_balance else {})
 
     async def _tick(self) -> None:
         recovery = self._recovery()

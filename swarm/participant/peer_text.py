@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from swarm.averaging.state.rules import rules_of
 from swarm.averaging.texts.pacer import TextPacer
 from swarm.averaging.texts.plan import balances_texts
 from swarm.config import PeerConfig
+from swarm.data.base.sample import Sample
 from swarm.data.base.text_stream import TextStream
 from swarm.data.files.local_files import FilesBelow
 from swarm.data.shared.division import Division, divides_text
@@ -19,11 +22,13 @@ from swarm.data.shared.shared_files import SharedFiles
 from swarm.data.sources.hub_commits import describe_hub_source
 from swarm.data.sources.text_size import measure_text
 from swarm.data.text.tokenizer import load_tokenizer
+from swarm.errors import ConfigError
 from swarm.events import Check, Event, Warning
 from swarm.host.store.run_store import RunStore
 from swarm.network.network import Network
 from swarm.network.wire.records import DeclaredText, TextStatus
 from swarm.participant.arrive import SwarmEntry
+from swarm.participant.text.own_rows import OwnRows, RowHashes
 from swarm.participant.text.own_text import has_own_text
 from swarm.participant.text.reading_status import reports_of_others, text_status
 from swarm.participant.text.shared_text import SharedText
@@ -55,6 +60,18 @@ class PeerText:
         self._looking: asyncio.Future[None] | None = None
         self._passes: PassCounter | None = None
         self.pacer = TextPacer(entry.run) if balances_texts(entry.run) else None
+        self.is_open = False
+        """Whether `declared` is final. Before that, None would be taken for a withdrawn text"""
+        self.declared: DeclaredText | None = None
+        self.rows: OwnRows | None = None
+        self._is_personal = rules_of(entry.run).has_personal_texts
+        is_owner = entry.run.access is not None and entry.run.access.owner == self._reader
+        if config.finish_without_absent and self.pacer and not (self._is_personal and is_owner):
+            raise ConfigError(
+                "--finish-without-absent cannot be used",
+                why="only the owner of a run of format 6 or later can choose that",
+                do="leave it out; the owner can end a wait with swarm run without NAME",
+            )
         self.shared: SharedText | None = None
         """None in a run without shared text"""
         if isinstance(entry.files, SharedFiles):
@@ -63,6 +80,11 @@ class PeerText:
         self._is_reader = False
         self._has_data = config.data is not None
         self._status: tuple[float, TextStatus] | None = None
+
+    @functools.cached_property
+    def has_own(self) -> bool:
+        """Whether this peer has a text of its own, even one that it has not opened. Valid once it has joined."""
+        return has_own_text(self._entry.run, self._entry.files)
 
     def status(self) -> TextStatus | None:
         """The text's part of this peer's status. It is cached briefly, because each heartbeat asks for it."""
@@ -103,6 +125,7 @@ class PeerText:
             )
             self._count_passes()
         self._declare_text()
+        self.is_open = True
         self._name_hub_sources()
         files = entry.files.local if isinstance(entry.files, SharedFiles) else entry.files
         if files is None or not file_sources(entry.run):
@@ -144,17 +167,32 @@ class PeerText:
             if entry.run.train.epochs and not entry.run.is_private and has_own_text(entry.run, entry.files):
                 self._emit(Check("texts", NO_BALANCE, 0.0))
             return
-        if self.shared is not None:
-            pacer.own = self.shared.declared_text()
+        if self._is_personal:
+            self.rows = self._read_rows()
+            self.declared = self.rows.declared if self.rows is not None else None
+        elif self.shared is not None:
+            self.declared = self.shared.declared_text()
         else:
-            pacer.own = DeclaredText(tokens=self._measure(), num_bytes=max(1, sum(entry.files.found().values())))
-        if pacer.own is not None and entry.mailbox is not None and entry.mailbox.is_working:
+            self.declared = DeclaredText(tokens=self._measure(), num_bytes=max(1, sum(entry.files.found().values())))
+        if self.declared is not None and entry.mailbox is not None and entry.mailbox.is_working:
             self._emit(Check("texts", NO_TURNS, 0.0))
 
-    def _measure(self) -> int:
+    def _read_rows(self) -> OwnRows | None:
+        hashes = RowHashes(self._entry.run.run_id)
+        if self.shared is None:
+            tokens = self._measure(hashes.add)
+        elif (added := self.shared.declared_text()) is not None:
+            tokens = added.tokens
+            for sample in self.shared.own_samples():
+                hashes.add(sample)
+        else:
+            return None
+        return OwnRows(hashes, tokens, self._entry.folder)
+
+    def _measure(self, on_sample: Callable[[Sample], None] = lambda sample: None) -> int:
         run = self._entry.run
         tokenizer = load_tokenizer(run, rows=vocabulary_of(run), base=self._entry.base_folder)
-        return max(1, measure_text(run, tokenizer, self._entry.files).tokens)
+        return max(1, measure_text(run, tokenizer, self._entry.files, on_sample=on_sample).tokens)
 
     def _count_passes(self) -> None:
         """At a peer that has joined with a small text. The starter has chosen the run's length for its own."""

@@ -86,6 +86,7 @@ def _follower(config: PeerConfig, status: dict[str, Any], home: Path, device: st
         page="off",
         phone=False,
         no_validation=True,
+        finish_without_absent=False,
         name=config.name and f"{config.name[:32]} {home.name}",
     )
 

@@ -36,6 +36,7 @@ from swarm.peer import every_gpu, peer_options, restart
 from swarm.peer.joining import join_swarm, watch_first_contact
 from swarm.peer.kept_invitation import with_kept_invitation
 from swarm.peer.mdns_choice import with_mdns_choice
+from swarm.peer.pause_notice import PauseNotice
 from swarm.peer.peer_signals import STOPS, Interrupted, Stop
 from swarm.peer.process_shell import open_log_and_socket
 from swarm.peer.rendezvous import is_rendezvous_without_run, serve_as_rendezvous
@@ -213,11 +214,14 @@ class Peer:
         """Wait while paused, join, train and leave. Returns the exit code. Raises SwarmError."""
         reason, code = TOLD_TO_STOP, 0
         with contextlib.ExitStack() as stack:  # ends before `Left`, which must be the last event
+            notice = PauseNotice(self._home, self._config.run_id or self._home.last_run_id)
+            stack.callback(notice.close)
             try:
                 with self._stop.at_once():
-                    self._wait_until_free()
+                    self._wait_until_free(notice)
                     self._participant = self._join(stack)
             except (Interrupted, Exception):  # a library that is interrupted while it loads raises errors of its own
+                notice.withdraw()
                 if not self._stop.asked:
                     raise
             if self._participant is not None and not self._stop.asked:
@@ -227,11 +231,13 @@ class Peer:
             return STOPPED_BY_USER if FOLLOWING_VARIABLE in os.environ else 0
         return code
 
-    def _wait_until_free(self) -> None:
+    def _wait_until_free(self, notice: PauseNotice) -> None:
         shown = None
         while True:
             if reason := self._steering.pause_reason():
                 activity = Activity("paused", reason)
+                if until := self._steering.paused_until():
+                    notice.update(until)
             elif lacks_network(self._config.initial_peers or self._config.rendezvous):
                 activity = Activity("waiting", "for a network: this machine is offline")
             else:
@@ -320,6 +326,8 @@ class Peer:
                     overdue = participant.text_balance.overdue(text_timeout_s(self._config))
             if self._stop.asked:
                 self._bus.emit(Check("leaving", "finishing the round; Ctrl+C again stops at once", 0.0))
+            elif pause and not (reason or overdue) and participant.text_balance is not None:
+                participant.text_balance.announce_pause(self._steering.paused_until())
             self._shut_down(participant, participant.leave)
             save_last_checkpoint(participant, participant.config, self._bus, self._stop)
             if reason:

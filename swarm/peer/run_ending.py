@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from swarm.config import PeerConfig
+from swarm.config.peer import TEXT_TIMEOUT_S
 from swarm.errors import HomeError
 from swarm.events import Activity, Bus, Check, Complete, Warning
 from swarm.host.home import Home
@@ -29,7 +30,6 @@ if TYPE_CHECKING:
 
 QUIET_WAIT_S = 2.0
 """Shorter waits are not reported"""
-SCRIPT_TEXT_TIMEOUT_S = 600.0
 DISK_RETRY_S, DISK_GRACE_S = 2.0, 20.0
 """Interval between attempts on a full disk, and how long a script that has asked the peer to stop is kept waiting"""
 
@@ -45,7 +45,7 @@ def _is_patient(config: PeerConfig) -> bool:
 
 def text_timeout_s(config: PeerConfig) -> float:
     """How long the peer waits for a member whose text the run needs."""
-    return config.text_timeout_s or (math.inf if _is_patient(config) else SCRIPT_TEXT_TIMEOUT_S)
+    return config.text_timeout_s or (math.inf if _is_patient(config) else TEXT_TIMEOUT_S)
 
 
 def save_last_checkpoint(peer: StateHolder, config: PeerConfig, bus: Bus, stop: Stop) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json
+import math
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -16,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from swarm.config import PeerConfig
-from swarm.config.hours import format_minute, minute_of_day, parse_hours
+from swarm.config.hours import format_clock_time, format_minute, minute_of_day, parse_hours
 from swarm.errors import ConfigError, HomeError
 from swarm.host import sensors
 from swarm.host.home import atomic_write
@@ -104,11 +105,21 @@ class Steering:
         if pause is not None and pause.until is None:
             return f"until swarm resume: {pause.why}"
         if pause is not None and pause.until is not None and self._clock() < pause.until:
-            layout = "%H:%M" if pause.until - self._clock() < 86_400 else "%Y-%m-%d %H:%M"
-            return f"until {time.strftime(layout, time.localtime(pause.until))}: {pause.why}"
+            return f"until {format_clock_time(pause.until, self._clock())}: {pause.why}"
         if hours is not None and minute_of_day() not in parse_hours(hours):
             return f"until {format_minute(parse_hours(hours).next_begin(minute_of_day()))}: its hours are {hours}"
         return "until it is plugged in: this machine is on battery" if self._is_on_battery else ""
+
+    def paused_until(self) -> float:
+        """When the peer may train again, in seconds since 1970: infinite if that is unknown, and 0 if it may now."""
+        pause = self._pause
+        if self._is_on_battery or (pause is not None and pause.until is None):
+            return math.inf
+        now = self._clock()
+        end = max(now, pause.until or now) if pause is not None else now
+        if self.config.hours is not None:
+            end = parse_hours(self.config.hours).first_moment(end)
+        return end if end > now else 0.0
 
     def read_sensors(self) -> None:
         config, why = self.config, ""

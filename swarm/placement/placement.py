@@ -164,10 +164,13 @@ def decision_interval_s(num_peers: int) -> float:
 
 
 def _healing(snapshot: PlacementSnapshot, me: PlacedPeer, gaps: Bools) -> Claim | None:
-    """The stage that fills the gaps best, and keeps all fragments that only this peer holds."""
+    """The stage that fills the gaps best, and keeps all fragments that only this peer holds. A peer that would
+    give up its text claims a gain below 1, so that peers without a text, or with a smaller one, move instead."""
     uncovered = gaps | snapshot.gaps(replace(me, serving=NO_STAGE, target=NO_STAGE))
     only_here = uncovered & ~gaps
     keeping = [stage for stage in _allowed(me) if not gaps_after(only_here, stage).any()]
+    if me.text_share:
+        keeping = [stage for stage in keeping if stage[0] == 0 and not gaps_after(gaps, stage).any()] or keeping
     # a peer that cannot reach a gap still extends its stage, so that its neighbor can move toward the gap
     stages = best_covering(gaps, (stage for stage in keeping if gaps[slice(*stage)].any()))
     stages = stages or [stage for stage in keeping if contains(stage, me.target) and stage != me.target]
@@ -181,6 +184,8 @@ def _healing(snapshot: PlacementSnapshot, me: PlacedPeer, gaps: Bools) -> Claim 
         stage = max(stage[0], min(first, me.target[0])), min(stage[1], max(end, me.target[1]))
     elif only_here.any() and _expects_more_peers(snapshot, me):
         return None
+    if me.text_share and stage[0] > 0:
+        return Claim(stage, (1 - me.text_share) / 2, heals=True)
     return Claim(stage, float(worths[best] / before), heals=True)
 
 

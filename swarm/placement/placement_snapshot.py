@@ -73,6 +73,8 @@ class PlacedPeer:
     """the lowest fragment that it may move to"""
     has_own_text: bool = False
     """no other peer can read its text, for which it needs fragment 0"""
+    text_share: float = 0.0
+    """the share of the run that would become unreadable if it gave up fragment 0"""
 
 
 class PlacementSnapshot:

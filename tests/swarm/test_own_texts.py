@@ -1,11 +1,19 @@
 """Real peers whose members bring different texts."""
 
+import math
+import time
+from array import array
+
 import pytest
 
+import swarm as api
 from swarm.cli import invite
 from swarm.cli import run as run_command
+from swarm.errors import ConfigError, SwarmError
+from swarm.host.store.run_store import RunStore
 from swarm.participant.peer_text import NO_BALANCE
-from swarm.participant.text import text_balance
+from swarm.participant.text import text_balance, text_messages
+from swarm.peer.pause_notice import PauseNotice
 from tests.swarm.support import Swarm, peers_in_process, wait_until, write_run
 from tests.swarm.test_collector import joined
 from tests.swarm.test_taking_turns import WAIT_S, invitation_of, warnings
@@ -38,13 +46,13 @@ def read(*peers):
 
 
 @pytest.mark.parametrize(
-    ("share_text", "fragments"), [(False, "0:2"), (True, "0:2"), (False, "0:1")], ids=["unshared", "shared", "stage"]
+    ("changes", "fragments"),
+    [({}, "0:2"), ({"share_text": True}, "0:2"), ({}, "0:1"), ({"format": 5}, "0:2")],
+    ids=["unshared", "shared", "stage", "format-5"],
 )
-def test_the_run_grows_keeps_pace_and_waits_until_the_owner_goes_on(
-    tmp_path, capsys, monkeypatch, share_text, fragments
-):
-    monkeypatch.setattr(text_balance, "WARN_S", 0.0)
-    file, data = write_texts(tmp_path, share_text=share_text)
+def test_the_run_grows_keeps_pace_and_waits_until_the_owner_goes_on(tmp_path, capsys, monkeypatch, changes, fragments):
+    monkeypatch.setattr(text_messages, "WARN_S", 0.0)
+    file, data = write_texts(tmp_path, **changes)
     with peers_in_process() as make:
         owner = joined(make, tmp_path / "owner", new_swarm=True, run=file)
         ada = joined(
@@ -89,7 +97,7 @@ def test_no_round_is_committed_without_a_friend_who_has_crashed(tmp_path):
 
 def test_a_friend_who_is_online_but_takes_no_steps_is_named_and_the_wait_has_a_limit(tmp_path, monkeypatch):
     monkeypatch.setattr(text_balance, "STALL_S", 1.0)
-    monkeypatch.setattr(text_balance, "WARN_S", 0.0)
+    monkeypatch.setattr(text_messages, "WARN_S", 0.0)
     file, data = write_texts(tmp_path)
     with peers_in_process() as make:
         owner = joined(make, tmp_path / "owner", new_swarm=True, run=file)
@@ -102,6 +110,77 @@ def test_a_friend_who_is_online_but_takes_no_steps_is_named_and_the_wait_has_a_l
             wait(lambda: balance.overdue(1.0), "the end of the wait")
             assert "waits for ada" in warnings(owner) and "is online" in warnings(owner)
         wait(lambda: balance.overdue(0.0) is None, "further steps")
+
+
+def state_of_friend(owner):
+    return owner.participant.diagnostics()["texts"][1]["state"]
+
+
+def start_both(make, folder, **options):
+    file, data = write_texts(folder)
+    owner = joined(make, folder / "owner", new_swarm=True, run=file, **options)
+    ada = joined(make, folder / "friend", **invitation_of(owner) | {"data": data}, name="ada")
+    for peer in ada, owner:
+        peer.participant.start_training()
+    wait(lambda: ada.participant.trainer.tokens, "the friend's steps")
+    return owner, ada
+
+
+def test_a_pause_is_no_timeout_and_can_change_while_the_peer_is_offline(tmp_path):
+    with peers_in_process() as make:
+        owner, ada = start_both(make, tmp_path)
+        balance = owner.participant.text_balance
+        assert ada.participant.diagnostics()["text_is_needed"]
+        ada.participant.text_balance.announce_pause(time.time() + 3600)
+        ada.participant.leave()
+        ada.participant.close()
+        wait(lambda: "waits for ada (paused until" in warnings(owner), "the end of the pause on the screen")
+        assert balance.overdue(0.0) is None
+        notice = PauseNotice(ada.home, owner.participant.run.run_id)
+        notice.update(math.inf)
+        wait(lambda: state_of_friend(owner) == "paused", "a pause without an end")
+        notice.withdraw()
+        wait(lambda: balance.overdue(0.0), "the timeout")
+        notice.close()
+        assert state_of_friend(owner) == "gone"
+
+
+def test_the_owner_can_finish_without_a_friend_whose_new_computer_then_takes_over(tmp_path, capsys):
+    with peers_in_process() as make:
+        owner, ada = start_both(make, tmp_path, finish_without_absent=True, text_timeout_s=2.0)
+        averager = owner.participant.averager
+        [stored] = RunStore(ada.participant.entry.folder).row_hashes.iterdir()
+        assert len(array("Q", stored.read_bytes())) == 1000
+        ada.close()
+        wait(lambda: "goes on until ada returns" in warnings(owner), "the end of the wait")
+        tokens = averager.swarm_tokens()
+        wait(lambda: averager.swarm_tokens() > tokens + 2 * ROUND, "rounds without the friend")
+        assert averager.total_tokens() < 41_000_000 and owner.participant.text_balance.overdue(0.0) is None
+        file = tmp_path / "ada" / "text.txt"
+        file.write_bytes(file.read_bytes().replace(b"\n", b"\r\n") + b"one more line")
+        options = {"data": str(file.parent), "name": "ada"}
+        with pytest.raises(ConfigError, match="finish-without-absent"):
+            joined(make, tmp_path / "refused", **invitation_of(owner) | options, finish_without_absent=True)
+        new = joined(make, tmp_path / "new", **invitation_of(owner) | options).participant
+        new.start_training()
+        wait(lambda: new.trainer.tokens and new.text_balance.views[1].text.earlier, "steps on the new version")
+        [_, text] = averager.context.amendments.newest.texts
+        assert 0 < text.new_tokens < 30 and averager.total_tokens() > 70_000_000
+
+
+def test_a_program_exports_the_model_after_the_error_of_an_absent_friend(tmp_path):
+    file, data = write_texts(tmp_path)
+    options = {"page": "off", "listen": ["/ip4/127.0.0.1/tcp/0"], "no_validation": True, "progress": False}
+    with api.start(run=file, home=tmp_path / "owner", text_timeout_s=10, **options) as owner:
+        with api.join(owner.invite("ada"), data=data, home=tmp_path / "friend", **options) as ada:
+            wait(lambda: ada.status().get("text_is_needed"), "the friend's text in the list")
+            ada.pause(3600)
+            assert not owner.wait(timeout=12)
+            ada.resume()
+            wait(lambda: owner.status()["texts"][1]["state"] == "read", "the friend's return")
+        with pytest.raises(SwarmError, match="waited 10 s for another member"):
+            owner.wait(WAIT_S)
+    assert (owner.export(tmp_path / "model") / "config.json").is_file()
 
 
 def test_an_open_run_says_that_it_does_not_balance_texts(tmp_path):

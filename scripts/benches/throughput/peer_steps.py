@@ -3,7 +3,7 @@
 The package `swarm` may be that of an older commit, so modules are imported by their released names.
 """
 
-# ruff: noqa: I001 (released names are not files any more, so they would be sorted as third-party modules)
+
 from __future__ import annotations
 
 import asyncio

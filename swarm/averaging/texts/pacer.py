@@ -28,6 +28,7 @@ class TextPacer:
         self._run, self._lock = run, threading.RLock()
         self.own: DeclaredText | None = None
         """None if this peer has no text of its own, or has not opened it"""
+        self._is_reader = True
         self._shares: dict[str, float] = {}
         self._clock = 0.0
         self._times: dict[str, float] = {}
@@ -35,6 +36,12 @@ class TextPacer:
         self._reports: Mapping[str, TextPace] = {}
         self._current = SHARED_TEXT
         self._leaving: Collection[str] = ()
+
+    def set_own(self, text: DeclaredText | None, *, is_reader: bool) -> None:
+        """`text`: the listed version of this peer's text. `is_reader`: False if only other peers may read it now."""
+        with self._lock:
+            self.own = text
+            self._is_reader = is_reader
 
     def update(self, texts: Sequence[RunText], reports: Mapping[str, TextPace], leaving: Collection[str] = ()) -> None:
         """`texts`: those that the run lists; `reports`: the newest one of each other live peer, by peer id;
@@ -44,7 +51,8 @@ class TextPacer:
             for peer_id, report in reports.items():
                 earlier = self._reports.get(peer_id, report)
                 for key in self._held():  # several peers can have the same text
-                    self._advance(key, max(0, report.read.get(key, 0) - earlier.read.get(key, 0)))
+                    if key in earlier.times or key in earlier.read:  # a peer that reads it again reports its old sum
+                        self._advance(key, max(0, report.read.get(key, 0) - earlier.read.get(key, 0)))
             for report in reports.values():
                 self._clock = max(self._clock, report.clock)
                 for key in report.times.keys() & self._shares.keys() - set(self._held()):
@@ -64,7 +72,10 @@ class TextPacer:
 
     def reads_own(self) -> bool | None:
         """Whether the chosen text is this peer's own. None while the run does not list that."""
-        return self._current == self.own.key if self.own is not None and self.own.key in self._shares else None
+        with self._lock:
+            if self.own is None or self.own.key not in self._shares:
+                return None
+            return self._current == self.own.key
 
     def count(self, tokens: int) -> None:
         """Record a step on the chosen text."""
@@ -77,7 +88,8 @@ class TextPacer:
     def report(self) -> TextPace:
         with self._lock:
             times = {key: self._time(key) for key in self._held()}
-            return TextPace(own=self.own, clock=self._clock, times=times, read=dict(self._read))
+            read = {key: self._read[key] for key in self._readable() if key in self._read}
+            return TextPace(own=self.own, clock=self._clock, times=times, read=read)
 
     def lagging(self) -> list[str]:
         """The texts that keep this peer from its next step, the one that is furthest behind first."""
@@ -90,15 +102,17 @@ class TextPacer:
         """The texts that are due, and that no live peer apart from those in `without` has. A single text is never
         missing, since nothing else is trained in its place."""
         with self._lock:
-            owns = [self.own, *(report.own for peer_id, report in self._reports.items() if peer_id not in without)]
-            present = {SHARED_TEXT, *(own.key for own in owns if own is not None)}
+            owns = [report.own for peer_id, report in self._reports.items() if peer_id not in without]
+            present = {*self._readable(), *(own.key for own in owns if own is not None)}
             keys, horizon = [key for key, share in self._shares.items() if share], self._clock + 2 * self._lead()
             return [key for key in keys if len(keys) > 1 and key not in present and self._time(key) <= horizon]
 
-    def _held(self) -> list[str]:
+    def _readable(self) -> list[str]:
         """Its own text comes first, since other peers can read the shared one in its place."""
-        keys = [SHARED_TEXT] if self.own is None else [self.own.key, SHARED_TEXT]
-        return [key for key in keys if self._shares.get(key)]
+        return [self.own.key, SHARED_TEXT] if self.own is not None and self._is_reader else [SHARED_TEXT]
+
+    def _held(self) -> list[str]:
+        return [key for key in self._readable() if self._shares.get(key)]
 
     def _due(self) -> str | None:
         if self._run.share_text and not self._shares:

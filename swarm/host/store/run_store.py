@@ -82,7 +82,8 @@ class RunStore:
     own_text = Folder("own-text", "The same for the text that this peer adds, which is never sent", REBUILD)
     shared_files = File("shared-files.txt", "At the starter, the list of the files that were shared", SKIP)
     text_files = File("text-files.json", "Stamps of the files that were read, to detect changes", IGNORE)
-    added_files = File("added-files.json", "The same for the files of `swarm run add-text`", IGNORE)
+    row_hashes = Folder("row-hashes", "Row hashes of recent versions of the own text, which are never sent", IGNORE)
+    added_files = File("added-files.json", "Stamps of the files of `swarm run add-text`", IGNORE)
 
     # Other peers
     access = File(
@@ -98,6 +99,7 @@ class RunStore:
     no_group = File("no-group", "Empty. Marks that the run is not announced to the group", NOT_READ)
     joined_through = File("joined-through.txt", "The peers of the join command, and those that they trust", IGNORE)
     colleagues = File("colleagues.txt", "The peers that have trained with this one", IGNORE)
+    pauses = File("pauses.json", "The newest announced pause of each peer", IGNORE)
     names = File("names.json", "The contributors' names, by peer id", IGNORE)
 
     # Remembered options

@@ -160,6 +160,8 @@ Fingerprint = Annotated[str, Field(pattern=r"^([0-9a-f]{12})?$")]
 OMITTED_IF_EMPTY = Field(exclude_if=operator.not_)
 """For fields that a later format has added to a signed message, so that earlier signatures stay valid"""
 MAX_PAUSES = 64
+MAX_PAUSE_NUMBER = 2**53
+MAX_PAUSE_END = 2.0**34
 
 
 class DeclaredText(Strict):
@@ -200,12 +202,12 @@ class TextPace(Strict):
 class Pause(Strict):
     """A peer's announcement that it will return (averaging/texts/states.py)."""
 
-    number: Annotated[int, Field(ge=0, le=2**53)]
+    number: Annotated[int, Field(ge=0, le=MAX_PAUSE_NUMBER)]
     """a peer's announcement with the highest number applies"""
     name: Annotated[str, Field(max_length=40)]
     text: _TextKey
     """the key of its own text; empty if it has none"""
-    until: Annotated[float, Field(ge=0, le=2**34)] | None
+    until: Annotated[float, Field(ge=0, le=MAX_PAUSE_END)] | None
     """seconds since 1970; None if the end is unknown, and 0 if the pause is over"""
 
 

@@ -8,17 +8,19 @@ import json
 import math
 import shutil
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 from swarm.averaging.averager import Averager
 from swarm.averaging.texts.plan import tokens_per_epoch
 from swarm.config import PeerConfig, RunConfig
+from swarm.data.base.sample import Sample
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.shared.division import Division
 from swarm.data.shared.shared_files import SharedFiles
-from swarm.data.sources.chunk_writer import write_own_text
+from swarm.data.sources.chunk_writer import file_digest, write_own_text
+from swarm.data.sources.shards import Shard
 from swarm.data.stream.shared_stream import ReadingReports, SharedStream
 from swarm.errors import DiskFull, JoinError, SwarmError
 from swarm.events import Check, Event, Warning
@@ -65,6 +67,7 @@ class SharedText:
         self._fetching: concurrent.futures.Future[None] | None = None
         self._following: concurrent.futures.Future[None] | None = None
         self._own: ChunkStore | None = None
+        self._own_shards: dict[str, list[Shard]] = {}
         self._stream: SharedStream | None = None
         self._was_complete = self._is_stalled = False
 
@@ -82,6 +85,7 @@ class SharedText:
         if not self._is_origin:
             self._emit(Check("text", self._summary(store), round(time.monotonic() - began, 1)))
         if local is not None and shards:
+            self._own_shards = shards
             stamps = {name: [shard.stamp for shard in found] for name, found in shards.items()}
             self._own = self._own_store(stamps, lambda folder: write_own_text(self._run, folder, shards, store))
             what = "is added to the shared text, and is not sent to others"
@@ -96,6 +100,15 @@ class SharedText:
         own, shared = (sum(s.train_bytes for s in one.manifest.sources.values()) for one in (self._own, self._store))
         tokens = tokens_per_epoch(self._run, self._run.train.total_tokens * own / shared)
         return DeclaredText(tokens=min(tokens, MAX_TOKENS), num_bytes=own) if own else None
+
+    def own_samples(self) -> Iterator[Sample]:
+        """The samples in this peer's files, in their order and without copies of shared files."""
+        assert self._store is not None
+        for name, shards in self._own_shards.items():
+            copies = set(self._store.manifest.sources[name].files)
+            for shard in shards:
+                if file_digest(shard.samples()) not in copies:
+                    yield from shard.samples()
 
     def follow_additions(self, averager: Averager) -> None:
         """From now on, fetch and read what the run's amendments add."""

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import textwrap
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from swarm.averaging.state.control import RunText
 from swarm.averaging.texts.plan import TextPlan, balances_texts, replan
+from swarm.averaging.texts.states import TextState
 from swarm.config import RunConfig
 from swarm.errors import ConfigError
 from swarm.units import printable
@@ -14,8 +15,8 @@ from swarm.units import printable
 ID_CHARS, WIDTH = 6, 79
 
 
-def describe_texts(run: RunConfig, texts: Sequence[RunText]) -> str:
-    """A table of the texts. Raises ConfigError for a run that lists none."""
+def describe_texts(run: RunConfig, texts: Sequence[RunText], states: Mapping[str, str] = {}) -> str:
+    """A table of the texts, with their `states` by holder. Raises ConfigError for a run that lists none."""
     _check_lists_texts(run)
     rows = [
         f"{printable(text.label):<20} {text.holder[-ID_CHARS:]:<6} {text.tokens:>14,} {text.counted_tokens:>14,}"
@@ -23,6 +24,9 @@ def describe_texts(run: RunConfig, texts: Sequence[RunText]) -> str:
         for text in texts
     ]
     header = f"{'text of':<20} {'id':<6} {'tokens':>14} {'counted':>14} {'share':>6}"
+    for text in texts:
+        if (state := states.get(text.holder, TextState.READ.value)) != TextState.READ.value:
+            rows.append(f"The text of {printable(text.label)} is {state}")
     return "\n".join([header, *rows]) if rows else "No member has declared a text"
 
 

@@ -1,6 +1,8 @@
 """When a peer pauses, and which of its limits hold."""
 
+import math
 import os
+from datetime import datetime
 from types import SimpleNamespace
 
 import psutil
@@ -38,6 +40,15 @@ def test_hours_pause_and_resume_across_days(tmp_path, monkeypatch):
     for hour, reason in [(23, ""), (7, "until 22:00: its hours are 22:00-07:00"), (22, "")]:
         monkeypatch.setattr(steering, "minute_of_day", lambda hour=hour: 60 * hour)
         assert made.pause_reason() == reason
+
+
+def test_the_announced_end_of_a_pause_is_within_the_hours(tmp_path):
+    now = datetime(2030, 1, 10, 23, 0, 30).timestamp()
+    made = Steering(PeerConfig(hours="22:00-07:00"), tmp_path, clock=lambda: now)
+    assert made.paused_until() == 0
+    for seconds, end in (60, now + 60), (10 * 3600, datetime(2030, 1, 11, 22).timestamp()), (None, math.inf):
+        made.pause(seconds)
+        assert made.paused_until() == end
 
 
 def test_heat_pauses_for_a_while_and_never_shortens_a_pause(tmp_path, monkeypatch):

@@ -339,6 +339,13 @@ def test_peers_with_their_own_text_move_to_fragment_0_except_the_last_holder_of_
     assert sorted(targets(swarm)) == [(0, 4)] * 3 + [(4, 8)]
 
 
+@pytest.mark.parametrize("shares", [(0.0, 0.5, 0.5), (0.5, 0.0, 0.5), (0.5, 0.3, 0.2)])
+def test_the_peer_with_the_least_text_to_lose_heals_a_gap(shares) -> None:
+    peers = [replace(holder(name, (0, 4)), text_share=share) for name, share in zip("abc", shares, strict=True)]
+    [(_, mover, _)] = Simulated(named(peers)).run(40)
+    assert mover == "abc"[shares.index(min(shares))]
+
+
 def test_two_gaps_are_healed_by_two() -> None:
     small = [holder(f"small-{i}", (0, 2), speed=2) for i in range(4)] + [holder("mid", (2, 6))]
     swarm = Simulated(named([*small, replace(small[0], peer_id="late")][:5] + [holder("x", (2, 5))]))
