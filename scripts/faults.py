@@ -6,6 +6,7 @@
     scripts/faults.py --format 3         in runs of an older format instead of the newest
     scripts/faults.py --liar             with a stranger who tells lies
     scripts/faults.py --busy-line        with a queue of 1.5 to 8 s on one uplink
+    scripts/faults.py --texts            friends with their own texts: edits, pauses, new computers, slow lines
     scripts/faults.py --long             absences that outlast what peers remember, amendments, up to 40 peers;
                                          every third schedule has liars, and with --liar all have
     scripts/faults.py --long --without one-history    the same without one safeguard, until a schedule fails
@@ -227,6 +228,31 @@ def play_with_log(
     return 1 if outcome.problem else 0
 
 
+def play_evenings(seeds: Sequence[int], *, with_log: bool) -> int:
+    from swarm.testing.faults.evening import play_evening
+
+    _quiet()
+    outcomes = []
+    for seed in seeds:
+        outcome = play_evening(seed)
+        outcomes.append(outcome)
+        if with_log:
+            print("\n".join(outcome.log))
+        if outcome.problem:
+            print(
+                f"seed {seed}: {outcome.problem}\n  see it again: scripts/faults.py --texts --seed {seed}", flush=True
+            )
+    print(f"{len(outcomes)} schedules; in {sum(one.commands > 0 for one in outcomes)}, the owner ended a wait")
+    epochs = sorted(value for one in outcomes for value in one.epochs.values())
+    shares = sorted(value for one in outcomes for value in one.shares.values())
+    for what, values in ("the run's epochs", epochs), ("their planned tokens", shares):
+        if values:
+            print(f"texts got {values[0]:.2f} to {values[-1]:.2f} times {what}, median {values[len(values) // 2]:.2f}")
+    failed = sum(bool(one.problem) for one in outcomes)
+    print(f"failed: {failed}")
+    return 1 if failed else 0
+
+
 def _quiet() -> None:
     import torch
 
@@ -248,6 +274,12 @@ def main(argv: Sequence[str] | None = None) -> int:
         parser.error("--long draws the places itself: leave out --places")
     if options.liar and options.format == 1:
         parser.error("format 1 does not withstand liars: leave out --liar or --format")
+    if options.texts:
+        is_default = options.places == MOST_PLACES and options.format == SPOKEN_FORMATS[1]
+        if options.liar or options.long or options.busy_line or options.without or not is_default:
+            parser.error("--texts takes only --count, --first and --seed")
+        seeds = range(options.first, options.first + options.count) if options.seed is None else [options.seed]
+        return guarded(lambda: play_evenings(seeds, with_log=options.seed is not None))
     kind = {
         "places": options.places,
         "format": options.format,
@@ -282,6 +314,7 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--protected", action="store_const", dest="format", const=2, help="the same as --format 2")
     parser.add_argument("--liar", action="store_true", help="with a stranger who tells lies")
     parser.add_argument("--busy-line", action="store_true", help="with a queue of seconds on one uplink")
+    parser.add_argument("--texts", action="store_true", help="friends with their own texts, on one core")
     parser.add_argument("--long", action="store_true", help="absences that outlast what peers remember")
     parser.add_argument("--without", metavar="NAME", help="take a safeguard out, and stop at the first failure")
     parser.add_argument("--seed", type=_natural, help="only this one, with a log")
