@@ -60,7 +60,7 @@ class ResultStore:
         waiting.append(arrived)
         try:
             await wait_for(arrived, timeout_s)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             return False
         finally:
             waiting.remove(arrived)

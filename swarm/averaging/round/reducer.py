@@ -360,7 +360,7 @@ class PartReducer:
 
         try:
             await wait_for(waiting(), limit_s)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             return False
         return True
 

@@ -55,7 +55,7 @@ async def count_records(
     rng.shuffle(paths)  # so that the paths that finish in time are a random sample
     try:
         await wait_for(walk.follow_all(paths), timeout_s)
-    except asyncio.TimeoutError:
+    except TimeoutError:
         pass
     finally:
         walk.cancel()

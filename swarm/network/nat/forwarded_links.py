@@ -82,7 +82,7 @@ class ForwardedLinks:
         for forwarder in [one for one in dict.fromkeys([*named, *linked]) if one != peer_id][:MAX_FORWARDERS_TRIED]:
             try:
                 return await wait_for(self._dial_through(forwarder, peer_id), FORWARDED_DIAL_S)
-            except (PeerGone, asyncio.TimeoutError) as error:
+            except (TimeoutError, PeerGone) as error:
                 reason = error.summary if isinstance(error, PeerGone) else "no answer in time"
                 problems.append(f"{FORWARDING_FAILED} {forwarder[-6:]} failed: {' '.join(reason.split())}")
         try:
@@ -120,7 +120,7 @@ class ForwardedLinks:
             stream = await wait_for(attaching, ATTACH_S)
             if link := self._endpoint.accept(offer.peer_id, stream, stream, through(forwarder, offer.peer_id)):
                 await go_direct(self._endpoint, link)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             pass  # the asker has its own timeout
         finally:
             self._accepted -= Counter([forwarder])

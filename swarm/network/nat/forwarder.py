@@ -153,7 +153,7 @@ class Forwarder:
                 done, _ = await asyncio.wait(tasks, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
                 if done:
                     break
-        except asyncio.TimeoutError:
+        except TimeoutError:
             pass  # the peer that did attach sees its stream end
         finally:
             for task in tasks:

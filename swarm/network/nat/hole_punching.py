@@ -118,7 +118,7 @@ async def _forward(dialling: socket.socket, outside: tuple[str, int], inside: tu
                 await asyncio.wait(pumps, return_when=asyncio.FIRST_COMPLETED)
             finally:
                 await cancel_and_wait(pumps)
-    except (OSError, asyncio.TimeoutError):
+    except OSError:
         pass  # the asker notices, because its own dial fails
     finally:
         for writer in writers:

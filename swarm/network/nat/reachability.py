@@ -117,7 +117,7 @@ async def dial(host: str, port: int) -> bool:
     try:
         reader, writer = await wait_for(asyncio.open_connection(host, port), CONNECT_S)
         return GREETING in await wait_for(reader.read(64), PROBE_S)
-    except (OSError, asyncio.TimeoutError):
+    except OSError:
         return False
     finally:
         if writer is not None:

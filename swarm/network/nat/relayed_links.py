@@ -62,7 +62,7 @@ class RelayedLinks:
         """Stay connected to the relay from now on. Returns whether it answers."""
         try:
             await wait_for((await self._started()).wait_until_online(), ONLINE_S)
-        except (PeerGone, asyncio.TimeoutError):
+        except (TimeoutError, PeerGone):
             return False
         return True
 
@@ -87,7 +87,7 @@ class RelayedLinks:
             return await preferred
         try:
             return await wait_for(self._dial_relayed(endpoint, peer_id), DIAL_S)
-        except (PeerGone, asyncio.TimeoutError) as error:
+        except (TimeoutError, PeerGone) as error:
             reason = error.summary if isinstance(error, PeerGone) else "no answer in time"
         try:
             return await preferred

@@ -104,7 +104,7 @@ class RendezvousLinks:
             while not link.closed.is_set():
                 try:
                     await wait_for(link.closed.wait(), PING_S)
-                except asyncio.TimeoutError:
+                except TimeoutError:
                     await link.call("ping", deadline_s=2 * PING_S)
         finally:
             link.close("the rendezvous peer does not answer")

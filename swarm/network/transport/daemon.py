@@ -155,7 +155,7 @@ async def _attach(process: subprocess.Popen[bytes], runtime: Path, control: str,
             p2p = await wait_for(attach.replicate(Multiaddr(control)), max(deadline - loop.time(), 0.1))
             patch_client(p2p)
             return p2p
-        except (OSError, asyncio.IncompleteReadError, asyncio.TimeoutError):
+        except (OSError, asyncio.IncompleteReadError):
             if loop.time() > deadline:
                 raise NetworkError(
                     "libp2p's daemon did not start",

@@ -135,7 +135,7 @@ class Link:
             if clock() - began <= deadline_s:
                 self._backoff.on_timely_answer(method)
             return answer
-        except asyncio.TimeoutError:
+        except TimeoutError:
             self._backoff.on_timeout(call, method, factor)
             raise PeerGone(f"{method}: no answer from {self.peer_id[-6:]} within {timeout_s:.1f} s") from None
         finally:
@@ -160,7 +160,7 @@ class Link:
         self._leaving.add(leaving)
         try:
             await wait_for(leaving, deadline_s)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             raise PeerGone(f"{method}: {self.peer_id[-6:]} did not take it within {deadline_s:.1f} s") from None
         finally:
             self._leaving.remove(leaving)
@@ -216,7 +216,7 @@ class Link:
                 self.bytes_sent += len(data)
                 if self._writer.transport.get_write_buffer_size():  # otherwise it went straight into the socket
                     await wait_for(self._writer.drain(), STALL_S)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             self.close(f"it took no bytes for {STALL_S:.0f} s")
         except OSError:
             self.close("the connection ended")

@@ -105,7 +105,7 @@ class Endpoint:
         )
         try:
             return await wait_for(waiting, factor * deadline_s)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             backoff.on_timeout(call, method, factor)
             raise PeerGone(f"{method}: no answer within {deadline_s:.1f} s") from None
         finally:

@@ -95,7 +95,7 @@ class Liar(Endpoint):
                 lie = self._rng.choice((self._sign_alone, self._open_and_fall_silent))
                 try:
                     await wait_for(lie(index, tip), 5.0)
-                except (NetworkError, asyncio.TimeoutError):
+                except (TimeoutError, NetworkError):
                     continue
 
     def _beat(self, peer_id: str, like: Status | None) -> None:
