@@ -9,7 +9,7 @@ from typing import NoReturn
 from swarm.cli import COMMAND_GROUPS, COMMANDS, MAIN_COMMANDS, command_module
 from swarm.errors import did_you_mean
 from swarm.host.first_command import COMMAND_VARIABLE
-from swarm.host.program import start
+from swarm.host.program import runnable, start
 from swarm.version import VERSION
 
 USAGE = "\n".join([
@@ -27,7 +27,7 @@ def main() -> NoReturn:
         print(f"swarm {VERSION}" if command == "--version" else USAGE)
         sys.exit(0)
     if command not in COMMANDS:
-        hint = did_you_mean(_SYNONYMS.get(command, command), COMMANDS) or "swarm --help lists the commands"
+        hint = did_you_mean(_SYNONYMS.get(command, command), COMMANDS) or runnable("swarm --help lists the commands")
         print(f"swarm: unknown command {command!r}; {hint}", file=sys.stderr)
         sys.exit(2)
     if command == "invite" and not {"-h", "--help"} & set(arguments):

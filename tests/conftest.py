@@ -10,6 +10,8 @@ from pathlib import Path
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # before torch is imported: several workers share the cores
 os.environ["SWARM_MDNS"] = "off"  # multicast must not leave this machine; the lab turns it on in its namespaces
+# Printed commands depend on whether the environment is active.
+os.environ["PATH"] = os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path()])
 
 import psutil
 import pytest

@@ -156,7 +156,9 @@ def comparison_lines(program: str, answers: Sequence[ComparedAnswer], bits: int 
         closer = "with --quantize 8" if bits < 8 else "without --quantize"
         lines.append(f"Quantization changes answers, above all those of small models. They stay closer {closer}.")
     elif 2 * len(different) > len(answers):
-        lines.append(f"warning: {program} may not run this model correctly. Try --dtype fp32, or use swarm serve")
+        lines.append(
+            runnable(f"warning: {program} may not run this model correctly. Try --dtype fp32, or use swarm serve")
+        )
     elif different:
         lines.append("Rounding can decide between two tokens that are about equally likely.")
     return lines

@@ -24,7 +24,7 @@ from swarm.config import PeerConfig
 from swarm.config.peer import OPTIONS
 from swarm.errors import BadMessage, ConfigError
 from swarm.host.home import Home
-from swarm.host.program import guarded
+from swarm.host.program import guarded, runnable
 from swarm.network.transport.without_torch import skip_hivemind_init
 from swarm.network.wire.relay_address import relay_in
 from swarm.peer.peer_options import parse_peer_config
@@ -138,7 +138,7 @@ def _leave(config: PeerConfig) -> int:
         if not (home.path / FOLLOWING_FILE).exists():
             raise ConfigError(f"{home.path} follows nobody")
         (home.path / FOLLOWING_FILE).unlink()
-    print("you no longer follow this group; if you have installed a service: swarm service remove")
+    print(runnable("you no longer follow this group; if you have installed a service: swarm service remove"))
     return 0
 
 

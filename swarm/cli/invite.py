@@ -29,7 +29,16 @@ from swarm.config.relay import RELAY
 from swarm.errors import ConfigError
 from swarm.host.first_command import began_with_peer
 from swarm.host.home import Home
-from swarm.host.program import CommandParser, confirm, default_home, guarded, print_stderr, print_wrapped, start
+from swarm.host.program import (
+    CommandParser,
+    confirm,
+    default_home,
+    guarded,
+    print_stderr,
+    print_wrapped,
+    runnable,
+    start,
+)
 from swarm.network.nat.relay_choice import relay_notice, store_relay, stored_relay
 from swarm.network.wire.relay_address import PUBLIC_RELAYS
 from swarm.peer.current_run import current_run, wait_for_peer
@@ -166,7 +175,7 @@ def _print_message(message: FriendMessage, name: str | None, *, for_scripts: str
 
 def _print_notes(notes: list[str]) -> None:
     for note in filter(None, notes):
-        print_stderr(textwrap.fill(note, 79, break_on_hyphens=False, break_long_words=False))
+        print_stderr(textwrap.fill(runnable(note), 79, break_on_hyphens=False, break_long_words=False))
 
 
 def relay_choice(text: str) -> str:

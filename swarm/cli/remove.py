@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 from swarm.errors import ConfigError, HomeError, SwarmError, did_you_mean
 from swarm.host.home import Home
-from swarm.host.program import CommandParser, add_join_timeout, guarded, start
+from swarm.host.program import CommandParser, add_join_timeout, guarded, runnable, start
 
 if TYPE_CHECKING:
     from swarm.config import RunConfig
@@ -78,7 +78,7 @@ def remove_from_run(home: Home, config: RunConfig, peer: str, *, timeout_s: floa
             survey.mailbox.network.membership.take(members.signed_notice)
             survey.mailbox.deposit_changes(print)
     if invitation := members.open_invitation_of(key):
-        print(f"Its invitation is for a crowd and stays valid.\nswarm remove {invitation}")
+        print(runnable(f"Its invitation is for a crowd and stays valid.\nswarm remove {invitation}"))
         print("withdraws it, and also removes all who came with it and whom your peer has not met.")
 
 
@@ -91,7 +91,7 @@ def _fetch_last_copy(observer: Observer, member: str, home: Home) -> None:
         fetch = fetch_further_state(network.endpoint, member, observer.run, folder, ticket=network.membership.ticket)
         try:
             if model := network.run(fetch):
-                print(f"Received {model}. To discard that work: swarm run rollback", file=sys.stderr)
+                print(runnable(f"Received {model}. To discard that work: swarm run rollback"), file=sys.stderr)
         except SwarmError as error:
             print(f"warning: only that peer has its newest work: {error.summary}", file=sys.stderr)
 

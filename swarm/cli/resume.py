@@ -6,7 +6,7 @@ import argparse
 from collections.abc import Sequence
 
 from swarm.host.control_socket import ask_peer
-from swarm.host.program import CommandParser, guarded
+from swarm.host.program import CommandParser, guarded, runnable
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -16,7 +16,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def run(options: argparse.Namespace) -> int:
     reason = ask_peer(options.home, "resume")["pause"]
-    print(f"still paused {reason}; swarm limits changes that" if reason else "resumed")
+    print(runnable(f"still paused {reason}; swarm limits changes that") if reason else "resumed")
     return 0
 
 

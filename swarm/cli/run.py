@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Any
 
 from swarm.errors import ConfigError, NetworkError, did_you_mean
 from swarm.host.home import Home
-from swarm.host.program import CommandParser, add_join_timeout, guarded
+from swarm.host.program import CommandParser, add_join_timeout, guarded, runnable
 from swarm.host.store.run_store import RunStore
 from swarm.units import format_count, parse_count, parse_number
 
@@ -111,7 +111,7 @@ def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: R
         kept = kept_versions(folder, config)
         _check_may_roll_back(config, kept)
         if options.to is None:
-            print(_table(kept), "swarm run rollback --to VERSION returns all peers to one of them", sep="\n")
+            print(_table(kept), runnable("swarm run rollback --to VERSION returns all peers to one of them"), sep="\n")
             return 0
         rollback = _find_version(kept, options.to)
     before = load_amendment(folder)
@@ -126,7 +126,7 @@ def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: R
     elif options.action in TEXT_ACTIONS:
         tokens = _progress(folder, config, survey)
         (texts, length), description = limit_text(config, plan, options.path, options.limit or 0, tokens=tokens)
-        print(description)
+        print(runnable(description))
         if options.check:
             print("Nothing was changed; without --check it is")
             return 0
@@ -148,8 +148,8 @@ def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: R
         save_amendment(folder, amendment)
     print(f"{config.run_id}: {amendment.changes.describe(before.changes if before else NO_CHANGES)}")
     if replaced is not None:
-        print(f"The model after {kept[-1].tokens:,} tokens is kept: {export_command(replaced)}")
-    resume = "swarm peer" + ("" if config.run_id == home.last_run_id else f" --run-id {config.run_id}")
+        print(f"The model after {kept[-1].tokens:,} tokens is kept: {runnable(export_command(replaced))}")
+    resume = runnable("swarm peer") + ("" if config.run_id == home.last_run_id else f" --run-id {config.run_id}")
     if survey.is_running:
         print("Your peer notifies the others; it takes effect with the next round")
     elif added_text is not None:

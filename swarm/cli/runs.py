@@ -28,7 +28,7 @@ from swarm.events import Validation
 from swarm.host.control_socket import NotRunning, ask_peer
 from swarm.host.disk_use import folder_bytes
 from swarm.host.home import Home
-from swarm.host.program import CommandParser, confirm, guarded, print_stderr, print_wrapped, start_words
+from swarm.host.program import CommandParser, confirm, guarded, print_stderr, print_wrapped, runnable, start_words
 from swarm.host.saved_run import find_run_id, saved_run, saved_runs, stored_run_ids
 from swarm.host.store.run_store import RunStore
 from swarm.new_run.unused_models import freed_with_run
@@ -73,7 +73,7 @@ def run(options: argparse.Namespace) -> int:
     if options.json:
         print(json.dumps(json_safe(rows)))
     elif not rows:
-        print(f"There are no runs in {folder}. Start one with: swarm start MODEL DATA")
+        print(runnable(f"There are no runs in {folder}. Start one with: swarm start MODEL DATA"))
     else:
         run_ids = chosen[::-1] or [row["run_id"] for row in rows]
         footer = _verdicts(folder, run_ids) if options.action == "compare" else _disk_advice(folder)

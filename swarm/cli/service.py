@@ -19,7 +19,7 @@ from pathlib import Path
 
 from swarm.errors import ConfigError
 from swarm.host.home import Home
-from swarm.host.program import CommandParser, guarded
+from swarm.host.program import CommandParser, guarded, runnable
 from swarm.host.saved_run import saved_run
 from swarm.peer.mdns_choice import with_mdns_choice
 from swarm.peer.peer_options import parse_peer_config, peer_command
@@ -62,9 +62,13 @@ def run(options: argparse.Namespace) -> int:
     config = dataclasses.replace(resume_config(config), home=str(folder), wait_for_owner=waits)
     command = peer_command(with_mdns_choice(config, is_service=True))
     service.install([command[0], "-m", "swarm", "follow", *command[3:]] if following else command, Path.cwd())
-    print(f"installed and started {service.file}\nswarm status shows what it does; its log is {folder / LOG_FILE}")
+    print(
+        runnable(
+            f"installed and started {service.file}\nswarm status shows what it does; its log is {folder / LOG_FILE}"
+        )
+    )
     for note in service_notes(sys.platform):
-        print(textwrap.fill(note, 79))
+        print(textwrap.fill(runnable(note), 79, break_on_hyphens=False, break_long_words=False))
     return 0
 
 

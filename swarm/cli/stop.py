@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from swarm.errors import SwarmError
 from swarm.host.control_socket import NotRunning, ask_peer
-from swarm.host.program import CommandParser, guarded
+from swarm.host.program import CommandParser, guarded, runnable
 
 FINISH_S = 300.0
 
@@ -32,7 +32,7 @@ def run(options: argparse.Namespace) -> int:
         try:
             ask_peer(options.home, "status")
         except NotRunning:
-            print(f"the peer has finished; {then}")
+            print(runnable(f"the peer has finished; {then}"))
             return 0
     raise SwarmError(f"the peer has not finished within {FINISH_S:.0f} s", do=f"stop it now: kill {status['pid']}")
 

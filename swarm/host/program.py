@@ -10,6 +10,7 @@ import importlib
 import io
 import logging
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -35,6 +36,12 @@ FINAL_EXIT_CODES = (2, 77, 130)
 """exit codes after which a restart would not help: a wrong setting, a peer that is not admitted, and Ctrl+C"""
 LAUNCHD_VARIABLE = "STARTED_BY_SWARM_LAUNCH_AGENT"
 """launchd restarts a program after any non-zero exit code, so with this variable `FINAL_EXIT_CODES` become 0"""
+_SUGGESTED_COMMAND = re.compile(
+    r"(?<![^\s`(])(?<!-m )(?<!\b(?:of|by) )(?<!\bfrom )(?<!\b[Tt]he )(?<!\ba )swarm (--help|chat|completion|demo|doctor"
+    r"|evaluate|export|finish|follow|group|identity|invite|join|limits|monitor|pause|peer|plan|remove|resume|runs?"
+    r"|serve|service|start|status|stop)(?![./-]?\w)"
+)
+"""a command in a message, unless it is only mentioned, as in: an option of swarm peer"""
 
 
 class HelpFormatter(argparse.HelpFormatter):
@@ -84,10 +91,10 @@ def print_error(error: SwarmError) -> None:
 
 def print_wrapped(text: str, file: TextIO | None = None) -> None:
     """Print to `file` (default: stderr), wrapped between words in a terminal. Rows are padded instead of ended, so
-    that a copied command stays one line."""
+    that a copied command stays one line. Commands are made `runnable`."""
     file = file or sys.stderr
     width = shutil.get_terminal_size().columns
-    for line in text.split("\n"):
+    for line in runnable(text).split("\n"):
         if file.isatty() and len(line) > width:
             rows = textwrap.wrap(line, max(1, width - 1), break_long_words=False, break_on_hyphens=False)
             line = "".join(row + " " * (width - _columns(row) % width) for row in rows).rstrip()
@@ -122,6 +129,12 @@ def start_words(command: str) -> str:
     if (script := python.with_name("swarm")).is_file():
         return f"{shlex.quote(str(script))} {command}"
     return f"{shlex.quote(str(python))} -m swarm {command}"
+
+
+def runnable(message: str) -> str:
+    """Replace each `swarm COMMAND` in a message by its `start_words`. This happens when the message is shown, because
+    events and errors also reach other machines. Never apply it to an invitation, to data or to a model's answer."""
+    return _SUGGESTED_COMMAND.sub(lambda match: start_words(match[1]), message)
 
 
 def default_home() -> Path:

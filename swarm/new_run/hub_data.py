@@ -64,7 +64,7 @@ def _pinned(source: SourceConfig) -> SourceConfig:
         raise ConfigError(
             f"cannot load the data set {name!r} from the hub",
             why=f"it has no revision {source.revision}"
-            + ", and swarm runs no loading scripts" * (source.revision == PARQUET),
+            + ", and swarm executes no loading scripts" * (source.revision == PARQUET),
             do="name another one with --set data.revision=NAME, or download its files and name their folder",
         )
     source = replace(source, commit=commit)

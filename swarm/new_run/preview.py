@@ -31,6 +31,7 @@ from swarm.forecast.measured import measure_loading_s, measure_tokens_per_s
 from swarm.forecast.needs import Costs, MachineMemory, costs_of, fewest_machines
 from swarm.host.device import choose_device
 from swarm.host.presets import run_file
+from swarm.host.program import runnable
 from swarm.model.architecture import architecture
 from swarm.model.export.gguf_file import GGUF_FAMILIES
 from swarm.new_run.chosen_text import choose_data
@@ -66,7 +67,7 @@ def preview_run(config: PeerConfig) -> Iterator[str]:
         if file is not None:
             yield from _item("run file", f"{file}, {'with your edits' if file.is_edited else 'from an earlier start'}")
         for warning in warnings:
-            yield from _item("warning", warning)
+            yield from _item("warning", runnable(warning))
     run, files = with_found_formats(run), LocalFiles()
     if config.model is None and "format" not in load_yaml(run_file(config.run)):
         run = replace(run, format=SPOKEN_FORMATS[1])  # as at its start
@@ -134,7 +135,7 @@ def _text(run: RunConfig, files: LocalFiles, config: PeerConfig) -> Generator[st
         samples = show(batch, tokenizer, width=PREVIEW_WIDTH)
     for warning in dict.fromkeys(warnings):
         if not any(other.endswith(f": {warning}") for other in warnings):  # the stream repeats it with its source
-            yield from _item("warning", printable(warning, max_chars=2000))
+            yield from _item("warning", runnable(printable(warning, max_chars=2000)))
     if len(unreadable) > MAX_SHOWN:  # the warning names only the first ones
         names = ", ".join(map(printable, unreadable[:MAX_FILES_NAMED]))
         yield from _item("left out", names + (", ..." if len(unreadable) > MAX_FILES_NAMED else ""))
@@ -213,7 +214,7 @@ def _larger_friends(run: RunConfig) -> Iterator[str]:
         if not fewest.too_large:
             yield from _item("friends", f"{len(fewest.holding_plans)} needed with {gigabytes} GB of free memory")
             return
-    yield from _item("friends", f"need more than {FRIEND_GIGABYTES[-1]} GB of free memory; see swarm plan")
+    yield from _item("friends", runnable(f"need more than {FRIEND_GIGABYTES[-1]} GB of free memory; see swarm plan"))
 
 
 def _memory(plan: HoldingPlan) -> Iterator[str]:

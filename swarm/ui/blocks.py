@@ -7,6 +7,7 @@ import textwrap
 
 from swarm.events import Complete, Ready
 from swarm.host.installation import as_invitation
+from swarm.host.program import runnable
 from swarm.units import printable
 
 
@@ -15,7 +16,7 @@ def join_block(ready: Ready) -> str:
     if not ready.can_invite:
         return "Only the run's owner can invite more people.\n"
     title, command, notes = friend_line(ready)
-    below = "".join(f"\n{textwrap.fill(printable(note), 79, break_on_hyphens=False)}" for note in notes)
+    below = "".join(f"\n{wrap_words(runnable(printable(note)), 79)}" for note in notes)
     return f"{title}\n\n  {printable(command, max_chars=10_000)}\n{below}\n".removesuffix("" if notes else "\n")
 
 

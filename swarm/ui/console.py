@@ -30,6 +30,7 @@ from swarm.events import (
     Validation,
     Warning,
 )
+from swarm.host.program import runnable
 from swarm.ui.blocks import ending_block, join_block
 from swarm.ui.journal import json_line
 from swarm.ui.status import (
@@ -213,7 +214,7 @@ class PlainView:
             return
         self._warned = {other: seen for other, seen in self._warned.items() if now - seen[0] < _REPEAT_S}
         self._warned[text] = now, 0
-        self._write(f"warning: {printable(text)}{f' ({hidden} more times)' if hidden else ''}")
+        self._write(f"warning: {runnable(printable(text))}{f' ({hidden} more times)' if hidden else ''}")
 
     def _write(self, line: str) -> None:
         encoding = self._stream.encoding or "utf-8"  # for a Cyrillic name on an ASCII terminal
@@ -224,5 +225,5 @@ class PlainView:
 def check_line(check: Check, *, details: bool = False) -> str:
     """One line; with `details` also, indented below it, the further lines of the check's text."""
     text, *table = check.text.split("\n")
-    lines = [f"  {printable(check.name):<10} {check.seconds:5.1f} s  {printable(text)}"]
+    lines = [f"  {printable(check.name):<10} {check.seconds:5.1f} s  {runnable(printable(text))}"]
     return "\n".join([*lines, *(f"{'':22}{printable(row)}" for row in table if details)])

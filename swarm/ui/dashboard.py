@@ -16,6 +16,7 @@ from swarm.errors import SwarmError
 from swarm.events import Event, Progress
 from swarm.host.home import Home
 from swarm.host.installation import ARCHIVE
+from swarm.host.program import runnable
 from swarm.host.store.run_store import RunStore
 from swarm.participant.stage_map import format_stage
 from swarm.train.storage.validation_record import read_validations, shown_curve
@@ -139,7 +140,7 @@ class Dashboard:
         run_id = status.ready.run_id if status.ready else self._run_id
         model = printable(status.ready.model if status.ready else self._model)
         answers = [f"{label}: {text}" for label, text in answer_rows(status, verbose=True)]
-        warnings = [wrap_words(f"warning: {printable(text)}", 79, indent=" " * 9) for text in status.warnings]
+        warnings = [wrap_words(runnable(f"warning: {printable(text)}"), 79, indent=" " * 9) for text in status.warnings]
         links = [f"{check.name}: {check.text}" for check in status.checks if check.name in SECRET_CHECKS]
         run = [f"run: {run_id}  {model}".rstrip()] if run_id else []
         ending = ending_block(status.complete).splitlines() if status.complete else []
@@ -217,7 +218,7 @@ def page_data(
         "times_less": times_less(now),
         "curve": curve,
         "rounds": [event.as_json() for event in reversed(status.rounds)],
-        "warnings": list(reversed(status.warnings)),
+        "warnings": [runnable(text) for text in reversed(status.warnings)],
         "warned_at": [at for at, _ in reversed(status.warned)],
         "fragments": fragments,
         "fragment_layers": [layers([index]) for index in range(len(blocks))],

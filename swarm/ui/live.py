@@ -20,6 +20,7 @@ from rich.table import Table
 from rich.text import Text
 
 from swarm.events import TOLD_TO_STOP, Check, Complete, Event, Progress, Ready, Round, Validation, Warning
+from swarm.host.program import runnable
 from swarm.ui.blocks import ending_block, join_block, wrap_words
 from swarm.ui.status import (
     UiState,
@@ -120,7 +121,7 @@ class LiveView:
                 handler.setStream(sys.stderr)
 
     def _print(self, text: str, style: str = "", *, indent: int = 0) -> None:
-        line = Text(wrap_words(text, self._console.width - 1, indent=" " * indent), style)
+        line = Text(wrap_words(runnable(text), self._console.width - 1, indent=" " * indent), style)
         line.stylize(style or "cyan", 0, indent)
         self._console.print(line, soft_wrap=True)
 

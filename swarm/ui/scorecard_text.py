@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import textwrap
 
+from swarm.host.program import runnable
 from swarm.train.storage.scorecard import ComparedAnswers, ComparedScore, Scorecard
 from swarm.units import printable
 
@@ -45,7 +46,7 @@ def scorecard_lines(
         for label, text in _answers(sample, labels):
             lines.append(f"  {label}".ljust(margin) + _one_line(text, WIDTH - margin))
     for warning in card.warnings:
-        lines += _wrapped(f"Warning: {warning}.")
+        lines += _wrapped(runnable(f"Warning: {warning}."))
     if card.contributors:
         shown, others = card.contributors[:SHOWN_CONTRIBUTORS], card.contributors[SHOWN_CONTRIBUTORS:]
         shares = [f"{_one_line(one.name, 40)} {_percent(one.share)}" for one in shown]

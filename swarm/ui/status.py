@@ -24,6 +24,7 @@ from swarm.events import (
     Validation,
     Warning,
 )
+from swarm.host.program import runnable
 from swarm.train.storage.validation_record import change_of, extend_curve
 from swarm.units import format_bytes, format_count, format_time_left, printable
 
@@ -169,7 +170,7 @@ def answer_rows(status: UiState, *, verbose: bool = False) -> list[tuple[str, st
 
 
 def activity_line(activity: Activity) -> str:
-    return printable(f"{activity.state} {activity.text}".strip())
+    return runnable(printable(f"{activity.state} {activity.text}".strip()))
 
 
 def outlook_fields(status: UiState) -> list[str]:

@@ -9,6 +9,7 @@ from swarm.config.loop import HOW_TO_JOIN_LOOP
 from swarm.errors import ConfigError
 from swarm.events import Activity, Check, Event, Ready, Round, Warning
 from swarm.host.installation import as_invitation
+from swarm.host.program import runnable
 from swarm.units import printable
 
 _HOW_TO_HAND_OVER = "To hand them over, run this script again while theirs is running"
@@ -97,4 +98,4 @@ def _in_steps(text: str) -> str:
 
 
 def _print(text: str) -> None:
-    print(f"swarm: {printable(text, max_chars=10_000)}", file=sys.stderr, flush=True)
+    print(f"swarm: {runnable(printable(text, max_chars=10_000))}", file=sys.stderr, flush=True)
