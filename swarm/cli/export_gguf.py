@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from swarm.errors import ConfigError, SwarmError
-from swarm.host.program import print_stderr
+from swarm.host.program import print_stderr, runnable
 from swarm.units import printable
 
 if TYPE_CHECKING:

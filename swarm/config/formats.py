@@ -41,6 +41,8 @@ class FormatRules:
     """the held-out share of plain text is a share of its size, and long documents are split (held_out_split.py)"""
     uses_document_separator: bool = False
     """documents end with the separator of the model's pretraining, even if `eos_token` is the end of a turn"""
+    rewards_any_script: bool = False
+    """built-in rewards read the answer marks, punctuation and numbers of other languages (answer_rules.py)"""
     detects_layouts: bool = False
     """files are also read in legacy encodings and without a header or roles, and PDFs are read with PDFium"""
     divides_sources: bool = False
@@ -73,6 +75,7 @@ FORMAT_RULES[6] = replace(
     divides_sources=True,
     holds_out_by_size=True,
     uses_document_separator=True,
+    rewards_any_script=True,
     detects_layouts=True,
     has_personal_texts=True,
 )

@@ -22,6 +22,7 @@ import psutil
 
 from swarm.config import PhaseConfig
 from swarm.config.data import BUILTIN_REWARDS, REWARD_CHOICES, REWARD_FILE
+from swarm.data.rewards.answer_rules import ANY_SCRIPT, ENGLISH
 from swarm.data.rewards.answers import reference_problem
 from swarm.errors import ConfigError, SwarmError
 
@@ -47,6 +48,8 @@ class RewardSource:
     function: str
     path: Path | None = None
     code: bytes = b""
+    any_script: bool = True
+    """whether a built-in function reads more than English (answer_rules.py)"""
 
     @classmethod
     def read(cls, option: str) -> RewardSource:
@@ -113,6 +116,7 @@ class Reward:
 
     def __init__(self, source: RewardSource, *, timeout_s: float = REWARD_TIMEOUT_S) -> None:
         self.source, self._timeout_s = source, timeout_s
+        self._rules = ANY_SCRIPT if source.any_script else ENGLISH
         self._process: subprocess.Popen[bytes] | None = None
         self._lock, self._is_closed = threading.Lock(), False
 
@@ -129,7 +133,13 @@ class Reward:
             )
         name, path, code = self.source.function, self.source.path, self.source.code.decode("latin-1")
         try:
-            self._ask(max(self._timeout_s, REWARD_TIMEOUT_S), name=name, path=path and str(path), source=code)
+            self._ask(
+                max(self._timeout_s, REWARD_TIMEOUT_S),
+                name=name,
+                path=path and str(path),
+                source=code,
+                any_script=self.source.any_script,
+            )
         except RewardRaised as error:
             raise self._failure("failed", error.why) from None
 
@@ -139,7 +149,9 @@ class Reward:
             return ""
         if not record["answer"].strip():
             return "it has no answer"
-        problem = "" if self._references(record) else reference_problem(self.source.function, record["answer"])
+        if self._references(record):
+            return ""
+        problem = reference_problem(self.source.function, record["answer"], self._rules)
         return problem and f"its answer {record['answer'][:40]!r} {problem}"
 
     def score(self, completions: Sequence[Completion], *, step: int = 0, steps: int = 1) -> list[float | None]:
@@ -157,7 +169,7 @@ class Reward:
             listed = json.loads(record["answer"]) if name in ("exact", "number") else None
             if listed and isinstance(listed, list) and all(isinstance(one, str) for one in listed):
                 answers = listed + answers if name == "exact" else listed
-        return [answer for answer in answers if not reference_problem(name, answer)]
+        return [answer for answer in answers if not reference_problem(name, answer, self._rules)]
 
     def _compare(self, completion: Completion) -> float | None:
         name, answers = self.source.function, self._references(completion.record)

@@ -23,12 +23,15 @@ from typing import Any
 Function = Callable[..., Any]
 
 
-def _load_builtin(name: str) -> Function:
+def _load_builtin(name: str, any_script: bool) -> Function:
     sys.path[0] = str(Path(__file__).parents[3])
+    from swarm.data.rewards.answer_rules import ANY_SCRIPT, ENGLISH
     from swarm.data.rewards.answers import BUILTIN_FUNCTIONS
 
+    rules = ANY_SCRIPT if any_script else ENGLISH
+
     def score(completions: list[str], answers: list[str]) -> list[float]:
-        return [max(BUILTIN_FUNCTIONS[name](text, answer) for answer in answers) for text in completions]
+        return [max(BUILTIN_FUNCTIONS[name](text, answer, rules) for answer in answers) for text in completions]
 
     return score
 
@@ -99,7 +102,10 @@ def main() -> None:
         try:
             if not functions:
                 name, path = request["name"], request["path"]
-                functions = [_load_builtin(name)] if path is None else _load_file(name, path, request["source"])
+                if path is None:
+                    functions = [_load_builtin(name, request["any_script"])]
+                else:
+                    functions = _load_file(name, path, request["source"])
                 reply: dict[str, Any] = {"rewards": []}
             else:
                 reply = {"rewards": _score(functions, request["arguments"], loop)}
