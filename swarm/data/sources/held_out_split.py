@@ -11,7 +11,7 @@ import json
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -30,6 +30,8 @@ WHOLE_DOCUMENT_BYTES = 2**15
 BALANCED_BYTES = 2**25
 BALANCED_DOCUMENTS = 2**17
 """In a text that is larger than either, the hashes alone give the right share."""
+MEASURED_ROW_BYTES = 2**28
+"""The same for rows with prompts, which may have megabytes each."""
 SHORT_ANSWER_CHARS = 100
 """Unrelated chats may open with the same greeting, instruction or example, to which the answer is short."""
 UNEVEN_ROWS, UNEVEN_FACTOR = 20, 2
@@ -138,11 +140,13 @@ def split_samples(
         yield from rule.eval_samples()
         yield from _without_copies(shards, rule, warn)
     elif rule.by_size and (percents := _corrected_percents(shards, rule)) is not None:
-        yield from _warn_if_uneven(_split_by_size(shards, rule, percents), rule.percent, warn)
+        split = partial(_split_by_size, shards, rule, percents)
+        yield from _warn_if_uneven(_with_long_rows_trained(split, rule), rule.percent, warn)
     elif (lengths := _document_chars(shards, rule)) is not None:
         yield from _split_documents(shards, lengths, rule.percent)
     elif rule.by_name or not all(found.is_held_out for found in _mark_documents(shards, rule.excludes)):
-        yield from _warn_if_uneven(_mark_documents(shards, rule.excludes), rule.percent, warn)
+        split = partial(_mark_documents, shards, rule.excludes)
+        yield from _warn_if_uneven(_with_long_rows_trained(split, rule), rule.percent, warn)
     else:  # as with many answers to a single prompt
         yield from _mark_documents(shards, lambda sample: False)
 
@@ -185,6 +189,52 @@ def _split_by_size(
             for piece, is_held in pieces:
                 yield SplitSample(piece, is_held, (sample.name, is_held) != last)
                 last = sample.name, is_held
+
+
+def _with_long_rows_trained(split: Callable[[], Iterator[SplitSample]], rule: HeldOutRule) -> Iterator[SplitSample]:
+    """A row with a prompt cannot be split, so a long one is trained on if it would make the held-out share too large.
+    The text is measured only when such a row is held out, since that takes another pass."""
+    excess: set[bytes] | None = None
+    for found in split():
+        if rule.by_size and found.is_held_out and _is_long_row(found.sample):
+            if excess is None:
+                excess = _excess_rows(split(), rule.percent)
+            yield found._replace(is_held_out=content_key(found.sample, of_opening=True) not in excess)
+        else:
+            yield found
+
+
+def _row_bytes(sample: Sample) -> int:
+    return utf8_size(sample.text) + (0 if sample.kind == "chat" else utf8_size(sample.prompt))
+
+
+def _is_long_row(sample: Sample) -> bool:
+    return bool(sample.prompt) and _row_bytes(sample) > WHOLE_DOCUMENT_BYTES
+
+
+def _excess_rows(samples: Iterable[SplitSample], percent: float) -> set[bytes]:
+    """The keys of the longest held-out rows, without which the share is about right."""
+    sizes: Counter[bytes] = Counter()
+    has_short_row: set[bytes] = set()  # all rows of a prompt must stay on one side
+    total = 0
+    for sample, is_held, _ in samples:
+        total += _row_bytes(sample)
+        if is_held:
+            key = content_key(sample, of_opening=True)
+            sizes[key] += _row_bytes(sample)
+            if not _is_long_row(sample):
+                has_short_row.add(key)
+        if total > MEASURED_ROW_BYTES:
+            break
+    held = sizes.total()
+    excess = set()
+    for size, key in sorted(((sizes[key], key) for key in sizes.keys() - has_short_row), reverse=True):
+        is_only_validation = size == held and size <= total / 2
+        if held <= UNEVEN_FACTOR * total * percent / 100 or is_only_validation:
+            break
+        excess.add(key)
+        held -= size
+    return excess
 
 
 def _warn_if_uneven(

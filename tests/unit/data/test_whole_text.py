@@ -125,3 +125,28 @@ def test_documents_end_with_the_separator_of_pretraining(tmp_path, run_format, s
     assert np.concatenate([*tokenise_parts(parts, tokenizer, source)]).tolist() == [0, separator] * 2
     run = run_on(tmp_path, [f"note {number}" for number in range(100)], format=run_format, phases=[PhaseConfig()])
     assert held_out_rows(run, tokenizer, vocabulary=3)["data"].tokens[0, :3].tolist() == [0, 0, separator]
+
+
+def chat_row(question, words):
+    messages = [{"role": "user", "content": question}, {"role": "assistant", "content": "river " * words}]
+    return {"messages": messages}
+
+
+def held_out_questions(folder, rows, run_format=6):
+    (folder / "chats.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    source = SourceConfig(format="chat", files=[str(folder / "chats.jsonl")], held_out_percent=5)
+    run = RunConfig(name="a", model=ModelConfig(source="a/b"), sources={"data": source}, format=run_format)
+    samples = SampleSource("data", run.named_sources()["data"])
+    held = sorted(json.loads(sample.text)["messages"][0]["content"] for sample in samples.held_out())
+    assert len(held) + len(samples.train()) == len(rows)
+    return held
+
+
+def test_long_chat_is_trained_on_if_it_exceeds_the_held_out_share(tmp_path):
+    questions = [f"Question {number}" for number in range(200)]
+    first, *others = held_out_questions(tmp_path, [chat_row(one, 5) for one in questions])
+    rows = [chat_row(one, 50_000 if one == first else 5) for one in questions]
+    assert held_out_questions(tmp_path, rows) == held_out_questions(tmp_path, rows[::-1]) == others
+    assert held_out_questions(tmp_path, rows, run_format=5) == [first, *others]
+    assert held_out_questions(tmp_path, [*rows, chat_row(first, 5)]) == [first, first, *others]
+    assert held_out_questions(tmp_path, [chat_row(one, 6_000) for one in questions]) == [first, *others]
