@@ -32,7 +32,7 @@ from swarm.host.program import CommandParser, default_home, guarded, print_stder
 
 DEFAULT_SEQUENCES = 256
 EXAMPLES = 100
-ADDED_OPTIONS = ("eval_data", "compare", "reward", "max_tokens", "answers", "prompt_field", "text_field")
+ADDED_OPTIONS = ("eval_data", "compare", "reward", "max_tokens", "answers", "prompt_field", "text_field", "encoding")
 """Callers that build their own options may lack these"""
 
 if TYPE_CHECKING:
@@ -60,13 +60,15 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
+    from swarm.config.data import check_encoding
     from swarm.inference.model_target import check_target
 
+    options = with_added_options(options)
+    check_encoding(options.encoding or "")
     check_target(options.target)
     from swarm.evaluation.offline import evaluation_report
     from swarm.inference import opened_model
 
-    options = with_added_options(options)
     with opened_model.open_model(
         options.target,
         initial_peers=options.initial_peers,
@@ -262,6 +264,7 @@ def choose_rows(
         run,
         prompt_field=options.prompt_field,
         text_field=options.text_field,
+        encoding=options.encoding or "",
         warn=warn,
         is_for_reward=options.reward is not None,
     )
@@ -277,6 +280,7 @@ def open_reward(
 ) -> contextlib.AbstractContextManager[Reward | None]:
     """That of --reward, or the run's if it is built in. Code runs only if the user names it. Raises SwarmError."""
     from swarm.config.data import BUILTIN_REWARDS
+    from swarm.config.formats import rules_of_format
     from swarm.data.rewards.reward import Reward, RewardSource
 
     own = asked.run.all_phases()[0].reward if asked.run is not None else None
@@ -285,7 +289,10 @@ def open_reward(
         warn(f"answers were compared exactly. To use the run's reward, add --reward {own}")
     if name is None:
         return contextlib.nullcontext()
-    reward = Reward(RewardSource.read(name))
+    source = RewardSource.read(name)
+    if asked.run is not None and options.reward is None:
+        source = dataclasses.replace(source, any_script=rules_of_format(asked.run.format).rewards_any_script)
+    reward = Reward(source)
     reward.start()
     return contextlib.closing(reward)
 
@@ -398,6 +405,7 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--eval-data", metavar="PATH", help="score all of it, even if it is the run's text")
     parser.add_argument("--prompt-field", metavar="NAME", help="column of the prompts in that file")
     parser.add_argument("--text-field", metavar="NAME", help="column of the answers, or of the text, in that file")
+    parser.add_argument("--encoding", metavar="NAME", help="of that file, unless it is UTF-8 (the run's, or detected)")
     parser.add_argument(
         "--compare",
         nargs="?",

@@ -119,6 +119,7 @@ def read_given_text(
     *,
     prompt_field: str | None = None,
     text_field: str | None = None,
+    encoding: str = "",
     is_for_reward: bool = False,
     warn: Callable[[str], None] = lambda text: None,
 ) -> GivenText:
@@ -127,21 +128,24 @@ def read_given_text(
     if not (Path(data).expanduser().exists() or glob.has_magic(data)):
         raise ConfigError(f"there is no file or folder {data}", do="check the path")
     text, named = choose_text(data), prompt_field is not None or text_field is not None
+    own_sources = [] if run is None else list(run.named_sources().values())
+    encoding = encoding or next((own.encoding for own in own_sources if own.encoding), "")
     plain = SourceConfig(
         format="text" if prompt_field is None else "chat",
         files=[text.pattern],
         prompt_field=prompt_field,
         text_field=text_field or SourceConfig.text_field,
+        encoding=encoding,
     )
     model = ModelConfig(source="any/model")
     (found,) = with_found_formats(RunConfig("given", model, sources={"given": plain}, format=6)).sources.values()
     sources = [replace(found, format="pairs") if found.format == "chat" and not named and holds_pairs(found) else found]
-    for own in [] if run is None else run.named_sources().values():
+    for own in own_sources:
         is_alike = own.format in CHAT_FORMATS and found.format == "chat"
         sources[-1] = replace(sources[-1], system_prompt=own.system_prompt) if is_alike else sources[-1]
         has_own_columns = own.columns or own.prompt_field or own.text_field != "text" or own.format == "prompts"
         if has_own_columns and not named:
-            local = {"files": [text.pattern], "hub": None, "stdlib": False, "streaming": False}
+            local = {"files": [text.pattern], "hub": None, "stdlib": False, "streaming": False, "encoding": encoding}
             sources.insert(0, SourceConfig(**{**asdict(own), **local}))
     if is_for_reward:
         asked = [*sources[:-1], replace(sources[-1], text_field=plain.text_field)]  # a lone column is the prompt

@@ -208,3 +208,14 @@ def test_the_card_has_the_scorecard_of_its_weights_and_an_example_that_runs(fold
     code = text.split("```python\n")[1].split("\n```")[0].replace('"."', repr(str(tmp_path / "out")))
     exec(code.replace("max_new_tokens=100", "max_new_tokens=2"), names)
     assert names["messages"] == [{"role": "user", "content": "Is `7` odd?"}] and names["ids"].shape[1] > 11
+
+
+def test_file_is_scored_in_the_given_encoding(folder, tmp_path, capsys):
+    questions = ["Kde je m\u016fj kl\u00ed\u010d?", "Kolik stoj\u00ed \u010daj?"]
+    table = tmp_path / "test.csv"
+    table.write_text("question,answer\n" + "".join(f"{one},1\n" for one in questions), encoding="windows-1250")
+    answers = tmp_path / "answers.jsonl"
+    report(capsys, folder / "export", "--data", table, "--encoding", "windows-1250", "--tasks", "--answers", answers)
+    assert [json.loads(line)["prompt"] for line in answers.read_text().splitlines()] == questions
+    assert evaluate.main([str(folder / "export"), "--data", str(table), "--encoding", "czech"]) == 2
+    assert "the encoding 'czech' cannot be used" in capsys.readouterr().err
