@@ -190,3 +190,22 @@ def test_public_page_fits_a_phone_and_shows_names_as_text(browser, tmp_path):
         expect(tab.locator("#contributors td").first).to_have_text(HOSTILE_NAMES[0])
         assert tab.locator("img, script, a").count() == 0 and len(requests) == 1
         assert tab.evaluate("document.documentElement.scrollWidth") == 360
+
+
+def test_a_sentence_ends_on_the_side_that_its_script_demands(browser, tmp_path):
+    ends_on_the_left = """(box, text) => {
+        box.textContent = text
+        const left = index => {
+            const range = new Range()
+            range.setStart(box.firstChild, index)
+            range.setEnd(box.firstChild, index + 1)
+            return range.getBoundingClientRect().left
+        }
+        return left(text.length - 1) < left(0)
+    }"""
+    with served_result(tmp_path) as url, browser.new_page() as tab:
+        tab.goto(url)
+        for selector in ("#answered span", "#answered b", "#answered bdi", "#replies pre"):
+            box = tab.locator(selector).first
+            assert box.evaluate(ends_on_the_left, "\u05e9\u05dc\u05d5\u05dd!"), selector
+            assert not box.evaluate(ends_on_the_left, "Hello!"), selector
