@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
+import itertools
 import json
 import math
 import sys
@@ -115,8 +116,10 @@ def plan(options: argparse.Namespace) -> dict[str, Any]:
         {**describe_machine(need, costs, replicas=replicas), "outlook": found and outlook(need, computer, found)}
         for need, (_, computer) in zip(needs, machines, strict=True)
     ]
+    cuts = itertools.accumulate((size.num_blocks for size in planner.sizes), initial=0)
     return {
         "run": run.name, "fragments": run.fragments, "replicas": replicas, "tokens": costs.total_tokens,
+        "fragment_layers": [list(span) for span in itertools.pairwise(cuts)],
         "trained_parameters": costs.parameters, "adapters": run.model.lora is not None, "rounds": costs.rounds,
         "forward_bytes_per_token": costs.forward_bytes, "back_bytes_per_token": costs.back_bytes,
         "round_bytes": sum(costs.round_bytes), "lines": describe_topology(found) if found else "",

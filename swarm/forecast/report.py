@@ -10,12 +10,13 @@ DAY_S = 86_400
 
 
 def format_plan(result: dict[str, Any], *, tables: bool = False) -> list[str]:
+    layers = result.get("fragment_layers")
     what = "adapters of " if result["adapters"] else ""
     return [
         f"{result['run']}: {what}{format_count(result['trained_parameters'])} parameters in {result['fragments']} "
         f"fragments, {format_count(result['tokens'])} tokens, {result['rounds']} rounds of each fragment", "",
         "Enough to hold every fragment once:",
-        *(line for machine in result["machines"] for line in _machine(machine, tables=tables)), "",
+        *(line for machine in result["machines"] for line in _machine(machine, layers, tables=tables)), "",
         *(_useful_peers(result) if "peers" in result else []),  # the JSON of earlier releases lacks it
         *(_outlooks(result) if result["lines"] else []),
         *_traffic(result),
@@ -23,9 +24,9 @@ def format_plan(result: dict[str, Any], *, tables: bool = False) -> list[str]:
     ]  # fmt: skip
 
 
-def _machine(machine: dict[str, Any], *, tables: bool) -> list[str]:
+def _machine(machine: dict[str, Any], layers: list[list[int]] | None, *, tables: bool) -> list[str]:
     peers = machine["peers"]
-    others = f", and others for {_listed(machine['too_large'])}" if machine["too_large"] else ""
+    others = f", and others for {_listed(machine['too_large'], layers)}" if machine["too_large"] else ""
     enough = f"{_count(len(peers), 'peer')}{others}" if peers else "too small for any fragment"
     found = [f"  {machine['machine']}: {enough}"]
     for same in _grouped(peers):
@@ -47,7 +48,7 @@ def _machine(machine: dict[str, Any], *, tables: bool) -> list[str]:
         )
         found += [f"      {sent}", f"      {one['settings']}", *(_indented(one["table"]) if tables else [])]
     if machine["too_large"] and (tables or not peers):
-        found += [f"    fragment {machine['too_large'][0]} alone would take", *_indented(machine["short_of"])]
+        found += [f"    {_listed(machine['too_large'][:1], layers)} alone would take", *_indented(machine["short_of"])]
     return found
 
 
@@ -170,7 +171,9 @@ def _count(number: int, what: str) -> str:
     return f"{number} {what if number == 1 else plural}"
 
 
-def _listed(fragments: list[int]) -> str:
+def _listed(fragments: list[int], layers: list[list[int]] | None) -> str:
+    if layers:  # the JSON of earlier releases lacks them
+        return format_layers(layer for index in fragments for layer in range(*layers[index]))
     shown = ", ".join(map(str, fragments[:6])) + (" ..." if len(fragments) > 6 else "")
     return f"fragment{'' if len(fragments) == 1 else 's'} {shown}"
 

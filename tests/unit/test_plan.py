@@ -153,7 +153,7 @@ def test_stages_send_hidden_states_on_and_gradients_back(tmp_path: Path, capsys:
 def test_text_report_is_short_and_has_the_key_figures(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert plan.main(["--run", run_file(tmp_path), "--memory", "6GB+28GB", "24GB+56GB"]) == 0
     text = capsys.readouterr().out
-    assert "6.1B parameters in 28 fragments" in text and "26 peers, and others for fragments 0, 27" in text
+    assert "6.1B parameters in 28 fragments" in text and "26 peers, and others for layers 1, 28" in text
     assert "layers 2-27 on 26 peers" in text and "24 GB GPU, 56 GB main: 4 peers" in text
     [published] = [line for line in text.splitlines() if "GPT-JT, as published" in line]
     assert published.split()[-5:] == ["12.7", "TB", "633", "TB", "50"] and "--line 20/100/30ms" in text
@@ -168,7 +168,7 @@ def test_a_machine_that_is_too_small_sees_why(tmp_path: Path, capsys: pytest.Cap
     assert plan.main(["--run", run_file(tmp_path), "--memory", "2GB"]) == 0
     text = capsys.readouterr().out
     assert "CPU, 2 GB: too small for any fragment" in text and "2 GB: too little" in text
-    assert "fragment 0 alone would take" in text and "global weights and momentum" in text
+    assert "layer 1 alone would take" in text and "global weights and momentum" in text
 
 
 def test_the_demo_fits_anywhere(capsys: pytest.CaptureFixture[str]) -> None:
