@@ -171,7 +171,7 @@ def _count(number: int, what: str) -> str:
     return f"{number} {what if number == 1 else plural}"
 
 
-def _listed(fragments: list[int], layers: list[list[int]] | None) -> str:
+def _listed(fragments: list[int], layers: list[list[int]] | None = None) -> str:
     if layers:  # the JSON of earlier releases lacks them
         return format_layers(layer for index in fragments for layer in range(*layers[index]))
     shown = ", ".join(map(str, fragments[:6])) + (" ..." if len(fragments) > 6 else "")

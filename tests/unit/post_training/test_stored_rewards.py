@@ -12,7 +12,7 @@ from swarm.participant.post_training import find_reward
 @pytest.mark.parametrize(
     ("name", "answer", "completion", "stored", "new"),
     [
-        ("exact", "23", "\uff12\uff13", 0, 1),
+        ("exact", "B", "\uff22", 0, 1),
         ("exact", "it's", "Antwort: it\u2019s", 0, 1),
         ("exact", "it's", "Answer: \u201cit\u2019s\u201d", 1, 1),
         ("number", "5", "The last two are 3,5", 1, 0),
@@ -26,7 +26,7 @@ def test_reward_follows_the_format_of_its_run(name, answer, completion, stored, 
             name="a",
             model=ModelConfig(source="a/b"),
             sources={"data": SourceConfig(format="prompts", files=["rows.jsonl"])},
-            phases=[PhaseConfig(objective="grpo", reward=name)],
+            phases=[PhaseConfig(objective="grpo", reward=name, max_answer_tokens=8)],
             format=run_format,
         )
         with contextlib.closing(Reward(find_reward(run, None))) as reward:
