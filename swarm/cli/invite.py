@@ -63,6 +63,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 def run(options: argparse.Namespace) -> int:
     from swarm.network.access.invitation_word import shortened  # here, because --help must not wait for hivemind
     from swarm.participant.invitation import invite_line, with_name
+    from swarm.participant.text.text_messages import takeover_note
 
     if options.name is not None and options.uses > 1:
         raise ConfigError("a name is for one person", why=f"--uses is {options.uses}", do="leave out one of the two")
@@ -84,6 +85,7 @@ def run(options: argparse.Namespace) -> int:
     if line.ticket_id is None:
         print_stderr(f"For {config.run_id}.\nThis run is open: anyone who has the line can join, and pass it on.")
         return 0
+    _print_notes([takeover_note(home.run_folder(config.run_id), options.name)])
     _print_terms(options, until, f"The owner of {config.run_id} withdraws it with:\nswarm remove {line.ticket_id}")
     return 0
 

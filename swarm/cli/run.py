@@ -28,6 +28,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from swarm.errors import ConfigError, NetworkError, did_you_mean
+from swarm.host.control_socket import text_states
 from swarm.host.home import Home
 from swarm.host.program import CommandParser, add_join_timeout, guarded, runnable
 from swarm.host.store.run_store import RunStore
@@ -82,7 +83,8 @@ def run(options: argparse.Namespace) -> int:
     home, config = current_run(options.home, options.run_id)
     if options.action == "texts" and options.path is None:
         amendment = load_amendment(home.run_folder(config.run_id))
-        print(describe_texts(config, amendment.texts if amendment else []))
+        states = {text["id"]: text["state"] for text in text_states(home.path, config.run_id)}
+        print(describe_texts(config, amendment.texts if amendment else [], states))
         return 0
     _check_may_amend(config, Keypair(home.key_bytes()).peer_id)
     if is_running(home, config):  # that peer follows the others and the mailbox

@@ -156,6 +156,8 @@ def test_the_owner_can_finish_without_a_friend_whose_new_computer_then_takes_ove
         tokens = averager.swarm_tokens()
         wait(lambda: averager.swarm_tokens() > tokens + 2 * ROUND, "rounds without the friend")
         assert averager.total_tokens() < 41_000_000 and owner.participant.text_balance.overdue(0.0) is None
+        assert invite.main(["ada", "--home", str(owner.home.path)]) == 0
+        assert "ada already has a text" in capsys.readouterr().err
         file = tmp_path / "ada" / "text.txt"
         file.write_bytes(file.read_bytes().replace(b"\n", b"\r\n") + b"one more line")
         options = {"data": str(file.parent), "name": "ada"}

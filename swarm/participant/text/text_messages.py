@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import shlex
 import time
 from collections.abc import Callable, Sequence
+from pathlib import Path
 
-from swarm.averaging.state.control import MAX_TEXTS, RunText
+from swarm.averaging.state.control import MAX_TEXTS, Amendment, RunText
 from swarm.averaging.texts.listing import TextPeer, personal_text
 from swarm.averaging.texts.states import TextState, TextView
 from swarm.config.hours import format_clock_time
+from swarm.errors import SwarmError
 from swarm.events import Check, Event, Warning
+from swarm.host.store.run_store import RunStore
 from swarm.participant.text.text_limits import ID_CHARS
 from swarm.units import format_count, printable
 
@@ -122,6 +126,19 @@ def list_checks(before: Sequence[RunText], texts: Sequence[RunText], me: TextPee
         sizes = ", ".join(f"{printable(text.label)} {format_count(text.counted_tokens)}" for text in texts)
         lines.append(f"{sizes} tokens; the run has {format_count(total_tokens)}")
     return [Check("texts", line, 0.0) for line in lines]
+
+
+def takeover_note(folder: Path, name: str | None) -> str:
+    """A note for an invitation under the name of a person whose text the run in `folder` lists; otherwise empty."""
+    with contextlib.suppress(SwarmError):
+        amendment = RunStore(folder).amendment.read(Amendment.model_validate_json)
+        texts = amendment.texts if amendment is not None else []
+        if name and any(text.fingerprint and text.name.casefold() == name.casefold() for text in texts):
+            return (
+                f"{name} already has a text in this run. The peer that joins with this invitation takes it over, and "
+                "its files replace the earlier ones. For another person, or an additional text, use another name."
+            )
+    return ""
 
 
 def _argument_for(text: RunText, views: Sequence[TextView]) -> str:

@@ -5,6 +5,7 @@ import math
 
 import pytest
 
+from swarm.averaging.state.control import NO_CHANGES, sign_amendment
 from swarm.averaging.texts.listing import TextPeer, list_texts, text_of
 from swarm.averaging.texts.plan import TextPlan, replan
 from swarm.averaging.texts.states import RETURN_S, TextState, paced_texts, view_texts
@@ -15,8 +16,8 @@ from swarm.network.wire.records import MAX_PAUSES, Status, TextPace, TextPresenc
 from swarm.participant.text import own_rows
 from swarm.participant.text.own_rows import OwnRows, RowHashes
 from swarm.participant.text.pause_book import PauseBook
-from swarm.participant.text.text_limits import limit_text
-from swarm.participant.text.text_messages import describe_own, describe_wait
+from swarm.participant.text.text_limits import describe_texts, limit_text
+from swarm.participant.text.text_messages import describe_own, describe_wait, takeover_note
 from tests.unit.averaging.texts import test_text_balance as format_5
 
 RUN = dataclasses.replace(format_5.RUN, format=6)
@@ -162,6 +163,18 @@ def test_the_advised_command_works_for_two_texts_with_one_name(group):
     views = group.views()
     argument = describe_wait(views[1:], views, is_owner=True).split()[-1]
     assert limit_text(RUN, TextPlan(group.texts, 60_000), argument, 0, tokens=0)[0].texts[1].limit == 0
+
+
+def test_the_table_names_the_texts_that_are_not_read(group):
+    table = describe_texts(RUN, group.texts, {OWNER: "read", LAPTOP: "paused until 22:00"})
+    assert table.splitlines()[3:] == ["The text of ada is paused until 22:00"]
+
+
+def test_a_second_invitation_under_one_name_says_that_it_takes_over(group):
+    assert not takeover_note(group.folder, "ada")
+    signed = sign_amendment(format_5.OWNER, RUN, NO_CHANGES, [], group.texts)
+    RunStore(group.folder).amendment.write(signed.model_dump_json())
+    assert "takes it over" in takeover_note(group.folder, "Ada") and not takeover_note(group.folder, "bo")
 
 
 def test_a_pause_is_stored_and_ends_by_itself_or_by_a_newer_announcement(group):
