@@ -56,6 +56,10 @@ class ConfigError(SwarmError):
     exit_code = 2
 
 
+class NewerFormat(ConfigError):
+    """A run needs a later release."""
+
+
 class JoinError(SwarmError):
     pass
 

@@ -84,7 +84,8 @@ class PeerHandle:
         from swarm.participant.invitation import invite_line, with_name
 
         home, until = self._open_home(), time.time() + days * DURATIONS["d"]
-        return with_name(invite_line(home, saved_run(home, self.run_id), until=until, uses=uses).command, name)
+        line = invite_line(home, saved_run(home, self.run_id), until=until, uses=uses, name=name or "")
+        return with_name(line.command, name)
 
     def status(self) -> dict[str, Any]:
         """What `swarm status --json` prints, also after the peer has ended."""

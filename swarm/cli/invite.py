@@ -74,7 +74,7 @@ def run(options: argparse.Namespace) -> int:
         return _invite_to_group(until, options)
     home, config = current_run(options.home, options.run_id)
     _choose_relay(home, options.relay)
-    line = invite_line(home, config, until=until, role=options.role, uses=options.uses)
+    line = invite_line(home, config, until=until, role=options.role, uses=options.uses, name=options.name or "")
     if options.wormhole is not None:
         _send_code(shortened(with_name(line.command, options.name)), options, home, config)
     else:

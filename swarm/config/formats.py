@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from swarm.errors import NewerFormat
+from swarm.version import VERSION
+
 
 @dataclass(frozen=True)
 class FormatRules:
@@ -35,6 +38,8 @@ class FormatRules:
     """a private, adaptive run lists its members' texts, and reads each in proportion to its size (averaging/texts/)"""
     trusts_scripts: bool = False
     """in the run of a training script, a round of one peer is exact, and a round of trusted peers has no size limit"""
+    fits_all_texts: bool = False
+    """a member's long examples get longer rows, a small text gets more epochs, and a late one continues the run"""
     scales_long_runs: bool = False
     """a run may have `averaging.long_run` and `train.plateau` (long_run.py)"""
     holds_out_by_size: bool = False
@@ -71,6 +76,7 @@ FORMAT_RULES[4] = replace(
 FORMAT_RULES[5] = replace(FORMAT_RULES[4], balances_texts=True, trusts_scripts=True)
 FORMAT_RULES[6] = replace(
     FORMAT_RULES[5],
+    fits_all_texts=True,
     scales_long_runs=True,
     divides_sources=True,
     holds_out_by_size=True,
@@ -79,6 +85,22 @@ FORMAT_RULES[6] = replace(
     detects_layouts=True,
     has_personal_texts=True,
 )
+
+
+def check_format_is_known(number: object, *, origin: str) -> None:
+    """Raises NewerFormat if `number`, the `format` in `origin`, is that of a later release."""
+    newest = max(FORMAT_RULES)
+    if isinstance(number, int) and number > newest:
+        raise NewerFormat(
+            f"{origin} needs a newer version of swarm",
+            why=f"this is swarm {VERSION}, for which the format must be {min(FORMAT_RULES)} to {newest}",
+            do="update swarm by installing it again, as the invitation says; your runs are kept",
+        )
+
+
+def release_of_format(number: int) -> str:
+    """The first release that speaks a known format."""
+    return f"0.{number}"
 
 
 def rules_of_format(number: int) -> FormatRules:

@@ -32,7 +32,7 @@ from swarm.config.data import (
     check_sources,
     source_to_read,
 )
-from swarm.config.formats import rules_of_format
+from swarm.config.formats import check_format_is_known, rules_of_format
 from swarm.config.loop import LoopConfig
 from swarm.config.lora import LoraConfig
 from swarm.config.objectives import ObjectiveSpec
@@ -390,6 +390,8 @@ def run_from_json(text: bytes, *, run_id: str | None = None) -> RunConfig:
 
 
 def run_from_dict(document: Any, *, origin: str) -> RunConfig:
+    if isinstance(document, dict):  # first, because a newer format has keys that are unknown here
+        check_format_is_known(document.get("format"), origin=origin)
     run: RunConfig = dataclass_from_dict(RunConfig, document, origin=origin, at="")
     return run
 

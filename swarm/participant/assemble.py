@@ -10,7 +10,7 @@ from pathlib import Path
 import torch
 
 from swarm.averaging.averager import Averager
-from swarm.config import PeerConfig
+from swarm.config import PeerConfig, RunConfig
 from swarm.events import Check, Event, Warning
 from swarm.host.home import Home
 from swarm.model.block_compiler import BlockCompiler
@@ -23,6 +23,7 @@ from swarm.participant.layer_exchange import serve_blocks
 from swarm.participant.mover import Mover, MoverContext
 from swarm.participant.report import no_work_warning
 from swarm.participant.run_folder import RunChoice
+from swarm.participant.text.long_rows import allows_long_rows, describe_cut, longest_example, plan_long_rows
 from swarm.participant.text.own_text import NOT_READ, has_own_text
 from swarm.participant.text.text_found import check_text_found
 from swarm.participant.text.training_text import LazyText
@@ -60,6 +61,8 @@ class PartBuilder:
             )
         self.is_idle = False
         """the user was warned that no peer sends work to this part"""
+        self.cut_tokens = 0
+        """As in `TextPace`"""
 
     def plan(
         self, choice: RunChoice, device: torch.device, publish: Callable[[HoldingPlan | None], None]
@@ -70,9 +73,9 @@ class PartBuilder:
         entry, network, statuses = self._entry, self._network, self._network.directory.alive()
         config = dataclasses.replace(self._config, base=entry.base_folder)
 
-        def make_plan(others: Mapping[str, Status]) -> HoldingPlan:
+        def make_plan(others: Mapping[str, Status], run: RunConfig = entry.run) -> HoldingPlan:
             return plan_part(
-                entry.run,
+                run,
                 config,
                 device,
                 statuses=others,
@@ -90,9 +93,21 @@ class PartBuilder:
         plan = make_plan(statuses) if config.fragment_span else uncontested_plan(make_plan, announce, statuses)
         if plan.fragment_span[0] == 0:
             check_text_found(entry.run, entry.files)
+            if allows_long_rows(entry.run, entry.files, network.peer_id):
+                plan = self._with_long_rows(plan, lambda run: make_plan(statuses, run))
         elif warning := no_work_warning(plan.fragment_span, statuses.values(), entry.run.fragments):
             self._emit(warning)  # now, before this peer downloads what it may never use
             self.is_idle = True
+        return plan
+
+    def _with_long_rows(self, plan: HoldingPlan, plan_run: Callable[[RunConfig], HoldingPlan]) -> HoldingPlan:
+        entry = self._entry
+        self._network.run(self.fetch_base(()))  # only the tokenizer
+        longest = longest_example(entry.run, entry.files, entry.base_folder)
+        plan = plan_long_rows(plan, longest, plan_run)
+        if longest > plan.longest_row:
+            self.cut_tokens = longest
+            self._emit(Warning(describe_cut(plan, longest)))
         return plan
 
     def build(self, plan: HoldingPlan, held: HeldModel | None, device: torch.device) -> tuple[HoldingPlan, HeldModel]:

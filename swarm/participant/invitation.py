@@ -6,11 +6,13 @@ import shlex
 from dataclasses import dataclass
 from pathlib import PurePath
 
+from swarm.averaging.texts.plan import balances_texts
 from swarm.config import RunConfig
 from swarm.config.describe import model_name
 from swarm.errors import BadMessage, ConfigError
 from swarm.host.home import Home
 from swarm.host.installation import as_invitation
+from swarm.host.store.run_store import RunStore
 from swarm.network.access.tickets import MAX_RELEASED_USES, GrantKind, encode
 from swarm.network.nat.relay_choice import chosen_relay, stored_relay
 from swarm.network.wire.keys import Keypair
@@ -18,6 +20,7 @@ from swarm.network.wire.maddr import join_command
 from swarm.network.wire.relay_address import is_relayed, through_relay
 from swarm.participant.access_file import own_ticket
 from swarm.participant.mailbox.run_key import invitation_secret
+from swarm.participant.text.expected_texts import expect_text
 from swarm.units import printable
 
 
@@ -28,8 +31,11 @@ class FriendLine:
     """What `swarm remove` takes to withdraw the ticket; None for an open run"""
 
 
-def invite_line(home: Home, run: RunConfig, *, until: float, role: GrantKind = "member", uses: int = 1) -> FriendLine:
-    """`until`: when the ticket expires, in seconds since 1970. Raises ConfigError if this peer may not invite."""
+def invite_line(
+    home: Home, run: RunConfig, *, until: float, role: GrantKind = "member", uses: int = 1, name: str | None = None
+) -> FriendLine:
+    """`until`: when the ticket expires, in seconds since 1970. `name`: of the friend whom a user invites, or empty if
+    it is unknown. Raises ConfigError if this peer may not invite."""
     if not home.join_maddrs:
         raise ConfigError("no one can join through this peer yet", why="it has no address", do="start it once")
     maddrs = invitation_maddrs(home, stored_relay(home.run_folder(run.run_id, make=False)))
@@ -51,6 +57,8 @@ def invite_line(home: Home, run: RunConfig, *, until: float, role: GrantKind = "
         raise ConfigError(
             f"you cannot invite {role}s to {run.run_id}", why=f"only {who} can", do=f"ask its owner, {run.access.owner}"
         ) from None
+    if name is not None and balances_texts(run) and not run.share_text:
+        expect_text(RunStore(home.run_folder(run.run_id)), invited, name, until)
     command = join_command(maddrs, others=home.address_book, ticket=encode(invitation, key))
     return FriendLine(as_invitation(command), invited)
 

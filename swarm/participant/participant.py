@@ -86,6 +86,8 @@ class Participant(BaseParticipant):
         """`on_step(loss, tokens)` is called on the training thread after each step on this peer's text."""
         super().__init__(config, home, bus, on_run=on_run, waits=waits)
         self.role: Role = Joining()
+        self.offers_text = False
+        """Whether it declares its text without training, because it has joined a complete run"""
         self._training_tasks: list[concurrent.futures.Future[None]] = []
         self._on_step = on_step
         self._all_threads = torch.get_num_threads()
@@ -143,7 +145,7 @@ class Participant(BaseParticipant):
             self.role = Connecting()
         elif self.run.loop is not None:
             raise own_loop_error(self.run.run_id)
-        elif self._resume_result() and not self.config.stay:
+        elif not RunStore(self.entry.folder).late_text.exists() and self._resume_result() and not self.config.stay:
             self.role = ServingResult()
         else:  # a complete peer that stays loads the base model and the text, which newcomers need
             self._load_model(choice, self._device)
@@ -175,6 +177,7 @@ class Participant(BaseParticipant):
                 self._begin_collecting()
         else:
             self._reporter.was_idle = builder.is_idle
+            text.cut_tokens = builder.cut_tokens
             plan, held = builder.build(joining.plan, choice.held, device)
             self.blocks = [one.blocks for one in held.all_fragments]
             holding = Holding(Inputs(text, reward), plan, tensors_of(held))
@@ -236,7 +239,7 @@ class Participant(BaseParticipant):
         position = self.restore(weights, spare_disk=disk, retention=plan.planner.memory_mode.retention)
         if text.shared is not None and self.averager is not None:
             text.shared.follow_additions(self.averager)
-        stream = LazyText(lambda: text.open(position, is_whole_model=is_whole))
+        stream = LazyText(lambda: text.open(position, is_whole_model=is_whole, longest_row=plan.longest_row))
         self.role = Ready(role.inputs, plan, role.held_tensors, stream, held, builder)
         if held.fragments[0].index == 0:
             stream.open()  # now, so that a mistake in the run's data ends the join
@@ -301,6 +304,8 @@ class Participant(BaseParticipant):
         averager = self.averager
         assert averager is not None
         sampler = post_training.sampler_of(run, self.reward, self.entry.base_folder, self.bus.emit, self.swarm_tokens)
+        if sampler is not None:
+            sampler.longest_row = role.plan.longest_row
         stream = role.stream.open()
         trainer = WholeModelTrainer(
             role.held, role.plan, stream, averager, self.network, self.boundary, sampler=sampler, on_step=self._stepped
@@ -349,7 +354,9 @@ class Participant(BaseParticipant):
             stage = fields.get("target") or span
             fields["presence"] = balance.presence(is_unreadable=stage is not None and stage[0] > 0 and text.has_own)
             if span and span[0] == 0 and text.is_open:
-                fields["pace"] = balance.pace()
+                fields["pace"] = balance.pace().model_copy(update={"cut_tokens": text.cut_tokens})
+        elif self.offers_text and text.pacer is not None and text.declared is not None:
+            fields["pace"] = text.pacer.report().model_copy(update={"own": text.declared})
         return fields
 
     def diagnostics(self) -> dict[str, Any]:

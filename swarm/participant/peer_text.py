@@ -64,6 +64,8 @@ class PeerText:
         """Whether `declared` is final. Before that, None would be taken for a withdrawn text"""
         self.declared: DeclaredText | None = None
         self.rows: OwnRows | None = None
+        self.cut_tokens = 0
+        """As in `TextPace`"""
         self._is_personal = rules_of(entry.run).has_personal_texts
         is_owner = entry.run.access is not None and entry.run.access.owner == self._reader
         if config.finish_without_absent and self.pacer and not (self._is_personal and is_owner):
@@ -96,13 +98,14 @@ class PeerText:
             self._status = time.monotonic(), text_status(reports, chunks=self.shared.num_chunks if self.shared else 0)
         return self._status[1]
 
-    def open(self, saved: dict[str, Any], *, is_whole_model: bool) -> TextStream:
-        """The stream at the position `saved` in a checkpoint. Raises ConfigError."""
+    def open(self, saved: dict[str, Any], *, is_whole_model: bool, longest_row: int = 0) -> TextStream:
+        """The stream at the position `saved` in a checkpoint. `longest_row`: see `open_text`. Raises ConfigError."""
         began, entry = time.monotonic(), self._entry
         self._is_reader = True
         if self.shared is not None:
             shared = self.shared.open_stream(
                 saved=saved,
+                longest_row=longest_row,
                 cache=self._cache,
                 swarm_tokens=self._swarm_tokens,
                 base=entry.base_folder,
@@ -120,6 +123,7 @@ class PeerText:
                 swarm_tokens=self._swarm_tokens,
                 warn=lambda words: self._emit(Warning(words)),
                 files=entry.files,
+                longest_row=longest_row,
                 base=entry.base_folder,
                 division=self._division,
             )

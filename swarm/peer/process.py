@@ -57,6 +57,7 @@ if TYPE_CHECKING:
     from swarm.evaluation.online.shared_scorecard import SharedScorecard
     from swarm.evaluation.online.validator import Validator
     from swarm.participant.participant import Participant
+    from swarm.peer.late_texts import LateTexts
 
 POLL_S = 0.25
 ECHO_S = 1.0
@@ -293,6 +294,7 @@ class Peer:
         from swarm.evaluation.online.validator import Validator
         from swarm.new_run.start_notes import start_notes
         from swarm.peer.group.owned_group import OwnedGroup
+        from swarm.peer.late_texts import LateTexts
 
         if self._config.new_swarm:
             has_group = OwnedGroup(self._home.path).exists()
@@ -301,13 +303,16 @@ class Peer:
         scores = SharedScorecard(participant)
         members = ScoreExchange(participant.entry, participant.network, self._bus)
         members.start(participant.name, reads_text=participant.plan is None or participant.plan.fragment_span[0] == 0)
+        late_texts = LateTexts(participant, self._home, self._bus, stays=participant.config.stay)
+        if participant.is_complete():
+            late_texts.offer(should_stop=lambda: self._stop.asked)
         if participant.is_complete():
             if participant.config.stay:
                 participant.start_averaging()
             if participant.handover is None:
                 with Validator(participant, scores.evaluator) as validator:
                     self._validate_final_weights(participant, validator, members)
-            return self._end_run(participant, scores)
+            return self._end_run(participant, scores, late_texts)
         participant.start()
         reason = None
         pause = ""
@@ -334,7 +339,7 @@ class Peer:
                 reason = participant.leave_reason() or reason  # with the tokens of the last round
                 self._validate_final_weights(participant, validator, members)
         if participant.is_complete():
-            return self._end_run(participant, scores)
+            return self._end_run(participant, scores, late_texts)
         deposit_work(participant)
         if overdue is not None:
             raise overdue
@@ -350,7 +355,7 @@ class Peer:
     def _shut_down(self, participant: Participant, step: Callable[[], None]) -> None:
         run_or_exit(step, save=participant.write_checkpoint, report=lambda error: _report(error, self._config))
 
-    def _end_run(self, participant: Participant, scores: SharedScorecard) -> tuple[str, int]:
+    def _end_run(self, participant: Participant, scores: SharedScorecard, late_texts: LateTexts) -> tuple[str, int]:
         reason = participant.leave_reason() or TOLD_TO_STOP
         on_summary = self._page.wait_for_browsers if self._page is not None else lambda: None
         ending = RunEnding(
@@ -361,6 +366,7 @@ class Peer:
             self._stop,
             scores,
             on_summary,
+            late_texts=late_texts,
             has_model=participant.has_model,
             blocks=participant.blocks,
         )

@@ -26,6 +26,7 @@ from swarm.ui.ending import ending_of, home_option
 if TYPE_CHECKING:
     from swarm.evaluation.online.shared_scorecard import SharedScorecard
     from swarm.participant.result.agreement import Agreement
+    from swarm.peer.late_texts import LateTexts
     from swarm.train.storage.scorecard import Scorecard
 
 QUIET_WAIT_S = 2.0
@@ -87,6 +88,7 @@ class RunEnding(PeerEffects):
         scores: SharedScorecard,
         on_summary: Callable[[], object],
         *,
+        late_texts: LateTexts,
         has_model: bool,
         blocks: Blocks,
     ) -> None:
@@ -94,7 +96,8 @@ class RunEnding(PeerEffects):
         self._config = config
         self._home = home
         self._bus = bus
-        self._has_model = has_model
+        self._late_texts = late_texts
+        self._may_unload = has_model and not late_texts.is_own_late  # only a peer with a model can offer its text
         self._blocks = blocks
         self._stop = stop
         self._scores = scores
@@ -112,7 +115,7 @@ class RunEnding(PeerEffects):
             has_returned=self._has_returned,
             is_patient=_is_patient(self._config),
             stays=self._config.stay,
-            can_unload=self._has_model and handover is not None and handover.can_resume,
+            can_unload=self._may_unload and handover is not None and handover.can_resume,
             is_interrupted=self._stop.asked,
         )
 
@@ -123,6 +126,7 @@ class RunEnding(PeerEffects):
         match action:
             case Action.SAVE:
                 save_last_checkpoint(self._peer, self._config, self._bus, self._stop)
+                self._late_texts.remember()
             case Action.FETCH_BASE:
                 self._fetch_base()
             case Action.EXCHANGE | Action.FETCH | Action.SIGN | Action.WAIT if agreement:
@@ -130,6 +134,8 @@ class RunEnding(PeerEffects):
                     self._show_wait(agreement)
                 with contextlib.suppress(Interrupted), self._stop.at_once():
                     super().perform(action, view)
+                if action is Action.EXCHANGE and not self._stop.asked:
+                    self._late_texts.take()
                 return
             case Action.SCORE if agreement:
                 self._score(agreement)
@@ -241,6 +247,7 @@ class RunEnding(PeerEffects):
         stays = self._config.stay
         if is_whole and missing_base_fragments(peer.entry):
             notes = [*notes, "This peer lacks a part of the frozen base: export with --adapter or --base FOLDER."]
+        notes = [*notes, *self._late_texts.notes()]
         return ending_of(peer.run, self._home, tokens=tokens, swarm=maddrs, stays=stays, notes=notes, scorecard=card)
 
     def _command(self) -> str:

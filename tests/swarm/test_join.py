@@ -190,6 +190,15 @@ def test_no_run_is_an_error_and_never_a_start(nets):
         find(joiner, RUN.run_id, deadline_s=0.1)
 
 
+def test_a_run_of_a_later_release_asks_for_an_update_whatever_keys_it_has(nets):
+    owner = nets.start("owner")
+    later = canonical_json(RUN).replace(b'"seed":0', b'"a_new_key":1,"format":99').decode()
+    owner.run(owner.dht.publish(f"{RUN.run_id}/config", later, ttl_s=60))
+    with pytest.raises(JoinError, match="needs a newer version") as caught:
+        find(nets.start("joiner", initial_peers=owner.maddrs), RUN.run_id, deadline_s=0.1)
+    assert "update swarm" in caught.value.do
+
+
 def test_a_tampered_run_config_is_refused_and_an_honest_copy_still_found(nets):
     evil, honest = nets.start("evil"), None
     tampered = canonical_json(RUN).replace(b'"seed":0', b'"seed":1').decode()

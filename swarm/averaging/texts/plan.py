@@ -25,9 +25,12 @@ DIVERSITY_COST = 0.375
 """Between rounds, each peer drifts towards its own text, and averaging cancels that part of its work. The run is longer
 by this multiple of the share outside its largest text: by a quarter for three equal texts. Fitted on banking77 with
 `scripts/bench.py own-data`, where shorter rounds and higher inner learning rates did not lower the loss"""
-EMPHASIS_POWER, MAX_EMPHASIS = 1 / 3, 1.5
+EMPHASIS_POWER = 1 / 3
 """A smaller text is read more often, by this power of the ratio of sizes. In pooled rows, its higher loss would give it
 larger gradients than the others; each peer's own AdamW normalizes that away"""
+MAX_EMPHASIS = 5.0
+"""Reached at a ratio of 125. Smaller texts were not measured, and risk being memorized"""
+FORMAT_5_MAX_EMPHASIS = 1.5
 MIN_REMAINING_ROUNDS = 2
 SMALL_EDIT_SHARE = 0.1
 """A peer reads all its rows equally often, so new rows get their epochs only if the whole text does. An edit of less
@@ -81,9 +84,9 @@ def replan(run: RunConfig, before: TextPlan, texts: Sequence[RunText], *, tokens
     left = max(1, before.total_tokens - tokens)
     olds = [_previous_version(text, before.texts, texts) for text in texts]
     known = [_known_tokens(text, old) for text, old in zip(texts, olds, strict=True)]
-    epochs_left = [left * old.share / max(1, _emphasized(old, before.texts)) if old else 0.0 for old in olds]
+    epochs_left = [left * old.share / max(1, _emphasized(run, old, before.texts)) if old else 0.0 for old in olds]
     replay = epochs * min(1.0, REPLAY_RATIO * (sum(sizes) - sum(known)) / max(1, sum(known)))
-    weights = [_emphasized(text, texts) for text in texts]
+    weights = [_emphasized(run, text, texts) for text in texts]
     budgets = [
         weight / max(1, size) * (max(planned / _stretch(before.texts), replay) * old_size + epochs * (size - old_size))
         for planned, old_size, size, weight in zip(epochs_left, known, sizes, weights, strict=True)
@@ -120,9 +123,10 @@ def _known_tokens(text: RunText, old: RunText | None) -> float:
     return min((1 - restarted) * text.counted_tokens, old.counted_tokens)
 
 
-def _emphasized(text: RunText, texts: Sequence[RunText]) -> float:
+def _emphasized(run: RunConfig, text: RunText, texts: Sequence[RunText]) -> float:
     ratio = max(other.counted_tokens for other in texts) / max(1, text.counted_tokens)
-    return text.counted_tokens * min(MAX_EMPHASIS, math.pow(ratio, EMPHASIS_POWER))
+    most = MAX_EMPHASIS if rules_of(run).fits_all_texts else FORMAT_5_MAX_EMPHASIS
+    return text.counted_tokens * min(most, math.pow(ratio, EMPHASIS_POWER))
 
 
 def _stretch(texts: Sequence[RunText]) -> float:

@@ -44,7 +44,7 @@ class _Row:
             self.last_prompt = prompt
 
     def padded(self, length: int, pad: int) -> PackedRow:
-        room = length - len(self.tokens)
+        room = max(0, length - len(self.tokens))
         padding = [(room, room)] if room else []
         return PackedRow(np.array(self.tokens + [pad] * room, dtype=np.int32), (*self.segments, *padding))
 
@@ -58,7 +58,7 @@ def packed_length(group: Sequence[Continuation], *, after: tuple[int, ...] = ())
 
 
 def pack_groups(groups: Iterable[Sequence[Continuation]], *, length: int, pad: int) -> Iterator[PackedRow]:
-    """Rows of `length` tokens. The answers of a group follow each other in one row, into which they must fit."""
+    """Rows of `length` tokens. The answers of a group follow each other in one row, which is longer if they need it."""
     rows: list[_Row] = []
     for group in groups:
         fitting = [row for row in rows if row.length_with(group) <= length]

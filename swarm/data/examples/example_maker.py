@@ -85,25 +85,27 @@ def make_example_maker(
     special: SpecialTokens,
     *,
     length: int,
+    longest_row: int = 0,
     train_on_inputs: bool = False,
     warn: Callable[[str], None] = lambda text: None,
     is_legacy: bool = False,
 ) -> ExampleMaker:
-    """`length` is the row length; `is_legacy`: that of the source. Raises ConfigError if the length or the vocabulary
-    does not suit the objective."""
+    """`length` is the row length; `is_legacy`: that of the source. With a larger `longest_row`, chats, pairs and tasks
+    stay whole up to that length. Raises ConfigError if the length or the vocabulary does not suit the objective."""
+    longest = length if format_name == "text" else max(length, longest_row)
     spec = OBJECTIVE_SPECS.get(objective)
     if spec and spec.compares_pairs:
-        return PairRows(tokenizer, length=length, end=special.end, warn=warn, is_legacy=is_legacy)
+        return PairRows(tokenizer, length=length, longest_row=longest, end=special.end, warn=warn, is_legacy=is_legacy)
     if spec and spec.samples_answers:
         return PromptRows(length=length, end=special.end)
-    learnt = make_objective(objective, sequence_length=length, special=special)
+    learnt = make_objective(objective, sequence_length=longest, special=special)
     if format_name in CHAT_FORMATS:
         chats = ChatExamples(
-            tokenizer, length=length, end=special.end, train_on_inputs=train_on_inputs, warn=warn, is_legacy=is_legacy
+            tokenizer, length=longest, end=special.end, train_on_inputs=train_on_inputs, warn=warn, is_legacy=is_legacy
         )
         end = document_separator(tokenizer)
         causal = CausalObjective(length, end)
         return MixedExamples(
             chats, WordedExamples(causal, tokenizer, length=length, end=end, warn=warn, is_legacy=False)
         )
-    return WordedExamples(learnt, tokenizer, length=length, end=special.end, warn=warn, is_legacy=is_legacy)
+    return WordedExamples(learnt, tokenizer, length=longest, end=special.end, warn=warn, is_legacy=is_legacy)

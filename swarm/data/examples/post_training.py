@@ -98,8 +98,12 @@ class PairRows:
         end: int,
         warn: Callable[[str], None],
         is_legacy: bool = False,
+        longest_row: int = 0,
     ) -> None:
-        self._encoder, self._length, self._pad = AnswerEncoder(tokenizer, warn=warn, is_legacy=is_legacy), length, end
+        self._encoder = AnswerEncoder(tokenizer, warn=warn, is_legacy=is_legacy)
+        self._usual_length = length
+        self._length = max(length, longest_row)
+        self._pad = end
         self._is_legacy, self._has_warned = is_legacy, False
 
     def make(self, groups: Sequence[SampleGroup], rng: np.random.RandomState) -> Iterator[PackedRow]:
@@ -122,7 +126,7 @@ class PairRows:
                 why="they have no prompt, or the chat template refuses them",
                 do="check the roles and the order of their messages",
             )
-        return pack_groups(pairs, length=self._length, pad=self._pad)
+        return pack_groups(pairs, length=self._usual_length, pad=self._pad)
 
     def _shortened(self, pair: Pair) -> Pair:
         """A pair that is too long loses the middle of its prompt, down to half of the row, and then its ends.

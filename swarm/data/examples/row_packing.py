@@ -6,7 +6,7 @@ example is split to fill it, and for any other example the row is padded.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -21,7 +21,7 @@ OPEN_ROWS = 16
 
 class PackedRow(NamedTuple):
     tokens: Ids
-    """int32 [sequence_length]"""
+    """int32 [sequence_length], or longer for a single long example"""
     segments: tuple[Segment, ...]
     record: str = ""
     """see `Batch.records`"""
@@ -97,6 +97,43 @@ def to_segments(example: TrainingExample) -> list[Segment]:
             made[-1] = made[-1][0], made[-1][1] + last - done
         done = last
     return made
+
+
+def draw_batch(next_row: Callable[[], PackedRow], num_sequences: int, length: int) -> Batch:
+    """Draw `num_sequences` rows of `length` tokens. A longer row takes the place of several, and the others are joined
+    to its length, so that a step keeps about its usual size."""
+    rows = []
+    left = num_sequences * length
+    while left > 0:
+        rows.append(next_row())
+        left -= max(length, len(rows[-1].tokens))
+    has_equal_lengths = len({len(row.tokens) for row in rows}) == 1
+    return to_batch(rows if has_equal_lengths else _joined(rows))
+
+
+def _joined(rows: Sequence[PackedRow]) -> list[PackedRow]:
+    """Pack rows into as few as the longest one allows, by first-fit decreasing."""
+    rows = sorted(map(_unpadded, rows), key=lambda row: -len(row.tokens))
+    length = len(rows[0].tokens)
+    joined: list[PackedRow] = []
+    for row in rows:
+        for index, other in enumerate(joined):
+            if len(other.tokens) + len(row.tokens) <= length:
+                joined[index] = PackedRow(np.concatenate([other.tokens, row.tokens]), other.segments + row.segments)
+                break
+        else:
+            joined.append(row)
+    return [_padded(row, length) for row in joined]
+
+
+def _unpadded(row: PackedRow) -> PackedRow:
+    prefix, size = row.segments[-1]
+    return PackedRow(row.tokens[:-size], row.segments[:-1]) if prefix == size else row
+
+
+def _padded(row: PackedRow, length: int) -> PackedRow:
+    room = length - len(row.tokens)
+    return PackedRow(np.pad(row.tokens, (0, room), mode="edge"), (*row.segments, (room, room))) if room else row
 
 
 def to_batch(rows: Sequence[PackedRow]) -> Batch:

@@ -55,7 +55,8 @@ class RolloutSampler:
         self._phase, self._tokenizer, self.reward = run.all_phases()[0], tokenizer, Reward(source)
         is_legacy = any(one.is_legacy for one in run.named_sources().values())
         self._encoder = AnswerEncoder(tokenizer, warn=warn, is_legacy=is_legacy)
-        self._longest_prompt = run.train.sequence_length - self._phase.max_answer_tokens
+        self.longest_row = run.train.sequence_length
+        """Most tokens of a prompt and its answer"""
         self._train, self._swarm_tokens = run.train, swarm_tokens
         self._left_out: set[str] = set()
         self._failures, self._max_failures = 0, FAILURES_AT_FIRST
@@ -67,14 +68,15 @@ class RolloutSampler:
     def read_prompts(self, records: Iterable[str]) -> list[Prompt]:
         """Prompts that cannot be used are left out with a warning."""
         prompts = []
+        longest_prompt = self.longest_row - self._phase.max_answer_tokens
         for record in map(json.loads, records):
             if (encoded := self._encoder.prompt(record)) is None:
                 continue
             if problem := self.reward.problem(record):
                 self._leave_out(record, problem)
-            elif len(encoded.prompt) > self._longest_prompt:
+            elif len(encoded.prompt) > longest_prompt:
                 self._encoder.warn_once(
-                    f"prompts of more than {self._longest_prompt:,} tokens are left out. To use them, raise "
+                    f"prompts of more than {longest_prompt:,} tokens are left out. To use them, raise "
                     "train.sequence_length or lower max_answer_tokens"
                 )
             else:

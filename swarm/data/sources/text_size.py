@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import heapq
 import json
 from array import array
 from collections.abc import Callable, Iterator
@@ -25,6 +26,7 @@ SAMPLE_CHARS = 1_000_000
 """So many characters from all over the text are tokenized. Their ratio of tokens to bytes is applied to the rest."""
 EXCERPT_CHARS = 1_000
 MEASURED_BLOCKS = 4
+MEASURED_EXAMPLES = 32
 USUAL_SHARE = 0.99
 MESSAGES_KEPT_TOGETHER = 32
 """A chat with more messages can be divided between its turns, and needs no row for all of them."""
@@ -82,6 +84,17 @@ def measure_text(
     ratio = _tokens_per_byte(excerpts, tokenizer) + markers / max(1, total)
     sizes = total, longest, np.quantile(needs or [0], USUAL_SHARE, method="higher")
     return TextSize(documents, *(round(float(size) * ratio) for size in sizes))
+
+
+def measure_longest(source: SourceConfig, tokenizer: PreTrainedTokenizerBase, files: LocalFiles) -> int:
+    """The most tokens among the examples with the most bytes. Raises ConfigError."""
+    template = ChatTemplate(tokenizer) if tokenizer.chat_template else None
+    examples = (sample for sample in typical_samples(source, files)[0] if sample.prompt)
+    longest = 0
+    for sample in heapq.nlargest(MEASURED_EXAMPLES, examples, key=lambda one: utf8_size(one.prompt + one.text)):
+        text = _written_chat(sample.text, template) if sample.kind == "chat" else sample.prompt + sample.text
+        longest = max(longest, len(tokenise_texts([text[:SAMPLE_CHARS]], tokenizer)[0]) + 1)
+    return longest
 
 
 def typical_samples(source: SourceConfig, files: LocalFiles) -> tuple[Iterator[Sample], float]:

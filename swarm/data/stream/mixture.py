@@ -25,7 +25,7 @@ from transformers import PreTrainedTokenizerBase
 from swarm.config import PhaseConfig, RunConfig
 from swarm.data.base.batch import Batch
 from swarm.data.base.text_stream import TextClosed, invalid_position
-from swarm.data.examples.row_packing import PackedRow, to_batch
+from swarm.data.examples.row_packing import PackedRow, draw_batch
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.shared.division import Division
 from swarm.data.sources.shards import is_read_in_blocks
@@ -130,7 +130,7 @@ class Mixture:
         with self._changed:
             phase = self._activate(number)
             self._change_phases(number, tokens)
-            return to_batch([self._draw(phase) for _ in range(num_sequences)])
+            return draw_batch(lambda: self._draw(phase), num_sequences, self._length)
 
     def state(self) -> dict[str, Any]:
         with self._changed:
@@ -273,12 +273,14 @@ def open_mixture(
     files: LocalFiles | None = None,
     without: Container[str] = (),
     division: Division | None = None,
+    longest_row: int = 0,
 ) -> Mixture:
     """The mixture of a run for one peer. Call `load_state`, if there is a state, and then `start`.
 
     `vocabulary`: rows of the model's embedding; `reader`: the peer's name, so that each peer reads in an order of its
     own; `cache`: folder for downloads from the hub; `files`: those of this machine that may be read (default: all);
-    `without`: names of sources that are read elsewhere; `division`: for a peer that divides the sources with others.
+    `without`: names of sources that are read elsewhere; `division`: for a peer that divides the sources with others;
+    `longest_row`: as in `make_example_maker`.
     Raises ConfigError for missing files, wrong columns, or an objective that needs a larger vocabulary.
     """
     phases, special = [_without(phase, without) for phase in run.all_phases()], SpecialTokens.of(tokenizer, vocabulary)
@@ -295,7 +297,13 @@ def open_mixture(
         division = Division(reader)
     sources = {
         (number, name): RowSource(
-            samples[name], phase.objective, run, tokenizer, special, key=f"{run.seed}/{order}/{name}/{number}"
+            samples[name],
+            phase.objective,
+            run,
+            tokenizer,
+            special,
+            key=f"{run.seed}/{order}/{name}/{number}",
+            longest_row=longest_row,
         )
         for number, phase in enumerate(phases)
         for name in phase.mixture

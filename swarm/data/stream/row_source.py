@@ -21,7 +21,7 @@ from swarm.data.base.seeded_rng import seeded_rng
 from swarm.data.base.text_stream import empty_source
 from swarm.data.examples.example_maker import make_example_maker
 from swarm.data.examples.few_shot import SampleGroup
-from swarm.data.examples.row_packing import PackedRow, Packer
+from swarm.data.examples.row_packing import PackedRow, Packer, to_segments
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.files.text_cache import TextCache
 from swarm.data.shared.shared_files import SharedFiles
@@ -178,6 +178,7 @@ class RowSource:
         special: SpecialTokens,
         *,
         key: str,
+        longest_row: int = 0,
     ) -> None:
         """`key` seeds the order of the rows. Raises ConfigError if the run's sequence length or vocabulary does not
         suit the objective."""
@@ -191,6 +192,7 @@ class RowSource:
             tokenizer,
             special.for_source(samples.source, tokenizer),
             length=length,
+            longest_row=longest_row,
             warn=samples.warn,
             train_on_inputs=samples.source.train_on_inputs,
             is_legacy=samples.source.is_legacy,
@@ -236,7 +238,15 @@ def make_read_settings(run: RunConfig, source: SourceConfig, tokenizer: PreTrain
 
 
 def pack_rows(examples: Iterable[TrainingExample | PackedRow], *, length: int, pad: int) -> list[PackedRow]:
-    """Rows of `length` tokens; `pad` fills the rest of a row. Finished rows stay as they are."""
+    """Rows of `length` tokens; `pad` fills the rest of a row. Finished rows stay as they are, and a longer example
+    gets a row of its own length."""
     packer = Packer(length, pad)
-    rows = [row for one in examples for row in ([one] if isinstance(one, PackedRow) else packer.add(one))]
+    rows = []
+    for example in examples:
+        if isinstance(example, PackedRow):
+            rows.append(example)
+        elif len(example.tokens) > length:
+            rows.append(PackedRow(example.tokens, tuple(to_segments(example))))
+        else:
+            rows += packer.add(example)
     return rows + packer.flush()

@@ -25,7 +25,7 @@ from transformers import PreTrainedTokenizerBase
 from swarm.config import RunConfig
 from swarm.data.base.batch import Batch
 from swarm.data.base.text_stream import TextClosed, TextStream, invalid_position
-from swarm.data.examples.row_packing import PackedRow, to_batch
+from swarm.data.examples.row_packing import PackedRow, draw_batch
 from swarm.data.shared.additions import AddedPart, TextAdditions
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.shared.pass_split import ROW_CLAIM_S, ReadingReport, Slots
@@ -52,10 +52,13 @@ class TextRows:
         *,
         vocabulary: int,
         warn: Callable[[str], None] = lambda text: None,
+        longest_row: int = 0,
     ) -> None:
-        """`vocabulary`: rows of the model's embedding. Raises ConfigError for an objective that does not fit it."""
+        """`vocabulary`: rows of the model's embedding. `longest_row`: as in `make_example_maker`.
+        Raises ConfigError for an objective that does not fit it."""
         self.run, self.manifest = run, store.manifest
-        self._rows = partial(ChunkRows, run, store, tokenizer, SpecialTokens.of(tokenizer, vocabulary), warn=warn)
+        special = SpecialTokens.of(tokenizer, vocabulary)
+        self._rows = partial(ChunkRows, run, store, tokenizer, special, warn=warn, longest_row=longest_row)
         self.by_key = {
             _key(number, name): self._rows(name=name, phase=number)
             for number, phase in enumerate(run.all_phases())
@@ -116,7 +119,8 @@ class SharedStream:
             self._recent.append((now, num_sequences))
             while self._recent[0][0] < now - ROW_CLAIM_S:
                 self._recent.popleft()
-        return to_batch([self._next_row(self._run.phase_at(tokens), tokens) for _ in range(num_sequences)])
+        next_row = partial(self._next_row, self._run.phase_at(tokens), tokens)
+        return draw_batch(next_row, num_sequences, self._run.train.sequence_length)
 
     def start(self) -> None:
         """Wait until each shared source of the current phase has a row. Raises ConfigError and TextClosed."""

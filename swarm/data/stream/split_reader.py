@@ -80,6 +80,7 @@ class ChunkRows:
         phase: int,
         part: SharedSource | None = None,
         warn: Callable[[str], None] = lambda text: None,
+        longest_row: int = 0,
     ) -> None:
         """`part`: text that was added to the source; by default its first text. Raises ConfigError for an objective
         that the run's sequence length or vocabulary does not allow."""
@@ -94,6 +95,7 @@ class ChunkRows:
             tokenizer,
             special.for_source(source, tokenizer),
             length=self._length,
+            longest_row=longest_row,
             warn=warn,
             train_on_inputs=source.train_on_inputs,
             is_legacy=source.is_legacy,

@@ -84,6 +84,8 @@ class RunStore:
     text_files = File("text-files.json", "Stamps of the files that were read, to detect changes", IGNORE)
     row_hashes = Folder("row-hashes", "Row hashes of recent versions of the own text, which are never sent", IGNORE)
     added_files = File("added-files.json", "Stamps of the files of `swarm run add-text`", IGNORE)
+    late_text = File("late-text", "Empty. Marks that the run had ended before this peer's text came", NOT_READ)
+    invited = File("invited.json", "Names and expiry of the invitations for friends who bring a text", IGNORE)
 
     # Other peers
     access = File(

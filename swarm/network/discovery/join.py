@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from pydantic import Field
 
 from swarm.config import RunConfig, canonical_json, run_from_json
-from swarm.errors import ConfigError, JoinError, NetworkError, NobodyAnswers, NotAdmitted
+from swarm.errors import ConfigError, JoinError, NetworkError, NewerFormat, NobodyAnswers, NotAdmitted
 from swarm.network.access.membership import NOT_ADMITTED, REMOVED
 from swarm.network.nat.forwarded_links import FORWARDING_FAILED
 from swarm.network.transport.direct_streams import WRONG_PROTOCOL
@@ -241,6 +241,9 @@ async def find_run(
         await asyncio.sleep(RETRY_S)
         await dht.rejoin()
     check_clock(endpoint.skews_s.values(), is_last=True)  # with a wrong one, all records in the DHT look expired
+    for problem in problems:
+        if isinstance(problem, NewerFormat):
+            raise JoinError(problem.what, why=problem.why, do=problem.do)
     if problems:
         why = str(problems[-1])
         raise JoinError("the run config of this swarm cannot be used", why=why, do="join through another peer")

@@ -197,6 +197,8 @@ class TextPace(Strict):
     """tokens since its process started"""
     new_tokens: Annotated[dict[_TextKey, TokenCount], Field(max_length=1)] = {}
     """if the run lists another version of this person's text: its key -> the tokens of `own` that it lacks"""
+    cut_tokens: Annotated[TokenCount, OMITTED_IF_EMPTY] = 0
+    """the length of the longest example of `own`, if this peer has to cut it"""
 
 
 class Pause(Strict):

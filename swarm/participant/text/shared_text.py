@@ -124,6 +124,7 @@ class SharedText:
         swarm_tokens: Callable[[], int],
         base: str | None,
         division: Division | None = None,
+        longest_row: int = 0,
     ) -> SharedStream:
         """The arguments are those of `open_text`. Raises ConfigError."""
         assert self._store is not None
@@ -140,6 +141,7 @@ class SharedText:
             files=self._files,
             base=base,
             division=division,
+            longest_row=longest_row,
         )
         return self._stream
 

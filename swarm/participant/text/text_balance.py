@@ -40,6 +40,7 @@ STALL_S = 120.0
 """A member who is online, but has not taken a step that is due for this long, is reported like an absent one"""
 PAUSE_CALLS = CallRate(1.0, burst=10)
 BALANCE_TOPIC = "texts"
+CUT_TOPIC = "cut examples"
 LEFT_OUT_TOPIC = "texts left out"
 
 log = logging.getLogger(__name__)
@@ -97,6 +98,7 @@ class TextBalance:
         self._shown_unlisted: set[str] = set()
         self._warning = text_messages.LastingWarning(BALANCE_TOPIC, context.emit)
         self._left_out = text_messages.LastingWarning(LEFT_OUT_TOPIC, context.emit)
+        self._cut = text_messages.LastingWarning(CUT_TOPIC, context.emit)
         averager.take_turn = pacer.take_turn
         context.lacks_text = self._lacks_text
 
@@ -293,6 +295,8 @@ class TextBalance:
         unread = text_messages.describe_people([view for view in self.views if view.state is not TextState.READ])
         self._warning.update(problem, now, solved=f"the run goes on without {unread}" if unread else "the run goes on")
         self._left_out.update(text_messages.describe_left_out(self.views), now, solved="no text is left out for now")
+        if self._lister is not None:
+            self._cut.update(text_messages.describe_cuts(self._others), now, solved="no online peer cuts its examples")
         if not (self.awaited or (self._pacer.must_wait() and (self._me.key or self._pacer.report().times))):
             self._had_turn_at = now
         self._show_wait(Activity("waiting", f"for {waits_for}") if now - self._had_turn_at > SHOW_WAIT_S else None)

@@ -6,7 +6,7 @@ import contextlib
 import math
 import shlex
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from swarm.averaging.state.control import MAX_TEXTS, Amendment, RunText
@@ -16,6 +16,7 @@ from swarm.config.hours import format_clock_time
 from swarm.errors import SwarmError
 from swarm.events import Check, Event, Warning
 from swarm.host.store.run_store import RunStore
+from swarm.network.wire.records import Status
 from swarm.participant.text.text_limits import ID_CHARS
 from swarm.units import format_count, printable
 
@@ -103,6 +104,17 @@ def describe_own(own: TextView | None, me: TextPeer, num_texts: int) -> str:
     if text.limit < text.tokens:
         return f"your text counts with {text.limit:,} of its {text.tokens:,} tokens; the owner can raise that"
     return ""
+
+
+def describe_cuts(statuses: Mapping[str, Status]) -> str:
+    """Tell the owner whose examples are cut (long_rows.py), since only the owner can start a run with longer rows."""
+    cuts = {printable(one.name): one.pace.cut_tokens for one in statuses.values() if one.pace and one.pace.cut_tokens}
+    if not cuts:
+        return ""
+    return (
+        f"the longest examples of {', '.join(sorted(cuts))} are cut, since that machine cannot hold the whole model "
+        f"with longer rows. To learn them whole, start a new run with --sequence-length {max(cuts.values())}"
+    )
 
 
 def list_checks(before: Sequence[RunText], texts: Sequence[RunText], me: TextPeer, total_tokens: int) -> list[Check]:

@@ -33,12 +33,14 @@ def open_text(
     files: LocalFiles,
     base: str | None = None,
     division: Division | None = None,
+    longest_row: int = 0,
 ) -> TextStream:
     """Open the run's text at the position `saved` in a checkpoint, or at its beginning where that position belongs to
     another text. Raises ConfigError.
 
     `reader`: the peer's id; without a `division`, it seeds the order. `swarm_tokens()` decides on the run's phase.
     `files`: those of this machine that the run may read; `base`: where it has the run's frozen model.
+    `longest_row` applies to the peer's own text, as in `make_example_maker`.
     """
     rows = vocabulary_of(run)
     tokenizer = load_tokenizer(run, rows=rows, base=base)
@@ -59,6 +61,7 @@ def open_text(
         cache=cache,
         files=files,
         division=division,
+        longest_row=longest_row,
     )
     _restore_position(mixture, saved)
     mixture.start()
@@ -79,6 +82,7 @@ def open_shared_stream(
     files: LocalFiles,
     base: str | None = None,
     division: Division | None = None,
+    longest_row: int = 0,
 ) -> SharedStream:
     """The same for a run with shared text, whose chunks are in `store`. `own` and `others`: as in `SharedStream`."""
     rows = vocabulary_of(run)
@@ -95,13 +99,16 @@ def open_shared_stream(
         without=store.manifest.sources,
         division=division,
     )
+    own_rows = None
+    if own is not None:
+        own_rows = TextRows(run, own, tokenizer, vocabulary=rows, warn=warn, longest_row=longest_row)
     stream = SharedStream(
         TextRows(run, store, tokenizer, vocabulary=rows, warn=warn),
         reader=reader,
         others=others,
         swarm_tokens=swarm_tokens,
         unshared=unshared,
-        own=TextRows(run, own, tokenizer, vocabulary=rows, warn=warn) if own is not None else None,
+        own=own_rows,
     )
     _restore_position(stream, saved)
     unshared.start()

@@ -92,6 +92,11 @@ class HoldingPlan:
         return self.max_in_flight + self.overflow
 
     @property
+    def longest_row(self) -> int:
+        """Tokens of the longest row that memory is planned for."""
+        return self.planner.work.sequence_length
+
+    @property
     def needed(self) -> MemoryPlan:
         """The part of `memory_plan` that the peer's own training takes. The rest is used only on demand: by further
         microbatches, and by old versions that newcomers download."""

@@ -82,7 +82,7 @@ class GrpoOptimizer(InnerOptimizer):
         if rollouts:
             self._entropy = sum(one.nats for one in rollouts) / sum(len(one.ids) for one in rollouts)
             self._record(groups)
-        answers = advantage_batch(groups, max_length=self._train.sequence_length, pad=self._sampler.end)
+        answers = advantage_batch(groups, max_length=self._sampler.longest_row, pad=self._sampler.end)
         if answers is not None:
             super().forward_backward(answers)
         else:  # a model that has diverged gives no signal either, and must not look healthy

@@ -59,6 +59,12 @@ def test_a_text_gets_its_epochs_and_earlier_ones_are_read_beside_it(size, tokens
     assert budgets(replan(RUN, ALONE, [*ALONE.texts, text("ada", size)], tokens=tokens), tokens) == expected
 
 
+@pytest.mark.parametrize(("number", "size", "epochs"), [(5, 100, 4.5), (6, 500, 8.3), (6, 100, 14), (6, 10, 15)])
+def test_a_small_text_gets_more_epochs(number, size, epochs):
+    plan = replan(dataclasses.replace(RUN, format=number), ALONE, [*ALONE.texts, text("ada", size)], tokens=0)
+    assert budgets(plan, 0) == pytest.approx([30_000, epochs * size], rel=0.02)
+
+
 def test_equal_texts_get_equal_shares_in_whatever_order_they_arrive():
     plan = ALONE
     for tokens, name in (1000, "ada"), (4500, "bob"):
