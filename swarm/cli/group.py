@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 from swarm.cli import remove
 from swarm.errors import ConfigError, NetworkError, SwarmError
-from swarm.host.control_socket import NotRunning, ask_peer, text_states
+from swarm.host.control_socket import NotRunning, ask_peer, status_in_run, text_states
 from swarm.host.home import Home
 from swarm.host.program import CommandParser, add_join_timeout, guarded, print_stderr
 from swarm.host.saved_run import saved_run
@@ -90,6 +90,7 @@ def _remove(options: argparse.Namespace, home: Home, group: OwnedGroup, keypair:
     names = {member: card.name for member, card in group.roster().cards.items() if member not in removed}
     key = remove.find_peer(options.peer, (), names)
     remove.check_other(key, keypair)
+    _state_cost_in_running_run(home, key)
     group.remove(key)
     print(f"{printable(names.get(key, key))} is removed from your group, and from each of your runs when it runs")
     try:
@@ -98,6 +99,16 @@ def _remove(options: argparse.Namespace, home: Home, group: OwnedGroup, keypair:
         with contextlib.suppress(SwarmError):  # the last run may be someone else's
             remove.remove_from_run(home, saved_run(home), key, timeout_s=options.join_timeout_s)
     return 0
+
+
+def _state_cost_in_running_run(home: Home, member: str) -> None:
+    status = status_in_run(home.path, None)
+    if any(text["id"] == member for text in status.get("texts", [])):
+        from swarm.peer.removal_cost import state_removal_cost  # imports torch
+        from swarm.peer.run_survey import survey_own_peer
+
+        run = saved_run(home, status["run_id"])
+        state_removal_cost(home, run, member, survey_own_peer(home, run))
 
 
 def make_parser() -> argparse.ArgumentParser:

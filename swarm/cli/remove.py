@@ -4,8 +4,11 @@
     swarm remove 12D3KooWDpJ7As7BWAwR... its id, or that of an invitation
 
 It also works while that peer is away. All peers know of a removal within seconds, those that are away when they come
-back. The invitation that the peer came with is withdrawn, too, unless it is for more than 1,000 people. What it has
-contributed stays in the model. Only the owner of a run can do this, and only for runs with `access` in their config.
+back. The invitation that the peer came with is withdrawn, too, unless it is for more than 1,000 people. Only the
+owner of a run can do this, and only for runs with `access` in their config.
+
+The peer's work is not undone. But if it has a text of its own, the run goes on without that, and the model can forget
+it. The command then states the cost, and keeps a copy of the present model.
 """
 
 from __future__ import annotations
@@ -38,22 +41,23 @@ def run(options: argparse.Namespace) -> int:
     from swarm.peer.current_run import current_run
 
     home, config = current_run(options.home, options.run_id)
-    remove_from_run(home, config, options.peer, timeout_s=options.join_timeout_s)
+    remove_from_run(home, config, options.peer, timeout_s=options.join_timeout_s, is_check=options.check)
     return 0
 
 
-def remove_from_run(home: Home, config: RunConfig, peer: str, *, timeout_s: float) -> None:
+def remove_from_run(home: Home, config: RunConfig, peer: str, *, timeout_s: float, is_check: bool = False) -> None:
     """Remove the peer with this name or id, and print what was done. Raises SwarmError."""
     from swarm.network.access.membership import Membership  # here, because --help must not wait for hivemind
     from swarm.network.wire.keys import Keypair, friendly_name
     from swarm.participant.access_file import load_access
     from swarm.participant.contributor_book import read_names
+    from swarm.peer.removal_cost import state_removal_cost
     from swarm.peer.run_survey import survey_run
 
     keypair = Keypair(home.key_bytes())
     check_owner(config, keypair.peer_id)
     folder = home.run_folder(config.run_id)
-    with survey_run(home, config, timeout_s=timeout_s) as survey:
+    with survey_run(home, config, timeout_s=timeout_s, collects=not is_check) as survey:
         memory = load_access(folder)
         observer = survey.observer
         if survey.mailbox is not None:  # it knows the invitation of a friend who has only taken turns
@@ -62,6 +66,10 @@ def remove_from_run(home: Home, config: RunConfig, peer: str, *, timeout_s: floa
         names = {peer_id: friendly_name(peer_id) for peer_id in memory.met} | read_names(folder)
         key = find_peer(peer, observer.seen() if observer else (), names)
         check_other(key, keypair)
+        state_removal_cost(home, config, key, survey, keeps_model=not is_check)
+        if is_check:
+            print(f"Nothing was changed; without --check {key} is removed")
+            return
         members = observer.network.membership if observer else Membership()
         members.enter(config, memory)
         if observer is None:
@@ -142,6 +150,7 @@ def keep(home: Home, config: RunConfig, members: Membership) -> None:
 def make_parser() -> argparse.ArgumentParser:
     parser = CommandParser("remove", __doc__)
     parser.add_argument("peer", metavar="PEER", help="its name or id, or the id of an invitation")
+    parser.add_argument("--check", action="store_true", help="show what the removal would cost, and stop")
     parser.add_argument("--run-id", metavar="ID", help="which run, if there are several")
     parser.add_home()
     add_join_timeout(parser)

@@ -77,7 +77,7 @@ def run(options: argparse.Namespace) -> int:
     from swarm.network.wire.keys import Keypair  # imported here, because --help must not wait for torch
     from swarm.participant.text.text_limits import describe_texts
     from swarm.peer.current_run import current_run
-    from swarm.peer.run_survey import RunSurvey, is_running, survey_run
+    from swarm.peer.run_survey import is_running, survey_own_peer, survey_run
     from swarm.train.storage.amendment_file import load_amendment
 
     home, config = current_run(options.home, options.run_id)
@@ -88,7 +88,7 @@ def run(options: argparse.Namespace) -> int:
         return 0
     _check_may_amend(config, Keypair(home.key_bytes()).peer_id)
     if is_running(home, config):  # that peer follows the others and the mailbox
-        return _amend(options, home, config, RunSurvey(is_running=True))
+        return _amend(options, home, config, survey_own_peer(home, config))
     with survey_run(home, config, timeout_s=options.join_timeout_s, collects=not options.check) as survey:
         return _amend(options, home, config, survey)
 
@@ -120,13 +120,13 @@ def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: R
     changes, added_text, length, texts = before.changes if before else NO_CHANGES, None, options.total_tokens, None
     plan = TextPlan(before.texts if before else [], total_tokens(config, changes))
     if options.action == "add-text":
-        tokens = _progress(folder, config, survey)
+        tokens = survey.furthest_tokens(folder, config)
         if (added := _add_text(options, config, folder, changes, plan, tokens=tokens)) is None:
             print("Nothing was changed; without --check the text is added")
             return 0
         added_text, (texts, length) = added
     elif options.action in TEXT_ACTIONS:
-        tokens = _progress(folder, config, survey)
+        tokens = survey.furthest_tokens(folder, config)
         (texts, length), description = limit_text(config, plan, options.path, options.limit or 0, tokens=tokens)
         print(runnable(description))
         if options.check:
@@ -263,16 +263,6 @@ def _table(kept: Sequence[KeptVersion]) -> str:
         for one in {one.version: one for one in kept}.values()
     ]
     return "\n".join([f"version  {'tokens':>15}  written", *rows])
-
-
-def _progress(folder: Path, config: RunConfig, survey: RunSurvey) -> int:
-    """The tokens of the furthest known copy."""
-    from swarm.ui.journal import last_progress
-
-    known = [survey.live_tokens, survey.mailbox_tokens, RunStore(folder).progress(config, is_quick=True).tokens]
-    if (progress := last_progress(folder)) is not None:  # the swarm may have been ahead of the last checkpoint
-        known.append(progress.swarm_tokens)
-    return max(known)
 
 
 def _tell_peers(observer: Observer, amendment: Amendment) -> int:

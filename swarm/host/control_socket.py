@@ -91,13 +91,18 @@ def ask_peer(home: Path, command: str, **arguments: Any) -> dict[str, Any]:
     return answer
 
 
-def text_states(home: Path, run_id: str | None = None) -> list[dict[str, str]]:
-    """The name, id and state of each text as the running peer sees it. Empty if no peer is in that run."""
+def status_in_run(home: Path, run_id: str | None) -> dict[str, Any]:
+    """The status of this home folder's peer. Empty if it does not answer, or is in another run than `run_id`."""
     with contextlib.suppress(SwarmError):
         status = ask_peer(home, "status")
         if run_id in (None, status.get("run_id")):
-            return list(status.get("texts", []))
-    return []
+            return status
+    return {}
+
+
+def text_states(home: Path, run_id: str | None = None) -> list[dict[str, str]]:
+    """The name, id and state of each text as the running peer sees it. Empty if no peer is in that run."""
+    return list(status_in_run(home, run_id).get("texts", []))
 
 
 def pause_peer(

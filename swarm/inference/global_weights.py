@@ -20,7 +20,8 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
 from swarm.config import RunConfig, run_from_json
 from swarm.data.files.local_files import LocalFiles
-from swarm.errors import ConfigError, JoinError, NetworkError, StateError
+from swarm.errors import ConfigError, JoinError, NetworkError, StateError, SwarmError
+from swarm.host.control_socket import ask_peer, status_in_run
 from swarm.host.home import Home
 from swarm.host.saved_run import saved_run
 from swarm.host.store.checkpoints import MANIFEST
@@ -285,6 +286,7 @@ def _saved(
         checkpoint.load_newest, numels=numels, num_fragments=run.fragments, num_buffers=num_buffers, warn=say
     )
     store = RunStore(run_folder)
+    is_running = which in ("newest", "auto") and _ask_for_checkpoint(run_folder.parent.parent, run, say)
     folder = store.best if which == "best" else store.checkpoints
     saved: Checkpoint | None
     if isinstance(which, Path):
@@ -322,7 +324,8 @@ def _saved(
         saved = _result_of(run, run_folder, newest, partial(newest_in, store.best), say)
         is_best = saved is not newest
     if not isinstance(which, Path) and which != "best":
-        _say_if_incomplete(progress, say, ". Start your peer to continue, or to fetch what others have trained")
+        advice = ". Start your peer to continue, or to fetch what others have trained"
+        _say_if_incomplete(progress, say, ". Your peer is still running" if is_running else advice)
     card = read_scorecard(run_folder)
     return GlobalWeights(
         run,
@@ -338,6 +341,18 @@ def _saved(
         card if card is not None and card.digests == [state.digest for state in saved.states] else None,
         progress.is_complete,
     )
+
+
+def _ask_for_checkpoint(home: Path, run: RunConfig, say: Say) -> bool:
+    """Let a running peer save its newest state, since a short run advances far between two checkpoints. Returns
+    whether there is such a peer."""
+    if not status_in_run(home, run.run_id):
+        return False
+    try:
+        ask_peer(home, "checkpoint")
+    except SwarmError as error:
+        say(f"using the last checkpoint, since your peer has not written a new one: {error.summary}")
+    return True
 
 
 def _result_of(

@@ -6,11 +6,12 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
+from pathlib import Path
 
 from swarm.averaging.catch_up.tips import attested_tokens
 from swarm.config import RunConfig
 from swarm.errors import SwarmError
-from swarm.host.control_socket import NotRunning, ask_peer
+from swarm.host.control_socket import NotRunning, ask_peer, status_in_run
 from swarm.host.home import Home, HomeInUse
 from swarm.host.program import print_stderr
 from swarm.host.store.run_store import RunStore
@@ -23,6 +24,7 @@ from swarm.participant.mailbox.owner_mailbox import OwnerMailbox, deputy_of
 from swarm.participant.mailbox.snapshot_files import progress_of
 from swarm.peer.group.announcer import invited_members
 from swarm.peer.group.owned_group import OwnedGroup
+from swarm.ui.journal import last_progress
 from swarm.units import printable
 
 MAX_NAMED_MEMBERS = 5
@@ -39,6 +41,13 @@ class RunSurvey:
     mailbox_tokens: int = 0
     live_tokens: int = 0
 
+    def furthest_tokens(self, folder: Path, run: RunConfig) -> int:
+        """The tokens of the furthest known copy, including the one in the run's `folder`."""
+        known = [self.live_tokens, self.mailbox_tokens, RunStore(folder).progress(run, is_quick=True).tokens]
+        if (progress := last_progress(folder)) is not None:  # the swarm may have been ahead of the last checkpoint
+            known.append(progress.swarm_tokens)
+        return max(known)
+
 
 def is_running(home: Home, run: RunConfig) -> bool:
     """Whether the home folder's peer is in this run, or is starting and has not named its run yet."""
@@ -47,6 +56,12 @@ def is_running(home: Home, run: RunConfig) -> bool:
     with contextlib.suppress(NotRunning):
         return ask_peer(home.path, "status").get("run_id") in (run.run_id, "")
     return True
+
+
+def survey_own_peer(home: Home, run: RunConfig) -> RunSurvey:
+    """Ask the running peer, whose files are out of date if its disk has been full."""
+    progress = status_in_run(home.path, run.run_id).get("progress") or {}
+    return RunSurvey(is_running=True, live_tokens=progress.get("swarm_tokens", 0))
 
 
 def absent_members(home: Home, run: RunConfig, present: Collection[str]) -> str:

@@ -1,22 +1,28 @@
 """`swarm run` in a home folder whose peer is stopped, and has met nobody."""
 
+import contextlib
 import dataclasses
 import json
 
 import pytest
 import torch
 
-from swarm.averaging.state.control import NO_CONTROL
+from swarm.averaging.state.control import NO_CONTROL, RunText
 from swarm.averaging.state.global_state import GlobalState
+from swarm.cli import group, remove
 from swarm.cli.run import main
-from swarm.config import SPOKEN_FORMATS, AccessConfig, DataConfig, ModelConfig, RunConfig
+from swarm.config import SPOKEN_FORMATS, AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig
+from swarm.host.control_socket import ControlSocket
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.model.export.model_card import ModelCardFacts, render_model_card
 from swarm.network.wire.keys import Keypair
-from swarm.train.storage.amendment_file import load_amendment
+from swarm.participant.access_file import load_access
+from swarm.peer.group.owned_group import OwnedGroup
+from swarm.train.storage.amendment_file import load_amendment, next_amendment, save_amendment
 from swarm.train.storage.checkpoint import Checkpoint, write_checkpoint
 
+ADA = Keypair(bytes(32)).peer_id
 RUN = RunConfig(
     name="mine",
     model=ModelConfig(config={"model_type": "gptj"}),
@@ -60,6 +66,48 @@ def test_rollback_lists_the_kept_versions_and_names_one_by_its_digest(tmp_path, 
     [kept] = folder.glob("left-histories/*")
     assert f"after 7,000 tokens is kept: swarm export FOLDER --home {kept}" in capsys.readouterr().out
     assert states[1].digest in (kept / "manifest.json").read_text()
+
+
+def make_home_with_texts(path):
+    """A run of 10,000 tokens on two texts, whose last checkpoint has 2,000."""
+    with Home.open(path) as home:
+        keypair = Keypair(home.key_bytes())
+    run, folder = make_home(
+        path,
+        access=AccessConfig(keypair.peer_id, join="invite"),
+        data=DataConfig(files=["notes"]),
+        averaging=AveragingConfig(adaptive=True),
+    )
+    holders = {"owner": keypair.peer_id, "ada": ADA}
+    texts = [RunText(holder=one, name=name, tokens=99, num_bytes=len(name), share=0.5) for name, one in holders.items()]
+    save_amendment(folder, next_amendment(keypair, run, None, total_tokens=10_000, texts=texts))
+    state = GlobalState(0, 2, 2000, torch.ones(256), ())
+    write_checkpoint(folder / "checkpoints", Checkpoint([state]), num_fragments=1)
+    return run, folder
+
+
+def test_a_removal_first_states_what_the_model_loses_and_keeps_that_model(tmp_path, capsys):
+    _, folder = make_home_with_texts(tmp_path)
+    assert remove.main([ADA, "--check", "--home", str(tmp_path)]) == 0
+    assert "4,000" in capsys.readouterr().out
+    assert not load_access(folder).notice and not list(folder.glob("left-histories/*"))
+    assert remove.main([ADA, "--home", str(tmp_path)]) == 0
+    [kept] = folder.glob("left-histories/*")
+    cost = capsys.readouterr().out.partition("is removed")[0]
+    assert "forget" in cost and str(kept) in cost and load_access(folder).notice
+    assert remove.main([Keypair(bytes([1] * 32)).peer_id, "--home", str(tmp_path)]) == 0
+    assert "forget" not in capsys.readouterr().out
+
+
+def test_the_cost_follows_the_running_peer_even_if_it_could_not_write_its_progress(tmp_path, capsys):
+    run, _ = make_home_with_texts(tmp_path)
+    OwnedGroup(tmp_path).invite(Keypair(Home.open(tmp_path, exclusive=False).key_bytes()), until=2**32 - 1, uses=1)
+    status = {"run_id": run.run_id, "progress": {"swarm_tokens": 7000}, "texts": [{"id": ADA}]}
+    with Home.open(tmp_path), contextlib.closing(ControlSocket(tmp_path, lambda request: status)):
+        assert main(["without", "ada", "--check", "--home", str(tmp_path), "--run-id", run.run_id]) == 0
+        assert "1,500" in capsys.readouterr().out
+        assert group.main(["remove", ADA, "--home", str(tmp_path)]) == 0
+        assert "1,500" in capsys.readouterr().out.partition("is removed")[0]
 
 
 def test_a_command_names_the_friends_who_may_be_further(tmp_path, capsys):

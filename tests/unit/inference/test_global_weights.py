@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import json
 from pathlib import Path
@@ -11,6 +12,7 @@ import torch
 
 from swarm.errors import ConfigError, HomeError, StateError
 from swarm.events import Contributors, Warning
+from swarm.host.control_socket import ControlSocket
 from swarm.inference import run_export
 from swarm.inference.global_weights import GlobalWeights, from_folder, from_home
 from swarm.model.export.model_card import FILE
@@ -53,6 +55,21 @@ def test_the_newest_is_taken_and_an_older_one_can_be_named(found: GlobalWeights,
     assert from_folder(tmp_path, say=print).tokens == 9999
     assert from_folder(run_folder / "checkpoints" / "000001", say=print).tokens == 1234
     assert from_home(tmp_path, run_id=found.run.run_id, say=print).tokens == 9999
+
+
+def test_a_running_peer_is_asked_for_its_newest_state(found, tmp_path):
+    make_home(tmp_path, found)
+    later = GlobalWeights(found.run, found.held, [moved(state, tokens=2345) for state in found.states])
+
+    def answer(request):
+        if request["command"] == "checkpoint":
+            make_home(tmp_path, later)
+        return {"run_id": found.run.run_id}
+
+    notes = []
+    with contextlib.closing(ControlSocket(tmp_path, answer)):
+        assert from_folder(tmp_path, say=notes.append).tokens == 2345
+    assert "Your peer is still running" in notes[0]
 
 
 def test_loading_sets_the_model_to_the_states(found: GlobalWeights, home: Path) -> None:
