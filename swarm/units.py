@@ -144,7 +144,8 @@ def is_peer_name(text: str) -> bool:
 
 def is_path(name: str) -> bool:
     """Whether a name can only be a path, and not an id on the Hugging Face hub, such as "owner/name"."""
-    return name.startswith((".", "/", "~", "\\")) or name.count("/") > 1
+    is_windows_path = "\\" in name or re.match("[A-Za-z]:", name) is not None
+    return is_windows_path or name.startswith((".", "/", "~")) or name.count("/") > 1
 
 
 def maddr_problem(maddr: str, *, needs_peer_id: bool) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import mmap
 import warnings
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -17,7 +18,7 @@ from transformers.utils.hub import cached_file
 
 from swarm.model.base.tables import COMPACT_FAMILIES
 from swarm.model.export.shard_writer import SAFETENSORS_DTYPES
-from swarm.model.safetensors_reader import INDEX, ONE
+from swarm.model.safetensors_reader import INDEX, ONE, read_index
 
 _DTYPES = {name: dtype for dtype, name in SAFETENSORS_DTYPES.items()}
 
@@ -38,8 +39,7 @@ def _weight_files(source: str) -> list[str]:
         return [single]
     if not (index := cached_file(source, INDEX, _raise_exceptions_for_missing_entries=False)):
         return []
-    with open(index, "rb") as file:
-        return [str(cached_file(source, name)) for name in sorted(set(json.load(file)["weight_map"].values()))]
+    return [str(cached_file(source, name)) for name in sorted(set(read_index(Path(index)).values()))]
 
 
 def _map_file(path: str) -> dict[str, torch.Tensor]:

@@ -28,6 +28,7 @@ from transformers.core_model_loading import WeightConverter, WeightRenaming, dot
 
 from swarm.errors import ConfigError, SwarmError, one_line
 from swarm.host.hub_answer import HubAnswer, find_hub_answer
+from swarm.host.remote_paths import is_file_name
 from swarm.model.architecture import hub_error, is_folder, weights_mismatch_error
 from swarm.model.hub_download import prefetch_files
 from swarm.model.hub_tensors import HubFile, open_large
@@ -68,7 +69,7 @@ def download_weights(source: str, *, revision: str | None = None) -> None:
         try:
             hf_hub_download(source, ONE, revision=revision)
         except EntryNotFoundError:
-            index = _read_index(Path(hf_hub_download(source, INDEX, revision=revision)))
+            index = read_index(Path(hf_hub_download(source, INDEX, revision=revision)))
             shards = sorted(set(index.values()))
             prefetch_files(source, shards, revision=revision)
             for name in shards:
@@ -91,7 +92,7 @@ class SafetensorsCheckpoint:
             with one as file:
                 self.file_of = dict.fromkeys(file.keys(), ONE)
         elif (index := self._find(INDEX)) is not None:
-            self.file_of = _read_index(index)
+            self.file_of = read_index(index)
         else:
             raise self._not_found(
                 f"{source} cannot be read in parts", why=f"it has neither {ONE} nor {INDEX}", do=CONVERT
@@ -297,10 +298,10 @@ def _aliases(stored: dict[str, torch.Tensor], tied: tuple[str, str] | None) -> d
     return {name: [other for other in names[tensor] if other != name] for name, tensor in stored.items()}
 
 
-def _read_index(path: Path) -> dict[str, str]:
+def read_index(path: Path) -> dict[str, str]:
     try:
         weight_map = json.loads(path.read_text(encoding="utf-8"))["weight_map"]
-        if not all(isinstance(file, str) and Path(file).name == file for file in weight_map.values()):
+        if not all(isinstance(file, str) and is_file_name(file) for file in weight_map.values()):
             raise ValueError("a file outside the folder")
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
         raise ConfigError(

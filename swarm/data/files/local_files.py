@@ -16,6 +16,7 @@ from pathlib import Path
 from swarm.config import RunConfig, SourceConfig
 from swarm.data.files.file_filter import Exclusion, FileFilter, describe_excluded
 from swarm.errors import ConfigError
+from swarm.host.remote_paths import names_below_root
 from swarm.units import format_bytes, printable
 
 FROM_NETWORK = "the run comes from the network"
@@ -292,8 +293,8 @@ class FilesBelow(LocalFiles):
         assert self._folder is not None
         if self._leads_inside(pattern):
             return str(self._folder), os.path.relpath(os.path.expanduser(pattern), self._folder)
-        names, shared = _names(pattern), self._num_shared
-        is_elsewhere = names[:shared] != _names(self._patterns[0])[:shared] if self._patterns else False
+        names, shared = names_below_root(pattern), self._num_shared
+        is_elsewhere = names[:shared] != names_below_root(self._patterns[0])[:shared] if self._patterns else False
         return str(self._folder), str(Path(*(names[-1:] if is_elsewhere else names[shared:])))
 
 
@@ -305,15 +306,10 @@ def no_such_folder(folder: Path) -> ConfigError:
     )
 
 
-def _names(pattern: str) -> tuple[str, ...]:
-    """The components of a pattern below ~, / or the current folder; `..` cannot leave that folder."""
-    return Path(os.path.normpath("/" + pattern.removeprefix("~"))).parts[1:]
-
-
 def _folder_names(pattern: str) -> tuple[str, ...]:
     """The components of the folder that a pattern starts with. The last one is a file if it has an extension other than
     a version number, as in "tasks-2.8"."""
-    fixed, rest = split_pattern(str(Path(*_names(pattern))))
+    fixed, rest = split_pattern(str(Path(*names_below_root(pattern))))
     is_file = not rest and fixed.suffix[1:2].isalpha()
     return (fixed.parent if is_file else fixed).parts
 

@@ -36,7 +36,8 @@ from swarm.errors import ConfigError, NetworkError, one_line
 from swarm.host.hub_answer import LOG_IN, HubAnswer, find_hub_answer
 from swarm.host.hub_client import install_hub_client
 from swarm.host.installation import install_command
-from swarm.units import printable
+from swarm.host.remote_paths import leaves_folder, may_look_up
+from swarm.units import is_path, printable
 
 PARQUET = "refs/convert/parquet"
 PILE = "hub: EleutherAI/the_pile_deduplicated (parquet), or monology/pile-uncopyrighted (jsonl.zst)"
@@ -140,8 +141,8 @@ def _read_wanted_columns(builder: DatasetBuilder, source: SourceConfig) -> None:
 
 def check_leads_to_hub(source: SourceConfig) -> None:
     """Raises ConfigError if a source with `hub` would read anything but a data set of the hub."""
-    outside = [name for name in source.files if name.startswith(("/", "~")) or "::" in name or "://" in name]
-    if is_local(str(source.hub)) or outside:
+    outside = [name for name in source.files if leaves_folder(name) or "::" in name or "://" in name]
+    if is_path(str(source.hub)) or leaves_folder(str(source.hub)) or is_local(str(source.hub)) or outside:
         raise ConfigError(
             f"the data set {printable(str(source.hub))!r} of this run is not on the hub",
             why=f"it leads to {printable(outside[0]) if outside else 'files of this machine'}, and the run comes from "
@@ -152,7 +153,7 @@ def check_leads_to_hub(source: SourceConfig) -> None:
 
 def is_local(hub: str) -> bool:
     """Whether the library would take this name for a format or a folder instead of a data set on the hub."""
-    return hub in _PACKAGED_DATASETS_MODULES or os.path.exists(hub)
+    return hub in _PACKAGED_DATASETS_MODULES or (may_look_up(hub) and os.path.exists(hub))
 
 
 def _check_files(hub: str, builder: DatasetBuilder) -> None:

@@ -34,6 +34,7 @@ from swarm.errors import ConfigError, one_line
 from swarm.host.gated_models import local_copy_or
 from swarm.host.hub_answer import HubAnswer, find_hub_answer
 from swarm.host.hub_client import install_hub_client
+from swarm.host.remote_paths import is_local_folder
 from swarm.units import is_path, printable
 
 BYTES = "bytes"
@@ -92,8 +93,10 @@ def tokenizer_source(run: RunConfig, base: str | None) -> str:
     if not is_path(run.tokenizer):
         return local_copy_or(run.tokenizer)
     named = Path(run.tokenizer).expanduser()
-    folder = tokenizer_folder(run, base) or (named if named.is_dir() or base is None else Path(base).expanduser())
-    if not folder.is_dir():
+    folder = tokenizer_folder(run, base) or (
+        named if is_local_folder(named) or base is None else Path(base).expanduser()
+    )
+    if not is_local_folder(folder):
         raise ConfigError(
             f"this machine has no tokenizer folder {printable(str(folder))}",
             why="the run names a folder, and each peer that reads text needs the same files there",

@@ -14,6 +14,7 @@ import httpx2
 from huggingface_hub import hf_hub_download, try_to_load_from_cache
 
 from swarm.config import RunConfig
+from swarm.host.remote_paths import is_local_folder
 
 VOCABULARY_FILES = (
     "tokenizer.model",
@@ -71,7 +72,7 @@ def tokenizer_folder(run: RunConfig, base: str | None) -> Path | None:
     """The folder of this machine that has the run's tokenizer: the one that the run names, or else `base`, where this
     machine has the run's model."""
     for folder in (Path(name).expanduser() for name in (run.tokenizer, base) if name is not None):
-        if folder.is_dir() and has_tokenizer_of(run, str(folder)):
+        if is_local_folder(folder) and has_tokenizer_of(run, str(folder)):
             return folder
     return None
 

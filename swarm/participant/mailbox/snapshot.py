@@ -13,11 +13,12 @@ from typing import Annotated
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-from pydantic import Field
+from pydantic import AfterValidator, Field
 
 from swarm.averaging.state.control import Amendment
 from swarm.config import RunConfig, run_from_json
 from swarm.errors import BadMessage, ConfigError
+from swarm.host.remote_paths import is_file_name
 from swarm.network.access.membership import Membership
 from swarm.network.access.tickets import MAX_WORD_CHARACTERS, PEERS, decode
 from swarm.network.mailbox.server import PieceId
@@ -29,6 +30,15 @@ _NONCE_BYTES, _TAG_BYTES, _SIGNATURE_BYTES = 12, 16, 64
 PLAIN_PIECE_BYTES = PIECE_BYTES - _NONCE_BYTES - _TAG_BYTES
 MAX_SNAPSHOT_FILES = 10_000
 SNAPSHOT_FILE_NAME = r"^[a-z]{1,20}/[a-z0-9][a-z0-9.-]{0,99}$"
+
+
+def _check_components(name: str) -> str:
+    if not all(map(is_file_name, name.split("/"))):
+        raise ValueError("a reserved file name")
+    return name
+
+
+SnapshotFileName = Annotated[str, Field(pattern=SNAPSHOT_FILE_NAME), AfterValidator(_check_components)]
 """a group and a file name, which cannot lead out of a folder"""
 
 
@@ -63,9 +73,7 @@ class RunSnapshot(Strict):
     is_withdrawn: bool = False
     """the owner has deleted the run, so members deposit nothing more"""
     progress: StateProgress
-    files: Annotated[
-        dict[Annotated[str, Field(pattern=SNAPSHOT_FILE_NAME)], SnapshotFile], Field(max_length=MAX_SNAPSHOT_FILES)
-    ]
+    files: Annotated[dict[SnapshotFileName, SnapshotFile], Field(max_length=MAX_SNAPSHOT_FILES)]
 
     @property
     def signer(self) -> str:

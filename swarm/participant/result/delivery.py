@@ -38,7 +38,7 @@ from swarm.network.wire.frames import parse_json
 from swarm.network.wire.records import Strict, parse
 from swarm.participant.access_file import load_access
 from swarm.participant.mailbox import snapshot_files
-from swarm.participant.mailbox.snapshot import SNAPSHOT_FILE_NAME, StateProgress
+from swarm.participant.mailbox.snapshot import SnapshotFileName, StateProgress
 from swarm.train.storage.left_histories import export_command
 from swarm.train.storage.state_file import free_bytes
 from swarm.units import format_bytes, printable
@@ -48,7 +48,6 @@ DELIVERY_POLL_S = 1.0
 ASK_AGAIN_S = 600.0
 
 _Call = Callable[..., Awaitable[bytes]]
-_FileName = Annotated[str, Field(pattern=SNAPSHOT_FILE_NAME)]
 _Size = Annotated[int, Field(ge=0, lt=2**53)]
 
 log = logging.getLogger(__name__)
@@ -56,14 +55,14 @@ log = logging.getLogger(__name__)
 
 class _Request(Strict):
     ticket: Annotated[str, Field(max_length=MAX_WORD_CHARACTERS)]
-    name: _FileName = "checkpoint/manifest.json"
+    name: SnapshotFileName = "checkpoint/manifest.json"
     offset: _Size = 0
 
 
 class _StoredState(Strict):
     ticket: Annotated[str, Field(max_length=MAX_WORD_CHARACTERS)]
     progress: StateProgress
-    sizes: dict[_FileName, _Size]
+    sizes: dict[SnapshotFileName, _Size]
 
 
 class DeliveryServer:
