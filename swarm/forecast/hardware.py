@@ -15,6 +15,8 @@ from swarm.errors import ConfigError
 UTILISATION = 0.3
 """Assumed model FLOPs utilisation (MFU) in training. INTELLECT-1 reached 0.36 to 0.41 on H100 (arXiv
 2412.01152); code that is not tuned for one card reaches less."""
+LAUNCH_S = 20e-6
+"""Assumed time that Python and the driver take for each kernel launch"""
 REST_WATTS = 100.0
 """Assumed power draw of a machine apart from its GPU"""
 GIB = 2**30
@@ -31,14 +33,20 @@ class HardwareSpec:
     gpu_bytes: int = 0
     """0: no GPU"""
     utilisation: float = UTILISATION
+    launch_s: float = 0.0
+    """0 if the rates include the cost of launches"""
 
     def flop_per_s(self, *, halved: bool) -> float:
         """The FLOP/s reached in training. `halved`: with matrix products in bfloat16."""
         return self.utilisation * (self.bf16_flops if halved else self.fp32_flops)
 
+    def tokens_per_s(self, *, flop: float, launches: float, halved: bool) -> float:
+        """`flop`, `launches`: per token. The host launches kernels while the GPU computes, so the slower one counts."""
+        return 1 / max(flop / self.flop_per_s(halved=halved), launches * self.launch_s)
+
 
 def _gpu(name: str, gib: int, bf16_tflops: float, fp32_tflops: float, watts: float) -> HardwareSpec:
-    return HardwareSpec(name, bf16_tflops * 1e12, fp32_tflops * 1e12, watts + REST_WATTS, gib * GIB)
+    return HardwareSpec(name, bf16_tflops * 1e12, fp32_tflops * 1e12, watts + REST_WATTS, gib * GIB, launch_s=LAUNCH_S)
 
 
 KNOWN_GPUS = {gpu.name: gpu for gpu in (
@@ -78,10 +86,15 @@ def hardware_spec(
     found = KNOWN_GPUS[gpu] if gpu else _smallest(gpu_bytes)
     if flops is not None:
         name = gpu or ("a GPU" if gpu_bytes else "cpu")
-        found = replace(found, name=name, bf16_flops=flops, fp32_flops=flops, utilisation=1.0)
+        found = replace(found, name=name, bf16_flops=flops, fp32_flops=flops, utilisation=1.0, launch_s=0.0)
     elif found is not PLAIN_CPU:
         found = replace(found, utilisation=utilisation)
     return found if watts is None else replace(found, watts=watts)
+
+
+def similar_gpu(gpu_bytes: int) -> HardwareSpec:
+    """The known GPU whose memory is closest to this."""
+    return min(KNOWN_GPUS.values(), key=lambda gpu: abs(gpu.gpu_bytes - gpu_bytes))
 
 
 def _smallest(gpu_bytes: int) -> HardwareSpec:

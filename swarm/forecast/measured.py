@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+import logging
 import math
 import time
 from collections.abc import Sequence
@@ -11,6 +13,7 @@ import torch
 
 from swarm.averaging.state import outer_step
 from swarm.data.base.batch import Batch
+from swarm.forecast.block_time import block_seconds
 from swarm.forecast.hardware import hardware_spec
 from swarm.forecast.needs import Costs
 from swarm.forecast.outlook import forecast_run
@@ -33,7 +36,9 @@ MAX_WIDTH, MAX_TOKENS, MLP_RATIO = 2048, 2048, 4
 CPU_BREAK_EVEN_WIDTH = 250
 """Model width at which a CPU spends half of a step in matrix products, whose work grows with its square"""
 GPU_PRODUCT_SHARE = 0.5
-"""Assumed share of a GPU's step that matrix products take"""
+"""Assumed share of a GPU's step that matrix products take, for the LM head and for a block that cannot be timed"""
+
+log = logging.getLogger(__name__)
 
 
 def measure_tokens_per_s(
@@ -50,11 +55,17 @@ def measure_tokens_per_s(
     def speed(pieces: int) -> float:
         parts = cut(sample, len(sample) * max(1, pieces // run.train.batch_sequences), loss_of(run))
         share = sum(_computed_tokens(model, part.batch) for part in parts) / sample.numel()
-        flop = [share * one for one in costs.forward_flop]
-        if has_chunked_loss(model) and sample.num_targets:  # the LM head computes only the targets
-            flop[-1] -= (share - sample.num_targets / sample.numel()) * 2 * planner.sizes[-1].logits * width
         tokens = math.ceil(share * min(pass_tokens, costs.step_tokens / pieces))
         flops = product_share * _product_flops(matrix, _dtype_of(plans[0], device), tokens=tokens)
+        head = 2 * planner.sizes[-1].logits * width
+        flop = [share * one for one in costs.forward_flop]
+        if device.type != "cpu" and (token_s := _block_s_per_token(plans[0], device, tokens=tokens)):
+            # a block counts as the work that the device could do in its time
+            block = token_s * flops / (costs.passes - loss_of(run).has_reference)
+            flop = [share * block * size.num_blocks for size in planner.sizes]
+            flop[-1] += share * head
+        if has_chunked_loss(model) and sample.num_targets:  # the LM head computes only the targets
+            flop[-1] -= (share - sample.num_targets / sample.numel()) * head
         work, hardware = replace(costs, forward_flop=tuple(flop)), hardware_spec(None, gpu_bytes=0, flops=flops)
         return forecast_run(work, plans, hardware, line, run.averaging, buffers=buffers, pieces=pieces).tokens_per_s
 
@@ -67,6 +78,17 @@ def measure_loading_s(plan: HoldingPlan, costs: Costs, device: torch.device) -> 
     began = time.monotonic()
     sampled_weights = math.prod(_sample_matrix(plan, device).shape)
     return (time.monotonic() - began) * sum(costs.forward_flop) / (2 * sampled_weights)
+
+
+def _block_s_per_token(plan: HoldingPlan, device: torch.device, *, tokens: int) -> float | None:
+    """None if a block does not run alone, as in families whose blocks share keys and values."""
+    try:
+        return block_seconds(plan.planner.run, plan.planner.memory_mode, device, tokens=tokens) / tokens
+    except Exception:  # each family fails in its own way
+        log.info("the speed is estimated from matrix products, because a block cannot be timed", exc_info=True)
+        return None
+    finally:
+        gc.collect()  # modules with a replaced forward refer to themselves
 
 
 def _computed_tokens(model: CausalModel, batch: Batch) -> int:

@@ -31,6 +31,12 @@ from swarm.train.optim import muon
 PUBLISHED_DDP_BYTES, PUBLISHED_BYTES = 633e12, 12.7e12
 """Published bytes sent per machine for GPT-JT (Together, 29 November 2022): with data parallelism, and as trained"""
 DDP_VALUE_BYTES = 2
+BLOCK_LAUNCHES = 58
+"""Kernel launches of a Llama block in a training step, apart from its matrices. Counted on the stand-in GPU"""
+MATRIX_LAUNCHES = 8
+"""for each matrix: its products, and either those of its adapter or its casts"""
+DECODING_LAUNCHES = 4
+"""more for a matrix in NF4"""
 
 
 @dataclass(frozen=True)
@@ -94,6 +100,8 @@ class Costs:
     microbatch_tokens: int = 0
     step_flop: tuple[float, ...] = ()
     """FLOPs of Muon's step, by fragment; empty with AdamW, whose step is negligible"""
+    launches: tuple[int, ...] = ()
+    """kernel launches of a forward and a backward pass on a GPU, by fragment"""
 
 
 def fewest_machines(planner: MemoryPlanner, machine: MachineMemory) -> FewestMachines:
@@ -171,6 +179,7 @@ def costs_of(run: RunConfig) -> Costs:
     plain = build_skeleton(replace(run, model=replace(run.model, lora=None), phases=[])) if lora else whole
     has_reference = loss_of(run).has_reference
     flop = block_flop(plain, length=length)
+    launches = block_launches(plain, is_nf4=run.model.lora is not None and run.model.lora.base == "nf4")
     return Costs(
         run.train.total_tokens,
         math.ceil(run.train.total_tokens / run.averaging.tokens_per_round),
@@ -192,6 +201,7 @@ def costs_of(run: RunConfig) -> Costs:
         )
         if run.train.optimizer == "muon"
         else (),
+        launches=tuple(sum(launches[slice(*fragment.blocks)]) for fragment in fragments),
     )
 
 
@@ -205,6 +215,15 @@ def block_flop(model: CausalModel, *, length: int) -> list[float]:
     return [
         2.0 * sum(math.prod(tensor.shape) for tensor in block.tensors if not tensor.needs_more_bits) + attention
         for block in cut(model, find_blocks(model)[1])
+    ]
+
+
+def block_launches(model: CausalModel, *, is_nf4: bool) -> list[int]:
+    """Kernel launches in a training step for each block of a model without adapters. Stacked experts are left out."""
+    per_matrix = MATRIX_LAUNCHES + DECODING_LAUNCHES * is_nf4
+    return [
+        BLOCK_LAUNCHES + per_matrix * sum(parameter.dim() == 2 for parameter in block.parameters())
+        for block in model.get_submodule(find_blocks(model)[0]).children()
     ]
 
 

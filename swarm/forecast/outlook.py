@@ -3,7 +3,8 @@
 The forecast is for K identical chains (pipelines). A chain is a set of machines that holds every fragment once
 (needs.py), and all machines of chain k have the k-th line. A chain's throughput is the minimum of three bounds:
 
-    computing      the time of its slowest stage: `passes` forward passes per token, and those that it repeats
+    computing      the time of its slowest stage: `passes` forward passes per token, and those that it repeats.
+                   A GPU takes at least the time in which its host launches the kernels
     the line       hidden states and gradients, in the share of the line's time that rounds leave free
     memory         the microbatches that a stage can keep in flight, divided by the time until their gradients return
 
@@ -35,6 +36,7 @@ STREAM_SHARE = 0.75
 (scripts/experiments/README.md, pipeline stages)."""
 MAX_ROUND_SHARE = 0.5
 """The largest share of a line that rounds take while microbatches need it too: TCP divides it between both."""
+FORWARD_LAUNCH_SHARE = 0.4
 KWH_JOULES = 3.6e6
 COMPUTING, LINE, MEMORY = "computing", "lines", "memory for microbatches"
 
@@ -144,7 +146,9 @@ def forecast_run(
 
     @functools.cache
     def stages_with(in_flight: int) -> list[StageForecast]:
-        return [forecast_stage(costs, plan, computer, in_flight=in_flight) for plan in plans]
+        return [
+            forecast_stage(costs, plan, computer, in_flight=in_flight, piece_tokens=microbatch_tokens) for plan in plans
+        ]
 
     def chain_on(line: Line, free: float) -> ChainForecast:
         forecast = functools.partial(
@@ -155,7 +159,7 @@ def forecast_run(
             step_tokens=step_tokens,
             crossing_bytes=TCP_OVER_PAYLOAD * (costs.forward_bytes + costs.back_bytes),
         )
-        return forecast(stages_with(forecast(stages).in_flight))
+        return forecast(stages_with(forecast(stages_with(1)).in_flight))
 
     def chains_at(tokens_per_s: float) -> tuple[ChainForecast, ...]:
         share = line_s / min(due_s(tokens_per_s), averaging.max_round_s)
@@ -189,8 +193,10 @@ def forecast_run(
     )
 
 
-def forecast_stage(costs: Costs, plan: HoldingPlan, computer: HardwareSpec, *, in_flight: int = 1) -> StageForecast:
-    """`in_flight`: the microbatches or pieces in the pipeline."""
+def forecast_stage(
+    costs: Costs, plan: HoldingPlan, computer: HardwareSpec, *, in_flight: int = 1, piece_tokens: int = 0
+) -> StageForecast:
+    """`in_flight`: the microbatches or pieces in the pipeline. `piece_tokens`: their size; 0: a whole microbatch."""
     first, end = plan.fragment_span
     settings = plan.planner.memory_mode
     on, back = end < len(costs.round_bytes), first > 0
@@ -203,9 +209,14 @@ def forecast_stage(costs: Costs, plan: HoldingPlan, computer: HardwareSpec, *, i
         repeated = 1 - (whole - 1) / in_flight
     flop = sum(costs.forward_flop[first:end]) * (costs.passes + settings.recompute + repeated)
     flop += sum(costs.step_flop[first:end]) / costs.step_tokens
+    pass_tokens = (piece_tokens or costs.microbatch_tokens) if on or back else costs.step_tokens
+    if settings.forward_sequences:
+        pass_tokens = min(pass_tokens, settings.forward_sequences * plan.planner.run.train.sequence_length)
+    launches = sum(costs.launches[first:end]) * (1 + FORWARD_LAUNCH_SHARE * (settings.recompute + repeated))
+    halved = settings.uses_bf16 or settings.autocast
     return StageForecast(
         plan.fragment_span,
-        computer.flop_per_s(halved=settings.uses_bf16 or settings.autocast) / flop,
+        computer.tokens_per_s(flop=flop, launches=launches / pass_tokens, halved=halved),
         TCP_OVER_PAYLOAD * (costs.forward_bytes * on + costs.back_bytes * back),
         TCP_OVER_PAYLOAD * (costs.forward_bytes * back + costs.back_bytes * on),
         max(1, pieces, own_in_flight(plan.planner.run, plan.slots)),

@@ -31,7 +31,7 @@ from swarm.model.adapters.linear import LoraLinear, is_linear
 from swarm.model.base.tables import keep_large_tables_compact
 from swarm.model.compute.autocast import fast_half_dtype, has_fast_bf16
 from swarm.model.fragments import find_blocks, frozen_counts
-from swarm.model.lora import cast_frozen_parameters, merge_adapters
+from swarm.model.lora import cast_frozen_parameters, merge_adapters, use_kernel_layout
 from swarm.train.holding.base_placement import BaseSizes, stream_layers
 from swarm.train.holding.held_model import CPU, build_held_model
 from swarm.units import format_bytes
@@ -79,6 +79,7 @@ def checkpoint_model(found: GlobalWeights, placement: Placement) -> PreTrainedMo
         )
         found = replace(found, held=held)
     model = found.load(device).model
+    use_kernel_layout(model, device)
     if lora.base != "fp32":
         _use_fast_precision(model, device)
     return model

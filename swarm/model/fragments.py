@@ -8,7 +8,7 @@ Works on names and shapes: a model on the meta device can be cut as well.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import accumulate
 
 import torch
@@ -76,11 +76,7 @@ def cut(model: PreTrainedModel, num_fragments: int, *, fine_embeddings: bool = T
 def find_blocks(model: PreTrainedModel) -> tuple[str, int]:
     """(name of the block list, number of blocks), such as ("transformer.h", 28). Raises ConfigError without one."""
     wanted = getattr(model.config.get_text_config(), "num_hidden_layers", None)
-    found = [  # outermost first, so that a list inside a block is not taken
-        name
-        for name, module in model.named_modules()
-        if isinstance(module, nn.ModuleList) and len(module) == wanted and any(True for _ in module.parameters())
-    ]
+    found = list(_block_lists(model, wanted))
     if found:  # a vision tower can have as many layers as the language model
         return next((name for name in found if "language_model" in name), found[0]), int(wanted or 0)
     raise ConfigError(
@@ -88,6 +84,15 @@ def find_blocks(model: PreTrainedModel) -> tuple[str, int]:
         why=f"it has no list of {wanted} layers",
         do="use a model with a stack of identical layers, such as gptj, gpt_neox or llama",
     )
+
+
+def _block_lists(parent: nn.Module, length: int | None) -> Iterator[str]:
+    """The names of the outermost lists of this length that have parameters."""
+    for name, module in parent.named_children():
+        if isinstance(module, nn.ModuleList) and len(module) == length and any(True for _ in module.parameters()):
+            yield name
+        else:
+            yield from (f"{name}.{inner}" for inner in _block_lists(module, length))
 
 
 def embedding_rows(model: PreTrainedModel) -> int:

@@ -23,7 +23,7 @@ from torch.nn import functional
 
 from swarm.errors import one_line
 from swarm.model.base.cpu_panels import panels_of
-from swarm.model.base.nf4_kernel import decode_swapped, fused_product, has_metal_kernels, swap_pairs
+from swarm.model.base.nf4_kernel import dequantize, fused_product, has_metal_kernels, in_stored_layout
 from swarm.model.base.streaming import streamed_slices
 from swarm.model.compute.autocast import product_dtype
 from swarm.model.compute.split_bf16 import value_ranges
@@ -49,7 +49,7 @@ class Matrix(NamedTuple):
     """A stored matrix: NF4 if it has `scales`; otherwise `values` are fp32 or bfloat16 [rows, columns]."""
 
     values: torch.Tensor
-    """for NF4: two codes per byte, uint8 [padded weights / 2]"""
+    """for NF4: two codes per byte, uint8 [padded weights / 2], or int8 in the layout of `base/nf4_kernel.py`"""
     scales: torch.Tensor | None
     """for NF4: bfloat16, one for each 64 consecutive weights"""
     shape: tuple[int, int]
@@ -88,7 +88,7 @@ def values_of(matrix: Matrix, dtype: torch.dtype) -> torch.Tensor:
     """[rows, columns] on the matrix's device: each value is rounded once, from fp32. Not a copy if the matrix has this
     type."""
     if matrix.scales is None:
-        return matrix.values.to(dtype)
+        return matrix.values if matrix.values.dtype == dtype else matrix.values.to(dtype)
     numel = matrix.shape[0] * matrix.shape[1]
     found = torch.empty(2 * len(matrix.values), dtype=dtype, device=matrix.values.device)
     _decode(matrix, 0, found)
@@ -115,7 +115,7 @@ def product(inputs: torch.Tensor, matrix: Matrix, bias: torch.Tensor | None = No
         if has_few_rows and has_fused_product(inputs.device, inputs.dtype):
             outputs = _fused_product(inputs, matrix)
             return outputs if bias is None else outputs + bias
-        return functional.linear(swap_pairs(inputs), _swapped_values(matrix, inputs.dtype), bias)
+        return functional.linear(inputs, _kernel_values(matrix, inputs.dtype), bias)
     if not _is_sliced(matrix, inputs.dtype):
         return functional.linear(inputs, values_of(matrix, inputs.dtype), bias)
     outputs = inputs.new_empty(*inputs.shape[:-1], matrix.shape[0])
@@ -130,7 +130,7 @@ def input_gradient(gradient: torch.Tensor, matrix: Matrix) -> torch.Tensor:
     if gradient.dtype == torch.float32 and gradient.dim() > 1 and len(slices := panels_of(matrix.values)) == 1:
         return slices[0].input_gradient(gradient)
     if _uses_kernel(matrix):
-        return swap_pairs(gradient @ _swapped_values(matrix, gradient.dtype))
+        return gradient @ _kernel_values(matrix, gradient.dtype)
     if not _is_sliced(matrix, gradient.dtype):
         return gradient @ values_of(matrix, gradient.dtype)
     total = gradient.new_zeros(*gradient.shape[:-1], matrix.shape[1], dtype=torch.float32)
@@ -153,7 +153,8 @@ def kernel_problem(device: torch.device) -> str:
             return "the Metal kernels of bitsandbytes need macOS 26, and a connection to the Hugging Face Hub"
         on_device = Matrix(codes.to(device), scales.to(device), matrix.shape)
         for dtype in (torch.float32, torch.bfloat16, torch.float16):
-            decoded, exact = swap_pairs(_swapped_values(on_device, dtype)).cpu(), values_of(matrix, dtype)
+            decoded = _kernel_values(on_device, dtype).cpu()
+            exact = values_of(matrix, dtype)
             if not torch.allclose(decoded, exact, rtol=2 * torch.finfo(dtype).eps, atol=1e-7):
                 return f"bitsandbytes decodes wrong values on {device}"
     except ImportError:
@@ -200,9 +201,9 @@ def _uses_kernel(matrix: Matrix) -> bool:
     return not torch.compiler.is_compiling() and not kernel_problem(matrix.values.device)
 
 
-def _swapped_values(matrix: Matrix, dtype: torch.dtype) -> torch.Tensor:
+def _kernel_values(matrix: Matrix, dtype: torch.dtype) -> torch.Tensor:
     assert matrix.scales is not None
-    return decode_swapped(matrix.values, matrix.scales, matrix.shape, block=WEIGHTS_PER_SCALE, dtype=dtype)
+    return dequantize(matrix.values, matrix.scales, matrix.shape, block=WEIGHTS_PER_SCALE, dtype=dtype)
 
 
 def _fused_product(inputs: torch.Tensor, matrix: Matrix) -> torch.Tensor:
@@ -254,7 +255,8 @@ def _decode(matrix: Matrix, offset: int, out: torch.Tensor) -> None:
     uses_numpy = out.is_cpu and out.dtype == torch.float32 and not torch.compiler.is_compiling()
     codes, scales = matrix.values[offset // 2 :], matrix.scales[offset // WEIGHTS_PER_SCALE :]
     for start, end in value_ranges(out):
-        part, levels = codes[start // 2 : end // 2], out[start:end]
+        part = in_stored_layout(codes[start // 2 : end // 2])
+        levels = out[start:end]
         if uses_numpy:  # several times faster than index_select; "clip" writes to `out` without a temporary copy
             _quadruples().take(part.numpy().view("<u2"), axis=0, out=levels.numpy().reshape(-1, 4), mode="clip")
         else:

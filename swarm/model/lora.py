@@ -33,8 +33,10 @@ from swarm.model.adapters import token_rows
 from swarm.model.adapters.experts import LoraStack, adapt_experts, fused_names, restore_experts
 from swarm.model.adapters.linear import FrozenLayer, is_linear
 from swarm.model.adapters.linear import LoraLinear as LoraLinear
+from swarm.model.base.nf4_kernel import in_kernel_layout, in_stored_layout
 from swarm.model.base.tables import compact_weights, keep_large_tables_compact
 from swarm.model.fragments import find_blocks
+from swarm.model.frozen_matrix import kernel_problem
 from swarm.model.weight_init import module_seed
 
 TRAINED_NAMES = ("lora_a", "lora_b", token_rows.PARAMETER)
@@ -130,13 +132,22 @@ def cast_frozen_parameters(model: nn.Module, dtype: torch.dtype) -> None:
         parameter.data = converted[address]
 
 
+def use_kernel_layout(model: nn.Module, device: torch.device) -> None:
+    """Convert NF4 matrices, in place, if bitsandbytes decodes them on `device`. Call it before they are streamed."""
+    layers = [one for one in model.modules() if isinstance(one, FrozenLayer) and one.base.dtype == torch.uint8]
+    if layers and device.type not in ("cpu", "meta") and not kernel_problem(device):
+        for layer in layers:
+            layer.base.data = in_kernel_layout(layer.base)
+
+
 def base_digest(held: Iterable[tuple[str, torch.Tensor]]) -> str:
     """A digest (32 hex digits) of a fragment's frozen tensors, given as (name, tensor on any device).
 
     Floating-point tensors other than the matrices are hashed as fp32, whatever type a peer stores them in.
     """
     digest = hashlib.sha256()
-    for name, tensor in sorted(held, key=lambda named: named[0]):
+    for name, placed in sorted(held, key=lambda named: named[0]):
+        tensor = in_stored_layout(placed)
         dtype = torch.float32 if tensor.is_floating_point() and not is_frozen_matrix_name(name) else tensor.dtype
         digest.update(f"{name} {str(dtype).removeprefix('torch.')} {tuple(tensor.shape)}\0".encode())
         flat = tensor.detach().contiguous().view(-1)

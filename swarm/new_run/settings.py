@@ -32,7 +32,9 @@ from swarm.data.rewards.reward import RewardSource
 from swarm.data.sources.found_format import with_mixed_files
 from swarm.data.sources.text_size import TextSize, measure_text
 from swarm.data.text.tokenizer import load_tokenizer
-from swarm.forecast.needs import costs_of
+from swarm.forecast.friends import LEAST_GAIN, times_sooner
+from swarm.forecast.hardware import similar_gpu
+from swarm.forecast.needs import Costs, costs_of
 from swarm.host.device import total_gpu_bytes
 from swarm.model.architecture import architecture
 from swarm.model.objectives.training_loss import loss_of, prepare_for_loss
@@ -89,7 +91,8 @@ FULL_ROUND_TOKENS, FEWEST_ROUNDS = 4096, 20
 """A round of all weights costs as much CPU time as training about a thousand tokens. This is therefore its minimum
 length, unless the run would have too few rounds"""
 FULL_BITS, LORA_BITS, LONGEST_UPLOAD_S = 2, (4, 2), 60
-"""Adapters use the highest of these precisions at which a peer can upload its share within this time"""
+"""Adapters use the highest of these precisions at which a peer can upload its share within this time, and at
+which rounds keep up with its GPU"""
 FEEDBACK_BITS = (1, 2, 3)
 """With more bits, rounding adds about 1 % to the variance of a contribution, which is not worth the time that error
 feedback takes"""
@@ -299,11 +302,29 @@ def choose_rounds(run: RunConfig, upload_bytes_per_s: int, *, chosen_bits: int |
             warm_steps=0,
             fine_embeddings=run.model.lora is not None,
         )
+        costs = costs_of(replace(run, averaging=averaging))
         # a peer sends its contribution, and about as much again in results
-        upload_s = 2 * sum(costs_of(replace(run, averaging=averaging)).round_bytes) / upload_bytes_per_s
-        if upload_s <= LONGEST_UPLOAD_S:
+        upload_s = 2 * sum(costs.round_bytes) / upload_bytes_per_s
+        if upload_s <= LONGEST_UPLOAD_S and not _outpaces_line(
+            replace(run, averaging=averaging), costs, upload_bytes_per_s
+        ):
             break
     return replace(averaging, max_round_s=float(min(3600, 60 * math.ceil(upload_s / UPLOAD_SHARE / 60))))
+
+
+def _outpaces_line(run: RunConfig, costs: Costs, upload_bytes_per_s: int) -> bool:
+    """Whether friends with this machine's GPU would end the run clearly sooner with half the bytes in a round. The
+    speed is computed instead of timed, so that the same command always gives the same run."""
+    if not (gpu_bytes := total_gpu_bytes()):
+        return False
+    speed = similar_gpu(gpu_bytes).tokens_per_s(
+        flop=costs.passes * sum(costs.forward_flop), launches=sum(costs.launches) / costs.step_tokens, halved=True
+    )
+    whole, halved = (
+        times_sooner(run, costs, peers=USUAL_SWARM.peers, tokens_per_s=speed, upload_bytes_per_s=rate)
+        for rate in (upload_bytes_per_s, 2 * upload_bytes_per_s)
+    )
+    return halved >= LEAST_GAIN * whole
 
 
 def rounded(count: float) -> int:

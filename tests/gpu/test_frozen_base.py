@@ -68,14 +68,15 @@ def test_a_base_reaches_the_device_compact_and_tied_from_source_and_cache(meter,
 @pytest.mark.parametrize("problem", ["", "bitsandbytes is not installed"])
 def test_nf4_is_decoded_by_one_kernel_or_by_torch(meter, monkeypatch, problem):
     matrix, inputs = freeze_matrix(torch.randn(256, 128), "nf4"), torch.randn(65, 128)
-    on_gpu, moved = Matrix(matrix.values.to(GPU), matrix.scales.to(GPU), matrix.shape), inputs.to(GPU)
+    on_gpu = Matrix(nf4_kernel.in_kernel_layout(matrix.values).to(GPU), matrix.scales.to(GPU), matrix.shape)
+    moved = inputs.to(GPU)
     assert frozen_matrix.kernel_problem(moved.device) == ""
     monkeypatch.setattr(frozen_matrix, "kernel_problem", lambda device: problem)
     with meter.measure() as used:
         found = frozen_matrix.linear(moved, on_gpu, None)
     torch.testing.assert_close(found.cpu(), frozen_matrix.linear(inputs, matrix, None), rtol=1e-4, atol=1e-4)
     assert used.launches["dequantize_4bit"] == (0 if problem else 1)
-    assert problem or (used.launches.total() <= 4 and not used.waits), used
+    assert problem or (used.launches.total() <= 3 and not used.waits), used
 
 
 @pytest.mark.parametrize("is_correct", [True, False])
@@ -84,7 +85,9 @@ def test_a_few_rows_are_multiplied_without_decoding_if_that_kernel_is_correct(me
     unchecked = functools.cache(frozen_matrix.has_fused_product.__wrapped__)
     monkeypatch.setattr(frozen_matrix, "has_fused_product", unchecked)
     if not is_correct:
-        monkeypatch.setattr(nf4_kernel, "swap_pairs", lambda values: values)
+        monkeypatch.setattr(
+            frozen_matrix, "fused_product", lambda *args, **how: -nf4_kernel.fused_product(*args, **how)
+        )
     matrix, inputs, bias = freeze_matrix(torch.randn(96, 128), "nf4"), torch.randn(4, 1, 128), torch.randn(96)
     on_gpu = Matrix(matrix.values.to(GPU), matrix.scales.to(GPU), matrix.shape)
     for _ in range(2):  # the first call checks the kernels

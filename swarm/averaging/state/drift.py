@@ -12,8 +12,8 @@ from collections.abc import Callable, Mapping
 
 import torch
 
+from swarm.averaging.state.buckets import add_from_flat
 from swarm.averaging.state.layout import FragmentLayout
-from swarm.codec.transfer import to_device
 from swarm.host.device import is_single_threaded
 from swarm.model.compute import split_bf16
 
@@ -83,14 +83,8 @@ class Drift:
         with torch.no_grad():  # what bfloat16 rounds off is drift, and goes into the next round
             if parameters and all(map(split_bf16.is_cpu_fp32, parameters)):  # in place, so it cannot run out of memory
                 torch._foreach_add_([*parameters], self._layout.views_like(self._owed, parameters))
-                self._owed = None
-                return
-            for name, values in self._layout.views(self._owed):
-                parameter = self._parameters[name]
-                for start, end in split_bf16.value_ranges(parameter):
-                    change = values.view(-1)[start:end]
-                    split_bf16.add_fp32(parameter, to_device(change, parameter.device), start)
-                    change.zero_()
+            else:
+                add_from_flat(zip((slot.start for slot in self._layout.slots), parameters, strict=True), self._owed)
         self._owed = None
 
     def _owe(self, change: torch.Tensor) -> None:

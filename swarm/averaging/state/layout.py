@@ -12,8 +12,9 @@ from dataclasses import dataclass
 
 import torch
 
+from swarm.averaging.state.buckets import copy_to_flat
 from swarm.codec.quantise import BLOCK_VALUES
-from swarm.codec.transfer import reading_stream, to_host
+from swarm.codec.transfer import reading_stream
 from swarm.model.compute import split_bf16
 from swarm.model.specs import FragmentSpec
 
@@ -61,9 +62,7 @@ class FragmentLayout:
             return flat
         sources = [split_bf16.flat_alias(tensors[slot.name], slot.numel) for slot in self.slots]
         with reading_stream(sources[0].device):
-            for slot, source in zip(self.slots, sources, strict=True):
-                for start, end in split_bf16.value_ranges(source):
-                    to_host(split_bf16.read_fp32(source, start, end), flat[slot.start + start : slot.start + end])
+            copy_to_flat(zip((slot.start for slot in self.slots), sources, strict=True), flat)
         return flat
 
     def decay_mask(self) -> torch.Tensor:

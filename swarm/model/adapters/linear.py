@@ -103,6 +103,9 @@ class FrozenLayer(StreamableModule):
 class LoraLinear(FrozenLayer):
     """Replaces an `nn.Linear`, or a `Conv1D` of GPT-2, which is a linear layer with a transposed matrix."""
 
+    cast_factors: tuple[torch.Tensor, torch.Tensor] | None = None
+    """A and B in the autocast type, during the forward pass of the block (block_cast.py)"""
+
     def __init__(self, layer: Any, lora: LoraConfig, *, rank: int) -> None:
         """`rank` 0: no adapter. Call `draw_adapter` to set the initial values of an adapter."""
         is_transposed = isinstance(layer, Conv1D)
@@ -136,8 +139,8 @@ class LoraLinear(FrozenLayer):
         return values.T if self.is_transposed else values
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
-        a = self.lora_a if self.is_enabled else None
-        return adapted_linear(inputs, self.matrix, self.bias, a, self.lora_b, self.scale)
+        a, b = self.cast_factors or (self.lora_a, self.lora_b)
+        return adapted_linear(inputs, self.matrix, self.bias, a if self.is_enabled else None, b, self.scale)
 
     def merged(self) -> torch.Tensor:
         return self._merged(self.matrix, self.lora_a, self.lora_b)

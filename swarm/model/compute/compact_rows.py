@@ -188,8 +188,11 @@ def _takes_trees(model: Any, length: int) -> bool:
 
 
 def _has_dropout(model: nn.Module) -> bool:
-    return any(
-        isinstance(value, float) and value > 0 and (isinstance(module, nn.Dropout) or "drop" in name)
-        for module in model.modules()
-        for name, value in vars(module).items()
-    )
+    """Dropout may be turned off later, but never on. Searching each time would be a tenth of a GPU's small step."""
+    if getattr(model, "_may_have_dropout", True):
+        vars(model)["_may_have_dropout"] = any(
+            isinstance(value, float) and value > 0 and (isinstance(module, nn.Dropout) or "drop" in name)
+            for module in model.modules()
+            for name, value in vars(module).items()
+        )
+    return bool(model._may_have_dropout)

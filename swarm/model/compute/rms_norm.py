@@ -1,6 +1,6 @@
-"""Llama's RMSNorm with a frozen weight as a single autograd node, for training adapters on a CPU.
+"""Llama's RMSNorm as a single autograd node, where transformers has twenty operations in the two passes.
 
-torch has no fused kernel for it there, and autograd makes many more passes over the activations.
+A GPU uses torch's fused kernel. A CPU has none, so for a frozen weight it gets a backward pass of its own.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch.nn import functional
 
 EQUIVALENT_NORMS = frozenset({"LlamaRMSNorm", "MistralRMSNorm", "Qwen2RMSNorm", "Qwen3RMSNorm", "SmolLM3RMSNorm"})
 
@@ -21,10 +22,19 @@ def use_fast_rms_norm(model: nn.Module) -> None:
 
 
 def _forward(norm: Any, values: torch.Tensor) -> Any:
+    if not (values.is_cpu or values.is_meta or torch.compiler.is_compiling()):
+        return _fused(values, norm.weight, norm.variance_epsilon)
     is_cpu_fp32 = values.is_cpu and values.dtype == norm.weight.dtype == torch.float32
     if not (is_cpu_fp32 and values.requires_grad) or norm.weight.requires_grad or torch.compiler.is_compiling():
         return type(norm).forward(norm, values)
     return _RmsNorm.apply(values, norm.weight, norm.variance_epsilon)  # type: ignore[no-untyped-call]
+
+
+def _fused(values: torch.Tensor, weight: torch.Tensor, epsilon: float) -> torch.Tensor:
+    """The kernel needs operands of one type. It sums in fp32 by itself, so autocast would only add copies."""
+    dtype = torch.promote_types(values.dtype, weight.dtype)
+    with torch.autocast(values.device.type, enabled=False):
+        return functional.rms_norm(values.to(dtype), weight.shape, weight.to(dtype), epsilon)
 
 
 class _RmsNorm(torch.autograd.Function):

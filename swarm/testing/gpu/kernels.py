@@ -45,6 +45,9 @@ def register_aten() -> None:
             operator = getattr(getattr(torch.ops.aten, name), overload or "default")
             library.impl(operator, _kernel(operator, name), key)
     library.impl("scaled_dot_product_attention", _attention, f"Autograd{key}")
+    if meter.kind != "mps":  # Metal has no fused backward
+        for name, on_cpu in (("_fused_rms_norm", _rms_norm), ("_fused_rms_norm_backward", _rms_norm_backward)):
+            library.impl(name, _kernel(getattr(torch.ops.aten, name).default, name, on_cpu), key)
 
 
 def register_custom(space: str, names: Sequence[str]) -> None:
@@ -59,7 +62,8 @@ def _library(space: str) -> Any:
     return _libraries[-1]
 
 
-def _kernel(operator: Any, name: str) -> Callable[..., Any]:
+def _kernel(operator: Any, name: str, on_cpu: Callable[..., Any] | None = None) -> Callable[..., Any]:
+    """`on_cpu` computes an operator that has no kernel for the CPU."""
     if name in VIEWS:
         return lambda *args, **kwargs: operator.redispatch(_CPU_KEY, *args, **kwargs)
     takes_numbers = _C._should_allow_numbers_as_tensors(name)
@@ -82,7 +86,7 @@ def _kernel(operator: Any, name: str) -> Callable[..., Any]:
             if _waits(name, args, kwargs):
                 meter.count_wait()
             with meter.launching():
-                result = _map(call.lift, _compute(operator, name, lowered, options))
+                result = _map(call.lift, _compute(on_cpu or operator, name, lowered, options))
             meter.count_launch(name, _traffic(name, call.num_bytes, args))
             return result
 
@@ -197,6 +201,29 @@ def _on_host(values: torch.Tensor) -> torch.Tensor:
     alias = _C._construct_storage_from_data_pointer(storage.data_ptr(), CPU, storage.nbytes())
     empty = torch.empty(0, dtype=values.dtype, device=CPU)
     return empty.set_(alias, values.storage_offset(), values.shape, values.stride())
+
+
+def _rms_norm(
+    values: torch.Tensor, shape: Sequence[int], weight: torch.Tensor | None, epsilon: float | None
+) -> tuple[torch.Tensor, torch.Tensor]:
+    squares = values.float().square().mean(tuple(range(-len(shape), 0)), keepdim=True)
+    scale = torch.rsqrt(squares + (torch.finfo(torch.float32).eps if epsilon is None else epsilon))
+    return (values * scale * (1 if weight is None else weight)).to(values.dtype), scale
+
+
+def _rms_norm_backward(
+    gradient: torch.Tensor,
+    values: torch.Tensor,
+    shape: Sequence[int],
+    scale: torch.Tensor,
+    weight: torch.Tensor | None,
+    wanted: Sequence[bool],
+) -> tuple[torch.Tensor, torch.Tensor | None]:
+    normalized = values * scale
+    weighted = gradient.float() * (1 if weight is None else weight)
+    along = (weighted * normalized).mean(tuple(range(-len(shape), 0)), keepdim=True)
+    of_weight = (gradient * normalized).sum_to_size(*shape).to(values.dtype) if wanted[1] else None
+    return ((weighted - normalized * along) * scale).to(values.dtype), of_weight
 
 
 def _attention(

@@ -20,7 +20,7 @@ from swarm.host.device import is_single_threaded
 from swarm.host.saved_run import base_file
 from swarm.model.base.tables import have_equal_values, table_names
 from swarm.model.fragments import FragmentSpec, block_of_each, frozen_counts
-from swarm.model.lora import base_digest, frozen_tensors
+from swarm.model.lora import base_digest, frozen_tensors, use_kernel_layout
 from swarm.model.model_builder import CausalModel
 from swarm.model.received_base import is_received, wire_dtype
 from swarm.model.safetensors_reader import SafetensorsCheckpoint
@@ -89,6 +89,7 @@ class BaseLoader:
                 for fragment, _ in group:
                     values |= self._read_source(fragment)
         whole = join_stages(self._run, _blocks(fragments), values)
+        use_kernel_layout(whole.model, self._device)
         if self._streamed_layers:
             stream_layers(whole.model, self._streamed_layers, self._device)
         return whole

@@ -12,7 +12,6 @@ from swarm.averaging.state.global_state import GlobalState, initial_state
 from swarm.averaging.state.layout import FragmentLayout, fragment_layout
 from swarm.config import RunConfig
 from swarm.errors import ConfigError
-from swarm.host.device import has_own_memory
 from swarm.model.architecture import architecture
 from swarm.model.compute import split_bf16
 from swarm.model.fragments import FragmentSpec, fragments_of
@@ -98,7 +97,7 @@ def build_held_model(
 
 def slow_base_note(run: RunConfig, device: torch.device) -> str:
     """What to tell the user if this GPU cannot use the fast kernel for the run's frozen base; otherwise ""."""
-    has_kernel = has_own_memory(device) and run.model.lora is not None and run.model.lora.base == "nf4"
+    has_kernel = device.type != "cpu" and run.model.lora is not None and run.model.lora.base == "nf4"
     problem = kernel_problem(device) if has_kernel else ""
     return problem and f"4-bit weights are decoded with plain torch, which is slower: {problem}"
 

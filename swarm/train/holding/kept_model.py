@@ -19,6 +19,7 @@ from swarm.errors import DiskFull
 from swarm.host.home import atomic_write
 from swarm.host.saved_run import base_file, saved_runs
 from swarm.host.store.run_store import RunStore
+from swarm.model.base.nf4_kernel import in_stored_layout
 from swarm.model.lora import base_digest, frozen_tensors
 from swarm.model.received_base import base_layouts, wire_bytes, wire_dtype
 from swarm.train.holding.base_cache import DISK_RESERVE_BYTES, BaseCache
@@ -48,7 +49,8 @@ def keep_model(run: RunConfig, home: Path, source: str | None, held: HeldModel |
         if part is None or index not in part.layouts:
             part = build_held_model(run, part=(index, index + 1), weights_from=source)
         frozen = dict(frozen_tensors(part.model))
-        compact = {name: frozen[name].detach().to(wire_dtype(run, frozen[name])) for name in missing[index]}
+        stored = {name: in_stored_layout(frozen[name].detach().cpu()) for name in missing[index]}
+        compact = {name: tensor.to(wire_dtype(run, tensor)) for name, tensor in stored.items()}
         write_tensors(base_file(folder, index), compact, {})
 
     for index in missing:

@@ -22,13 +22,14 @@ from swarm.config import PeerConfig, RunConfig
 from swarm.errors import ConfigError
 from swarm.host.device import has_own_memory
 from swarm.host.retention import FULL_RETENTION, RETENTION_LEVELS, Retention
+from swarm.model.adapters.block_cast import cast_adapters_by_block
 from swarm.model.chunked_loss import LINEAR_LM_HEADS, set_chunk_targets
 from swarm.model.compute import split_bf16
 from swarm.model.compute.autocast import fast_half_dtype
 from swarm.model.compute.grouped_attention import fuse_grouped_attention
 from swarm.model.compute.plain_positions import use_plain_positions
 from swarm.model.fragments import find_blocks
-from swarm.model.lora import cast_frozen_parameters, is_adapted
+from swarm.model.lora import cast_frozen_parameters, is_adapted, use_kernel_layout
 from swarm.model.model_builder import CausalModel
 from swarm.model.recompute import BlockForward, plain_forward, recompute_blocks, train_blocks_with
 from swarm.train.holding.base_placement import add_base_panels
@@ -86,6 +87,7 @@ class MemoryMode:
             split_bf16.split_parameters(parameter for parameter in model.parameters() if parameter.requires_grad)
         if self.has_panels:
             add_base_panels(model)
+        use_kernel_layout(model, next(model.parameters()).device)
         self.prepare_blocks(model)
 
     def prepare_blocks(self, model: CausalModel) -> None:
@@ -94,6 +96,8 @@ class MemoryMode:
             recompute_blocks(model, self.block_forward)
         elif self.block_forward is not plain_forward:
             train_blocks_with(model, self.block_forward)
+        if self.autocast and self.block_forward is plain_forward:
+            cast_adapters_by_block(model)
         set_chunk_targets(model, self.chunk_targets)
         is_on_gpu = not next(model.parameters()).is_cpu
         if is_on_gpu:

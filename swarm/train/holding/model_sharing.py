@@ -32,6 +32,7 @@ from swarm.host.device import is_single_threaded
 from swarm.host.home import atomic_write
 from swarm.host.saved_run import base_file
 from swarm.host.store.run_store import RunStore
+from swarm.model.base.nf4_kernel import in_stored_layout
 from swarm.model.lora import base_digest
 from swarm.model.received_base import base_layouts, wire_bytes, wire_dtype
 from swarm.model.support.extras import EXTRAS_FILE, extras_digest, pack_extras
@@ -324,7 +325,7 @@ class BaseReader:
 
 
 def _to_bytes(tensor: torch.Tensor, span: slice, dtype: torch.dtype) -> bytes:
-    return tensor.detach().reshape(-1)[span].cpu().to(dtype).view(torch.uint8).numpy().tobytes()
+    return in_stored_layout(tensor.detach().reshape(-1)[span].cpu()).to(dtype).view(torch.uint8).numpy().tobytes()
 
 
 def store_extras(run: RunConfig, source: str | None, run_folder: Path) -> None:

@@ -6,6 +6,8 @@ import torch
 from swarm.model import frozen_matrix
 from swarm.model.base import nf4_kernel
 from swarm.model.frozen_matrix import Matrix, freeze_matrix
+from swarm.train.holding.held_model import slow_base_note
+from tests.gpu.support import tiny_run
 
 
 @pytest.fixture(autouse=True)
@@ -30,7 +32,7 @@ def test_they_are_used_only_if_they_are_correct(monkeypatch, kernels, problem):
 
     if kernels != "missing":
         monkeypatch.setattr(frozen_matrix, "has_metal_kernels", lambda: True)
-        on_cpu("decode_swapped"), on_cpu("fused_product")
+        on_cpu("dequantize"), on_cpu("fused_product")
     matrix, inputs = freeze_matrix(torch.randn(96, 128), "nf4"), torch.randn(1, 128)
     on_gpu = Matrix(matrix.values.to("mps"), matrix.scales.to("mps"), matrix.shape)
     for _ in range(2):  # the first call checks the kernels
@@ -38,3 +40,7 @@ def test_they_are_used_only_if_they_are_correct(monkeypatch, kernels, problem):
         found = frozen_matrix.product(inputs.to("mps"), on_gpu)
     torch.testing.assert_close(found.cpu(), frozen_matrix.product(inputs, matrix), rtol=1e-4, atol=1e-4)
     assert problem in frozen_matrix.kernel_problem(found.device) and calls == ([] if problem else ["fused_product"])
+
+
+def test_a_mac_without_them_is_told_that_nf4_is_slow():
+    assert "macOS 26" in slow_base_note(tiny_run(lora=True), torch.device("mps"))

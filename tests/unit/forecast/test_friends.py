@@ -42,3 +42,11 @@ def test_a_run_whose_text_friends_would_read_much_more_often_warns_of_overfittin
     )
     text = describe_gain(run, COSTS, tokens_per_s=10, upload_bytes_per_s=1e9)
     assert warning in text if warning else "overfit" not in text
+
+
+def test_the_owner_is_told_how_many_friends_the_line_can_take():
+    fast = {"tokens_per_s": 2000, "upload_bytes_per_s": 2.5e6}
+    gains = [times_sooner(RUN, COSTS, peers=peers, **fast) for peers in range(1, 9)]
+    assert gains[0] == 1 < gains[1] < gains[2] > max(gains[3:])
+    assert "Invite at most 2:" in describe_gain(RUN, COSTS, **fast)
+    assert "Invite at most 5:" in describe_gain(RUN, COSTS, tokens_per_s=10, upload_bytes_per_s=2.5e6)

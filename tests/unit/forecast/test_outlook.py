@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarm.config import AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
-from swarm.forecast.hardware import HardwareSpec
+from swarm.forecast.hardware import LAUNCH_S, HardwareSpec, hardware_spec
 from swarm.forecast.needs import Costs, MachineMemory, costs_of, fewest_machines
 from swarm.forecast.outlook import (
     COMPUTING,
@@ -220,3 +220,11 @@ def test_a_pipeline_that_drains_after_each_step_has_the_bubble_of_gpipe() -> Non
     line = Line("a", 1e9, 1e9, 0.0)
     chain = forecast_chain(stages, line, free=1.0, microbatch_tokens=10, crossing_bytes=0.0, step_tokens=40)
     assert chain.tokens_per_s == pytest.approx(100 * 4 / (4 + 3 - 1))
+
+
+def test_a_small_model_is_bound_by_launches_on_any_gpu_unless_its_speed_is_given(costs, whole):
+    slow, fast, given = (
+        forecast_stage(costs, whole[0], hardware_spec(gpu, gpu_bytes=1, flops=flops)).compute_tokens_per_s
+        for gpu, flops in (("rtx-4060", None), ("h100", None), ("rtx-4060", 1e13))
+    )
+    assert slow == fast == pytest.approx(256 / (sum(costs.launches) * LAUNCH_S)) and given > 100 * fast

@@ -82,3 +82,11 @@ def test_rounds_fit_the_run_and_the_connection():
     assert rounds[0].max_round_s == 60 < rounds[1].max_round_s
     long = replace(lora, train=choose_steps(30_000_000, most=1024))
     assert choose_rounds(long, 10**6).tokens_per_round == 20 * 8192
+
+
+@pytest.mark.parametrize("gpu_bytes, upload, bits", [(0, 10**5, 4), (2**33, 10**5, 2), (2**33, 10**9, 4)])
+def test_a_gpu_that_outpaces_its_line_gets_fewer_bits(monkeypatch, gpu_bytes, upload, bits):
+    monkeypatch.setattr("swarm.new_run.settings.total_gpu_bytes", lambda: gpu_bytes)
+    model = ModelConfig(config=LLAMA, lora=LoraConfig())
+    run = RunConfig("run", model, DataConfig(stdlib=True), fragments=2, format=6, train=choose_steps(66_000, most=1024))
+    assert choose_rounds(run, upload).bits == bits

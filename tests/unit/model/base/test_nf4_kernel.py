@@ -43,7 +43,7 @@ def test_products_through_the_kernel_are_those_of_our_values(shape, monkeypatch)
 def test_a_library_with_another_layout_is_refused(monkeypatch):
     library = nf4_kernel._library()
     decode = library.dequantize_4bit
-    monkeypatch.setattr(library, "dequantize_4bit", lambda *arguments: nf4_kernel.swap_pairs(decode(*arguments)))
+    monkeypatch.setattr(library, "dequantize_4bit", lambda codes, state: decode(codes << 4 | codes >> 4, state))
     assert kernel_problem(CPU) == "bitsandbytes decodes wrong values on cpu"
 
 

@@ -1,0 +1,107 @@
+"""The host's share of a step and of a round: kernel launches, waits, and their forecasts."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+import torch
+
+from swarm.averaging.state import buckets
+from swarm.averaging.state.drift import Drift
+from swarm.config import LoraConfig, PeerConfig
+from swarm.forecast import block_time, measured
+from swarm.forecast.friends import home_line
+from swarm.forecast.needs import costs_of
+from swarm.model.compute.split_bf16 import split_parameters
+from swarm.model.lora import base_digest, frozen_tensors, merged_tensor
+from swarm.train.holding.device_check import fastest_mode
+from swarm.train.holding.held_model import build_held_model
+from swarm.train.holding.model_sharing import BaseReader
+from swarm.train.holding.planner import plan_holding
+from tests.gpu.support import BATCH, LLAMA, prepared, tiny_run
+
+GPU = torch.device("cuda")
+
+
+def run_with(base, layers=2):
+    run = tiny_run(config={**LLAMA, "num_hidden_layers": layers})
+    return replace(run, model=replace(run.model, lora=base and LoraConfig(rank=4, base=base)))
+
+
+@pytest.mark.parametrize("base", ["bf16", "nf4", None])
+def test_a_block_launches_the_kernels_that_the_forecast_counts(meter, base):
+    counted = []
+    for layers in (2, 3):
+        _, inner, _ = prepared(run_with(base, layers), "cuda")
+        with meter.measure() as used:
+            inner.forward_backward(replace(BATCH, tokens=BATCH.tokens.repeat(1, 2)))
+        counted.append(used.launches)
+    block = counted[1] - counted[0]
+    assert block["_fused_rms_norm"] == block["_fused_rms_norm_backward"] == 2
+    assert block["_foreach_copy_"] == (2 if base else 0)
+    assert costs_of(run_with(base)).launches[0] == pytest.approx(block.total(), rel=0.15), block
+
+
+def test_losses_follow_those_of_the_cpu():
+    losses = {"cuda": [], "cpu": []}
+    for device, found in losses.items():
+        _, inner, _ = prepared(tiny_run(lora=True, ramp_steps=1), device)
+        for _ in range(4):
+            found.append(inner.forward_backward(BATCH))
+            inner.step(1e-2)
+    assert losses["cuda"] == pytest.approx(losses["cpu"], abs=0.005) and losses["cpu"][-1] < losses["cpu"][0] - 0.05
+
+
+@pytest.mark.parametrize("is_split", [False, True])
+@pytest.mark.parametrize("bucket_values, waits", [(buckets.BUCKET_VALUES, 3), (1100, 7)])
+def test_a_round_waits_for_each_bucket_and_not_for_each_adapter(meter, monkeypatch, is_split, bucket_values, waits):
+    monkeypatch.setattr(buckets, "BUCKET_VALUES", bucket_values)
+    held, inner, _ = prepared(run_with("bf16"), "cuda")
+    split_parameters(inner.parameters.values() if is_split else [])
+    layout = held.layouts[0]
+    drift = Drift(layout, inner.parameters)
+    before = torch.zeros(layout.numel)
+    change = torch.linspace(-1, 1, layout.numel)
+    with meter.measure() as used:
+        drift.snapshot(before)
+        drift.absorb(change, 1)
+        drift.write_pending_updates()
+    assert used.waits.total() == waits, used.waits
+    torch.testing.assert_close(before, held.states[0].weights, rtol=0, atol=1e-4)
+    torch.testing.assert_close(layout.flatten(inner.parameters), before + change, rtol=0, atol=1e-4)
+
+
+def test_a_full_gpu_still_contributes_to_a_round(meter):
+    held, inner, _ = prepared(run_with("bf16"), "cuda")
+    with meter.limited(0):
+        assert torch.equal(held.layouts[0].flatten(inner.parameters), held.states[0].weights)
+
+
+@pytest.mark.parametrize("streamed_layers", [0, 2])
+def test_nf4_in_the_layout_of_the_kernel_is_sent_hashed_and_merged_as_stored(streamed_layers):
+    stored = build_held_model(run_with("nf4")).model
+    placed = build_held_model(run_with("nf4"), device=GPU, streamed_layers=streamed_layers).model
+    name = "model.layers.1.mlp.up_proj"
+    codes = placed.get_submodule(name).base
+    sent = asyncio.run(BaseReader(lambda fragment: None).read(1, name, codes, slice(3, 99), torch.uint8))
+    assert codes.dtype == torch.int8 and sent == stored.get_submodule(name).base[3:99].numpy().tobytes()
+    assert base_digest(frozen_tensors(placed)) == base_digest(frozen_tensors(stored))
+    assert torch.equal(merged_tensor(placed, f"{name}.weight"), merged_tensor(stored, f"{name}.weight"))
+
+
+@pytest.mark.parametrize("family, layers, lora", [("llama", 3, True), ("gpt_neox", 1, False), ("gpt2", 2, True)])
+def test_one_block_is_timed_in_both_passes(meter, monkeypatch, family, layers, lora):
+    monkeypatch.setattr(block_time, "TRIALS", 1)
+    run = tiny_run(lora=lora, config={**LLAMA, "model_type": family, "num_hidden_layers": layers})
+    with meter.measure() as used:
+        assert block_time.block_seconds(run, fastest_mode(run, GPU), GPU, tokens=50) > 0
+    assert used.launches["_scaled_dot_product_flash_attention_for_cpu_backward"] == block_time.PASSES_PER_TRIAL
+
+
+def test_the_forecast_for_this_gpu_follows_the_time_of_a_block(monkeypatch):
+    monkeypatch.setattr(measured, "block_seconds", lambda *_, **__: 0.01)
+    monkeypatch.setattr(measured, "_product_flops", lambda *_, **__: 1e13)
+    run = run_with("bf16", layers=4)
+    plan = plan_holding(run, PeerConfig(), device=GPU, statuses={}, peer_id="")
+    speed = measured.measure_tokens_per_s([plan], costs_of(run), BATCH, GPU, home_line(1e6))
+    assert speed == pytest.approx(BATCH.numel() / 0.04, rel=0.01)
