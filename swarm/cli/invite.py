@@ -7,6 +7,7 @@
     swarm invite --role delegate          for someone who may invite others
     swarm invite ada --relay public       for a friend in another network
     swarm invite ada --wormhole public    a short code to read out
+    swarm invite --prepare MODEL          before the start: install, download
 
 Anyone who has the command can use it, so send it only to the person that it is for. Your friend joins through your
 peer, or through another one that the command names. Only the run's owner and delegates can invite.
@@ -42,6 +43,7 @@ from swarm.host.program import (
 from swarm.network.nat.relay_choice import relay_notice, store_relay, stored_relay
 from swarm.network.wire.relay_address import PUBLIC_RELAYS
 from swarm.peer.current_run import current_run, wait_for_peer
+from swarm.peer.preparation import arrival_note, check_hub_id
 from swarm.peer.spoken_code import add_wormhole_option, send_by_code
 from swarm.units import DURATIONS, is_peer_name, parse_quantity
 
@@ -69,6 +71,8 @@ def run(options: argparse.Namespace) -> int:
         raise ConfigError("a name is for one person", why=f"--uses is {options.uses}", do="leave out one of the two")
     if options.wormhole is not None and options.uses > 1:
         raise ConfigError("a code is for one person", why=f"--uses is {options.uses}", do="leave out one of the two")
+    if options.prepare is not None:
+        return _ask_to_prepare(options)
     until = time.time() + options.expires
     if options.group:
         return _invite_to_group(until, options)
@@ -82,11 +86,28 @@ def run(options: argparse.Namespace) -> int:
         if not is_short and began_with_peer(home.run_folder(config.run_id), config):
             join = join.replace("swarm join", "python -m swarm.peer", 1)
         print_line(join, config, options.name, is_short=is_short, folder=home.path)
+    _print_notes([arrival_note(home, config)])
     if line.ticket_id is None:
         print_stderr(f"For {config.run_id}.\nThis run is open: anyone who has the line can join, and pass it on.")
         return 0
     _print_notes([takeover_note(home.run_folder(config.run_id), options.name)])
     _print_terms(options, until, f"The owner of {config.run_id} withdraws it with:\nswarm remove {line.ticket_id}")
+    return 0
+
+
+def _ask_to_prepare(options: argparse.Namespace) -> int:
+    from swarm.participant.inviting import preparation_message
+
+    if options.group or options.wormhole or options.run_id or options.relay:
+        raise ConfigError(
+            "--prepare cannot be used with --group, --wormhole, --run-id or --relay",
+            why="its message has no invitation",
+            do="use them when you invite your friend, after the start",
+        )
+    check_hub_id(options.prepare)
+    home = options.home.expanduser()
+    message = preparation_message(options.prepare, _attachment_folder(home) if home.is_dir() else Path.home())
+    _print_message(message, options.name, for_scripts=message.line)
     return 0
 
 
@@ -158,12 +179,15 @@ def print_line(
 
 
 def _message(line: str, maddrs: list[str], home: Path, config: RunConfig | None) -> FriendMessage:
-    """File dialogs do not show hidden folders, so a person gets the attachment in their own folder."""
     from swarm.participant.inviting import friend_message
 
+    return friend_message(line, maddrs, home, config, attachment_folder=_attachment_folder(home))
+
+
+def _attachment_folder(home: Path) -> Path:
+    """File dialogs do not show hidden folders, so a person gets the attachment in their own folder."""
     is_hidden = sys.stdout.isatty() and any(part.startswith(".") for part in home.parts)
-    folder = Path.home() if is_hidden and os.access(Path.home(), os.W_OK) else home
-    return friend_message(line, maddrs, home, config, attachment_folder=folder)
+    return Path.home() if is_hidden and os.access(Path.home(), os.W_OK) else home
 
 
 def _print_message(message: FriendMessage, name: str | None, *, for_scripts: str) -> None:
@@ -224,6 +248,7 @@ def make_parser() -> argparse.ArgumentParser:
         "--relay", type=relay_choice, help="for friends in other networks: public, a URL, or off; it is remembered"
     )
     add_wormhole_option(parser, "pass the invitation by a spoken code")
+    parser.add_argument("--prepare", metavar="MODEL", help="ask a friend to get ready for a run of this model")
     parser.add_argument("--run-id", metavar="ID", help="which run, if there are several")
     parser.add_home()
     return parser

@@ -5,6 +5,7 @@
     swarm join 7-guitarist-revenge --wormhole public
     swarm join ADDRESS          a run that is open to everyone
     swarm join                  resume your last run
+    swarm join --prepare MODEL  download a model before its run starts
 
 Your peer downloads the model, the settings and any shared text. Ctrl+C stops it without losing work.
 """
@@ -18,9 +19,11 @@ import sys
 from collections.abc import Sequence
 
 from swarm.cli.follow import add_follow_options, follow_group, is_for_group
+from swarm.errors import ConfigError
 from swarm.host.pasted import note_altered_line
 from swarm.host.program import confirm, guarded, print_stderr
 from swarm.peer.peer_options import parse_peer_config
+from swarm.peer.preparation import download_model
 from swarm.peer.process import launch
 from swarm.peer.spoken_code import add_wormhole_option, is_spoken_code, receive_by_code
 from swarm.peer.verbs import line_arguments, split_operands, verb_parser
@@ -39,6 +42,14 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _join(arguments: Sequence[str]) -> int:
+    own, others = _own_parser().parse_known_args(arguments)
+    if own.prepare is not None:
+        if others or own.follow or own.wormhole:
+            raise ConfigError(
+                "--prepare takes only a model", why="it joins no run", do="give the other arguments when you join"
+            )
+        download_model(own.prepare)
+        return 0
     line, options, follows = _read(arguments)
     invitation = [] if line is None else line_arguments(line)
     if not follows and not is_for_group(invitation):
@@ -77,6 +88,7 @@ def _own_parser() -> argparse.ArgumentParser:
 def _add_own_options(parser: argparse.ArgumentParser) -> None:
     add_wormhole_option(parser, "receive the invitation for a spoken code")
     parser.add_argument("--follow", action="store_true", help="take part in all runs of a group; see swarm follow")
+    parser.add_argument("--prepare", metavar="MODEL", help="only download this model of the hub")
 
 
 def make_parser() -> argparse.ArgumentParser:

@@ -81,8 +81,21 @@ def friend_message(
     details += steps
     if relay := relay_in(maddrs):
         details.append(_wrapped(f"{relay_notice(relay)} To refuse this, add --relay off."))
-    notes = [f"Attach {attachment} if they need swarm."] if attachment else []
-    return FriendMessage(opening, line, details, notes, attachment)
+    return FriendMessage(opening, line, details, _attachment_notes(attachment), attachment)
+
+
+def preparation_message(model: str, attachment_folder: Path) -> FriendMessage:
+    """Asks a friend to install swarm and download a model of the hub, before its run starts."""
+    line = f"swarm join --prepare {model}"
+    opening = _wrapped(
+        f"I will soon invite you to train {model}. To be ready, run this in a terminal (Linux, macOS or WSL2):"
+    )
+    steps, attachment = _install_steps(line, attachment_folder)
+    return FriendMessage(opening, line, steps, _attachment_notes(attachment), attachment)
+
+
+def _attachment_notes(attachment: Path | None) -> list[str]:
+    return [f"Attach {attachment} if they need swarm."] if attachment else []
 
 
 def _request(folder: Path, run: RunConfig | None) -> str:
