@@ -160,12 +160,13 @@ def test_unsupported_systems_are_refused(machine, system, words):
     assert words in machine.run("install", code=1) and not machine.installed
 
 
-def test_apple_silicon_gets_the_default_build(machine):
+@pytest.mark.parametrize("command", [("install", "--light"), ("setup", "light")])
+def test_apple_silicon_gets_the_default_build_and_bitsandbytes(machine, command):
     machine.program("uname", "echo Darwin")
     machine.program("sysctl", "echo 1")
     machine.publish("builds", "torch", "2.13.0+cpu")
-    machine.run("install")
-    assert machine.installed["torch"] == "2.13.0"
+    machine.run(*command)
+    assert machine.installed["torch"] == "2.13.0" and "bitsandbytes" in machine.installed
 
 
 @pytest.mark.parametrize("kind", ["folder", "wheel", "git"])

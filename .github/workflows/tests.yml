@@ -34,15 +34,45 @@ jobs:
       - run: scripts/lock --check
 
   install:
-    runs-on: ubuntu-22.04 # its own Python is too old
-    timeout-minutes: 20
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [ubuntu-22.04, ubuntu-24.04-arm, macos-15] # the Python of the first is too old
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 30
+    env:
+      SWARM_DEVICE: cpu
     steps:
       - uses: actions/checkout@v5
       - run: scripts/install --light && ~/.local/bin/swarm doctor
+      - run: scripts/start HuggingFaceTB/SmolLM2-135M-Instruct examples/appointments.jsonl --check
+      - if: runner.os == 'macOS'
+        run: .venv/bin/python -c "import bitsandbytes, kernels"
       - run: scripts/quickstart
 
-  macos:
-    runs-on: macos-15
+  windows:
+    runs-on: windows-2025
+    timeout-minutes: 40
+    steps:
+      - run: git config --global core.autocrlf false
+      - uses: actions/checkout@v5
+      - name: The installer names WSL2
+        shell: bash
+        run: (sh scripts/install 2>&1 || true) | grep "wsl --install"
+      - uses: Vampire/setup-wsl@v6
+        with:
+          distribution: Ubuntu-24.04
+          additional-packages: python3-pip python3-venv
+      - name: Train in WSL2
+        shell: wsl-bash {0}
+        run: cp -r . ~/swarm && cd ~/swarm && scripts/quickstart
+
+  arm:
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [ubuntu-24.04-arm, macos-15]
+    runs-on: ${{ matrix.os }}
     timeout-minutes: 45
     env:
       SWARM_DEVICE: cpu
