@@ -236,6 +236,8 @@ def play_evenings(seeds: Sequence[int], *, with_log: bool) -> int:
     for seed in seeds:
         outcome = play_evening(seed)
         outcomes.append(outcome)
+        if len(outcomes) % AT_ONCE == 0:
+            print(f"{len(outcomes)} of {len(seeds)}", flush=True)
         if with_log:
             print("\n".join(outcome.log))
         if outcome.problem:

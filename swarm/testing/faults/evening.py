@@ -18,7 +18,7 @@ import random
 import re
 import tempfile
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import SimpleNamespace
@@ -124,7 +124,7 @@ class Evening:
         self._planned = defaultdict[str, float](float)
         self._may_grow = False
 
-    async def play(self) -> None:
+    async def play(self, kinds: Sequence[str]) -> None:
         rng = self._rng
         rows = 0 if self._run.share_text else OWNER_ROWS
         owner = Computer("owner", self._owner_key, self._folder, "owner", rows, step_s=0.3)
@@ -136,7 +136,7 @@ class Evening:
             self._people[name] = Person(self._start(computer))
         await self._watch_until(lambda: len(self._plan().texts) == len(self._people))
         first_length = self._plan().total_tokens
-        events = asyncio.create_task(self._draw_events())
+        events = asyncio.create_task(self._draw_events(kinds))
         await self._watch_until(lambda: events.done() and all(peer.averager.is_complete() for peer in self._alive()))
         events.result()
         if not self._may_grow and self._plan().total_tokens > first_length:
@@ -145,14 +145,15 @@ class Evening:
 
     # -- what people do ---------------------------------------------------------------------------------------------
 
-    async def _draw_events(self) -> None:
+    async def _draw_events(self, kinds: Sequence[str]) -> None:
         stories = []
         for _ in range(self._rng.randint(3, 7)):
             await asyncio.sleep(self._rng.uniform(1, 14))
             free = [person for person in self._people.values() if not person.is_busy]
             if free and self._done() < LAST_EVENT:
                 person = self._rng.choice(free)
-                event = self._rng.choice(OWNER_EVENTS if person.peer.name == "owner" else EVENTS)
+                possible = [kind for kind in kinds if kind in OWNER_EVENTS or person.peer.name != "owner"]
+                event = self._rng.choice(possible or ["delay"])
                 self._say(f"{person.peer.name}: {event}")
                 person.is_busy = True
                 stories.append(asyncio.create_task(self._live_through(person, event)))
@@ -256,7 +257,8 @@ class Evening:
             return
         advice = re.search(r"swarm run without (\S+)$", owner.warning())
         plan = self._plan()
-        if advice and self._people[advice[1]].has_quit and any(t.name == advice[1] and t.limit for t in plan.texts):
+        quitters = {name for name, person in self._people.items() if person.has_quit}
+        if advice and advice[1] in quitters.intersection(text.name for text in plan.texts if text.limit):
             self._say(f"the owner types: {advice[0]}")
             self._outcome.commands += 1
             plan, _ = limit_text(self._run, plan, advice[1], 0, tokens=self._tokens)
@@ -341,8 +343,8 @@ class Evening:
         self._outcome.log.append(f"{self._loop.time() - START_S:5.0f} s {self._done():4.0%}  {text}")
 
 
-def play_evening(seed: int) -> EveningOutcome:
-    """A broken rule is reported in the outcome."""
+def play_evening(seed: int, kinds: Sequence[str] = EVENTS) -> EveningOutcome:
+    """Draw events of these `kinds`. A broken rule is reported in the outcome."""
     outcome = EveningOutcome()
 
     async def scenario(loop: StepLoop) -> None:
@@ -350,7 +352,7 @@ def play_evening(seed: int) -> EveningOutcome:
         for module in (amendment_file, pause_book, text_balance, text_messages):
             stack.enter_context(mock.patch.object(module, "time", clock))
         try:
-            await Evening(loop, seed, Path(folder), outcome).play()
+            await Evening(loop, seed, Path(folder), outcome).play(kinds)
         except Broken as broken:
             outcome.problem = str(broken)
 

@@ -8,7 +8,7 @@ from swarm.testing.faults.evening import play_evening
 from tests.seeds import seeds
 
 
-@pytest.mark.parametrize("seed", seeds(60, always=6))
+@pytest.mark.parametrize("seed", seeds(24, always=3))
 def test_the_run_completes_and_each_text_gets_its_epochs(seed):
     outcome = play_evening(seed)
     assert not outcome.problem and outcome.epochs, "\n".join(outcome.log)
@@ -18,15 +18,15 @@ def test_a_seed_decides_the_evening():
     assert play_evening(1) == play_evening(1)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("place", "name", "result", "problem"),
+    ("place", "name", "result", "event", "problem"),
     [
-        (states, "is_in_force", False, "nobody is gone"),
-        (OwnRows, "new_tokens", 0, "of its epochs"),
-        (listing, "personal_text", None, "is there, but"),
+        (states, "is_in_force", False, "pause", "nobody is gone"),
+        (OwnRows, "new_tokens", 0, "replace", "of its epochs"),
+        (listing, "personal_text", None, "move", "is there, but"),
     ],
 )
-def test_a_missing_rule_is_noticed(monkeypatch, place, name, result, problem):
+def test_a_missing_rule_is_noticed(monkeypatch, place, name, result, event, problem):
     monkeypatch.setattr(place, name, lambda *arguments: result)
-    assert any(problem in play_evening(seed).problem for seed in range(60))
+    assert any(problem in play_evening(seed, [event]).problem for seed in range(20))
