@@ -17,7 +17,6 @@ import math
 import random
 import re
 import tempfile
-from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -28,6 +27,7 @@ import torch
 
 from swarm.averaging import scheduler
 from swarm.averaging.state import outer_step
+from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.texts.plan import TextPlan
 from swarm.config import SPOKEN_FORMATS, AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.network.wire.keys import Keypair
@@ -41,6 +41,7 @@ from swarm.testing.faults.loop import START_S, StepLoop, play
 from swarm.testing.faults.network import Network
 from swarm.testing.faults.peer import Disk, Environment
 from swarm.testing.faults.shortcuts import shortcuts
+from swarm.testing.faults.text_tally import TextTally
 from swarm.train.storage import amendment_file
 
 EPOCHS = 3
@@ -118,10 +119,7 @@ class Evening:
         self._peers: dict[str, Friend] = {}
         """The newest process of each computer"""
         self._topics = {SHARED_TEXT: SHARED_TEXT}
-        self._tokens = 0
-        self._credit = defaultdict[str, int](int)
-        self._committed = defaultdict[Friend, int](int)
-        self._planned = defaultdict[str, float](float)
+        self._tally = TextTally()
         self._may_grow = False
 
     async def play(self, kinds: Sequence[str]) -> None:
@@ -195,6 +193,8 @@ class Evening:
                 await self._leave(person.peer)
                 return
         if person.peer.process.dead:
+            self._count(person.peer.averager.states()[0])  # its last round is not the work of the next process
+            self._count_commits()
             person.peer = self._start(computer)
         while not person.peer.averager.is_serving:
             await asyncio.sleep(1)
@@ -261,7 +261,7 @@ class Evening:
         if advice and advice[1] in quitters.intersection(text.name for text in plan.texts if text.limit):
             self._say(f"the owner types: {advice[0]}")
             self._outcome.commands += 1
-            plan, _ = limit_text(self._run, plan, advice[1], 0, tokens=self._tokens)
+            plan, _ = limit_text(self._run, plan, advice[1], 0, tokens=self._tally.counts.tokens)
             before = owner.averager.context.amendments.newest
             signed = amendment_file.next_amendment(owner.key, self._run, before, **plan._asdict())
             owner.disk.amendment = signed
@@ -284,19 +284,22 @@ class Evening:
         self._count_commits()
 
     def _count_commits(self) -> None:
-        state = max((peer.averager.states()[0] for peer in self._peers.values()), key=lambda state: state.tokens)
-        if state.tokens > self._tokens:
-            for text in self._plan().texts:
-                self._planned[self._topics[text.key]] += text.share * (state.tokens - self._tokens)
-            self._tokens = state.tokens
-            for peer_id, tokens in state.credit.items():
-                self._committed[self._peers[peer_id]] += tokens - self._credit[peer_id]
-                self._credit[peer_id] = tokens
+        states = [peer.averager.states()[0] for peer in self._alive() if peer.averager.is_serving]
+        if states:
+            self._count(max(states, key=lambda state: state.tokens))
+
+    def _count(self, state: GlobalState) -> None:
+        """A share belongs to the rows that its person has now, even if the owner has not listed them yet."""
+        shares = {}
+        for text in self._plan().texts:
+            person = self._people.get(text.name)
+            shares[person.peer.topic if person else self._topics[text.key]] = text.share
+        self._tally.follow(state, self._peers, shares)
 
     def _check_waits(self) -> None:
         now = self._loop.time()
         for person in self._people.values():
-            if person.peer.process.dead or not person.peer.averager.is_serving:
+            if person.peer.process.dead or person.peer.averager.leaving or not person.peer.averager.is_serving:
                 person.absent_at = now
                 if not person.is_paused:
                     person.gone_at = now
@@ -312,15 +315,12 @@ class Evening:
                 raise Broken(f"nobody is gone, but {peer.name} times out: {peer.warning()}")
 
     def _check_epochs(self) -> None:
-        trained = defaultdict[str, float](float)
-        for peer, tokens in self._committed.items():
-            for topic, steps in peer.topic_steps.items():
-                trained[topic] += tokens * steps / peer.topic_steps.total()
+        trained = self._tally.counts.trained()
         present = [person.peer.computer for person in self._people.values() if not person.has_quit]
         for computer in present:
             topic = computer.topic if computer.num_rows else SHARED_TEXT
             epochs = trained[topic] / (EPOCHS * ROW_TOKENS * (computer.num_rows or OWNER_ROWS))
-            share = trained[topic] / max(1.0, self._planned[topic])
+            share = trained[topic] / max(1.0, self._tally.counts.planned[topic])
             self._outcome.epochs[topic] = epochs
             self._outcome.shares[topic] = share
             if epochs < 1 - TOLERANCE or abs(share - 1) > TOLERANCE:
@@ -337,7 +337,7 @@ class Evening:
         return TextPlan(newest.texts, newest.changes.total_tokens or self._run.train.total_tokens)
 
     def _done(self) -> float:
-        return self._tokens / self._plan().total_tokens
+        return self._tally.counts.tokens / self._plan().total_tokens
 
     def _say(self, text: str) -> None:
         self._outcome.log.append(f"{self._loop.time() - START_S:5.0f} s {self._done():4.0%}  {text}")
