@@ -10,7 +10,8 @@ import time
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from swarm.config import RunConfig
+from swarm.config import SPOKEN_FORMATS, RunConfig
+from swarm.config.formats import release_of_format
 from swarm.config.loop import HOW_TO_JOIN_LOOP
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.gated_models import access_note
@@ -77,7 +78,7 @@ def friend_message(
     elif run is not None and needs_own_text(run):
         line = join = f"{line} --data FOLDER"
         details.append("The line needs --data FOLDER: a folder with your own text, or files from me.")
-    steps, attachment = _install_steps(join, attachment_folder or folder)
+    steps, attachment = _install_steps(join, attachment_folder or folder, run)
     details += steps
     if relay := relay_in(maddrs):
         details.append(_wrapped(f"{relay_notice(relay)} To refuse this, add --relay off."))
@@ -120,14 +121,17 @@ def _planned_memory(folder: Path) -> str:
     return needed
 
 
-def _install_steps(join: str, folder: Path) -> tuple[list[str], Path | None]:
+def _install_steps(join: str, folder: Path, run: RunConfig | None = None) -> tuple[list[str], Path | None]:
     """How to install swarm and run `join`, and the file that this needs. Without `join`, the package is installed for
-    the friend's own script."""
-    opening = "If you have not installed swarm" if join else "If your script's environment lacks swarm"
+    the friend's own script. It names the release that `run` needs, since earlier ones cannot say that."""
+    release = release_of_format(run.lowest_format if run else SPOKEN_FORMATS[1])
+    opening = f"You need swarm {release} or newer. To install or update it"
+    if not join:
+        opening = f"Your script's environment needs swarm {release} or newer. To install or update it"
     if url := public_url():
         return [f"{opening}:", install_and_join(join) if join else f"pip install git+{url}"], None
     if (file := installable_copy(folder)) is None:
-        return [f"{opening}, ask me for the package that I installed."], None
+        return [_wrapped(f"{opening},") + "\nask me for the package that I installed."], None
     command = f"tar xf {ARCHIVE}; my-swarm/{install_and_join(join)}" if join else f"pip install ./{ARCHIVE}"
     return [_wrapped(f"{opening}, run this in the folder of the attached file:"), command], file
 
@@ -140,7 +144,8 @@ def named_invitation(home: Home, run: RunConfig, name: str) -> dict[str, Any]:
     """An invitation for one person and one week, as the web page shows it. Raises SwarmError."""
     if name and not is_peer_name(name):
         raise ConfigError("a name must be at most 40 visible characters")
-    command = with_name(invite_line(home, run, until=time.time() + 7 * DURATIONS["d"]).command, name.strip() or None)
+    line = invite_line(home, run, until=time.time() + 7 * DURATIONS["d"], name=name.strip())
+    command = with_name(line.command, name.strip() or None)
     message = friend_message(shortened(command), invitation_in(command).maddrs, home.path, run)
     return {
         "line": message.line,
