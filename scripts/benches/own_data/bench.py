@@ -18,6 +18,7 @@ from typing import Any
 import torch
 from benches import table as tables
 from benches.kept import Kept
+from benches.own_data.evening import play_evening
 from benches.own_data.flower import train_flower
 from benches.own_data.real import RealSwarm
 from benches.own_data.simulated import Person, TextSwarm
@@ -30,13 +31,17 @@ from swarm.host.malloc import keep_freed_memory
 NAME = "own-data"
 HELP = "three friends who each keep different rows, beside one peer with all of them"
 CASES = ("pooled", "equal", "fast-owner", "shared", "late", "returns", "never-returns", "pooled-small", "small-owner")
+RATIO_CASES = ("pooled-20:1", "20:1", "pooled-100:1", "100:1")
+"""The owner has the rows of two friends, and the third has a text that is so much smaller"""
+EVENING = "evening"
+"""Always with real peers, in the lab (evening.py)"""
 FRIENDS, LEAVER, SMALL_ROWS = 3, 2, 300
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("data", type=Path, help="folder with the public data sets (docs/benchmarks.md)")
     parser.add_argument("--model", default=MODEL, help=f"folder or hub id ({MODEL})")
-    parser.add_argument("--cases", nargs="*", choices=CASES, default=list(CASES))
+    parser.add_argument("--cases", nargs="*", choices=[*CASES, *RATIO_CASES, EVENING], default=list(CASES))
     parser.add_argument(
         "--flower", nargs="+", default=[], metavar="RATE:ROUNDS:EPOCHS", help="also FedAvg; flower.py has its setup"
     )
@@ -63,6 +68,10 @@ def friends_tasks(options: argparse.Namespace) -> list[Task]:
 
 
 def people_of(case: str, a: list[Pair], b: list[Pair], c: list[Pair]) -> list[Person]:
+    if case in RATIO_CASES:
+        ratio = int(case.removeprefix("pooled-").removesuffix(":1"))
+        small = c[: max(2, len(a + b) // ratio)]
+        return [Person(a + b + small)] if case.startswith("pooled") else [Person(a + b), Person(small)]
     return {
         "pooled": [Person(a + b + c)],
         "pooled-small": [Person(a[:SMALL_ROWS] + b + c)],
@@ -78,6 +87,10 @@ def play(options: argparse.Namespace, tasks: Sequence[Task], case: str, seed: in
         return {"right": [one.right for one in found], "loss": [one.loss for one in found]}
 
     tokenizer, people = AutoTokenizer.from_pretrained(options.model), people_of(case, *(task.train for task in tasks))
+    if case == EVENING:
+        texts = [task.train for task in tasks]
+        model, figures = play_evening(options.model, texts, folder, seed=seed, tokens_per_s=options.real)
+        return figures | scores(model)
     if case.startswith("flower "):
         rate, rounds, epochs = case.removeprefix("flower ").split(":")
         clients = [task.train for task in tasks]

@@ -3,7 +3,6 @@
 The package `swarm` may be that of an older commit, so modules are imported by their released names.
 """
 
-
 from __future__ import annotations
 
 import asyncio
@@ -17,20 +16,20 @@ from functools import partial
 from pathlib import Path
 
 import torch
+from swarm.data.local_files import LocalFiles
+from swarm.network.keys import Keypair
+from swarm.train.life.first_part import plan_part
+from swarm.train.life.text import open_text
 
 from benches.throughput.worker import Turns
 from swarm.averaging.state.layout import fragment_layout
 from swarm.config import PeerConfig, RunConfig
-from swarm.data.local_files import LocalFiles
 from swarm.model.fragments import fragments_of
 from swarm.model.skeleton import build_skeleton
-from swarm.network.keys import Keypair
 from swarm.new_run.chosen_text import choose_text
 from swarm.new_run.settings import choose_settings
 from swarm.testing import simulated_swarm
 from swarm.train.holding.held_model import build_held_model
-from swarm.train.life.first_part import plan_part
-from swarm.train.life.text import open_text
 from swarm.train.optim.inner import InnerOptimizer
 
 CPU = torch.device("cpu")
