@@ -56,10 +56,10 @@ _MOVED = {  # (old package, new package): modules
     ("network", "network.discovery"): (
         "dht dht_access fragment_holders heartbeats join peer_directory peer_table record_tree removal_notices"
     ),
-    ("network", "network.nat"): "dial_guard first_contact hole_punching port_mapping reachability",
+    ("network", "network.nat"): "first_contact hole_punching port_mapping reachability",
     ("network", "network.transport"): (
-        "bandwidth body_budget daemon endpoint hivemind_patches incoming_requests link pacing send_queue throttle "
-        "watchdog"
+        "bandwidth body_budget daemon dial_guard endpoint hivemind_patches incoming_requests link pacing send_queue "
+        "throttle watchdog"
     ),
     ("network", "network.wire"): "background_tasks call_rates frames interfaces keys maddr records",
     ("pipeline", "placement"): "placement placement_snapshot stage_transition throughput",

@@ -37,6 +37,8 @@ ROOMS = {
 }
 ONLY_IN = {
     "hivemind": {"network"},
+    "libp2p": {"network"},
+    "trio": {"network"},
     "transformers": {"model", "data", "inference", "evaluation", "cli", "api"},
     "datasets": {"data", "evaluation", "cli"},
     "rich": {"ui"},

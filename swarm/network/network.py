@@ -39,7 +39,7 @@ from swarm.network.nat.relayed_links import RelayedLinks
 from swarm.network.nat.rendezvous import RENDEZVOUS_PROTOCOL, RendezvousLinks, serve_pings
 from swarm.network.transport.body_budget import BodyBudget, body_limit
 from swarm.network.transport.connection_limits import raise_open_file_limit
-from swarm.network.transport.daemon import Daemon
+from swarm.network.transport.daemon import Daemon, start_daemon
 from swarm.network.transport.endpoint import PROTOCOL, Endpoint
 from swarm.network.transport.tls import TlsIdentity
 from swarm.network.wire.interfaces import with_usable_addresses
@@ -155,7 +155,7 @@ class Network:
         install_dial_chain(self.endpoint, self.relayed_links, self.forwarded_links)
         await self.relayed_links.use(relay)
         visible = await self._serve(daemon, capacity=RUN_PEER_CAPACITY if introduce else 0, observe=observe)
-        listening = [address for address in map(host_and_port, visible) if address is not None]
+        listening = [address for address in map(host_and_port, visible) if address and daemon.can_punch_holes]
         inside = min(listening, key=lambda address: ":" in address[0], default=None)  # IPv6 addresses change every day
         self.hole_puncher = self._own(HolePuncher(self.endpoint, inside=inside, willing=introduce))
         self.rendezvous_puncher = self._own(HolePuncher(outside, inside=inside, willing=False))
@@ -209,7 +209,7 @@ class Network:
         return part
 
     async def _start_daemon(self, folder: Path, listen: list[str], announce: list[str], **options: bool) -> Daemon:
-        self._daemon = await Daemon.start(self.keypair, folder=folder, listen=listen, announce=announce, **options)
+        self._daemon = await start_daemon(self.keypair, folder=folder, listen=listen, announce=announce, **options)
         self._watcher = asyncio.create_task(self._watch(self._daemon))
         self._listen = [] if announce else listen
         return self._daemon

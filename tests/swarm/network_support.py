@@ -131,6 +131,14 @@ def p2pd_of(network):
     return watchdog.children()[0]
 
 
+def kill_daemon(network):
+    """End a network's daemon as a crash would."""
+    if hasattr(network._daemon, "_process"):
+        p2pd_of(network).kill()
+    else:
+        network._daemon._thread.end()
+
+
 def call(network, other, method, header=None, body=b"", **more):
     more = {"deadline_s": PATIENCE_S, "maddrs": other.maddrs, **more}
     return network.run(network.endpoint.call(other.peer_id, method, header, body, **more))

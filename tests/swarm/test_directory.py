@@ -17,8 +17,8 @@ from tests.swarm.network_support import (
     alive,
     call,
     key_of,
+    kill_daemon,
     meet,
-    p2pd_of,
     start_directory,
     status,
     until,
@@ -163,7 +163,7 @@ def test_a_dead_peer_is_not_counted_from_the_moment_its_link_ends(nets, monkeypa
     monkeypatch.setattr(peer_table, "ALIVE_S", 3600.0)  # silence alone would not do it
     a, b = nets.swarm("a", "b")
     until(lambda: b.peer_id in alive(a) and a.peer_id in alive(b))
-    p2pd_of(b).kill()
+    kill_daemon(b)
     until(lambda: alive(a) == {}, "the news of a death")
     assert b.peer_id in a.directory._known  # and it is tried again
 

@@ -9,7 +9,7 @@ import pytest
 
 from swarm.errors import NetworkError, PeerGone, PeerRefused
 from swarm.network.nat import hole_punching
-from swarm.network.nat.dial_guard import reaches_as_far
+from swarm.network.transport.dial_guard import reaches_as_far
 from swarm.network.wire.maddr import host_and_port
 from tests.swarm.network_support import PATIENCE_S, call, soon
 

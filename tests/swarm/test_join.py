@@ -25,8 +25,8 @@ from tests.swarm.network_support import (
     alive,
     call,
     key_of,
+    kill_daemon,
     meet,
-    p2pd_of,
     sealed,
     start_directory,
     store,
@@ -291,7 +291,7 @@ def test_the_first_peer_may_go_and_a_newcomer_joins_through_another(nets):
     first, second, third = nets.swarm("first", "second", "third")
     until(lambda: all(len(alive(network)) == 2 for network in (first, second, third)))
     second.run(join.publish_run(second.dht, RUN, [], second.peer_id))
-    p2pd_of(first).kill()
+    kill_daemon(first)
     first.stop()
     newcomer = nets.start("newcomer", initial_peers=third.maddrs)
     assert find(newcomer) == RUN

@@ -32,6 +32,7 @@ from tests.swarm.network_support import (
     Nets,
     call,
     key,
+    kill_daemon,
     p2pd_of,
     soon,
     until,
@@ -117,7 +118,7 @@ def test_the_secret_key_does_not_stay_on_the_disk(nets, folder):
 
 def test_a_daemon_that_dies_is_noticed_and_stop_still_works(nets, folder, caplog):
     network = nets.start("one")
-    p2pd_of(network).kill()
+    kill_daemon(network)
     until(lambda: LOST in caplog.text, "the news")
     assert not network.daemon_alive()
     assert network.run(network.dht.publish(KEY, "x", ttl_s=30)) in (True, False)  # no exception, no wait without end
@@ -331,7 +332,7 @@ def test_the_death_of_a_peer_ends_its_calls_at_once_and_is_told(nets):
     two.endpoint.register_handler("forever", forever, rate=OFTEN)
     future = one.submit(one.endpoint.call(two.peer_id, "forever", deadline_s=3600, maddrs=two.maddrs))
     until(lambda: asked == [one.peer_id])  # not merely a link that answers: that may be the hello, and no link yet
-    p2pd_of(two).kill()
+    kill_daemon(two)
     with pytest.raises(PeerGone):
         future.result(PATIENCE_S)
     until(lambda: closed == [two.peer_id])

@@ -26,7 +26,7 @@ async def main(folder: str, relays: str, other: str = "", megabytes: str = "0") 
     from swarm.network.nat.relayed_links import RelayedLinks
     from swarm.network.transport import iroh_tunnel
     from swarm.network.transport.body_budget import BodyBudget
-    from swarm.network.transport.daemon import Daemon
+    from swarm.network.transport.daemon import start_daemon
     from swarm.network.transport.endpoint import Endpoint
     from swarm.network.transport.tls import TlsIdentity
     from swarm.network.wire.call_rates import CallRate
@@ -45,7 +45,7 @@ async def main(folder: str, relays: str, other: str = "", megabytes: str = "0") 
 
     iroh_tunnel.public_urls = lambda: relays.split(",")
     keypair, piece = Keypair(os.urandom(32)), random.Random(0).randbytes(PIECE_MB * 10**6)
-    daemon = await Daemon.start(keypair, folder=Path(folder), listen=[], announce=[], accept_incoming=False)
+    daemon = await start_daemon(keypair, folder=Path(folder), listen=[], announce=[], accept_incoming=False)
     endpoint = Endpoint(
         daemon,
         keypair.peer_id,

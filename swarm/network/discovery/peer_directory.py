@@ -26,8 +26,8 @@ from swarm.network.discovery.dht import Dht
 from swarm.network.discovery.fragment_holders import FragmentHolders, fragments_to_look_up
 from swarm.network.discovery.heartbeats import MAX_GOSSIP, Heartbeat, Heartbeats
 from swarm.network.discovery.peer_table import ALIVE_S, THIS_MACHINE, KnownPeer, PeerTable
-from swarm.network.nat.dial_guard import allowed_maddrs, choose_maddrs, look_up, own_addresses
 from swarm.network.nat.reachability import OUTBOUND, PUBLIC, can_dial
+from swarm.network.transport.dial_guard import allowed_maddrs, choose_maddrs, look_up, own_addresses
 from swarm.network.transport.endpoint import Endpoint
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link

@@ -16,7 +16,7 @@ from swarm.network.group.letters import MAX_LETTER_BYTES, Card
 from swarm.network.nat.dial_chain import install_dial_chain
 from swarm.network.nat.relayed_links import RelayedLinks
 from swarm.network.transport.body_budget import BodyBudget
-from swarm.network.transport.daemon import Daemon
+from swarm.network.transport.daemon import start_daemon
 from swarm.network.transport.endpoint import Endpoint
 from swarm.network.transport.tls import TlsIdentity
 from swarm.network.wire.frames import parse_json
@@ -51,7 +51,7 @@ async def outgoing_endpoint(folder: Path, relay: str = "") -> AsyncIterator[Endp
         return maddrs
 
     keypair = Keypair(secrets.token_bytes(32))
-    daemon = await Daemon.start(
+    daemon = await start_daemon(
         keypair, folder=folder, listen=[], announce=[], accept_incoming=False, share_contacts=False
     )
     endpoint = Endpoint(

@@ -24,7 +24,7 @@ import socket
 from typing import Any
 
 from swarm.errors import BadMessage, NetworkError, PeerRefused
-from swarm.network.nat.dial_guard import MIN_PORT, reaches_as_far
+from swarm.network.transport.dial_guard import MIN_PORT, reaches_as_far
 from swarm.network.transport.endpoint import Endpoint
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
@@ -45,8 +45,8 @@ CHUNK_BYTES = 64 * 1024
 
 class HolePuncher:
     def __init__(self, endpoint: Endpoint, *, inside: tuple[str, int] | None, willing: bool) -> None:
-        """`inside`: host and port at which p2pd listens; `willing`: introduce other peers to each other. This peer can
-        be introduced either way."""
+        """`inside`: host and port at which p2pd listens, or None if this peer cannot be introduced; `willing`:
+        introduce other peers to each other."""
         self._endpoint, self._inside = endpoint, inside
         self._busy: set[str] = set()
         self._forwarding = BackgroundTasks()

@@ -79,8 +79,8 @@ def judge(sightings: Sequence[Sighting], *, port: int | None) -> Reachability:
         )
     return Reachability(
         OUTBOUND,
-        f"no peer can connect to {sightings[0].host} port {port}, and the router changes ports: outgoing "
-        "connections only. This is fine for training",
+        f"no peer can connect to {sightings[0].host} port {port}, and its router or system changes ports: "
+        "outgoing connections only. This is fine for training",
     )
 
 

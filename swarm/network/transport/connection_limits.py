@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import ipaddress
-import resource
+import sys
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
@@ -42,6 +42,10 @@ class PeerAddress(Protocol):
 
 def raise_open_file_limit() -> None:
     """For this process and the daemon that it starts, as far as the hard limit allows."""
+    if sys.platform == "win32":  # it has no limit on sockets
+        return
+    import resource
+
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if 0 <= soft < OPEN_FILES:
         with contextlib.suppress(OSError, ValueError):

@@ -1,224 +1,75 @@
-"""Starts libp2p's daemon (hivemind's p2pd) with only the services that this program needs, and ends it with this
-process.
-
-`hivemind.P2P.create` would start it with a relay service and UPnP, in the temporary folder, and it would outlive a
-killed parent. Here it is started through `watchdog.py`, and `P2P.replicate` attaches to it.
-"""
+"""The libp2p host of a peer, which links and the DHT use: p2pd on Linux and macOS, and py-libp2p on Windows, for which
+p2pd is not built. Both speak the same protocols, and both have the interface of hivemind's `P2P`."""
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import os
-import shutil
-import socket
-import subprocess
 import sys
-import tempfile
-import weakref
-from importlib.resources import files
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
-from hivemind.p2p import P2P
-from hivemind.utils.multiaddr import Multiaddr
-
-from swarm.errors import NetworkError
-from swarm.network.transport import watchdog
-from swarm.network.transport.hivemind_patches import is_client_reading, patch_client
+from swarm.errors import ConfigError, NetworkError
 from swarm.network.wire.keys import Keypair
-from swarm.network.wire.timeouts import wait_for
 
-START_TIMEOUT_S = 60.0
-"""p2pd takes 0.1 s on an idle machine; hivemind's own limit of 15 s fails on slow and busy ones"""
-SHUTDOWN_S = 2.0
-MAX_SOCKET_PATH = 60
-"""limit on the bytes of the folder's path. A Unix socket's path must be under 108 bytes, of which the runtime folder
-takes 13 and the socket's name 30"""
-
-_watchdogs: weakref.WeakSet[subprocess.Popen[bytes]] = weakref.WeakSet()
+TRANSPORT_VARIABLE = "SWARM_TRANSPORT"
+P2PD, PY_LIBP2P = "p2pd", "py-libp2p"
 
 
-def _close_inherited_pipes() -> None:
-    """Otherwise a fork, such as a DataLoader's worker, would keep the daemon alive."""
-    for process in _watchdogs:
-        if process.stdin is not None:
-            process.stdin.close()
+class Daemon(Protocol):
+    p2p: Any
+    folder: Path
+    """private, and removed when the daemon ends"""
+    can_punch_holes: bool
+    """whether it dials from the port that it listens on"""
 
-
-os.register_at_fork(after_in_child=_close_inherited_pipes)
-
-
-class Daemon:
-    """One running p2pd and the hivemind `P2P` that talks to it."""
-
-    def __init__(self, p2p: P2P, process: subprocess.Popen[bytes], folder: Path) -> None:
-        """`folder`: private, and removed when the daemon ends."""
-        self.p2p, self._process, self.folder = p2p, process, folder
-
-    @classmethod
-    async def start(
-        cls,
-        keypair: Keypair,
-        *,
-        folder: Path,
-        listen: list[str],
-        announce: list[str],
-        accept_incoming: bool = True,
-        share_contacts: bool = True,
-    ) -> Daemon:
-        """Start p2pd with its sockets below `folder`. Raises NetworkError with p2pd's reason, such as a port in use.
-
-        `share_contacts`: join libp2p's own DHT, in which daemons tell each other of their peers and dial those."""
-        for maddr in listen if accept_incoming else []:
-            _check_port_is_free(maddr)
-        try:
-            runtime = Path(tempfile.mkdtemp(prefix="p2p-", dir=socket_folder(folder)))
-            key_file = runtime / "key"
-            with os.fdopen(os.open(key_file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-                file.write(keypair.libp2p_bytes())
-        except OSError as error:
-            raise NetworkError(f"cannot write to {folder}", why=str(error), do="choose another --home") from None
-        arguments = {
-            "listen": f"/unix{runtime}/control",
-            "id": str(key_file),
-            "connManager": "1",
-            "natPortMap": "0",  # never change a stranger's router
-            "autonat": "1",
-            "relay": "0",  # libp2p's relays cut streams after 128 KiB; nat/forwarder.py does their job
-            "relayService": "0",
-            "idleTimeout": "0s",
-            "tls": "1",
-        }
-        if share_contacts:
-            arguments["dhtServer" if accept_incoming else "dhtClient"] = "1"
-        if accept_incoming:
-            arguments["hostAddrs"] = ",".join(listen)
-            if announce:
-                arguments["announceAddrs"] = ",".join(announce)
-        else:
-            arguments["noListenAddrs"] = "1"
-        program = str(files("hivemind.hivemind_cli") / "p2pd")
-        try:
-            process = subprocess.Popen(
-                [sys.executable, "-I", "-S", watchdog.__file__, str(runtime), program]
-                + [f"-{name}={value}" for name, value in arguments.items()],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.DEVNULL,
-                stderr=subprocess.DEVNULL,
-                start_new_session=True,
-                env={**os.environ, "GOLOG_LOG_LEVEL": "error"},
-            )
-        except OSError as error:
-            shutil.rmtree(runtime, ignore_errors=True)
-            raise NetworkError("cannot start libp2p's daemon", why=str(error)) from None
-        _watchdogs.add(process)
-        try:
-            p2p = await _attach(process, runtime, arguments["listen"], listen)
-            key_file.unlink(missing_ok=True)  # p2pd has read it
-        except BaseException:  # even if the start is cancelled
-            _end(process, runtime)
-            raise
-        return cls(p2p, process, runtime)
-
-    def is_alive(self) -> bool:
-        """Whether p2pd is running and hivemind's client reads its answers. The watchdog ends with p2pd, so its death
-        is seen within a moment."""
-        return self._process.poll() is None and is_client_reading(self.p2p)
+    def is_alive(self) -> bool: ...
 
     async def addresses(self) -> list[str]:
         """This peer's addresses, with its peer id. Not all of them can be reached from everywhere."""
-        peer_id, maddrs = await self.p2p._client.identify()
-        return [f"{maddr}/p2p/{peer_id.to_base58()}" for maddr in maddrs]
 
     async def stop(self) -> None:
-        """End p2pd and remove its folder. It may be called twice."""
-        with contextlib.suppress(Exception):  # hivemind's own shutdown may fail: what it leaves ends with the daemon
-            await wait_for(self.p2p.shutdown(), SHUTDOWN_S)
-        await asyncio.get_running_loop().run_in_executor(None, self.end)
+        """End the daemon and remove its folder. It may be called twice."""
 
     def end(self) -> None:
-        """End p2pd without the event loop, in case the loop is unresponsive."""
-        _end(self._process, self.folder)
+        """The same without the event loop, in case the loop is unresponsive."""
 
 
-async def _attach(process: subprocess.Popen[bytes], runtime: Path, control: str, listen: list[str]) -> P2P:
-    """Wait until the daemon answers, and return hivemind's client for it."""
-    # this prefix makes replicate() put the client's socket beside the daemon's
-    attach: Any = type("SwarmP2P", (P2P,), {"_UNIX_SOCKET_PREFIX": f"/unix{runtime}/"})
-    loop = asyncio.get_running_loop()
-    deadline = loop.time() + START_TIMEOUT_S
-    while True:
-        if process.poll() is not None:
-            raise _start_error(_last_line(runtime / "daemon.log"), listen)
-        try:
-            p2p = await wait_for(attach.replicate(Multiaddr(control)), max(deadline - loop.time(), 0.1))
-            patch_client(p2p)
-            return p2p
-        except (OSError, asyncio.IncompleteReadError):
-            if loop.time() > deadline:
-                raise NetworkError(
-                    "libp2p's daemon did not start",
-                    why=f"no answer within {START_TIMEOUT_S:.0f} s",
-                    do="check the machine's load, then try again",
-                ) from None
-            await asyncio.sleep(0.02)
+def chosen_transport() -> str:
+    """Raises ConfigError if the environment names one that this system does not have."""
+    available = [PY_LIBP2P] if sys.platform == "win32" else [P2PD, PY_LIBP2P]
+    chosen = os.environ.get(TRANSPORT_VARIABLE, "").strip() or available[0]
+    if chosen not in available:
+        raise ConfigError(
+            f"{TRANSPORT_VARIABLE}={chosen[:80]!r} is not a transport of this system",
+            why=f"it has {' and '.join(available)}",
+            do=f"unset {TRANSPORT_VARIABLE}",
+        )
+    return chosen
 
 
-def _end(process: subprocess.Popen[bytes], folder: Path) -> None:
-    assert process.stdin is not None
-    with contextlib.suppress(OSError):
-        process.stdin.close()  # the watchdog sees the end of its pipe and kills p2pd
+async def start_daemon(
+    keypair: Keypair,
+    *,
+    folder: Path,
+    listen: list[str],
+    announce: list[str],
+    accept_incoming: bool = True,
+    share_contacts: bool = True,
+) -> Daemon:
+    """Start the daemon, with its files below `folder`. Raises NetworkError with the reason, such as a port in use.
+
+    `share_contacts`: join libp2p's own DHT, in which daemons tell each other of their peers and dial those."""
+    if not accept_incoming:
+        listen = announce = []
+    if chosen_transport() == P2PD:
+        from swarm.network.transport.p2pd import P2pd
+
+        return await P2pd.start(keypair, folder=folder, listen=listen, announce=announce, share_contacts=share_contacts)
     try:
-        process.wait(timeout=10)
-    except subprocess.TimeoutExpired:
-        process.kill()
-        process.wait()
-    shutil.rmtree(folder, ignore_errors=True)
-
-
-def _last_line(log: Path) -> str:
-    with contextlib.suppress(OSError):
-        lines = log.read_text(errors="replace").strip().splitlines()
-        for line in reversed(lines):
-            if "failed" in line or "error" in line.lower() or "panic" in line:
-                return line[-400:]
-        if lines:
-            return lines[-1][-400:]
-    return "no output"
-
-
-def socket_folder(preferred: Path) -> Path:
-    """A folder whose path is short enough for Unix sockets."""
-    for folder in (preferred, Path(tempfile.gettempdir())):
-        if len(os.fsencode(folder)) < MAX_SOCKET_PATH:
-            return folder
-    return Path("/tmp")
-
-
-def _check_port_is_free(maddr: str) -> None:
-    """Raises NetworkError if another program uses the port. Two p2pd would share it without an error (SO_REUSEPORT),
-    and each would get half of the connections."""
-    parts = maddr.split("/")  # "", ip4, HOST, tcp, PORT
-    if len(parts) < 5 or parts[1] not in ("ip4", "ip6") or parts[3] != "tcp" or parts[4] == "0":
-        return
-    with socket.socket(socket.AF_INET6 if parts[1] == "ip6" else socket.AF_INET) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # ignore connections in TIME_WAIT
-        try:
-            probe.bind((parts[2], int(parts[4])))
-        except (OSError, OverflowError, ValueError) as error:
-            raise _listen_error([maddr], str(error)) from None
-
-
-def _start_error(reason: str, listen: list[str]) -> NetworkError:
-    if "address already in use" in reason or "failed to listen" in reason:
-        return _listen_error(listen, reason)
-    return NetworkError("libp2p's daemon exited early", why=reason, do="run again with -v and report the lines above")
-
-
-def _listen_error(listen: list[str], reason: str) -> NetworkError:
-    return NetworkError(
-        f"cannot listen on {', '.join(listen)}",
-        why=f"another program uses that port, or the address is not this machine's ({reason})",
-        do="choose another one with --listen, for example /ip4/0.0.0.0/tcp/0 for any free port",
+        from swarm.network.transport.py_libp2p.thread_daemon import ThreadDaemon
+    except ImportError as error:
+        do = "run the installer again" if sys.platform == "win32" else f"unset {TRANSPORT_VARIABLE}"
+        raise NetworkError("py-libp2p cannot be loaded", why=str(error), do=do) from None
+    return await ThreadDaemon.start(
+        keypair, folder=folder, listen=listen, announce=announce, share_contacts=share_contacts
     )

@@ -1,19 +1,50 @@
-"""Makes hivemind's libp2p client importable without torch, for processes that only wait or ask.
+"""Makes hivemind's libp2p client and DHT node importable without the rest of hivemind.
 
-`hivemind/__init__.py` and `hivemind/utils/__init__.py` import torch, which takes 250 MB or more, although the client
-needs nothing from them. Here both become plain packages whose `__init__` is not run.
+The `__init__` files of its packages import torch, which takes 250 MB or more, as well as uvloop and forking processes,
+which Windows lacks. The client and the node need none of these. Here the packages are created without running them.
 """
 
 from __future__ import annotations
 
+import importlib
 import importlib.util
 import os
 import sys
+import types
+
+_UTILS = {
+    "get_logger": "logging",
+    "get_dht_time": "timed_storage",
+    "MSGPackSerializer": "serializer",
+    "SerializerBase": "serializer",
+}
+"""names that the node imports from `hivemind.utils`, and the modules that define them"""
+
+
+def skip_init(name: str) -> types.ModuleType | None:
+    """Import a package without running its `__init__`. None if it is imported already, or not installed."""
+    if name in sys.modules or (spec := importlib.util.find_spec(name)) is None:
+        return None
+    package = importlib.util.module_from_spec(spec)
+    sys.modules[name] = package
+    parent, _, child = name.rpartition(".")
+    if parent:
+        setattr(sys.modules[parent], child, package)
+    return package
 
 
 def skip_hivemind_init() -> None:
-    """Call it before anything imports hivemind. The process can then use links, but not the DHT."""
+    """Call it before anything imports hivemind."""
     os.environ.setdefault("HIVEMIND_LOGLEVEL", "CRITICAL")
-    for name in ("hivemind", "hivemind.utils"):
-        if name not in sys.modules and (spec := importlib.util.find_spec(name)) is not None:
-            sys.modules[name] = importlib.util.module_from_spec(spec)
+    if skip_init("hivemind") is None:
+        return
+    utils = skip_init("hivemind.utils")
+    skip_init("hivemind.dht")
+    for name, module in _UTILS.items():
+        setattr(utils, name, getattr(importlib.import_module(f"hivemind.utils.{module}"), name))
+    if importlib.util.find_spec("uvloop") is None:
+        sys.modules["uvloop"] = types.ModuleType("uvloop")
+        try:
+            importlib.import_module("hivemind.utils.asyncio")
+        finally:
+            del sys.modules["uvloop"]  # uvicorn would use it

@@ -12,9 +12,12 @@ import psutil
 
 IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
-_FOR_GUESTS = re.compile(r"docker|br-[0-9a-f]{6}|virbr|vmnet|vboxnet|lx[cd]br|incusbr|podman|cni|flannel|bridge1\d\d")
+_FOR_GUESTS = re.compile(
+    r"docker|br-[0-9a-f]{6}|virbr|vmnet|vboxnet|lx[cd]br|incusbr|podman|cni|flannel|bridge1\d\d"
+    r"|vEthernet \((WSL|Default Switch|DockerNAT|nat\))|VMware Network Adapter|VirtualBox Host-Only"
+)
 """interfaces that lead only to containers and virtual machines of this machine"""
-_HOME_INTERFACES = ("en", "eth", "wl")
+_HOME_INTERFACES = ("en", "eth", "wl", "Ethernet", "Wi-Fi", "WiFi", "WLAN")
 
 
 def interface_addresses() -> Iterator[tuple[str, IpAddress]]:

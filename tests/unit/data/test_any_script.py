@@ -9,7 +9,7 @@ from swarm.cli.chat import AnswerPrinter
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.rewards.answers import BUILTIN_FUNCTIONS
 from swarm.errors import ConfigError
-from swarm.network.transport.daemon import socket_folder
+from swarm.network.transport.p2pd import socket_folder
 from swarm.units import is_peer_name, printable
 
 

@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from swarm.network.nat.dial_guard import allowed_maddrs, choose_maddrs, look_up, own_addresses
+from swarm.network.transport.dial_guard import allowed_maddrs, choose_maddrs, look_up, own_addresses
 
 OWN = [ipaddress.ip_address(host) for host in ("127.0.0.1", "192.168.1.5", "172.18.0.1", "fd00:1:2::5")]
 
