@@ -16,6 +16,7 @@ os.environ["PATH"] = os.pathsep.join([os.path.dirname(sys.executable), *os.get_e
 import psutil
 import pytest
 
+import swarm.network  # noqa: F401  # on Windows, tests can import hivemind only after this
 from tests import rotation
 
 OURS = ("p2pd", "watchdog.py")
@@ -110,6 +111,12 @@ def folder():
     """Short: a unix socket's path must be, and pytest's own folders are not."""
     with tempfile.TemporaryDirectory(prefix="swarm-", dir="/tmp") as name:
         yield Path(name)
+
+
+@pytest.fixture
+def only_p2pd(monkeypatch):
+    """For tests of what py-libp2p does not have, when SWARM_TRANSPORT selects it for the others."""
+    monkeypatch.delenv("SWARM_TRANSPORT", raising=False)
 
 
 @pytest.fixture

@@ -13,6 +13,8 @@ from swarm.network.transport.dial_guard import reaches_as_far
 from swarm.network.wire.maddr import host_and_port
 from tests.swarm.network_support import PATIENCE_S, call, soon
 
+pytestmark = pytest.mark.usefixtures("only_p2pd")
+
 
 def three(nets, **more):
     third = nets.start("third", **more)

@@ -128,7 +128,7 @@ def test_a_daemon_that_dies_is_noticed_and_stop_still_works(nets, folder, caplog
     assert list(folder.iterdir()) == []
 
 
-def test_a_watchdog_that_is_killed_takes_its_daemon_with_it(nets, caplog):
+def test_a_watchdog_that_is_killed_takes_its_daemon_with_it(nets, caplog, only_p2pd):
     if not sys.platform.startswith("linux"):
         pytest.skip("PR_SET_PDEATHSIG is Linux's")
     network = nets.start("one")
@@ -152,7 +152,7 @@ def start_and_wait(arguments):
 
 
 @pytest.mark.slow
-def test_a_killed_process_leaves_no_daemon_no_watchdog_and_no_file(folder):
+def test_a_killed_process_leaves_no_daemon_no_watchdog_and_no_file(folder, only_p2pd):
     home = folder / "home"
     home.mkdir()
     child = Forked(start_and_wait, [str(home)])

@@ -142,6 +142,7 @@ def test_a_look_up_passes_through_several_peers(start, monkeypatch):
         chain[0].run(chain[0].endpoint.link_to(key_of("nobody")))
 
 
+@pytest.mark.slow
 def test_the_monitor_counts_all_of_20_mixed_nodes(start, monkeypatch, folder):
     networks = []
     for number in range(20):
@@ -161,6 +162,15 @@ def test_the_monitor_counts_all_of_20_mixed_nodes(start, monkeypatch, folder):
 
             until(lambda: recorded() == everybody, "all records")
             assert observer.size() == SwarmSize(20)
+
+
+def test_hole_punching_is_off_but_others_are_introduced(start):
+    third = start()
+    asker, punching, other = (start(transport, initial_peers=third.maddrs) for transport in (P2PD, P2PD, PY_LIBP2P))
+    assert asker.run(asker.hole_puncher.request_introduction(punching.peer_id)) is not None
+    assert asker.run(asker.hole_puncher.request_introduction(other.peer_id)) is None
+    listening = host_and_port(other.maddrs[0])
+    assert host_and_port(third.endpoint.observed_maddr(other.peer_id)) != listening  # so it never reports "punched"
 
 
 def test_dial_errors_name_each_address(start):

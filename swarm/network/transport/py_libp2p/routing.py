@@ -21,7 +21,7 @@ from libp2p.kad_dht.pb.kademlia_pb2 import Message
 
 from swarm.network.transport.dial_guard import allowed_maddrs, own_addresses
 from swarm.network.transport.py_libp2p.connection import Connection, Stream
-from swarm.network.transport.py_libp2p.host import Host
+from swarm.network.transport.py_libp2p.host import REQUEST_S, Host
 from swarm.network.wire.interfaces import IpAddress
 from swarm.network.wire.maddr import is_public, ranked
 
@@ -77,7 +77,7 @@ class Routing:
             raise ConnectionError(str(error) if contact else "routing: not found") from None
 
     async def _identify(self, connection: Connection) -> None:
-        with trio.fail_after(ASK_S):
+        with trio.fail_after(REQUEST_S):
             told = Identify.FromString(await self._host.ask(connection, IDENTIFY, None, limit=MAX_ANSWER_BYTES))
         maddrs = _guarded(told.listen_addrs, connection)
         if connection.tcp.is_initiator:
@@ -125,7 +125,8 @@ class Routing:
         request = Message(type=Message.FIND_NODE, key=key).SerializeToString()
         connected = {one.peer_id for one in self._host.connections}
         servers = self._servers()
-        candidates = {one: maddrs for one, maddrs in servers.items() if one in connected} or servers
+        unidentified = connected - self._contacts.keys()
+        candidates = {one: servers.get(one, []) for one in connected & servers.keys() | unidentified} or servers
         asked = {wanted, self._host.peer_id}
 
         async def ask(peer_id: str, maddrs: list[str], batch: trio.CancelScope) -> None:

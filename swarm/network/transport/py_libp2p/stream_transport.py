@@ -57,12 +57,16 @@ class StreamTransport(asyncio.Transport):
                 self._thread.soon_in_asyncio(self._count_unsent, -len(data))
         except Exception:  # the stream has ended, but what it has received is still delivered
             stream.close()
+            self._limit_time()
         else:
             self._carrying.cancel()
 
     def _finish(self) -> None:
         self._to_send.close()
-        self._carrying.deadline = trio.current_time() + FLUSH_S
+        self._limit_time()
+
+    def _limit_time(self) -> None:
+        self._carrying.deadline = min(self._carrying.deadline, trio.current_time() + FLUSH_S)
 
     def _deliver(self, data: bytes) -> None:
         if not self._is_closing:
