@@ -66,6 +66,7 @@ class Optimizer(torch.optim.Optimizer):
         if start_step is not None and (type(start_step) is not int or start_step < 0):
             raise ConfigError("start_step must be a non-negative integer", why=f"got {start_step!r}")
         self._peer = LoopPeer(config, tensors, draft, scheduler, start_step=start_step, progress=progress)
+        self._peer.join()
 
     def step(  # type: ignore[override]
         self, closure: Callable[[], Any] | None = None, *, loss: torch.Tensor | float | None = None
@@ -80,7 +81,8 @@ class Optimizer(torch.optim.Optimizer):
         Raises:
             SwarmError: The run cannot share this step, the owner has removed this peer, or its daemon has ended.
         """
-        peer, optimizer = self._peer, self.optimizer
+        peer = self._peer
+        optimizer = self.optimizer
         step = optimizer.step if closure is None else lambda: optimizer.step(closure)
         if hasattr(optimizer, "gradient_state") and not optimizer.gradient_state.sync_gradients:
             return step()  # accelerate is accumulating gradients, so this is no step

@@ -246,6 +246,7 @@ class SwarmConnection:
         self._relaying = asyncio.create_task(self.own_relay.stay_online(self._network.relayed_links))
         if self._config.mdns == "on":
             self._nearby = NearbyPeers(self._network, listen, maddrs, run_id)
+            self._nearby.start()
         if self._mailbox is not None:
             await self._mailbox.look()
             if reason := endpoint.membership.reason_to_leave(endpoint.peer_id, is_alone=False):

@@ -90,10 +90,11 @@ class BaseParticipant(ABC):
         """Statuses of this peer and all other live peers, at most a second old"""
         self.blocks: list[tuple[int, int]] = []
         """[first, end) of each fragment, if the model is made of blocks"""
-        self._join_command: JoinCommand | None = None
         self._amendments: AmendmentKeeper | None = None
         self._paused: PausedState | None = None
-        self._saving, self._alone, self._reporter = Autosave(bus.emit), AloneWarning(bus.emit), ProgressReporter()
+        self._saving = Autosave(bus.emit)
+        self._alone = AloneWarning(bus.emit)
+        self._reporter = ProgressReporter()
         self._late_members = LateMemberWarning()
         self._closing = threading.Lock()
 
@@ -139,6 +140,8 @@ class BaseParticipant(ABC):
             self._retirement = Retirement(
                 self.run, self.entry.folder, self.network, self._own_fragments(), config.spare_disk
             )
+            self._retirement.listen()
+            self._join_command = JoinCommand(self.entry, self.network, self.home, self.bus.emit)
             self._load(choice)
         except BaseException as error:
             if isinstance(error, SwarmError):
@@ -204,9 +207,7 @@ class BaseParticipant(ABC):
             self._paused.mark_used()
         if self.averager is not None and not self.averager.is_serving:
             self.network.run(self._start_averager(self.averager))
-        command = JoinCommand(self.entry, self.network, self.home, self.bus.emit)
-        command.announce()
-        self._join_command = command
+        self._join_command.announce()
 
     async def _start_averager(self, averager: Averager) -> None:
         averager.start()
@@ -336,7 +337,7 @@ class BaseParticipant(ABC):
             with contextlib.suppress(Exception):  # the next check comes soon
                 if await connection.refresh_reachability():
                     self.bus.emit(Check("reachable", connection.reachability.text, 0.0))
-                if self._join_command is not None and self.phase is PeerPhase.ACTIVE:
+                if self._join_command.is_announced and self.phase is PeerPhase.ACTIVE:
                     await asyncio.to_thread(self._join_command.announce)
             if time.monotonic() - published_at > join.CONFIG_TTL_S / 3:
                 published_at = time.monotonic()

@@ -76,7 +76,8 @@ class Collector(Averager):
     def write_checkpoint(self) -> None:
         """Save the copies as a checkpoint, for the mailbox and `swarm runs`. On a full disk the copies suffice."""
         with self._saving, contextlib.suppress(HomeError, OSError):
-            states, folder = self._newest_states(), RunStore(self._folder).checkpoints
+            states = self._newest_states()
+            folder = RunStore(self._folder).checkpoints
             if [state.digest for state in states] != [state.digest for state in self._saved.states]:
                 saved = Checkpoint(states, self._saved.stream, notes=NOT_HELD)
                 checkpoint.write_checkpoint(folder, saved, num_fragments=len(self._numels), keep=None)

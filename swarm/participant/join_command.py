@@ -26,6 +26,10 @@ class JoinCommand:
         self._entry, self._network, self._home, self._emit = entry, network, home, emit
         self._told: set[str] = set()
 
+    @property
+    def is_announced(self) -> bool:
+        return bool(self._told)
+
     def announce(self) -> None:
         """Emit the command if it has changed."""
         run, network, maddrs = self._entry.run, self._network, self._entry.connection.join_maddrs()

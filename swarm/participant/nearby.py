@@ -25,11 +25,14 @@ class NearbyPeers:
     def __init__(self, network: Network, listen: Sequence[str], maddrs: list[str], run_id: str | None) -> None:
         """`maddrs`: of the peers that this one knows; addresses that are found are added in place. `run_id`: None if
         the run is not known yet."""
-        self._network, self._maddrs = network, maddrs
+        self._network = network
+        self._maddrs = maddrs
         sought = [peer_secret(peer_id_of(maddr)) for maddr in maddrs]
         sought += [run_secret(run_id, network.membership.owner)] if run_id else []
         self._mdns = Mdns(self._on_found, sought=sought, listen=listen)
         self._dialling: dict[str, tuple[list[str], asyncio.Task[None]]] = {}
+
+    def start(self) -> None:
         self._task = asyncio.create_task(self._mdns.run_forever())
 
     def announce(self, run_id: str, port: int) -> None:

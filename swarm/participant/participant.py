@@ -158,7 +158,9 @@ class Participant(BaseParticipant):
         return device
 
     def _load_model(self, choice: RunChoice, device: torch.device) -> None:
-        config, network, entry = self.config, self.network, self.entry
+        config = self.config
+        network = self.network
+        entry = self.entry
         reward = post_training.prepare_reward(entry.run, config, entry.folder, device)
         if objective := post_training.describe_objective(entry.run):
             self.bus.emit(Check("learns", objective, 0.0))
@@ -190,7 +192,7 @@ class Participant(BaseParticipant):
     def _provide(self, role: Providing, builder: PartBuilder) -> None:
         self.role = role
         entry = self.entry
-        ModelSender(
+        sender = ModelSender(
             entry.run,
             self.network.endpoint,
             self.tensors,
@@ -198,6 +200,7 @@ class Participant(BaseParticipant):
             run_folder=entry.folder,
             cache=builder.base_cache,
         )
+        sender.serve()
 
     def _plan(self, builder: PartBuilder, choice: RunChoice, device: torch.device, role: Joining) -> HoldingPlan | None:
         try:

@@ -191,7 +191,9 @@ class PeerText:
                 hashes.add(sample)
         else:
             return None
-        return OwnRows(hashes, tokens, self._entry.folder)
+        rows = OwnRows(hashes, tokens, self._entry.folder)
+        rows.save()
+        return rows
 
     def _measure(self, on_sample: Callable[[Sample], None] = lambda sample: None) -> int:
         run = self._entry.run

@@ -51,7 +51,9 @@ class ProgressReporter:
 
     def events(self, peer: ReportedPeer, own: Status, others: Mapping[str, Status]) -> Iterator[Event]:
         """`own` and `others`: the statuses of the peer and of the other live peers."""
-        run, trainer, averager = peer.run, peer.trainer, peer.averager
+        run = peer.run
+        trainer = peer.trainer
+        averager = peer.averager
         statuses = {peer.network.peer_id: own, **others}
         if self._data_parallel is None and own.serving == [0, run.fragments] and averager is not None:
             self._data_parallel = DataParallelTraffic(
@@ -168,11 +170,15 @@ def progress_event(
     peer: ReportedPeer, others: Collection[Status], data_parallel: DataParallelTraffic | None
 ) -> Progress | None:
     """None until a loss is known. A peer that reads no data reports the mean loss of the others."""
-    trainer, averager, endpoint = peer.trainer, peer.averager, peer.network.endpoint
-    known = [status.loss for status in others if status.loss is not None]
-    loss = trainer.loss if trainer and trainer.loss is not None else (sum(known) / len(known) if known else None)
+    trainer = peer.trainer
+    averager = peer.averager
+    endpoint = peer.network.endpoint
+    loss = trainer.loss if trainer else None
     if loss is None:
-        return None
+        known = [status.loss for status in others if status.loss is not None]
+        if not known:
+            return None
+        loss = sum(known) / len(known)
     return Progress(
         tokens=trainer.tokens if trainer else 0,
         swarm_tokens=peer.swarm_tokens(),

@@ -143,22 +143,24 @@ class Peer:
     """Runs one peer. It is a context manager, and must be used on the main thread."""
 
     def __init__(self, config: PeerConfig) -> None:
-        """Raises SwarmError if the home folder or the page's port cannot be used."""
-        self._config, self._bus, self._dashboard = config, Bus(), Dashboard()
+        self._config = config
+        self._bus = Bus()
+        self._dashboard = Dashboard()
         self._stop = Stop(echo_s=ECHO_S if config.restart else 0.0)
         self._participant: Participant | None = None
         """set once the peer has joined"""
         self._page: Page | None = None
-        self._stop.install()
         self._stack = contextlib.ExitStack()
+
+    def __enter__(self) -> Peer:
+        """Raises SwarmError if the home folder or the page's port cannot be used."""
+        self._stop.install()
         try:
             self._open_home()
             self._open_views()
         except BaseException:
             self._stack.close()
             raise
-
-    def __enter__(self) -> Peer:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
@@ -198,7 +200,8 @@ class Peer:
 
     def _handle_command(self, request: dict[str, Any]) -> dict[str, Any]:
         """Execute a command of the user, on any thread, and return the status. Raises SwarmError."""
-        steering, participant = self._steering, self._participant
+        steering = self._steering
+        participant = self._participant
         steering.execute(
             request, finish=self._stop.ask, checkpoint=participant.write_checkpoint if participant else lambda: None
         )
@@ -269,10 +272,8 @@ class Peer:
         return participant
 
     def _report_to(self, name: str, participant: Participant) -> None:
-        bus, tracker = (
-            self._bus,
-            open_tracker(name, participant.run, participant.entry.folder, participant.network.peer_id),
-        )
+        bus = self._bus
+        tracker = open_tracker(name, participant.run, participant.entry.folder, participant.network.peer_id)
         view = TrackerView(name, tracker, warn=lambda text: bus.emit(Warning(text)))
         thread = ViewThread(view, sys.stdout, clock=time.monotonic)
         self._stack.callback(thread.close, TRACKER_CLOSE_S)

@@ -31,8 +31,9 @@ if TYPE_CHECKING:
 
 QUIET_WAIT_S = 2.0
 """Shorter waits are not reported"""
-DISK_RETRY_S, DISK_GRACE_S = 2.0, 20.0
-"""Interval between attempts on a full disk, and how long a script that has asked the peer to stop is kept waiting"""
+DISK_RETRY_S = 2.0
+DISK_GRACE_S = 20.0
+"""How long a full disk keeps a script waiting that has asked the peer to stop"""
 
 
 def is_attended(config: PeerConfig) -> bool:

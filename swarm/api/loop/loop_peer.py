@@ -74,20 +74,33 @@ class LoopPeer:
         progress: bool,
     ) -> None:
         """`draft`: the settings of the run that this script would start."""
-        self._tensors, steps = tensors, draft.train.total_tokens
+        self._config = config
+        self._tensors = tensors
+        self._draft = draft
         self.schedule = None if scheduler is None else SwarmSchedule(scheduler)
-        self.is_finished, self._closing = False, threading.RLock()
-        self._steps, self._is_asked_to_stop, self._polled_at = steps, False, -math.inf
-        self._checked_at, self._start_step, self._writes = -math.inf, start_step, 0
+        self.is_finished = False
+        self._closing = threading.RLock()
+        self._steps = draft.train.total_tokens
+        self._is_asked_to_stop = False
+        self._polled_at = -math.inf
+        self._checked_at = -math.inf
+        self._start_step = start_step
+        self._writes = 0
         self._refusal: SwarmError | None = None
         """why no step can be taken any more"""
-        self._bus, self._dashboard, self._messages = Bus(), Dashboard(), Messages(progress)
-        self._stack, self._key = contextlib.ExitStack(), (os.getpid(), Path(config.home).expanduser().absolute())
+        self._bus = Bus()
+        self._dashboard = Dashboard()
+        self._messages = Messages(progress)
+        self._stack = contextlib.ExitStack()
+        self._key = (os.getpid(), Path(config.home).expanduser().absolute())
+
+    def join(self) -> None:
+        """Join the run and load its weights, or raise and leave nothing behind. Call it before any other method."""
         if earlier := _OPEN.get(self._key):  # as when a notebook's cell runs again
             earlier._refusal = replaced_error()
             earlier.close()
         try:
-            self.participant = self._open(config, draft)
+            self.participant = self._open(self._config, self._draft)
             self._dashboard.watch(self.participant)
             leads = self._reconcile(was_loaded=False)
             self.seed = None if leads and self.participant.config.new_swarm else self._reseed()
@@ -193,7 +206,9 @@ class LoopPeer:
 
     def _after_step(self, loss: torch.Tensor | float | None) -> None:
         """Values are not read at each step, since that waits for a GPU. Powers of two cover a loop that ends soon."""
-        participant, now, is_last = self.participant, time.monotonic(), self.participant.awaits_last_round()
+        participant = self.participant
+        now = time.monotonic()
+        is_last = participant.awaits_last_round()
         reads_values = is_last or participant.meter.tokens.bit_count() == 1 or now - self._checked_at >= VALUES_CHECK_S
         participant.local.check(compare_values=reads_values, is_alone=participant.is_alone)
         if reads_values:
@@ -226,7 +241,8 @@ class LoopPeer:
         """Hand over the last steps, leave, and load the swarm's newest weights into the model."""
         if self.is_finished:
             return
-        participant, was_edited = self.participant, self._tensors.num_writes() != self._writes
+        participant = self.participant
+        was_edited = self._tensors.num_writes() != self._writes
         try:
             participant.discard_if_diverged()
             if wait:

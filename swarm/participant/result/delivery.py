@@ -68,8 +68,11 @@ class _StoredState(Strict):
 class DeliveryServer:
     """The member's side. `write_checkpoint` saves the run that the peer is training."""
 
-    def __init__(self, endpoint: Endpoint, home: Home, write_checkpoint: Callable[[], object]) -> None:
-        self._home, self._write_checkpoint = home, write_checkpoint
+    def __init__(self, home: Home, write_checkpoint: Callable[[], object]) -> None:
+        self._home = home
+        self._write_checkpoint = write_checkpoint
+
+    def serve(self, endpoint: Endpoint) -> None:
         endpoint.register_handler("stored_state", self._on_state, rate=PIECE_CALLS)
         endpoint.register_handler("stored_piece", self._on_piece, rate=PIECE_CALLS, steady=True)
 

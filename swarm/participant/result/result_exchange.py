@@ -26,16 +26,20 @@ log = logging.getLogger(__name__)
 
 
 class ResultExchange:
-    """Answers from the start, so that a result is known even if its peer leaves before this one has finished."""
+    """The results that this peer and its partners have told each other."""
 
     def __init__(self, run: RunConfig, network: Network) -> None:
-        self._run, self._network = run, network
+        self._run = run
+        self._network = network
         self.own: RunResult | None = None
         self.offers: dict[str, RunResult] = {}
         """The newest result of each partner. The dictionary is replaced, so any thread may read it"""
         self.told: dict[str, RunResult] = {}
         """The newest result of this peer that each partner has received"""
-        network.endpoint.register_handler("run_result", self._on_request, rate=RESULT_CALLS, max_body=MAX_RESULT_BYTES)
+
+    def serve(self) -> None:
+        endpoint = self._network.endpoint
+        endpoint.register_handler("run_result", self._on_request, rate=RESULT_CALLS, max_body=MAX_RESULT_BYTES)
 
     def partners(self) -> dict[str, Status]:
         """The live peers that follow the run, the owner first."""

@@ -36,6 +36,10 @@ class Retirement:
         self._is_owner = run.access is not None and run.access.owner == network.peer_id
         self._exchange = ResultExchange(run, network)
 
+    def listen(self) -> None:
+        """Accept results from now on, so that one is known even if its peer leaves before this one has finished."""
+        self._exchange.serve()
+
     def resume(self, context: Context, follow: Callable[[Averager], None]) -> Handover | None:
         """Serve the stored result of a complete run, unless other peers know that its owner has continued it.
         `follow` installs a server, and asks the other peers for amendments."""

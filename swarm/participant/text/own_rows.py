@@ -58,7 +58,7 @@ class RowHashes:
 
 
 class OwnRows:
-    """The version of its text that a peer has now. Creating one stores its hashes in the run's `folder`."""
+    """The version of its text that a peer has now. `folder` is the run's."""
 
     def __init__(self, rows: RowHashes, tokens: int, folder: Path) -> None:
         self._sizes = rows.sizes()
@@ -70,8 +70,14 @@ class OwnRows:
             num_rows=len(self._sizes),
             fingerprint=_fingerprint(self._sizes),
         )
-        with contextlib.suppress(HomeError, OSError):  # without the hashes, the next version counts as new
-            self._save()
+
+    def save(self) -> None:
+        """Store the hashes, with which a later version is compared."""
+        with contextlib.suppress(HomeError, OSError):  # without them, the next version counts as new
+            self._folder.mkdir(mode=0o700, exist_ok=True)
+            atomic_write(self._folder / self.declared.fingerprint, array("Q", self._sizes).tobytes())
+            for path in sorted(self._folder.iterdir(), key=lambda path: path.stat().st_mtime)[:-KEPT_VERSIONS]:
+                path.unlink()
 
     def new_tokens(self, listed: DeclaredText) -> int:
         """The tokens in rows that another version lacks. All of them if its rows are unknown."""
@@ -90,12 +96,6 @@ class OwnRows:
             stored.frombytes((self._folder / listed.fingerprint).read_bytes())
         first_rows = array("Q", islice(self._sizes, listed.num_rows))
         return next((rows for rows in (stored, first_rows) if _fingerprint(rows) == listed.fingerprint), [])
-
-    def _save(self) -> None:
-        self._folder.mkdir(mode=0o700, exist_ok=True)
-        atomic_write(self._folder / self.declared.fingerprint, array("Q", self._sizes).tobytes())
-        for path in sorted(self._folder.iterdir(), key=lambda path: path.stat().st_mtime)[:-KEPT_VERSIONS]:
-            path.unlink()
 
 
 def _fingerprint(hashes: Iterable[int]) -> str:

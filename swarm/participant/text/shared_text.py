@@ -77,7 +77,7 @@ class SharedText:
         local = None if self._is_origin else self._files.local
         shards = own_shards(self._run, local, warn=self._warn) if local is not None else {}
         store = self._store = self._network.run(self._get_manifest())
-        TextSender(store, self._network.endpoint)
+        TextSender(store, self._network.endpoint).serve()
         self._fetcher.limit_bytes = min(EARLY_TEXT_BYTES, self._max_bytes)
         self._fetching = self._network.submit(self._fetcher.run_forever(store, max_bytes=lambda: self._max_bytes))
         self._network.run(self._wait_for_first_chunks(store))

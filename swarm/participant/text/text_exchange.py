@@ -59,9 +59,13 @@ class TextSender:
     """Answers other peers, on the network's event loop."""
 
     def __init__(self, store: ChunkStore, endpoint: Endpoint) -> None:
-        self._store, self._endpoint = store, endpoint
+        self._store = store
+        self._endpoint = endpoint
         self._manifest = (store.folder / MANIFEST_FILE).read_bytes()
         self._additions = "", b""
+
+    def serve(self) -> None:
+        endpoint = self._endpoint
         endpoint.register_handler("text_manifest", self._on_manifest, rate=TEXT_CALLS)
         endpoint.register_handler("text_held", self._on_held, rate=HELD_CALLS)
         endpoint.register_handler("text_chunk", self._on_chunk, rate=TEXT_CALLS)

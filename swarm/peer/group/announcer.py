@@ -55,7 +55,7 @@ def announcing(peer: StateHolder, home: Home, config: PeerConfig, emit: Callable
     network = peer.network
     marker = RunStore(peer.entry.folder).no_group
     if run.access is None or run.access.owner != network.peer_id:
-        DeliveryServer(network.endpoint, home, peer.write_checkpoint)
+        DeliveryServer(home, peer.write_checkpoint).serve(network.endpoint)
         yield
         return
     if config.no_group:

@@ -45,7 +45,9 @@ class Computer:
             return None
         hashes = RowHashes(run_id)
         hashes.add(Sample("", self.line_end.join(f"{self.topic} {row:04}" for row in range(self.num_rows))))
-        return OwnRows(hashes, self.num_rows * ROW_TOKENS, self.folder)
+        rows = OwnRows(hashes, self.num_rows * ROW_TOKENS, self.folder)
+        rows.save()
+        return rows
 
 
 class Friend(Peer):

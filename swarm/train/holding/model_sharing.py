@@ -93,16 +93,22 @@ class ModelSender:
         cache: BaseCache | None = None,
     ) -> None:
         """`base`: the folder where this machine has the run's model."""
-        self._run, self._endpoint, self._tensors, self._base, self._cache = run, endpoint, tensors, base, cache
+        self._run = run
+        self._endpoint = endpoint
+        self._tensors = tensors
+        self._base = base
+        self._cache = cache
         self._reader = BaseReader(self._file_of)
         self._layouts = base_layouts(run) if run.shares_base else []
         folder = tokenizer_folder(run, base) if run.shares_tokenizer else None
         self._files = {} if folder is None else read_tokenizer_files(str(folder))
-        endpoint.register_handler("base", self._on_base, rate=SHARED_CHUNKS)
-        endpoint.register_handler("tokenizer", self._on_tokenizer, rate=SHARED_CHUNKS)
         self._extras_file = RunStore(run_folder).received / EXTRAS_FILE
-        if run.extras_digest:
-            endpoint.register_handler("extras", self._on_extras, rate=SHARED_CHUNKS)
+
+    def serve(self) -> None:
+        self._endpoint.register_handler("base", self._on_base, rate=SHARED_CHUNKS)
+        self._endpoint.register_handler("tokenizer", self._on_tokenizer, rate=SHARED_CHUNKS)
+        if self._run.extras_digest:
+            self._endpoint.register_handler("extras", self._on_extras, rate=SHARED_CHUNKS)
 
     async def _on_base(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         asked = parse(SharedChunk, self._admit(link, header))

@@ -33,7 +33,9 @@ def rows_of(content, folder, *, end="\n", run_id="run"):
     folder.mkdir(exist_ok=True)
     hashes = RowHashes(run_id)
     hashes.add(Sample(folder.name, end.join(content)))
-    return OwnRows(hashes, 100 * len(content), folder)
+    rows = OwnRows(hashes, 100 * len(content), folder)
+    rows.save()
+    return rows
 
 
 class Group:
