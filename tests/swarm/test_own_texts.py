@@ -1,18 +1,20 @@
 """Real peers whose members bring different texts."""
 
+import errno
 import math
 import time
 from array import array
+from functools import partial
 
 import pytest
 
 import swarm as api
 from swarm.cli import invite
 from swarm.cli import run as run_command
-from swarm.errors import ConfigError, SwarmError
+from swarm.errors import ConfigError, DiskFull, SwarmError
 from swarm.host.store.run_store import RunStore
 from swarm.participant.peer_text import NO_BALANCE
-from swarm.participant.text import text_balance, text_messages
+from swarm.participant.text import text_balance, text_lister, text_messages
 from swarm.peer.pause_notice import PauseNotice
 from tests.swarm.support import Swarm, peers_in_process, wait_until, write_run
 from tests.swarm.test_collector import joined
@@ -126,6 +128,19 @@ def start_both(make, folder, **options):
         peer.participant.start_training()
     wait(lambda: ada.participant.trainer.tokens, "the friend's steps")
     return owner, ada
+
+
+@pytest.mark.slow
+def test_a_text_is_listed_although_the_owners_disk_is_full(tmp_path, monkeypatch, caplog):
+    def fail(error, *arguments):
+        raise error
+
+    monkeypatch.setattr(text_lister, "amendment_lock", partial(fail, OSError(errno.ENOSPC, "No space left on device")))
+    monkeypatch.setattr(text_lister, "save_amendment", partial(fail, DiskFull("the disk is full")))
+    with peers_in_process() as make:
+        _, ada = start_both(make, tmp_path)
+        assert len(ada.participant.averager.context.amendments.newest.texts) == 2
+    assert "cannot balance" not in caplog.text
 
 
 @pytest.mark.slow

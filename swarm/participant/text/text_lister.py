@@ -69,7 +69,9 @@ class TextLister:
     def _sign(self, texts: list[RunText], total: int) -> None:
         keypair = self._context.keypair
         before = self._context.amendments.newest
-        with amendment_lock(self._folder):
+        with contextlib.ExitStack() as stack:
+            with contextlib.suppress(OSError):  # the disk has no room for the lock, so `swarm run` cannot write either
+                stack.enter_context(amendment_lock(self._folder))
             stored = load_amendment(self._folder)
             if stored is not None and self._context.amendments.take(stored):
                 return  # `swarm run` was faster
