@@ -65,7 +65,8 @@ class ProgressReporter:
             progress = dataclasses.replace(progress, stages=stage_texts(own, others.values(), peer.blocks))
             amended = run if averager is None else averager.changes().applied_to(run)
             total, adaptive = amended.train.total_tokens, amended if run.averaging.adaptive else None
-            is_stuck = bool(missing) or (averager is not None and averager.awaits_round())
+            is_waiting = averager is not None and (averager.awaits_round() or averager.context.lacks_text(()))
+            is_stuck = bool(missing) or is_waiting
             believed = believed_statuses(run, averager.states() if averager else [], others)
             yield with_outlook(progress, [own, *believed], total=total, is_stuck=is_stuck, adaptive=adaptive)
         names = new_names(statuses.items(), self._names)

@@ -40,6 +40,10 @@ def wait(condition, what):
     wait_until(condition, timeout_s=WAIT_S, what=what)
 
 
+def progress_since(peer, seen):
+    return [event for event in peer.events[seen:] if event.kind == "progress"]
+
+
 def read(*peers):
     """Tokens of the owner's and of the friend's text."""
     texts = peers[0].participant.averager.context.amendments.newest.texts
@@ -93,6 +97,9 @@ def test_no_round_is_committed_without_a_friend_who_has_crashed(tmp_path):
         ada.close()
         wait(lambda: "the run waits for" in warnings(owner) and not any(averager.pending()), "the discarded lead")
         assert all(len(commits[-1].proposal.members) == 2 for commits in averager.commits(averager.states()).values())
+        seen = len(owner.events)
+        wait(lambda: progress_since(owner, seen), "the progress during the wait")
+        assert progress_since(owner, seen)[-1].seconds_left is None
         tokens = averager.swarm_tokens()
         joined(make, tmp_path / "friend").participant.start_training()
         wait(lambda: averager.swarm_tokens() > tokens + 4 * ROUND, "rounds after the return")
