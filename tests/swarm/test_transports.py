@@ -314,6 +314,16 @@ def test_an_unusable_listen_address_is_a_clear_error(start, folder, maddr):
     assert list(folder.iterdir()) == []
 
 
+def test_a_system_that_trio_cannot_use_is_a_clear_error(start, folder, monkeypatch):
+    def fail(main):
+        raise OSError("not supported")
+
+    monkeypatch.setattr("trio.run", fail)
+    with pytest.raises(NetworkError, match="cannot use this system's sockets") as caught:
+        start()
+    assert "not supported" in caught.value.why and list(folder.iterdir()) == []
+
+
 def test_stopping_frees_the_port_and_the_folder(start, folder):
     one = start()
     one.stop()

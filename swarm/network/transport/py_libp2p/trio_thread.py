@@ -11,13 +11,15 @@ from typing import Any, TypeVar
 
 import trio
 
+from swarm.errors import NetworkError, one_line
+
 T = TypeVar("T")
 
 END_S = 5.0
 
 
 class TrioThread:
-    """Create it on the asyncio loop."""
+    """Create it on the asyncio loop. Raises NetworkError if trio cannot run on this system."""
 
     def __init__(self) -> None:
         self.nursery: trio.Nursery
@@ -27,7 +29,12 @@ class TrioThread:
         started: concurrent.futures.Future[None] = concurrent.futures.Future()
         self._thread = threading.Thread(target=self._run, args=(started,), name="libp2p", daemon=True)
         self._thread.start()
-        started.result()
+        if error := started.exception():  # on Windows, trio needs direct access to the sockets
+            raise NetworkError(
+                "libp2p cannot use this system's sockets",
+                why=one_line(error),
+                do="turn off programs that filter connections, such as a virus scanner's web filter, or use WSL2",
+            )
 
     def is_alive(self) -> bool:
         return self._thread.is_alive()
