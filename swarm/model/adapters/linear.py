@@ -74,9 +74,13 @@ class FrozenLayer(StreamableModule):
         """Set A to uniform values within 1 / sqrt(in), as PyTorch does for a linear layer, and B to zero."""
         if self.lora_a is None or self.lora_b is None or self.lora_a.is_meta:
             return
-        bound = 1 / math.sqrt(self.in_features)
+        # Each peer must get the bits that the run's digests name. `uniform_` rounds once or twice, depending on the CPU
+        # and the compiler of torch. In fp64 the values are exact, so they are rounded once everywhere.
+        bound = torch.tensor(1 / math.sqrt(self.in_features), dtype=torch.float32, device="cpu").item()
+        generator = torch.Generator().manual_seed(seed)
+        drawn = torch.rand(self.lora_a.shape, generator=generator, dtype=torch.float32, device="cpu")
         with torch.no_grad():
-            self.lora_a.uniform_(-bound, bound, generator=torch.Generator().manual_seed(seed))
+            self.lora_a.copy_(drawn.double() * (2 * bound) - bound)
             self.lora_b.zero_()
 
     def merged(self) -> torch.Tensor:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import hashlib
 from pathlib import Path
 from typing import Any
 
@@ -219,3 +220,10 @@ def test_a_block_without_anything_to_train_is_refused() -> None:
     adapt(model, run.model.lora, 0)
     with pytest.raises(ConfigError, match="block 1 has nothing to train"):
         cut(model, 2)
+
+
+def test_an_adapter_starts_with_the_same_bits_on_every_machine():
+    """The digest is that of the releases on x86 Linux. A stage with other bits could not begin a run."""
+    layer = LoraLinear(torch.nn.Linear(48, 8), LoraConfig(rank=4), rank=4)
+    layer.draw_adapter(5)
+    assert hashlib.sha256(layer.lora_a.detach().numpy().tobytes()).hexdigest()[:16] == "863cbbee13e51672"
