@@ -109,7 +109,7 @@ def one_thread():
 @pytest.fixture
 def folder():
     """Short: a unix socket's path must be, and pytest's own folders are not."""
-    with tempfile.TemporaryDirectory(prefix="swarm-", dir="/tmp") as name:
+    with tempfile.TemporaryDirectory(prefix="swarm-", dir=None if sys.platform == "win32" else "/tmp") as name:
         yield Path(name)
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from swarm.errors import ConfigError, HomeError, one_line
+from swarm.host.files import replace_path
 from swarm.new_run.chosen_text import run_name
 
 MODELS_FOLDER = "models"
@@ -32,7 +33,7 @@ def store_model(model: Any, tokenizer: Any, home: str) -> Path:
             tokenizer.save_pretrained(partial)
             folder = models / f"{run_name(Path(origin).name or model.config.model_type)}-{_folder_digest(partial)}"
             if not folder.exists():
-                partial.replace(folder)
+                replace_path(partial, folder)
     except OSError as error:
         raise HomeError(f"cannot save the model to {models}", why=one_line(error), do="choose another home") from error
     return folder

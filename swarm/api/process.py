@@ -13,7 +13,6 @@ import dataclasses
 import json
 import math
 import os
-import signal
 import subprocess
 import sys
 import threading
@@ -28,6 +27,7 @@ from swarm import errors, events
 from swarm.config import PeerConfig
 from swarm.events import Event, Failed, Ready
 from swarm.host.first_command import COMMAND_VARIABLE
+from swarm.host.processes import OWN_GROUP, TERMINATED, ask_to_finish
 from swarm.peer.peer_options import peer_command, without_settings
 from swarm.peer.restart import PARENT_VARIABLE, describe_exit
 
@@ -55,6 +55,7 @@ class PeerProcess:
             peer_command(config),
             env=_environment(),
             start_new_session=True,
+            creationflags=OWN_GROUP,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -87,7 +88,7 @@ class PeerProcess:
     def finish(self) -> None:
         """Ask the peer to leave, and wait until it has. A second call, such as after Ctrl+C, ends it at once."""
         self._is_asked_to_finish = True
-        self._process.terminate()
+        ask_to_finish(self._process, self.home)
         with self._changed:
             if not self._changed.wait_for(lambda: self._has_ended, FINISH_TIMEOUT_S):
                 self._process.kill()
@@ -101,7 +102,7 @@ class PeerProcess:
             self.has_raised = True
             raise getattr(errors, failed.type, errors.SwarmError)(failed.what, why=failed.why, do=failed.do)
         # the peer has no signal handlers while Python starts and exits, and nothing to lose then
-        if not (self._is_asked_to_finish and code == -signal.SIGTERM):
+        if not (self._is_asked_to_finish and code == TERMINATED):
             raise errors.SwarmError(
                 f"the peer has ended ({describe_exit(code)})",
                 why="".join(self._stderr).strip(),

@@ -15,6 +15,7 @@ from typing import Any, cast
 
 from swarm.data.files.named_splits import VALIDATION_NAMES
 from swarm.errors import ConfigError, HomeError, one_line
+from swarm.host.files import replace_path
 
 PathLike = str | os.PathLike[str]
 Rows = Iterable[Mapping[str, Any]] | Iterable[str]
@@ -49,7 +50,7 @@ def store_rows(rows: Rows, home: str) -> Path:
                 raise ConfigError("data has no rows", do=_EXPECTED)
             path = folder / f"rows-{digest.hexdigest()[:12]}.jsonl"
             if not path.exists():  # a new modification time would invalidate the cache of its tokens
-                partial.replace(path)
+                replace_path(partial, path)
     except OSError as error:
         raise HomeError(f"cannot write the rows to {folder}", why=one_line(error), do="choose another home") from error
     return path

@@ -28,6 +28,7 @@ from swarm.host.home import Home
 from swarm.host.installation import as_invitation
 from swarm.host.presets import run_file
 from swarm.host.program import CommandParser, default_home, guarded, import_quickly, start, start_words
+from swarm.host.system import refuse_on_windows
 from swarm.participant.stage_map import describe_stages, format_stage
 from swarm.peer import demo_stages
 from swarm.peer.local_swarm import ALL_FILES, LocalPeer, LocalSwarm, agree, progress_of, summary
@@ -56,6 +57,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
+    refuse_on_windows("swarm demo", why="it controls its peers with signals", instead="run swarm peer --new-swarm")
     root: Path = options.home.expanduser().absolute()
     config = load_run(run_file(options.run))
     total = config.train.total_tokens

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from swarm.host.program import CommandParser, add_join_timeout, guarded, start
+from swarm.host.system import clear_screen_code
 from swarm.participant.stage_map import Blocks, HeldStage, describe_stages, format_stage, held_stages
 from swarm.ui.count_history import CountHistory
 
@@ -79,7 +80,7 @@ def show(observer: Observer, options: argparse.Namespace, history: CountHistory 
     if options.json:
         print(json.dumps(view), flush=True)
     else:
-        clear = "\x1b[H\x1b[J" if sys.stdout.isatty() and not options.once else ""
+        clear = clear_screen_code() if sys.stdout.isatty() and not options.once else ""
         is_narrow = sys.stdout.isatty() and shutil.get_terminal_size().columns < WIDTH_WITH_IDS
         lines = table(view, seen, ids=not is_narrow, blocks=blocks)
         if history is not None:

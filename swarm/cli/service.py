@@ -21,6 +21,7 @@ from swarm.errors import ConfigError
 from swarm.host.home import Home
 from swarm.host.program import CommandParser, guarded, runnable
 from swarm.host.saved_run import saved_run
+from swarm.host.system import refuse_on_windows
 from swarm.peer.mdns_choice import with_mdns_choice
 from swarm.peer.peer_options import parse_peer_config, peer_command
 from swarm.peer.rendezvous import is_rendezvous_without_run
@@ -37,6 +38,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 def run(options: argparse.Namespace) -> int:
     from swarm.peer.group.following import check_follow_options, load_following  # slow for --help
 
+    refuse_on_windows("swarm service", why="it needs systemd or launchd", instead="run swarm start --restart")
     config = parse_peer_config(options.options, os.environ)
     folder = Path(config.home).expanduser().absolute()
     service = service_of(folder, sys.platform)

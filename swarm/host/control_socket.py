@@ -1,6 +1,10 @@
 """The socket in the home folder through which commands reach a running peer. Only the peer's user can open it.
 
 A request is one line of JSON with a `command`. The answer is one line, with the peer's status or an `error`.
+
+On Windows, Python has no Unix sockets, so the peer listens on loopback, which all users can reach. The socket's file
+then has the port and two secrets, and only its user can read it. A command sends the first secret before its request.
+The peer sends the second before its answer, since another program may have the port of a peer that was killed.
 """
 
 from __future__ import annotations
@@ -8,18 +12,26 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import secrets
 import socket
 import socketserver
+import struct
 import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from swarm.errors import ConfigError, HomeError, SwarmError, one_line
+from swarm.host import system
+from swarm.host.files import read_file, remove_file
+from swarm.host.home import atomic_write
 
 SOCKET_FILE = "control.sock"
 MAX_COMMAND_BYTES, COMMAND_S = 65_536, 30.0
+LOOPBACK = "127.0.0.1"
+SECRET_BYTES = 16
+_ADDRESS = struct.Struct(f"!H{SECRET_BYTES}s{SECRET_BYTES}s")
 
 CommandHandler = Callable[[dict[str, Any]], dict[str, Any]]
 
@@ -28,7 +40,7 @@ class NotRunning(SwarmError):
     pass
 
 
-class ControlSocket(socketserver.ThreadingUnixStreamServer):
+class ControlSocket(socketserver.ThreadingTCPServer):
     """Answers requests until it is closed. Only the peer that holds the home folder's lock may create it."""
 
     daemon_threads = True
@@ -36,22 +48,35 @@ class ControlSocket(socketserver.ThreadingUnixStreamServer):
     def __init__(self, home: Path, handle: CommandHandler) -> None:
         """Raises HomeError if the socket cannot be created in this folder."""
         self.handle, self._file = handle, home / SOCKET_FILE
+        self.request_secret = b""
+        self.answer_secret = b""
         try:
-            self._file.unlink(missing_ok=True)
-            with _short_path(home) as path:
-                super().__init__(path, _Request)
-        except OSError as error:
+            remove_file(self._file)
+            if system.IS_WINDOWS:
+                self.request_secret = secrets.token_bytes(SECRET_BYTES)
+                self.answer_secret = secrets.token_bytes(SECRET_BYTES)
+                super().__init__((LOOPBACK, 0), _Request)
+            else:
+                self.address_family = socket.AF_UNIX
+                with _short_path(home) as path:
+                    super().__init__(cast(Any, path), _Request)
+        except (OSError, HomeError) as error:
             raise HomeError("swarm status, pause and finish cannot reach this peer", why=one_line(error)) from None
         threading.Thread(target=self.serve_forever, args=(0.1,), name="control", daemon=True).start()
 
     def server_activate(self) -> None:
-        self._file.chmod(0o600)  # before the first connection
-        super().server_activate()
+        if system.IS_WINDOWS:
+            super().server_activate()
+            port = self.socket.getsockname()[1]
+            atomic_write(self._file, _ADDRESS.pack(port, self.request_secret, self.answer_secret))
+        else:
+            self._file.chmod(0o600)  # before the first connection
+            super().server_activate()
 
     def close(self) -> None:
         self.shutdown()
         self.server_close()
-        self._file.unlink(missing_ok=True)
+        remove_file(self._file)
 
 
 class _Request(socketserver.StreamRequestHandler):
@@ -60,25 +85,25 @@ class _Request(socketserver.StreamRequestHandler):
 
     def handle(self) -> None:
         with contextlib.suppress(OSError):  # the command has ended
+            secret = self.server.request_secret
+            if not secrets.compare_digest(self.rfile.read(len(secret)), secret):
+                return
             try:
                 answer = self.server.handle(dict(json.loads(self.rfile.readline(MAX_COMMAND_BYTES))))
             except SwarmError as error:
                 answer = {"error": {"what": error.what, "why": error.why, "do": error.do}, "code": error.exit_code}
             except (ValueError, TypeError, KeyError) as error:
                 answer = {"error": {"what": "the peer does not understand this request", "why": one_line(error)}}
-            self.wfile.write(json.dumps(answer).encode() + b"\n")
+            self.wfile.write(self.server.answer_secret + json.dumps(answer).encode() + b"\n")
 
 
 def ask_peer(home: Path, command: str, **arguments: Any) -> dict[str, Any]:
     """Send a command to the peer of this home folder, and return its status. Raises NotRunning, or its SwarmError."""
     try:
-        with socket.socket(socket.AF_UNIX) as link, _short_path(home.expanduser()) as path:
-            link.settimeout(COMMAND_S)
-            link.connect(path)
-            link.sendall(json.dumps({"command": command, **arguments}).encode() + b"\n")
-            with link.makefile("rb") as lines:
-                answer: dict[str, Any] = json.loads(lines.readline())
-    except (FileNotFoundError, ConnectionError, ValueError):
+        exchange = _exchange_on_loopback if system.IS_WINDOWS else _exchange_on_unix_socket
+        request = json.dumps({"command": command, **arguments}).encode() + b"\n"
+        answer: dict[str, Any] = json.loads(exchange(home.expanduser(), request))
+    except (FileNotFoundError, ConnectionError, ValueError, struct.error):
         has_run = os.path.isdir(home.expanduser() / "runs")
         start = "resume it with swarm start" if has_run else "start a run first with swarm start MODEL DATA"
         do = f"{start}, or give another home folder: --home DIR"
@@ -123,6 +148,24 @@ def pause_peer(
         with contextlib.suppress(NotRunning):  # for a moment, while its process is replaced
             status = ask_peer(home, "status")
     return str(status["pause"])
+
+
+def _exchange_on_unix_socket(home: Path, request: bytes) -> bytes:
+    with socket.socket(socket.AF_UNIX) as link, _short_path(home) as path:
+        link.settimeout(COMMAND_S)
+        link.connect(path)
+        link.sendall(request)
+        with link.makefile("rb") as lines:
+            return lines.readline()
+
+
+def _exchange_on_loopback(home: Path, request: bytes) -> bytes:
+    port, request_secret, answer_secret = _ADDRESS.unpack(read_file(home / SOCKET_FILE))
+    with socket.create_connection((LOOPBACK, port), COMMAND_S) as link, link.makefile("rb") as lines:
+        link.sendall(request_secret + request)
+        if not secrets.compare_digest(lines.read(SECRET_BYTES), answer_secret):
+            raise ConnectionRefusedError("another program has the peer's port")
+        return lines.readline()
 
 
 @contextlib.contextmanager

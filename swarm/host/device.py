@@ -21,7 +21,13 @@ from swarm.errors import ConfigError, one_line
 from swarm.host.sensors import query_gpus
 
 CGROUPS = Path("/sys/fs/cgroup")
-OUT_OF_MEMORY_WORDS = ("out of memory", "_ALLOC_FAILED", "can't allocate memory", "Invalid buffer size")
+OUT_OF_MEMORY_WORDS = (
+    "DefaultCPUAllocator: not enough memory",
+    "out of memory",
+    "_ALLOC_FAILED",
+    "can't allocate memory",
+    "Invalid buffer size",
+)
 GPU_RESERVE = 0.05
 """share of a GPU's free memory that no plan uses, for the fragmentation of torch's allocator"""
 DRIVER_BYTES = 100_000_000

@@ -18,6 +18,9 @@ def restart_in_environment() -> None:
     was_restarted = os.environ.pop(_RESTARTED_VARIABLE, None)
     if not _is_own_program() or importlib.util.find_spec("hivemind") is not None:
         return
+    if sys.platform == "win32":  # it cannot replace a process
+        do = f"run {CHECKOUT / 'scripts' / 'install.ps1'}, and type `swarm peer` for `python -m swarm.peer`"
+        sys.exit(f"swarm is not installed for {sys.executable}\n  do:   {do}")
     candidates = [CHECKOUT / (os.environ.get("SWARM_VENV") or ".venv") / "bin" / "swarm"]
     if command := shutil.which("swarm"):
         candidates.append(Path(command).resolve())

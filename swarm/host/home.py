@@ -17,8 +17,6 @@ import json
 import os
 import re
 import secrets
-import stat
-import tempfile
 import threading
 from collections.abc import Iterable
 from pathlib import Path
@@ -27,11 +25,16 @@ from typing import Any
 from filelock import BaseFileLock, FileLock, Timeout
 
 from swarm.errors import DiskFull, HomeError
+from swarm.host import system
+from swarm.host.files import create_temporary, others_may_read, remove_file, replace_path, sync_folder
 from swarm.units import is_peer_name
 
 KEY_BYTES = 32
 RUNS_FOLDER = "runs"
 MAX_ADDRESSES = 200
+WINDOWS_PATH_CHARS = 259
+LONGEST_INNER_PATH = 180
+"""characters that the path of a file adds to that of its home folder"""
 _RUN_ID = re.compile(r"[a-z0-9][a-z0-9-]{0,39}-[0-9a-f]{12}")
 _FULL = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 
@@ -69,11 +72,13 @@ class Home:
             return cls(folder, lock=None)
         try:
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            _check_path_length(folder)
             lock = _take_lock(folder)
         except OSError as error:
             raise _explained(error, f"cannot use the home folder {folder}") from None
         for leftover in folder.glob(".*.tmp"):  # left by a peer that was killed while it wrote
-            leftover.unlink(missing_ok=True)
+            with contextlib.suppress(PermissionError):
+                leftover.unlink(missing_ok=True)
         return cls(folder, lock=lock)
 
     def close(self) -> None:
@@ -98,7 +103,7 @@ class Home:
                 # the lock prevents concurrent creation; after a crash the key is complete or absent
                 atomic_write(path, secrets.token_bytes(KEY_BYTES))
             key = path.read_bytes()
-            if stat.S_IMODE(path.stat().st_mode) & 0o077:
+            if others_may_read(path):
                 self.notes.append(f"{path} could be read by other users; its permissions are now restricted")
                 path.chmod(0o600)
         except OSError as error:
@@ -223,31 +228,35 @@ def atomic_write(path: Path, content: bytes | Iterable[bytes | memoryview], *, m
     Large `content` can come in parts. Raises HomeError; the old file is then unchanged, and no other one is left."""
     temporary = None
     try:
-        descriptor, name = tempfile.mkstemp(prefix=f".{path.name}.", suffix=".tmp", dir=path.parent)  # O_EXCL, 0600
-        temporary = Path(name)
+        descriptor, temporary = create_temporary(path.parent, prefix=f".{path.name}.", mode=mode)
         with os.fdopen(descriptor, "wb") as file:
-            with contextlib.suppress(OSError):  # some file systems have no modes
-                os.fchmod(descriptor, mode)
             file.writelines([content] if isinstance(content, bytes) else content)
             file.flush()
             os.fsync(file.fileno())
-        os.replace(temporary, path)
+        replace_path(temporary, path)
         temporary = None
         sync_folder(path.parent)
     except OSError as error:
         raise _explained(error, f"cannot write {path}") from None
     finally:
         if temporary is not None:
-            temporary.unlink(missing_ok=True)
+            with contextlib.suppress(PermissionError):  # the next start deletes it
+                remove_file(temporary)
 
 
-def sync_folder(folder: Path) -> None:
-    """Write a folder's entries to the disk. A rename survives a loss of power only after that."""
-    descriptor = os.open(folder, os.O_RDONLY)
+def _check_path_length(folder: Path) -> None:
+    """Windows allows paths of 259 characters, unless long ones were turned on. That would show only during a run."""
+    if not system.IS_WINDOWS or len(str(folder)) + LONGEST_INNER_PATH <= WINDOWS_PATH_CHARS:
+        return
+    probe = folder / ".".ljust(LONGEST_INNER_PATH - 5, "x")
     try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+        probe.with_suffix(".tmp").touch()  # deleted as a leftover
+    except FileNotFoundError:
+        raise HomeError(
+            f"the path of the home folder {folder} is too long",
+            why=f"Windows allows {WINDOWS_PATH_CHARS} characters, and swarm needs {LONGEST_INNER_PATH} for its files",
+            do="choose a shorter one with --home DIR, or turn on long paths in Windows' settings",
+        ) from None
 
 
 def _check_run_id(run_id: str) -> None:
@@ -263,12 +272,14 @@ def _is_address(maddr: object) -> bool:
 def _take_lock(folder: Path) -> BaseFileLock:
     """Uses a lock instead of a pid file, because the system releases a lock even if the peer crashes. All releases
     take `flock` on this file, so they also exclude each other."""
-    file = folder / "lock"
-    lock = FileLock(file, blocking=False, thread_local=False, fallback_to_soft=False)
+    pid_file = folder / ("lock.pid" if system.IS_WINDOWS else "lock")  # Windows lets nobody read a locked file
+    lock = FileLock(folder / "lock", blocking=False, thread_local=False, fallback_to_soft=False)
     try:
         lock.acquire()
     except Timeout:
-        holder = re.sub("[^0-9]", "", file.read_text("ascii", errors="replace")[:20])
+        holder = ""
+        with contextlib.suppress(OSError):
+            holder = re.sub("[^0-9]", "", pid_file.read_text("ascii", errors="replace")[:20])
         raise HomeInUse(
             f"two peers with the same home and identity: {folder} is in use",
             why=f"another peer runs there{f' (process {holder})' if holder else ''}; "
@@ -276,13 +287,16 @@ def _take_lock(folder: Path) -> BaseFileLock:
             do="stop it with swarm stop, or give this one a folder of its own: --home DIR",
         ) from None
     with contextlib.suppress(OSError):  # the pid is used only in the message above
-        file.write_text(str(os.getpid()))
+        pid_file.write_text(str(os.getpid()))
     return lock
 
 
 def _explained(error: OSError, what: str) -> HomeError:
     if error.errno in _FULL:
         return DiskFull(f"{what}: the disk is full", why=str(error.strerror), do="free space, then start again")
+    if system.IS_WINDOWS and error.errno == errno.EACCES:
+        why = "another program has the file open, or its permissions forbid it"
+        return HomeError(what, why=why, do="close that program, or choose another folder: --home DIR")
     if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
         why, do = "permission denied", "change its permissions, or choose another folder: --home DIR"
         return HomeError(what, why=f"{error.strerror}: {why}", do=do)

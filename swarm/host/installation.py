@@ -8,20 +8,29 @@ import importlib.metadata
 import importlib.util
 import json
 import re
-import shlex
 import shutil
 import subprocess
 import sys
 import tarfile
 from pathlib import Path
 from typing import Any
-from urllib.parse import unquote, urlsplit
+from urllib.parse import urlsplit
 
 from swarm.errors import ConfigError
 from swarm.host.environment import CHECKOUT
+from swarm.host.program import installed_script
+from swarm.host.system import shell_command
 
 ARCHIVE = "my-swarm.tar.gz"
-_PROJECT_FILES = ("scripts/install", "constraints.txt", "setup.cfg", "pyproject.toml", "README.md", "LICENSE")
+_PROJECT_FILES = (
+    "scripts/install",
+    "scripts/install.ps1",
+    "constraints.txt",
+    "setup.cfg",
+    "pyproject.toml",
+    "README.md",
+    "LICENSE",
+)
 """what an installable copy needs beside the package; a wheel has them as data_files (setup.cfg)"""
 
 
@@ -39,20 +48,20 @@ def require(package: str, purpose: str, *, distribution: str = "") -> None:
 def install_command(package: str) -> str:
     """The command that adds a package to this installation. Environments made by uv or pipx may have no pip."""
     if (Path(sys.prefix) / "pipx_metadata.json").is_file():
-        return shlex.join(["pipx", "inject", Path(sys.prefix).name, package])
+        return shell_command(["pipx", "inject", Path(sys.prefix).name, package])
     # not importlib.util.find_spec: setuptools takes that for an import of pip, and then fails to import itself
     if importlib.machinery.PathFinder.find_spec("pip") is None:
-        return shlex.join(["uv", "pip", "install", "--python", sys.executable, package])
+        return shell_command(["uv", "pip", "install", "--python", sys.executable, package])
     command = [sys.executable, "-m", "pip", "install", package]
     if (constraints := Path(sys.prefix) / "swarm-constraints.txt").is_file():  # left by scripts/install
         command += ["-c", str(constraints)]
-    return shlex.join(command)
+    return shell_command(command)
 
 
 def hf_command() -> str:
     """How the user starts the hub's command, which is installed with swarm but is often not on the PATH."""
-    script = Path(sys.executable).with_name("hf")
-    return "hf" if shutil.which("hf") or not script.is_file() else shlex.quote(str(script))
+    script = installed_script("hf")
+    return "hf" if shutil.which("hf") or not script.is_file() else shell_command([str(script)])
 
 
 def as_invitation(join: str) -> str:
@@ -68,6 +77,12 @@ def install_and_join(join: str, run: object = None) -> str:
     command = as_invitation(join).replace("swarm join", "scripts/install join", 1)
     url = public_url()
     return f"git clone {url} my-swarm; my-swarm/{command}" if url else command
+
+
+def install_on_windows(url: str) -> str:
+    """The PowerShell line that installs this program from `url`, or else from the archive in the current folder."""
+    fetch = f"git clone {url} my-swarm" if url else f"tar xf {ARCHIVE}"
+    return f"{fetch}; powershell -ep Bypass my-swarm/scripts/install.ps1"
 
 
 def public_url() -> str:
@@ -88,7 +103,7 @@ def installable_copy(folder: Path) -> Path | None:
     files = {name: project / name for name in _PROJECT_FILES}
     for file in [*CHECKOUT.glob("swarm/**/*"), *project.glob("peers/**/*.yaml")]:
         if file.is_file() and file.suffix != ".pyc":
-            files[str(file.relative_to(CHECKOUT)).replace("swarm/presets/", "peers/")] = file
+            files[file.relative_to(CHECKOUT).as_posix().replace("swarm/presets/", "peers/")] = file
     with contextlib.suppress(OSError), tarfile.open(folder / ARCHIVE, "w:gz", compresslevel=1, dereference=True) as tar:
         for name, file in sorted(files.items()):
             entry = tar.gettarinfo(file, f"my-swarm/{name}")
@@ -115,8 +130,10 @@ def _origin() -> str:
 
 def _source() -> Path:
     """The checkout that runs, or else the local folder or wheel that was installed."""
+    from urllib.request import url2pathname  # slow for --help
+
     url = urlsplit(_direct_url().get("url", ""))
-    return Path(unquote(url.path)) if url.scheme == "file" and not (CHECKOUT / "setup.cfg").exists() else CHECKOUT
+    return Path(url2pathname(url.path)) if url.scheme == "file" and not (CHECKOUT / "setup.cfg").exists() else CHECKOUT
 
 
 def _direct_url() -> dict[str, Any]:

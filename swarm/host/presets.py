@@ -40,7 +40,7 @@ def preset_path(relative: str, *, package: Path = _PACKAGE) -> Path:
     for folder in folders:
         if (path := folder / relative).is_file() and path.resolve().is_relative_to(folder.resolve()):
             return path
-    known = sorted({str(file.relative_to(folder)) for folder in folders for file in folder.rglob("*.yaml")})
+    known = sorted({file.relative_to(folder).as_posix() for folder in folders for file in folder.rglob("*.yaml")})
     raise ConfigError(
         f"there is no preset config {relative}",
         why=f"there are: {', '.join(known)}" if known else "this installation has none",

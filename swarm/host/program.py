@@ -5,13 +5,13 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import filecmp
 import gc
 import importlib
 import io
 import logging
 import os
 import re
-import shlex
 import shutil
 import signal
 import sys
@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any, NoReturn, TextIO
 
 from swarm.errors import SwarmError, did_you_mean
+from swarm.host import system
 from swarm.host.huge_pages import use_huge_pages
 from swarm.host.pasted import plain_addresses, plain_arguments
 
@@ -123,12 +124,22 @@ def command_name(command: str) -> str:
 def start_words(command: str) -> str:
     """How the user starts a command of this installation: `swarm peer` if that is on the PATH, otherwise with its
     path, as in a virtual environment that is not active."""
-    python, found = Path(sys.executable), shutil.which("swarm")
-    if found is not None and Path(found).resolve().parent == python.parent.resolve():
+    script = installed_script("swarm")
+    if (found := shutil.which("swarm")) is not None and _is_same_script(Path(found), script):
         return f"swarm {command}"
-    if (script := python.with_name("swarm")).is_file():
-        return f"{shlex.quote(str(script))} {command}"
-    return f"{shlex.quote(str(python))} -m swarm {command}"
+    words = [str(script)] if script.is_file() else [sys.executable, "-m", "swarm"]
+    return f"{system.shell_command(words)} {command}"
+
+
+def installed_script(name: str) -> Path:
+    """Where this installation has a package's command, if it has it."""
+    return Path(sys.executable).with_name(f"{name}.exe" if system.IS_WINDOWS else name)
+
+
+def _is_same_script(found: Path, script: Path) -> bool:
+    if system.IS_WINDOWS and script.is_file():  # uv and pipx put a copy on the PATH there, and not a link
+        return filecmp.cmp(found, script, shallow=False)
+    return found.resolve().parent == script.parent.resolve()
 
 
 def runnable(message: str) -> str:

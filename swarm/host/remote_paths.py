@@ -6,15 +6,14 @@ looking at a share logs in to its server. A user's own files on Linux and macOS 
 
 from __future__ import annotations
 
-import os
 import posixpath
 import re
 from pathlib import Path, PurePosixPath, PureWindowsPath
 
 from swarm.errors import ConfigError
+from swarm.host.system import IS_WINDOWS
 from swarm.units import printable
 
-IS_WINDOWS = os.name == "nt"
 _DEVICE = re.compile(r"(con|conin\$|conout\$|prn|aux|nul|(com|lpt)[0-9\xb9\xb2\xb3]) *(\.|$)", re.IGNORECASE)
 _SHARE = re.compile(r"[/\\]([/\\]|\?\?)")
 """also matches the prefixes of device paths"""

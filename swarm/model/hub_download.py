@@ -12,7 +12,7 @@ import hashlib
 import re
 import shutil
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
@@ -21,10 +21,12 @@ import httpx2
 import huggingface_hub.utils
 from filelock import FileLock
 from huggingface_hub import constants, get_hf_file_metadata, hf_hub_url, try_to_load_from_cache
-from huggingface_hub.file_download import repo_folder_name
+from huggingface_hub.file_download import are_symlinks_supported, repo_folder_name
 
 from swarm.errors import DiskFull, NetworkError, one_line
+from swarm.host import system
 from swarm.host.download_progress import download_progress
+from swarm.host.files import replace_path
 from swarm.host.hub_answer import HubAnswer, find_hub_answer
 from swarm.host.hub_client import HUB_TIMEOUT_S, hub_state, install_hub_client
 from swarm.host.program import print_stderr
@@ -74,7 +76,7 @@ class Download:
             if self.received_bytes() != self.end - self.start or (self.sha256 and self.sha256 != _sha256(self.partial)):
                 self.partial.unlink()
                 raise NetworkError(f"the download of {self.url} is damaged", do="run the command again to repeat it")
-            self.partial.replace(self.path)
+            replace_path(self.partial, self.path)
 
 
 def download_all(what: str, downloads: Sequence[Download]) -> None:
@@ -105,6 +107,7 @@ def prefetch_files(source: str, names: Iterable[str], *, revision: str | None) -
     describe are left to that function, which explains the reason. Raises SwarmError."""
     cache, repository = Path(constants.HF_HUB_CACHE), repo_folder_name(repo_id=source, repo_type="model")
     downloads = []
+    places = {}
     for name in names:
         if try_to_load_from_cache(source, name, revision=revision) is not None:
             continue
@@ -122,7 +125,19 @@ def prefetch_files(source: str, names: Iterable[str], *, revision: str | None) -
             blob = cache / repository / "blobs" / found.etag
             lock = cache / ".locks" / repository / f"{found.etag}.lock"
             downloads.append(Download(url, 0, found.size, blob, lock, sha256=found.etag if is_hash else None))
+            if re.fullmatch("[0-9a-f]{40}", found.commit_hash or ""):
+                places[blob] = cache / repository / "snapshots" / str(found.commit_hash) / name
     download_all(source, downloads)
+    if places and system.IS_WINDOWS and not are_symlinks_supported(cache):
+        _move_into_snapshot(places)
+
+
+def _move_into_snapshot(places: Mapping[Path, Path]) -> None:
+    """Most users of Windows may not make links. `hf_hub_download` would then copy each file, and keep both."""
+    for blob, place in places.items():
+        with contextlib.suppress(OSError):  # it can still be copied
+            place.parent.mkdir(parents=True, exist_ok=True)
+            replace_path(blob, place)
 
 
 def with_retries(request: Callable[[], T]) -> T:

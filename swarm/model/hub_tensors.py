@@ -19,6 +19,7 @@ from huggingface_hub import cached_assets_path, hf_hub_download, hf_hub_url, try
 from safetensors import safe_open
 from safetensors.torch import load
 
+from swarm.host.files import replace_path
 from swarm.model.hub_download import Download, download_all, request_range, stream_range, with_retries
 from swarm.units import format_layers
 
@@ -107,7 +108,7 @@ def open_large(source: str, name: str, *, revision: str | None = None) -> HubFil
                 return None
             fresh = folder / f"{HEADER}.{os.getpid()}"
             fresh.write_text(json.dumps(_read_header(url)), encoding="utf-8")
-            fresh.replace(folder / HEADER)
+            replace_path(fresh, folder / HEADER)
         return HubFile(url, folder, json.loads((folder / HEADER).read_text(encoding="utf-8")))
     except (OSError, ValueError):
         return None

@@ -21,6 +21,7 @@ from typing import Any, Protocol, TypeVar
 
 from swarm.config import RunConfig
 from swarm.errors import NetworkError, PeerGone
+from swarm.host.processes import interruptible_result
 from swarm.network.access.membership import NOT_ADMITTED, AccessMemory, Membership
 from swarm.network.discovery import join
 from swarm.network.discovery.dht import Dht
@@ -111,7 +112,7 @@ class Network:
         """Run a coroutine on the network's thread and wait for its result. Not to be called from that thread."""
         future = self.submit(coroutine)
         try:
-            return future.result(timeout_s)
+            return interruptible_result(future, timeout_s)
         except BaseException:
             future.cancel()
             raise

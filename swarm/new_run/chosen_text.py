@@ -3,6 +3,7 @@ library, so that a wrong path is reported immediately."""
 
 from __future__ import annotations
 
+import os
 import re
 from dataclasses import dataclass
 from pathlib import Path
@@ -106,6 +107,8 @@ def run_name(text: str) -> str:
 
 
 def with_tilde(path: str) -> str:
-    """Abbreviate the user's folder as ~, because peers that join a run see the paths in its config."""
-    home = str(Path.home())
+    """Abbreviate the user's folder as ~, because peers that join a run see the paths in its config. They
+    recognize a path by its forward slashes."""
+    home = Path.home().as_posix()
+    path = path.replace(os.sep, "/")
     return f"~{path[len(home) :]}" if home != "/" and path.startswith(f"{home}/") else path

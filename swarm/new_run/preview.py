@@ -112,7 +112,7 @@ def _text(run: RunConfig, files: LocalFiles, config: PeerConfig) -> Generator[st
                 "held out", f"{'at least ' if source.hub else ''}{count:,} more in {names}, for validation"
             )
     unreadable = _read_all(run, files, warnings.append)
-    with tempfile.TemporaryDirectory() as cache:
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as cache:  # Windows keeps open files
         stream = open_text(
             run,
             reader="preview",

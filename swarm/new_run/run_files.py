@@ -211,7 +211,8 @@ def is_private(run: RunConfig) -> bool:
 
 def _normalised(name: str) -> str:
     """Normalise a path so that it does not depend on the working directory. A hub id is unchanged."""
-    return with_tilde(os.path.normpath(os.path.expanduser(name))) if name.startswith(("/", "~")) else name
+    is_absolute = name.startswith(("/", "~")) or os.path.isabs(name)
+    return with_tilde(os.path.normpath(os.path.expanduser(name))) if is_absolute else name
 
 
 def _settings(run: RunConfig) -> tuple[object, ...]:

@@ -16,7 +16,7 @@ from swarm.config.loop import HOW_TO_JOIN_LOOP
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.gated_models import access_note
 from swarm.host.home import Home
-from swarm.host.installation import ARCHIVE, install_and_join, installable_copy, public_url
+from swarm.host.installation import ARCHIVE, install_and_join, install_on_windows, installable_copy, public_url
 from swarm.host.store.run_store import RunStore
 from swarm.network.access.invitation_word import invitation_in, shortened
 from swarm.network.nat.relay_choice import relay_notice
@@ -69,7 +69,7 @@ def friend_message(
     """`line`: the join command, with these addresses. `folder`: the home folder, which by default also gets the file
     to attach. `run`: None for a group."""
     request = _request(folder, run)
-    opening = _wrapped(f"{request} Run this in a terminal (Linux, macOS or WSL2):")
+    opening = _wrapped(f"{request} Run this in a terminal:")
     details: list[str] = []
     join = line
     if run is not None and run.loop is not None:
@@ -88,9 +88,7 @@ def friend_message(
 def preparation_message(model: str, attachment_folder: Path) -> FriendMessage:
     """Asks a friend to install swarm and download a model of the hub, before its run starts."""
     line = f"swarm join --prepare {model}"
-    opening = _wrapped(
-        f"I will soon invite you to train {model}. To be ready, run this in a terminal (Linux, macOS or WSL2):"
-    )
+    opening = _wrapped(f"I will soon invite you to train {model}. To be ready, run this in a terminal:")
     steps, attachment = _install_steps(line, attachment_folder)
     return FriendMessage(opening, line, steps, _attachment_notes(attachment), attachment)
 
@@ -128,12 +126,21 @@ def _install_steps(join: str, folder: Path, run: RunConfig | None = None) -> tup
     opening = f"You need swarm {release} or newer. To install or update it"
     if not join:
         opening = f"Your script's environment needs swarm {release} or newer. To install or update it"
-    if url := public_url():
-        return [f"{opening}:", install_and_join(join) if join else f"pip install git+{url}"], None
+    url = public_url()
+    on_windows = [
+        "On Windows, run this in PowerShell, and then the first command in a new window:",
+        install_on_windows(url),
+    ]
+    if url and join:
+        return [f"{opening}:", install_and_join(join), *on_windows], None
+    if url:
+        return [f"{opening}:", f"pip install git+{url}"], None
     if (file := installable_copy(folder)) is None:
         return [_wrapped(f"{opening},") + "\nask me for the package that I installed."], None
-    command = f"tar xf {ARCHIVE}; my-swarm/{install_and_join(join)}" if join else f"pip install ./{ARCHIVE}"
-    return [_wrapped(f"{opening}, run this in the folder of the attached file:"), command], file
+    opening = _wrapped(f"{opening}, run this in the folder of the attached file:")
+    if join:
+        return [opening, f"tar xf {ARCHIVE}; my-swarm/{install_and_join(join)}", *on_windows], file
+    return [opening, f"pip install ./{ARCHIVE}"], file
 
 
 def _wrapped(text: str) -> str:

@@ -22,6 +22,7 @@ from swarm.config import PeerConfig
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.control_socket import ask_peer
 from swarm.host.sensors import query_gpus
+from swarm.host.system import refuse_on_windows
 from swarm.peer.peer_options import peer_command, without_settings
 from swarm.peer.peer_signals import finish_with_parent, on_stop_signals
 from swarm.peer.restart import resume_config
@@ -32,6 +33,8 @@ UNLIMITED_BYTES = 10**13
 
 def gpu_devices() -> list[str]:
     """The names of the visible NVIDIA GPUs. Raises ConfigError if there is none."""
+    instead = "start one peer for each GPU, with --device cuda:N and its own --home"
+    refuse_on_windows("--device all", why="it passes signals on to its peers", instead=instead)
     count, visible = len(query_gpus("index")), _visible_gpus()
     if visible is not None:
         count = min(count, len(visible))

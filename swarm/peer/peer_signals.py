@@ -7,19 +7,17 @@ import ctypes
 import faulthandler
 import os
 import signal
-import threading
 import time
 from collections.abc import Callable, Iterator
 from types import FrameType
 
+from swarm.host.processes import HANG_UP, STACK_SIGNALS, STOPS, terminate_main_thread, unblock_stops
 from swarm.network.transport.watchdog import PR_SET_PDEATHSIG
-
-STOPS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 def on_stop_signals(handler: Callable[[int, FrameType | None], object]) -> None:
     for number in STOPS:
-        if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # ignored: started with nohup
+        if number != HANG_UP or signal.getsignal(number) != signal.SIG_IGN:  # ignored: started with nohup
             signal.signal(number, handler)
 
 
@@ -63,17 +61,17 @@ class Stop:
     def ask(self) -> None:
         """Request a stop as the first signal does. Can be called from any thread."""
         if not self.asked:
-            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
+            terminate_main_thread()
 
     def install(self) -> None:
         on_stop_signals(self._on_signal)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, STOPS)  # they are blocked while a peer goes into a pause
-        if hasattr(faulthandler, "register"):  # not on Windows
-            faulthandler.register(signal.SIGUSR1, file=2)  # works even when Python hangs
+        unblock_stops()  # they are blocked while a peer goes into a pause
+        for number in STACK_SIGNALS:
+            faulthandler.register(number, file=2)  # works even when Python hangs
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         now = time.monotonic()
-        if self.asked and (number == signal.SIGHUP or now - self._asked_at < self._echo_s):
+        if self.asked and (number == HANG_UP or now - self._asked_at < self._echo_s):
             return  # a closed terminal and its shell both send SIGHUP
         if self.asked:
             os._exit(130)  # the watchdog ends p2pd and removes its sockets

@@ -21,9 +21,11 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from swarm.config import PeerConfig
 from swarm.errors import SwarmError
 from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Failed, Left, Warning
+from swarm.host import system
 from swarm.host.download_progress import redirect_download_progress
 from swarm.host.first_command import record_first_command
 from swarm.host.home import Home
+from swarm.host.processes import STOPS
 from swarm.host.program import print_error, quiet_libraries
 from swarm.host.saved_run import saved_run
 from swarm.host.store.run_store import RunStore
@@ -32,12 +34,12 @@ from swarm.new_run.early_checks import check_early
 from swarm.new_run.from_model import write_run_file
 from swarm.new_run.moved_text import run_of_moved_text
 from swarm.participant.result.ending import Action, EndingDriver
-from swarm.peer import every_gpu, peer_options, restart
+from swarm.peer import child_peer, every_gpu, peer_options, restart
 from swarm.peer.joining import join_swarm, watch_first_contact
 from swarm.peer.kept_invitation import with_kept_invitation
 from swarm.peer.mdns_choice import with_mdns_choice
 from swarm.peer.pause_notice import PauseNotice
-from swarm.peer.peer_signals import STOPS, Interrupted, Stop
+from swarm.peer.peer_signals import Interrupted, Stop
 from swarm.peer.process_shell import open_log_and_socket
 from swarm.peer.rendezvous import is_rendezvous_without_run, serve_as_rendezvous
 from swarm.peer.restart import FOLLOWING_VARIABLE, PAUSED, STOPPED_BY_USER, load_libraries
@@ -69,6 +71,10 @@ TRACKER_CLOSE_S = 60.0
 
 def launch(config: PeerConfig) -> int:
     """What `swarm start`, `join` and `peer` do with their options. Returns the exit code. Raises SwarmError."""
+    if ready_file := os.environ.pop(child_peer.READY_VARIABLE, ""):  # the parent has done the checks
+        quiet_libraries(config.verbose)
+        _end_with_parents()
+        return run_and_report(config, Path(ready_file).touch)
     if run_id := run_of_moved_text(config):
         print(f"note: there is no {config.data}; {run_id} resumes with its own copy of the text", file=sys.stderr)
         config = dataclasses.replace(restart.resume_config(config), run_id=run_id)
@@ -76,16 +82,22 @@ def launch(config: PeerConfig) -> int:
         print(warning, file=sys.stderr, flush=True)
     check_trackers(config.report_to)
     quiet_libraries(config.verbose)
-    if (parent := os.environ.get(restart.PARENT_VARIABLE, "")).isdecimal():
-        restart.end_with(int(parent))
+    _end_with_parents()
     if config.check:
         return show_preview(dataclasses.replace(config, device="cuda") if config.device == "all" else config)
     if config.device == "all":
         return every_gpu.run_on_each(config, every_gpu.gpu_devices())
+    if system.IS_WINDOWS:
+        return child_peer.run_as_child(config)
     if config.restart:
         return restart.supervise(config, run_and_report)
     code = run_and_report(config)
     return _replace_process(config) if code == PAUSED else code
+
+
+def _end_with_parents() -> None:
+    for parent in filter(str.isdecimal, os.environ.get(restart.PARENT_VARIABLE, "").split()):
+        restart.end_with(int(parent))
 
 
 def _replace_process(config: PeerConfig) -> NoReturn:

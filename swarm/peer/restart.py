@@ -20,8 +20,9 @@ from types import FrameType
 
 from swarm.config import PeerConfig
 from swarm.errors import ConfigError, NotAdmitted
-from swarm.host.program import import_quickly
-from swarm.peer.peer_signals import STOPS, on_stop_signals
+from swarm.host.processes import STACK_SIGNALS, STOPS, parent_check, terminate_main_thread
+from swarm.host.program import import_quickly, print_stderr
+from swarm.peer.peer_signals import on_stop_signals
 
 PRELOADED_MODULES = ("swarm.participant.participant", "swarm.evaluation.online.validator")
 """the modules that a peer needs; they import torch, transformers and hivemind"""
@@ -30,7 +31,7 @@ PAUSED = 75
 DONE, USAGE, STOPPED_NOW = 0, 2, 130
 FINAL_CODES = DONE, USAGE, STOPPED_NOW, NotAdmitted.exit_code
 """exit codes after which a peer is not started again"""
-FORWARDED = (*STOPS, signal.SIGUSR1)
+FORWARDED = (*STOPS, *STACK_SIGNALS)
 """signals that this process passes on to the peer"""
 PAUSE_S, MAX_PAUSE_S = 0.1, 60.0
 """first and longest delay before a restart; it doubles with each consecutive early exit"""
@@ -40,7 +41,7 @@ SUPERVISOR_POLL_S = 1.0
 """interval at which signals are polled, and at which the peer checks that its supervisor is alive"""
 
 PARENT_VARIABLE = "SWARM_PARENT_PID"
-"""set by the Python API, so that the peer finishes when the user's program is killed"""
+"""ids of processes with which the peer finishes, such as that of a user's program that calls the Python API"""
 FOLLOWING_VARIABLE, STOPPED_BY_USER = "SWARM_FOLLOWING", 76
 """With this variable, which `swarm follow` sets, a peer that was told to stop has this exit code instead of 0"""
 
@@ -82,11 +83,7 @@ def supervise(config: PeerConfig, live: PeerMain) -> int:
         pause_s = restart_delay_s(code, was_ready=ready[0] == 1, early=early) if again else None
         if pause_s is None:
             return code if code >= 0 else 128 - code  # the convention of shells
-        print(
-            f"the peer has ended ({describe_exit(code)}); it is started again in {pause_s:.1f} s",
-            file=sys.stderr,
-            flush=True,
-        )
+        announce_restart(code, pause_s)
         over = time.monotonic() + pause_s
         if sys.platform == "linux":  # on macOS a fork hangs once torch is loaded
             load_libraries()
@@ -108,6 +105,10 @@ def restart_delay_s(code: int, *, was_ready: bool, early: int) -> float | None:
     if not was_ready or code in FINAL_CODES:
         return None
     return min(MAX_PAUSE_S, PAUSE_S * 2.0 ** max(0, early - 1))
+
+
+def announce_restart(code: int, delay_s: float) -> None:
+    print_stderr(f"the peer has ended ({describe_exit(code)}); it is started again in {delay_s:.1f} s")
 
 
 def describe_exit(code: int) -> str:
@@ -150,10 +151,11 @@ def _fork(config: PeerConfig, live: PeerMain, ready: mmap.mmap) -> int:
 
 def end_with(parent: int) -> None:
     """Finish as after Ctrl+C when the process `parent`, which started this one, has ended."""
+    is_running = parent_check(parent)
 
     def watch() -> None:
-        while os.getppid() == parent:
+        while is_running():
             time.sleep(SUPERVISOR_POLL_S)
-        os.kill(os.getpid(), signal.SIGTERM)
+        terminate_main_thread()
 
     threading.Thread(target=watch, name="parent", daemon=True).start()

@@ -18,6 +18,7 @@ from typing import Any
 
 from swarm.errors import HomeError
 from swarm.events import Complete, Event, Progress
+from swarm.host.files import open_private, read_at
 from swarm.host.home import atomic_write
 from swarm.host.store.run_store import RunStore
 
@@ -55,7 +56,7 @@ class Journal:
             self._stop(error)
 
     def _open(self) -> int:
-        return os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+        return open_private(self.path, os.O_RDWR | os.O_CREAT | os.O_APPEND)
 
     def _shrink(self) -> None:
         """Halve the file. The newest quarter of its limit stays complete."""
@@ -71,8 +72,8 @@ class Journal:
                 piece = file.read(min(4 * quarter, older_bytes - file.tell()))
                 piece += b"" if piece.endswith(b"\n") else file.readline()
                 older = thinned_lines([*older, *piece.splitlines(keepends=True)], quarter)
+        self.close()  # Windows cannot replace an open file
         atomic_write(self.path, [*older, newest])
-        self.close()
         self._descriptor = self._open()
 
     def close(self) -> None:
@@ -89,7 +90,7 @@ class Journal:
     def _end_half_a_line(descriptor: int) -> None:
         """Start a new line if a full disk or a power failure has left a partial one."""
         size = os.fstat(descriptor).st_size
-        if size and os.pread(descriptor, 1, size - 1) != b"\n":
+        if size and read_at(descriptor, 1, size - 1) != b"\n":
             os.write(descriptor, b"\n")
 
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import os
 import time
 from logging.handlers import RotatingFileHandler
 from pathlib import Path
 from typing import Any, TextIO, cast
 
 from swarm.events import Event
+from swarm.host.files import open_private
 from swarm.ui.console import PlainView
 
 LOG_FILE = "peer.log"
@@ -45,4 +45,4 @@ class LogFile(RotatingFileHandler):
 
     def _open(self) -> Any:
         """Only the user can read the file, since it contains the page's secret link."""
-        return open(self.baseFilename, "a", encoding="utf-8", opener=lambda path, flags: os.open(path, flags, 0o600))
+        return open(self.baseFilename, "a", encoding="utf-8", opener=open_private)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import subprocess
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -18,6 +17,7 @@ from swarm.host.home import Home
 from swarm.participant.participant import Participant
 from swarm.peer.local_swarm import ALL_FILES, LocalPeer, LocalSwarm
 from swarm.testing.forked import Forked, peer
+from tests.waiting import wait_until as wait_until
 
 TEXT = "The quick brown fox jumps over the lazy dog, and the dog does not mind at all. "
 
@@ -64,13 +64,6 @@ def write_run(folder: Path, **changes: object) -> Path:
     file = folder / "run.yaml"
     file.write_text(yaml.safe_dump({key: value for key, value in document.items() if value is not None}))
     return file
-
-
-def wait_until(condition: Callable[[], bool], *, timeout_s: float, what: str) -> None:
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < deadline, f"waited {timeout_s:.0f} s in vain for {what}"
-        time.sleep(0.05)
 
 
 def own_ports() -> int:

@@ -17,6 +17,7 @@ from torch import nn
 from swarm.api.loop.shared_tensors import SharedTensors
 from swarm.errors import ConfigError, HomeError, NetworkError, StateError
 from swarm.events import Bus, Warning
+from swarm.host.files import TENSOR_BACKEND
 from swarm.host.home import atomic_write
 from swarm.host.store.run_store import RunStore
 from swarm.network.network import Network
@@ -81,7 +82,7 @@ class LocalParameters:
     @contextlib.contextmanager
     def _open(self) -> Iterator[Any]:
         try:
-            with safetensors.safe_open(self.file, framework="pt") as file:
+            with safetensors.safe_open(self.file, framework="pt", backend=TENSOR_BACKEND) as file:
                 yield file
         except FileNotFoundError:
             raise

@@ -5,6 +5,7 @@ A file's name is a hash of its inputs. A stale file is removed when its replacem
 from __future__ import annotations
 
 import contextlib
+import filecmp
 import hashlib
 import json
 import os
@@ -17,6 +18,7 @@ from pathlib import Path
 from typing import IO, TypeVar
 
 from swarm.errors import DiskFull
+from swarm.host.files import BINARY, read_at, replace_path
 
 CACHE_VERSION = 2
 """Version of the file format and of the way long texts are split."""
@@ -47,10 +49,12 @@ class TextCache:
             self._folder.mkdir(parents=True, exist_ok=True)
             for old in self._folder.glob(f"{self._name}-*"):  # out of date, or left by a peer that was killed
                 if old.name.endswith((ending, _PARTIAL)) and not old.name.endswith(mine):
-                    old.unlink(missing_ok=True)
+                    with contextlib.suppress(PermissionError):  # Windows keeps a file that is being read
+                        old.unlink(missing_ok=True)
             with partial.open("wb") as file:
                 yield file
-            partial.rename(path)
+            if not (path.exists() and filecmp.cmp(partial, path, shallow=False)):
+                replace_path(partial, path)
         except OSError as error:
             raise DiskFull(
                 f"the text of this run cannot be prepared in {self._folder}",
@@ -90,12 +94,12 @@ class CachedFile:
     It is not memory-mapped, since every page that was read would count towards the peer's memory."""
 
     def __init__(self, path: Path) -> None:
-        self._number = os.open(path, os.O_RDONLY)
+        self._number = os.open(path, os.O_RDONLY | BINARY)
         weakref.finalize(self, os.close, self._number)
         self.size = os.fstat(self._number).st_size
 
     def read(self, start: int, end: int) -> bytes:
-        return os.pread(self._number, end - start, start)
+        return read_at(self._number, end - start, start)
 
 
 def stamp_of(path: Path) -> str:

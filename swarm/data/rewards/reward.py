@@ -25,6 +25,7 @@ from swarm.config.data import BUILTIN_REWARDS, REWARD_CHOICES, REWARD_FILE
 from swarm.data.rewards.answer_rules import ANY_SCRIPT, ENGLISH
 from swarm.data.rewards.answers import reference_problem
 from swarm.errors import ConfigError, SwarmError
+from swarm.host.processes import OWN_GROUP
 
 REWARD_TIMEOUT_S = 120.0
 """Timeout for loading the reward file, and for scoring the answers of one step"""
@@ -130,6 +131,7 @@ class Reward:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 start_new_session=True,  # Ctrl+C is for the peer, which finishes its round
+                creationflags=OWN_GROUP,
             )
         name, path, code = self.source.function, self.source.path, self.source.code.decode("latin-1")
         try:

@@ -14,7 +14,6 @@ import contextlib
 import hashlib
 import json
 import os
-import tempfile
 import threading
 import zlib
 from collections.abc import Iterable, Sequence
@@ -24,6 +23,7 @@ from swarm.data.base.sample import Sample
 from swarm.data.shared.additions import TextAdditions
 from swarm.data.shared.manifest import TextChunk, TextManifest, parse_list
 from swarm.errors import BadMessage, ConfigError, DiskFull
+from swarm.host.files import create_temporary, replace_path
 
 MANIFEST_FILE, CHUNK_ENDING, ADDED_ENDING = "manifest.json", ".chunk", ".added"
 COMPRESSION_LEVEL = 3
@@ -197,13 +197,13 @@ def write_private(path: Path, content: bytes) -> None:
     temporary = None
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        descriptor, temporary = tempfile.mkstemp(prefix=".", suffix=".tmp", dir=path.parent)
+        descriptor, temporary = create_temporary(path.parent)
         with os.fdopen(descriptor, "wb") as file:
             file.write(content)
-        os.replace(temporary, path)
+        replace_path(temporary, path)
     except OSError as error:
         if temporary is not None:
-            Path(temporary).unlink(missing_ok=True)
+            temporary.unlink(missing_ok=True)
         raise no_room_for_text(path.parent, error) from None
 
 

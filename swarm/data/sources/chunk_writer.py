@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 import math
-import os
 import tempfile
 from array import array
 from collections.abc import Callable, Iterable, Iterator
@@ -42,6 +41,7 @@ from swarm.data.shared.manifest import (
 from swarm.data.sources.held_out_split import HeldOutRule, content_key, split_samples
 from swarm.data.sources.shards import Shard, find_shards
 from swarm.errors import ConfigError
+from swarm.host.files import read_at
 from swarm.units import format_bytes, printable
 
 TEXT_CHUNK_BYTES = 2**19
@@ -242,4 +242,4 @@ class SampleSpool:
         return write_chunk(self._folder, b"".join(map(self._line, sorted(chosen)))) if chosen else None
 
     def _line(self, index: int) -> bytes:
-        return os.pread(self._file.fileno(), self._ends[index + 1] - self._ends[index], self._ends[index])
+        return read_at(self._file.fileno(), self._ends[index + 1] - self._ends[index], self._ends[index])

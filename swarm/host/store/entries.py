@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from swarm.errors import BadMessage, HomeError
+from swarm.host.files import read_file, remove_file
 from swarm.host.home import atomic_write
 from swarm.host.store.transaction import finish_pending
 
@@ -52,7 +53,7 @@ class StoredFile:
         """The parsed content, or None if there is no file. If it cannot be read or `parse` fails, the declaration
         decides between None and a HomeError."""
         try:
-            return parse(self.path.read_bytes())
+            return parse(read_file(self.path))
         except (FileNotFoundError, NotADirectoryError):
             return None
         except UNREADABLE as error:
@@ -81,7 +82,7 @@ class StoredFile:
         self.write("\n".join(words))
 
     def delete(self) -> None:
-        self.path.unlink(missing_ok=True)
+        remove_file(self.path)
 
 
 @dataclass(frozen=True)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import json
-import shutil
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
 from swarm.config import RunConfig
 from swarm.errors import HomeError
+from swarm.host.files import remove_folder
 from swarm.host.home import RUNS_FOLDER
 from swarm.host.store import adoption
 from swarm.host.store.adoption import Adopted, Parcel
@@ -184,9 +184,9 @@ class RunStore:
 @contextlib.contextmanager
 def scratch_folder(path: Path) -> Iterator[Path]:
     """An empty folder that is deleted afterwards. Raises OSError."""
-    shutil.rmtree(path, ignore_errors=True)  # left by a peer that was killed
+    remove_folder(path)  # left by a peer that was killed
     path.mkdir(mode=0o700)
     try:
         yield path
     finally:
-        shutil.rmtree(path, ignore_errors=True)
+        remove_folder(path)

@@ -11,13 +11,12 @@ instruction, so whoever finds that folder can finish the work.
 from __future__ import annotations
 
 import contextlib
-import os
 import shutil
 from pathlib import Path
 
 from filelock import FileLock
 
-from swarm.host.home import sync_folder
+from swarm.host.files import remove_file, remove_folder, replace_path, sync_folder, when_not_in_use
 
 PENDING_FOLDER = ".pending"
 LOCK_FILE = ".pending.lock"
@@ -43,17 +42,17 @@ class Transaction:
         """Make `source` the only subfolder of `target`."""
         folder = self._slot("replace", target)
         folder.mkdir()
-        os.rename(source, folder / next_numbered(target).name)
+        replace_path(source, folder / next_numbered(target).name)
 
     def append(self, target: Path, source: Path) -> None:
-        os.rename(source, self._slot("append", target))
+        replace_path(source, self._slot("append", target))
 
     def commit(self) -> None:
         for path in [*self._scratch.rglob("*"), self._scratch]:
             sync_folder(path)  # it syncs a file in the same way
         with _lock(self._folder):
             _apply(self._folder)
-            os.rename(self._scratch, self._folder / PENDING_FOLDER)
+            replace_path(self._scratch, self._folder / PENDING_FOLDER)
             sync_folder(self._folder)
             _apply(self._folder)
 
@@ -88,7 +87,7 @@ def append_numbered(folder: Path, source: Path) -> Path:
     folder.mkdir(exist_ok=True)
     target = next_numbered(folder)
     sync_folder(source)
-    os.rename(source, target)
+    replace_path(source, target)
     sync_folder(folder)
     return target
 
@@ -100,14 +99,14 @@ def _apply(folder: Path) -> None:
     for source in sorted(pending.glob("append/*")):
         append_numbered(folder / source.name, source)
     for marker in sorted(pending.glob("delete/*")):
-        shutil.rmtree(folder / marker.name, ignore_errors=True)
-        (folder / marker.name).unlink(missing_ok=True)
-        marker.unlink()
+        remove_folder(folder / marker.name)
+        remove_file(folder / marker.name)
+        remove_file(marker)
     for source in sorted(pending.glob("replace/*")):
-        shutil.rmtree(folder / source.name, ignore_errors=True)  # a rename cannot replace a folder that has content
-        os.replace(source, folder / source.name)
+        remove_folder(folder / source.name)  # a rename cannot replace a folder that has content
+        replace_path(source, folder / source.name)
     sync_folder(folder)
-    shutil.rmtree(pending)
+    when_not_in_use(lambda: shutil.rmtree(pending))
 
 
 def _lock(folder: Path) -> FileLock:

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from swarm.errors import SwarmError
+from swarm.host.files import replace_path
 from swarm.model.export.gguf_quantizer import write_quantized
 
 QUANTIZER_PROGRAM = "llama-quantize"
@@ -34,7 +35,7 @@ def quantize_gguf(file: Path, quantization: Quantization) -> None:
     quantized = file.with_stem(quantization.name)
     quantize = _run_llama_quantize if quantization.uses_llama_cpp else write_quantized
     quantize(file, quantized, quantization.name)
-    quantized.replace(file)
+    replace_path(quantized, file)
 
 
 def _run_llama_quantize(source: Path, target: Path, type_name: str) -> None:

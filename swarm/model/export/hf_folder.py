@@ -20,6 +20,7 @@ import torch
 from transformers import AddedToken, PreTrainedModel, PreTrainedTokenizerBase
 
 from swarm.errors import ConfigError, HomeError
+from swarm.host.files import remove_folder, replace_path
 from swarm.host.store.run_store import RunStore
 from swarm.model.export import export_settings
 from swarm.model.export.plain_weights import NO_EXTRAS, PlainWeights
@@ -83,19 +84,19 @@ def new_folder(folder: Path, before_replacing: Callable[[Path], None] = lambda f
                 shutil.copymode(fresh / MARKER, fresh / name)
         before_replacing(folder)
         if folder.exists():
-            _remove(old)
-            folder.rename(old)
-        fresh.rename(folder)
+            remove_folder(old)
+            replace_path(folder, old)
+        replace_path(fresh, folder)
     except OSError as error:
         if old.exists() and not folder.exists():
-            old.rename(folder)
+            replace_path(old, folder)
         raise HomeError(
             f"cannot write the model to {folder}",
             why=str(error.strerror or error),
             do="check permissions and free space",
         ) from None
     finally:
-        _remove(fresh)
+        remove_folder(fresh)
     _remove_leftovers(folder, "old")  # only now, because one of them may have been the only complete export
 
 
@@ -108,7 +109,7 @@ def scratch_folder(beside: Path) -> Iterator[Path]:
     try:
         yield folder
     finally:
-        _remove(folder)
+        remove_folder(folder)
 
 
 def check_replaceable(folder: Path) -> None:
@@ -150,8 +151,4 @@ def _remove_leftovers(folder: Path, word: str) -> None:
         for path in list(folder.parent.iterdir()):
             match = re.fullmatch(rf"\.{re.escape(folder.name)}\.{word}-([0-9]{{1,9}})", path.name)
             if match and (int(match[1]) == os.getpid() or not psutil.pid_exists(int(match[1]))):
-                _remove(path)
-
-
-def _remove(folder: Path) -> None:
-    shutil.rmtree(folder, ignore_errors=True)
+                remove_folder(path)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
-import shlex
 import shutil
 from collections.abc import Callable
 from pathlib import Path
+
+from swarm.host.files import replace_path
+from swarm.host.system import shell_command
 
 KEPT_EXPORTS = 3
 
@@ -17,8 +19,8 @@ def keep_replaced(export: Path, label: str, say: Callable[[str], None]) -> None:
     earlier = sorted((slot for slot in folder.glob("*") if (slot / export.name).exists()), key=os.path.getmtime)
     kept = _new_slot(folder, label) / export.name
     kept.parent.mkdir(parents=True)
-    export.rename(kept)
-    command = shlex.join(["mv", str(kept), str(export.with_name(f"{kept.parent.name}-{export.name}"))])
+    replace_path(export, kept)
+    command = shell_command(["mv", str(kept), str(export.with_name(f"{kept.parent.name}-{export.name}"))])
     say(f"the earlier {export.name} is kept among the last {KEPT_EXPORTS} replaced models. To get it back: {command}")
     for slot in _expired([*earlier, kept.parent]):
         shutil.rmtree(slot, ignore_errors=True)

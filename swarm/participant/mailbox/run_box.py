@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from swarm.errors import BadMessage, PeerRefused
+from swarm.host.files import open_private, replace_path
 from swarm.network.access.membership import Membership
 from swarm.network.mailbox.client import MailboxClient
 from swarm.network.mailbox.store import BLOCK_BYTES, MAX_INDEX_BYTES, MAX_PIECES
@@ -61,7 +62,7 @@ class RunBox:
         partial, digest = path.with_name(f".{path.name}.tmp"), hashlib.sha256()
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         try:
-            with open(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as stream:
+            with open(open_private(partial, os.O_WRONLY | os.O_CREAT | os.O_TRUNC), "wb") as stream:
                 for piece in file.pieces:
                     content = self._cipher.unseal(await self._client.read(piece))
                     if stream.tell() + len(content) > file.size:
@@ -72,7 +73,7 @@ class RunBox:
                 await asyncio.to_thread(os.fsync, stream.fileno())
             if digest.hexdigest() != file.sha256:
                 raise BadMessage("a file in it does not match its hash")
-            partial.replace(path)
+            replace_path(partial, path)
         finally:
             partial.unlink(missing_ok=True)
 

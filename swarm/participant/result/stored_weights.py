@@ -15,6 +15,7 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
 from swarm.config import RunConfig
 from swarm.errors import HomeError, StateError
+from swarm.host.files import replace_path
 from swarm.host.store.adoption import Parcel
 from swarm.host.store.checkpoints import intact_checkpoints
 from swarm.host.store.run_store import RunStore, scratch_folder
@@ -108,7 +109,7 @@ class StoredWeights:
                     written = checkpoint.write_checkpoint(
                         store.checkpoints, weights, num_fragments=self._run.fragments, keep=None, into=folder
                     )
-                    written.rename(place)
+                    replace_path(written, place)
             self._add_scores(parcel, result)
             store.adopt(folder, self._run, result=result.model_dump_json().encode())
         shutil.rmtree(store.downloads, ignore_errors=True)

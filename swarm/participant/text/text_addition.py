@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import os
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
@@ -18,6 +17,7 @@ from swarm.data.sources.shards import find_shards
 from swarm.data.stream.shared_stream import TextRows
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError
+from swarm.host.files import replace_path
 from swarm.host.store.run_store import RunStore
 from swarm.participant.text.text_found import needed_form
 from swarm.participant.text.text_origin import note_shared_files
@@ -119,7 +119,7 @@ class TextAddition:
         """Move the chunks to where the peer serves them. Returns the digest for the amendment. Raises SwarmError."""
         try:
             for file in self._draft.iterdir():
-                os.replace(file, self._store.folder / file.name)
+                replace_path(file, self._store.folder / file.name)
         except OSError as error:
             raise no_room_for_text(self._store.folder, error) from None
         note_shared_files(self._folder, [shard.name for shard in self._found.files])

@@ -22,6 +22,7 @@ from swarm.config import PeerConfig
 from swarm.errors import ConfigError, HomeError, NotAdmitted
 from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Event, Left, Warning
 from swarm.host.home import Home
+from swarm.host.processes import OWN_GROUP, ask_to_finish
 from swarm.host.program import LAUNCHD_VARIABLE
 from swarm.host.store.run_store import RunStore
 from swarm.network.access.invitation_word import decode_invitation
@@ -205,7 +206,7 @@ class Follower:
                 await asyncio.sleep(TICK_S)
             code = peer.poll()
         finally:
-            await _end(peer)
+            await _end(peer, self._home)
         if code == restart.STOPPED_BY_USER:
             self._stop.asked = True
         return peer.returncode, reason
@@ -234,6 +235,7 @@ class Follower:
             stdin=subprocess.DEVNULL,
             cwd=self._home / WORK_FOLDER,  # a model's name must not match one of the user's folders
             start_new_session=True,  # so that Ctrl+C reaches the peer once, through this process
+            creationflags=OWN_GROUP,
         )
 
     def _failure_cause(self) -> str:
@@ -271,8 +273,8 @@ def _occasion(letter: Letter | None) -> str:
     return f"{letter.run_id} {letter.start}" if letter is not None else ""
 
 
-async def _end(peer: subprocess.Popen[bytes]) -> None:
-    peer.terminate()
+async def _end(peer: subprocess.Popen[bytes], home: Path) -> None:
+    ask_to_finish(peer, home)
     deadline = time.monotonic() + LEAVE_S
     while peer.poll() is None:
         if time.monotonic() > deadline:

@@ -26,6 +26,7 @@ from swarm.events import Event, Warning
 from swarm.host import sensors
 from swarm.host.device import choose_device, device_name, has_own_memory, rehearse_on_rocm, release_cached_memory
 from swarm.host.device_timing import TIMED_FEATURES, product_seconds
+from swarm.host.system import IS_WINDOWS
 from swarm.model.compute.autocast import fast_half_dtype, half_autocast, set_fast_half_dtype
 from swarm.train.holding.held_model import build_held_model
 from swarm.train.holding.memory_modes import MemoryMode, memory_modes
@@ -201,8 +202,8 @@ def choose_checked_device(
     device, reason = choose_device(config.device, config.threads)
     if device.type == "cpu" or config.role != "trainer":
         return device, reason, config
-    if config.on_busy_gpu == "pause" and sensors.is_wsl():
-        emit(Warning("--on-busy-gpu has no effect under WSL2, where nvidia-smi lists no programs"))
+    if config.on_busy_gpu == "pause" and (IS_WINDOWS or sensors.is_wsl()):
+        emit(Warning("--on-busy-gpu has no effect on Windows or under WSL2, where nvidia-smi measures no programs"))
     name, problem = device_name(device), _problem(device, "fp32", home)
     if not problem and config.weights != "fp32":
         problem = _problem(device, config.weights, home)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import functools
 import itertools
-import time
 import timeit
 import weakref
 from collections.abc import Callable, Iterator
@@ -22,6 +21,7 @@ from swarm.config import PeerConfig, RunConfig
 from swarm.errors import ConfigError
 from swarm.host.device import has_own_memory
 from swarm.host.retention import FULL_RETENTION, RETENTION_LEVELS, Retention
+from swarm.host.system import thread_seconds
 from swarm.model.adapters.block_cast import cast_adapters_by_block
 from swarm.model.chunked_loss import LINEAR_LM_HEADS, set_chunk_targets
 from swarm.model.compute import split_bf16
@@ -249,7 +249,7 @@ def cpu_bf16_slowdown() -> float:
 
     def seconds(dtype: torch.dtype) -> float:
         inputs, weight = torch.ones(64, 512, dtype=dtype), torch.ones(512, 512, dtype=dtype)
-        return min(timeit.repeat(lambda: inputs @ weight.T @ weight, timer=time.thread_time, repeat=5, number=1))
+        return min(timeit.repeat(lambda: inputs @ weight.T @ weight, timer=thread_seconds, repeat=5, number=1))
 
     return seconds(torch.bfloat16) / max(seconds(torch.float32), 1e-9)
 

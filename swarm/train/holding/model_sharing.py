@@ -29,6 +29,7 @@ from swarm.config import RunConfig
 from swarm.data.text.tokenizer_files import TOKENIZER_FILES, files_digest, read_tokenizer_files, tokenizer_folder
 from swarm.errors import BadMessage, ConfigError, HomeError, NetworkError, PeerRefused
 from swarm.host.device import is_single_threaded
+from swarm.host.files import replace_path
 from swarm.host.home import atomic_write
 from swarm.host.saved_run import base_file
 from swarm.host.store.run_store import RunStore
@@ -278,7 +279,7 @@ class ModelReceiver:
                     await asyncio.to_thread(file.write, content)
             if digest.hexdigest() != self._run.extras_digest:
                 raise BadMessage("what it sent does not match the run's digest")
-            partial.replace(self._folder / EXTRAS_FILE)
+            replace_path(partial, self._folder / EXTRAS_FILE)
         except OSError as error:
             why = str(error.strerror or error)
             raise HomeError(f"cannot write {partial}", why=why, do="check permissions and free space") from None

@@ -23,7 +23,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import shutil
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -33,7 +32,8 @@ from typing import Any
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import BadMessage, DiskFull, HomeError, StateError
-from swarm.host.home import atomic_write, sync_folder
+from swarm.host.files import remove_folder, replace_path, sync_folder
+from swarm.host.home import atomic_write
 from swarm.host.store.checkpoints import MANIFEST, fits_run, read_manifest
 from swarm.host.store.entries import UNREADABLE
 from swarm.host.store.states import state_name
@@ -82,7 +82,7 @@ def write_checkpoint(
             if kept[0].exists():
                 raise
     for old in all_checkpoints(folder)[:-keep] if keep else ():
-        shutil.rmtree(old, ignore_errors=True)
+        remove_folder(old)
     return path
 
 
@@ -118,7 +118,7 @@ def add_checkpoint(folder: Path, checkpoint: Checkpoint, *, num_fragments: int) 
                 atomic_write(temporary / name, json.dumps(commits, separators=(",", ":")).encode())
                 manifest["files"][name] = state_file.sha256(temporary / name)
         atomic_write(temporary / MANIFEST, json.dumps(manifest, indent=1).encode())
-        os.rename(temporary, target)
+        replace_path(temporary, target)
         sync_folder(folder)
     except OSError as error:
         what = f"cannot write a checkpoint to {folder}"

@@ -19,13 +19,14 @@ from typing import Any
 
 import torch
 from pydantic import BaseModel, NonNegativeInt, ValidationError
-from safetensors import SafetensorError, safe_open
+from safetensors import SafetensorError
 
 from swarm.averaging.state.contribution import OpenContribution, UnfinishedWork
 from swarm.averaging.state.ledger import Ledger
 from swarm.codec.quantise import QuantisedVector
 from swarm.errors import HomeError
-from swarm.host.home import atomic_write, sync_folder
+from swarm.host.files import sync_folder, when_not_in_use
+from swarm.host.home import atomic_write
 from swarm.host.store.checkpoints import MANIFEST
 from swarm.host.store.run_store import RunStore
 from swarm.train.optim.fragment_optimizer import FragmentOptimizer
@@ -85,7 +86,7 @@ class PausedState:
         """Call it before the peer takes part in rounds. Raises HomeError."""
         try:
             with contextlib.suppress(FileNotFoundError):
-                (self._folder / MANIFEST).unlink()
+                when_not_in_use((self._folder / MANIFEST).unlink)
                 sync_folder(self._folder)
         except OSError as error:
             raise HomeError(f"cannot change {self._folder}", why=str(error), do="check its permissions") from None
@@ -95,7 +96,7 @@ class PausedState:
         changed = []
         for index, entry in self._manifest.fragments.items():
             if index in optimizers and entry.steps:
-                with self._reading(index), safe_open(self._path(index), framework="pt") as file:
+                with self._reading(index), state_file.open_tensors(self._path(index)) as file:
                     if _copy_state(file, optimizers[index].state()):
                         optimizers[index].steps = entry.steps
                     else:
@@ -137,7 +138,7 @@ class PausedState:
         with self._reading(index):
             if state_file.sha256(self._path(index)) != entry.sha256:
                 raise SafetensorError("it does not match its hash")
-            with safe_open(self._path(index), framework="pt") as file:
+            with state_file.open_tensors(self._path(index)) as file:
                 drift, names, feedback = file.get_tensor("drift"), file.keys(), None
                 if "feedback" in names:
                     feedback = QuantisedVector(drift.numel(), file.get_tensor("feedback").numpy().tobytes())

@@ -24,6 +24,7 @@ from swarm.averaging.state import contributor_history, credit
 from swarm.averaging.state.control import ControlState
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import BadMessage, StateError
+from swarm.host.files import TENSOR_BACKEND, remove_file
 from swarm.host.home import atomic_write
 from swarm.host.store.states import MAX_HEADER_BYTES, read_header
 from swarm.host.store.states import sha256 as sha256
@@ -75,11 +76,16 @@ def write_tensors(path: Path, tensors: Mapping[str, torch.Tensor], metadata: Map
     return digest.hexdigest()
 
 
+def open_tensors(path: Path) -> safe_open:
+    """Open a file that may be replaced or deleted while its tensors are in use."""
+    return safe_open(path, framework="pt", backend=TENSOR_BACKEND)
+
+
 def read_state(path: Path, *, fragment: int, tip: Tip, numel: int, num_buffers: int) -> GlobalState:
     """Read a state. Raises StateError where it is not the one with this tip or has another shape, and OSError."""
     if not path.is_file():
         raise FileNotFoundError(f"there is no {path.name}")
-    with contextlib.suppress(SafetensorError, OverflowError, MemoryError), safe_open(path, framework="pt") as file:
+    with contextlib.suppress(SafetensorError, OverflowError, MemoryError), open_tensors(path) as file:
         names, found = ["weights", *(f"buffer-{i}" for i in range(num_buffers))], set(file.keys())
         if found.issuperset(names):
             weights, *buffers = (file.get_tensor(name) for name in names)
@@ -110,7 +116,7 @@ def spill_state(state: GlobalState, folder: Path) -> GlobalState:
         fragment, tip = read_tip(path)
         return read_state(path, fragment=fragment, tip=tip, numel=state.weights.numel(), num_buffers=len(state.buffers))
     finally:
-        path.unlink()
+        remove_file(path)
 
 
 def _credit_tables(said: str | None, rest: torch.Tensor | None) -> list[credit.Credit]:

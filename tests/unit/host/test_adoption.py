@@ -19,6 +19,7 @@ from swarm.participant.mailbox.run_mailbox import RunMailbox
 from swarm.participant.mailbox.snapshot import RunSnapshot, SnapshotFile, StateProgress
 from swarm.participant.result import delivery
 from tests.compat.released import ROOT, run_in
+from tests.systems import posix_only
 from tests.unit.host.store_support import flip_bit, write_weights
 
 RUN = RunConfig("a", ModelConfig(source="a/b"), DataConfig(files=["a"]), train=TrainConfig(total_tokens=1000))
@@ -54,7 +55,7 @@ def parcel(tmp_path):
 
 
 def files_in(parcel):
-    return {str(file.relative_to(parcel)): file.read_bytes() for file in parcel.glob("*/*")}
+    return {file.relative_to(parcel).as_posix(): file.read_bytes() for file in parcel.glob("*/*")}
 
 
 def test_the_store_imports_neither_torch_nor_pydantic():
@@ -93,6 +94,7 @@ def is_killed(operation, store, parcel, result):
         os._exit(1)
 
 
+@posix_only("fork")
 @pytest.mark.ci
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize("result", [None, b"{}"])

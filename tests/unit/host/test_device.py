@@ -11,6 +11,7 @@ from swarm.errors import ConfigError
 from swarm.host import sensors
 from swarm.host.device import available_bytes, choose_device, is_out_of_memory
 from swarm.host.device_timing import product_seconds
+from tests.systems import posix_only
 
 CPU = torch.device("cpu")
 no_cuda = pytest.mark.skipif(torch.cuda.is_available(), reason="this computer has a CUDA device")
@@ -99,6 +100,7 @@ def nvidia_smi_of_wsl(tmp_path, monkeypatch):
 
 
 @no_mps
+@posix_only("shell scripts")
 @pytest.mark.parametrize("cuda, words", [(None, "built without CUDA"), ("13.0", "driver on your system is too old")])
 def test_a_gpu_that_is_present_and_not_used_is_named_with_the_reason(nvidia_smi_of_wsl, monkeypatch, cuda, words):
     def is_available():
@@ -128,6 +130,7 @@ def test_products_are_timed():
     assert 0 < product_seconds(CPU, torch.float32, features=16) < math.inf
 
 
+@posix_only("shell scripts")
 def test_a_peer_that_sees_one_gpu_asks_who_uses_that_one(nvidia_smi_of_wsl, monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "3")
     sensors.other_gpu_user("cuda")

@@ -1,10 +1,7 @@
 """The home folder: one peer at a time, whole files or none, and damage that never keeps a peer from starting."""
 
-import fcntl
 import json
 import os
-import resource
-import stat
 import subprocess
 import sys
 import tempfile
@@ -17,9 +14,10 @@ from hypothesis import strategies as st
 
 from swarm.errors import HomeError
 from swarm.host.home import MAX_ADDRESSES, Home, atomic_write
+from swarm.host.system import IS_WINDOWS
+from tests.systems import is_private, posix_only
 
 RUN = "demo-0123456789ab"
-as_a_user = pytest.mark.skipif(os.geteuid() == 0, reason="root may write anywhere")
 
 
 @pytest.fixture
@@ -44,11 +42,11 @@ def files_in(folder):
 
 def test_home_is_created_private_with_its_parents(tmp_path):
     with Home.open(tmp_path / "a" / "b"):
-        assert stat.S_IMODE((tmp_path / "a" / "b").stat().st_mode) == 0o700
+        assert is_private(tmp_path / "a" / "b")
 
 
 def test_a_tilde_is_the_user_s_folder(tmp_path, monkeypatch):
-    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("USERPROFILE" if IS_WINDOWS else "HOME", str(tmp_path))
     with Home.open("~/.swarm") as home:
         assert home.path == tmp_path / ".swarm"
 
@@ -63,15 +61,15 @@ def test_a_second_peer_in_the_same_home_is_told_what_why_and_what_to_do(home):
 
 def test_the_lock_holds_against_another_process_and_ends_with_its_holder(tmp_path):
     program = (
-        "import os, signal, sys\nfrom swarm.host.home import Home\n"
+        "import os, sys\nfrom swarm.host.home import Home\n"
         "home = Home.open(sys.argv[1])\nhome.key_bytes()\n"
-        "if sys.argv[2] == 'die': os.kill(os.getpid(), signal.SIGKILL)\n"
+        "if sys.argv[2] == 'die': os.kill(os.getpid(), 9)\n"
     )
     with Home.open(tmp_path) as home:
         refused = in_another_process(program, tmp_path, "stay")
         assert "two peers with the same home" in refused.stderr
         key = home.key_bytes()
-    assert in_another_process(program, tmp_path, "die").returncode == -9
+    assert in_another_process(program, tmp_path, "die").returncode == (9 if IS_WINDOWS else -9)
     with Home.open(tmp_path) as again:
         assert again.key_bytes() == key
 
@@ -83,7 +81,10 @@ def test_closing_gives_it_to_the_next_and_twice_is_harmless(tmp_path):
     Home.open(tmp_path).close()
 
 
+@posix_only("earlier releases")
 def test_a_peer_of_an_earlier_release_and_this_one_exclude_each_other(tmp_path):
+    import fcntl
+
     with open(tmp_path / "lock", "a+") as earlier:
         fcntl.flock(earlier, fcntl.LOCK_EX | fcntl.LOCK_NB)
         print(4321, file=earlier, flush=True)
@@ -95,7 +96,7 @@ def test_a_peer_of_an_earlier_release_and_this_one_exclude_each_other(tmp_path):
 
 def test_a_child_process_does_not_keep_the_lock(tmp_path):
     with Home.open(tmp_path):
-        child = subprocess.Popen(["cat"], stdin=subprocess.PIPE)
+        child = subprocess.Popen([sys.executable, "-c", "import sys; sys.stdin.read()"], stdin=subprocess.PIPE)
     try:
         Home.open(tmp_path).close()
     finally:
@@ -139,6 +140,7 @@ except HomeError as error:
 """
 
 
+@posix_only("modes")
 @pytest.mark.parametrize("below", ["", "home"])
 def test_a_home_that_cannot_be_written_is_explained(below):
     with tempfile.TemporaryDirectory(dir="/tmp") as folder:  # the other user cannot enter the parents of tmp_path
@@ -157,7 +159,7 @@ def test_temporary_files_of_a_killed_peer_are_removed(tmp_path):
     (tmp_path / ".state.json.abc.tmp").write_text("{")
     (tmp_path / "mine.tmp").write_text("")
     Home.open(tmp_path).close()
-    assert files_in(tmp_path) == ["lock", "mine.tmp"]
+    assert files_in(tmp_path) == ["lock.pid" if IS_WINDOWS else "lock", "mine.tmp"]
 
 
 # --- identity
@@ -167,7 +169,7 @@ def test_the_key_is_made_once_for_its_user_alone(home):
     key = home.key_bytes()
     assert len(key) == 32
     assert home.key_bytes() == key
-    assert stat.S_IMODE((home.path / "identity.key").stat().st_mode) == 0o600
+    assert is_private(home.path / "identity.key")
     assert (home.path / "identity.key").read_bytes() == key
 
 
@@ -186,11 +188,12 @@ def test_a_damaged_key_is_refused_and_left_as_it_is(home, content):
     assert path.read_bytes() == content
 
 
+@posix_only("modes")
 def test_a_key_that_others_could_read_is_closed_to_them_and_noted(home):
     key = home.key_bytes()
     (home.path / "identity.key").chmod(0o644)
     assert home.key_bytes() == key
-    assert stat.S_IMODE((home.path / "identity.key").stat().st_mode) == 0o600
+    assert is_private(home.path / "identity.key")
     assert "other users" in home.notes[0]
 
 
@@ -298,7 +301,7 @@ def test_damaged_state_never_prevents_a_start(tmp_path, state):
 def test_a_run_has_a_folder_of_its_own(home):
     folder = home.run_folder(RUN)
     assert folder == home.path / "runs" / RUN
-    assert stat.S_IMODE(folder.stat().st_mode) == 0o700
+    assert is_private(folder)
     assert home.run_folder(RUN) == folder
 
 
@@ -323,7 +326,7 @@ def test_a_file_is_replaced_whole_and_closed_to_others(tmp_path):
     atomic_write(path, b"old")
     atomic_write(path, b"new and longer")
     assert path.read_bytes() == b"new and longer"
-    assert stat.S_IMODE(path.stat().st_mode) == 0o600
+    assert is_private(path)
     assert files_in(tmp_path) == ["file"]
 
 
@@ -356,6 +359,7 @@ except HomeError as error:
 """
 
 
+@posix_only("limit on the size of files")
 def test_at_a_file_size_limit_the_old_file_stays_and_nothing_is_left_behind(tmp_path):
     path = tmp_path / "file"
     path.write_bytes(b"old")
@@ -378,6 +382,7 @@ def small_disk(tmp_path):
     subprocess.run(["umount", "-l", str(folder)], check=True)
 
 
+@posix_only("tmpfs")
 def test_on_a_disk_that_is_really_full_the_old_file_stays_and_nothing_is_left_behind(small_disk):
     with pytest.raises(HomeError) as caught:
         atomic_write(small_disk / "file", b"n" * 2_000_000)
@@ -386,6 +391,7 @@ def test_on_a_disk_that_is_really_full_the_old_file_stays_and_nothing_is_left_be
     assert files_in(small_disk) == ["file"]
 
 
+@posix_only("tmpfs")
 def test_on_a_full_disk_a_peer_keeps_in_memory_whom_it_met(small_disk):
     with Home.open(small_disk) as home:
         home.key_bytes()
@@ -428,5 +434,8 @@ def test_a_kill_at_any_moment_leaves_one_version_whole(tmp_path):
         assert len(set(content)) == 1
 
 
+@posix_only("limit on the size of files")
 def test_limits_of_this_test_process_are_untouched():
+    import resource
+
     assert resource.getrlimit(resource.RLIMIT_FSIZE)[0] == resource.RLIM_INFINITY

@@ -41,6 +41,17 @@ def hub(tmp_path, monkeypatch):
     huggingface_hub.close_session()
 
 
+def test_windows_without_links_stores_each_file_once(tmp_path, monkeypatch):
+    monkeypatch.setattr("swarm.host.system.IS_WINDOWS", True)
+    monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_DISABLE_SYMLINKS", True)
+    with hub_support.small_hub(tmp_path, monkeypatch) as server:
+        trained("llama").save_pretrained(server.add("models", MODEL), max_shard_size="30KB")
+        download_weights(MODEL)
+        assert "model.norm.weight" in SafetensorsCheckpoint(MODEL).file_of
+    huggingface_hub.close_session()
+    assert list(tmp_path.glob("cache/*/snapshots/*/*.safetensors")) and not list(tmp_path.glob("cache/*/blobs/*"))
+
+
 @pytest.mark.parametrize("status", [503, 429])
 def test_a_failing_hub_is_asked_once(hub, capsys, status):
     hub.answers[MODEL] = (status, {})

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import resource
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -11,7 +10,9 @@ from pathlib import Path
 import torch
 
 from swarm.host.malloc import LARGE_BYTES, keep_freed_memory, return_freed_memory, trim_heaps
-from swarm.testing.forked import Forked
+
+if sys.platform == "linux":
+    from swarm.testing.forked import Forked
 
 
 def held() -> int:
@@ -51,6 +52,8 @@ def test_freed_heap_memory_is_returned() -> None:
 
 
 def count_page_faults(arguments):
+    import resource
+
     def step():
         before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
         activations = [b"x" * 2_000_000 for _ in range(100)]

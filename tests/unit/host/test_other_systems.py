@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import resource
 import subprocess
 import sys
 
@@ -10,7 +9,8 @@ import pytest
 
 from swarm.host import stay_awake
 from swarm.network.transport import connection_limits
-from tests.swarm.support import wait_until
+from tests.systems import posix_only
+from tests.waiting import wait_until
 
 
 def test_idle_sleep_is_prevented_only_while_plugged_in(monkeypatch):
@@ -42,8 +42,11 @@ def test_a_torchvision_for_another_torch_is_hidden(tmp_path, built_for, is_hidde
     assert subprocess.check_output([sys.executable, "-c", program], env=environ, text=True).strip() == str(is_hidden)
 
 
+@posix_only("limit on open files")
 @pytest.mark.parametrize("soft, hard, raised", [(256, -1, [4096]), (256, 1024, [1024]), (65536, 65536, [])])
 def test_the_limit_of_open_files_is_raised_above_the_number_of_links(monkeypatch, soft, hard, raised):
+    import resource
+
     limits = []
     monkeypatch.setattr(resource, "getrlimit", lambda kind: (soft, hard))
     monkeypatch.setattr(resource, "setrlimit", lambda kind, pair: limits.append(pair[0]))
@@ -51,6 +54,7 @@ def test_the_limit_of_open_files_is_raised_above_the_number_of_links(monkeypatch
     assert limits == raised
 
 
+@posix_only("shell scripts")
 def test_under_wsl_a_windows_process_prevents_sleep(tmp_path, monkeypatch):
     program, request = tmp_path / "powershell.exe", tmp_path / "request"
     program.write_text(f'#!/bin/sh\necho "$3" > {request}\nread line\nrm {request}\n')

@@ -15,6 +15,7 @@ from swarm.errors import ConfigError
 from swarm.host import remote_paths
 from swarm.model.safetensors_reader import read_index
 from swarm.participant.mailbox.snapshot import SnapshotFileName
+from tests.systems import posix_only
 
 SHARES = [r"\\host\share\x", "//host/share/x", r"\\?\C:\x", r"\??\UNC\host\share"]
 ELSEWHERE = ["C:/x", r"c:\x", "C:x", r"\x", r"a\..\..\x", "../x", "/x", *SHARES]
@@ -42,14 +43,25 @@ def test_an_index_of_weights_and_a_snapshot_name_only_ordinary_files(tmp_path, n
 
 def test_similar_names_are_allowed():
     assert all(map(remote_paths.is_file_name, ["config.json", "null", "com10", "model-00001-of-00002.safetensors"]))
-    check_leads_to_hub(SourceConfig(hub="owner/data", files=["con/train..*.parquet"]))
+    check_leads_to_hub(
+        SourceConfig(hub="owner/data", files=[f"{'cons' if remote_paths.IS_WINDOWS else 'con'}/train..*.parquet"])
+    )
 
 
-@pytest.mark.parametrize("pattern", [r"C:\Users\ada\*.txt", r"\\host\share\a\*.txt", r"~\..\*.txt", "/a/aux.txt"])
+@pytest.mark.parametrize(
+    "pattern",
+    [
+        r"C:\Users\ada\*.txt",
+        r"\\host\share\a\*.txt",
+        r"~\..\*.txt",
+        pytest.param("/a/aux.txt", marks=posix_only("files with this name")),
+    ],
+)
 def test_the_files_of_a_run_are_found_in_the_folder_that_the_user_names(tmp_path, pattern):
-    (tmp_path / "aux.txt").write_text("text")
+    file = tmp_path / ("text.txt" if "*" in pattern else "aux.txt")
+    file.write_text("text")
     files = FilesBelow(replace(RUN, data=DataConfig(files=[pattern])), tmp_path)
-    assert [path for _, path in files.find([pattern])] == [tmp_path / "aux.txt"]
+    assert [path for _, path in files.find([pattern])] == [file]
 
 
 @pytest.mark.parametrize("name", [*RESERVED, "D:x"])

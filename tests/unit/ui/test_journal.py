@@ -2,14 +2,15 @@
 
 import itertools
 import json
-import os
 import subprocess
+import sys
 
 import pytest
 
 from swarm.events import Bus, Warning
 from swarm.ui import journal as journal_module
 from swarm.ui.journal import Journal, json_line
+from tests.systems import is_private, posix_only
 
 
 def lines_of(path):
@@ -39,7 +40,7 @@ def test_events_are_flushed_at_once(tmp_path, run, warnings):
     journal = Journal(tmp_path, warn=warnings.append)
     journal(run.committed())
     assert len(lines_of(tmp_path / "events.jsonl")) == 1
-    assert (tmp_path / "events.jsonl").stat().st_mode & 0o777 == 0o600
+    assert is_private(tmp_path / "events.jsonl")
     journal.close()
 
 
@@ -73,7 +74,7 @@ def test_events_after_the_close_are_let_go(tmp_path, run, warnings):
     assert warnings == []
 
 
-@pytest.mark.skipif(not os.path.exists("/dev/full"), reason="this system has no /dev/full")
+@pytest.mark.skipif(sys.platform != "linux", reason="this system has no /dev/full")
 def test_on_a_full_disk_it_stops_with_one_warning(tmp_path, run, warnings):
     (tmp_path / "events.jsonl").symlink_to("/dev/full")
     journal = Journal(tmp_path, warn=warnings.append)
@@ -84,7 +85,7 @@ def test_on_a_full_disk_it_stops_with_one_warning(tmp_path, run, warnings):
     assert "training continues" in warnings[0]
 
 
-@pytest.mark.skipif(not os.path.exists("/dev/full"), reason="this system has no /dev/full")
+@pytest.mark.skipif(sys.platform != "linux", reason="this system has no /dev/full")
 def test_write_warning_can_be_emitted_as_an_event(tmp_path, run):
     (tmp_path / "events.jsonl").symlink_to("/dev/full")
     bus, seen = Bus(), []
@@ -95,6 +96,7 @@ def test_write_warning_can_be_emitted_as_an_event(tmp_path, run):
     assert [event.kind for event in seen] == ["warning", "progress", "left"]
 
 
+@posix_only("tmpfs")
 def test_a_disk_that_fills_up_keeps_every_whole_line(tmp_path, run, warnings):
     mount = ["mount", "-t", "tmpfs", "-o", "size=16k", "swarm-test", str(tmp_path)]
     mounted = subprocess.run(mount, capture_output=True)
@@ -141,7 +143,7 @@ def test_journal_stays_within_its_limit_and_covers_the_whole_run(tmp_path, run, 
     assert [line["time"] for line in lines if line["event"] == "warning"] == list(range(0, 4000, 500))
     assert times == sorted(times) and times[0] == 1 and times[-30:] == list(range(3970, 4000))
     assert max(later - earlier for earlier, later in itertools.pairwise(times)) < 200
-    assert warnings == [] and path.stat().st_mode & 0o777 == 0o600
+    assert warnings == [] and is_private(path)
 
 
 def test_an_oversized_journal_of_an_earlier_version_is_thinned_out(tmp_path, run, warnings, monkeypatch):

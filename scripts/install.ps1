@@ -1,0 +1,138 @@
+# Installs the `swarm` command on Windows, for this user, from the copy of swarm that contains this script. It needs no
+# Python: uv (https://docs.astral.sh/uv/) is downloaded if it is missing, and downloads one. Packages get the versions
+# in constraints.txt. In PowerShell:
+#
+#   powershell -ep Bypass scripts/install.ps1 [OPTIONS] [join INVITATION]
+#
+#   --light          leave out hub datasets, office and PDF files, 8-bit optimizers and --open-port
+#   --torch BUILD    cpu, cu126 or cu130. By default, it suits the NVIDIA card if there is one
+#   --print-torch    only print the build that suits this machine
+#
+# Stop your peer and run it again to update. `uv tool uninstall swarm-train` removes the command, and keeps your runs.
+
+$UvVersion = '0.13.15'
+$PythonVersion = '3.13'
+
+function Stop-Install {
+    $args | ForEach-Object { Write-Host "install: $_" }
+    exit 1
+}
+
+# CUDA 13 needs driver 580 and a card from the RTX 20 series on. The RTX 50 series needs CUDA 13.
+function Get-TorchBuild {
+    if (-not (Get-Command nvidia-smi -ErrorAction Ignore)) { return 'cpu' }
+    $cards = nvidia-smi '--query-gpu=driver_version,compute_cap' '--format=csv,noheader' 2>$null
+    $build = 'cpu'
+    foreach ($card in $cards) {
+        if ($card -notmatch '^(\d+)[\d.]*, (\d+)\.(\d)') { continue }
+        $capability = 10 * [int]$Matches[2] + [int]$Matches[3]
+        if ($capability -ge 100) { return 'cu130' }
+        if ([int]$Matches[1] -lt 580 -or $capability -lt 75) { $build = 'cu126' }
+        if ($build -eq 'cpu') { $build = 'cu130' }
+    }
+    $build
+}
+
+# The user's uv if that is recent enough, and otherwise a copy in swarm's cache folder.
+function Find-Uv {
+    $folder = Join-Path $env:LOCALAPPDATA "swarm/uv-$UvVersion"
+    $copy = Join-Path $folder 'uv.exe'
+    foreach ($uv in 'uv', $copy) {
+        if ((Get-Command $uv -ErrorAction Ignore) -and ((& $uv tool install --help) -match 'cu130')) { return $uv }
+    }
+    Write-Host 'install: downloading uv, which installs the rest'
+    $env:UV_UNMANAGED_INSTALL = $folder
+    powershell -NoProfile -ExecutionPolicy Bypass -Command "irm https://astral.sh/uv/$UvVersion/install.ps1 | iex" | Out-Host
+    $env:UV_UNMANAGED_INSTALL = $null
+    if (-not (Test-Path -LiteralPath $copy)) {
+        Stop-Install 'uv cannot be downloaded.' 'Check the network, or run `winget install astral-sh.uv`, and try again.'
+    }
+    $copy
+}
+
+function Invoke-Uv {
+    & $uv @args
+    if ($LASTEXITCODE -ne 0) {
+        Stop-Install 'installing failed, for the reason above.' `
+            'It needs the internet and 2 GB of disk space (up to 10 GB with a GPU). If a peer is running, stop it first.'
+    }
+}
+
+# Paths are relative because uv splits that of the constraints at spaces.
+function Install-Packages {
+    $options = @('--python', $PythonVersion, '--constraints', 'constraints.txt', '--build-constraints', 'constraints.txt')
+    $options += '--compile-bytecode', '--reinstall-package', 'swarm-train', '--with', 'pip'
+    if ($build -ne 'cpu') { $options += '--torch-backend', $build, '--with', 'bitsandbytes' } # PyPI's build is for CPUs
+    Invoke-Uv tool install @options ".$extras"
+    # hivemind has no wheel for Windows. Its wheel for Linux is pure Python, apart from a daemon that is not used here.
+    Invoke-Uv pip install --python $environment --python-platform linux --no-deps --constraints constraints.txt hivemind
+    $pins = (Get-Content constraints.txt) -notmatch '^torch=='
+    Set-Content -LiteralPath (Join-Path $environment 'swarm-constraints.txt') -Value $pins -Encoding Ascii
+}
+
+function Test-Torch {
+    & (Join-Path $environment 'Scripts/python.exe') -c 'import torch'
+    if ($LASTEXITCODE -ne 0) {
+        Stop-Install 'torch cannot be loaded, probably because the Visual C++ runtime is missing.' `
+            'Run `winget install Microsoft.VCRedist.2015+.x64`, and then this command again.'
+    }
+}
+
+function Publish-Command {
+    $folder = & $uv tool dir --bin
+    if (-not (Get-Command uv -ErrorAction Ignore)) { Copy-Item -LiteralPath $uv $folder } # for `uv tool uninstall`
+    if (($env:PATH -split [IO.Path]::PathSeparator) -notcontains $folder) {
+        & $uv tool update-shell
+        $env:PATH = $folder + [IO.Path]::PathSeparator + $env:PATH # for `join`
+    }
+    Write-Host 'install: done. In a new terminal, the command is: swarm'
+    Write-Host 'install: type `swarm peer` wherever you read `python -m swarm.peer`'
+}
+
+$ErrorActionPreference = 'Continue' # Windows PowerShell takes any line on a program's stderr for an error
+$build = ''
+$extras = '[all]'
+$words = @($args)
+while ($words.Count -gt 0 -and $words[0] -ne 'join') {
+    $used = 1
+    switch ($words[0]) {
+        '--light' { $extras = '' }
+        '--torch' {
+            $build = $words[1]
+            $used = 2
+            if ($build -notmatch '^(cpu|cu\d+)$') { Stop-Install '--torch needs a build: cpu, cu126 or cu130.' }
+        }
+        '--print-torch' { Get-TorchBuild; exit 0 }
+        '--help' { (Get-Content -LiteralPath $PSCommandPath -TotalCount 11) -replace '^# ?'; exit 0 }
+        default { Stop-Install "$_ is unknown; --help lists the options. An invitation follows the word join." }
+    }
+    $words = @($words | Select-Object -Skip $used)
+}
+
+if ($env:OS -ne 'Windows_NT') { Stop-Install 'this script is for Windows. Run scripts/install instead.' }
+if ('AMD64' -notin $env:PROCESSOR_ARCHITECTURE, $env:PROCESSOR_ARCHITEW6432) {
+    Stop-Install 'swarm runs on Windows only with an x64 processor.' 'Run `wsl --install`, and then scripts/install in WSL.'
+}
+$source = Split-Path $PSScriptRoot
+if (-not (Test-Path -LiteralPath (Join-Path $source 'swarm/version.py'))) {
+    Stop-Install "$source is not a copy of swarm." 'Run this script where it was unpacked or cloned.'
+}
+if (-not $build) { $build = Get-TorchBuild }
+
+$encoding = [Console]::OutputEncoding
+Push-Location -LiteralPath $source
+try {
+    [Console]::OutputEncoding = New-Object Text.UTF8Encoding # uv prints paths, and with them the user's name, in UTF-8
+    $uv = Find-Uv
+    $environment = Join-Path (& $uv tool dir) 'swarm-train'
+    Write-Host "install: installing swarm with the $build build of torch, which can take minutes"
+    Install-Packages
+    Test-Torch
+    Publish-Command
+} finally {
+    Pop-Location
+    [Console]::OutputEncoding = $encoding
+}
+if ($words.Count -eq 0) { exit 0 }
+swarm @words
+exit $LASTEXITCODE

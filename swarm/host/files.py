@@ -1,0 +1,126 @@
+"""File operations that differ between systems: replacing, deleting, syncing, mapping, and private permissions.
+
+Windows refuses to replace or delete a file while any program has it open, and to rename a folder that contains such a
+file. Virus scanners and commands such as `swarm status` open files for a moment, so these operations are repeated.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import secrets
+import shutil
+import stat
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Literal, TypeVar
+
+from swarm.host import system
+
+IN_USE_S = 10.0
+"""how long Windows may refuse an operation before that is an error"""
+IN_USE_POLL_S = 0.05
+BINARY: int = getattr(os, "O_BINARY", 0)
+"""Without this flag, `os.read` and `os.write` on Windows change line ends"""
+TENSOR_BACKEND: Literal["pread", "mmap"] = "pread" if system.IS_WINDOWS else "mmap"
+"""How safetensors reads files that are replaced or deleted while their tensors live, which a mapping would prevent"""
+_T = TypeVar("_T")
+_position_lock = threading.Lock()
+
+
+def when_not_in_use(operation: Callable[[], _T]) -> _T:
+    """Run a file operation, on Windows repeatedly until no other program is in its way. Raises OSError."""
+    deadline = time.monotonic() + IN_USE_S
+    while True:
+        try:
+            return operation()
+        except PermissionError:
+            if not system.IS_WINDOWS or time.monotonic() >= deadline:
+                raise
+        time.sleep(IN_USE_POLL_S)
+
+
+def read_file(path: Path) -> bytes:
+    """The content of a file that another process may be replacing. Raises OSError."""
+    if system.IS_WINDOWS and path.is_dir():  # Windows reports that as a lack of permission
+        raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), str(path))
+    return when_not_in_use(path.read_bytes)
+
+
+def replace_path(source: Path, target: Path) -> None:
+    """Rename a file or folder atomically. `target` may be an existing file. Raises OSError."""
+    when_not_in_use(lambda: os.replace(source, target))
+
+
+def remove_file(path: Path) -> None:
+    """Delete a file if it exists. Raises OSError."""
+    when_not_in_use(lambda: path.unlink(missing_ok=True))
+
+
+def remove_folder(path: Path) -> None:
+    """Delete as much of a folder as possible. Anything but a folder is left alone."""
+    if system.IS_WINDOWS and path.is_dir():
+        with contextlib.suppress(OSError):
+            when_not_in_use(lambda: shutil.rmtree(path))
+    shutil.rmtree(path, ignore_errors=True)
+
+
+def sync_folder(path: Path) -> None:
+    """Write a folder's entries, or a file, to the disk. A rename survives a loss of power only after that. Windows
+    cannot open a folder in this way, and syncs only files that are open for writing."""
+    if system.IS_WINDOWS and path.is_dir():
+        return
+    descriptor = when_not_in_use(lambda: os.open(path, os.O_RDWR if system.IS_WINDOWS else os.O_RDONLY))
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def read_at(descriptor: int, size: int, offset: int) -> bytes:
+    """`os.pread` for all systems. Several threads may call it, but none may write meanwhile."""
+    if not system.IS_WINDOWS:
+        return os.pread(descriptor, size, offset)
+    with _position_lock:
+        position = os.lseek(descriptor, 0, os.SEEK_CUR)
+        os.lseek(descriptor, offset, os.SEEK_SET)
+        try:
+            return os.read(descriptor, size)
+        finally:
+            os.lseek(descriptor, position, os.SEEK_SET)
+
+
+def open_private(path: str | Path, flags: int) -> int:
+    """Like `os.open`, in binary mode. A file that it creates can be opened only by this user. Raises OSError."""
+    if sys.platform == "win32":
+        from swarm.host.windows_api import create_private_file
+
+        with contextlib.suppress(FileExistsError):
+            create_private_file(Path(path))
+    return os.open(path, flags | BINARY, 0o600)
+
+
+def create_temporary(folder: Path, *, prefix: str = ".", mode: int = 0o600) -> tuple[int, Path]:
+    """Create a file whose name ends in .tmp, and return its descriptor and path. On Windows, it inherits its folder's
+    permissions if `mode` lets others read it. Raises OSError."""
+    if sys.platform == "win32" and not mode & 0o077:
+        from swarm.host.windows_api import create_private_file
+
+        path = folder / f"{prefix}{secrets.token_hex(4)}.tmp"
+        create_private_file(path)
+        return when_not_in_use(lambda: os.open(path, os.O_WRONLY | BINARY)), path
+    descriptor, name = tempfile.mkstemp(prefix=prefix, suffix=".tmp", dir=folder)  # O_EXCL, 0600
+    if not system.IS_WINDOWS:
+        with contextlib.suppress(OSError):  # some file systems have no modes
+            os.fchmod(descriptor, mode)
+    return descriptor, Path(name)
+
+
+def others_may_read(path: Path) -> bool:
+    """Whether the mode of a file allows other users access. Modes say nothing about that on Windows."""
+    return not system.IS_WINDOWS and bool(stat.S_IMODE(path.stat().st_mode) & 0o077)

@@ -1,0 +1,92 @@
+"""Signals and child processes, as far as they differ between systems.
+
+Windows has no fork or exec, and one process cannot send another a signal that it could handle: `terminate` kills it.
+Ctrl+C reaches all processes of a console, but does not interrupt a thread that waits for a lock.
+"""
+
+from __future__ import annotations
+
+import concurrent.futures
+import contextlib
+import math
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, TypeVar
+
+import psutil
+
+from swarm.errors import SwarmError
+from swarm.host import system
+from swarm.host.control_socket import ask_peer
+
+if sys.platform == "win32":
+    HANG_UP = signal.SIGBREAK
+    STACK_SIGNALS = ()
+    TERMINATED = 1
+    OWN_GROUP = subprocess.CREATE_NEW_PROCESS_GROUP
+else:
+    HANG_UP = signal.SIGHUP
+    """the signal for a closed terminal"""
+    STACK_SIGNALS = (signal.SIGUSR1,)
+    """the signals that make a peer write the stacks of its threads"""
+    TERMINATED = -signal.SIGTERM
+    """the exit code after `Popen.terminate`, unless the process handles it"""
+    OWN_GROUP = 0
+    """the `creationflags` that keep Ctrl+C from a child process, as `start_new_session` does outside Windows"""
+
+STOPS = (signal.SIGINT, signal.SIGTERM, HANG_UP)
+SIGNAL_POLL_S = 0.2
+_T = TypeVar("_T")
+
+
+def unblock_stops() -> None:
+    if sys.platform != "win32":
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, STOPS)
+
+
+def terminate_main_thread() -> None:
+    """Run this process's handler of SIGTERM. Can be called from any thread."""
+    if sys.platform == "win32":
+        signal.raise_signal(signal.SIGTERM)
+    else:
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
+
+
+def interruptible_result(future: concurrent.futures.Future[_T], timeout_s: float | None) -> _T:
+    """`future.result`, during which signal handlers run on every system."""
+    if not system.IS_WINDOWS:
+        return future.result(timeout_s)
+    deadline = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
+    while not future.done() and (left_s := deadline - time.monotonic()) > 0:
+        concurrent.futures.wait([future], min(left_s, SIGNAL_POLL_S))
+    return future.result(0)
+
+
+def parent_check(parent: int) -> Callable[[], bool]:
+    """A function that tells whether the process `parent`, which started this one, is still running."""
+    if not system.IS_WINDOWS:
+        return lambda: os.getppid() == parent
+    # An orphan keeps its parent's id, and the python.exe of a virtual environment is another process in between.
+    try:
+        is_running: Callable[[], bool] = psutil.Process(parent).is_running
+    except psutil.NoSuchProcess:
+        return lambda: False
+    return is_running
+
+
+def ask_to_finish(peer: subprocess.Popen[Any], home: Path) -> None:
+    """Make a child process with this home folder finish as after Ctrl+C. On Windows, one that does not answer is
+    killed: it is starting or ending, and has nothing to hand over."""
+    if system.IS_WINDOWS and peer.poll() is None:
+        with contextlib.suppress(SwarmError, psutil.Error):
+            answering = psutil.Process(ask_peer(home, "status")["pid"])
+            if any(process.pid == peer.pid for process in (answering, *answering.parents())):
+                ask_peer(home, "finish")
+                return
+    peer.terminate()
