@@ -53,12 +53,33 @@ jobs:
   windows:
     runs-on: windows-2025
     timeout-minutes: 40
+    env:
+      SWARM_HOME: C:\swarm-home
+    defaults:
+      run:
+        shell: powershell # the version that comes with Windows
     steps:
-      - run: git config --global core.autocrlf false
       - uses: actions/checkout@v5
-      - name: The installer names WSL2
-        shell: bash
-        run: (sh scripts/install 2>&1 || true) | grep "wsl --install"
+      - name: Install
+        run: |
+          scripts/install.ps1
+          if ($LASTEXITCODE) { exit $LASTEXITCODE }
+          Add-Content $env:GITHUB_PATH (Split-Path (Get-Command swarm).Source)
+      - run: swarm doctor
+      - run: swarm start HuggingFaceTB/SmolLM2-135M-Instruct examples/appointments.jsonl --epochs 0.2
+      - run: swarm export my-export
+      - run: swarm chat my-export --prompt "Dentist on 3 May at noon"
+      - name: Test what differs between systems
+        run: |
+          $python = Join-Path (uv tool dir) swarm-train/Scripts/python.exe
+          & $python -m pip install -c constraints.txt pytest pytest-timeout hypothesis setuptools
+          & $python -m pytest tests/windows tests/unit/host tests/unit/ui/test_journal.py tests/unit/peer/test_child_peer.py
+
+  wsl:
+    runs-on: windows-2025
+    timeout-minutes: 40
+    steps:
+      - uses: actions/checkout@v5
       - uses: Vampire/setup-wsl@v6
         with:
           distribution: Ubuntu-24.04
