@@ -14,6 +14,7 @@ from tokenizers import ByteLevelBPETokenizer
 from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig, PreTrainedTokenizerFast
 
 from swarm.config import TrainConfig
+from swarm.train.optim.long_run_defaults import DECAY_PER_RUN, EMBEDDING_RATE
 from swarm.train.optim.muon import Muon
 
 DATASET = "bench/corpus"
@@ -76,7 +77,9 @@ class Corpus:
         return sum(model(batch, labels=batch).loss.item() * len(batch) for batch in rows.split(16)) / len(rows)
 
     def train_alone(self, *, tokens: int, rate: float, step_tokens: int) -> float:
-        """The test loss of one process with Muon, a warm-up of 3 %, and a linear decay over the last 60 %."""
+        """The test loss of one process with Muon, a warm-up of 3 %, and a linear decay over the last 60 %.
+
+        It has the weight decay and the faster embeddings of swarm's defaults, so that they favor neither side."""
         torch.manual_seed(0)
         if self.is_pretrained:
             model = AutoModelForCausalLM.from_pretrained(self.model).float().train()
@@ -84,17 +87,21 @@ class Corpus:
             model = AutoModelForCausalLM.from_config(LlamaConfig.from_pretrained(self.model))
         named = dict(model.named_parameters())
         matrices = [named.pop(name) for name, one in list(named.items()) if one.ndim == 2 and ".layers." in name]
-        muon = Muon(matrices, TrainConfig(weight_decay=0.01), bits=32)
-        adamw = torch.optim.AdamW(named.values(), betas=(0.8, 0.998), weight_decay=0.0, fused=True)
+        steps = tokens // step_tokens
+        weight_decay = min(0.1, DECAY_PER_RUN / steps / rate)
+        muon = Muon(matrices, TrainConfig(weight_decay=weight_decay), bits=32)
+        groups = [{"params": [one for one in named.values() if one.ndim == ndim]} for ndim in (1, 2)]
+        adamw = torch.optim.AdamW(groups, betas=(0.8, 0.998), weight_decay=0.0, fused=True)
+        norms, embeddings = adamw.param_groups
         rows = self.train_rows
         order = torch.cat([torch.randperm(len(rows)) for _ in range(math.ceil(tokens / rows.numel()))])
-        steps = tokens // step_tokens
         for step, batch in enumerate(order.split(step_tokens // ROW_TOKENS)[:steps]):
             model(rows[batch], labels=rows[batch]).loss.backward()
             torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             scheduled = rate * min((step + 1) / (0.03 * steps), 1.0, (1 - step / steps) / 0.6)
             muon.step([one.grad for one in matrices], scheduled)
-            adamw.param_groups[0]["lr"] = scheduled
+            norms["lr"] = scheduled
+            embeddings["lr"] = scheduled * EMBEDDING_RATE
             adamw.step()
             model.zero_grad()
         return self.loss_of(model)

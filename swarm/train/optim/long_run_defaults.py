@@ -23,6 +23,7 @@ STEP_TOKENS_PER_WIDTH = 8
 """Small steps parallelize best, but a step of Muon costs as much as three to five tokens for each unit of width"""
 FEWEST_STEPS = 800
 RATE_AT_WIDTH_1 = 0.024
+EMBEDDING_RATE = 2.0
 PRETRAINING_TOKENS_PER_PARAMETER = 20
 """A shorter run on trained weights has a lower learning rate, since it could not relearn what a high one destroys"""
 DECAY_PER_RUN = 0.5
@@ -74,7 +75,7 @@ def with_long_run_defaults(run: RunConfig, given: Collection[str], *, is_pretrai
         "train",
         optimizer="muon",
         betas=(0.8, 0.998),
-        embedding_rate=2.0,
+        embedding_rate=EMBEDDING_RATE,
         weight_decay=float(f"{weight_decay:.2g}"),
         warmup_tokens=total * 3 // 100,
         plateau=0.4,
