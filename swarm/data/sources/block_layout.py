@@ -20,7 +20,10 @@ from swarm.data.sources.file_sections import Divisible, Section
 from swarm.data.sources.shards import Shard
 
 BLOCK_BYTES = 3 * 2**18
-"""About 200,000 tokens: enough to shuffle well, and less than a second of tokenizing"""
+"""About 200,000 tokens, and less than a second of tokenizing"""
+TEXT_BLOCK_FACTOR = 4
+"""Blocks of plain text are this much larger. Neighboring text has one topic, and a peer that trains on a few topics for
+hundreds of steps pulls the model towards them"""
 USUAL_SECTIONS = 4096
 LARGEST_SECTION_BYTES = 2**22
 MOST_SECTIONS = 2**17
@@ -60,11 +63,13 @@ class BlockLayout:
         files = [shard.file for shard in shards if shard.file is not None]
         assert len(files) == len(shards), "only streamed sources have a layout"
         sections = _sections(files)
+        shuffled = [sections[index] for index in seeded_rng(key).permutation(len(sections))]
+        block_bytes = BLOCK_BYTES * TEXT_BLOCK_FACTOR if is_text else BLOCK_BYTES
         self.shards = shards
         self.file_sizes = [file.size for file in files]
         self.num_sections = len(sections)
-        self.bundles = _bundles([sections[index] for index in seeded_rng(key).permutation(len(sections))], is_text)
-        self.steps = [max(1, round(_size(bundle) / BLOCK_BYTES)) for bundle in self.bundles]
+        self.bundles = _bundles(shuffled, block_bytes, is_text)
+        self.steps = [max(1, round(_size(bundle) / block_bytes)) for bundle in self.bundles]
         self.num_blocks = sum(self.steps)
         self._key = key
         self._orders: dict[int, _PassOrder] = {}
@@ -152,12 +157,12 @@ def _sections(files: Sequence[Divisible]) -> list[_Member]:
     return sections
 
 
-def _bundles(sections: list[_Member], is_text: bool) -> list[list[_Member]]:
+def _bundles(sections: list[_Member], block_bytes: int, is_text: bool) -> list[list[_Member]]:
     mean_size = max(1.0, _size(sections) / len(sections))
     width: float = BUNDLE_SECTIONS
     if is_text:
         width = min(width, max(FEWEST_TEXT_SECTIONS, len(sections) / USUAL_BUNDLES))
-    width = min(max(width, BLOCK_BYTES / mean_size), MOST_BUNDLE_SECTIONS, LARGEST_BUNDLE_BYTES / mean_size)
+    width = min(max(width, block_bytes / mean_size), MOST_BUNDLE_SECTIONS, LARGEST_BUNDLE_BYTES / mean_size)
     count = max(1, round(len(sections) / max(1, width)))
     return [sections[first::count] for first in range(count)]
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import copy
 import functools
 import json
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import numpy as np
@@ -40,6 +40,7 @@ from swarm.units import is_path, printable
 BYTES = "bytes"
 EOS = "<eos>"
 EOS_ID = 256
+BATCH_CHARS = 2**19
 PROBE = "Hello, world 12"
 
 install_hub_client()
@@ -181,11 +182,27 @@ def tokenise_texts(
     it gets the start token unless it has one; with `is_legacy`, even then."""
     if is_byte_tokenizer(tokenizer):  # 100 times faster than calling it
         return [np.frombuffer(text.encode("utf-8"), dtype=np.uint8).astype(np.int32) for text in texts]
-    if not texts:
-        return []
-    ids = tokenizer(list(texts), add_special_tokens=False, return_attention_mask=False, verbose=False)["input_ids"]
-    before = start_ids(tokenizer) if starts else []
-    return [np.asarray(one if one[:1] == before and not is_legacy else before + one, dtype=np.int32) for one in ids]
+    before = start_ids(tokenizer) if starts and texts else []
+    found: list[Ids] = []
+    for batch in _bounded_batches(texts):
+        ids = tokenizer(batch, add_special_tokens=False, return_attention_mask=False, verbose=False)["input_ids"]
+        found += [np.asarray(one if one[:1] == before and not is_legacy else before + one, np.int32) for one in ids]
+    return found
+
+
+def _bounded_batches(texts: Sequence[str]) -> Iterator[list[str]]:
+    """A tokenizer needs about 100 bytes for each character that it is given at once."""
+    batch: list[str] = []
+    chars = 0
+    for text in texts:
+        batch.append(text)
+        chars += len(text)
+        if chars >= BATCH_CHARS:
+            yield batch
+            batch = []
+            chars = 0
+    if batch:
+        yield batch
 
 
 def has_end(text: str, tokenizer: PreTrainedTokenizerBase, end: str = "") -> bool:

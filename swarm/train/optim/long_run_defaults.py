@@ -28,7 +28,7 @@ PRETRAINING_TOKENS_PER_PARAMETER = 20
 """A shorter run on trained weights has a lower learning rate, since it could not relearn what a high one destroys"""
 DECAY_PER_RUN = 0.5
 """Learning rate times weight decay times steps, so that the weights decay equally in runs of any length"""
-SHORTEST_ROUND_STEPS = 12
+SHORTEST_ROUND_STEPS = 13
 """For the same traffic, longer rounds cost less loss than one bit per value does"""
 LONGEST_ROUND_STEPS = 30
 USUAL_ROUNDS = 4000

@@ -27,7 +27,7 @@ from tests.hub_support import small_hub
 
 @pytest.fixture(autouse=True)
 def small_blocks(monkeypatch):
-    monkeypatch.setattr(block_layout, "BLOCK_BYTES", 2**14)
+    monkeypatch.setattr(block_layout, "BLOCK_BYTES", 2**12)
     monkeypatch.setattr(row_source, "CHUNK_TOKENS", 2**14)
 
 
@@ -96,11 +96,18 @@ def test_each_row_is_in_exactly_one_block(tmp_path, names):
 
 @pytest.mark.parametrize("name", ["a.jsonl", "a.jsonl.zst", "a.csv", "70.parquet", "a.jsonl.bz2"])
 def test_each_row_of_a_hub_file_is_in_exactly_one_block(hub, monkeypatch, name):
-    monkeypatch.setattr(block_layout, "BLOCK_BYTES", 2**16)
+    monkeypatch.setattr(block_layout, "BLOCK_BYTES", 2**14)
     write_file(hub.add("datasets", "ada/rows") / name)
     blocks = texts_by_block(SourceConfig(hub="ada/rows", streaming=True))
     assert sorted(text for block in blocks for text in block) == sorted(TEXTS)
     assert max(map(len, blocks)) < len(ROWS) / 2
+
+
+def test_a_block_of_sorted_text_mixes_dozens_of_places(tmp_path):
+    write_file(tmp_path / "a.jsonl")
+    layout = BlockLayout(find_shards(SourceConfig(files=[str(tmp_path)], streaming=True)), key="test", is_text=True)
+    rows = {TEXTS.index(sample.text) for sample in BlockReader(layout).read(layout.block(0, 0))}
+    assert sum(row - 1 not in rows for row in rows) > 2 * block_layout.BUNDLE_SECTIONS
 
 
 def test_bad_lines_and_damaged_files_are_reported(tmp_path):
@@ -205,6 +212,7 @@ def test_a_source_without_training_rows_is_an_error(tmp_path):
 @pytest.mark.ci
 def test_a_peer_fetches_only_its_part_and_waits_out_an_outage(hub, tmp_path, monkeypatch, ending, files):
     monkeypatch.setattr(block_layout, "BLOCK_BYTES", 2**16)
+    monkeypatch.setattr(block_layout, "TEXT_BLOCK_FACTOR", 1)  # or sections are smaller than a request
     monkeypatch.setattr(prefetcher, "BACKOFF_S", 0.01)
     folder = hub.add("datasets", "ada/rows")
     write_corpus(folder, "text", ending, files=files, rows=25_000, chars=200)
