@@ -8,8 +8,8 @@ import re
 from pathlib import Path
 
 from swarm.config import DataConfig, ModelConfig, RunConfig
-from swarm.errors import ConfigError, SwarmError
-from swarm.host.control_socket import ask_peer
+from swarm.errors import ConfigError
+from swarm.host.control_socket import status_in_run
 from swarm.host.home import Home
 from swarm.host.program import print_stderr, quiet_libraries
 from swarm.host.store.run_store import RunStore
@@ -54,14 +54,16 @@ def download_model(model: str) -> None:
 
 
 def arrival_note(home: Home, run: RunConfig) -> str:
-    """Compares a new friend's downloads with the time that the run has left. Empty if that time is unknown."""
-    try:
-        status = ask_peer(home.path, "status")
-    except SwarmError:
-        return ""
+    """Says that the run has enough peers, or compares a new friend's downloads with the time that it has left. Empty
+    if that time is unknown."""
+    from swarm.forecast.saturation import is_saturated  # slow for --help
+
+    status = status_in_run(home.path, run.run_id)
     left_s = (status.get("progress") or {}).get("seconds_left")
-    if not left_s or status.get("run_id") != run.run_id or run.loop is not None:
+    if not left_s or run.loop is not None:
         return ""
+    if is_saturated(run, status):
+        return "Another friend would not end this run sooner, and can slow it: the length of its rounds limits it now."
     size = INSTALLATION_BYTES + _model_bytes(home, run)
     needed_s = 8 * size / (DOWNLOAD_MBIT_PER_S * 1e6)
     note = (
