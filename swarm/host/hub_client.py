@@ -100,7 +100,8 @@ class _Question:
 
     @property
     def missing_marker(self) -> Path:
-        """Records a 404 of a mirror, which the library does not remember if it lacks the hub's headers."""
+        """Records a file that a stored run does not ask for. The library remembers neither a failed request, nor the
+        404 of a mirror that lacks the hub's headers."""
         config = self.lookup("config.json")
         commit = Path(config).parent.name if isinstance(config, str) else self.revision
         return self.folder / ".swarm_missing" / quote(f"{commit}/{self.name}", safe="")
@@ -162,6 +163,8 @@ class _HubClient(httpx2.Client):
                 state.silent_until = time.monotonic() + ASK_AGAIN_S
         if not isinstance(cached, str | None):
             return httpx2.Response(404, headers={"X-Error-Code": "EntryNotFound"}, request=request)
+        if cached is None and state.refreshes_only is None and question.name != "config.json":
+            _remember_missing(question)  # the run does without this file, so its export must not wait for it
         raise AnsweredFromCache(f"the hub was not asked for {request.url}") from state.failure
 
     def _send(self, request: httpx2.Request, state: HubState, options: dict[str, Any]) -> httpx2.Response:

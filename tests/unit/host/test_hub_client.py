@@ -96,6 +96,19 @@ def test_a_file_that_a_mirror_lacks_is_not_requested_again(hub):
     assert len(hub.asked) == 1
 
 
+def test_a_stored_run_does_not_wait_for_a_file_that_its_start_did_without(hub):
+    (hub.add("models", MODEL) / "spiece.model").write_text("pieces")
+    hub.answers[MODEL] = (503, {})
+    with pytest.raises(OSError):
+        huggingface_hub.hf_hub_download(MODEL, "spiece.model")
+    hub_client._state_of.cache_clear()
+    with hub_client.prefer_cache(), pytest.raises(OSError):
+        huggingface_hub.hf_hub_download(MODEL, "spiece.model")
+    assert len(hub.asked) == 1
+    hub.answers.clear()
+    assert huggingface_hub.hf_hub_download(MODEL, "spiece.model"), "the next start asks again"
+
+
 class Socks(socketserver.BaseRequestHandler):
     def handle(self):
         for answer in (b"\5\0", b"\5\0\0\1" + bytes(6)):
