@@ -18,7 +18,7 @@ from swarm.data.base.seeded_rng import seeded_rng
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.rewards.answers import THOUGHT_TOKENS
 from swarm.data.stream.concatenated_stream import held_out_windows
-from swarm.data.stream.held_out_data import held_out_chats, held_out_questions, held_out_rows
+from swarm.data.stream.held_out_data import held_out_chats, held_out_questions, held_out_rows, scan_held_out_chats
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError
 from swarm.evaluation.accepted_answers import rows_with_lists, with_accepted_answers
@@ -39,8 +39,6 @@ VALIDATION_TOKENS, SCORECARD_TOKENS = (0.025, 2_048, 16_384), (0.05, 4_096, 65_5
 PROMPTS = (0.05, 32, 256)
 """The same for the prompts of a run with rewards"""
 FEWEST_ROWS, MOST_ROWS, LONGEST_ROW = 32, 512, 4_096
-SEARCHED_ROWS = 10_000
-"""Held-out rows that are searched for further answers to the measured prompts"""
 CHARS_READ_PER_TOKEN = 32
 """Read from a continuous text, so that the rows come from more than its first document"""
 SHORT_ANSWER_TOKENS = 64
@@ -150,7 +148,7 @@ def held_out_examples(
     rows = {name: [{"task": one.prompt, "answer": one.answer} for one in found] for name, found in tasks.items()}
     rows |= held_out_chats(run, most=most, files=files, cache=cache)
     is_sample = any(len(found) == most for found in rows.values())
-    others = rows | (held_out_chats(run, most=SEARCHED_ROWS, files=files, cache=cache) if is_sample else {})
+    others = {**rows, **(scan_held_out_chats(run, files=files, cache=cache) if is_sample else {})}
     return {
         name: with_accepted_answers(found, chain(others[name], rows_with_lists(run.named_sources()[name], files)))
         for name, found in rows.items()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import textwrap
+import unicodedata
 
 from swarm.host.program import runnable
 from swarm.train.storage.scorecard import ComparedAnswers, ComparedScore, Scorecard
@@ -49,7 +50,7 @@ def scorecard_lines(
         lines += _wrapped(runnable(f"Warning: {warning}."))
     if card.contributors:
         shown, others = card.contributors[:SHOWN_CONTRIBUTORS], card.contributors[SHOWN_CONTRIBUTORS:]
-        shares = [f"{_one_line(one.name, 40)} {_percent(one.share)}" for one in shown]
+        shares = [f"{_with_direction_reset(_one_line(one.name, 40))} {_percent(one.share)}" for one in shown]
         shares += [f"others {_percent(sum(one.share for one in others))}"] if others else []
         lines += _wrapped(f"Trained by {', '.join(shares)}.")
     return lines
@@ -95,6 +96,12 @@ def _one_line(text: str, chars: int, *, keeps_end: bool = False) -> str:
     if len(text) <= chars:
         return text
     return f"...{text[3 - chars :]}" if keeps_end else f"{text[: chars - 3]}..."
+
+
+def _with_direction_reset(name: str) -> str:
+    """Without a left-to-right mark, a number after a Hebrew or Arabic name would be shown before it."""
+    is_right_to_left = any(unicodedata.bidirectional(character) in ("R", "AL") for character in name)
+    return f"{name}\u200e" if is_right_to_left else name
 
 
 def _wrapped(text: str) -> list[str]:

@@ -44,6 +44,8 @@ MOST_SEARCHED_BLOCKS = 32
 """Every peer fetches the searched blocks of a streamed source, so they are a small share of it"""
 SEARCHED_CHARS = 2**29
 """Of a longer source, only so much is searched for held-out samples: about ten seconds of reading"""
+LEGACY_SCANNED_CHATS = 10_000
+"""Limits a scan in the formats to which `SEARCHED_CHARS` does not apply"""
 PIECE_CHARS = 2**13
 """A long document is sampled in pieces, so that it cannot fill a measurement alone"""
 
@@ -128,16 +130,31 @@ def held_out_chats(
     run: RunConfig, *, most: int = 200, files: LocalFiles | None = None, cache: Path | None = None
 ) -> dict[str, list[dict[str, Any]]]:
     """Map each chat source to at most `most` held-out chats (see chat_rows.py). Raises as `held_out_rows`."""
-    sources = (
+    found = {
+        one.name: [json.loads(held.sample.text) for held in sample_held_out(one, count=most, without="text")]
+        for one in _chat_sources(run, files, cache)
+    }
+    return {name: chats for name, chats in found.items() if chats}
+
+
+def scan_held_out_chats(
+    run: RunConfig, *, files: LocalFiles | None = None, cache: Path | None = None
+) -> dict[str, Iterator[dict[str, Any]]]:
+    """Map each chat source to an iterator over its held-out chats, which need not fit into memory together."""
+
+    def scan(one: SampleSource) -> Iterator[dict[str, Any]]:
+        held = islice(_held(one), LEGACY_SCANNED_CHATS if one.source.is_legacy else None)
+        return (json.loads(found.sample.text) for found in held if found.sample.kind != "text")
+
+    return {one.name: scan(one) for one in _chat_sources(run, files, cache)}
+
+
+def _chat_sources(run: RunConfig, files: LocalFiles | None, cache: Path | None) -> list[SampleSource]:
+    return [
         SampleSource(name, source, files=files, cache=cache if source.hub is not None else None)
         for name, source in run.named_sources().items()
         if source.format in CHAT_FORMATS
-    )
-    found = {
-        one.name: [json.loads(held.sample.text) for held in sample_held_out(one, count=most, without="text")]
-        for one in sources
-    }
-    return {name: chats for name, chats in found.items() if chats}
+    ]
 
 
 def sample_held_out(source: SampleSource, *, count: int = 0, chars: float = 0, without: str = "") -> list[SplitSample]:

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import random
+import tracemalloc
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -24,10 +25,10 @@ from swarm.evaluation.online.evaluator import Evaluator
 from swarm.evaluation.online.validator import Validator
 from swarm.evaluation.validation_set import ValidationSet, held_out_examples
 from swarm.events import Validation
-from swarm.train.storage.scorecard import ComparedAnswers, Scorecard
+from swarm.train.storage.scorecard import ComparedAnswers, Contributor, Scorecard
 from swarm.train.storage.validation_record import ValidationRecord, read_validations, write_validations
 from swarm.train.storage.verdict import TOO_FEW_ROWS, UNCLEAR, judge_metric
-from swarm.ui.scorecard_text import scorecard_markdown, verdict_line
+from swarm.ui.scorecard_text import scorecard_lines, scorecard_markdown, verdict_line
 from swarm.ui.status import score_fields, trend_of
 from tests.unit.inference.support import GPTJ, adapted, make_weights
 from tests.unit.inference.test_comparison import FORMAT
@@ -153,6 +154,26 @@ def test_every_answer_that_the_file_accepts_is_right(tmp_path, monkeypatch, cell
         measured = Measurement(make_dataset(rows, [], byte_tokenizer(), length=64))
         measured.measure(None, FORMAT, Subset([], measured.dataset.whole.answers))
         assert [one.reward for one in measured.answers.values()] == [reward] * 5
+
+
+def test_held_out_chats_are_searched_without_keeping_them(tmp_path):
+    """The emoji makes Python store each answer in 80 kB, and all held-out ones in over 10 MB."""
+    rows = [{"question": f"{number}?", "answer": "word " * 4_000 + "\U0001f642"} for number in range(400)]
+    run = chat_run(tmp_path, rows).run
+    run = run.with_sources({name: replace(one, held_out_percent=40.0) for name, one in run.sources.items()})
+    held_out_examples(run, most=5, files=LocalFiles())  # imports would count too
+    tracemalloc.start()
+    try:
+        found = held_out_examples(run, most=5, files=LocalFiles())
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert len(found["rows"]) == 5 and peak < 10e6
+
+
+def test_a_share_stays_behind_a_name_that_is_written_from_the_right():
+    people = [Contributor(peer_id=None, name=name, tokens=1, share=0.5) for name in ("ليلى", "Bo")]
+    assert scorecard_lines(Scorecard(contributors=people)) == ["Trained by ليلى\u200e 50.0 %, Bo 50.0 %."]
 
 
 def test_long_rows_are_scored_as_far_as_the_model_can_read_them_and_else_counted(tmp_path):
