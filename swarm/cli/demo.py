@@ -317,9 +317,11 @@ def progress(swarm: LocalSwarm, until: int, left_s: float) -> str:
     tokens = max([now.tokens, *(peer.last("progress", "trained_tokens") for peer in peers)])
     if now.tokens_per_s:
         left_s = min(left_s, max(0, until - tokens) / now.tokens_per_s)
+    # the demo ends by committed tokens, which lag the trained ones
+    left = f"{format_seconds(max(0.0, left_s))} left" if tokens < until else "last rounds"
     return (
         f"{len(peers)} peers  {tokens:>9,} tokens  {format_count(now.tokens_per_s):>5} tok/s  loss {now.loss:.3f}"
-        f"  {format_seconds(max(0.0, left_s))} left"
+        f"  {left}"
     )
 
 
