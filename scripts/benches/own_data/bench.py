@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import math
 import shutil
 import statistics
 from collections.abc import Mapping, Sequence
@@ -33,6 +34,8 @@ HELP = "three friends who each keep different rows, beside one peer with all of 
 CASES = ("pooled", "equal", "fast-owner", "shared", "late", "returns", "never-returns", "pooled-small", "small-owner")
 RATIO_CASES = ("pooled-20:1", "20:1", "pooled-100:1", "100:1")
 """The owner has the rows of two friends, and the third has a text that is so much smaller"""
+LATE_CASES = ("late-20:1", "late-100:1")
+"""The same, but the small text comes after the end. Always simulated"""
 EVENING = "evening"
 """Always with real peers, in the lab (evening.py)"""
 FRIENDS, LEAVER, SMALL_ROWS = 3, 2, 300
@@ -41,7 +44,7 @@ FRIENDS, LEAVER, SMALL_ROWS = 3, 2, 300
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("data", type=Path, help="folder with the public data sets (docs/benchmarks.md)")
     parser.add_argument("--model", default=MODEL, help=f"folder or hub id ({MODEL})")
-    parser.add_argument("--cases", nargs="*", choices=[*CASES, *RATIO_CASES, EVENING], default=list(CASES))
+    parser.add_argument("--cases", nargs="*", choices=[*CASES, *RATIO_CASES, *LATE_CASES, EVENING], default=list(CASES))
     parser.add_argument(
         "--flower", nargs="+", default=[], metavar="RATE:ROUNDS:EPOCHS", help="also FedAvg; flower.py has its setup"
     )
@@ -68,6 +71,9 @@ def friends_tasks(options: argparse.Namespace) -> list[Task]:
 
 
 def people_of(case: str, a: list[Pair], b: list[Pair], c: list[Pair]) -> list[Person]:
+    if case in LATE_CASES:
+        owner, friend = people_of(case.removeprefix("late-"), a, b, c)
+        return [owner, replace(friend, joins_at=math.inf)]
     if case in RATIO_CASES:
         ratio = int(case.removeprefix("pooled-").removesuffix(":1"))
         small = c[: max(2, len(a + b) // ratio)]
@@ -98,6 +104,12 @@ def play(options: argparse.Namespace, tasks: Sequence[Task], case: str, seed: in
             options.model, clients, rate=float(rate), rounds=int(rounds), epochs=int(epochs), seed=seed
         )
         return {"bytes": result.bytes_sent, "seconds": result.seconds} | scores(result.model)
+    if case in LATE_CASES:
+        late = TextSwarm(options.model, people, folder, share_text=False, seed=seed)
+        late.run_until(1)
+        late.admit_latecomers()
+        late.run_until(1)
+        return late.figures() | scores(late.model())
     settings, figures = {"share_text": case == "shared", "seed": seed}, {}
     with contextlib.ExitStack() as stack:
         if options.real:

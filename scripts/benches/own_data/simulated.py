@@ -66,6 +66,11 @@ class TextSwarm(ClockedSwarm):
     def resume(self, number: int) -> None:
         self._absent.remove(f"peer-{number}")
 
+    def admit_latecomers(self) -> None:
+        """Continue a complete run for the people who have not joined."""
+        for name in list(self._waiting):
+            self._join(name, self._waiting.pop(name))
+
     def stop(self) -> None:
         self.wait()
 

@@ -21,6 +21,9 @@ DEFAULT_LIMIT_RATIO = 100
 """Unless the owner sets a limit, a text counts with at most this multiple of the first one"""
 REPLAY_RATIO = 2.0
 """Earlier texts get up to this multiple of a late text's tokens beside it, so that the model does not forget them"""
+MIN_REPLAY_SHARE = 0.5
+"""Beside a new text, the earlier ones get at least this share of their epochs. Otherwise a small text near the end
+would lengthen the run too little to raise the learning rate. Restarting the rate instead harms the earlier texts"""
 DIVERSITY_COST = 0.375
 """Between rounds, each peer drifts towards its own text, and averaging cancels that part of its work. The run is longer
 by this multiple of the share outside its largest text: by a quarter for three equal texts. Fitted on banking77 with
@@ -85,7 +88,7 @@ def replan(run: RunConfig, before: TextPlan, texts: Sequence[RunText], *, tokens
     olds = [_previous_version(text, before.texts, texts) for text in texts]
     known = [_known_tokens(text, old) for text, old in zip(texts, olds, strict=True)]
     epochs_left = [left * old.share / max(1, _emphasized(run, old, before.texts)) if old else 0.0 for old in olds]
-    replay = epochs * min(1.0, REPLAY_RATIO * (sum(sizes) - sum(known)) / max(1, sum(known)))
+    replay = epochs * _replay_share(run, sizes, known)
     weights = [_emphasized(run, text, texts) for text in texts]
     budgets = [
         weight / max(1, size) * (max(planned / _stretch(before.texts), replay) * old_size + epochs * (size - old_size))
@@ -121,6 +124,15 @@ def _known_tokens(text: RunText, old: RunText | None) -> float:
         return 0
     restarted = 0.0 if old.key == text.key else min(1.0, text.new_tokens / text.tokens / SMALL_EDIT_SHARE)
     return min((1 - restarted) * text.counted_tokens, old.counted_tokens)
+
+
+def _replay_share(run: RunConfig, sizes: Sequence[int], known: Sequence[float]) -> float:
+    """The share of their epochs that known tokens get at least, beside those that start again."""
+    share = min(1.0, REPLAY_RATIO * (sum(sizes) - sum(known)) / max(1, sum(known)))
+    has_new_text = any(size and not old_size for size, old_size in zip(sizes, known, strict=True))
+    if has_new_text and rules_of(run).fits_all_texts:
+        return max(share, MIN_REPLAY_SHARE)
+    return share
 
 
 def _emphasized(run: RunConfig, text: RunText, texts: Sequence[RunText]) -> float:

@@ -65,6 +65,14 @@ def test_a_small_text_gets_more_epochs(number, size, epochs):
     assert budgets(plan, 0) == pytest.approx([30_000, epochs * size], rel=0.02)
 
 
+@pytest.mark.parametrize(
+    ("number", "tokens", "expected"), [(6, 0, 30_000), (6, 27_000, 15_000), (6, 30_000, 15_000), (5, 30_000, 3000)]
+)
+def test_a_small_text_near_the_end_lengthens_the_run_enough_to_be_learned(number, tokens, expected):
+    plan = replan(dataclasses.replace(RUN, format=number), ALONE, [*ALONE.texts, text("ada", 500)], tokens=tokens)
+    assert budgets(plan, tokens)[0] == pytest.approx(expected, rel=0.02)
+
+
 def test_equal_texts_get_equal_shares_in_whatever_order_they_arrive():
     plan = ALONE
     for tokens, name in (1000, "ada"), (4500, "bob"):
