@@ -205,13 +205,13 @@ def commands(windows: Computer, released: Computer, current: Computer) -> str:
     """Controls a peer, ends it in both ways, and chats with its model."""
     terminal = windows.start_peer_on_terminal(*START)
     windows.wait_for("progress", 2)
-    assert "training" in windows.swarm("status")
+    assert '"state": "training"' in windows.swarm("status", "--json")
     assert "another peer runs there (process" in windows.swarm("start", code=1)
     windows.swarm("monitor", "--once", "--min-peers", "1")
     memory = "print(psutil.Process(pid).memory_info().rss // 10**6)"
     training_mb = int(windows.ask(memory))
     windows.swarm("pause")
-    assert "paused" in windows.swarm("status")
+    assert "paused" in windows.swarm("status").lower()
     paused_mb = int(windows.ask(memory))
     windows.swarm("resume")
     windows.wait_for("progress", 2)
