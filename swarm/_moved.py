@@ -110,6 +110,7 @@ _RENAMED = {
     "evaluation.score_keeper": "evaluation.online.shared_scorecard",
     "evaluation.stage_validator": "evaluation.online.validator",
     "evaluation.stored_outcomes": "evaluation.online.stored_model",
+    "network.nat.dial_guard": "network.transport.dial_guard",
     "network.places": "network.transport.connection_limits",
     "participant.join_line": "participant.join_command",
     "participant.mailbox.owner_changes": "participant.mailbox.owner_mailbox",
