@@ -49,6 +49,8 @@ KEPT_MEASUREMENTS = 16
 """The scorecard may be that of the best checkpoint, which was measured several validations ago"""
 CACHE_SHARE = 0.5
 """Of the free memory, for the keys and values of generated answers"""
+BLOCKING_LOSS_SHARE = 0.5
+"""Of the first loss's time limit, if training has to wait for it and for each of its ten repetitions"""
 
 
 class _Leaving(Exception):
@@ -107,7 +109,8 @@ class Evaluator:
         subset = self.held_out.subset_of(first)
         loss = loss_of(self._peer.run)
         budget = self.budget
-        losses = self.measure(states, into, Subset(subset.losses, []), math.inf if first else budget.loss_s).losses
+        loss_s = budget.loss_s if self._has_spare_cores() else BLOCKING_LOSS_SHARE * budget.loss_s
+        losses = self.measure(states, into, Subset(subset.losses, []), math.inf if first else loss_s).losses
         if with_answers:
             self.measure(states, into, Subset([], subset.answers), budget.answers_s * (2 if first else 1))
         covered = into.covered(Subset(losses, subset.answers))
@@ -127,15 +130,14 @@ class Evaluator:
         their activations, and on the only thread that Metal allows."""
         if into.covered(subset) == subset:
             return subset
-        cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-        has_spare_cores = self._device.type == "cpu" and 2 * torch.get_num_threads() <= cores
-        peer, end_s = self._peer, self.budget.spent_s + seconds
+        peer = self._peer
+        end_s = self.budget.spent_s + seconds
 
         def run(*, blocks_training: bool) -> None:
             model = model_with_states(peer, states)
             self._fill(model, into, subset, end_s - self.budget.spent_s, blocks_training=blocks_training)
 
-        if peer.trainer is not None and not has_spare_cores:
+        if peer.trainer is not None and not self._has_spare_cores():
             with contextlib.suppress(_Leaving):
                 peer.boundary.submit(lambda: run(blocks_training=True)).result()
                 return into.covered(subset)
@@ -224,6 +226,10 @@ class Evaluator:
             run(Subset(subset.losses, []), seconds / 2)
             run(Subset([], subset.answers), seconds)
             run(Subset(subset.losses, []), seconds)
+
+    def _has_spare_cores(self) -> bool:
+        cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+        return self._device.type == "cpu" and 2 * torch.get_num_threads() <= cores
 
     def _save_original(self) -> None:
         original = self.original

@@ -118,6 +118,16 @@ def test_a_measurement_on_the_training_thread_waits_while_the_peer_stops_trainin
     assert rows[:6] == [0, 1, 1, 1, 1, 2]
 
 
+def test_a_loss_that_holds_up_the_training_gets_half_the_time(tmp_path, monkeypatch):
+    weights = make_weights(tmp_path)
+    evaluator = Evaluator(Peer(tmp_path, weights))
+    evaluator.measure = mock.Mock(return_value=Subset([], []))
+    for threads in (0, 10_000):
+        monkeypatch.setattr("torch.get_num_threads", mock.Mock(return_value=threads))
+        evaluator.validate(weights.states, evaluator.original, None, with_answers=False)
+    assert [call.args[-1] for call in evaluator.measure.call_args_list] == [150, 75]
+
+
 def test_the_status_names_a_measurement_that_holds_up_the_training(tmp_path):
     peer = Peer(tmp_path, make_weights(tmp_path))
     peer.trainer = TrainingMeter()
