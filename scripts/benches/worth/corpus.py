@@ -14,7 +14,6 @@ from tokenizers import ByteLevelBPETokenizer
 from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig, PreTrainedTokenizerFast
 
 from swarm.config import TrainConfig
-from swarm.train.optim.long_run_defaults import DECAY_PER_RUN, EMBEDDING_RATE
 from swarm.train.optim.muon import Muon
 
 DATASET = "bench/corpus"
@@ -22,6 +21,9 @@ DOCUMENT_CHARS = 4000
 ROW_TOKENS = 128
 VOCABULARY = 1024
 TEST_ROWS = 800
+EMBEDDING_RATE = 2.0
+DECAY_PER_RUN = 0.5
+"""Learning rate times weight decay times steps"""
 
 
 def documents(file: Path) -> list[str]:
@@ -71,7 +73,10 @@ class Corpus:
 
     @torch.no_grad()
     def loss_of(self, model: Any) -> float:
+        """The loss on test rows that lie within one document. A peer's documents do not attend to each other, so its
+        model has never seen text after a separator."""
         rows = self._rows(self.test)
+        rows = rows[(rows != AutoTokenizer.from_pretrained(self.model).eos_token_id).all(dim=1)]
         rows = rows[torch.randperm(len(rows), generator=torch.Generator().manual_seed(0))[:TEST_ROWS]]
         model.eval()
         return sum(model(batch, labels=batch).loss.item() * len(batch) for batch in rows.split(16)) / len(rows)
@@ -79,7 +84,7 @@ class Corpus:
     def train_alone(self, *, tokens: int, rate: float, step_tokens: int) -> float:
         """The test loss of one process with Muon, a warm-up of 3 %, and a linear decay over the last 60 %.
 
-        It has the weight decay and the faster embeddings of swarm's defaults, so that they favor neither side."""
+        Its settings are independent of swarm's defaults, which have to tolerate late results."""
         torch.manual_seed(0)
         if self.is_pretrained:
             model = AutoModelForCausalLM.from_pretrained(self.model).float().train()
