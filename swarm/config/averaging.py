@@ -50,6 +50,8 @@ AVERAGING_METHODS = {
             "train.optimizer",
             "train.embedding_epsilon",
             "train.embedding_rate",
+            "train.muon_momentum",
+            "train.vector_rate",
         ),
     ),
 }

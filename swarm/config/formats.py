@@ -41,7 +41,7 @@ class FormatRules:
     fits_all_texts: bool = False
     """a member's long examples get longer rows, a small text gets more epochs, and a late one continues the run"""
     scales_long_runs: bool = False
-    """a run may have `averaging.long_run` and `train.plateau` (long_run.py)"""
+    """a run may have `averaging.long_run` (long_run.py), and the keys in `LONG_RUN_TRAIN` (run.py)"""
     holds_out_by_size: bool = False
     """the held-out share of plain text is a share of its size, and long documents are split (held_out_split.py)"""
     uses_document_separator: bool = False

@@ -108,6 +108,10 @@ class TrainConfig:
     plateau: float = 0.0
     """Share of the run until which the learning rate stays at its peak, before it falls linearly. Until then the run
     can be extended without a jump in the rate. 0: a cosine. Needs format 6"""
+    muon_momentum: float = 0.95
+    """Momentum of Muon. A lower one leaves more room for outer momentum. Another value needs format 6"""
+    vector_rate: float = 1.0
+    """Learning rate of norms and biases, as a multiple of `learning_rate`. Another value needs format 6"""
 
     @property
     def embeddings_differ(self) -> bool:
@@ -115,7 +119,8 @@ class TrainConfig:
         return (self.embedding_epsilon, self.embedding_rate) != (0, 1)
 
 
-LATER_TRAIN = ("optimizer", "embedding_epsilon", "embedding_rate", "ramp_steps", "epochs", "plateau")
+LONG_RUN_TRAIN = ("plateau", "muon_momentum", "vector_rate")
+LATER_TRAIN = ("optimizer", "embedding_epsilon", "embedding_rate", "ramp_steps", "epochs", *LONG_RUN_TRAIN)
 """settings of `train` that were added after the first runs had begun: see `canonical_json`"""
 OMITTED_IF_EMPTY = (
     "data",
@@ -459,11 +464,14 @@ def _check_run(run: RunConfig) -> None:
     need(not averaging.adaptive or run.format >= 3, "averaging.adaptive needs format 3", why)
     need(not run.share_text or run.format >= 3, "share_text needs format 3", why)
     need(not train.epochs or run.format >= 5, "train.epochs needs format 5", why)
-    is_long = averaging.long_run or train.plateau
     allows_long = rules_of_format(run.format).scales_long_runs
-    need(not is_long or allows_long, "averaging.long_run and train.plateau need format 6", why)
+    need(not averaging.long_run or allows_long, "averaging.long_run needs format 6", why)
+    for key in LONG_RUN_TRAIN:
+        need(getattr(train, key) == getattr(TrainConfig, key) or allows_long, f"train.{key} needs format 6", why)
     need(not averaging.long_run or (whole and not is_script), "averaging.long_run needs a model without adapters")
     need(0 <= train.plateau < 1, "train.plateau must be 0 to below 1")
+    need(0 <= train.muon_momentum < 1, "train.muon_momentum must be 0 to below 1")
+    need(0 < train.vector_rate <= 1, "train.vector_rate must be over 0 and at most 1")
     need(0 <= train.epochs <= 10**6, "train.epochs must be 0 to 1000000")
     need(not run.tokenizer_revision or run.format >= PINNED_FORMAT, "tokenizer_revision needs format 4", why)
     need(re.fullmatch(r"([0-9a-f]{64})?", run.text_digest) is not None, "text_digest must be SHA-256 in hex")

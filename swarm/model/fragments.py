@@ -55,7 +55,8 @@ def cut(model: PreTrainedModel, num_fragments: int, *, fine_embeddings: bool = T
             do="name layers that all blocks have, or leave out model.lora.targets",
         )
     embeddings = _embedding_names(model) if fine_embeddings else set()
-    by_token = _by_token_names(model)
+    lm_head = _weight_and_bias_names(model, model.get_output_embeddings())  # type: ignore[no-untyped-call]
+    by_token = lm_head | _weight_and_bias_names(model, model.get_input_embeddings())
     fragments = []
     for index, (start, end) in enumerate(balance(sizes, num_fragments)):
         names = sorted(name for name in parameters if start <= block_of[name] < end)
@@ -66,6 +67,7 @@ def cut(model: PreTrainedModel, num_fragments: int, *, fine_embeddings: bool = T
                 needs_more_bits=parameters[name].ndim < 2 or name in embeddings,
                 is_hidden_matrix=parameters[name].ndim == 2 and name.startswith(f"{prefix}."),
                 is_by_token=name in by_token,
+                is_lm_head=name in lm_head,
             )
             for name in names
         )
@@ -182,12 +184,11 @@ def runs_after(name: str, *, seen_blocks: bool) -> bool:
     return seen_blocks or not words.isdisjoint(AFTER_BLOCKS)
 
 
-def _by_token_names(model: PreTrainedModel) -> set[str]:
-    ends = model.get_input_embeddings(), model.get_output_embeddings()  # type: ignore[no-untyped-call]
+def _weight_and_bias_names(model: PreTrainedModel, layer: nn.Module) -> set[str]:
     return {
         f"{prefix}.{name}"
         for prefix, module in model.named_modules()
-        if module in ends
+        if module is layer
         for name, _ in module.named_parameters(recurse=False)
         if name in ("weight", "bias")
     }

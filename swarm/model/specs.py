@@ -17,6 +17,8 @@ class TensorSpec:
     """Whether it is a matrix in a block, which Muon can train."""
     is_by_token: bool = False
     """Whether it has a row or a value for each token: the embedding, the LM head and its bias."""
+    is_lm_head: bool = False
+    """Whether it is the weight or the bias of the LM head."""
 
 
 @dataclass(frozen=True)

@@ -49,6 +49,8 @@ COMMENTS = {
     "train.batch_sequences": "sequences in one step of one peer",
     "train.learning_rate": "if the loss jumps, a third of it; if it hardly falls, three times",
     "train.final_learning_rate": "at the end, as a fraction of learning_rate",
+    "train.muon_momentum": "momentum of the inner steps of matrices",
+    "train.vector_rate": "factor on the learning rate of norms and biases",
     "train.plateau": "share of the run after which the learning rate falls",
     "train.warmup_tokens": "over which the learning rate rises from 0",
     "train.total_tokens": "length of the run, for all peers together",

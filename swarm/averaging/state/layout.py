@@ -27,7 +27,7 @@ class Slot:
     shape: tuple[int, ...]
     start: int
     numel: int
-    is_by_token: bool = False
+    is_lm_head: bool = False
 
 
 @dataclass(frozen=True)
@@ -102,7 +102,7 @@ def fragment_layout(fragment: FragmentSpec) -> FragmentLayout:
                 numel = 1
                 for size in tensor.shape:
                     numel *= size
-                slots.append(Slot(tensor.name, tensor.shape, start, numel, tensor.is_by_token))
+                slots.append(Slot(tensor.name, tensor.shape, start, numel, tensor.is_lm_head))
                 start += numel
         start = -(-start // BLOCK_VALUES) * BLOCK_VALUES
         if fine:

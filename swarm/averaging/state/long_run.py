@@ -1,14 +1,14 @@
 """How a run with `averaging.long_run` turns its speed-up (scaling.py) into learning rates and outer momentum.
 
-Together, the inner and the outer step move the weights `speed_up` times as far as one peer would. Nearly all of that
+Together, the inner and the outer step move the weights `speed_up` times as far as one peer would. On the plateau, that
 factor is the *gain* of the outer step: Nesterov momentum m applies each average 1 / (1 - m) times in all. Spread over
 several rounds, the longer step stays stable even if results arrive a round late.
 
-The decay of the learning rate removes the gain first, and lowers the inner rate only after that. So a run ends with
-plain averages, and a peer that trains alone has no outer momentum at all.
+The decay of the learning rate is divided equally between the gain and the inner rate, until the gain is 1. So a run
+ends with plain averages, and a peer that trains alone has no outer momentum at all.
 
-Within one round, each peer already reaches the minimum for norms, biases and frequent tokens, so a gain would make them
-oscillate. Vectors therefore get no momentum, and embeddings only a part of it.
+Within one round, each peer already reaches the minimum for norms, biases and the logits of frequent tokens, so a gain
+would make them oscillate. Vectors therefore get no momentum, and the LM head only a part of it.
 
 The outer step uses only the basic operations of IEEE 754, which give the same bits everywhere (I1).
 """
@@ -27,8 +27,8 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.config import RunConfig, TrainConfig
 
-EMBEDDING_SHARE = 0.25
-"""The share of the momentum's step that the embedding and the LM head take"""
+LM_HEAD_SHARE = 0.25
+"""The share of the momentum's step that the LM head takes"""
 
 
 def linear_decay(train: TrainConfig, tokens: int) -> float:
@@ -52,8 +52,7 @@ def momentum(run: RunConfig, state: GlobalState, tokens: Collection[float]) -> f
 
 
 def _gain(run: RunConfig, tokens: int, speed_up: float) -> float:
-    eighth_root = math.sqrt(math.sqrt(math.sqrt(speed_up)))  # unlike `pow`, these are rounded alike everywhere
-    return max(1.0, speed_up / eighth_root * linear_decay(run.train, tokens))
+    return max(1.0, speed_up * math.sqrt(linear_decay(run.train, tokens)))
 
 
 def nesterov_step(
@@ -65,6 +64,6 @@ def nesterov_step(
         if len(slot.shape) < 2:
             continue
         span = slice(slot.start, slot.start + slot.numel)
-        extra = torch.mul(velocity[span], EMBEDDING_SHARE) if slot.is_by_token else velocity[span]
+        extra = torch.mul(velocity[span], LM_HEAD_SHARE) if slot.is_lm_head else velocity[span]
         average[span].add_(extra)
     return torch.sub(weights, average, out=average), velocity

@@ -14,12 +14,19 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import torch
 
 from swarm.config import TrainConfig
 from swarm.train.optim.adamw import EPS, PlainAdamW, StridedAdamW, ramp
 from swarm.train.optim.muon import Muon
+
+
+class _Group(NamedTuple):
+    indices: list[int]
+    optimizer: Muon | PlainAdamW | StridedAdamW
+    rate_factor: float = 1.0
 
 
 class FragmentOptimizer:
@@ -47,12 +54,15 @@ class FragmentOptimizer:
             index: adamw_of([index]) for index, own in enumerate(by_token) if own and train.embeddings_differ
         }
         others = sorted(set(range(len(self._parameters))) - {*muons, *self._embeddings})
-        self._groups: list[tuple[list[int], Muon | PlainAdamW | StridedAdamW]] = []
-        """(indices of parameters, their optimizer)"""
+        vectors = [index for index in others if train.vector_rate != 1 and self._parameters[index].ndim < 2]
+        others = sorted(set(others) - set(vectors))
+        self._groups: list[_Group] = []
         if muons:
-            self._groups.append((muons, Muon([self._parameters[index] for index in muons], train, bits=bits)))
+            self._groups.append(_Group(muons, Muon([self._parameters[index] for index in muons], train, bits=bits)))
         if others:
-            self._groups.append((others, adamw_of(others)))
+            self._groups.append(_Group(others, adamw_of(others)))
+        if vectors:
+            self._groups.append(_Group(vectors, adamw_of(vectors), train.vector_rate))
         self._given: list[torch.Tensor | None] | None = None
         self._scale = 1.0
         self._embedding_norms: dict[int, float] = {}
@@ -109,14 +119,14 @@ class FragmentOptimizer:
                     norm = float(torch.linalg.vector_norm(gradient))
                 eps = EPS + self._train.embedding_epsilon * norm / math.sqrt(gradient.numel())
                 adamw.step([gradient], rate * self._train.embedding_rate, scale=self._scale, eps=eps)
-        for indices, optimizer in self._groups:
-            optimizer.step([gradients[index] for index in indices], rate, scale=self._scale)
+        for indices, optimizer, rate_factor in self._groups:
+            optimizer.step([gradients[index] for index in indices], rate * rate_factor, scale=self._scale)
         self._scale = 1.0
 
     def state(self) -> list[torch.Tensor]:
         """The tensors that, with `steps`, are the optimizer's whole state. They are not copies: write to them to
         restore a state."""
-        optimizers = [*self._embeddings.values(), *(optimizer for _, optimizer in self._groups)]
+        optimizers = [*self._embeddings.values(), *(group.optimizer for group in self._groups)]
         return [tensor for optimizer in optimizers for tensor in optimizer.state()]
 
     def _gradients(self) -> list[torch.Tensor | None]:

@@ -22,11 +22,15 @@ FEWEST_TOKENS = 1_000_000
 STEP_TOKENS_PER_WIDTH = 8
 """Small steps parallelize best, but a step of Muon costs as much as three to five tokens for each unit of width"""
 FEWEST_STEPS = 800
-RATE_AT_WIDTH_1 = 0.024
-EMBEDDING_RATE = 2.0
+RATE_AT_WIDTH_1 = 0.034
+EMBEDDING_RATE = 1.5
+VECTOR_RATE = 0.25
+"""Norms that move quickly oscillate when results arrive late"""
+MUON_MOMENTUM = 0.9
+"""The usual 0.95 delays a gradient by more than a round, which adds to the delays of results and of outer momentum"""
 PRETRAINING_TOKENS_PER_PARAMETER = 20
 """A shorter run on trained weights has a lower learning rate, since it could not relearn what a high one destroys"""
-DECAY_PER_RUN = 0.5
+DECAY_PER_RUN = 0.14
 """Learning rate times weight decay times steps, so that the weights decay equally in runs of any length"""
 SHORTEST_ROUND_STEPS = 13
 """For the same traffic, longer rounds cost less loss than one bit per value does"""
@@ -76,9 +80,11 @@ def with_long_run_defaults(run: RunConfig, given: Collection[str], *, is_pretrai
         optimizer="muon",
         betas=(0.8, 0.998),
         embedding_rate=EMBEDDING_RATE,
+        vector_rate=VECTOR_RATE,
+        muon_momentum=MUON_MOMENTUM,
         weight_decay=float(f"{weight_decay:.2g}"),
         warmup_tokens=total * 3 // 100,
-        plateau=0.4,
+        plateau=0.6,
         final_learning_rate=0.0,
         ramp_steps=5,
     )

@@ -23,7 +23,6 @@ from swarm.model.compute import split_bf16
 from swarm.model.compute.autocast import has_fast_bf16
 from swarm.train.optim.adamw import EPS
 
-MOMENTUM = 0.95
 RMS = 0.2
 """root mean square of the changes that AdamW makes to weights, in learning rates"""
 COEFFICIENTS = (3.4445, -4.7750, 2.0315)
@@ -38,7 +37,9 @@ class Muon:
 
     def __init__(self, parameters: Sequence[torch.nn.Parameter], train: TrainConfig, *, bits: int) -> None:
         """`bits`: as for AdamW's moments. With 8, the momentum is in bfloat16."""
-        self._parameters, self._decay = list(parameters), train.weight_decay
+        self._parameters = list(parameters)
+        self._decay = train.weight_decay
+        self._beta = train.muon_momentum
         kind = torch.bfloat16 if bits == 8 else torch.float32
         self._momenta = [torch.zeros(p.shape, dtype=kind, device=p.device) for p in self._parameters]
         self._random = torch.Generator(self._parameters[0].device).manual_seed(0)
@@ -64,8 +65,8 @@ class Muon:
         stack = torch.stack(list(gradients.values())).to(torch.float32).mul_(scale)
         for index, now in zip(gradients, stack, strict=True):
             momentum = self._momenta[index]
-            momentum.lerp_(now.to(momentum.dtype), 1 - MOMENTUM)
-            now.lerp_(momentum.to(torch.float32), MOMENTUM)
+            momentum.lerp_(now.to(momentum.dtype), 1 - self._beta)
+            now.lerp_(momentum.to(torch.float32), self._beta)
         sizes = torch.linalg.matrix_norm(stack, keepdim=True)
         # no full step for a momentum of nearly zero, as in a matrix whose gradients have stopped
         changes = orthogonal(stack).mul_(sizes / (sizes + EPS)).flatten(1)

@@ -100,6 +100,7 @@ def test_a_run_may_send_embeddings_like_other_matrices(name: str) -> None:
 def test_tensors_by_token_are_those_with_a_row_for_each(name: str) -> None:
     for fragment in cut(tiny(name), 3):
         assert all(tensor.is_by_token is (tensor.shape[0] == 99) for tensor in fragment.tensors)
+        assert all(tensor.is_lm_head is tensor.name.startswith(("lm_head", "embed_out")) for tensor in fragment.tensors)
 
 
 def test_cut_is_the_same_on_meta_and_on_the_cpu() -> None:

@@ -13,7 +13,8 @@ from swarm.model.specs import FragmentSpec, TensorSpec
 TOTAL = 10_000_000
 ROUND = 8192
 TENSORS = (
-    TensorSpec("head", (16, 16), False, is_by_token=True),
+    TensorSpec("embedding", (16, 16), False, is_by_token=True),
+    TensorSpec("head", (16, 16), False, is_by_token=True, is_lm_head=True),
     TensorSpec("matrix", (16, 16), False, is_hidden_matrix=True),
     TensorSpec("norm", (16,), True),
 )
@@ -53,15 +54,31 @@ def test_matrices_move_by_the_speed_up_and_vectors_by_the_plain_average(adaptive
     inner = outer_step.inner_rate(run, state.tokens, state.contributor_history) / run.train.learning_rate
     assert inner * moved["matrix"] == pytest.approx(5.71, abs=0.01)
     assert moved["norm"] == 1
+    assert moved["embedding"] == moved["matrix"]
     assert moved["head"] == pytest.approx(1 + (moved["matrix"] - 1) / 4, rel=1e-4)
 
 
 def test_a_peer_that_is_left_alone_and_the_last_rounds_have_no_momentum():
     run = run_of()
     state, _ = steady(run, 8)
-    for new, moved in (commit(run, state, 1), commit(run, replace(state, tokens=TOTAL * 9 // 10), 8)):
-        assert moved == pytest.approx({"head": 1, "matrix": 1, "norm": 1})
+    for new, moved in (commit(run, state, 1), commit(run, replace(state, tokens=TOTAL * 99 // 100), 8)):
+        assert moved == pytest.approx({"embedding": 1, "head": 1, "matrix": 1, "norm": 1})
         assert not new.buffers[0].any()
+
+
+def test_the_decay_lowers_the_gain_and_the_inner_rate_alike():
+    run = run_of()
+    state, _ = steady(run, 8)
+    late = replace(state, tokens=TOTAL * 85 // 100)
+    assert outer_step.learning_rate(run, late.tokens) == pytest.approx(1e-3 / 4)
+    assert outer_step.inner_rate(run, late.tokens, late.contributor_history) == pytest.approx(1e-3 / 2)
+    assert 1 / (1 - long_run.momentum(run, late, [ROUND] * 8)) == pytest.approx(5.71 / 2, abs=0.01)
+
+
+@pytest.mark.parametrize("key", ["plateau", "muon_momentum", "vector_rate"])
+def test_keys_that_released_peers_lack_need_format_6(key):
+    with pytest.raises(ConfigError, match=f"train.{key} needs format 6"):
+        run_of(format=5, averaging={}, train={key: 0.5})
 
 
 def test_a_round_after_an_outage_is_not_amplified():

@@ -23,7 +23,7 @@ def started(folder, **changes):
 def test_a_new_run_file_gets_the_defaults_and_resumes(tmp_path):
     run = started(tmp_path, format=None, averaging=None)
     assert run.averaging.long_run and run.averaging.adaptive
-    assert (run.train.optimizer, run.train.plateau) == ("muon", 0.4)
+    assert (run.train.optimizer, run.train.plateau) == ("muon", 0.6)
     assert (run.train.learning_rate, run.train.batch_sequences) == (0.002, 4), "as in the file"
     assert started(tmp_path, format=None, averaging=None).run_id == run.run_id
 
@@ -61,5 +61,5 @@ def test_trained_weights_need_more_tokens_than_parameters_and_get_a_lower_rate(t
     short = load_run(write_run(tmp_path, model=model, train={"total_tokens": 2_000_000}))
     assert with_long_run_defaults(short, [], is_pretrained=True) == short
     long = load_run(write_run(tmp_path, model=model, train={"total_tokens": 16_400_000}))
-    assert with_long_run_defaults(long, [], is_pretrained=False).train.learning_rate == 0.0015
-    assert with_long_run_defaults(long, [], is_pretrained=True).train.learning_rate == 0.00075
+    assert with_long_run_defaults(long, [], is_pretrained=False).train.learning_rate == 0.0021
+    assert with_long_run_defaults(long, [], is_pretrained=True).train.learning_rate == 0.0011

@@ -48,6 +48,25 @@ def test_a_step_moves_weights_as_far_as_adamw_does(shape: tuple[int, int]) -> No
     assert 0.7 < parameter.detach().square().mean().sqrt() / (0.2 * 0.01) < 1.2
 
 
+@pytest.mark.parametrize("momentum, direction", [(0.5, 1), (0.95, -1)])
+def test_a_lower_momentum_follows_a_reversed_gradient_sooner(momentum: float, direction: int) -> None:
+    parameter = torch.nn.Parameter(torch.zeros(8, 8))
+    muon = Muon([parameter], replace(TRAIN, muon_momentum=momentum), bits=32)
+    muon.step([3 * torch.eye(8)], 0.0)
+    muon.step([-torch.eye(8)], 0.01)
+    assert parameter.trace().sign() == direction
+
+
+@pytest.mark.parametrize("bits", [8, 32])
+def test_the_vector_rate_applies_only_to_vectors(bits: int) -> None:
+    parameters = [torch.nn.Parameter(torch.zeros(shape)) for shape in ((8,), (8, 8))]
+    optimizer = FragmentOptimizer(parameters, replace(TRAIN, vector_rate=0.25, ramp_steps=1), bits=bits)
+    for parameter in parameters:
+        parameter.grad = torch.ones_like(parameter)
+    optimizer.step(0.01)
+    assert [parameter.mean().item() for parameter in parameters] == pytest.approx([-0.0025, -0.01], rel=0.01)
+
+
 def test_weights_decay_and_momentum_goes_on() -> None:
     parameter, gradient = torch.nn.Parameter(torch.ones(8, 8)), drawn(8, 8)
     muon = Muon([parameter], TRAIN, bits=32)
