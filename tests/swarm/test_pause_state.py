@@ -26,7 +26,8 @@ def test_training_that_no_round_took_is_committed_once_after_a_restart(
             before.start()
             wait_until(lambda: before.trainer.tokens > 0, timeout_s=60, what="a step")
             before.leave()
-            trained, position = before.trainer.tokens, before._text.position()
+            trained = before.trainer.tokens
+            position = before.role.stream.position()
             drifts = [ledger.unfinished().drift for ledger in before.averager.ledgers().values()]
             steps = before.trainer.fragment_optimizers()[0].steps
             first.close()
@@ -35,7 +36,7 @@ def test_training_that_no_round_took_is_committed_once_after_a_restart(
         second = make(tmp_path / "home")
         second.join()
         after = second.participant
-        assert after._text.position() == position
+        assert after.role.stream.position() == position
         for ledger, drift in zip(after.averager.ledgers().values(), drifts, strict=True):
             assert ledger.pending_tokens == trained
             assert drift.any() and torch.allclose(ledger.unfinished().drift, drift, atol=1e-7)
