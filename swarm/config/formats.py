@@ -54,6 +54,8 @@ class FormatRules:
     """peers divide each pass over a hub data set, which is pinned, or over equal local files (shared/division.py)"""
     has_personal_texts: bool = False
     """a text belongs to a person, is identified by its rows, and can be paused or unreadable (averaging/texts/)"""
+    limits_trainers: bool = False
+    """a peer stands by if the run ends sooner without it (trainer_count.py)"""
 
 
 FORMAT_RULES = {
@@ -84,6 +86,7 @@ FORMAT_RULES[6] = replace(
     rewards_any_script=True,
     detects_layouts=True,
     has_personal_texts=True,
+    limits_trainers=True,
 )
 
 

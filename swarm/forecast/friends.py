@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 
-from swarm.averaging.state import scaling
+from swarm.averaging.state import scaling, trainer_count
 from swarm.config import RunConfig
 from swarm.forecast.needs import Costs
 from swarm.forecast.round_time import round_time
@@ -23,33 +23,50 @@ def home_line(upload_bytes_per_s: float) -> LineTopology:
     return LineTopology((parse_line(f"{megabits:f}/{5 * megabits:f}/80ms"),))
 
 
-def times_sooner(run: RunConfig, costs: Costs, *, peers: int, tokens_per_s: float, upload_bytes_per_s: float) -> float:
-    """The time of one peer divided by that of `peers` equal peers, including the wait for their last round."""
-    if peers == 1:
-        return 1.0
-    lines = home_line(upload_bytes_per_s).first(peers)
+def times_sooner(
+    run: RunConfig, costs: Costs, *, peers: int, tokens_per_s: float, upload_bytes_per_s: float, all_train: bool = False
+) -> float:
+    """The time of one peer divided by that of `peers` equal peers, including the wait for their last round. Unless
+    `all_train` is set, surplus peers stand by (averaging/seats/surplus.py)."""
+    durations = _durations_s(run, costs, peers, tokens_per_s, upload_bytes_per_s)
+    round_tokens = tokens_per_s * _round_s(costs, peers, upload_bytes_per_s)
+    if all_train or not trainer_count.is_line_bound(run, round_tokens, round_bytes=sum(costs.round_bytes)):
+        return durations[1] / durations[peers]
+    return durations[1] / min(durations.values())
+
+
+def fastest_peers(run: RunConfig, costs: Costs, *, tokens_per_s: float, upload_bytes_per_s: float) -> int:
+    """The number of trainers, up to `COMPARED_PEERS`, that ends the run soonest."""
+    durations = _durations_s(run, costs, COMPARED_PEERS, tokens_per_s, upload_bytes_per_s)
+    return min(durations, key=durations.__getitem__)
+
+
+def _durations_s(
+    run: RunConfig, costs: Costs, peers: int, tokens_per_s: float, upload_bytes_per_s: float
+) -> dict[int, float]:
+    """The duration of the run for each number of trainers up to `peers`."""
+    return {
+        count: trainer_count.run_duration(run, [tokens_per_s] * count, _round_s(costs, count, upload_bytes_per_s))
+        for count in range(1, peers + 1)
+    }
+
+
+def _round_s(costs: Costs, members: int, upload_bytes_per_s: float) -> float:
+    if members == 1:
+        return 0.0
+    lines = home_line(upload_bytes_per_s).first(members)
     rounds = [
         round_time(lines, round_bytes=size, num_values=values, buffers=0)
         for size, values in zip(costs.round_bytes, costs.round_values, strict=True)
     ]
-    round_s = max(sum(one.line_s for one in rounds), *(one.total_s for one in rounds))
-    speed_up = scaling.speed_up_of(run, [max(run.averaging.tokens_per_round, round_s * tokens_per_s)] * peers)
-    alone_s = run.train.total_tokens / tokens_per_s
-    return alone_s / (alone_s / speed_up + round_s)
-
-
-def fastest_peers(run: RunConfig, costs: Costs, *, tokens_per_s: float, upload_bytes_per_s: float) -> int:
-    """The number of peers, up to `COMPARED_PEERS`, that ends the run soonest. Each further one makes rounds longer."""
-    gain = functools.partial(times_sooner, run, costs, tokens_per_s=tokens_per_s, upload_bytes_per_s=upload_bytes_per_s)
-    return max(range(1, COMPARED_PEERS + 1), key=lambda peers: gain(peers=peers))
+    return max(sum(one.line_s for one in rounds), *(one.total_s for one in rounds))
 
 
 def describe_gain(run: RunConfig, costs: Costs, *, tokens_per_s: float, upload_bytes_per_s: float) -> str:
     """What one friend and three friends would gain, and what they risk, for a person."""
-    two, four = (
-        times_sooner(run, costs, peers=peers, tokens_per_s=tokens_per_s, upload_bytes_per_s=upload_bytes_per_s)
-        for peers in (2, 4)
-    )
+    sooner = functools.partial(times_sooner, tokens_per_s=tokens_per_s, upload_bytes_per_s=upload_bytes_per_s)
+    all_train = not trainer_count.limits_trainers(run)
+    two, four = (sooner(run, costs, peers=peers, all_train=all_train) for peers in (2, 4))
     line = f"at {8 * upload_bytes_per_s / 1e6:.3g} Mbit/s of upload (--expected-upload)"
     if scaling.limits_of(run).speed_up(4) < LEAST_GAIN:
         gain = "would not end this run sooner: it has too few steps to divide among peers"
@@ -60,7 +77,7 @@ def describe_gain(run: RunConfig, costs: Costs, *, tokens_per_s: float, upload_b
         gain += f", {line}"
         peers = fastest_peers(run, costs, tokens_per_s=tokens_per_s, upload_bytes_per_s=upload_bytes_per_s)
         if peers < COMPARED_PEERS:
-            gain += f". Invite at most {peers - 1}: more would only make rounds longer"
-    if (passes := 4 / max(1.0, four)) < RISKY_PASSES:
+            gain += f". Invite at most {peers - 1}: more would not end it sooner"
+    if (passes := 4 / max(1.0, sooner(run, costs, peers=4, all_train=True))) < RISKY_PASSES:
         return gain
-    return f"{gain}. With three, the text is read {passes:.1f} times as often as alone, which can cause overfitting"
+    return f"{gain}. If three train with you, the text is read {passes:.1f} times as often as alone, which can cause overfitting"

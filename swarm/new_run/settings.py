@@ -321,7 +321,7 @@ def _outpaces_line(run: RunConfig, costs: Costs, upload_bytes_per_s: int) -> boo
         flop=costs.passes * sum(costs.forward_flop), launches=sum(costs.launches) / costs.step_tokens, halved=True
     )
     whole, halved = (
-        times_sooner(run, costs, peers=USUAL_SWARM.peers, tokens_per_s=speed, upload_bytes_per_s=rate)
+        times_sooner(run, costs, peers=USUAL_SWARM.peers, tokens_per_s=speed, upload_bytes_per_s=rate, all_train=True)
         for rate in (upload_bytes_per_s, 2 * upload_bytes_per_s)
     )
     return halved >= LEAST_GAIN * whole

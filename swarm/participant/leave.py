@@ -34,10 +34,16 @@ async def hand_over(averager: Averager, directory: PeerDirectory) -> int:
         await notify_alive_peers(directory)
         statuses, tips = directory.alive().values(), averager.tips()
         needed = any(needs_us(status, tips) for status in statuses) or spares_need_us(statuses, tips)
+        needed = needed or (surplus_needs_us(statuses) and not averager.is_complete())
         if loop.time() >= soonest and not needed:
             break
         await asyncio.sleep(HANDOVER_POLL_S)
     return max(averager.pending(), default=0)
+
+
+def surplus_needs_us(statuses: Iterable[Status]) -> bool:
+    """Whether only surplus peers stay. One of them is about to catch up, and to take this peer's place."""
+    return {status.duty for status in statuses if status.held() and not status.leaving} == {"surplus"}
 
 
 def spares_need_us(statuses: Iterable[Status], tips: list[Tip | None]) -> bool:

@@ -255,6 +255,11 @@ def loading_activity(
 
 def standby_activity(averager: Averager) -> Activity | None:
     """The activity that a peer without a seat shows. None if it may train."""
+    if averager.standby.surplus.is_returning:
+        return Activity("waiting", "for the newest weights, to train again")
+    if averager.standby.surplus.stands_by:
+        why = "on these connections, one more trainer would slow this short run"
+        return Activity("waiting", f"for a trainer to leave, or for the finished model: {why}")
     doing = {
         "following": "it follows the rounds, checks them, and measures the model",
         "applying": "this one was selected, and takes the next free seat",
@@ -267,7 +272,7 @@ def standby_activity(averager: Averager) -> Activity | None:
 def outdated_model_warning(averager: Averager) -> Warning | None:
     """The warning for a peer that leaves without having followed the newest rounds."""
     own, swarm = min((state.tokens for state in averager.states()), default=0), averager.standby.tokens
-    if own >= swarm:
+    if own >= swarm or (averager.standby.duty == "surplus" and averager.is_complete()):  # it fetches the result
         return None
     return Warning(
         f"this peer had no seat, so its model is the one after {own:,} of the swarm's {swarm:,} tokens. For the newest"

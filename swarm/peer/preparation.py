@@ -63,7 +63,7 @@ def arrival_note(home: Home, run: RunConfig) -> str:
     if not left_s or run.loop is not None:
         return ""
     if is_saturated(run, status):
-        return "Another friend would not end this run sooner, and can slow it: the length of its rounds limits it now."
+        return "Another friend would not end this run sooner: the length of its rounds limits it now."
     size = INSTALLATION_BYTES + _model_bytes(home, run)
     needed_s = 8 * size / (DOWNLOAD_MBIT_PER_S * 1e6)
     note = (

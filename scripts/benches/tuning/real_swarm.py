@@ -21,7 +21,7 @@ from typing import Any
 
 from transformers import AutoModelForCausalLM, AutoTokenizer
 from wanlab.lab import Lab
-from wanlab.topology import load
+from wanlab.topology import Topology, load, parse
 
 from benches import options as common
 from benches import table as tables
@@ -29,10 +29,13 @@ from benches.kept import Kept
 from benches.labpeer import DidNotFinish, Peer, popen
 from benches.public_tasks import TASKS, Task, task_folder
 from swarm.errors import ConfigError
+from swarm.forecast.friends import times_sooner
+from swarm.forecast.needs import costs_of
+from swarm.host.saved_run import saved_runs
 from swarm.new_run.settings import FEWEST_FRAGMENTS
 
 TOPOLOGY = "home-asym"
-NAMES = ("owner", "ada", "bob", "cy")
+NAMES = ("owner", "ada", "bob", "cy", "dee", "eli", "fay", "gus")
 FIRST_HALF = ["--fragments", f"0:{FEWEST_FRAGMENTS // 2}"]
 SECOND_HALF = ["--fragments", f"{FEWEST_FRAGMENTS // 2}:{FEWEST_FRAGMENTS}"]
 SWARMS: dict[str, list[list[str]]] = {
@@ -51,6 +54,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     group.add_argument(
         "--real", type=float, metavar="TOKENS_PER_S", help="time README's commands with real peers of this speed"
     )
+    group.add_argument(
+        "--upload", type=float, metavar="MBIT", help="check the forecast on such uplinks; all peers begin together"
+    )
     group.add_argument("--run-seed", type=int, default=0, metavar="N", help="the --seed of `swarm start`")
     group.add_argument("--layers", type=int, metavar="N", help="keep only the first layers, so that stages are equal")
 
@@ -63,6 +69,8 @@ class Trial:
         self._stall_s = stall_s
         self._lab, self._folder, self._tokens_per_s = lab, folder, tokens_per_s
         self.peers: list[Peer] = []
+        self.gate: Path | None = None
+        """If set, no peer takes a step before all are ready"""
 
     def run(self, model: str, rows: Path, people: list[list[str]]) -> dict[str, Any]:
         """Returns the seconds until each phase has ended. Raises DidNotFinish."""
@@ -71,6 +79,9 @@ class Trial:
         for name, options in zip(NAMES[1:], people[1:], strict=False):
             line = shlex.split(self._type("invite", name))
             self._start(*line[line.index("join") :], *options)
+        if self.gate is not None:
+            self._wait(lambda: all(peer.is_ready() for peer in self.peers))
+            self.gate.touch()
         last_owner = self._while_training(owner)
         self._wait(lambda: not last_owner.is_running())
         ended = time.monotonic()
@@ -103,6 +114,8 @@ class Trial:
         """On the next host. `number`: of a person who has been there before."""
         host, number = self._lab.hosts[len(self.peers)], len(self.peers) if number is None else number
         program = ["benches.tuning.paced_peer", str(self._tokens_per_s)] if self._tokens_per_s else ["swarm"]
+        if self.gate is not None:
+            program = ["benches.worth.gated_peer", str(self.gate), *program]
         argv = [sys.executable, "-m", *program, *words]
         argv += ["--home", str(self._folder / NAMES[number]), "--ui", "json", "--threads", "1"]
         errors = self._folder / f"{NAMES[number]}.err"
@@ -141,13 +154,35 @@ def first_layers(model: str, layers: int, folder: Path) -> str:
     return str(folder)
 
 
-def measure_swarm(options: argparse.Namespace, task: Task, swarm: str, logs: Path) -> dict[str, Any]:
-    with common.workspace() as folder, common.lab(load(TOPOLOGY), name=f"real{os.getpid()}") as lab:
+def topology_of(upload_mbit: float | None) -> Topology:
+    """With an upload speed, the lines that the forecast assumes for it."""
+    if upload_mbit is None:
+        return load(TOPOLOGY)
+    line = {"up": f"{upload_mbit:g}mbit", "down": f"{5 * upload_mbit:g}mbit", "latency": "20ms"}
+    return parse({"hosts": dict.fromkeys(NAMES, line)})
+
+
+def forecast_s(home: Path, *, peers: int, alone_s: float, upload_mbit: float) -> float:
+    """The forecast training time of the run in this home folder, if one peer needs `alone_s`."""
+    (run,) = saved_runs(home)
+    speed = run.train.total_tokens / alone_s
+    upload = upload_mbit * 1e6 / 8
+    return alone_s / times_sooner(run, costs_of(run), peers=peers, tokens_per_s=speed, upload_bytes_per_s=upload)
+
+
+def measure_swarm(
+    options: argparse.Namespace, task: Task, swarm: str, logs: Path, alone: Mapping[str, Any] | None
+) -> dict[str, Any]:
+    """`alone` has the figures of one peer, if they are known."""
+    with common.workspace() as folder, common.lab(topology_of(options.upload), name=f"real{os.getpid()}") as lab:
         task.write(folder / "rows.jsonl")
         model = first_layers(options.model, options.layers, folder / "model") if options.layers else options.model
         owner, *friends = SWARMS[swarm]
         friends = [[*words, "--base", model] for words in friends] if options.layers else friends
         trial = Trial(lab, folder, tokens_per_s=options.real)
+        trial.gate = folder / "go" if options.upload else None
+        if options.rank:
+            owner = [*owner, "--set", f"model.lora.rank={options.rank}"]
         try:
             seconds = trial.run(model, folder / "rows.jsonl", [[*owner, "--seed", str(options.run_seed)], *friends])
         finally:
@@ -155,6 +190,10 @@ def measure_swarm(options: argparse.Namespace, task: Task, swarm: str, logs: Pat
             logs.mkdir(parents=True, exist_ok=True)
             for log in folder.glob("*.log"):
                 (logs / log.name).write_text(log.read_text())
+        if options.upload and alone is not None and swarm.isdigit():
+            seconds["forecast"] = forecast_s(
+                folder / NAMES[0], peers=int(swarm), alone_s=training_s(alone), upload_mbit=options.upload
+            )
         export = folder / "export"
         score = task.score(AutoModelForCausalLM.from_pretrained(export).float(), AutoTokenizer.from_pretrained(export))
     tokens = [max((count for _, count in peer.points("tokens")), default=0) for peer in trial.peers]
@@ -173,9 +212,10 @@ def measure(options: argparse.Namespace, swarms: Sequence[str]) -> dict[str, Any
     folder, found = options.out.with_suffix(""), {}
     for swarm in swarms:
         key = f"{options.task} {len(task.train)} {len(task.test)} {options.model} real {options.real} swarm {swarm}"
-        key += f" seed {options.run_seed} layers {options.layers}"
+        key += f" seed {options.run_seed} layers {options.layers} rank {options.rank} upload {options.upload}"
         if (figures := Kept(folder).figures(key)) is None:
-            Kept(folder).keep(key, figures := measure_swarm(options, task, swarm, folder / f"logs-{swarm}"))
+            figures = measure_swarm(options, task, swarm, folder / f"logs-{swarm}", found.get("1"))
+            Kept(folder).keep(key, figures)
         print(f"  {swarm}: {figures}", flush=True)
         found[swarm] = figures
     return {"task": options.task, "real": found}
@@ -197,7 +237,8 @@ def table(result: Mapping[str, Any]) -> str:
                 *(f"{seconds[phase]:.0f}" for phase in ("all_ready", "last_round", "exported")),
                 f"{alone['seconds']['exported'] / seconds['exported']:.2f}" if alone else "",
                 f"{training_s(alone) / training_s(figures):.2f}" if alone else "",
+                f"{training_s(figures) / seconds['forecast']:.2f}" if "forecast" in seconds else "",
             ]
         )
     header = ["peers", "% right", "loss", "s until all train", "the last round", "the export", "times sooner"]
-    return tables.markdown([*header, "training speed"], rows)
+    return tables.markdown([*header, "training speed", "time / forecast"], rows)

@@ -1,9 +1,10 @@
-"""Decides what a peer does in a run that has more peers than seats (state/roster.py). In any other run it trains.
+"""Decides what a peer does in a run that has more peers than seats (state/roster.py), or than it can use.
 
     training    it has a seat
     following   it is in the reserve, or hands in its last work: it applies commits, checks results and validates
     applying    its ticket has won: it is linked to the committee, and waits to be admitted
     waiting     it fetches one notice a round from a neighbour, and serves the text and the checkpoint that it has
+    surplus     the run has no roster, but ends sooner without this peer (surplus.py)
 
 A peer trains all of its fragments or none. The first of them that has a roster decides, and so does each one that the
 trainers of that roster do not keep going, as in a pipeline whose stages overlap. The most active duty counts.
@@ -17,14 +18,16 @@ import math
 from collections.abc import Callable, Mapping
 from typing import get_args
 
+from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.round.admission import MAX_VERSIONS_BEHIND, awake, winning_ticket
 from swarm.averaging.seats.notices import RosterWatch
+from swarm.averaging.seats.surplus import SurplusWatch
 from swarm.averaging.seats.view import RosterView
 from swarm.averaging.state.roster import is_owner
 from swarm.averaging.state.rules import rules_of
-from swarm.network.wire.records import Duty, Status
+from swarm.network.wire.records import DORMANT_DUTIES, Duty, Status
 
 STANDBY_LOOK_S = 1.0
 LINKING_S = 30.0
@@ -52,17 +55,18 @@ class Standby:
         self._context, self._watches, self._me = context, watches, context.keypair.peer_id
         self._total_tokens, self._on_change = total_tokens, on_change
         self.duty: Duty = "training"
+        self.surplus = SurplusWatch(context)
         self.notices: list[int] = []
         """as in `Status`"""
         self.tokens = 0
-        """of the swarm, as far as notices tell a peer that does not train; otherwise 0"""
+        """of the swarm, as far as others tell a peer that does not train; otherwise 0"""
         self._looked_at, self._linking_since = -math.inf, math.inf
         self._limits_links = False
         self._trained_until = -math.inf
         """the newest version of its first fragment at which this peer trained"""
 
     def is_dormant(self) -> bool:
-        return self.duty in ("waiting", "applying")
+        return self.duty in DORMANT_DUTIES
 
     def tick(self, now: float) -> None:
         """Called several times a second."""
@@ -74,7 +78,9 @@ class Standby:
 
     def on_commit(self, watch: RosterWatch, commit: Commit) -> None:
         watch.update_from_state(asyncio.get_running_loop().time(), commit)
-        if watch.view is not None:
+        if watch.view is None:
+            self.surplus.on_commit(self._appliers(), commit)
+        if watch.view is not None or self.surplus.stands_by:
             self.poll()
 
     def poll(self) -> None:
@@ -90,13 +96,21 @@ class Standby:
         self._context.rosters = {watch.fragment: rosters.get(watch.fragment) for watch in watches}
         versions = {watch.fragment: watch.notice.version for watch in watches if watch.notice is not None}
         self.notices = [versions.get(index, 0) for index in range(self._context.run.fragments)] if versions else []
-        before, self.duty = self.duty, self._decide(views, statuses, now) if views else "training"
-        self.tokens = 0 if self.duty == "training" else min(view.tokens(now) for view in views.values())
+        before = self.duty
+        if views:
+            self.duty = self._decide(views, statuses, now)
+            self.tokens = 0 if self.duty == "training" else min(view.tokens(now) for view in views.values())
+        else:
+            self.duty = self.surplus.duty(self._appliers(), statuses, total_tokens=self._total_tokens())
+            self.tokens = self.surplus.swarm_tokens(statuses) if self.duty == "surplus" else 0
         if self.duty == "training" and watches:
             self._trained_until = watches[0].applier.ledger.state.version
         self._link(views, statuses, now)
         if self.duty != before:
             self._on_change()
+
+    def _appliers(self) -> list[Applier]:
+        return [watch.applier for watch in self._watches()]
 
     def _decide(self, views: _Views, statuses: Mapping[str, Status], now: float) -> Duty:
         first = next((view for view in views.values() if not view.is_dissolved), None)
@@ -153,7 +167,7 @@ class Standby:
                 needed.update(view.roster.committee if self.duty == "applying" else view.roster.peers)
                 if any(peer_id not in statuses and peer_id != self._me for peer_id in view.roster.committee):
                     watch.introduce()
-        limits_links = self.duty != "training" or any(not view.is_dissolved for view in views.values())
+        limits_links = any(self.duty != "training" or not view.is_dissolved for view in views.values())
         if limits_links or self._limits_links:
             self._context.directory.keep_linked(needed - {self._me} if limits_links else None)
         self._limits_links = limits_links

@@ -224,8 +224,9 @@ class TextPresence(Strict):
     """this is the owner's peer, and it will end a wait for a member who is gone"""
 
 
-Duty = Literal["training", "following", "applying", "waiting"]
-"""what a peer does if the run has more peers than seats (averaging/seats/standby.py)"""
+Duty = Literal["training", "following", "applying", "waiting", "surplus"]
+"""what a peer does if the run has more peers than it can use (averaging/seats/standby.py)"""
+DORMANT_DUTIES = ("applying", "waiting", "surplus")
 
 
 class PieceLimits(Strict):
@@ -294,7 +295,7 @@ class Status(Strict):
     @property
     def is_dormant(self) -> bool:
         """Whether it does not even follow the rounds. Its tips are old states that it can still serve."""
-        return self.duty in ("applying", "waiting")
+        return self.duty in DORMANT_DUTIES
 
     def as_format_1(self) -> Status:
         """A copy without the keys that peers of format 1 refuse."""

@@ -42,12 +42,12 @@ class ResultExchange:
         endpoint.register_handler("run_result", self._on_request, rate=RESULT_CALLS, max_body=MAX_RESULT_BYTES)
 
     def partners(self) -> dict[str, Status]:
-        """The live peers that follow the run, the owner first."""
+        """The live peers that want the result, the owner first."""
         owner = self._run.access.owner if self._run.access is not None else None
         found = [
             (peer_id, status)
             for peer_id, status in self._network.directory.alive().items()
-            if status.role == "trainer" and not status.is_dormant
+            if status.role == "trainer" and (not status.is_dormant or status.duty == "surplus")
         ]
         return dict(sorted(found, key=lambda one: (one[0] != owner, not one[1].leaving))[:MAX_PARTNERS])
 

@@ -60,7 +60,7 @@ class Retirement:
         """Stop averaging, and propose a result. Returns None at a peer without a seat, since a large swarm cannot send
         its model to everyone."""
         is_dormant = averager.standby.is_dormant()
-        if is_dormant and not self._is_owner:
+        if is_dormant and not self._is_owner and averager.standby.duty != "surplus":
             return None
         self._network.run(averager.stop())
         states = [] if is_dormant else self._final_states(averager)

@@ -6,6 +6,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter, defaultdict
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -46,15 +47,16 @@ class LargeSwarm:
         total_tokens: int = 10**12,
         seed: int = 0,
         stages: tuple[tuple[int, ...], ...] = (),
+        configure: Callable[[RunConfig], RunConfig] = lambda run: run,
     ) -> None:
         """`size` peers, of which the first `founders` begin the run. The very first one is its owner. `values`: of each
         fragment; rows of the table need a run with one fragment. `lying`: the share of liars. `stages`: the
-        fragments that the peers hold, in turn; by default each holds all."""
+        fragments that the peers hold, in turn; by default each holds all. `configure` changes the run."""
         self.loop, self.size, self.rng, self.checker = loop, size, random.Random(seed), InvariantChecker()
         self._seed, self._num_keys, self._uplink_bytes_per_s = seed, 0, uplink_bytes_per_s
         self._stages = stages or (tuple(range(len(values))),)
         self.keys = [self._new_key() for _ in range(size)]
-        self.run = RunConfig(
+        run = RunConfig(
             name="large",
             fragments=len(values),
             format=SPOKEN_FORMATS[1],
@@ -71,6 +73,7 @@ class LargeSwarm:
                 max_round_s=2 * STEPS_PER_ROUND * STEP_S,
             ),
         )
+        self.run = configure(run)
         layouts = layouts_with(tuple(count // LAYOUT_COLUMNS for count in values))
         starts = tuple(replace(start, buffers=()) for start in starts_of(layouts))
         self.network = Network(loop, self.rng, loss=0.0, twice=0.0, delay_s=0.04)

@@ -13,13 +13,23 @@ RUN = SimpleNamespace(
     averaging=AveragingConfig(adaptive=True, tokens_per_round=1000),
     model=ModelConfig(source="a/b", lora=LoraConfig()),
     lowest_format=SPOKEN_FORMATS[1],
+    is_private=True,
+    has_common_text=True,
 )
 COSTS = SimpleNamespace(round_bytes=[500_000] * 4, round_values=[1_000_000] * 4)
 
 
 def test_the_gain_falls_with_the_upload_speed():
     gains = [times_sooner(RUN, COSTS, peers=4, tokens_per_s=100, upload_bytes_per_s=rate) for rate in (1e7, 1e5, 1e4)]
-    assert gains[0] == pytest.approx(scaling.LORA_LIMITS.speed_up(4), rel=0.01) and gains[0] > gains[1] > 1 > gains[2]
+    assert gains[0] == pytest.approx(scaling.LORA_LIMITS.speed_up(4), rel=0.01) and gains[0] > gains[1] > gains[2] == 1
+
+
+@pytest.mark.parametrize("megabits", [5, 20, 100])
+@pytest.mark.parametrize("tokens_per_s", [2500, 10_000])
+def test_another_friend_with_a_gpu_never_lengthens_the_forecast(megabits, tokens_per_s):
+    machine = {"tokens_per_s": tokens_per_s, "upload_bytes_per_s": megabits * 125e3}
+    gains = [times_sooner(RUN, COSTS, peers=peers, **machine) for peers in range(1, 9)]
+    assert gains == sorted(gains)
 
 
 def test_a_run_that_gains_nothing_says_so():
@@ -46,7 +56,7 @@ def test_a_run_whose_text_friends_would_read_much_more_often_warns_of_overfittin
 
 def test_the_owner_is_told_how_many_friends_the_line_can_take():
     fast = {"tokens_per_s": 2000, "upload_bytes_per_s": 2.5e6}
-    gains = [times_sooner(RUN, COSTS, peers=peers, **fast) for peers in range(1, 9)]
+    gains = [times_sooner(RUN, COSTS, peers=peers, all_train=True, **fast) for peers in range(1, 9)]
     assert gains[0] == 1 < gains[1] < gains[2] > max(gains[3:])
     assert "Invite at most 2:" in describe_gain(RUN, COSTS, **fast)
     assert "Invite at most 5:" in describe_gain(RUN, COSTS, tokens_per_s=10, upload_bytes_per_s=2.5e6)

@@ -1,0 +1,122 @@
+"""Takes a peer out of the rounds while the run ends sooner without it (state/trainer_count.py).
+
+All members judge by the same commits: the contributions give their speeds, and the largest one gives the duration of
+the previous round. The owner and the fastest peers continue. A surplus peer receives no results, since those would
+load the lines just as much. It catches up when a trainer leaves, and otherwise downloads the finished model.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections import Counter, deque
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from swarm.averaging.commits.apply import Applier
+from swarm.averaging.commits.context import Context
+from swarm.averaging.commits.messages import Commit
+from swarm.averaging.state import trainer_count
+from swarm.averaging.state.roster import is_owner
+from swarm.network.wire.records import Duty, Status
+
+FEWEST_MEASURED_ROUNDS = 2
+MEASURED_ROUNDS = 16
+"""Their median counts, so that a line that is busy for a while sends nobody away"""
+
+
+class _Choice(NamedTuple):
+    trainers: int
+    total_tokens: int
+    """The length of the run for which that number is enough"""
+
+
+class SurplusWatch:
+    """One for each peer, on the network's event loop. `appliers` are those of the held fragments."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._me = context.keypair.peer_id
+        self._last_tokens: Counter[str] = Counter()
+        self._upload_tokens: deque[float] = deque(maxlen=MEASURED_ROUNDS)
+        """What the fastest peer trained while each member uploaded the fragments once"""
+        self._choice: _Choice | None = None
+        self.is_returning = False
+
+    @property
+    def stands_by(self) -> bool:
+        return self._choice is not None or self.is_returning
+
+    def on_commit(self, appliers: Sequence[Applier], commit: Commit) -> None:
+        run = self._context.run
+        # The last fragment has to share the line with all others from its first round on.
+        if commit.proposal.fragment != run.fragments - 1 or len(appliers) < run.fragments:
+            return
+        if self.stands_by or not trainer_count.limits_trainers(run) or self._has_personal_text():
+            return
+        before = self._last_tokens
+        tokens = Counter({peer_id: share.tokens for peer_id, share in commit.contributions.items() if share.tokens})
+        self._last_tokens = tokens
+        if len(before) < 2 or self._me not in before.keys() & tokens.keys():
+            return
+        self._upload_tokens.append(max(tokens.values()) / trainer_count.upload_share(len(before)))
+        if len(self._upload_tokens) >= FEWEST_MEASURED_ROUNDS:
+            self._choose(appliers, {peer_id: count + before[peer_id] for peer_id, count in tokens.items()})
+
+    def duty(self, appliers: Sequence[Applier], statuses: Mapping[str, Status], *, total_tokens: int) -> Duty:
+        if self._choice is not None and self._is_needed(self._choice, statuses, total_tokens):
+            self._choice = None
+            self.is_returning = True
+            self._last_tokens = Counter()
+            self._upload_tokens.clear()
+            for applier in appliers:
+                applier.voters.on_history_switched()
+        if self._choice is not None:
+            return "following" if any(applier.ledger.pending_tokens for applier in appliers) else "surplus"
+        self.is_returning = self.is_returning and any(_is_behind(applier, statuses) for applier in appliers)
+        return "following" if self.is_returning else "training"
+
+    def swarm_tokens(self, statuses: Mapping[str, Status]) -> int:
+        """The tokens of the furthest peer that holds the whole model."""
+        whole = filter(self._is_whole, statuses.values())
+        return max((min(tip.tokens for tip in status.held().values()) for status in whole), default=0)
+
+    def _choose(self, appliers: Sequence[Applier], tokens: Mapping[str, int]) -> None:
+        run = appliers[-1].run
+        upload_tokens = statistics.median_low(self._upload_tokens)
+        round_bytes = sum(applier.layout.numel for applier in appliers) * run.averaging.bits // 8
+        round_tokens = upload_tokens * trainer_count.upload_share(len(tokens))
+        if not trainer_count.is_line_bound(run, round_tokens, round_bytes=round_bytes):
+            return
+        candidates = tokens.keys() & {self._me, *self._peers_with(self._context.directory.alive(), "training")}
+        order = sorted(candidates, key=lambda peer_id: (not is_owner(run, peer_id), -tokens[peer_id], peer_id))
+        speeds = [tokens[peer_id] / max(tokens.values()) for peer_id in order]
+        trainers = trainer_count.useful_trainers(run, speeds, upload_tokens)
+        if self._me not in order[:trainers]:
+            self._choice = _Choice(trainers, run.train.total_tokens)
+
+    def _is_needed(self, choice: _Choice, statuses: Mapping[str, Status], total_tokens: int) -> bool:
+        """Free places go to the surplus peers in the order of their ids."""
+        if self.swarm_tokens(statuses) >= total_tokens or self._context.amendments.newest_changes([]).is_stopped:
+            return False
+        earlier = [peer_id for peer_id in self._peers_with(statuses, "surplus") if peer_id < self._me]
+        active = self._peers_with(statuses, "training", "following")
+        has_changed = total_tokens > choice.total_tokens or self._has_personal_text()
+        return has_changed or len(active) + len(earlier) < choice.trainers
+
+    def _has_personal_text(self) -> bool:
+        """Whether a member has brought a text of their own. The shares of the texts then set the peers' speeds."""
+        amendment = self._context.amendments.newest
+        return amendment is not None and not all(text.is_shared for text in amendment.texts)
+
+    def _peers_with(self, statuses: Mapping[str, Status], *duties: Duty) -> list[str]:
+        staying = {peer_id: status for peer_id, status in statuses.items() if not status.leaving}
+        return [peer_id for peer_id, status in staying.items() if status.duty in duties and self._is_whole(status)]
+
+    def _is_whole(self, status: Status) -> bool:
+        return len(status.held()) == self._context.run.fragments
+
+
+def _is_behind(applier: Applier, statuses: Mapping[str, Status]) -> bool:
+    """By more than the one commit that may be on its way."""
+    tips = [status.tip(applier.fragment) for status in statuses.values() if not status.is_dormant]
+    return any(tip is not None and tip.version > applier.ledger.state.version + 1 for tip in tips)

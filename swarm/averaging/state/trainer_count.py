@@ -1,0 +1,50 @@
+"""How many trainers end an adaptive run soonest.
+
+Each of K members uploads 2 (K - 1) / K of a fragment, so where the lines decide the length of a round, every further
+member lengthens it. Long rounds limit the speed-up (scaling.py), and the run ends one round after its last step. In a
+short run, that can cost more than the member's tokens gain.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from swarm.averaging.state import scaling
+from swarm.averaging.state.rules import rules_of
+from swarm.config import RunConfig
+
+LINE_BOUND_ROUNDS = 1.25
+"""A round of this many times `tokens_per_round` had to wait for the previous one"""
+FEWEST_ROUND_BYTES = 500_000
+"""The duration of a smaller round depends on latency, and hardly on its members"""
+
+
+def limits_trainers(run: RunConfig) -> bool:
+    """Whether peers of this run stand by if they would slow it. Nobody else could read a peer's own text, and in an open
+    run, a stranger could displace the others by claiming tokens."""
+    return rules_of(run).limits_trainers and run.averaging.adaptive and run.is_private and run.has_common_text
+
+
+def is_line_bound(run: RunConfig, round_tokens: float, *, round_bytes: int) -> bool:
+    """`round_tokens` is what the fastest peer trains during a round, and `round_bytes` the size of all fragments."""
+    return round_bytes >= FEWEST_ROUND_BYTES and round_tokens > LINE_BOUND_ROUNDS * run.averaging.tokens_per_round
+
+
+def upload_share(members: int) -> float:
+    """What each member of a round uploads, in fragments."""
+    return 2 * (members - 1) / members
+
+
+def run_duration(run: RunConfig, speeds: Sequence[float], round_time: float) -> float:
+    """The time that trainers with these speeds need for the whole run, in the unit of time of the arguments."""
+    fastest = max(speeds)
+    interval = max(round_time, run.averaging.tokens_per_round / fastest)
+    speed_up = scaling.speed_up_of(run, [speed * interval for speed in speeds])
+    return run.train.total_tokens / (fastest * speed_up) + round_time
+
+
+def useful_trainers(run: RunConfig, speeds: Sequence[float], upload_time: float) -> int:
+    """How many of the peers with these speeds should train, counted from the first. `upload_time` is the duration of a
+    round in which each member uploads one fragment."""
+    counts = range(1, len(speeds) + 1)
+    return min(counts, key=lambda count: run_duration(run, speeds[:count], upload_share(count) * upload_time))

@@ -1,0 +1,111 @@
+"""Simulated swarms on lines so slow that not all of their peers should train."""
+
+import asyncio
+import random
+from dataclasses import replace
+
+import pytest
+
+from swarm.averaging.state import trainer_count
+from swarm.averaging.state.control import Changes, RunText, sign_amendment
+from swarm.participant.leave import surplus_needs_us
+from swarm.participant.report import outdated_model_warning, standby_activity
+from swarm.testing.faults.harm import BROKEN
+from swarm.testing.faults.loop import play
+from swarm.testing.large.swarm import LargeSwarm
+
+PEERS = 5
+TOTAL_TOKENS = 60_000
+
+
+@pytest.fixture(autouse=True)
+def small_rounds_count(monkeypatch):
+    monkeypatch.setattr(trainer_count, "FEWEST_ROUND_BYTES", 0)
+    monkeypatch.setattr("swarm.testing.large.swarm.STEP_S", 0.1)
+
+
+def play_run(scenario, *, join="invite", uplink=8e3, total_tokens=TOTAL_TOKENS, **changes):
+    """`scenario` begins after five rounds."""
+
+    def configure(run):
+        averaging = replace(run.averaging, adaptive=True, outer_momentum=None, tokens_per_round=1500, max_round_s=60.0)
+        return replace(run, access=replace(run.access, join=join), averaging=averaging, **{"share_text": True} | changes)
+
+    async def told(loop):
+        options = {"uplink_bytes_per_s": uplink, "total_tokens": total_tokens, "configure": configure}
+        swarm = LargeSwarm(loop, PEERS, seats=16, founders=PEERS, values=(20_000,), **options)
+        await swarm.advance(5)
+        await asyncio.sleep(1.5)
+        await scenario(swarm)
+
+    BROKEN.clear()
+    play(told, random.Random(0))
+
+
+def surplus_peers(swarm):
+    found = [peer for peer in swarm.honest() if peer.duty == "surplus"]
+    assert found
+    return found
+
+
+async def wait_until(condition):
+    async with asyncio.timeout(200):
+        while not condition():
+            await asyncio.sleep(0.5)
+
+
+def test_surplus_peers_hand_in_their_work_leave_the_rounds_and_notice_the_end():
+    async def scenario(swarm):
+        peer = surplus_peers(swarm)[0]
+        tips = peer.averager.tips()
+        assert swarm.peers[0].duty == "training"
+        assert peer.averager.pending() == [0]
+        assert "would slow this short run" in standby_activity(peer.averager).text
+        assert surplus_needs_us([peer.status()])
+        assert not surplus_needs_us([peer.status(), swarm.peers[0].status()])
+        await wait_until(peer.averager.is_complete)
+        assert peer.averager.tips() == tips
+        assert outdated_model_warning(peer.averager) is None
+
+    play_run(scenario)
+
+
+def test_one_surplus_peer_catches_up_and_replaces_an_owner_who_is_gone():
+    async def scenario(swarm):
+        first, *others = sorted(surplus_peers(swarm), key=lambda peer: peer.id)
+        await swarm.advance(1)
+        swarm.kill(0)
+        await wait_until(first.averager.may_train)
+        assert first.averager.states()[0].version >= swarm.state().version - 1
+        await swarm.advance(1)
+        assert {peer.duty for peer in others} == {"surplus"}
+
+    play_run(scenario)
+
+
+@pytest.mark.parametrize(
+    "total_tokens, texts",
+    [(100 * TOTAL_TOKENS, []), (TOTAL_TOKENS, [RunText(holder="a", name="a", tokens=1000, num_bytes=4000)])],
+    ids=["a longer run", "a personal text"],
+)
+def test_all_train_again_after_a_change(total_tokens, texts):
+    async def scenario(swarm):
+        surplus_peers(swarm)
+        amendment = sign_amendment(swarm.keys[0], swarm.run, Changes(number=1, total_tokens=total_tokens), [], texts)
+        for peer in swarm.honest():
+            peer.averager.context.amendments.newest = amendment
+        await wait_until(lambda: swarm.duties() == {"training": PEERS})
+
+    play_run(scenario)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"uplink": 1e7}, {"total_tokens": 100 * TOTAL_TOKENS}, {"join": "open"}, {"share_text": False}, {"format": 5}],
+    ids=str,
+)
+def test_nobody_stands_by(options):
+    async def scenario(swarm):
+        assert swarm.duties() == {"training": PEERS}
+
+    play_run(scenario, **options)
