@@ -40,10 +40,17 @@ class NewText:
 
 
 def write_new_text(
-    folder: Path, shards: list[Shard], store: ChunkStore, *, source: str, key: str, held_out_percent: float = 0
+    folder: Path,
+    shards: list[Shard],
+    store: ChunkStore,
+    *,
+    source: str,
+    key: str,
+    held_out_percent: float = 0,
+    factor: int = 1,
 ) -> NewText:
     """Write to `folder`, as chunks, the samples of `shards` that `store` does not have in this source. `key` seeds
-    their order; `held_out_percent` is that of the source. Raises ConfigError and DiskFull."""
+    their order; `held_out_percent` and the chunks' `factor` are those of the source. Raises ConfigError, DiskFull."""
     known, found, digests = _KnownText(store, source), NewText(), set()
     with SampleSpool(folder) as spool:
         for shard in shards:
@@ -69,7 +76,7 @@ def write_new_text(
                 digests.add(digest)
         if len(spool):
             files = sorted(digests)[:MAX_FILE_DIGESTS]
-            found.text = SharedSource(train=spool.write_chunks(key), samples=len(spool), files=files)
+            found.text = SharedSource(train=spool.write_chunks(key, factor), samples=len(spool), files=files)
     return found
 
 

@@ -46,10 +46,19 @@ from swarm.units import format_bytes, printable
 
 TEXT_CHUNK_BYTES = 2**19
 """less than a second's work for a tokenizer, and about two seconds on a line of 1 Mbit/s"""
+LONG_RUN_CHUNK_FACTOR = 8
+"""A peer shuffles one chunk at a time. At the learning rate of a long run, a hundred documents are too few for that:
+the model drifts towards their topics"""
 HELD_OUT_BYTES = 2**20
 """Cap on a source's held-out text. A larger part is sampled, and its rest is neither shared nor trained on"""
 PIECE_CHARS = 2**16
 """longer documents are cut, so that they are spread over the chunks"""
+
+
+def chunk_factor(run: RunConfig, source: str) -> int:
+    """The size of a source's chunks, as a multiple of the usual one."""
+    is_plain_text = run.named_sources()[source].format == "text"
+    return LONG_RUN_CHUNK_FACTOR if run.averaging.long_run and is_plain_text else 1
 
 
 def write_shared_text(
@@ -66,7 +75,8 @@ def write_shared_text(
     for name, source in file_sources(run).items():
         shards = find_shards(source, files=files, warn=warn)
         rule = HeldOutRule.of(source, files=files, warn=warn)
-        found = _write_source(folder, shards, rule, key=f"{run.seed}/{name}", on_file=on_file, warn=warn)
+        key = f"{run.seed}/{name}"
+        found = _write_source(folder, shards, rule, key=key, factor=chunk_factor(run, name), on_file=on_file, warn=warn)
         if found is None:
             raise empty_source(name)
         sources[name] = found
@@ -95,7 +105,7 @@ def write_own_text(run: RunConfig, folder: Path, shards: dict[str, list[Shard]],
             for sample, is_held_out, _ in split_samples([partial(_without, known, read) for read in new], rule):
                 (held_out if is_held_out else train).add(sample)
             if len(train):
-                chunks = train.write_chunks(key)
+                chunks = train.write_chunks(key, chunk_factor(run, name))
                 sources[name] = SharedSource(train=chunks, held_out=held_out.write_sample(key), samples=len(train))
     return _write_manifest(folder, TextManifest(sources=sources))
 
@@ -110,6 +120,7 @@ def _write_source(
     rule: HeldOutRule,
     *,
     key: str,
+    factor: int,
     on_file: Callable[[str], None],
     warn: Callable[[str], None],
 ) -> SharedSource | None:
@@ -137,7 +148,7 @@ def _write_source(
         for shard in rule.eval_shards or ():
             on_file(shard.name)
         return SharedSource(
-            train=train.write_chunks(key),
+            train=train.write_chunks(key, factor),
             held_out=held_out.write_sample(key),
             samples=len(train),
             files=sorted(set(digests.values()))[:MAX_FILE_DIGESTS],
@@ -218,10 +229,10 @@ class SampleSpool:
                 raise no_room_for_text(self._folder, error) from None
             self._ends.append(self._ends[-1] + len(line))
 
-    def write_chunks(self, key: str) -> list[TextChunk]:
-        """All samples in a random order, in chunks of about equal size."""
-        count = math.ceil(self._ends[-1] / TEXT_CHUNK_BYTES)
-        if count > MAX_CHUNKS:
+    def write_chunks(self, key: str, factor: int) -> list[TextChunk]:
+        """All samples in a random order, in chunks of about equal size. `factor` is the `chunk_factor`."""
+        count = math.ceil(self._ends[-1] / (factor * TEXT_CHUNK_BYTES))
+        if count * factor > MAX_CHUNKS:
             raise _too_much_text()
         chunks, content, target = [], bytearray(), self._ends[-1] / count
         for index in shuffled_numbers(len(self), seeded_rng(key, "chunks")):

@@ -13,6 +13,7 @@ from swarm.data.shared.additions import AddedPart, AdditionPlan, plan_addition
 from swarm.data.shared.chunk_store import ChunkStore, no_room_for_text
 from swarm.data.shared.manifest import MAX_MANIFEST_BYTES, file_sources
 from swarm.data.sources.added_text import NewText, write_new_text
+from swarm.data.sources.chunk_writer import chunk_factor
 from swarm.data.sources.shards import find_shards
 from swarm.data.stream.shared_stream import TextRows
 from swarm.data.text.tokenizer import load_tokenizer
@@ -76,6 +77,7 @@ class TextAddition:
             self._shards,
             self._store,
             source=self._source,
+            factor=chunk_factor(self._run, self._source),
             key=key,
             held_out_percent=source.held_out_percent,
         )

@@ -8,7 +8,7 @@ import zlib
 
 import pytest
 
-from swarm.config import DataConfig
+from swarm.config import AveragingConfig, DataConfig
 from swarm.data.shared.chunk_store import ChunkStore, write_chunk
 from swarm.data.shared.manifest import SharedSource, TextManifest, parse_list
 from swarm.data.shared.shared_files import SharedFiles
@@ -36,6 +36,18 @@ def test_each_sample_is_in_one_chunk_and_each_chunk_is_from_all_over_a_sorted_fi
     assert sorted([*held_out, *(number for chunk in train for number in chunk)]) == list(range(1000))
     assert len(train) > 10 and all(min(chunk) < 250 and max(chunk) > 750 for chunk in train)
     assert share_numbered(tmp_path / "elsewhere", 1000)[0].text_digest == run.text_digest
+
+
+def test_a_long_run_shuffles_more_plain_text_at_a_time(tmp_path):
+    (tmp_path / "a.jsonl").write_text("".join(json.dumps({"text": f"document {n}"}) + "\n" for n in range(3000)))
+    data = DataConfig(files=[str(tmp_path / "a.jsonl")])
+    short = dataclasses.replace(run_over({"a": {"stdlib": True}}), data=data, sources={}, format=6)
+    long = dataclasses.replace(short, averaging=AveragingConfig(long_run=True))
+    counts = []
+    for run, folder in ((short, tmp_path / "short"), (long, tmp_path / "long")):
+        store = ChunkStore.open(folder, chunk_writer.write_shared_text(run, folder))
+        counts.append(len(store.manifest.sources["data"].train))
+    assert counts[0] > 6 * counts[1] > 6
 
 
 def test_the_held_out_rows_are_those_of_the_files(tmp_path):
