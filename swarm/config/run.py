@@ -111,7 +111,8 @@ class TrainConfig:
     muon_momentum: float = 0.95
     """Momentum of Muon. A lower one leaves more room for outer momentum. Another value needs format 6"""
     vector_rate: float = 1.0
-    """Learning rate of norms and biases, as a multiple of `learning_rate`. Another value needs format 6"""
+    """Learning rate of norms and of biases outside the LM head, as a multiple of `learning_rate`. Another value needs
+    format 6"""
 
     @property
     def embeddings_differ(self) -> bool:
@@ -472,6 +473,9 @@ def _check_run(run: RunConfig) -> None:
     need(0 <= train.plateau < 1, "train.plateau must be 0 to below 1")
     need(0 <= train.muon_momentum < 1, "train.muon_momentum must be 0 to below 1")
     need(0 < train.vector_rate <= 1, "train.vector_rate must be over 0 and at most 1")
+    has_momentum = train.muon_momentum != TrainConfig.muon_momentum
+    need(train.optimizer == "muon" or not has_momentum, "train.muon_momentum needs train.optimizer muon")
+    need(train.vector_rate == 1 or whole, "train.vector_rate needs a model without adapters")
     need(0 <= train.epochs <= 10**6, "train.epochs must be 0 to 1000000")
     need(not run.tokenizer_revision or run.format >= PINNED_FORMAT, "tokenizer_revision needs format 4", why)
     need(re.fullmatch(r"([0-9a-f]{64})?", run.text_digest) is not None, "text_digest must be SHA-256 in hex")

@@ -81,13 +81,14 @@ def with_long_run_defaults(run: RunConfig, given: Collection[str], *, is_pretrai
         betas=(0.8, 0.998),
         embedding_rate=EMBEDDING_RATE,
         vector_rate=VECTOR_RATE,
-        muon_momentum=MUON_MOMENTUM,
         weight_decay=float(f"{weight_decay:.2g}"),
         warmup_tokens=total * 3 // 100,
         plateau=0.6,
         final_learning_rate=0.0,
         ramp_steps=5,
     )
+    if run.train.optimizer == "muon":
+        run = fill("train", muon_momentum=MUON_MOMENTUM)
     round_steps = min(max(total // step // USUAL_ROUNDS, SHORTEST_ROUND_STEPS), LONGEST_ROUND_STEPS)
     return fill(
         "averaging",

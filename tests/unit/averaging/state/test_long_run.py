@@ -81,6 +81,13 @@ def test_keys_that_released_peers_lack_need_format_6(key):
         run_of(format=5, averaging={}, train={key: 0.5})
 
 
+def test_keys_that_would_have_no_effect_are_refused():
+    with pytest.raises(ConfigError, match=r"muon_momentum needs train\.optimizer muon"):
+        run_of(train={"muon_momentum": 0.5})
+    with pytest.raises(ConfigError, match="vector_rate needs a model without adapters"):
+        run_of(model={"source": "a/b", "lora": {}}, averaging={}, train={"vector_rate": 0.5})
+
+
 def test_a_round_after_an_outage_is_not_amplified():
     run = run_of()
     state, _ = steady(run, 8)
