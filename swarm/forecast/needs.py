@@ -176,7 +176,9 @@ def costs_of(run: RunConfig) -> Costs:
     shape = (1, length, config.hidden_size)
     ids = microbatch_codec.tokens_bytes((1, length), vocabulary=config.vocab_size)
     lora = run.model.lora is not None
-    plain = build_skeleton(replace(run, model=replace(run.model, lora=None), phases=[])) if lora else whole
+    plain = (
+        build_skeleton(replace(run, model=replace(run.model, lora=None), phases=[], base_digests=[])) if lora else whole
+    )
     has_reference = loss_of(run).has_reference
     flop = block_flop(plain, length=length)
     launches = block_launches(plain, is_nf4=run.model.lora is not None and run.model.lora.base == "nf4")

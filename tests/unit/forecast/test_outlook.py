@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarm.config import AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
+from swarm.config import AveragingConfig, DataConfig, LoraConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.forecast.hardware import LAUNCH_S, HardwareSpec, hardware_spec
 from swarm.forecast.needs import Costs, MachineMemory, costs_of, fewest_machines
 from swarm.forecast.outlook import (
@@ -82,8 +82,6 @@ def test_flop_of_a_token_are_two_for_each_weight_of_a_matrix(costs: Costs) -> No
 
 
 def test_adapters_spare_a_third_of_the_work_and_none_of_the_forward(costs: Costs) -> None:
-    from swarm.config import LoraConfig
-
     adapted = costs_of(replace(RUN, model=ModelConfig(config=GPTJ, lora=LoraConfig(rank=2))))
     assert adapted.passes == 2 and sum(adapted.forward_flop) == sum(costs.forward_flop)
     assert sum(adapted.round_values) < sum(costs.round_values)
@@ -228,3 +226,8 @@ def test_a_small_model_is_bound_by_launches_on_any_gpu_unless_its_speed_is_given
         for gpu, flops in (("rtx-4060", None), ("h100", None), ("rtx-4060", 1e13))
     )
     assert slow == fast == pytest.approx(256 / (sum(costs.launches) * LAUNCH_S)) and given > 100 * fast
+
+
+def test_a_started_run_with_adapters_has_the_costs_of_its_run_file():
+    run = replace(RUN, model=ModelConfig(config=GPTJ, lora=LoraConfig(rank=2)))
+    assert costs_of(replace(run, base_digests=["0" * 32] * run.fragments)) == costs_of(run)
