@@ -75,7 +75,7 @@ def test_missing_weights_are_downloaded_after_a_failure(hub, tmp_path):
     hub.answers.clear()
     shard = next((tmp_path / "cache").glob("*/snapshots/*/*.safetensors"))
     shard.resolve().unlink()
-    shard.unlink()
+    shard.unlink(missing_ok=True)  # on Windows, it was no link
     load()
     assert shard.is_file()
 
