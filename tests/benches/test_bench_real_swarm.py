@@ -26,6 +26,6 @@ def test_the_speed_up_counts_all_time_until_the_export():
     assert "| 2.50 |" in real_swarm.table({"real": {"1": figures(900, 1000), "4": figures(300, 400)}})
 
 
-@pytest.mark.parametrize(("words", "said"), [(["9", "--swarms", "8"], "no swarm '8'"), (["0"], "positive speed")])
+@pytest.mark.parametrize(("words", "said"), [(["9", "--swarms", "9"], "no swarm '9'"), (["0"], "positive speed")])
 def test_wrong_options_are_refused(tmp_path, capsys, words, said):
     assert bench.main(["speed-up", str(tmp_path), "--real", *words]) == 2 and said in capsys.readouterr().err

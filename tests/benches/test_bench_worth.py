@@ -1,9 +1,12 @@
 import json
 import math
+from types import SimpleNamespace
 
 import bench
 import pytest
+import torch
 from benches.worth.bench import tokens_alone
+from benches.worth.corpus import Corpus, write_architecture
 
 
 def test_tokens_are_interpolated_but_never_extrapolated():
@@ -22,3 +25,17 @@ def test_one_process_and_a_simulated_swarm_learn_from_random_weights(tmp_path):
     result = json.loads(out.read_text())["result"]
     assert result["alone"][0][1] < math.log(1024) / 2
     assert result["swarms"]["2 simulated"]["loss"] < math.log(1024) / 2
+
+
+def test_no_scored_row_crosses_a_document(tmp_path):
+    text = tmp_path / "text.txt"
+    text.write_text(" ".join(map(str, range(5000))))
+    write_architecture(tmp_path / "model", text, width=32)
+    corpus = Corpus(text, text, tmp_path / "model", is_pretrained=False)
+
+    class CountsSeparators(torch.nn.Module):
+        def forward(self, rows, labels):
+            return SimpleNamespace(loss=(rows == 0).sum())
+
+    assert (corpus.train_rows == 0).any()
+    assert corpus.loss_of(CountsSeparators()) == 0

@@ -21,7 +21,7 @@ from typing import Any
 
 from transformers import AutoModelForCausalLM, AutoTokenizer
 from wanlab.lab import Lab
-from wanlab.topology import Topology, load, parse
+from wanlab.topology import Topology, parse
 
 from benches import options as common
 from benches import table as tables
@@ -35,6 +35,7 @@ from swarm.host.saved_run import saved_runs
 from swarm.new_run.settings import FEWEST_FRAGMENTS
 
 TOPOLOGY = "home-asym"
+UPLOAD_MBIT = 20
 NAMES = ("owner", "ada", "bob", "cy", "dee", "eli", "fay", "gus")
 FIRST_HALF = ["--fragments", f"0:{FEWEST_FRAGMENTS // 2}"]
 SECOND_HALF = ["--fragments", f"{FEWEST_FRAGMENTS // 2}:{FEWEST_FRAGMENTS}"]
@@ -154,12 +155,10 @@ def first_layers(model: str, layers: int, folder: Path) -> str:
     return str(folder)
 
 
-def topology_of(upload_mbit: float | None) -> Topology:
-    """With an upload speed, the lines that the forecast assumes for it."""
-    if upload_mbit is None:
-        return load(TOPOLOGY)
+def home_lines(upload_mbit: float, people: int) -> Topology:
+    """The lines that the forecast assumes for this upload speed."""
     line = {"up": f"{upload_mbit:g}mbit", "down": f"{5 * upload_mbit:g}mbit", "latency": "20ms"}
-    return parse({"hosts": dict.fromkeys(NAMES, line)})
+    return parse({"hosts": dict.fromkeys(NAMES[:people], line)})
 
 
 def forecast_s(home: Path, *, peers: int, alone_s: float, upload_mbit: float) -> float:
@@ -174,15 +173,15 @@ def measure_swarm(
     options: argparse.Namespace, task: Task, swarm: str, logs: Path, alone: Mapping[str, Any] | None
 ) -> dict[str, Any]:
     """`alone` has the figures of one peer, if they are known."""
-    with common.workspace() as folder, common.lab(topology_of(options.upload), name=f"real{os.getpid()}") as lab:
+    lines = home_lines(options.upload or UPLOAD_MBIT, len(SWARMS[swarm]))
+    with common.workspace() as folder, common.lab(lines, name=f"real{os.getpid()}") as lab:
         task.write(folder / "rows.jsonl")
         model = first_layers(options.model, options.layers, folder / "model") if options.layers else options.model
         owner, *friends = SWARMS[swarm]
         friends = [[*words, "--base", model] for words in friends] if options.layers else friends
         trial = Trial(lab, folder, tokens_per_s=options.real)
         trial.gate = folder / "go" if options.upload else None
-        if options.rank:
-            owner = [*owner, "--set", f"model.lora.rank={options.rank}"]
+        owner = [*owner, *(f"--set={setting}" for setting in options.set)]
         try:
             seconds = trial.run(model, folder / "rows.jsonl", [[*owner, "--seed", str(options.run_seed)], *friends])
         finally:
@@ -212,7 +211,7 @@ def measure(options: argparse.Namespace, swarms: Sequence[str]) -> dict[str, Any
     folder, found = options.out.with_suffix(""), {}
     for swarm in swarms:
         key = f"{options.task} {len(task.train)} {len(task.test)} {options.model} real {options.real} swarm {swarm}"
-        key += f" seed {options.run_seed} layers {options.layers} rank {options.rank} upload {options.upload}"
+        key += f" seed {options.run_seed} layers {options.layers} set {options.set} upload {options.upload}"
         if (figures := Kept(folder).figures(key)) is None:
             figures = measure_swarm(options, task, swarm, folder / f"logs-{swarm}", found.get("1"))
             Kept(folder).keep(key, figures)
