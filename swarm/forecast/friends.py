@@ -80,4 +80,5 @@ def describe_gain(run: RunConfig, costs: Costs, *, tokens_per_s: float, upload_b
             gain += f". Invite at most {peers - 1}: more would not end it sooner"
     if (passes := 4 / max(1.0, sooner(run, costs, peers=4, all_train=True))) < RISKY_PASSES:
         return gain
-    return f"{gain}. If three train with you, the text is read {passes:.1f} times as often as alone, which can cause overfitting"
+    risk = f"the text is read {passes:.1f} times as often as alone, which can cause overfitting"
+    return f"{gain}. If three train with you, {risk}"

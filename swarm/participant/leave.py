@@ -28,6 +28,8 @@ async def hand_over(averager: Averager, directory: PeerDirectory) -> int:
     """Called after training has ended. Returns the number of tokens that no round took in time."""
     await directory.exchange_all_statuses()
     await averager.wait_until_committed(deadline_s=FINAL_ROUND_S)
+    if averager.standby.duty == "surplus":  # it would wait for rounds that it does not follow
+        return max(averager.pending(), default=0)
     loop = asyncio.get_running_loop()
     soonest, deadline = loop.time() + LINGER_S, loop.time() + HAND_OVER_S
     while directory.alive() and loop.time() < deadline:

@@ -191,7 +191,7 @@ class RunEnding(PeerEffects):
             )
 
     def _show_wait(self, agreement: Agreement) -> None:
-        awaited = agreement.awaited_peers()
+        awaited = agreement.awaited_peers() or agreement.surplus_peers()
         if self._is_serving and agreement.owner_lacks_result:
             self._show(Activity("waiting", f"for {self._absent(agreement)}; Ctrl+C quits"))
         elif awaited and time.monotonic() - self._exchanging_since > QUIET_WAIT_S:

@@ -20,8 +20,8 @@ FEWEST_ROUND_BYTES = 500_000
 
 
 def limits_trainers(run: RunConfig) -> bool:
-    """Whether peers of this run stand by if they would slow it. Nobody else could read a peer's own text, and in an open
-    run, a stranger could displace the others by claiming tokens."""
+    """Whether peers of this run stand by if they would slow it. Nobody else could read a peer's own text, and in an
+    open run, a stranger could displace the others by claiming tokens."""
     return rules_of(run).limits_trainers and run.averaging.adaptive and run.is_private and run.has_common_text
 
 

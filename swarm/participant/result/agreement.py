@@ -127,7 +127,7 @@ class Agreement:
     def may_sign(self) -> bool:
         if not self.is_owner or self.result.signature or self.missing_fragments or self.is_behind_stop:
             return False
-        silent = [peer_id for peer_id in self.partners if not self._is_complete(peer_id)]
+        silent = [peer_id for peer_id in self._followers() if not self._is_complete(peer_id)]
         if self.run.loop is not None:  # a script has no better checkpoint to propose
             silent = [peer_id for peer_id in silent if not self.has_final_states(self.partners[peer_id])]
         is_behind = not self._has_full_length(self.result) and any(map(self._is_further, silent))
@@ -135,11 +135,26 @@ class Agreement:
 
     def awaited_peers(self) -> list[str]:
         """The live peers that this one should stay for, because one of the two lacks the other's result."""
-        return [peer_id for peer_id in self.partners if self._has_patience(peer_id) and not self._is_settled(peer_id)]
+        return [peer_id for peer_id in filter(self._has_patience, self._followers()) if not self._is_settled(peer_id)]
+
+    def surplus_peers(self) -> list[str]:
+        """The peers that have stood by, and still download the whole model. That takes as long as many rounds, so they
+        are served only after the summary, and by the owner only until a friend can do it."""
+        followers = self._followers()
+        has_helper = any(
+            self.offers.get(peer_id) == self.result and len(self.partners[peer_id].held()) == self.run.fragments
+            for peer_id in followers
+        )
+        if self.missing_fragments or (self.is_owner and has_helper):
+            return []
+        return [peer_id for peer_id in self.partners if peer_id not in followers and self._has_patience(peer_id)]
 
     def has_final_states(self, status: Status) -> bool:
         held = status.held()
         return bool(held) and held.items() <= dict(enumerate(self.result.final)).items()
+
+    def _followers(self) -> list[str]:
+        return [peer_id for peer_id, status in self.partners.items() if not status.is_dormant]
 
     def _has_patience(self, peer_id: str) -> bool:
         if self.run.trusts(peer_id) and self.run.loop is None:  # a script's user is waiting for step() to return

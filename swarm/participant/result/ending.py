@@ -107,7 +107,7 @@ def _agree(view: EndingView, agreement: Agreement, done: Set[Action]) -> Action:
 
 
 def _serve(view: EndingView, agreement: Agreement, done: Set[Action]) -> Action:
-    stays = view.stays or view.waits_for_owner
+    stays = view.stays or view.waits_for_owner or bool(agreement.surplus_peers())
     if Action.SERVE not in done:
         return Action.SERVE if stays else Action.CONCLUDE
     if Action.RESCORE not in done:

@@ -60,6 +60,7 @@ class ResultServer(Averager):
 
     def serve(self, final: Checkpoint, best: Sequence[GlobalState]) -> None:
         self._final, self.spares = final.states, _ServedStates(final, best)
+        self.standby.duty = "training"  # a surplus peer has got the model
 
     def states(self) -> list[GlobalState]:
         return self._final

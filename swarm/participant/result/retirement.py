@@ -60,7 +60,8 @@ class Retirement:
         """Stop averaging, and propose a result. Returns None at a peer without a seat, since a large swarm cannot send
         its model to everyone."""
         is_dormant = averager.standby.is_dormant()
-        if is_dormant and not self._is_owner and averager.standby.duty != "surplus":
+        is_surplus = averager.standby.duty == "surplus"
+        if is_dormant and not (self._is_owner or is_surplus):
             return None
         self._network.run(averager.stop())
         states = [] if is_dormant else self._final_states(averager)
@@ -69,7 +70,10 @@ class Retirement:
         stored = resumable_result(self._run, self._folder)
         if stored is not None and (stored.amendment, stored.weights) == (result.amendment, result.weights):
             result = result.model_copy(update={"signature": stored.signature})
-        return self._serve(result, averager.context)
+        handover = self._serve(result, averager.context)
+        if is_surplus:
+            handover.server.standby.duty = "surplus"
+        return handover
 
     @functools.cached_property
     def _weights(self) -> StoredWeights:

@@ -29,7 +29,9 @@ def play_run(scenario, *, join="invite", uplink=8e3, total_tokens=TOTAL_TOKENS, 
 
     def configure(run):
         averaging = replace(run.averaging, adaptive=True, outer_momentum=None, tokens_per_round=1500, max_round_s=60.0)
-        return replace(run, access=replace(run.access, join=join), averaging=averaging, **{"share_text": True} | changes)
+        return replace(
+            run, access=replace(run.access, join=join), averaging=averaging, **{"share_text": True} | changes
+        )
 
     async def told(loop):
         options = {"uplink_bytes_per_s": uplink, "total_tokens": total_tokens, "configure": configure}

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from swarm.network.wire.records import Status
 from swarm.participant.result import agreement
 from swarm.participant.result.agreement import Agreement
 from swarm.participant.result.ending import Action, EndingDriver, EndingEffects, EndingView
@@ -70,3 +71,22 @@ def test_the_actions_of_a_friend_whose_owner_is_absent(options, end):
     friend = LoneFriend(**options)
     EndingDriver(friend).run()
     assert " ".join(friend.actions) == f"SAVE DEPOSIT PROPOSE FETCH_BASE EXCHANGE SCORE DEPOSIT_RESULT {end}"
+
+
+@pytest.mark.parametrize(
+    ("has_helper", "end"), [(False, "SERVE EXCHANGE WAIT RESCORE CONCLUDE EXIT"), (True, "CONCLUDE EXIT")]
+)
+def test_a_surplus_peer_does_not_delay_the_summary_of_the_owner(has_helper, end):
+    owner = LoneFriend()
+    known = owner.seen.agreement
+    result = known.result.signed_by(DRAWN_KEYS[0], known.run)
+    status = {"run_id": known.run.run_id, "name": "a", "role": "trainer", "formats": [1, 6], "leaving": True}
+    partners = {"surplus": Status(**status, duty="surplus")}
+    if has_helper:
+        partners["helper"] = Status(**status, heads=result.final)
+    shared = {"helper": result}
+    owner.seen = EndingView(
+        replace(known, me=known.owner, result=result, partners=partners, offers=shared, told=shared)
+    )
+    EndingDriver(owner).run()
+    assert " ".join(owner.actions).endswith(f"FETCH_BASE EXCHANGE SCORE SUMMARIZE {end}")
