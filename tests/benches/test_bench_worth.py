@@ -30,7 +30,7 @@ def test_one_process_and_a_simulated_swarm_learn_from_random_weights(tmp_path):
 def test_no_scored_row_crosses_a_document(tmp_path):
     text = tmp_path / "text.txt"
     text.write_text(" ".join(map(str, range(5000))))
-    write_architecture(tmp_path / "model", text, width=32)
+    write_architecture(tmp_path / "model", text, width=32, layers=1)
     corpus = Corpus(text, text, tmp_path / "model", is_pretrained=False)
 
     class CountsSeparators(torch.nn.Module):

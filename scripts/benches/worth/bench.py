@@ -42,6 +42,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("test", type=Path, help="text file for the loss")
     parser.add_argument("--model", type=Path, help="continue this model, such as the export of an earlier run")
     parser.add_argument("--width", type=int, default=64, help="of the Llama that starts from random weights (64)")
+    parser.add_argument("--layers", type=int, default=4, help="of that Llama (4)")
     parser.add_argument("--tokens", type=int, default=5_000_000, help="length of the run (5000000)")
     parser.add_argument("--real", type=int, nargs="+", default=[], metavar="PEERS", help="swarms in the lab")
     parser.add_argument("--faults", action="store_true", help="saturate one real peer's uplink, and kill another")
@@ -90,9 +91,9 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
     torch.set_num_threads(1)
     keep_freed_memory()
     folder = options.out.with_suffix("").absolute()
-    model = (options.model or folder / f"llama-{options.train.stem}-{options.width}").absolute()
+    model = (options.model or folder / f"llama-{options.train.stem}-{options.width}x{options.layers}").absolute()
     if options.model is None and not model.exists():
-        write_architecture(model, options.train, width=options.width)
+        write_architecture(model, options.train, width=options.width, layers=options.layers)
     corpus = Corpus(options.train, options.test, model, is_pretrained=options.model is not None)
     tokens = QUICK_TOKENS if options.quick else options.tokens
 

@@ -31,7 +31,7 @@ def documents(file: Path) -> list[str]:
     return [text[start : start + DOCUMENT_CHARS] for start in range(0, len(text), DOCUMENT_CHARS)]
 
 
-def write_architecture(folder: Path, train: Path, *, width: int) -> None:
+def write_architecture(folder: Path, train: Path, *, width: int, layers: int) -> None:
     """Write a model folder without weights."""
     pairs = ByteLevelBPETokenizer()
     pairs.train_from_iterator(documents(train), vocab_size=VOCABULARY, special_tokens=["<|end|>"], show_progress=False)
@@ -39,7 +39,7 @@ def write_architecture(folder: Path, train: Path, *, width: int) -> None:
     LlamaConfig(
         hidden_size=width,
         intermediate_size=width * 11 // 4,
-        num_hidden_layers=4,
+        num_hidden_layers=layers,
         num_attention_heads=width // 32,
         vocab_size=VOCABULARY,
         max_position_embeddings=ROW_TOKENS,
