@@ -255,6 +255,8 @@ def loading_activity(
 
 def standby_activity(averager: Averager) -> Activity | None:
     """The activity that a peer without a seat shows. None if it may train."""
+    if averager.may_train():
+        return None
     if averager.standby.surplus.is_returning:
         return Activity("waiting", "for the newest weights, to train again")
     if averager.standby.surplus.stands_by:
@@ -264,9 +266,9 @@ def standby_activity(averager: Averager) -> Activity | None:
         "following": "it follows the rounds, checks them, and measures the model",
         "applying": "this one was selected, and takes the next free seat",
         "waiting": "this one is idle until it is selected",
-    }.get(averager.standby.duty)
+    }[averager.standby.duty]
     seats = averager.context.run.averaging.seats
-    return Activity("waiting", f"for a seat: {seats} peers train at a time; {doing}") if doing else None
+    return Activity("waiting", f"for a seat: {seats} peers train at a time; {doing}")
 
 
 def outdated_model_warning(averager: Averager) -> Warning | None:
