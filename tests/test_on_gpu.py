@@ -16,6 +16,7 @@ pytestmark = pytest.mark.skipif(bool(why_unavailable()), reason=why_unavailable(
     "kind, marks",
     [
         ("cuda", "not slow"),
+        ("mps", "not slow"),
         pytest.param("cuda", "slow or not slow", marks=pytest.mark.slow),
         pytest.param("mps", "slow or not slow", marks=pytest.mark.slow),
         pytest.param("xpu", "slow or not slow", marks=pytest.mark.slow),

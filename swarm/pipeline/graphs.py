@@ -7,7 +7,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 import torch
-from torch.utils.checkpoint import get_device_states, set_device_states
 
 from swarm.data.base.batch import Batch
 from swarm.model.fragments import FragmentSpec
@@ -30,14 +29,18 @@ class RandomState:
 
     def __init__(self, inputs: torch.Tensor) -> None:
         self._device_type = inputs.device.type
-        self._cpu = torch.get_rng_state()
-        self._devices, self._states = get_device_states(inputs)
+        self._module = torch.get_device_module(self._device_type)
+        self._cpu_state = torch.get_rng_state()
+        # The helpers of torch.utils.checkpoint select the device with a context manager, which torch.mps lacks.
+        devices = [] if inputs.is_cpu else [inputs.device]
+        self._device_states = {device: self._module.get_rng_state(device) for device in devices}
 
     @contextmanager
     def restored(self) -> Iterator[None]:
-        with torch.random.fork_rng(self._devices, device_type=self._device_type):
-            torch.set_rng_state(self._cpu)
-            set_device_states(self._devices, self._states, device_type=self._device_type)
+        with torch.random.fork_rng(list(self._device_states), device_type=self._device_type):
+            torch.set_rng_state(self._cpu_state)
+            for device, state in self._device_states.items():
+                self._module.set_rng_state(state, device)
             yield
 
 

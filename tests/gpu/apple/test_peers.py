@@ -6,6 +6,7 @@ import pytest
 import torch
 
 from swarm.host.device import choose_device
+from swarm.pipeline.graphs import RandomState
 from swarm.testing.gpu import kernels
 from swarm.train.holding.device_check import measure_precision
 from swarm.train.optim import optimizers
@@ -48,6 +49,15 @@ def test_no_temporary_tensor_is_copied_asynchronously(monkeypatch):
     monkeypatch.setattr(kernels, "_waits", lambda *call: copies.append(call[:2]) or waits(*call))
     gradient_of(prepared(tiny_run(lora=True), "mps")[1])
     assert {args[2:] == (True,) for name, args in copies if name == "copy_" and args[1].is_cpu} == {False}
+
+
+def test_a_stage_draws_the_same_dropout_masks_again():
+    values = torch.ones(64, device="mps")
+    state = RandomState(values)
+    first = torch.nn.functional.dropout(values)
+    with state.restored():
+        assert torch.equal(torch.nn.functional.dropout(values), first)
+    assert not torch.equal(torch.nn.functional.dropout(values), first)
 
 
 @pytest.mark.slow
