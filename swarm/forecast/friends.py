@@ -29,8 +29,7 @@ def times_sooner(
     """The time of one peer divided by that of `peers` equal peers, including the wait for their last round. Unless
     `all_train` is set, surplus peers stand by (averaging/seats/surplus.py)."""
     durations = _durations_s(run, costs, peers, tokens_per_s, upload_bytes_per_s)
-    round_tokens = tokens_per_s * _round_s(costs, peers, upload_bytes_per_s)
-    if all_train or not trainer_count.is_line_bound(run, round_tokens, round_bytes=sum(costs.round_bytes)):
+    if all_train or sum(costs.round_bytes) < trainer_count.FEWEST_ROUND_BYTES:
         return durations[1] / durations[peers]
     return durations[1] / min(durations.values())
 

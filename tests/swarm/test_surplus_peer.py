@@ -20,7 +20,7 @@ WAIT_S = 120
 @pytest.fixture
 def peers(tmp_path, monkeypatch, capsys):
     """The owner, and a surplus friend who is several rounds behind."""
-    monkeypatch.setattr(trainer_count, "is_line_bound", lambda *_, **__: True)
+    monkeypatch.setattr(trainer_count, "FEWEST_ROUND_BYTES", 0)
     monkeypatch.setattr(trainer_count, "useful_trainers", lambda *_: 1)
     averaging = {"adaptive": True, "tokens_per_round": 1000, "max_round_s": 1.0}
     file = write_run(tmp_path, access={"join": "invite"}, share_text=True, averaging=averaging)

@@ -82,11 +82,10 @@ class SurplusWatch:
 
     def _choose(self, appliers: Sequence[Applier], tokens: Mapping[str, int]) -> None:
         run = appliers[-1].run
-        upload_tokens = statistics.median_low(self._upload_tokens)
         round_bytes = sum(applier.layout.numel for applier in appliers) * run.averaging.bits // 8
-        round_tokens = upload_tokens * trainer_count.upload_share(len(tokens))
-        if not trainer_count.is_line_bound(run, round_tokens, round_bytes=round_bytes):
+        if round_bytes < trainer_count.FEWEST_ROUND_BYTES:
             return
+        upload_tokens = statistics.median_low(self._upload_tokens)
         candidates = tokens.keys() & {self._me, *self._peers_with(self._context.directory.alive(), "training")}
         order = sorted(candidates, key=lambda peer_id: (not is_owner(run, peer_id), -tokens[peer_id], peer_id))
         speeds = [tokens[peer_id] / max(tokens.values()) for peer_id in order]

@@ -3,6 +3,9 @@
 Each of K members uploads 2 (K - 1) / K of a fragment, so where the lines decide the length of a round, every further
 member lengthens it. Long rounds limit the speed-up (scaling.py), and the run ends one round after its last step. In a
 short run, that can cost more than the member's tokens gain.
+
+Peers know only the time between two rounds. On a fast line that overstates the duration of a round, but the error is
+less than one round in the whole run, so only a peer that gains less than that is left out.
 """
 
 from __future__ import annotations
@@ -13,8 +16,6 @@ from swarm.averaging.state import scaling
 from swarm.averaging.state.rules import rules_of
 from swarm.config import RunConfig
 
-LINE_BOUND_ROUNDS = 1.25
-"""A round of this many times `tokens_per_round` had to wait for the previous one"""
 FEWEST_ROUND_BYTES = 500_000
 """The duration of a smaller round depends on latency, and hardly on its members"""
 
@@ -23,11 +24,6 @@ def limits_trainers(run: RunConfig) -> bool:
     """Whether peers of this run stand by if they would slow it. Nobody else could read a peer's own text, and in an
     open run, a stranger could displace the others by claiming tokens."""
     return rules_of(run).limits_trainers and run.averaging.adaptive and run.is_private and run.has_common_text
-
-
-def is_line_bound(run: RunConfig, round_tokens: float, *, round_bytes: int) -> bool:
-    """`round_tokens` is what the fastest peer trains during a round, and `round_bytes` the size of all fragments."""
-    return round_bytes >= FEWEST_ROUND_BYTES and round_tokens > LINE_BOUND_ROUNDS * run.averaging.tokens_per_round
 
 
 def upload_share(members: int) -> float:
@@ -46,5 +42,19 @@ def run_duration(run: RunConfig, speeds: Sequence[float], round_time: float) -> 
 def useful_trainers(run: RunConfig, speeds: Sequence[float], upload_time: float) -> int:
     """How many of the peers with these speeds should train, counted from the first. `upload_time` is the duration of a
     round in which each member uploads one fragment."""
+    durations = _durations(run, speeds, upload_time)
+    return min(durations, key=durations.__getitem__)
+
+
+def gains_from_another(run: RunConfig, speeds: Sequence[float], round_time: float) -> bool:
+    """Whether a peer as fast as the first would end the run sooner. `speeds` are in descending order, and `round_time`
+    is that of their rounds, which says nothing about the lines if there is only one trainer."""
+    upload_time = round_time / upload_share(len(speeds)) if len(speeds) > 1 else 0.0
+    joined = _durations(run, [speeds[0], *speeds], upload_time)
+    return min(joined.values()) < min(_durations(run, speeds, upload_time).values())
+
+
+def _durations(run: RunConfig, speeds: Sequence[float], upload_time: float) -> dict[int, float]:
+    """The duration of the run for each number of trainers."""
     counts = range(1, len(speeds) + 1)
-    return min(counts, key=lambda count: run_duration(run, speeds[:count], upload_share(count) * upload_time))
+    return {count: run_duration(run, speeds[:count], upload_share(count) * upload_time) for count in counts}

@@ -24,11 +24,13 @@ def small_rounds_count(monkeypatch):
     monkeypatch.setattr("swarm.testing.large.swarm.STEP_S", 0.1)
 
 
-def play_run(scenario, *, join="invite", uplink=8e3, total_tokens=TOTAL_TOKENS, **changes):
+def play_run(scenario, *, join="invite", uplink=8e3, total_tokens=TOTAL_TOKENS, round_tokens=1500, **changes):
     """`scenario` begins after five rounds."""
 
     def configure(run):
-        averaging = replace(run.averaging, adaptive=True, outer_momentum=None, tokens_per_round=1500, max_round_s=60.0)
+        averaging = replace(
+            run.averaging, adaptive=True, outer_momentum=None, tokens_per_round=round_tokens, max_round_s=60.0
+        )
         return replace(
             run, access=replace(run.access, join=join), averaging=averaging, **{"share_text": True} | changes
         )
@@ -83,6 +85,33 @@ def test_one_surplus_peer_catches_up_and_replaces_an_owner_who_is_gone():
         assert {peer.duty for peer in others} == {"surplus"}
 
     play_run(scenario)
+
+
+@pytest.mark.parametrize("apart_s", [5, 100], ids=["during the run", "after its end"])
+def test_trainers_who_were_cut_off_reunite_with_their_replacement(apart_s):
+    async def scenario(swarm):
+        first = min(surplus_peers(swarm), key=lambda peer: peer.id)
+        await swarm.advance(1)
+        swarm.network.cut({peer.id for peer in swarm.honest() if peer.duty == "training"})
+        await wait_until(first.averager.may_train)
+        await asyncio.sleep(apart_s)
+        swarm.network.heal()
+        await wait_until(lambda: all(peer.averager.is_complete() for peer in swarm.honest()))
+
+        def final_states():
+            return {peer.averager.states()[0].digest for peer in swarm.honest() if peer.duty != "surplus"}
+
+        await wait_until(lambda: len(final_states()) == 1)
+        assert swarm.peers[0].averager.states()[0].tokens >= TOTAL_TOKENS
+
+    play_run(scenario)
+
+
+def test_peers_that_add_no_progress_stand_by_on_a_fast_line_too():
+    async def scenario(swarm):
+        assert 1 < swarm.duties()["training"] < PEERS
+
+    play_run(scenario, uplink=1e7, total_tokens=80_000, round_tokens=3000)
 
 
 @pytest.mark.parametrize(

@@ -25,8 +25,8 @@ def test_the_gain_falls_with_the_upload_speed():
 
 
 @pytest.mark.parametrize("megabits", [5, 20, 100])
-@pytest.mark.parametrize("tokens_per_s", [2500, 10_000])
-def test_another_friend_with_a_gpu_never_lengthens_the_forecast(megabits, tokens_per_s):
+@pytest.mark.parametrize("tokens_per_s", [10, 100, 2500, 10_000])
+def test_another_friend_never_lengthens_the_forecast(megabits, tokens_per_s):
     machine = {"tokens_per_s": tokens_per_s, "upload_bytes_per_s": megabits * 125e3}
     gains = [times_sooner(RUN, COSTS, peers=peers, **machine) for peers in range(1, 9)]
     assert gains == sorted(gains)
