@@ -53,8 +53,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--alone",
         nargs="+",
         default=[],
-        metavar="TOKENS:RATE:STEP",
-        help="single processes; the best of a length counts",
+        metavar="TOKENS:RATE:STEP[:DECAY]",
+        help="single processes; the best of a length counts. DECAY is learning rate times weight decay times steps",
     )
 
 
@@ -107,8 +107,8 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
 
     losses: dict[int, float] = {}
     for settings in options.alone:
-        length, rate, step = settings.split(":")
-        loss = kept(settings, partial(corpus.train_alone, tokens=int(length), rate=float(rate), step_tokens=int(step)))
+        length, rate, step, *decay = settings.split(":")
+        loss = kept(settings, partial(corpus.train_alone, int(length), float(rate), int(step), *map(float, decay)))
         losses[int(length)] = min(loss, losses.get(int(length), loss))
     swarms = {f"{peers} simulated": partial(simulate, peers=peers) for peers in options.simulated}
     for peers in options.real:

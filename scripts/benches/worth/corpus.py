@@ -81,7 +81,7 @@ class Corpus:
         model.eval()
         return sum(model(batch, labels=batch).loss.item() * len(batch) for batch in rows.split(16)) / len(rows)
 
-    def train_alone(self, *, tokens: int, rate: float, step_tokens: int) -> float:
+    def train_alone(self, tokens: int, rate: float, step_tokens: int, decay_per_run: float = DECAY_PER_RUN) -> float:
         """The test loss of one process with Muon, a warm-up of 3 %, and a linear decay over the last 60 %.
 
         Its settings are independent of swarm's defaults, which have to tolerate late results."""
@@ -93,7 +93,7 @@ class Corpus:
         named = dict(model.named_parameters())
         matrices = [named.pop(name) for name, one in list(named.items()) if one.ndim == 2 and ".layers." in name]
         steps = tokens // step_tokens
-        weight_decay = min(0.1, DECAY_PER_RUN / steps / rate)
+        weight_decay = min(0.1, decay_per_run / steps / rate)
         muon = Muon(matrices, TrainConfig(weight_decay=weight_decay), bits=32)
         groups = [{"params": [one for one in named.values() if one.ndim == ndim]} for ndim in (1, 2)]
         adamw = torch.optim.AdamW(groups, betas=(0.8, 0.998), weight_decay=0.0, fused=True)

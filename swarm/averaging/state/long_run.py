@@ -1,11 +1,11 @@
 """How a run with `averaging.long_run` turns its speed-up (scaling.py) into learning rates and outer momentum.
 
-Together, the inner and the outer step move the weights `speed_up` times as far as one peer would. On the plateau, that
-factor is the *gain* of the outer step: Nesterov momentum m applies each average 1 / (1 - m) times in all. Spread over
-several rounds, the longer step stays stable even if results arrive a round late.
+Together, the inner and the outer step move the weights `speed_up` times as far as one peer would. The inner learning
+rate rises by the fourth root of that factor, and the rest is the *gain* of the outer step: Nesterov momentum m applies
+each average 1 / (1 - m) times in all. Spread over several rounds, the longer step stays stable even if results arrive a
+round late, but a higher gain would follow the loss too slowly. A peer that trains alone has no outer momentum.
 
-The decay of the learning rate is divided equally between the gain and the inner rate, until the gain is 1. So a run
-ends with plain averages, and a peer that trains alone has no outer momentum at all.
+The schedule lowers only the inner rate, which also reduces the noise in the weights at which peers take gradients.
 
 Within one round, each peer already reaches the minimum for norms, biases and the logits of frequent tokens, so a gain
 would make them oscillate. Vectors therefore get no momentum, and the LM head only a part of it.
@@ -25,34 +25,28 @@ from swarm.averaging.state import scaling
 from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
-from swarm.config import RunConfig, TrainConfig
+from swarm.config import RunConfig
 
 LM_HEAD_SHARE = 0.25
 """The share of the momentum's step that the LM head takes"""
 
 
-def linear_decay(train: TrainConfig, tokens: int) -> float:
-    """1 until the warm-up and the plateau have ended, and then falling linearly to 0 at the end of the run."""
-    start = max(train.warmup_tokens, train.plateau * train.total_tokens)
-    remaining = (train.total_tokens - tokens) / max(1, train.total_tokens - start)
-    return min(1.0, max(0.0, remaining))
-
-
-def inner_rate_scale(run: RunConfig, tokens: int, history: ContributorHistory) -> float:
+def inner_rate_scale(run: RunConfig, history: ContributorHistory) -> float:
     """The factor on the scheduled learning rate: the part of the speed-up that the outer step does not provide."""
     speed_up = scaling.last_speed_up(run, history)
-    return speed_up / _gain(run, tokens, speed_up)
+    return speed_up / _gain(speed_up)
 
 
 def momentum(run: RunConfig, state: GlobalState, tokens: Collection[float]) -> float:
     """The outer momentum of the commit that follows `state` and has these token counts."""
     # The inner rate was chosen for the previous speed-up, so a higher one may count only from the next round on.
     speed_up = min(scaling.last_speed_up(run, state.contributor_history), scaling.speed_up_of(run, tokens))
-    return 1 - 1 / _gain(run, state.tokens, speed_up)
+    return 1 - 1 / _gain(speed_up)
 
 
-def _gain(run: RunConfig, tokens: int, speed_up: float) -> float:
-    return max(1.0, speed_up * math.sqrt(linear_decay(run.train, tokens)))
+def _gain(speed_up: float) -> float:
+    """The power 3/4, from square roots because `pow` is not rounded alike everywhere."""
+    return math.sqrt(speed_up * math.sqrt(speed_up))
 
 
 def nesterov_step(

@@ -106,7 +106,7 @@ def expected_rounds(run: RunConfig) -> float:
 def inner_rate(run: RunConfig, swarm_tokens: int, history: ContributorHistory) -> float:
     """`learning_rate`, scaled for the recent contributors if the run is adaptive or long."""
     if run.averaging.long_run:
-        return long_run.inner_rate_scale(run, swarm_tokens, history) * learning_rate(run, swarm_tokens)
+        return long_run.inner_rate_scale(run, history) * learning_rate(run, swarm_tokens)
     scale = scaling.inner_rate_scale(run, history) if run.averaging.adaptive else 1.0
     return scale * learning_rate(run, swarm_tokens)
 
@@ -124,7 +124,9 @@ def learning_rate(run: RunConfig, swarm_tokens: int) -> float:
         return train.learning_rate * (swarm_tokens + 1) / (train.warmup_tokens + 1)
     floor = train.final_learning_rate
     if train.plateau:
-        return train.learning_rate * (floor + (1 - floor) * long_run.linear_decay(train, swarm_tokens))
+        start = max(train.warmup_tokens, train.plateau * train.total_tokens)
+        remaining = (train.total_tokens - swarm_tokens) / max(1, train.total_tokens - start)
+        return train.learning_rate * (floor + (1 - floor) * min(1.0, max(0.0, remaining)))
     span = max(1, train.total_tokens - train.warmup_tokens)
     done = min(1.0, (swarm_tokens - train.warmup_tokens) / span)
     return train.learning_rate * (floor + (1 - floor) * 0.5 * (1 + math.cos(math.pi * done)))

@@ -30,8 +30,11 @@ MUON_MOMENTUM = 0.9
 """The usual 0.95 delays a gradient by more than a round, which adds to the delays of results and of outer momentum"""
 PRETRAINING_TOKENS_PER_PARAMETER = 20
 """A shorter run on trained weights has a lower learning rate, since it could not relearn what a high one destroys"""
-DECAY_PER_RUN = 0.14
+DECAY_PER_RUN = 2.2
 """Learning rate times weight decay times steps, so that the weights decay equally in runs of any length"""
+PRETRAINED_DECAY_PER_RUN = 0.14
+"""Trained weights have to last, since the run may be too short to learn them again"""
+PLATEAU = 0.4
 SHORTEST_ROUND_STEPS = 13
 """For the same traffic, longer rounds cost less loss than one bit per value does"""
 LONGEST_ROUND_STEPS = 30
@@ -74,7 +77,8 @@ def with_long_run_defaults(run: RunConfig, given: Collection[str], *, is_pretrai
     if is_pretrained:
         rate *= math.sqrt(min(1.0, total / parameters / PRETRAINING_TOKENS_PER_PARAMETER))
     run = fill("train", learning_rate=float(f"{rate:.2g}"))
-    weight_decay = min(0.1, DECAY_PER_RUN * step / total / run.train.learning_rate)
+    decay_per_run = PRETRAINED_DECAY_PER_RUN if is_pretrained else DECAY_PER_RUN
+    weight_decay = min(0.1, decay_per_run * step / total / run.train.learning_rate)
     run = fill(
         "train",
         optimizer="muon",
@@ -83,7 +87,7 @@ def with_long_run_defaults(run: RunConfig, given: Collection[str], *, is_pretrai
         vector_rate=VECTOR_RATE,
         weight_decay=float(f"{weight_decay:.2g}"),
         warmup_tokens=total * 3 // 100,
-        plateau=0.6,
+        plateau=PLATEAU,
         final_learning_rate=0.0,
         ramp_steps=5,
     )

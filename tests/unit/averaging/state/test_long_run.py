@@ -53,26 +53,27 @@ def test_matrices_move_by_the_speed_up_and_vectors_by_the_plain_average(adaptive
     state, moved = steady(run, 8)
     inner = outer_step.inner_rate(run, state.tokens, state.contributor_history) / run.train.learning_rate
     assert inner * moved["matrix"] == pytest.approx(5.71, abs=0.01)
+    assert inner == pytest.approx(5.71**0.25, abs=0.01)
     assert moved["norm"] == 1
     assert moved["embedding"] == moved["matrix"]
     assert moved["head"] == pytest.approx(1 + (moved["matrix"] - 1) / 4, rel=1e-4)
 
 
-def test_a_peer_that_is_left_alone_and_the_last_rounds_have_no_momentum():
+def test_a_peer_that_is_left_alone_has_no_momentum():
     run = run_of()
     state, _ = steady(run, 8)
-    for new, moved in (commit(run, state, 1), commit(run, replace(state, tokens=TOTAL * 99 // 100), 8)):
-        assert moved == pytest.approx({"embedding": 1, "head": 1, "matrix": 1, "norm": 1})
-        assert not new.buffers[0].any()
+    new, moved = commit(run, state, 1)
+    assert moved == pytest.approx({"embedding": 1, "head": 1, "matrix": 1, "norm": 1})
+    assert not new.buffers[0].any()
 
 
-def test_the_decay_lowers_the_gain_and_the_inner_rate_alike():
+def test_the_decay_lowers_only_the_inner_rate():
     run = run_of()
     state, _ = steady(run, 8)
     late = replace(state, tokens=TOTAL * 85 // 100)
     assert outer_step.learning_rate(run, late.tokens) == pytest.approx(1e-3 / 4)
-    assert outer_step.inner_rate(run, late.tokens, late.contributor_history) == pytest.approx(1e-3 / 2)
-    assert 1 / (1 - long_run.momentum(run, late, [ROUND] * 8)) == pytest.approx(5.71 / 2, abs=0.01)
+    assert outer_step.inner_rate(run, late.tokens, late.contributor_history) == pytest.approx(1.546e-3 / 4, rel=0.01)
+    assert long_run.momentum(run, late, [ROUND] * 8) == long_run.momentum(run, state, [ROUND] * 8)
 
 
 @pytest.mark.parametrize("key", ["plateau", "muon_momentum", "vector_rate"])

@@ -23,7 +23,7 @@ def started(folder, **changes):
 def test_a_new_run_file_gets_the_defaults_and_resumes(tmp_path):
     run = started(tmp_path, format=None, averaging=None)
     assert run.averaging.long_run and run.averaging.adaptive
-    assert (run.train.optimizer, run.train.plateau) == ("muon", 0.6)
+    assert (run.train.optimizer, run.train.plateau) == ("muon", 0.4)
     assert (run.train.learning_rate, run.train.batch_sequences) == (0.002, 4), "as in the file"
     assert started(tmp_path, format=None, averaging=None).run_id == run.run_id
 
@@ -63,3 +63,11 @@ def test_trained_weights_need_more_tokens_than_parameters_and_get_a_lower_rate(t
     long = load_run(write_run(tmp_path, model=model, train={"total_tokens": 16_400_000}))
     assert with_long_run_defaults(long, [], is_pretrained=False).train.learning_rate == 0.0021
     assert with_long_run_defaults(long, [], is_pretrained=True).train.learning_rate == 0.0011
+
+
+@pytest.mark.parametrize("is_pretrained, decay", [(False, 2.2), (True, 0.14)])
+def test_trained_weights_decay_far_less_than_random_ones(tmp_path, is_pretrained, decay):
+    run = load_run(write_run(tmp_path, train={"total_tokens": 100_000_000}))
+    train = with_long_run_defaults(run, [], is_pretrained=is_pretrained).train
+    steps = train.total_tokens / (train.batch_sequences * train.sequence_length)
+    assert train.learning_rate * train.weight_decay * steps == pytest.approx(decay, rel=0.05)
