@@ -19,12 +19,13 @@ def is_saturated(run: RunConfig, status: Mapping[str, Any]) -> bool:
 
     False if a friend can also contribute a text of their own, or take over layers."""
     peers = [peer for peer in status.get("peers", []) if peer["tokens_per_s"]]
+    rounds = [one for one in status.get("rounds", []) if one["contributors"]]
     is_whole = all(len(peer["held"]) == run.fragments for peer in peers)
-    if not (run.averaging.adaptive and run.has_common_text and peers and is_whole and status.get("rounds")):
+    if not (run.averaging.adaptive and run.has_common_text and peers and is_whole and rounds):
         return False
     amended = Changes(total_tokens=status["progress"]["total_tokens"]).applied_to(run)
     speeds = sorted((peer["tokens_per_s"] for peer in peers), reverse=True)
-    for one in status["rounds"]:
+    for one in rounds:
         contributors = speeds[: one["contributors"]]
         if trainer_count.gains_from_another(amended, contributors, one["tokens"] / sum(contributors)):
             return False

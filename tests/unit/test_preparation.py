@@ -78,8 +78,21 @@ def test_an_invitation_compares_the_downloads_with_the_time_left(tmp_path, monke
         ([100, 100], [(2, 20_000)], 2, True, False),
         ([100, 100], [(2, 20_000)], 4, False, False),
         ([100], [], 4, True, False),
+        ([100, 100], [(0, 0), (2, 20_000)], 4, True, True),
+        ([100, 100], [(0, 0)], 4, True, False),
     ],
-    ids=["short rounds", "long rounds", "slow friend", "new friend", "many", "stages", "own texts", "no round"],
+    ids=[
+        "short rounds",
+        "long rounds",
+        "slow friend",
+        "new friend",
+        "many",
+        "stages",
+        "own texts",
+        "no round",
+        "an empty round",
+        "only empty rounds",
+    ],
 )
 def test_an_invitation_says_when_rounds_limit_the_run(
     tmp_path, monkeypatch, speeds, rounds, held, shares_text, is_saturated

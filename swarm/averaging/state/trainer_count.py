@@ -4,8 +4,8 @@ Each of K members uploads 2 (K - 1) / K of a fragment, so where the lines decide
 member lengthens it. Long rounds limit the speed-up (scaling.py), and the run ends one round after its last step. In a
 short run, that can cost more than the member's tokens gain.
 
-Peers know only the time between two rounds. On a fast line that overstates the duration of a round, but the error is
-less than one round in the whole run, so only a peer that gains less than that is left out.
+Peers know only the time between two rounds. On a fast line that overstates the duration of a round, so a peer that
+would gain only a little may be left out.
 """
 
 from __future__ import annotations
