@@ -1,0 +1,128 @@
+"""Every released method gives the results that release 0.6 (be4fa35f) gave, in every format that has it.
+
+A change that makes one of these tests fail splits running swarms. Do not update `released_methods.json`: give the new
+behavior a new method or a rule of the next format, and add its results when it is released.
+"""
+
+import hashlib
+import json
+from collections import defaultdict
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+
+from swarm.averaging.state import outer_step, policy, result_size, scaling, staleness, whitening
+from swarm.averaging.state.global_state import initial_state
+from swarm.averaging.state.layout import FragmentLayout, Slot
+from swarm.averaging.state.ledger import Ledger
+from swarm.config.run import run_from_dict
+
+RECORDED = json.loads(Path(__file__).with_name("released_methods.json").read_text())
+LAYOUT = FragmentLayout(
+    (Slot("norm", (200,), 0, 200), Slot("matrix", (64, 60), 256, 3840), Slot("head", (16, 16), 4096, 256, True)), 1, 17
+)
+ROUND = 10_240
+ADAPTIVE = {"adaptive": True}
+LONG_RUN = {"optimizer": "muon", "plateau": 0.4, "final_learning_rate": 0.0, "embedding_rate": 1.5}
+SETTINGS = {
+    "sync": {"averaging": {"mode": "sync", "bits": 32}},
+    "diloco": {},
+    "diloco-pretrained": {"model": {"source": "owner/model"}},
+    "diloco-muon": {"train": {"optimizer": "muon"}},
+    "diloco-plain": {"averaging": {"outer_momentum": 0.0, "outer_learning_rate": 0.7}},
+    "diloco-whitened": {"averaging": {"whiten": True, "outer_learning_rate": 1.8}},
+    "diloco-growing": {"averaging": {"first_round_tokens": 2000, "ramp_tokens": 300_000}},
+    "fine_tune": {"averaging": ADAPTIVE},
+    "fine_tune-short": {"averaging": ADAPTIVE, "train": {"batch_sequences": 24}},
+    "fine_tune-lora": {"averaging": ADAPTIVE, "model": {"source": "owner/model", "lora": {}}},
+    "long_run": {"averaging": {"long_run": True, **ADAPTIVE}, "train": LONG_RUN},
+    "long_run-fixed": {"averaging": {"long_run": True}, "train": LONG_RUN},
+}
+FOUR = dict.fromkeys("abcd", ROUND)
+CONTRIBUTIONS = [
+    *[{"a": ROUND}] * 4,
+    *[{"a": ROUND, "b": ROUND // 3}] * 4,
+    *[FOUR] * 8,
+    {},
+    *[dict.fromkeys("abcdefghijkl", ROUND // 4)] * 6,  # Most contributors are new, which restarts the momentum.
+    *[{"b": ROUND, "c": ROUND - 77}] * 5,
+    dict.fromkeys("abc", 12 * ROUND),
+    *[FOUR] * 51,
+]
+EXTENDED_AT = 35
+PENDING = [[tokens] * peers for peers in (1, 4) for tokens in (100, 1500, 3000, 6000, ROUND, 60_000, 80_000)]
+
+
+def run_of(case):
+    name, number = case.split("@")
+    settings = SETTINGS[name]
+    document = {
+        "name": "recorded",
+        "format": int(number),
+        "data": {"stdlib": True},
+        "model": {"config": {"model_type": "gptj"}, **settings.get("model", {})},
+        "train": {"total_tokens": 1_200_000, "warmup_tokens": 50_000, **settings.get("train", {})},
+        "averaging": {"tokens_per_round": ROUND, **settings.get("averaging", {})},
+    }
+    return run_from_dict(document, origin=case)
+
+
+def values_of(seed):
+    """Built from integers and one division, so they are the same on every machine."""
+    numbers = torch.arange(LAYOUT.numel) + 1000 * seed
+    return (numbers * numbers % 1_000_003 * 7919 % 2001 - 1000).float() / 30_011
+
+
+def is_due(run, state, pending):
+    place = {"fragment": state.fragment, "version": state.version, "tokens": state.tokens}
+    if run.averaging.adaptive:
+        return scaling.is_round_due(run, pending, **place)
+    return sum(pending) >= policy.target_tokens(run, **place, staggered=run.averaging.mode != "sync")
+
+
+def decisions_at(run, state):
+    """Floats are rounded, since the last bit of a cosine differs between machines."""
+    history = state.contributor_history
+    return {
+        "inner_rates": f"{outer_step.inner_rate(run, state.tokens, history):.8g}",
+        "due_rounds": [is_due(run, state, pending) for pending in PENDING],
+        "whitened": whitening.is_whitened(run, state.tokens, history),
+        "limits": [
+            result_size.size_limit(run, state, [1000 * ROUND]),
+            staleness.max_fresh_tokens(run, staleness.Position.of(state).parallelism),
+            policy.round_bits(run, state.tokens, alone=True),
+        ],
+    }
+
+
+def results_of(run):
+    """Follows peer `a` through the commits. It takes another inner step while each round is under way."""
+    state = initial_state(1, values_of(0), outer_step.num_buffers(run))
+    working = dict(LAYOUT.views(values_of(0)))
+    ledger = Ledger(state, outer_step.outer_optimizer(run).work_type(LAYOUT, working))
+    run_id = run.run_id
+    series = defaultdict(list)
+    for version, contributions in enumerate(CONTRIBUTIONS, 1):
+        if version == EXTENDED_AT:
+            run = replace(run, train=replace(run.train, total_tokens=1_450_000))
+        for name, value in decisions_at(run, state).items():
+            series[name].append(value)
+        offered = ledger.contribute(str(version), version)
+        ledger.mark_sent(str(version), offered.values.clone, None)
+        for name, step in LAYOUT.views(values_of(100 + version)):
+            working[name] -= step
+        state = outer_step.advance(run, state, contributions, values_of(version), LAYOUT.decay_mask(), layout=LAYOUT)
+        ledger.apply(state, str(version), included="a" in contributions)
+        ledger.write_pending_updates()
+        series["states"].append(state.digest)
+        series["working_weights"].append(hashlib.sha256(LAYOUT.flatten(working).numpy()).hexdigest())
+    assert state.tokens > run.train.total_tokens
+    digests = {name: hashlib.sha256(json.dumps(values).encode()).hexdigest()[:12] for name, values in series.items()}
+    return {"run_id": run_id, "tokens": state.tokens, **digests}
+
+
+@pytest.mark.parametrize("case", RECORDED)
+def test_method_gives_its_released_results(case):
+    assert results_of(run_of(case)) == RECORDED[case]
