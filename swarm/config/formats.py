@@ -88,6 +88,9 @@ FORMAT_RULES[6] = replace(
     has_personal_texts=True,
     limits_trainers=True,
 )
+FORMAT_RULES[7] = replace(
+    FORMAT_RULES[6],
+)
 
 
 def check_format_is_known(number: object, *, origin: str) -> None:
