@@ -17,6 +17,7 @@ from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.timeouts import wait_for
 from swarm.testing.faults.loop import Process, StepLoop
 from swarm.testing.faults.network import Link, Network
+from swarm.testing.faults.uplink import Body
 
 Answer = tuple[dict[str, Any], bytes]
 
@@ -94,8 +95,15 @@ class Endpoint:
             else:
                 waiting.set_result(answer)
 
+        uplink = network.uplinks.get(peer_id)
+        queued: list[Body] = []
+
         def answer(content: Answer | NetworkError) -> None:
-            network.send(link, other, lambda: self.process.post(answered, content))
+            send = partial(network.send, link, other, lambda: self.process.post(answered, content))
+            if uplink is None or isinstance(content, NetworkError) or not content[1]:
+                send()
+            else:
+                queued.append(uplink.put(self.id, method, len(content[1]), send))
 
         self._asking[waiting] = link
         network.send(
@@ -110,6 +118,9 @@ class Endpoint:
             raise PeerGone(f"{method}: no answer within {deadline_s:.1f} s") from None
         finally:
             del self._asking[waiting]
+            for unsent in queued:
+                if uplink is not None and uplink.drop(unsent):
+                    unsent.on_sent()  # late bytes lengthen the next deadline
             if waiting.cancelled():
                 network.send(link, self, partial(other.process.post, other.cancel, waiting))
 
@@ -125,6 +136,8 @@ class Endpoint:
         link = await self.network.dial(self, peer_id)
         other = link.other(self)
         assert isinstance(other, Endpoint)
+        if body and self.id in self.network.uplinks:
+            await self._upload(peer_id, method, body, deadline_s)
         self.network.send(
             link,
             self,
@@ -132,6 +145,17 @@ class Endpoint:
                 other.process.post, other.serve, self.id, None, method, dict(header or {}), body, lambda content: None
             ),
         )
+
+    async def _upload(self, peer_id: str, method: str, body: bytes, deadline_s: float) -> None:
+        uplink = self.network.uplinks[self.id]
+        is_sent = asyncio.Event()
+        queued = uplink.put(peer_id, method, len(body), is_sent.set)
+        try:
+            await wait_for(is_sent.wait(), deadline_s)
+        except TimeoutError:
+            raise PeerGone(f"{method}: it did not take it within {deadline_s:.1f} s") from None
+        finally:
+            uplink.drop(queued)
 
     def serve(
         self,

@@ -15,6 +15,7 @@ from typing import Protocol
 
 from swarm.errors import PeerGone
 from swarm.testing.faults.loop import OUTSIDE, Process, StepLoop
+from swarm.testing.faults.uplink import Uplink
 
 STALL_S = 20.0
 DIAL_S = 10.0
@@ -48,6 +49,8 @@ class Network:
         self._links: dict[frozenset[str], Link] = {}
         self.queues_s: dict[str, float] = {}
         """by peer id: how long everything that it sends waits in its busy uplink"""
+        self.uplinks: dict[str, Uplink] = {}
+        """by peer id; the bodies of a peer without one take no time"""
         self._sides: list[set[str]] = []
         self._under_way: list[tuple[Link, Party, Callable[[], None]]] = []
         """Messages that were sent across a partition"""

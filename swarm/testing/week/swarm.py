@@ -1,0 +1,206 @@
+"""Friends who train a model of real size (sizes.py). Their averagers are real, and their inner steps are noise."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import math
+import random
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from typing import TypeVar
+from unittest import mock
+
+import torch
+
+from swarm.averaging import scheduler
+from swarm.averaging.state import outer_step
+from swarm.averaging.state.layout import fragment_layout
+from swarm.codec.quantise import BLOCK_VALUES
+from swarm.config import AccessConfig
+from swarm.errors import StateError
+from swarm.events import Event, Round, Warning
+from swarm.model.specs import FragmentSpec, TensorSpec
+from swarm.network.wire.keys import Keypair
+from swarm.network.wire.records import Status
+from swarm.testing.faults import loop, peer
+from swarm.testing.faults.fragments import starts_of
+from swarm.testing.faults.network import Network
+from swarm.testing.faults.shortcuts import shortcuts
+from swarm.testing.faults.uplink import Uplink
+from swarm.testing.week.sizes import RealRun, scaled
+
+T = TypeVar("T")
+
+MINUTE = 60
+HOUR = 3600
+TICK_S = 1.0
+HEARTBEAT_S = 3.0
+SHORTEST_STEP_S = 3.0
+"""These three are longer than in the product, since they take most of the time of a simulation"""
+NOISE_OFFSETS = 100_000
+
+
+class Friend(peer.Peer):
+    def __init__(self, swarm: HomeSwarm, name: str, mbit: float, speed: float, holds: tuple[int, ...]) -> None:
+        """`speed` is a share of the GPU's. All but the first friend join through the first."""
+        self.swarm = swarm
+        self.error: StateError | None = None
+        self.training_s = 0.0
+        self.paused_s = 0.0
+        """The time for which it had the newest state, and had to wait for a round"""
+        self.rounds: list[tuple[float, Round]] = []
+        size = swarm.real.size
+        key = swarm.key(name)
+        self.uplink = Uplink(swarm.clock, mbit, scale=size.scale)
+        swarm.around.network.uplinks[key.peer_id] = self.uplink
+        step_tokens = swarm.run.train.batch_sequences * swarm.run.train.sequence_length
+        step_s = step_tokens / (speed * size.tokens_per_s)
+        self._steps_at_once = math.ceil(SHORTEST_STEP_S / step_s)
+        super().__init__(
+            swarm.around,
+            key,
+            peer.Disk(known={one.id for one in swarm.friends}, trusted=frozenset({swarm.key("friend0").peer_id})),
+            name=name,
+            holds=holds,
+            keep=swarm.retention,
+            tokens=self._steps_at_once * step_tokens,
+            every_s=self._steps_at_once * step_s,
+            newcomer=bool(swarm.friends),
+        )
+        self.averager.context.emit = self._record
+
+    def _record(self, event: Event) -> None:
+        self.events.append(event)
+        if isinstance(event, Round):
+            self.rounds.append((self.swarm.now, event))
+
+    async def _live(self) -> None:
+        self._spawn(self._beat_forever())
+        await asyncio.sleep(peer.MEET_S)
+        try:
+            await self.averager.sync_all()
+        except StateError as error:  # the program exits with it
+            self.error = error
+            self.kill()
+            return
+        self.averager.start()
+        while True:
+            while not self._is_training():
+                await asyncio.sleep(TICK_S)
+                self.paused_s += TICK_S * self.is_up_to_date()
+            await asyncio.sleep(self._every_s)
+            self.training_s += self._every_s
+            for index in self.holds:
+                self._train(index)
+
+    def _train(self, fragment: int) -> None:
+        weights = self._weights[fragment]
+        offset = self.around.rng.randrange(NOISE_OFFSETS)
+        length = 0.2 * self.swarm.run.train.learning_rate * math.sqrt(self._steps_at_once)
+        weights.add_(self.swarm.noise[offset : offset + len(weights)], alpha=length)
+        self.trained_in[fragment] += self._tokens
+        self.averager.trained_fragment(fragment, self._tokens)
+
+    def _is_training(self) -> bool:
+        averager = self.averager
+        may_train = self.training and averager.is_serving and averager.may_train()
+        return may_train and not averager.awaits_round() and not averager.is_complete()
+
+    def status(self) -> Status:
+        speed = self._is_training() * self._tokens / self._every_s * len(self.holds) / self.swarm.run.fragments
+        return super().status().model_copy(update={"duty": self.averager.standby.duty, "tokens_per_s": speed})
+
+    async def sleep(self, seconds: float) -> None:
+        """Close the lid of the laptop."""
+        self.process.frozen = True
+        self.network.cut({self.id})
+        await asyncio.sleep(seconds)
+        self.network.heal({self.id})
+        self.process.thaw()
+
+    def is_up_to_date(self) -> bool:
+        """Whether it lacks at most the commit that may be on its way."""
+        own = {state.fragment: state.version for state in self.averager.states()}
+        states = (state for one in self.swarm.friends for state in one.averager.states())
+        return all(state.version <= own.get(state.fragment, math.inf) + 1 for state in states)
+
+    def versions(self) -> list[int]:
+        return [state.version for state in self.averager.states()]
+
+    def warnings(self) -> list[str]:
+        return [event.text for event in self.events if isinstance(event, Warning)]
+
+    def credit_of(self, other: Friend) -> list[int]:
+        """The tokens of `other` in each fragment of this peer's model."""
+        return [state.credit.get(other.id, 0) for state in self.averager.states()]
+
+    def interval_s(self, since: float) -> float:
+        """The mean time between two commits of a fragment."""
+        count = sum(at > since for at, _ in self.rounds)
+        return (self.swarm.now - since) * len(self.holds) / count if count else math.inf
+
+
+class HomeSwarm:
+    def __init__(self, clock: loop.StepLoop, real: RealRun, seed: int, *, join: str) -> None:
+        self.clock = clock
+        self.real = real
+        self.friends: list[Friend] = []
+        self._seed = seed
+        self.run = replace(real.run, access=AccessConfig(self.key("friend0").peer_id, join))
+        scale = real.size.scale
+        self.retention = replace(
+            real.retention,
+            results_bytes=real.retention.results_bytes // scale,
+            own_contribution_values=real.retention.own_contribution_values // scale,
+        )
+        layouts = []
+        for index, count in enumerate(real.fragment_values):
+            matrix = TensorSpec(f"{index}.matrix", (round(count / scale / BLOCK_VALUES), BLOCK_VALUES), False)
+            layouts.append(fragment_layout(FragmentSpec(index, (index, index + 1), (matrix,))))
+        largest = max(layout.numel for layout in layouts)
+        self.noise = torch.randn(NOISE_OFFSETS + largest, generator=torch.Generator().manual_seed(seed))
+        rng = random.Random(seed)
+        network = Network(clock, rng, loss=0.0, twice=0.0, delay_s=0.02)
+        starts = starts_of(tuple(layouts), outer_step.num_buffers(self.run))
+        self.around = peer.Environment(clock, network, self.run, tuple(layouts), starts, rng, lambda one: None)
+
+    @property
+    def now(self) -> float:
+        return self.clock.time() - loop.START_S
+
+    def key(self, name: str) -> Keypair:
+        return Keypair(f"{self._seed:16}{name:16}".encode())
+
+    def add(self, mbit: float, speed: float = 1.0, *, holds: tuple[int, ...] = ()) -> Friend:
+        """The first friend is the owner. By default a friend holds all fragments."""
+        friend = Friend(self, f"friend{len(self.friends)}", mbit, speed, holds or tuple(range(self.run.fragments)))
+        self.friends.append(friend)
+        return friend
+
+    async def until(self, condition: Callable[[], object], limit_s: float) -> bool:
+        """Returns whether the condition has become true within this time."""
+        end = self.now + limit_s
+        while not condition() and self.now < end:
+            await asyncio.sleep(TICK_S)
+        return bool(condition())
+
+
+def play(story: Callable[[HomeSwarm], Awaitable[T]], real: RealRun, *, seed: int = 0, join: str = "invite") -> T:
+    """Returns the result of `story`, which adds the friends. Raises AssertionError if a task of a peer has failed."""
+    results = []
+
+    async def scenario(clock: loop.StepLoop) -> None:
+        results.append(await story(HomeSwarm(clock, real, seed, join=join)))
+
+    random.seed(seed)  # the scheduler draws the delays of its retries
+    with (
+        shortcuts(),
+        scaled(real.size.scale),
+        mock.patch.object(scheduler, "TICK_S", TICK_S),
+        mock.patch.object(peer, "HEARTBEAT_S", HEARTBEAT_S),
+    ):
+        gc.enable()  # hours of rounds leave too much garbage to keep
+        problems = loop.play(scenario, random.Random(seed)).problems
+    assert not problems, problems
+    return results[0]
