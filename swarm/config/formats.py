@@ -56,6 +56,10 @@ class FormatRules:
     """a text belongs to a person, is identified by its rows, and can be paused or unreadable (averaging/texts/)"""
     limits_trainers: bool = False
     """a peer stands by if the run ends sooner without it (trainer_count.py)"""
+    limits_invited_peers: bool = False
+    """a private run leaves out a contribution that is far larger than the others and than usual (robust.py)"""
+    rescales_schedule: bool = False
+    """warm-up and weight decay follow the run's length when the owner changes it (control.py)"""
 
 
 FORMAT_RULES = {
@@ -90,6 +94,8 @@ FORMAT_RULES[6] = replace(
 )
 FORMAT_RULES[7] = replace(
     FORMAT_RULES[6],
+    limits_invited_peers=True,
+    rescales_schedule=True,
 )
 
 
