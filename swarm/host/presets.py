@@ -6,6 +6,7 @@ In a checkout, also one installed with `pip install -e`, they are beside the pac
 
 from __future__ import annotations
 
+import filecmp
 from pathlib import Path
 
 from swarm.errors import ConfigError, did_you_mean
@@ -30,7 +31,12 @@ def run_file(name_or_file: str | Path | None) -> Path:
 
 
 def is_preset(file: Path) -> bool:
-    return file.resolve().parent == run_file(None).resolve().parent
+    """Whether `file` is a preset of this installation, of a clone, or an unchanged copy of one."""
+    file = file.resolve()
+    presets = run_file(None).parent
+    if file.parent.match("peers/runs") and (presets / file.name).is_file():
+        return True
+    return any(filecmp.cmp(file, preset, shallow=False) for preset in presets.glob("*.yaml"))
 
 
 def preset_path(relative: str, *, package: Path = _PACKAGE) -> Path:

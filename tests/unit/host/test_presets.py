@@ -12,7 +12,7 @@ import pytest
 
 from swarm.errors import ConfigError
 from swarm.host.installation import ARCHIVE, installable_copy
-from swarm.host.presets import preset_path, run_file
+from swarm.host.presets import is_preset, preset_path, run_file
 
 ROOT = Path(__file__).parents[3]
 
@@ -93,3 +93,18 @@ def test_the_wheel_has_the_demo_run_and_finds_it_from_anywhere(tmp_path):
     subprocess.run([sys.executable, "-c", pack], cwd=tmp_path, env=environ, check=True)
     with tarfile.open(tmp_path / ARCHIVE) as first, tarfile.open(tmp_path / "share" / ARCHIVE) as second:
         assert set(first.getnames()) == set(second.getnames())
+
+
+@pytest.mark.parametrize(
+    ("path", "added", "expected"),
+    [
+        ("peers/runs/demo.yaml", b"# of a newer commit", True),
+        ("copy.yaml", b"", True),
+        ("demo.yaml", b"seed: 3", False),
+        ("peers/runs/mine.yaml", b"seed: 3", False),
+    ],
+)
+def test_a_preset_is_recognized_outside_the_installation(tmp_path, path, added, expected):
+    (tmp_path / "peers/runs").mkdir(parents=True)
+    (tmp_path / path).write_bytes(run_file("demo").read_bytes() + added)
+    assert is_preset(tmp_path / path) == expected

@@ -104,6 +104,15 @@ def test_mistakes_are_explained(start, asked, hub):
         run_from_model(start("ada/rows"))
 
 
+def test_a_missing_folder_is_called_missing_without_the_hub(start, hub, monkeypatch):
+    hub.answers["texts/novels"] = (503, {})
+    with pytest.raises(NetworkError, match="no file or folder texts/novels"):
+        run_from_model(start("texts/novels"))
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+    with pytest.raises(ConfigError, match="no file or folder texts/novels"):
+        run_from_model(start("texts/novels"))
+
+
 def test_a_run_file_keeps_the_commit_or_the_id_of_its_stored_run(hub, tmp_path, monkeypatch):
     def store(run, home):
         folder = home / "runs" / run.run_id
