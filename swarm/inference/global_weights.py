@@ -55,10 +55,17 @@ Which = Literal["newest", "best", "auto"]
 """auto: the newest checkpoint, unless the run is complete and the best one is clearly better"""
 BEST_BY_DEFAULT_FORMAT = 3
 """scripts rely on getting the newest checkpoint of a run in an older format"""
+OUTDATED_SHARE = 0.02
+OUTDATED_ROUNDS = 2
+"""Fragments have separate rounds, so one is outdated only if it lacks both this share and this many rounds"""
 
 
 class _PartialModel(StateError):
     """The checkpoint is that of a stage."""
+
+
+class _OutdatedSpares(Exception):
+    """The spare copies are too old to complete the checkpoint."""
 
 
 @dataclass(frozen=True)
@@ -150,30 +157,41 @@ def from_home(
     other_homes: Sequence[Path] = (),
 ) -> GlobalWeights:
     """A checkpoint in a home folder. `other_homes`, of the run's other stages, add their fragments. If some are still
-    missing, the model is fetched from the live swarm. Raises SwarmError."""
+    missing or outdated, the model is fetched from the live swarm. Raises SwarmError."""
     home = home_with_run(path, run_id)
     run = saved_run(home, run_id)
     others = [Home.open(other, exclusive=False).run_folder(run.run_id) for other in other_homes]
+    folder = home.run_folder(run.run_id)
+    load_stored = partial(_saved, run, folder, which, base=base, with_base=with_base, say=say, others=others)
+    fetch = partial(_from_own_swarm, home, run, base=base, with_base=with_base, say=say)
+    if other_homes or not home.join_maddrs:
+        return load_stored()
     try:
-        return _saved(run, home.run_folder(run.run_id), which, base=base, with_base=with_base, say=say, others=others)
+        return load_stored(accepts_outdated=False)
     except _PartialModel as stored:
-        if other_homes or not home.join_maddrs:
-            raise
+        say("this peer has stored only a part of the model, so it is fetched from the swarm")
         try:
-            return _from_own_swarm(home, run, base=base, with_base=with_base, say=say)
+            return fetch()
         except (JoinError, NetworkError, StateError) as error:
             raise StateError(stored.what, why=f"{stored.why}, but {error.what}", do=stored.do) from None
+    except _OutdatedSpares:
+        say("this peer's copies of the other layers are outdated, so the model is fetched from the swarm")
+    try:
+        return fetch()
+    except (JoinError, NetworkError, StateError) as error:
+        say(f"using the stored copies, since {error.what}")
+    return load_stored()
 
 
 def _from_own_swarm(home: Home, run: RunConfig, *, base: str | None, with_base: bool, say: Say) -> GlobalWeights:
-    say("this peer has stored only a part of the model, so it is fetched from the swarm")
     folder = home.run_folder(run.run_id)
     base = base or resolve_base_folder(run, folder, None)
     if base is not None and is_received(base):  # the running peer writes to that folder
         base = None
     peers = [*home.join_maddrs, *home.address_book]
     found = from_swarm(peers, run_id=run.run_id, base=base, with_base=with_base, say=say, home=home.path)
-    return replace(found, files=noted_files(run, folder) or LocalFiles())
+    names = {**read_names(folder), **found.chosen_names}
+    return replace(found, chosen_names=names, files=noted_files(run, folder) or LocalFiles())
 
 
 def from_swarm(
@@ -198,6 +216,8 @@ def from_swarm(
             states.append(observer.fetch(index, numel=layout.numel, num_buffers=outer_step.num_buffers(observer.run)))
         for note in observer.notes:
             say(note)
+        if warning := _outdated_warning(states):
+            say(warning)
         chosen_names = {seen.peer_id: seen.status.name for seen in observer.seen()}
         progress = _progress_of(observer.run, None, states)
         _say_if_incomplete(progress, say)
@@ -274,6 +294,7 @@ def _saved(
     with_base: bool,
     say: Say,
     others: Sequence[Path] = (),
+    accepts_outdated: bool = True,
 ) -> GlobalWeights:
     check_has_base(run, base)
     if base is not None:
@@ -305,6 +326,7 @@ def _saved(
             why="a peer writes one each minute and when it leaves",
             do="try again in a minute, or give the address of a live peer with --initial-peers",
         )
+    own_digests = {state.digest for state in saved.states}
     if which in ("newest", "auto") and (len(saved.states) < run.fragments or store.result_signature() is None):
         saved = Checkpoint(with_spares(saved.states, run_folder, numels=numels, num_buffers=num_buffers))
     for other in others:
@@ -317,6 +339,11 @@ def _saved(
             why=f"that peer has {len(saved.states)} of its {run.fragments} fragments; others hold the rest",
             do="try again while those peers are online, or give the address of one with --initial-peers",
         )
+    has_copies = any(state.digest not in own_digests for state in saved.states)
+    if has_copies and (warning := _outdated_warning(saved.states)):
+        if not accepts_outdated:
+            raise _OutdatedSpares
+        say(warning)
     is_best = which == "best"
     newest = saved
     progress = _progress_of(run, store, newest.states)
@@ -340,6 +367,19 @@ def _saved(
         progress.missing_tokens,
         card if card is not None and card.digests == [state.digest for state in saved.states] else None,
         progress.is_complete,
+    )
+
+
+def _outdated_warning(states: Sequence[GlobalState]) -> str:
+    """Empty if the fragments are of about the same age."""
+    newest = max(states, key=lambda state: state.tokens)
+    fewest = min(state.tokens for state in states)
+    tolerance = max(OUTDATED_SHARE, OUTDATED_ROUNDS / max(1, newest.version))
+    if fewest >= (1 - tolerance) * newest.tokens:
+        return ""
+    return (
+        f"warning: some layers are outdated, with {fewest:,} tokens against {newest.tokens:,}, so this model may be"
+        " much worse than the swarm's. Try again while the peers that train them are online"
     )
 
 

@@ -10,10 +10,12 @@ from pathlib import Path
 import pytest
 import torch
 
-from swarm.errors import ConfigError, HomeError, StateError
+from swarm.averaging.state.global_state import GlobalState
+from swarm.errors import ConfigError, HomeError, JoinError, StateError
 from swarm.events import Contributors, Warning
 from swarm.host.control_socket import ControlSocket
-from swarm.inference import run_export
+from swarm.host.home import Home
+from swarm.inference import global_weights, run_export
 from swarm.inference.global_weights import GlobalWeights, from_folder, from_home
 from swarm.model.export.model_card import FILE
 from swarm.network.wire.keys import Keypair, friendly_name
@@ -111,6 +113,32 @@ def test_an_undamaged_spare_copy_completes_a_checkpoint(found: GlobalWeights, tm
     spare.write_bytes(spare.read_bytes()[:-4] + b"flip")
     with pytest.raises(StateError, match="not the whole model"):
         from_folder(tmp_path, say=print)
+
+
+@pytest.mark.parametrize(
+    ("spare_version", "is_online", "tokens", "warns"),
+    [(7, True, 1234, False), (7, False, 70, True), (23, True, 230, False)],
+)
+def test_an_outdated_spare_copy_is_replaced_or_reported(
+    found, tmp_path, monkeypatch, spare_version, is_online, tokens, warns
+):
+    def from_swarm(*_, **__):
+        if not is_online:
+            raise JoinError("no peer answers")
+        return found
+
+    states = [
+        GlobalState(state.fragment, version, 10 * version, state.weights, state.buffers)
+        for state, version in zip(found.states, (24, spare_version), strict=True)
+    ]
+    spares = make_home(tmp_path, dataclasses.replace(found, states=states), fragments=1) / "spares"
+    spares.mkdir()
+    write_state(spares / "fragment-001.safetensors", states[1])
+    monkeypatch.setattr(Home, "join_maddrs", ["an address"])
+    monkeypatch.setattr(global_weights, "from_swarm", from_swarm)
+    notes = []
+    assert from_folder(tmp_path, say=notes.append).tokens == tokens
+    assert any("70 tokens against 240" in note for note in notes) == warns
 
 
 def test_missing_checkpoint_is_explained(found: GlobalWeights, tmp_path: Path) -> None:
