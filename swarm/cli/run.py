@@ -7,6 +7,7 @@
     swarm run texts ada --limit 2M        counts only this many of its tokens
     swarm run without ada                 goes on without an absent member
     swarm run stop
+    swarm run stop --decay                first lowers the learning rate
     swarm run rollback                    lists the versions that you have kept
     swarm run rollback --to 120
 
@@ -30,9 +31,9 @@ from typing import TYPE_CHECKING, Any
 from swarm.errors import ConfigError, NetworkError, did_you_mean
 from swarm.host.control_socket import text_states
 from swarm.host.home import Home
-from swarm.host.program import CommandParser, add_join_timeout, guarded, runnable
+from swarm.host.program import CommandParser, add_join_timeout, confirm, guarded, print_wrapped, runnable
 from swarm.host.store.run_store import RunStore
-from swarm.units import format_count, parse_count, parse_number
+from swarm.units import format_count, format_time_left, parse_count, parse_number
 
 if TYPE_CHECKING:
     from swarm.averaging.state.control import AddedText, Amendment, Changes
@@ -47,6 +48,19 @@ MAX_AMENDED_TOKENS = 10**15
 TELL_PEERS_S = 10.0
 TEXT_ACTIONS = ("texts", "without")
 ACTIONS = ("set", "add-text", *TEXT_ACTIONS, "stop", "rollback")
+OTHER_ACTIONS = {
+    ("pause",): "to pause your own peer, use: swarm pause",
+    (
+        "resume",
+        "continue",
+    ): "to resume your peer, use: swarm resume; for a run that has ended: swarm run set --total-tokens N",
+    ("extend", "shorten"): "to change the length, use: swarm run set --total-tokens N",
+    ("end", "finish", "cancel"): "to end the run, use: swarm run stop",
+    ("start", "new"): "to start a run, use: swarm start",
+    ("status", "show"): "to see the progress, use: swarm status",
+    ("list", "delete", "compare"): "for stored runs, use: swarm runs",
+}
+"""Actions that people expect here, and where to find them"""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -67,9 +81,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         parser.error("without needs a member's name")
     if options.action not in TEXT_ACTIONS and (options.action == "add-text") != (options.path is not None):
         parser.error("add-text needs a file, a folder or a pattern" if options.path is None else "PATH is for add-text")
-    is_wrong_check = options.check and options.action not in TEXT_ACTIONS
-    if options.action != "add-text" and (options.source or options.all_files or is_wrong_check):
-        parser.error("--source, --all-files and --check are for add-text")
+    if options.action != "add-text" and (options.source or options.all_files):
+        parser.error("--source and --all-files are for add-text")
+    if options.action != "stop" and options.decay is not None:
+        parser.error("--decay and --no-decay are for stop")
     return guarded(lambda: run(options))
 
 
@@ -99,6 +114,7 @@ def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: R
     from swarm.averaging.texts.plan import TextPlan
     from swarm.network.wire.keys import Keypair
     from swarm.participant.text.text_limits import limit_text
+    from swarm.peer.run_length import check_length
     from swarm.train.storage.amendment_file import (
         amendment_lock,
         kept_versions,
@@ -119,34 +135,42 @@ def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: R
     before = load_amendment(folder)
     changes, added_text, length, texts = before.changes if before else NO_CHANGES, None, options.total_tokens, None
     plan = TextPlan(before.texts if before else [], total_tokens(config, changes))
+    tokens = survey.furthest_tokens(folder, config)
+    is_stopped = False if length or options.action == "add-text" else None
     if options.action == "add-text":
-        tokens = survey.furthest_tokens(folder, config)
         if (added := _add_text(options, config, folder, changes, plan, tokens=tokens)) is None:
             print("Nothing was changed; without --check the text is added")
             return 0
         added_text, (texts, length) = added
     elif options.action in TEXT_ACTIONS:
-        tokens = survey.furthest_tokens(folder, config)
         (texts, length), description = limit_text(config, plan, options.path, options.limit or 0, tokens=tokens)
         print(runnable(description))
-        if options.check:
-            print("Nothing was changed; without --check it is")
-            return 0
+    elif options.action == "stop":
+        length = _offer_decay(options, config, changes, tokens=tokens, seconds_left=survey.seconds_left)
+        is_stopped = length is None
+    elif length is not None:
+        check_length(config, changes, length, tokens=tokens)
+        print(f"The run has trained {tokens:,} tokens, which is {100 * tokens // length} % of this length")
+    amend = functools.partial(
+        next_amendment,
+        keypair,
+        config,
+        learning_rate=options.learning_rate,
+        total_tokens=length,
+        is_stopped=is_stopped,
+        rollback=rollback,
+        added_text=added_text,
+        texts=texts,
+    )
+    planned = amend(before).changes
+    planned.applied_to(config)  # raises ConfigError if the length does not fit the run's phases
+    if options.check:
+        print(f"Nothing was changed; without --check: {planned.describe(changes)}")
+        return 0
     replaced = RunStore(folder).keep_checkpoint(kept[-1].path) if rollback is not None else None
     with amendment_lock(folder):
         before = load_amendment(folder)  # the owner's peer may have signed another one meanwhile
-        amendment = next_amendment(
-            keypair,
-            config,
-            before,
-            learning_rate=options.learning_rate,
-            total_tokens=length,
-            is_stopped=True if options.action == "stop" else False if options.total_tokens or added_text else None,
-            rollback=rollback,
-            added_text=added_text,
-            texts=texts,
-        )
-        amendment.changes.applied_to(config)  # raises ConfigError if the length does not fit the run's phases
+        amendment = amend(before)
         save_amendment(folder, amendment)
     print(f"{config.run_id}: {amendment.changes.describe(before.changes if before else NO_CHANGES)}")
     if replaced is not None:
@@ -166,6 +190,34 @@ def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: R
     if survey.mailbox is not None:
         survey.mailbox.deposit_changes(print)
     return 0
+
+
+def _offer_decay(
+    options: argparse.Namespace, config: RunConfig, changes: Changes, *, tokens: int, seconds_left: float | None
+) -> int | None:
+    """The run's new length if the owner wants a short decay, and None for an immediate stop."""
+    from swarm.averaging.state.finality import total_tokens
+    from swarm.peer.run_length import decayed_length
+
+    if options.decay is False:
+        return None
+    try:
+        length = decayed_length(config, changes, tokens=tokens)
+    except ConfigError:
+        if options.decay:
+            raise
+        return None
+    cost = f"{format_count(length - tokens)} more tokens"
+    if seconds_left:
+        share = (length - tokens) / (total_tokens(config, changes) - tokens)
+        cost += f", or about {format_time_left(share * seconds_left)}"
+    print_wrapped(f"A short decay of the learning rate usually improves the model. It takes {cost}.")
+    if options.decay:
+        return length
+    if sys.stdin.isatty() and sys.stderr.isatty() and not options.check:
+        return length if confirm("Decay before stopping?") else None
+    print_wrapped("To get it, also after a stop, use: swarm run stop --decay")
+    return None
 
 
 def _add_text(
@@ -298,7 +350,8 @@ def _in_range(parse: Callable[[str], Any], most: float) -> Callable[[str], Any]:
 def _action(word: str) -> str:
     """In Ollama, `run MODEL` starts a chat."""
     if word not in ACTIONS:
-        hint = did_you_mean(word, ACTIONS) or f"to talk to a model, use: swarm chat {shlex.quote(word)}"
+        hint = next((advice for words, advice in OTHER_ACTIONS.items() if word in words), "")
+        hint = hint or did_you_mean(word, ACTIONS) or f"to talk to a model, use: swarm chat {shlex.quote(word)}"
         raise argparse.ArgumentTypeError(f"invalid choice: {word!r}; {hint}")
     return word
 
@@ -310,7 +363,7 @@ def make_parser() -> argparse.ArgumentParser:
         "path", nargs="?", metavar="PATH", help="for add-text: a file, a folder or a pattern; or a member"
     )
     parser.add_argument(
-        "--learning-rate", type=_in_range(parse_number, 10), metavar="RATE", help="new peak learning rate"
+        "--learning-rate", "--lr", type=_in_range(parse_number, 10), metavar="RATE", help="new peak learning rate"
     )
     parser.add_argument(
         "--total-tokens",
@@ -321,10 +374,15 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--limit", type=_in_range(parse_count, MAX_AMENDED_TOKENS), metavar="N", help="most tokens of a text that count"
     )
+    parser.add_argument(
+        "--decay",
+        action=argparse.BooleanOptionalAction,
+        help="whether stop first trains a tenth more at a falling learning rate; by default a terminal asks",
+    )
     parser.add_argument("--to", type=int, metavar="VERSION", help="the version to which rollback returns")
     parser.add_argument("--source", metavar="NAME", help="the source that add-text adds to, if there are several")
     parser.add_argument("--all-files", action="store_true", help="also add credentials and ignored files")
-    parser.add_argument("--check", action="store_true", help="show what a change of the texts would do, and stop")
+    parser.add_argument("--check", action="store_true", help="show what the change would do, and stop")
     parser.add_argument("--run-id", metavar="ID", help="which run, if there are several")
     parser.add_home()
     add_join_timeout(parser)

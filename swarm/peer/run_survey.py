@@ -40,6 +40,8 @@ class RunSurvey:
     """None if no peer answers"""
     mailbox_tokens: int = 0
     live_tokens: int = 0
+    seconds_left: float | None = None
+    """Until the planned end, if the owner's peer is training"""
 
     def furthest_tokens(self, folder: Path, run: RunConfig) -> int:
         """The tokens of the furthest known copy, including the one in the run's `folder`."""
@@ -61,7 +63,9 @@ def is_running(home: Home, run: RunConfig) -> bool:
 def survey_own_peer(home: Home, run: RunConfig) -> RunSurvey:
     """Ask the running peer, whose files are out of date if its disk has been full."""
     progress = status_in_run(home.path, run.run_id).get("progress") or {}
-    return RunSurvey(is_running=True, live_tokens=progress.get("swarm_tokens", 0))
+    return RunSurvey(
+        is_running=True, live_tokens=progress.get("swarm_tokens", 0), seconds_left=progress.get("seconds_left")
+    )
 
 
 def absent_members(home: Home, run: RunConfig, present: Collection[str]) -> str:

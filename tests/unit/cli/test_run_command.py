@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import io
 import json
 
 import pytest
@@ -9,9 +10,10 @@ import torch
 
 from swarm.averaging.state.control import NO_CONTROL, RunText
 from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.state.outer_step import learning_rate
 from swarm.cli import group, remove
 from swarm.cli.run import main
-from swarm.config import SPOKEN_FORMATS, AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig
+from swarm.config import SPOKEN_FORMATS, AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.host.control_socket import ControlSocket
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
@@ -142,10 +144,87 @@ def test_only_the_owner_of_a_run_of_format_3_may(tmp_path, capsys, changes, why)
         "rollback --learning-rate 1e-3",
         "add-text",
         "stop more.txt",
-        "stop --check",
+        "set --lr 1e-3 --decay",
         "add-text more.txt --to 3",
     ],
 )
 def test_bad_options_are_refused(tmp_path, words):
     with pytest.raises(SystemExit, match="2"):
         main([*words.split(), "--home", str(tmp_path)])
+
+
+def make_trained_home(path, tokens=1_000_000, **train):
+    settings = {"total_tokens": 20_000_000, "warmup_tokens": 1000, "final_learning_rate": 0.0, **train}
+    run, folder = make_home(path, train=TrainConfig(**settings), averaging=AveragingConfig(tokens_per_round=8192))
+    state = GlobalState(0, 2, tokens, torch.ones(256), ())
+    write_checkpoint(folder / "checkpoints", Checkpoint([state]), num_fragments=1)
+    return run, folder
+
+
+@pytest.mark.parametrize(
+    ("tokens", "words"),
+    [(10**6, "set --total-tokens 50"), (0, "set --total-tokens 50"), (10**6, "rollback --to 2 --total-tokens 1M")],
+)
+def test_a_length_that_would_end_the_run_is_refused(tmp_path, capsys, tokens, words):
+    _, folder = make_trained_home(tmp_path, tokens)
+    assert main([*words.split(), "--home", str(tmp_path)]) == 2
+    assert "would end the run" in capsys.readouterr().err and load_amendment(folder) is None
+
+
+@pytest.mark.parametrize(
+    ("words", "shown"),
+    [
+        ("set --total-tokens 2M", "50 %"),
+        ("set --lr 1e-3", "rate 0.001"),
+        ("stop", "stopped"),
+        ("rollback --to 2", "back"),
+    ],
+)
+def test_check_changes_nothing(tmp_path, capsys, words, shown):
+    _, folder = make_trained_home(tmp_path)
+    assert main([*words.split(), "--check", "--home", str(tmp_path)]) == 0
+    assert shown in capsys.readouterr().out
+    assert load_amendment(folder) is None and not list(folder.glob("left-histories/*"))
+
+
+def test_a_script_stops_at_once_and_can_decay_afterwards(tmp_path, capsys):
+    run, folder = make_trained_home(tmp_path)
+    assert main(["stop", "--home", str(tmp_path)]) == 0
+    assert load_amendment(folder).changes.is_stopped and "stop --decay" in capsys.readouterr().err
+    assert main(["stop", "--decay", "--home", str(tmp_path)]) == 0
+    changes = load_amendment(folder).changes
+    assert changes.total_tokens == 1_100_000 and not changes.is_stopped
+    rates = [learning_rate(changes.applied_to(run), tokens) for tokens in (1_000_000, 1_050_000, 1_100_000)]
+    assert learning_rate(run, 1_000_000) >= rates[0] > rates[1] > rates[2] == 0
+
+
+@pytest.mark.parametrize(
+    ("answer", "options", "is_stopped"), [("y", [], False), ("", [], True), ("y", ["--no-decay"], True)]
+)
+def test_a_terminal_is_offered_the_decay(tmp_path, monkeypatch, answer, options, is_stopped):
+    class Terminal(io.StringIO):
+        def isatty(self):
+            return True
+
+    _, folder = make_trained_home(tmp_path)
+    monkeypatch.setattr("sys.stdin", Terminal(answer))
+    monkeypatch.setattr("sys.stderr", Terminal())
+    assert main(["stop", *options, "--home", str(tmp_path)]) == 0
+    assert load_amendment(folder).changes.is_stopped == is_stopped
+
+
+@pytest.mark.parametrize(
+    ("settings", "why"),
+    [({"tokens": 0}, "warming"), ({"tokens": 19_000_000}, "sooner"), ({"final_learning_rate": 1.0}, "constant")],
+)
+def test_a_useless_decay_is_refused_and_not_offered(tmp_path, capsys, settings, why):
+    make_trained_home(tmp_path, **settings)
+    assert main(["stop", "--decay", "--home", str(tmp_path)]) == 2 and why in capsys.readouterr().err
+    assert main(["stop", "--home", str(tmp_path)]) == 0 and "decay" not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("words", "advice"), [("pause", "swarm pause"), ("extend 50M", "set --total-tokens N")])
+def test_an_expected_action_leads_to_the_right_command(capsys, words, advice):
+    with pytest.raises(SystemExit, match="2"):
+        main(words.split())
+    assert advice in capsys.readouterr().err
