@@ -58,11 +58,22 @@ function Invoke-Uv {
     }
 }
 
+# uv would keep any build, since each satisfies the pin. PyPI's build has no label, and is for CPUs.
+function Test-OtherBuild {
+    $packages = Join-Path $environment 'Lib/site-packages'
+    $found = Get-ChildItem -LiteralPath $packages -Filter 'torch-*.dist-info' -ErrorAction Ignore | Select-Object -First 1
+    if (-not $found) { return $false }
+    if ($found.Name -match '\+(\w+)') { return $Matches[1] -ne $build }
+    $build -ne 'cpu'
+}
+
 # Paths are relative because uv splits that of the constraints at spaces.
 function Install-Packages {
     $options = @('--python', $PythonVersion, '--constraints', 'constraints.txt', '--build-constraints', 'constraints.txt')
     $options += '--compile-bytecode', '--reinstall-package', 'swarm-train', '--with', 'pip'
     if ($build -ne 'cpu') { $options += '--torch-backend', $build, '--with', 'bitsandbytes' } # PyPI's build is for CPUs
+    if (Test-OtherBuild) { $options += '--reinstall-package', 'torch' }
+    $options += '--managed-python' # an installed Python may be a 32-bit one, for which torch has no build
     Invoke-Uv tool install @options ".$extras"
     # hivemind has no wheel for Windows. Its wheel for Linux is pure Python, apart from a daemon that is not used here.
     Invoke-Uv pip install --python $environment --python-platform linux --no-deps --constraints constraints.txt hivemind

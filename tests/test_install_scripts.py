@@ -268,6 +268,25 @@ def test_setup_tries_the_gpu_build_again_until_its_index_has_it(machine):
     assert machine.installed["torch"] == "2.13.0+rocm7.2" and machine.run("setup", "light") == ""
 
 
+@pytest.mark.parametrize("place", [[], ["--venv", "venv"]])
+def test_installing_again_replaces_another_build_of_torch(machine, place):
+    machine.publish("builds", "torch", "2.13.0+cpu")
+    for build, version in (("cpu", "2.13.0+cpu"), ("default", "2.13.0"), ("cpu", "2.13.0+cpu")):
+        machine.run("install", "--light", "--torch", build, *place)
+        assert machine.installed["torch"] == version
+
+
+@pytest.mark.parametrize("script", ["install", "setup"])
+def test_llguidance_is_the_newest_wheel_up_to_its_pin(machine, script):
+    make_wheel(machine.home / "index/hivemind", "hivemind", "1.0", metadata="Requires-Dist: llguidance\n")
+    (machine.checkout / "constraints.txt").write_text(f"{PINS}llguidance==1.9\n")
+    machine.publish("index", "llguidance", "1.6", "2.0")
+    with (machine.home / "index/llguidance/index.html").open("a") as index:
+        index.write('<a href="llguidance-1.9.tar.gz">x</a>')
+    machine.run(script)
+    assert machine.installed["llguidance"] == "1.6"
+
+
 def test_every_requirement_is_pinned_to_an_allowed_version():
     settings = configparser.ConfigParser()
     settings.read(ROOT / "setup.cfg")

@@ -74,6 +74,23 @@ def test_the_line_installs_the_pinned_packages_and_joins(install, tmp_path):
     assert "\ntransformers==" in pins and "\ntorch==" not in pins
 
 
+@pytest.mark.parametrize(
+    "label, build, is_replaced",
+    [
+        ("", "cu130", True),
+        ("+cu126", "cu130", True),
+        ("+cu130", "cpu", True),
+        ("+cu130", "cu130", False),
+        ("", "cpu", False),
+    ],
+)
+def test_only_another_build_of_torch_is_replaced(install, tmp_path, label, build, is_replaced):
+    environment = next(tmp_path.glob("*/tools/swarm-train"))
+    (environment / f"Lib/site-packages/torch-2.13.0{label}.dist-info").mkdir(parents=True)
+    _, _, calls = install(f"--torch {build}")
+    assert ("--reinstall-package torch" in calls[0]) == is_replaced and "--managed-python" in calls[0]
+
+
 def test_a_light_installation_for_the_cpu_needs_only_pypi(install):
     code, output, calls = install("--light --torch cpu", CARDS="581.29, 8.9")
     assert code == 0 and "done" in output and calls[0].endswith(" .") and "--torch-backend" not in calls[0]

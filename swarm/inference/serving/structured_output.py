@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from functools import cached_property
+from functools import cache, cached_property
 from typing import Any
 
 import llguidance
@@ -18,6 +18,8 @@ from swarm.inference.serving.schemas import ChatRequest, RequestError
 
 _JSON_STYLE = {"whitespace_flexible": False, "item_separator": ", ?", "key_separator": ": ?", "coerce_one_of": True}
 """With free whitespace, a small model can fill its whole answer with it"""
+_ESCAPES = {"json_allow_general_unicode_escapes": True}
+"""By default, only control characters can be escaped, but json.dumps escapes all letters outside ASCII"""
 _NO_PARAMETERS = {"type": "object", "additionalProperties": False}
 
 
@@ -92,4 +94,12 @@ class StructuredAnswer:
 
 def _json_rule(schema: dict[str, Any], *, is_strict: bool) -> str:
     """A strict schema is refused if llguidance cannot enforce one of its keywords."""
-    return "%json " + json.dumps(schema | {"x-guidance": _JSON_STYLE | {"lenient": not is_strict}})
+    options = _JSON_STYLE | _supported_escapes() | {"lenient": not is_strict}
+    return "%json " + json.dumps(schema | {"x-guidance": options})
+
+
+@cache
+def _supported_escapes() -> dict[str, bool]:
+    """The newest llguidance that has wheels for an old glibc refuses this option."""
+    error = llguidance.LLMatcher.validate_grammar("start: %json " + json.dumps({"x-guidance": _ESCAPES}))
+    return {} if error else _ESCAPES

@@ -55,6 +55,14 @@ def test_whole_and_streamed_answers_follow_the_schema(client, seed):
         assert stream.get_final_completion().choices[0].message.content == choice.message.content
 
 
+@pytest.mark.parametrize("value", ["café", "שלום", "🙂"])
+def test_escaped_letters_are_kept(client, monkeypatch, value):
+    wanted = iter(json.dumps({"what": value}).encode())
+    monkeypatch.setattr(Noise, "favorite", property(lambda self: next(wanted, 256)))
+    [choice] = client.chat.completions.create(**ASK, response_format={"type": "json_object"}).choices
+    assert json.loads(choice.message.content) == {"what": value}
+
+
 def test_json_mode_gives_an_object(client, monkeypatch):
     monkeypatch.setattr(Noise, "favorite", ord("}"))
     [choice] = client.chat.completions.create(**ASK, response_format={"type": "json_object"}).choices
