@@ -5,7 +5,6 @@ It goes through a temporary export, so it is exactly what `swarm export` and `fr
 
 from __future__ import annotations
 
-import importlib
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
@@ -14,6 +13,7 @@ from typing import Any
 import torch
 from transformers import AutoModelForImageTextToText, PreTrainedTokenizerBase
 
+from swarm.host.bitsandbytes_import import import_peft
 from swarm.host.device import choose_device
 from swarm.inference import global_weights, run_export
 from swarm.inference.global_weights import Which
@@ -54,7 +54,7 @@ def load_current_model(
         model.name_or_path = model.config.name_or_path = found.run.model.source or ""
         if as_peft:
             run_export.export_adapter(found, adapters)
-            peft = importlib.import_module("peft")
+            peft = import_peft()
             model = peft.PeftModel.from_pretrained(model, str(adapters), is_trainable=True, torch_device="cpu")
     with explained_memory_errors():
         return model.to(chosen).eval(), tokenizer

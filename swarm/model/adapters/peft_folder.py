@@ -27,6 +27,7 @@ from transformers import (
 
 from swarm.config import DataConfig, ModelConfig, RunConfig
 from swarm.errors import ConfigError, SwarmError, one_line
+from swarm.host.bitsandbytes_import import import_bitsandbytes, import_peft
 from swarm.host.installation import require
 from swarm.host.store.run_store import RunStore
 from swarm.model.adapters.folder_kind import MODEL_WEIGHTS, is_whole_model
@@ -71,6 +72,7 @@ class PeftAdapter:
             raise type(error)(f"cannot load {self.base}, the base of {self.name}", why=error.summary, do=do) from None
         if is_quantized := getattr(config, "quantization_config", None) is not None:
             require("bitsandbytes", f"the quantized base {self.base}")
+            import_bitsandbytes()  # before transformers does
         try:
             with safe_open(self.folder / WEIGHTS_FILE, "pt") as tensors:
                 shapes = {name: tensors.get_slice(name).get_shape() for name in list(tensors.keys())}
@@ -100,12 +102,11 @@ class PeftAdapter:
 
     def merge_into(self, base: PreTrainedModel) -> PreTrainedModel:
         """Changes `base`. Raises ConfigError if the adapter does not fit it."""
-        from peft import PeftModel  # not at the top, since importing it takes a second
-
+        peft = import_peft()
         try:
             with warnings.catch_warnings():
                 warnings.filterwarnings("error", message=".*missing adapter keys")  # they would stay untrained
-                adapted = PeftModel.from_pretrained(base, str(self.folder), torch_device="cpu")
+                adapted = peft.PeftModel.from_pretrained(base, str(self.folder), torch_device="cpu")
             _untie_if_adapted(base)
             if ranges := self.settings.get("layer_replication"):
                 _untie_layers(base, ranges)

@@ -7,11 +7,12 @@ tells its layout. Whatever hashes, stores or sends a model's frozen tensors take
 
 from __future__ import annotations
 
-import functools
 import importlib
 from typing import Any
 
 import torch
+
+from swarm.host.bitsandbytes_import import import_bitsandbytes
 
 
 def in_kernel_layout(codes: torch.Tensor) -> torch.Tensor:
@@ -44,14 +45,14 @@ def fused_product(
     state = _library().QuantState(
         scales.float(), shape=torch.Size(shape), blocksize=block, quant_type="nf4", dtype=inputs.dtype
     )
-    matmul_4bit = importlib.import_module("bitsandbytes").matmul_4bit
-    outputs: torch.Tensor = matmul_4bit(inputs, _packed(codes), state)
+    outputs: torch.Tensor = import_bitsandbytes().matmul_4bit(inputs, _packed(codes), state)
     return outputs
 
 
 def has_metal_kernels() -> bool:
     """Whether bitsandbytes has loaded its kernels for Apple's GPU. Without them it silently decodes with plain torch.
     Raises as `dequantize` does."""
+    import_bitsandbytes()
     return importlib.import_module("bitsandbytes.backends.mps.ops")._get_kernel() is not None
 
 
@@ -63,6 +64,5 @@ def _swap_nibbles(codes: torch.Tensor) -> torch.Tensor:
     return (codes << 4).bitwise_or_(codes >> 4)
 
 
-@functools.cache
 def _library() -> Any:
-    return importlib.import_module("bitsandbytes.functional")
+    return import_bitsandbytes().functional

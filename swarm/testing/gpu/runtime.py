@@ -11,6 +11,7 @@ from typing import Any
 import torch
 
 from swarm.host import device_timing
+from swarm.host.bitsandbytes_import import import_bitsandbytes
 from swarm.testing.gpu import kernels
 from swarm.testing.gpu.launch import StandIn
 from swarm.testing.gpu.meter import meter
@@ -53,8 +54,7 @@ def install(settings: StandIn) -> None:
     kernels.register_aten()
     if settings.kind != "mps":
         with contextlib.suppress(ImportError):
-            import bitsandbytes  # noqa: F401  (while it sees no GPU, so that it loads its library for the CPU)
-
+            import_bitsandbytes()  # while it sees no GPU, so that it loads its library for the CPU
             kernels.register_custom("bitsandbytes", BITSANDBYTES_OPERATORS)
         _install_card()
     else:

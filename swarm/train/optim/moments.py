@@ -8,11 +8,11 @@ large embedding that takes more memory than the 8 bits save. Here, a step goes t
 from __future__ import annotations
 
 import functools
-import logging
 from typing import Any, Protocol
 
 import torch
 
+from swarm.host.bitsandbytes_import import import_bitsandbytes
 from swarm.host.installation import require
 
 MOMENTS_BLOCK = 256
@@ -105,14 +105,5 @@ def _maps(device: torch.device) -> torch.Tensor:
 
 @functools.cache
 def _bitsandbytes() -> Any:
-    """Imported lazily, because that takes 2 s and 120 MB. Its warnings about missing kernels are hidden, since
-    `eight_bit_problem` reports those that matter."""
     require("bitsandbytes", "an 8-bit optimizer")
-    logger = logging.getLogger("bitsandbytes")
-    level = logger.level
-    logger.setLevel(logging.ERROR)
-    try:
-        import bitsandbytes.functional
-    finally:
-        logger.setLevel(level)
-    return bitsandbytes.functional
+    return import_bitsandbytes().functional

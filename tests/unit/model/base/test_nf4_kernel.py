@@ -54,8 +54,8 @@ def test_a_broken_or_missing_library_is_named(monkeypatch):
     monkeypatch.setattr(nf4_kernel._library(), "dequantize_4bit", fail)
     assert "libcudart" in kernel_problem(CPU)
     kernel_problem.cache_clear()
-    nf4_kernel._library.cache_clear()
-    monkeypatch.setitem(sys.modules, "bitsandbytes.functional", None)
+    nf4_kernel.import_bitsandbytes.cache_clear()
+    monkeypatch.setitem(sys.modules, "bitsandbytes", None)
     assert kernel_problem(CPU) == "bitsandbytes is not installed"
 
 
