@@ -35,6 +35,8 @@ ROOMS = {
     "participant": ["text"],
     "train": ["optim", "storage", "holding", "loop"],
 }
+# A method reads the records in state/, whose rules in turn ask the method.
+SHARED_ROOMS = {"methods": "state"}
 ONLY_IN = {
     "hivemind": {"network"},
     "libp2p": {"network"},
@@ -101,7 +103,8 @@ def test_imports_point_to_lower_layers_only():
 
 def test_subpackages_import_in_their_order_only():
     def room_of(part, words):
-        return ROOMS[part].index(words[0]) if words[0] in ROOMS[part] else len(ROOMS[part])
+        room = SHARED_ROOMS.get(words[0], words[0])
+        return ROOMS[part].index(room) if room in ROOMS[part] else len(ROOMS[part])
 
     wrong = []
     for path, modules in imports().items():

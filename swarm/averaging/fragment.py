@@ -12,12 +12,13 @@ from swarm.averaging.catch_up.download import Donor
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
+from swarm.averaging.methods import method_of
 from swarm.averaging.round.protocol import FragmentRounds
 from swarm.averaging.seats.notices import RosterWatch
+from swarm.averaging.state.drift import Drift, GradientAccumulator
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
-from swarm.averaging.state.outer_step import outer_optimizer
 
 
 class Lifecycle(enum.Enum):
@@ -63,9 +64,11 @@ class FragmentAverager:
     ) -> None:
         """`parameters` are the working weights. `on_commit` is called with each applied commit. `start_is_valid` means
         that `state` is the run's initial state or a committed version."""
-        self.work = outer_optimizer(context.run).work_type(layout, parameters, lambda: context.before_write(index))
+        work_type = Drift if context.run.averaging.method.has_inner_steps else GradientAccumulator
+        self.work = work_type(layout, parameters, lambda: context.before_write(index))
         self.index, self._amendments = index, context.amendments
-        self.ledger = Ledger(state, self.work, context.retention)
+        method = method_of(context.run)
+        self.ledger = Ledger(state, self.work, context.retention, lambda state: method.merge_base(state, layout))
         self.applier = Applier(
             context,
             fragment=index,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 from swarm.config.reader import need, short_repr
@@ -15,27 +15,49 @@ MAX_SEATS = 48
 
 @dataclass(frozen=True)
 class AveragingMethod:
-    """What a value of `averaging.mode` implies. Each also has its own steps (train/loop/stage_steps.py), outer
-    optimizer (averaging/state/outer_step.py) and rules of a round (averaging/state/rules.py)."""
+    """What the other layers need to know of a training method. Its arithmetic is in averaging/methods/."""
 
-    has_inner_steps: bool
+    name: str
+    implementation: str
+    """its module in averaging/methods/ and its class, as `module:Class`"""
+    first_format: int = 1
+    has_inner_steps: bool = True
     """peers train with their own optimizers and average their drift; otherwise they average gradients"""
-    is_exact: bool
+    is_exact: bool = False
     """everything is computed and sent in fp32, and the average is the mean by tokens (I6)"""
-    is_lockstep: bool
+    is_lockstep: bool = False
     """each step waits for a round of every fragment, so peers also keep the fragments that they start with"""
-    wire_bits: Mapping[int, WireBits]
+    has_large_chunks: bool = False
+    """plain text is shuffled and shared in larger chunks"""
+    wire_bits: Mapping[int, WireBits] = field(default_factory=lambda: {4: (4, 8), 8: (8, 8), 32: (32, 32)})
     """allowed values of `pipeline.activation_bits` -> bits of (activations, gradients). Gradients never have 4 bits:
     their errors go into the weights, while norms and residuals even out those of activations"""
     unsupported_keys: tuple[str, ...] = ()
     """keys of the run config that must have their defaults"""
 
 
+@dataclass(frozen=True)
+class PaceTraits:
+    """What the other layers need to know of a pace (averaging/methods/pace.py)."""
+
+    follows_peers: bool = False
+    """the run's length and `tokens_per_round` describe one peer, instead of all peers together"""
+    sums_drifts: bool = False
+    """the average is the sum of the drifts divided by their parallelism, instead of their mean by tokens"""
+    needs_fresh_gradients: bool = False
+    """a pipeline finishes each step before the next one, and cuts its microbatches to keep the stages busy"""
+
+
+FIXED_PACE = PaceTraits()
+ADAPTIVE_PACE = PaceTraits(follows_peers=True, sums_drifts=True, needs_fresh_gradients=True)
+DILOCO = AveragingMethod("DiLoCo", "diloco:DiLoCo")
+FINE_TUNE = AveragingMethod("fine-tune", "fine_tune:FineTune", first_format=3)
+LONG_RUN = AveragingMethod("long run", "long_run:LongRun", first_format=6, has_large_chunks=True)
 AVERAGING_METHODS = {
-    "local": AveragingMethod(
-        has_inner_steps=True, is_exact=False, is_lockstep=False, wire_bits={4: (4, 8), 8: (8, 8), 32: (32, 32)}
-    ),
+    "local": DILOCO,
     "sync": AveragingMethod(
+        "data parallelism",
+        "sync:Sync",
         has_inner_steps=False,
         is_exact=True,
         is_lockstep=True,
@@ -44,7 +66,6 @@ AVERAGING_METHODS = {
             "averaging.first_round_tokens",
             "averaging.whiten",
             "averaging.adaptive",
-            "averaging.long_run",
             "averaging.seats",
             "averaging.min_round_s",
             "train.optimizer",
@@ -55,13 +76,14 @@ AVERAGING_METHODS = {
         ),
     ),
 }
+"""By `averaging.mode`. With `local`, two further keys select `FINE_TUNE` and `LONG_RUN`"""
 
 
 @dataclass(frozen=True)
 class AveragingConfig:
     """How the peers' work becomes one model: in rounds, one fragment at a time.
 
-    Defaults of the outer step are chosen in averaging/state/outer_step.py; averaging/reduce/robust.py says how
+    Defaults of the outer step are chosen in averaging/methods/diloco.py; averaging/reduce/robust.py says how
     contributions are compared."""
 
     mode: str = "local"
@@ -124,7 +146,15 @@ class AveragingConfig:
 
     @property
     def method(self) -> AveragingMethod:
+        if self.mode == "local" and self.long_run:
+            return LONG_RUN
+        if self.mode == "local" and self.adaptive:
+            return FINE_TUNE
         return AVERAGING_METHODS[self.mode]
+
+    @property
+    def pace(self) -> PaceTraits:
+        return ADAPTIVE_PACE if self.adaptive else FIXED_PACE
 
 
 LATER_AVERAGING = (
@@ -149,7 +179,10 @@ CHOSEN_IF_ADAPTIVE = ("outer_learning_rate", "outer_momentum", "whiten", "first_
 def check_averaging(averaging: AveragingConfig) -> None:
     """Raises ConfigError that names the key."""
     mode, bits = averaging.mode, averaging.bits
-    need(mode in AVERAGING_METHODS, "averaging.mode must be local or sync", f"got {short_repr(mode)}")
+    need(
+        mode in AVERAGING_METHODS, f"averaging.mode must be {' or '.join(AVERAGING_METHODS)}", f"got {short_repr(mode)}"
+    )
+    need(mode == "local" or not averaging.long_run, "averaging.long_run requires mode local")
     need(bits in (1, 2, 3, 4, 8, 32), "averaging.bits must be 1, 2, 3, 4, 8 or 32", f"got {short_repr(bits)}")
     need(bits == 32 or not averaging.method.is_exact, "averaging.mode sync is exact: it needs bits 32")
     need(averaging.tokens_per_round > 0, "averaging.tokens_per_round must be positive")

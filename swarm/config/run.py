@@ -36,6 +36,7 @@ from swarm.config.formats import check_format_is_known, rules_of_format
 from swarm.config.loop import LoopConfig
 from swarm.config.lora import LoraConfig
 from swarm.config.objectives import ObjectiveSpec
+from swarm.config.optimizers import INNER_OPTIMIZERS
 from swarm.config.peer import MAX_FRAGMENTS
 from swarm.config.reader import dataclass_from_dict, has_text_keys, load_yaml, need, short_repr
 from swarm.errors import ConfigError
@@ -113,6 +114,14 @@ class TrainConfig:
     vector_rate: float = 1.0
     """Learning rate of norms and of biases outside the LM head, as a multiple of `learning_rate`. Another value needs
     format 6"""
+
+    @property
+    def step_tokens(self) -> int:
+        return self.sequence_length * self.batch_sequences
+
+    @property
+    def steps(self) -> float:
+        return self.total_tokens / self.step_tokens
 
     @property
     def embeddings_differ(self) -> bool:
@@ -433,8 +442,8 @@ def _check_run(run: RunConfig) -> None:
     need(train.warmup_tokens >= 0 and train.total_tokens > 0, "train.warmup_tokens or total_tokens is negative")
     need(all(0 <= beta < 1 for beta in train.betas), "train.betas must be 0 to below 1")
     need(
-        train.optimizer in ("adamw", "muon"),
-        "train.optimizer must be adamw or muon",
+        train.optimizer in INNER_OPTIMIZERS,
+        f"train.optimizer must be {' or '.join(INNER_OPTIMIZERS)}",
         f"got {short_repr(train.optimizer)}",
     )
     check_averaging(averaging)
@@ -442,7 +451,7 @@ def _check_run(run: RunConfig) -> None:
         part = getattr(run, section)
         need(getattr(part, key) == getattr(type(part), key), f"{section}.{key} requires mode local")
     whole, why = model.lora is None, "adapters are trained with AdamW"
-    need(train.optimizer == "adamw" or whole, "train.optimizer muon does not apply to this run", why)
+    need(train.optimizer == "adamw" or whole, f"train.optimizer {train.optimizer} does not apply to this run", why)
     need(1 <= train.ramp_steps <= 10_000, "train.ramp_steps must be 1 to 10000")
     need(0 <= train.embedding_epsilon <= 100, "train.embedding_epsilon must be 0 to 100")
     need(0 < train.embedding_rate <= 100, "train.embedding_rate must be over 0 and at most 100")
@@ -467,6 +476,8 @@ def _check_run(run: RunConfig) -> None:
     need(not train.epochs or run.format >= 5, "train.epochs needs format 5", why)
     allows_long = rules_of_format(run.format).scales_long_runs
     need(not averaging.long_run or allows_long, "averaging.long_run needs format 6", why)
+    first = averaging.method.first_format
+    need(run.format >= first, f"averaging.mode {averaging.mode} needs format {first}", why)
     for key in LONG_RUN_TRAIN:
         need(getattr(train, key) == getattr(TrainConfig, key) or allows_long, f"train.{key} needs format 6", why)
     need(not averaging.long_run or (whole and not is_script), "averaging.long_run needs a model without adapters")

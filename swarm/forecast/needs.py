@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 
 import torch
 
-from swarm.averaging.state import scaling
+from swarm.averaging.methods import method_of
 from swarm.averaging.state.layout import FragmentLayout, fragment_layout
 from swarm.codec import compress
 from swarm.config import PeerConfig, RunConfig
@@ -153,10 +153,10 @@ def _even_stages(fitting: Sequence[tuple[int, int]], work: Sequence[float]) -> l
 def scaled_to(run: RunConfig, replicas: int, *, round_tokens: float = 0) -> RunConfig:
     """The run with its total tokens and tokens per round scaled to `replicas` equal peers. Only adaptive runs scale.
     `round_tokens`: what each peer trains in a round, if its line makes that more than `tokens_per_round`."""
-    if not run.averaging.adaptive:
+    if not run.averaging.pace.follows_peers:
         return run
     total = run.train.total_tokens
-    efficiency = scaling.speed_up_of(run, [max(run.averaging.tokens_per_round, round_tokens)] * replicas) / replicas
+    efficiency = method_of(run).pace.efficiency([max(run.averaging.tokens_per_round, round_tokens)] * replicas)
     phases = [replace(phase, tokens=phase.tokens and int(phase.tokens / efficiency)) for phase in run.phases[:-1]]
     return replace(
         run,

@@ -21,7 +21,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from swarm.averaging.state import scaling
+from swarm.averaging.methods import method_of
 from swarm.config import AveragingConfig, RunConfig
 from swarm.forecast.hardware import HardwareSpec
 from swarm.forecast.needs import Costs
@@ -137,7 +137,7 @@ def forecast_run(
     cpu_s = max(sum(one.cpu_s for one in rounds[slice(*stage.fragment_span)]) for stage in stages)
 
     step_tokens, microbatch_tokens = 0, costs.microbatch_tokens
-    if averaging.adaptive:
+    if averaging.pace.needs_fresh_gradients:
         step_tokens = costs.step_tokens
         microbatch_tokens = min(microbatch_tokens, step_tokens // (pieces or min(one.in_flight for one in stages)))
 
@@ -266,7 +266,7 @@ def describe_peers(
     """How many peers a run can use, and what limits their number. `round_bytes`, `round_values`: per fragment."""
     averaging, step_tokens = run.averaging, run.train.batch_sequences * run.train.sequence_length
     limits = {"seats": averaging.seats} if has_seats else {}
-    if not averaging.adaptive:  # a round has a fixed number of tokens, and each peer needs a step in it
+    if not averaging.pace.follows_peers:  # a round has a fixed number of tokens, and each peer needs a step in it
         limits["tokens_per_round"] = max(1, averaging.tokens_per_round // step_tokens)
     limited_by = min(limits, key=limits.__getitem__)
     useful, least_s = limits[limited_by], None
@@ -276,12 +276,13 @@ def describe_peers(
         all_seats = LineTopology((slowest,)).first(averaging.seats)
         round_s = round_time(all_seats, round_bytes=size, num_values=values, buffers=buffers).total_s
         least_s = max(averaging.min_round_s, 2 * round_s)
+    speed_up = method_of(run).pace.speed_up([averaging.tokens_per_round] * useful)
     return {
         "useful": useful,
         "limited_by": limited_by,
         "seats": limits.get("seats"),
         "least_round_s": least_s,
-        "speed_up": scaling.speed_up_of(run, [averaging.tokens_per_round] * useful) if averaging.adaptive else None,
+        "speed_up": speed_up if averaging.pace.follows_peers else None,
     }
 
 

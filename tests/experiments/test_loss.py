@@ -20,8 +20,8 @@ from experiments.quality import loss, loss_rounds
 from experiments.quality.loss_rounds import Row
 from experiments.stages.pipeline_loss import Text
 
+from swarm.averaging.methods.diloco import outer_settings
 from swarm.averaging.state import policy
-from swarm.averaging.state.outer_step import outer_settings
 from swarm.codec import compress
 from swarm.config import AveragingConfig, RunConfig, load_run
 from swarm.errors import ConfigError

@@ -246,8 +246,7 @@ def average(
         results.append(compress.decompress_values(data, end - start, fine, bits))
         if rules_of(run).holds_back:
             kept = {name: (*shares, KeptShare(start, end, weighting.kept[name])) for name, shares in kept.items()}
-    decay = outer_step.outer_optimizer(run).decay_mask(layout)
-    new = outer_step.advance(run, state, counts, torch.cat(results), decay, layout=layout)
+    new = outer_step.advance(run, state, counts, torch.cat(results), layout)
     return RoundResult(proposal, new, sent, kept)
 
 

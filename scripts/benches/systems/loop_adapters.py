@@ -16,13 +16,13 @@ import torch
 from benches.systems import hivemind_optimizer, process, torchft_diloco
 from swarm.api.loop.loop_run import usual_round_steps
 from swarm.api.loop.schedule import SwarmSchedule
-from swarm.averaging.state import outer_step, scaling
+from swarm.averaging.methods import diloco, fine_tune
 
 
 class Adapter:
     def __init__(self, options: argparse.Namespace, optimizer: Any, steps: int, scheduler: Any) -> None:
         self.round_steps = usual_round_steps(steps)
-        self.total_rounds = round(steps / scaling.FULL_LIMITS.speed_up(len(options.ips)) / self.round_steps)
+        self.total_rounds = round(steps / fine_tune.FULL_LIMITS.speed_up(len(options.ips)) / self.round_steps)
         self.zero_grad, self._schedule, self._steps = optimizer.zero_grad, SwarmSchedule(scheduler), steps
         self._steps_in_round = 0
         torch.manual_seed(options.number)
@@ -90,8 +90,8 @@ class TorchftAdapter(Adapter):
         )
         from torchft.local_sgd import DiLoCo
 
-        momentum = outer_step.momentum_of(self.total_rounds)
-        outer = torch.optim.SGD(model.parameters(), outer_step.rate_of(momentum), momentum, nesterov=momentum > 0)
+        momentum = diloco.momentum_of(self.total_rounds)
+        outer = torch.optim.SGD(model.parameters(), diloco.rate_of(momentum), momentum, nesterov=momentum > 0)
         self._diloco = DiLoCo(self._manager, [model], optimizer, outer, self.round_steps, use_bucketization=True)
         self._diloco.__enter__()
         self._optimizer = optimizer

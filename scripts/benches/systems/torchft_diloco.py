@@ -120,7 +120,7 @@ def main() -> None:
     import torch
 
     from benches.systems.workload import Workload
-    from swarm.averaging.state.outer_step import outer_settings
+    from swarm.averaging.methods.diloco import outer_settings
 
     work = Workload(options.run, number=options.number, until_tokens=options.until_tokens)
     manager, _store = start_manager(

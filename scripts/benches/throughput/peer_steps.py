@@ -57,7 +57,7 @@ def round_tokens(run: RunConfig, peers: int) -> int:
     """What each of these peers trains between two rounds."""
     if not getattr(run.averaging, "adaptive", False):
         return math.ceil(run.averaging.tokens_per_round / peers)
-    from swarm.averaging.state.scaling import LONE_ROUNDS
+    from swarm.averaging.methods.pace import LONE_ROUNDS
 
     return max(run.averaging.tokens_per_round, run.train.total_tokens // LONE_ROUNDS if peers == 1 else 0)
 

@@ -19,9 +19,10 @@ from typing import Any
 import torch
 
 from benches.quality.lockstep import Peer, RoundResult, average, inner_optimizer
+from swarm.averaging.methods import method_of
 from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.scheduler import TICK_S
-from swarm.averaging.state import outer_step, scaling
+from swarm.averaging.state import outer_step
 from swarm.averaging.state.contribution import mean_share
 from swarm.averaging.state.drift import Drift
 from swarm.averaging.state.global_state import GlobalState
@@ -141,7 +142,10 @@ class ClockedSwarm:
             member.is_leaving = True
             del self._reports[peer.name]
             return
-        tokens = min(ledger.expected_progress(self.run, peer.name) for ledger in peer.ledgers)
+        tokens = min(
+            method_of(self.run).pace.expected_tokens(ledger.state, peer.name, ledger.pending_tokens)
+            for ledger in peer.ledgers
+        )
         rate = outer_step.inner_rate(self.run, tokens, self.states[0].contributor_history)
         batch = member.stream.next_batch(self.run.train.batch_sequences)
         self._reports[peer.name] = member.stream.reports()
@@ -159,7 +163,9 @@ class ClockedSwarm:
         pending = [member.peer.ledgers[index].pending_tokens for member in contributors]
         if not pending or not (
             any(member.is_leaving for member in contributors)
-            or scaling.is_round_due(self.run, pending, fragment=index, version=state.version, tokens=state.tokens)
+            or method_of(self.run).pace.is_round_due(
+                pending, fragment=index, version=state.version, tokens=state.tokens
+            )
         ):
             return
         holders = sum(not member.is_leaving or member in contributors for member in self.members.values())

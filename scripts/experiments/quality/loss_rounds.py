@@ -27,8 +27,8 @@ from benches.kept import Kept
 from benches.quality.lockstep import Alone, Simulation, Weights
 
 from experiments.stages.pipeline_loss import Text
+from swarm.averaging.methods.diloco import momentum_of
 from swarm.averaging.state.layout import FragmentLayout
-from swarm.averaging.state.outer_step import momentum_of
 from swarm.codec import compress
 from swarm.config import AveragingConfig, RunConfig
 from swarm.errors import ConfigError

@@ -14,8 +14,8 @@ from benches.quality.lockstep import Alone, Simulation, started
 
 from experiments.quality import loss_rounds
 from experiments.quality.yardstick_text import TextAndTasks
+from swarm.averaging.methods.diloco import expected_rounds, momentum_of
 from swarm.averaging.state.layout import fragment_layout
-from swarm.averaging.state.outer_step import expected_rounds, momentum_of
 from swarm.config import DataConfig, LoraConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.errors import ConfigError
 from swarm.model.architecture import architecture

@@ -46,7 +46,7 @@ log = logging.getLogger(__name__)
 
 def max_claimed_tokens(run: RunConfig) -> int:
     usual = CLAIM_LIMIT * run.averaging.tokens_per_round
-    return max(usual, run.train.total_tokens // FEWEST_ADAPTIVE_ROUNDS) if run.averaging.adaptive else usual
+    return max(usual, run.train.total_tokens // FEWEST_ADAPTIVE_ROUNDS) if run.averaging.pace.follows_peers else usual
 
 
 class Applier:
@@ -78,7 +78,6 @@ class Applier:
         self.known = KnownPeers(context, ledger, history, self.voters)
         self.results = ResultFetcher(context, layout, gets_results_pushed)
         self.context, self._on_applied = context, on_applied
-        self._decay = outer_step.outer_optimizer(context.run).decay_mask(layout)
         self._worse = ""
         """hash of a commit that has as many tokens as the newest one and leads to a higher digest: it is not tried
         again"""
@@ -253,7 +252,7 @@ class Applier:
         peaks = result_size.block_peaks(average)
         check_sizes(run, state, commit, peaks)
         tokens = commit.counted_tokens(run, state)
-        new = outer_step.advance(run, state, tokens, average, self._decay, peaks=peaks, layout=self.layout)
+        new = outer_step.advance(run, state, tokens, average, self.layout, peaks=peaks)
         if (roster := commit.roster_after(run, state.control.roster)) is not new.control.roster:
             new = replace(new, control=new.control.model_copy(update={"roster": roster}))
         if commit.proposal.amendment is not None:

@@ -14,9 +14,9 @@ from typing import NamedTuple
 
 import torch
 
+from swarm.averaging.methods import method_of
 from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.averaging.state.layout import FragmentLayout
-from swarm.averaging.state.whitening import is_whitened, whitened_for
 from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
 from swarm.config import RunConfig
 
@@ -79,10 +79,9 @@ class OfferedContribution(Contribution):
     """of that version"""
 
     def to_encode(self, run: RunConfig, layout: FragmentLayout) -> torch.Tensor:
-        """The values, whitened if the run says so, plus the error feedback: a new tensor, fp32 [numel]. It needs no
+        """The values, as the method prepares them, plus the error feedback: a new tensor, fp32 [numel]. It needs no
         lock, so training continues meanwhile."""
-        whitens = is_whitened(run, self.base_tokens, self.base_history)
-        values = whitened_for(run, layout, self.values) if whitens else self.values.clone()
+        values = method_of(run).prepare(self.values, layout, self.base_tokens, self.base_history)
         return values if self.feedback is None else self.feedback.add_to(values, run.averaging.error_feedback)
 
     def all_values(self) -> torch.Tensor:

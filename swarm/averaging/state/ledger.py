@@ -1,6 +1,7 @@
 """The ledger of one fragment at one peer: its drift, its contributions, and what commits have absorbed (I2).
 
-With G the global weights, w the working weights, s the working weights when the peer contributed and d = G - s:
+With G the method's merge base, which is usually the global weights, w the working weights, s the working weights when
+the peer contributed and d = G - s:
 
     contribute    offer d + feedback, remember (d, what quantising lost, tokens) under the proposal's id
     commit        w += (G' - G) + (d if this peer is among the contributors, else 0)
@@ -25,7 +26,7 @@ from typing import Concatenate, ParamSpec, TypeVar
 
 import torch
 
-from swarm.averaging.state import scaling
+from swarm.averaging.methods import method_of
 from swarm.averaging.state.contribution import (
     Contribution,
     EstimatedContribution,
@@ -76,8 +77,13 @@ def _alone(method: Callable[Concatenate[Ledger, P], T]) -> Callable[Concatenate[
 
 class Ledger:
     def __init__(
-        self, state: GlobalState, work: Drift | GradientAccumulator | NoDrift, keep: Retention = FULL_RETENTION
+        self,
+        state: GlobalState,
+        work: Drift | GradientAccumulator | NoDrift,
+        keep: Retention = FULL_RETENTION,
+        merge_base: Callable[[GlobalState], torch.Tensor] = lambda state: state.weights,
     ) -> None:
+        """The working weights of `work` begin as those of `state`. `merge_base`: see `Method.merge_base`."""
         self.state = state
         self.pending_tokens = 0
         """trained here, and in no commit yet"""
@@ -97,6 +103,9 @@ class Ledger:
         self._tokens_lock = threading.Lock()
         """separate from the ledger's lock, so that an inner step does not wait for its arithmetic"""
         self._work = work
+        self._merge_base = merge_base
+        if (base := merge_base(state)) is not state.weights:
+            work.move(state.weights, base)
         self._retention = keep
         self._feedback: QuantisedVector | None = None
         """what quantising lost of the newest contribution in a commit; None: nothing"""
@@ -118,10 +127,7 @@ class Ledger:
         return self._applied.before if self._applied else None
 
     def expected_progress(self, run: RunConfig, peer_id: str) -> int:
-        """The token count of an adaptive run including uncommitted work, as the peer with this ledger estimates it."""
-        state = self.state
-        per_token = scaling.progress_per_token(run, state.contributor_history, peer_id)
-        return state.tokens + int(self.pending_tokens * per_token)
+        return method_of(run).pace.expected_tokens(self.state, peer_id, self.pending_tokens)
 
     def trained(self, tokens: int, gradients: Mapping[str, torch.Tensor] | None = None) -> None:
         """An inner step is done. A `sync` run gives the `gradients` of the mean loss over `tokens`."""
@@ -156,7 +162,7 @@ class Ledger:
                 check()
                 tokens = min(self.pending_tokens, max_tokens)
                 self._work.snapshot(snapshot)
-            values = self._work.pseudo_gradient(self.state.weights, snapshot)
+            values = self._work.pseudo_gradient(self._merge_base(self.state), snapshot)
             contribution = OfferedContribution(
                 proposal_id,
                 version,
@@ -241,7 +247,7 @@ class Ledger:
         if contribution is not None and kept != contribution.kept:
             contribution = self._contributions[proposal_id] = replace(contribution, kept=kept)
         applied = _Applied(proposal_id, self.state, contribution, self._feedback)
-        self._work.move(self.state.weights, state.weights)
+        self._work.move(self._merge_base(self.state), self._merge_base(state))
         if contribution is not None:
             self._absorb(contribution)
             self._absorbed.extend(all_set_aside([contribution]))
@@ -270,7 +276,7 @@ class Ledger:
     def discard_stale_work(self) -> int:
         """Give up all that is in no commit, and continue from the global weights. Returns its tokens."""
         tokens = self.pending_tokens
-        self._work.discard(self.state.weights)
+        self._work.discard(self._merge_base(self.state))
         self._count(-tokens)
         self._feedback = None
         self._unsettled.clear()
@@ -319,7 +325,7 @@ class Ledger:
             self._release(applied.contribution)
             if self._absorbed and self._absorbed[-1].proposal_id == applied.proposal_id:
                 self._absorbed.pop()
-        self._work.move(self.state.weights, applied.before.weights)
+        self._work.move(self._merge_base(self.state), self._merge_base(applied.before))
         self._feedback = applied.feedback_before
         self.state, self._applied = applied.before, None
 
@@ -340,7 +346,7 @@ class Ledger:
         if self._applied is not None and self._applied.proposal_id in lost:
             self.undo_commit()  # the newest commit can be undone exactly, with its feedback
         already = self._applied.contribution if self._applied else None
-        self._work.move(self.state.weights, state.weights)
+        self._work.move(self._merge_base(self.state), self._merge_base(state))
         newly, again = [], [old for old in self._absorbed if old.proposal_id in lost]
         for proposal_id in absorbed:
             self._recall(proposal_id)
@@ -372,7 +378,7 @@ class Ledger:
         """What is pending in a `local` run, for `resume` in another process. Call it once rounds have stopped."""
         with self.weights_lock, self.lock:
             self._work.snapshot(snapshot := torch.zeros_like(self.state.weights))
-            drift = self._work.pseudo_gradient(self.state.weights, snapshot)
+            drift = self._work.pseudo_gradient(self._merge_base(self.state), snapshot)
             still_open = open_contributions(self._unsettled.values(), self._absorbed, self.pending_tokens)
             return UnfinishedWork(self.state.digest, self.pending_tokens, drift, self._feedback, still_open)
 

@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterable
 
 import torch
 
-from swarm.averaging.state import long_run, scaling
+from swarm.averaging.methods import method_of
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.rules import rules_of
 from swarm.codec.quantise import BLOCK_VALUES, STRIDE_BLOCKS
@@ -64,10 +64,7 @@ def size_limit(run: RunConfig, state: GlobalState, tokens: Iterable[int], member
         return math.inf  # a script's optimizer can take steps of any length, whatever its learning rate was at first
     train = run.train
     rate = train.learning_rate * max(1.0, train.embedding_rate)
-    if run.averaging.long_run:
-        rate *= long_run.inner_rate_scale(run, state.contributor_history)
-    elif run.averaging.adaptive:
-        rate *= scaling.inner_rate_scale(run, state.contributor_history)
+    rate *= method_of(run).inner_scale(state.contributor_history)
     steps = max(1.0, max(tokens) / (train.batch_sequences * train.sequence_length))
     return max(RESULT_GROWTH * state.control.result_size, STEP_REACH * rate * math.sqrt(steps))
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from swarm.averaging.methods import method_of
 from swarm.averaging.state import scaling
 from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
@@ -17,7 +18,7 @@ STALE_VERSIONS = 64
 MAX_REOFFERED_VERSIONS = 8
 """a peer that leaves more commits behind discards its work in them: it is too much for one step"""
 STALE_SHARE = 0.025
-"""of the run's tokens: half of the round of a peer that trains alone (`scaling.LONE_ROUNDS`)"""
+"""of the run's tokens: half of the round of a peer that trains alone (`pace.LONE_ROUNDS`)"""
 FRESH_ROUNDS = 1.5
 """usual rounds that may be missed however short the run is, since a slow peer often misses one"""
 
@@ -38,7 +39,7 @@ class Position:
 
 def max_fresh_tokens(run: RunConfig, parallelism: float = 1.0) -> float:
     """How many tokens a history may gain before work that it lacks is stale."""
-    speed_up = scaling.limits_of(run).speed_up(parallelism) if run.averaging.adaptive else 1.0
+    speed_up = method_of(run).limits.speed_up(parallelism) if run.averaging.pace.follows_peers else 1.0
     return max(STALE_SHARE * run.train.total_tokens, FRESH_ROUNDS * run.averaging.tokens_per_round * speed_up)
 
 

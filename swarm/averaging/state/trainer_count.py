@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from swarm.averaging.state import scaling
+from swarm.averaging.methods import method_of
 from swarm.averaging.state.rules import rules_of
 from swarm.config import RunConfig
 
@@ -23,7 +23,7 @@ FEWEST_ROUND_BYTES = 500_000
 def limits_trainers(run: RunConfig) -> bool:
     """Whether peers of this run stand by if they would slow it. Nobody else could read a peer's own text, and in an
     open run, a stranger could displace the others by claiming tokens."""
-    return rules_of(run).limits_trainers and run.averaging.adaptive and run.is_private and run.has_common_text
+    return rules_of(run).limits_trainers and run.averaging.pace.follows_peers and run.is_private and run.has_common_text
 
 
 def upload_share(members: int) -> float:
@@ -35,7 +35,7 @@ def run_duration(run: RunConfig, speeds: Sequence[float], round_time: float) -> 
     """The time that trainers with these speeds need for the whole run, in the unit of time of the arguments."""
     fastest = max(speeds)
     interval = max(round_time, run.averaging.tokens_per_round / fastest)
-    speed_up = scaling.speed_up_of(run, [speed * interval for speed in speeds])
+    speed_up = method_of(run).pace.speed_up([speed * interval for speed in speeds])
     return run.train.total_tokens / (fastest * speed_up) + round_time
 
 

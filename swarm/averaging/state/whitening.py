@@ -5,8 +5,6 @@ longer outer step overshoots. In all other directions it is as far behind one pr
 Whitening moves length from the first kind to the second, so the outer step can be longer. Muon does the same to the
 gradient of each step (train/optim/muon.py); this costs two matrix products in a round.
 
-A short adaptive run whitens less (scaling.py).
-
 Each peer whitens its own contribution before it is quantised, so the result need not have the same bits everywhere.
 """
 
@@ -19,12 +17,7 @@ from collections.abc import Iterable
 import torch
 from torch import Tensor
 
-from swarm.averaging.state import scaling
-from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.averaging.state.layout import FragmentLayout
-from swarm.averaging.state.policy import is_last_round
-from swarm.averaging.state.rules import rules_of
-from swarm.config import RunConfig
 
 WHITENED_COLUMNS, NARROW_COLUMNS = 512, 48
 """the most columns that are whitened together; the time per value grows with this number"""
@@ -34,22 +27,6 @@ SMALL_VALUES, SPARSE_ASPECT, SAMPLED_ROWS = 2**16, 8, 61
 """in a larger matrix with this many rows for each column, every 61st row is read to see whether most are zero"""
 DAMPING = 0.01
 """added to each squared singular value, as a share of their mean: directions in which nothing was learnt stay small"""
-
-
-def is_whitened(run: RunConfig, tokens: int, history: ContributorHistory) -> bool:
-    """Whether contributions are whitened in the round that follows a state with these tokens and contributors."""
-    if run.averaging.long_run:  # Muon has whitened each step already
-        return False
-    if run.averaging.adaptive:
-        return scaling.whitens(history)
-    return run.averaging.whiten and not is_last_round(run, tokens)  # which is a plain average
-
-
-def whitened_for(run: RunConfig, layout: FragmentLayout, values: Tensor) -> Tensor:
-    """`whitened` by the rules of this run."""
-    if not (run.averaging.adaptive and rules_of(run).bounds_whitening):
-        return whitened(layout, values)
-    return whitened(layout, values, columns=NARROW_COLUMNS, bound=scaling.whitening_bound(run))
 
 
 def whitened(

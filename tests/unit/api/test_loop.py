@@ -93,7 +93,7 @@ def test_buffers_take_the_plain_mean_of_unequal_peers_whatever_its_size():
     weights, buffers = tensors.initial_states().values()
     # three peers have each moved by 1; reducers divide the sum by the parallelism
     tokens, average = {"a": 20, "b": 5, "c": 5}, torch.full((fragment_layout(tensors.fragments[1]).numel,), 3 / 1.5)
-    after = outer_step.advance(run, buffers, tokens, average, torch.zeros(0))
+    after = outer_step.advance(run, buffers, tokens, average, None)
     torch.testing.assert_close(buffers.weights - after.weights, torch.ones_like(average))
     assert result_size.size_limit(run, weights, [20]) < result_size.size_limit(run, buffers, [20]) == torch.inf
 

@@ -8,14 +8,15 @@ from collections.abc import Callable
 import pytest
 import torch
 
+from swarm.averaging.methods import method_of
+from swarm.averaging.methods.base import RoundResult
 from swarm.averaging.reduce.reduce import reduce_part
 from swarm.averaging.reduce.trust import Trust
-from swarm.averaging.state import outer_step, policy
+from swarm.averaging.state import policy
 from swarm.averaging.state.drift import Drift
 from swarm.averaging.state.global_state import GlobalState, initial_state
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
-from swarm.averaging.state.outer_step import OuterStep
 from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
 from swarm.config import RunConfig
@@ -56,7 +57,6 @@ def round_of(run: RunConfig, peers: list[Peer], contributors: list[Peer], propos
     """One round: everybody applies it, `contributors` are in it. Returns its tokens."""
     bits, layout = run.averaging.bits, peers[0].layout
     state = peers[0].ledger.state
-    decay = layout.decay_mask()
     offered = {p.name: p.ledger.contribute(proposal, state.version + 1) for p in contributors}
     said: dict[str, list[torch.Tensor]] = {p.name: [] for p in contributors}
     bodies, spans = [], []
@@ -89,9 +89,9 @@ def round_of(run: RunConfig, peers: list[Peer], contributors: list[Peer], propos
             ]
         )
         before = peer.ledger.state
-        step = OuterStep(run, before.version + 1, before.tokens, before.tokens + tokens)
-        weights, buffers = outer_step.apply(step, before.weights, list(before.buffers), average, decay)
-        new_state = GlobalState(0, step.version, step.tokens_after, weights, tuple(buffers))
+        result = RoundResult(average, [tokens], before.tokens + tokens)
+        weights, buffers = method_of(run).outer_step(before, result, layout)
+        new_state = GlobalState(0, before.version + 1, result.tokens_after, weights, buffers)
         peer.ledger.apply(new_state, proposal, included=peer in contributors)
         peer.ledger.write_pending_updates()
     return tokens

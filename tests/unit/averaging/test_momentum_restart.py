@@ -8,8 +8,7 @@ import asyncio
 import pytest
 
 from swarm.averaging.catch_up.replay import replay_commits
-from swarm.averaging.state import outer_step
-from swarm.averaging.state.outer_step import OuterStep
+from swarm.averaging.methods.diloco import DiLoCo
 from swarm.testing.simulated_swarm import Peer
 from tests.unit.averaging.four_peers import RunScenario, joined_through, learn, open_round
 
@@ -17,24 +16,24 @@ pytestmark = pytest.mark.usefixtures("small_pieces")
 
 
 @pytest.fixture
-def steps(monkeypatch: pytest.MonkeyPatch) -> list[OuterStep]:
-    """Every outer step that any peer takes."""
-    taken: list[OuterStep] = []
-    apply = outer_step.apply
+def steps(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, bool]]:
+    """The version and the restart of every outer step that any peer takes."""
+    taken: list[tuple[int, bool]] = []
+    outer_step = DiLoCo.outer_step
 
-    def noted(step: OuterStep, *rest: object) -> object:
-        taken.append(step)
-        return apply(step, *rest)  # type: ignore[arg-type]
+    def noted(method, state, result, layout):
+        taken.append((state.version + 1, result.restart))
+        return outer_step(method, state, result, layout)
 
-    monkeypatch.setattr(outer_step, "apply", noted)
+    monkeypatch.setattr(DiLoCo, "outer_step", noted)
     return taken
 
 
-def decided(steps: list[OuterStep]) -> dict[int, list[bool]]:
+def decided(steps: list[tuple[int, bool]]) -> dict[int, list[bool]]:
     """Version -> whether the momentum starts again, in the eyes of each peer that has made it."""
     found: dict[int, list[bool]] = {}
-    for step in steps:
-        found.setdefault(step.version, []).append(step.restart)
+    for version, restart in steps:
+        found.setdefault(version, []).append(restart)
     return dict(sorted(found.items()))
 
 
@@ -50,7 +49,7 @@ def agree(peers: list[Peer]) -> bool:
 
 
 @pytest.mark.parametrize("run_format", [1, 2])  # from format 3 on, newcomers may not reduce
-def test_three_newcomers_restart_the_momentum_for_all(run_scenario: RunScenario, steps: list[OuterStep]) -> None:
+def test_three_newcomers_restart_the_momentum_for_all(run_scenario: RunScenario, steps: list[tuple[int, bool]]) -> None:
     async def scenario(peers: list[Peer]) -> None:
         await alone(peers[0], 3)
         for peer in peers:
@@ -74,7 +73,7 @@ def test_three_newcomers_restart_the_momentum_for_all(run_scenario: RunScenario,
     assert decided(steps) == {1: [False], 2: [False], 3: [False], 4: [True] * 4, 5: [False] * 4}
 
 
-def test_one_newcomer_keeps_the_momentum(run_scenario: RunScenario, steps: list[OuterStep]) -> None:
+def test_one_newcomer_keeps_the_momentum(run_scenario: RunScenario, steps: list[tuple[int, bool]]) -> None:
     async def scenario(peers: list[Peer]) -> None:
         await alone(peers[0], 2)
         for peer in peers:
@@ -91,7 +90,7 @@ def test_one_newcomer_keeps_the_momentum(run_scenario: RunScenario, steps: list[
 
 
 def test_replayed_commits_restart_the_momentum_at_the_same_version(
-    run_scenario: RunScenario, steps: list[OuterStep]
+    run_scenario: RunScenario, steps: list[tuple[int, bool]]
 ) -> None:
     async def scenario(peers: list[Peer]) -> None:
         await alone(peers[0], 1)

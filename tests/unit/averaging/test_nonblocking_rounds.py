@@ -4,14 +4,14 @@ import asyncio
 from concurrent import futures
 
 from swarm.averaging.commits import context
-from swarm.averaging.state import contribution, outer_step
+from swarm.averaging.state import outer_step, whitening
 from swarm.codec import compress, quantise
 from swarm.network.wire.keys import Keypair
 from swarm.testing.faults.loop import StepLoop
 from swarm.testing.simulated_swarm import Peer, World, play
 
 ARITHMETIC = [
-    (contribution, "whitened_for"),
+    (whitening, "whitened"),
     (compress, "compress_and_subtract"),
     (compress, "decompress_values"),
     (quantise, "quantise_values"),

@@ -7,8 +7,8 @@ import pytest
 import torch
 
 from swarm.averaging.commits.own_share import SHARE_WINDOW_ROUNDS
+from swarm.averaging.methods import fine_tune
 from swarm.averaging.round import part_checks
-from swarm.averaging.state import scaling
 from swarm.config import SPOKEN_FORMATS, AccessConfig
 from swarm.errors import BadMessage
 from swarm.events import Warning
@@ -152,7 +152,7 @@ def test_four_peers_that_open_their_own_rounds_finish_three_times_sooner(make_pe
             assert peers[0].averager.estimated_tokens() >= peers[0].tip[2]
             for peer in peers:
                 await peer.kill()
-        assert 2.7 < seconds[0] / seconds[1] < 1.05 * scaling.FORMAT_3_LIMITS.speed_up(4)
+        assert 2.7 < seconds[0] / seconds[1] < 1.05 * fine_tune.FORMAT_3_LIMITS.speed_up(4)
 
     torch.manual_seed(0)
     play(scenario())

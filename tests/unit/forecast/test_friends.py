@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from swarm.averaging.state import scaling
+from swarm.averaging.methods import fine_tune
 from swarm.config import SPOKEN_FORMATS, AveragingConfig, LoraConfig, ModelConfig, TrainConfig
 from swarm.forecast.friends import describe_gain, times_sooner
 
@@ -21,7 +21,9 @@ COSTS = SimpleNamespace(round_bytes=[500_000] * 4, round_values=[1_000_000] * 4)
 
 def test_the_gain_falls_with_the_upload_speed():
     gains = [times_sooner(RUN, COSTS, peers=4, tokens_per_s=100, upload_bytes_per_s=rate) for rate in (1e7, 1e5, 1e4)]
-    assert gains[0] == pytest.approx(scaling.LORA_LIMITS.speed_up(4), rel=0.01) and gains[0] > gains[1] > gains[2] == 1
+    assert (
+        gains[0] == pytest.approx(fine_tune.LORA_LIMITS.speed_up(4), rel=0.01) and gains[0] > gains[1] > gains[2] == 1
+    )
 
 
 @pytest.mark.parametrize("megabits", [5, 20, 100])

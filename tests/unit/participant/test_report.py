@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from swarm.averaging.state.scaling import FORMAT_3_LIMITS
+from swarm.averaging.methods.fine_tune import FORMAT_3_LIMITS
 from swarm.config import AveragingConfig, TrainConfig
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Status, Tip

@@ -8,12 +8,15 @@ import hashlib
 import json
 from collections import defaultdict
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
 import torch
 
-from swarm.averaging.state import outer_step, policy, result_size, scaling, staleness, whitening
+from swarm.averaging.methods import method_of
+from swarm.averaging.state import outer_step, policy, result_size, staleness
+from swarm.averaging.state.drift import Drift, GradientAccumulator
 from swarm.averaging.state.global_state import initial_state
 from swarm.averaging.state.layout import FragmentLayout, Slot
 from swarm.averaging.state.ledger import Ledger
@@ -23,6 +26,8 @@ RECORDED = json.loads(Path(__file__).with_name("released_methods.json").read_tex
 LAYOUT = FragmentLayout(
     (Slot("norm", (200,), 0, 200), Slot("matrix", (64, 60), 256, 3840), Slot("head", (16, 16), 4096, 256, True)), 1, 17
 )
+SQUARE = FragmentLayout((Slot("matrix", (16, 16), 0, 256),), 0, 1)
+DRIFT = torch.arange(16.0).diag().flatten()
 ROUND = 10_240
 ADAPTIVE = {"adaptive": True}
 LONG_RUN = {"optimizer": "muon", "plateau": 0.4, "final_learning_rate": 0.0, "embedding_rate": 1.5}
@@ -77,9 +82,7 @@ def values_of(seed):
 
 def is_due(run, state, pending):
     place = {"fragment": state.fragment, "version": state.version, "tokens": state.tokens}
-    if run.averaging.adaptive:
-        return scaling.is_round_due(run, pending, **place)
-    return sum(pending) >= policy.target_tokens(run, **place, staggered=run.averaging.mode != "sync")
+    return method_of(run).pace.is_round_due(pending, **place)
 
 
 def decisions_at(run, state):
@@ -88,7 +91,7 @@ def decisions_at(run, state):
     return {
         "inner_rates": f"{outer_step.inner_rate(run, state.tokens, history):.8g}",
         "due_rounds": [is_due(run, state, pending) for pending in PENDING],
-        "whitened": whitening.is_whitened(run, state.tokens, history),
+        "whitened": not method_of(run).prepare(DRIFT, SQUARE, state.tokens, history).equal(DRIFT),
         "limits": [
             result_size.size_limit(run, state, [1000 * ROUND]),
             staleness.max_fresh_tokens(run, staleness.Position.of(state).parallelism),
@@ -101,7 +104,8 @@ def results_of(run):
     """Follows peer `a` through the commits. It takes another inner step while each round is under way."""
     state = initial_state(1, values_of(0), outer_step.num_buffers(run))
     working = dict(LAYOUT.views(values_of(0)))
-    ledger = Ledger(state, outer_step.outer_optimizer(run).work_type(LAYOUT, working))
+    work_type = Drift if run.averaging.method.has_inner_steps else GradientAccumulator
+    ledger = Ledger(state, work_type(LAYOUT, working), merge_base=partial(method_of(run).merge_base, layout=LAYOUT))
     run_id = run.run_id
     series = defaultdict(list)
     for version, contributions in enumerate(CONTRIBUTIONS, 1):
@@ -113,7 +117,7 @@ def results_of(run):
         ledger.mark_sent(str(version), offered.values.clone, None)
         for name, step in LAYOUT.views(values_of(100 + version)):
             working[name] -= step
-        state = outer_step.advance(run, state, contributions, values_of(version), LAYOUT.decay_mask(), layout=LAYOUT)
+        state = outer_step.advance(run, state, contributions, values_of(version), LAYOUT)
         ledger.apply(state, str(version), included="a" in contributions)
         ledger.write_pending_updates()
         series["states"].append(state.digest)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 from collections.abc import Callable
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -27,7 +28,9 @@ def test_each_commit_adds_its_contributions_and_the_digest_does_not_depend_on_th
     run = make_run({"total_tokens": 10**9}, mode=mode, bits=32)
     states = [initial_state(0, torch.zeros(600), outer_step.num_buffers(run))]
     for contributions in ({ADA: 100}, {ADA: 50, BOB: 500}, *[{BOB: 1}] * contributor_history.KEPT_VERSIONS, {ADA: 7}):
-        states.append(outer_step.advance(run, states[-1], contributions, torch.ones(600), torch.zeros(600)))
+        states.append(
+            outer_step.advance(run, states[-1], contributions, torch.ones(600), SimpleNamespace(decay_mask=lambda: 0))
+        )
     assert [dict(state.credit) for state in states[:3]] == [{}, {ADA: 100}, {BOB: 500, ADA: 150}]
     assert states[-1].credit == {BOB: 516, ADA: 157}, "also of one that the contributor history has forgotten"
     assert dataclasses.replace(states[-1], credit={}).digest == states[-1].digest

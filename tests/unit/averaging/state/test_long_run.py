@@ -3,7 +3,8 @@ from dataclasses import replace
 import pytest
 import torch
 
-from swarm.averaging.state import long_run, outer_step, scaling
+from swarm.averaging.methods import method_of
+from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import initial_state
 from swarm.averaging.state.layout import fragment_layout
 from swarm.config import run_from_dict
@@ -36,7 +37,7 @@ def run_of(total=TOTAL, *, adaptive=True, **changes):
 def commit(run, state, peers):
     """The next state, and how far an average of 1 has moved each tensor."""
     tokens = {f"peer-{number}": ROUND for number in range(peers)}
-    new = outer_step.advance(run, state, tokens, torch.ones(LAYOUT.numel), torch.zeros(0), layout=LAYOUT)
+    new = outer_step.advance(run, state, tokens, torch.ones(LAYOUT.numel), LAYOUT)
     return new, {name: float(values.mean()) for name, values in LAYOUT.views(state.weights - new.weights)}
 
 
@@ -73,7 +74,7 @@ def test_the_decay_lowers_only_the_inner_rate():
     late = replace(state, tokens=TOTAL * 85 // 100)
     assert outer_step.learning_rate(run, late.tokens) == pytest.approx(1e-3 / 4)
     assert outer_step.inner_rate(run, late.tokens, late.contributor_history) == pytest.approx(1.546e-3 / 4, rel=0.01)
-    assert long_run.momentum(run, late, [ROUND] * 8) == long_run.momentum(run, state, [ROUND] * 8)
+    assert method_of(run).momentum(late, [ROUND] * 8) == method_of(run).momentum(state, [ROUND] * 8)
 
 
 @pytest.mark.parametrize("key", ["plateau", "muon_momentum", "vector_rate"])
@@ -92,12 +93,12 @@ def test_keys_that_would_have_no_effect_are_refused():
 def test_a_round_after_an_outage_is_not_amplified():
     run = run_of()
     state, _ = steady(run, 8)
-    assert long_run.momentum(run, state, [ROUND] * 8) > 0.7
-    assert long_run.momentum(run, state, [TOTAL // 20] * 8) == 0
+    assert method_of(run).momentum(state, [ROUND] * 8) > 0.7
+    assert method_of(run).momentum(state, [TOTAL // 20] * 8) == 0
 
 
 def test_a_longer_run_gains_more_from_many_peers():
-    speed_ups = [scaling.speed_up_of(run_of(total), [ROUND] * 48) for total in (10**7, 10**8, 10**9)]
+    speed_ups = [method_of(run_of(total)).pace.speed_up([ROUND] * 48) for total in (10**7, 10**8, 10**9)]
     assert speed_ups == pytest.approx([7.8, 24.7, 37.4], abs=0.1)
 
 

@@ -4,7 +4,9 @@ where the run config leaves them open."""
 from __future__ import annotations
 
 import dataclasses
+from collections import namedtuple
 from collections.abc import Callable
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -12,30 +14,31 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from swarm.averaging.methods import method_of
+from swarm.averaging.methods.base import RoundResult, learning_rate
+from swarm.averaging.methods.diloco import DiLoCo, expected_rounds, momentum_of, outer_settings, rate_of
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.contributor_history import Entry
 from swarm.averaging.state.global_state import GlobalState, initial_state
-from swarm.averaging.state.outer_step import (
-    OuterStep,
-    expected_rounds,
-    learning_rate,
-    momentum_of,
-    outer_settings,
-    rate_of,
-)
 from swarm.averaging.state.policy import round_tokens
 from swarm.config import ModelConfig, RunConfig
 
 MakeRun = Callable[..., RunConfig]
 N = 600
+NO_DECAY = SimpleNamespace(decay_mask=lambda: torch.zeros(N))
 
 
 def vector(seed: int, scale: float = 1.0) -> torch.Tensor:
     return torch.randn(N, generator=torch.Generator().manual_seed(seed)) * scale
 
 
-def step_of(run: RunConfig, version: int, before: int, after: int) -> OuterStep:
-    return OuterStep(run, version, before, after)
+Step = namedtuple("Step", "run version before after restart", defaults=[False])
+
+
+def apply(step, weights, buffers, average, decay):
+    state = GlobalState(0, step.version - 1, step.before, weights, tuple(buffers))
+    result = RoundResult(average, [step.after - step.before], step.after, step.restart)
+    return method_of(step.run).outer_step(state, result, SimpleNamespace(decay_mask=lambda: decay))
 
 
 @pytest.mark.parametrize(("rate", "momentum"), [(0.7, 0.9), (1.0, 0.0), (0.3, 0.5)])
@@ -45,8 +48,8 @@ def test_nesterov_against_float64(make_run: MakeRun, rate: float, momentum: floa
     exact_weights, exact_momentum = weights.double().numpy().copy(), np.zeros(N)
     for version in range(1, 31):
         average = vector(version, 0.01)
-        weights, buffers = outer_step.apply(
-            step_of(run, version, version * 10, version * 10 + 10), weights, buffers, average, torch.ones(N)
+        weights, buffers = apply(
+            Step(run, version, version * 10, version * 10 + 10), weights, buffers, average, torch.ones(N)
         )
         gradient = average.double().numpy()
         exact_momentum = momentum * exact_momentum + gradient
@@ -64,8 +67,8 @@ def test_nesterov_equals_torch_sgd(make_run: MakeRun) -> None:
     for version in range(1, 21):
         parameter.grad = vector(version, 0.01)
         sgd.step()
-        weights, buffers = outer_step.apply(
-            step_of(run, version, version, version + 1), weights, buffers, vector(version, 0.01), torch.ones(N)
+        weights, buffers = apply(
+            Step(run, version, version, version + 1), weights, buffers, vector(version, 0.01), torch.ones(N)
         )
     assert torch.allclose(weights, parameter.detach(), atol=2e-6, rtol=0)
 
@@ -74,7 +77,7 @@ def test_every_operation_is_rounded_on_its_own(make_run: MakeRun) -> None:
     """The same bits as numpy's fp32, one operation after the other: no kernel has fused a multiply and an add."""
     run = make_run({"total_tokens": 10**9}, outer_learning_rate=0.7, outer_momentum=0.9)
     weights, momentum, average = vector(1), vector(2), vector(3)
-    new, buffers = outer_step.apply(step_of(run, 3, 5, 6), weights, [momentum], average, torch.ones(N))
+    new, buffers = apply(Step(run, 3, 5, 6), weights, [momentum], average, torch.ones(N))
     nine, seven = np.float32(0.9), np.float32(0.7)
     expected = momentum.numpy() * nine + average.numpy()
     assert np.array_equal(buffers[0].numpy(), expected)
@@ -85,8 +88,8 @@ def test_adamw_is_rounded_operation_by_operation(make_run: MakeRun) -> None:
     run = make_run({"learning_rate": 3e-3, "total_tokens": 10**9, "weight_decay": 0.1}, mode="sync", bits=32)
     weights, first, second, gradient = vector(1), vector(2, 0.1), vector(3, 0.1).abs(), vector(4, 0.1)
     decay = (torch.arange(N) % 2).float()
-    step = step_of(run, 7, 0, 6)
-    new, buffers = outer_step.apply(step, weights, [first, second], gradient, decay)
+    step = Step(run, 7, 0, 6)
+    new, buffers = apply(step, weights, [first, second], gradient, decay)
     beta1, beta2 = run.train.betas
     rate, f = learning_rate(run, 0), np.float32
     m = first.numpy() * f(beta1) + gradient.numpy() * f(1 - beta1)
@@ -104,7 +107,7 @@ def test_inputs_are_left_alone(make_run: MakeRun) -> None:
         count = outer_step.num_buffers(run)
         inputs = [vector(0), *(vector(i + 1).abs() for i in range(count)), vector(8), torch.ones(N)]
         before = [values.clone() for values in inputs]
-        new, buffers = outer_step.apply(step_of(run, 1, 1, 2), inputs[0], inputs[1:-2], inputs[-2], inputs[-1])
+        new, buffers = apply(Step(run, 1, 1, 2), inputs[0], inputs[1:-2], inputs[-2], inputs[-1])
         assert all(torch.equal(one, other) for one, other in zip(inputs, before, strict=True))
         pointers = {values.data_ptr() for values in inputs}
         assert not pointers & {new.data_ptr(), *(buffer.data_ptr() for buffer in buffers)}
@@ -115,19 +118,18 @@ def test_the_last_round_is_a_plain_average(make_run: MakeRun) -> None:
     weights, momentum, average = vector(0), vector(1), vector(2, 0.01)
     cases = [(0, 989, False), (989, 1000, True), (400, 5000, True), (1000, 1001, False)]
     for before, after, last in [*cases, (900, 990, True), (990, 995, True)]:  # what is on its way is an estimate
-        step = step_of(run, 9, before, after)
-        new, buffers = outer_step.apply(step, weights, [momentum], average, torch.ones(N))
-        assert step.is_last is last
+        step = Step(run, 9, before, after)
+        new, buffers = apply(step, weights, [momentum], average, torch.ones(N))
         assert torch.equal(new, weights - average) is last
         assert torch.equal(buffers[0], torch.zeros(N)) is last
 
 
 def test_the_last_round_of_a_sync_run_is_like_any_other(make_run: MakeRun) -> None:
     run = make_run({"total_tokens": 1000}, mode="sync", bits=32, tokens_per_round=80)
-    assert step_of(run, 9, 920, 1000).is_last
+    assert DiLoCo(run).is_plain_average(920, 1000)
     inputs = [vector(0), [vector(1, 0.1), vector(2, 0.1).abs()], vector(3), torch.ones(N)]
-    one = outer_step.apply(step_of(run, 9, 920, 1000), *inputs)
-    other = outer_step.apply(step_of(make_run({"total_tokens": 10**6}, mode="sync", bits=32), 9, 920, 1000), *inputs)
+    one = apply(Step(run, 9, 920, 1000), *inputs)
+    other = apply(Step(make_run({"total_tokens": 10**6}, mode="sync", bits=32), 9, 920, 1000), *inputs)
     assert torch.count_nonzero(one[1][0]) and not torch.equal(one[0], inputs[0] - inputs[2])
     assert torch.equal(one[1][0], other[1][0]), "its moments are kept"
 
@@ -135,19 +137,19 @@ def test_the_last_round_of_a_sync_run_is_like_any_other(make_run: MakeRun) -> No
 def test_restarted_momentum_equals_that_of_a_first_round(make_run: MakeRun) -> None:
     run = make_run({"total_tokens": 10**9}, outer_learning_rate=0.7, outer_momentum=0.9)
     weights, momentum, average = vector(0), vector(1), vector(2, 0.01)
-    restarted = outer_step.apply(OuterStep(run, 9, 5, 6, restart=True), weights, [momentum], average, torch.ones(N))
-    fresh = outer_step.apply(step_of(run, 9, 5, 6), weights, [torch.zeros(N)], average, torch.ones(N))
+    restarted = apply(Step(run, 9, 5, 6, restart=True), weights, [momentum], average, torch.ones(N))
+    fresh = apply(Step(run, 9, 5, 6), weights, [torch.zeros(N)], average, torch.ones(N))
     assert torch.equal(restarted[0], fresh[0]) and torch.equal(restarted[1][0], fresh[1][0])
     assert torch.equal(restarted[1][0], average)
     without = make_run({"total_tokens": 10**9}, outer_learning_rate=0.7, outer_momentum=0.0)
-    new, buffers = outer_step.apply(OuterStep(without, 9, 5, 6, restart=True), weights, [], average, torch.ones(N))
-    assert torch.equal(new, weights - average * 0.7) and buffers == []
+    new, buffers = apply(Step(without, 9, 5, 6, restart=True), weights, [], average, torch.ones(N))
+    assert torch.equal(new, weights - average * 0.7) and buffers == ()
 
 
 def advanced(run: RunConfig, *rounds: dict[str, int]) -> list[GlobalState]:
     states = [initial_state(2, vector(0), outer_step.num_buffers(run))]
     for number, contributions in enumerate(rounds, start=1):
-        states.append(outer_step.advance(run, states[-1], contributions, vector(number, 0.01), torch.zeros(N)))
+        states.append(outer_step.advance(run, states[-1], contributions, vector(number, 0.01), NO_DECAY))
     return states
 
 
@@ -157,9 +159,7 @@ def test_commit_makes_the_next_version_and_contributor_history(make_run: MakeRun
     assert (first.version, second.version, third.version) == (0, 1, 2)
     assert (third.fragment, third.tokens, first.contributor_history) == (2, 50, ())
     assert third.contributor_history == (Entry("a", 2, 10, 40), Entry("b", 2, 10, 10))
-    exact = outer_step.apply(
-        step_of(run, 2, 30, 50), second.weights, list(second.buffers), vector(2, 0.01), torch.zeros(N)
-    )
+    exact = apply(Step(run, 2, 30, 50), second.weights, list(second.buffers), vector(2, 0.01), torch.zeros(N))
     assert torch.equal(third.weights, exact[0]) and torch.equal(third.buffers[0], exact[1][0])
 
 
@@ -179,9 +179,7 @@ def test_downloaded_state_gives_the_same_outer_step(make_run: MakeRun) -> None:
             tuple(buffer.clone() for buffer in before.buffers),
             tuple(before.contributor_history),
         )
-        again = outer_step.advance(
-            run, copy, dict(reversed(contributions.items())), vector(number, 0.01), torch.zeros(N)
-        )
+        again = outer_step.advance(run, copy, dict(reversed(contributions.items())), vector(number, 0.01), NO_DECAY)
         assert again.digest == after.digest
     assert torch.equal(states[3].buffers[0], vector(3, 0.01)), "three of four were new"
     assert not torch.equal(states[4].buffers[0], vector(4, 0.01)), "and then they were not"
@@ -225,8 +223,8 @@ def test_sync_equals_torch_adamw(make_run: MakeRun, warmup: int) -> None:
             group["lr"] = learning_rate(run, before)
         matrix.grad, bias.grad = gradient[:400].clone(), gradient[400:].clone()
         adamw.step()
-        step = step_of(run, version, before, before + tokens)
-        weights, buffers = outer_step.apply(step, weights, buffers, gradient, decay)
+        step = Step(run, version, before, before + tokens)
+        weights, buffers = apply(step, weights, buffers, gradient, decay)
         reference = torch.cat([matrix.detach(), bias.detach()])
         assert torch.allclose(weights, reference, atol=1e-6, rtol=1e-6), f"step {version}"
     assert len(buffers) == outer_step.num_buffers(run) == 2
@@ -241,8 +239,8 @@ def test_outer_step_is_bit_identical_for_any_thread_count(make_run: MakeRun, syn
     try:
         for threads in (1, 2):
             torch.set_num_threads(threads)
-            new, buffers = outer_step.apply(
-                step_of(run, 5, 50, 60),
+            new, buffers = apply(
+                Step(run, 5, 50, 60),
                 inputs[0],
                 [i.abs() for i in inputs[1 : 3 if sync else 2]],
                 inputs[3],
@@ -383,9 +381,7 @@ def test_a_run_of_few_rounds_keeps_no_momentum_and_a_longer_one_that_of_the_rule
     weights, old, average = (torch.randn(40, generator=torch.Generator().manual_seed(n)) for n in range(3))
 
     def stepped(run: RunConfig, tokens: int) -> list[torch.Tensor]:
-        new, buffers = outer_step.apply(
-            OuterStep(run, 3, tokens - 1000, tokens), weights, [old], average, torch.ones(40)
-        )
+        new, buffers = apply(Step(run, 3, tokens - 1000, tokens), weights, [old], average, torch.ones(40))
         return [new, *buffers]
 
     for tokens, momentum in ((3_000, 0.0), (14_000, 0.5), (34_000, 0.79)):

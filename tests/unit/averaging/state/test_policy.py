@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from swarm.averaging.methods.diloco import DiLoCo
 from swarm.averaging.state import policy
-from swarm.averaging.state.outer_step import OuterStep
 from swarm.config import RunConfig
 
 MakeRun = Callable[..., RunConfig]
@@ -107,10 +107,7 @@ def test_every_fragment_has_one_last_round_in_which_nothing_is_cut_short(
         averaging=dataclasses.replace(RUN.averaging, tokens_per_round=length),
     )
     commits = [0, *due_at(run, fragment, step=step)]
-    last = [
-        OuterStep(run, version, before, now).is_last
-        for version, (before, now) in enumerate(zip(commits, commits[1:], strict=False), start=1)
-    ]
+    last = [DiLoCo(run).is_plain_average(before, now) for before, now in zip(commits, commits[1:], strict=False)]
     assert last[-1] and 1 <= sum(last) <= 2 and last == sorted(last)
 
 

@@ -11,9 +11,11 @@ import torch
 
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import initial_state
+from swarm.averaging.state.layout import FragmentLayout, Slot
 from swarm.codec import compress, quantise
 
 BLOCKS, FINE_BLOCKS = 1300, 30
+LAYOUT = FragmentLayout((Slot("matrix", (BLOCKS, 256), 0, BLOCKS * 256),), 0, BLOCKS)
 ENCODED = {
     1: "7ead6f34bf6c3a83",
     2: "7fb27752a20d7997",
@@ -58,7 +60,7 @@ def encoded_digest(bits):
 def stepped_digest(run):
     state = initial_state(0, values_of(1) * 1024, outer_step.num_buffers(run))
     for seed in (2, 3, 4):
-        state = outer_step.advance(run, state, {"a": 300, "b": 200}, values_of(seed), torch.ones(BLOCKS * 256))
+        state = outer_step.advance(run, state, {"a": 300, "b": 200}, values_of(seed), LAYOUT)
     return digest(state.chunk_hashes)
 
 

@@ -7,12 +7,13 @@ import pytest
 import torch
 from blake3 import blake3
 
+from swarm.averaging.methods import method_of
+from swarm.averaging.methods.fine_tune import whitens
 from swarm.averaging.state import outer_step, policy, scaling
 from swarm.averaging.state.contribution import OfferedContribution
 from swarm.averaging.state.contributor_history import updated_history
 from swarm.averaging.state.global_state import initial_state
 from swarm.averaging.state.layout import fragment_layout
-from swarm.averaging.state.whitening import is_whitened
 from swarm.config import LoraConfig
 from swarm.errors import ConfigError
 from swarm.model.fragments import FragmentSpec, TensorSpec
@@ -34,7 +35,7 @@ def with_steps(run, steps):
 
 
 def advance(run, state, contributions):
-    return outer_step.advance(run, state, contributions, torch.ones(4), torch.zeros(0))
+    return outer_step.advance(run, state, contributions, torch.ones(4), None)
 
 
 def test_parallelism_is_the_swarms_speed_over_that_of_its_fastest_peer():
@@ -47,17 +48,17 @@ def test_a_lone_peer_trains_like_a_plain_loop(run):
         state = advance(run, state, {"me": 1000})
         assert state.weights.tolist() == [-version] * 4 and state.tokens == 1000 * version and state.buffers == ()
         assert outer_step.inner_rate(run, 5000, state.contributor_history) == outer_step.learning_rate(run, 5000)
-        assert not is_whitened(run, state.tokens, state.contributor_history)
+        assert not whitens(state.contributor_history)
     assert [policy.round_bits(run, 0, alone=alone) for alone in (True, False)] == [8, 2]
     assert policy.max_bits(run) == 8, "memory is planned for it"
 
 
 def test_each_friend_shortens_the_run_by_less_than_the_one_before(run):
-    progress = [sum(scaling.progress_of(run, equal(peers, 10**6)).values()) for peers in range(1, 65)]
+    progress = [sum(method_of(run).pace.progress(equal(peers, 10**6)).values()) for peers in range(1, 65)]
     gains = [later - earlier for earlier, later in zip([0, *progress], progress, strict=False)]
     assert gains == sorted(gains, reverse=True) and gains[-1] > 0
     assert progress[1] >= 1.7e6 and progress[3] >= 3e6 and progress[7] >= 4e6
-    assert sum(scaling.progress_of(run, {"gpu": 3000, "one": 100, "two": 100}).values()) > 3000
+    assert sum(method_of(run).pace.progress({"gpu": 3000, "one": 100, "two": 100}).values()) > 3000
 
 
 @pytest.mark.parametrize("peers", [2, 4, 16])
@@ -67,7 +68,7 @@ def test_the_step_of_a_swarm_grows_as_its_progress_does(run, peers):
     inner = outer_step.inner_rate(run, 5000, first.contributor_history) / outer_step.learning_rate(run, 5000)
     outer = float(first.weights[0] - second.weights[0])
     assert inner * outer == pytest.approx((second.tokens - first.tokens) / 1000, rel=0.01)
-    assert is_whitened(run, first.tokens, first.contributor_history)
+    assert whitens(first.contributor_history)
     assert -float(first.weights[0]) < inner * outer, "the first round is not whitened, and takes a shorter step"
     assert sum(second.credit.values()) == second.tokens
 
@@ -88,11 +89,11 @@ def test_long_rounds_shrink_progress_and_both_rates_together(run, lora, tokens, 
     damped = with_steps(dataclasses.replace(run, format=4, model=model), 2000)
     first = advance(damped, initial_state(0, torch.zeros(4), 0), equal(4, tokens))
     second = advance(damped, first, equal(4, tokens))
-    inner = scaling.inner_rate_scale(damped, first.contributor_history)
+    inner = method_of(damped).inner_scale(first.contributor_history)
     outer = float(first.weights[0] - second.weights[0])
     assert [inner * outer, first.tokens / tokens] == pytest.approx([speed_up] * 2, rel=0.01)
     assert 1 <= inner <= outer
-    assert scaling.speed_up_of(run, [tokens] * 4) == 40 / 13, "a run of format 3 keeps its rules"
+    assert method_of(run).pace.speed_up([tokens] * 4) == 40 / 13, "a run of format 3 keeps its rules"
 
 
 @pytest.mark.parametrize(
@@ -112,7 +113,7 @@ def test_a_short_run_gains_less_and_mostly_through_the_inner_rate(run, steps, pe
     short = with_steps(dataclasses.replace(run, format=4), steps)
     first = advance(short, initial_state(0, torch.zeros(4), 0), equal(peers, 400))
     outer = float(first.weights[0] - advance(short, first, equal(peers, 400)).weights[0])
-    found = scaling.inner_rate_scale(short, first.contributor_history)
+    found = method_of(short).inner_scale(first.contributor_history)
     assert [first.tokens / 400, found * outer, found] == pytest.approx([speed_up, speed_up, inner], rel=0.01)
 
 
@@ -120,7 +121,7 @@ def test_a_short_run_of_format_3_keeps_its_rules(run):
     short = with_steps(run, 30)
     state = advance(short, initial_state(0, torch.zeros(4), 0), equal(4, 1300))
     assert state.tokens == 4000
-    assert scaling.inner_rate_scale(short, state.contributor_history) == 1 + 0.25 * (40 / 13 - 1)
+    assert method_of(short).inner_scale(state.contributor_history) == 1 + 0.25 * (40 / 13 - 1)
 
 
 @pytest.mark.parametrize(
@@ -150,16 +151,17 @@ def test_a_peer_that_is_left_alone_returns_to_plain_steps(run):
         state = advance(run, state, contributions)
     alone = advance(run, state, equal(1))
     assert torch.equal(alone.weights, state.weights - 1) and alone.tokens == state.tokens + 1000
-    assert not is_whitened(run, alone.tokens, alone.contributor_history)
+    assert not whitens(alone.contributor_history)
 
 
 def test_a_peer_expects_the_others_to_keep_its_pace(run):
     tokens = {"fast": 4000, "slow": 1000}
-    history = updated_history((), 1, scaling.progress_of(run, tokens))
+    history = updated_history((), 1, method_of(run).pace.progress(tokens))
+    state = dataclasses.replace(initial_state(0, torch.zeros(4), 0), contributor_history=history)
     for peer_id, count in tokens.items():
-        expected = count * scaling.progress_per_token(run, history, peer_id)
-        assert expected == pytest.approx(sum(scaling.progress_of(run, tokens).values()), rel=0.01)
-    assert scaling.progress_per_token(run, history, "newcomer") == 1
+        expected = method_of(run).pace.expected_tokens(state, peer_id, count)
+        assert expected == pytest.approx(sum(method_of(run).pace.progress(tokens).values()), rel=0.01)
+    assert method_of(run).pace.expected_tokens(state, "newcomer", 70) == 70
 
 
 @pytest.mark.parametrize(
@@ -175,7 +177,7 @@ def test_a_peer_expects_the_others_to_keep_its_pace(run):
     ],
 )
 def test_a_round_is_due_by_the_fastest_peer_or_at_the_end(run, pending, tokens, is_due):
-    assert scaling.is_round_due(run, pending, fragment=0, version=3, tokens=tokens) == is_due
+    assert method_of(run).pace.is_round_due(pending, fragment=0, version=3, tokens=tokens) == is_due
 
 
 @pytest.mark.parametrize("key, value", [("whiten", True), ("outer_momentum", 0.5), ("outer_learning_rate", 2.0)])

@@ -8,6 +8,7 @@ import torch
 
 from swarm.averaging.state import outer_step, whitening
 from swarm.averaging.state.contribution import OfferedContribution
+from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
 from swarm.codec.quantise import QuantisedVector
 from swarm.config import canonical_json
@@ -135,8 +136,8 @@ def test_runs_without_it_keep_their_ids_and_exact_runs_refuse_it(make_run):
 def test_only_whitened_rounds_take_the_long_outer_step(make_run, tokens, length):
     """The clock may open several short rounds near the end, and what was trained meanwhile comes after it."""
     run = make_run({"total_tokens": 1000}, tokens_per_round=100, whiten=True, outer_learning_rate=2.5)
-    step = outer_step.OuterStep(run, 9, tokens, tokens + 20)
-    weights, _ = outer_step.apply(step, torch.zeros(1), [], -torch.ones(1), torch.zeros(0))
+    state = GlobalState(0, 8, tokens, torch.zeros(1), ())
+    weights = outer_step.advance(run, state, {"a": 20}, -torch.ones(1), None).weights
     assert float(weights) == length
 
 

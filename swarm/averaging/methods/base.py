@@ -1,0 +1,91 @@
+"""The interface of a training method. What a method does not override is as in local SGD.
+
+All peers must get the same bits from an outer step (I1). So every operation in it is elementary and rounded by itself
+as IEEE 754 says: add, multiply, divide and square root, but never addcmul, lerp or `alpha=`, which may fuse two.
+"""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Collection
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from torch import Tensor
+
+from swarm.averaging.methods.pace import AdaptivePace, Pace
+from swarm.averaging.state.contributor_history import ContributorHistory
+from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.state.layout import FragmentLayout
+from swarm.averaging.state.scaling import Limits
+from swarm.config import RunConfig
+
+Stepped = tuple[Tensor, tuple[Tensor, ...]]
+"""The weights and the buffers after an outer step, each fp32 [numel]"""
+
+
+class RoundResult(NamedTuple):
+    average: Tensor
+    """The average of the contributions, fp32 [numel]. The outer step may overwrite it"""
+    trained: Collection[int]
+    """The tokens of each contribution"""
+    tokens_after: int
+    """The run's token count including this round"""
+    restart: bool = False
+    """Whether momentum starts again, since most contributors were replaced (contributor_history.py)"""
+
+
+@dataclass(frozen=True)
+class Method(ABC):
+    """A method has no state of its own: its buffers are part of the global state."""
+
+    run: RunConfig
+
+    @property
+    def num_buffers(self) -> int:
+        """The number of flat vectors that the outer step keeps."""
+        return 0
+
+    @property
+    def limits(self) -> Limits:
+        """How much further than one peer several peers may step."""
+        return Limits(critical_peers=0.0, round_share=math.inf)
+
+    @property
+    def pace(self) -> Pace:
+        kind = AdaptivePace if self.run.averaging.pace.follows_peers else Pace
+        return kind(self.run, self.limits)
+
+    def inner_scale(self, history: ContributorHistory) -> float:
+        """The factor on the scheduled learning rate of the inner steps that follow the newest commit."""
+        return 1.0
+
+    def prepare(self, drift: Tensor, layout: FragmentLayout, tokens: int, history: ContributorHistory) -> Tensor:
+        """What a peer contributes for its drift after a state with these tokens and contributors, as a new tensor."""
+        return drift.clone()
+
+    @abstractmethod
+    def outer_step(self, state: GlobalState, result: RoundResult, layout: FragmentLayout) -> Stepped:
+        """Compute the next version. It must not write to `state`, which another peer may be downloading."""
+
+    def merge_base(self, state: GlobalState, layout: FragmentLayout) -> Tensor:
+        """The weights onto which a peer merges what it has trained while the result that made `state` was under way.
+        They depend on nothing else, so the ledger can undo a merge, and can also merge onto a downloaded state."""
+        return state.weights
+
+
+def learning_rate(run: RunConfig, swarm_tokens: int) -> float:
+    """Learning rate of inner steps: linear warm-up, then a cosine, or a plateau and a line, down to a fraction. It
+    follows the tokens of the whole swarm, so it does not depend on how many peers there are."""
+    train = run.train
+    if swarm_tokens < train.warmup_tokens:
+        return train.learning_rate * (swarm_tokens + 1) / (train.warmup_tokens + 1)
+    floor = train.final_learning_rate
+    if train.plateau:
+        start = max(train.warmup_tokens, train.plateau * train.total_tokens)
+        remaining = (train.total_tokens - swarm_tokens) / max(1, train.total_tokens - start)
+        return train.learning_rate * (floor + (1 - floor) * min(1.0, max(0.0, remaining)))
+    span = max(1, train.total_tokens - train.warmup_tokens)
+    done = min(1.0, (swarm_tokens - train.warmup_tokens) / span)
+    return train.learning_rate * (floor + (1 - floor) * 0.5 * (1 + math.cos(math.pi * done)))

@@ -1,0 +1,93 @@
+"""DiLoCo (https://arxiv.org/abs/2311.08105): Nesterov SGD on the average of the peers' drifts, at a fixed pace.
+
+Where a run leaves learning rate and momentum open, they follow from the number of rounds (`outer_settings`).
+Momentum m remembers about 1 / (1 - m) rounds. If that is a third of the run, it still pushes in a direction from which
+the weights have long turned away: DiLoCo's 0.9, ten rounds, is meant for runs of many rounds. So the memory is a
+seventh of the run and at most ten rounds. The learning rate is such that an average moves the weights at most seven
+times its own length in all, as with DiLoCo's 0.9 and 0.7. A run that starts from random weights changes direction
+fastest in its first rounds: there the memory is a seventh of what has been trained so far, until it reaches its final
+length. With Muon a third of the ten rounds is best. Measurements: scripts/experiments/README.md.
+"""
+
+from __future__ import annotations
+
+import math
+
+import torch
+from torch import Tensor
+
+from swarm.averaging.methods.base import Method, RoundResult, Stepped
+from swarm.averaging.state import whitening
+from swarm.averaging.state.contributor_history import ContributorHistory
+from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.state.layout import FragmentLayout
+from swarm.averaging.state.policy import is_last_round, round_tokens
+from swarm.config import RunConfig
+from swarm.config.optimizers import INNER_OPTIMIZERS
+
+RUN_PER_MEMORY = 7
+"""length of the run over that of the momentum's memory"""
+MAX_TOTAL_STEP = 7.0
+"""how far an average moves the weights at most, over all rounds, as a multiple of its length"""
+
+
+class DiLoCo(Method):
+    @property
+    def num_buffers(self) -> int:
+        return int(outer_settings(self.run)[1] > 0)
+
+    def prepare(self, drift: Tensor, layout: FragmentLayout, tokens: int, history: ContributorHistory) -> Tensor:
+        if self.run.averaging.whiten and not is_last_round(self.run, tokens):
+            return whitening.whitened(layout, drift)
+        return drift.clone()
+
+    def outer_step(self, state: GlobalState, result: RoundResult, layout: FragmentLayout) -> Stepped:
+        if self.is_plain_average(state.tokens, result.tokens_after):
+            return state.weights - result.average, tuple(map(torch.zeros_like, state.buffers))
+        rate, beta = outer_settings(self.run, result.tokens_after)
+        if not state.buffers:
+            change = torch.mul(result.average, rate)
+            return torch.sub(state.weights, change, out=change), ()
+        momentum = torch.mul(state.buffers[0], 0.0 if result.restart else beta).add_(result.average)
+        change = torch.mul(momentum, beta).add_(result.average).mul_(rate)
+        return torch.sub(state.weights, change, out=change), (momentum,)  # in place, since allocating takes longest
+
+    def is_plain_average(self, tokens_before: int, tokens_after: int) -> bool:
+        """The round that completes the run is averaged plainly, which is 0.5 % better on short runs. The opener only
+        estimates the tokens of the others, so ending an eighth of a round early is near enough."""
+        averaging = self.run.averaging
+        if averaging.whiten and is_last_round(self.run, tokens_before):
+            return True  # the outer learning rate is too high for rounds that are not whitened
+        return tokens_before < self.run.train.total_tokens <= tokens_after + averaging.tokens_per_round // 8
+
+
+def outer_settings(run: RunConfig, tokens: float = math.inf) -> tuple[float, float]:
+    """(learning rate, momentum) of the outer step after which a fragment has `tokens`; inf: late in the run."""
+    averaging = run.averaging
+    momentum, rate = averaging.outer_momentum, averaging.outer_learning_rate
+    if momentum is None:
+        rounds = expected_rounds(run)
+        if run.model.source is None and tokens < run.train.total_tokens:  # counted in rounds of the present length
+            rounds = min(rounds, tokens / round_tokens(averaging, int(tokens)))
+        momentum = momentum_of(rounds, run.train.optimizer)
+    return rate_of(momentum) if rate is None else rate, momentum
+
+
+def momentum_of(rounds: float, optimizer: str = "adamw") -> float:
+    """The momentum for a run with this many rounds of each fragment, rounded to hundredths so that people can read
+    it."""
+    return round(1 - 1 / min(INNER_OPTIMIZERS[optimizer].max_memory_rounds, max(1.0, rounds / RUN_PER_MEMORY)), 2)
+
+
+def rate_of(momentum: float) -> float:
+    """The learning rate that goes with a momentum."""
+    return round(min(1.0, MAX_TOTAL_STEP * (1 - momentum)), 2)
+
+
+def expected_rounds(run: RunConfig) -> float:
+    """Rounds of each fragment if all are opened after enough tokens. Of the growing first rounds, the mean length
+    counts."""
+    averaging, total = run.averaging, run.train.total_tokens
+    growing = min(averaging.ramp_tokens, total)
+    middle = (round_tokens(averaging, 0) + round_tokens(averaging, growing)) / 2
+    return growing / middle + (total - growing) / averaging.tokens_per_round

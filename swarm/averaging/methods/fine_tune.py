@@ -1,0 +1,82 @@
+"""The method of fine-tunes: SGD without momentum on whitened drifts, at an adaptive pace.
+
+The inner and the outer learning rate together rise by the speed-up (scaling.py), so one peer is a plain training loop.
+
+A short run differs in three ways, all of which follow from its `length_share`. Its critical batch size is small, since
+a task needs some number of sequential steps that no batch size replaces. Its dominant directions are still far from
+their minimum, so whitening, which shrinks them, would leave the model undertrained. And it gains more from a higher
+inner learning rate than from a longer outer step.
+
+The constants were chosen with `scripts/bench.py speed-up`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+
+import torch
+from torch import Tensor
+
+from swarm.averaging.methods.base import Method, RoundResult, Stepped
+from swarm.averaging.state import whitening
+from swarm.averaging.state.contributor_history import ContributorHistory
+from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.state.layout import FragmentLayout
+from swarm.averaging.state.rules import rules_of
+from swarm.averaging.state.scaling import Limits, last_parallelism, parallelism
+
+FORMAT_3_LIMITS = Limits(critical_peers=9.0, round_share=math.inf)
+FULL_LIMITS = Limits(critical_peers=9.0, round_share=0.3)
+LORA_LIMITS = Limits(critical_peers=24.0, round_share=0.1)
+"""adapters tolerate a higher speed-up than all weights in short rounds, and overshoot sooner in long ones"""
+SHORT_RUN_STEPS = 800
+"""a run with fewer steps is short"""
+INNER_SHARE = 0.25
+"""share of the additional step length that comes from the inner learning rate, unless the run is short"""
+WHITENING_PARALLELISM = 1.5
+"""contributions are whitened from this parallelism on. A single peer learns less with whitening"""
+
+
+class FineTune(Method):
+    @property
+    def length_share(self) -> float:
+        """The steps of the run as a share of `SHORT_RUN_STEPS`, at most 1. No run of format 3 is short."""
+        return min(1.0, self.run.train.steps / SHORT_RUN_STEPS) if rules_of(self.run).limits_speed_up else 1.0
+
+    @property
+    def limits(self) -> Limits:
+        """The square is a fit to the speed-ups at which short runs end at the score of one peer."""
+        if not rules_of(self.run).limits_speed_up:
+            return FORMAT_3_LIMITS
+        limits = FULL_LIMITS if self.run.model.lora is None else LORA_LIMITS
+        short = LORA_LIMITS.critical_peers * self.length_share * self.length_share
+        return limits._replace(critical_peers=min(limits.critical_peers, short))
+
+    def inner_scale(self, history: ContributorHistory) -> float:
+        share = 1 - (1 - INNER_SHARE) * self.length_share
+        return 1 + share * (self.pace.last_speed_up(history) - 1)
+
+    def prepare(self, drift: Tensor, layout: FragmentLayout, tokens: int, history: ContributorHistory) -> Tensor:
+        if not whitens(history):
+            return drift.clone()
+        if not rules_of(self.run).bounds_whitening:
+            return whitening.whitened(layout, drift)
+        share = self.length_share
+        bound = 1 / (1 - share * share) if share < 1 else math.inf
+        return whitening.whitened(layout, drift, columns=whitening.NARROW_COLUMNS, bound=bound)
+
+    def outer_step(self, state: GlobalState, result: RoundResult, layout: FragmentLayout) -> Stepped:
+        change = result.average.mul_(self._outer_rate(state, result.trained))
+        return torch.sub(state.weights, change, out=change), ()
+
+    def _outer_rate(self, state: GlobalState, trained: Collection[int]) -> float:
+        if self.run.is_buffer_fragment(state.fragment):  # the plain mean, since each peer has a whole estimate
+            return parallelism(trained) / max(1, len(trained))
+        rate = max(1.0, self.pace.speed_up(trained) / self.inner_scale(state.contributor_history))
+        # Contributions that were not whitened overshoot sooner.
+        return rate if whitens(state.contributor_history) else math.sqrt(rate)
+
+
+def whitens(history: ContributorHistory) -> bool:
+    return last_parallelism(history) >= WHITENING_PARALLELISM
