@@ -1,4 +1,4 @@
-"""The training methods, one per file. base.py has their interface, and docs/methods.md their equations."""
+"""The training methods, one per file. base.py has their interface."""
 
 from __future__ import annotations
 
