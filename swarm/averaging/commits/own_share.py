@@ -14,11 +14,16 @@ from swarm.events import Event, Warning
 SHARE_WINDOW_ROUNDS = 8
 LOW_SHARE, RECOVERED_SHARE = 0.5, 0.7
 SHARE_TOPIC = "counted"
+OPEN_REASON = (
+    "an open run limits updates that differ from the others'. In a run started with --private all count in full"
+)
+PRIVATE_REASON = "it is abnormally large. Check this peer's loss, its text and its hardware"
 
 
 class OwnShare:
     def __init__(self, run: RunConfig, *, fragment: int, emit: Callable[[Event], None]) -> None:
         self._is_reported = rules_of(run).holds_back
+        self._reason = PRIVATE_REASON if run.is_private else OPEN_REASON
         self._fragment, self._emit = fragment, emit
         self._recent: deque[float] = deque(maxlen=SHARE_WINDOW_ROUNDS)
         self._unused: deque[list[KeptShare]] = deque(maxlen=SHARE_WINDOW_ROUNDS - 1)
@@ -85,8 +90,7 @@ class OwnShare:
             self._emit(
                 Warning(
                     f"only {mean:.0%} of this peer's update counts in each round, and the rest waits for later rounds: "
-                    "an open run limits updates that differ from the others'. In a run started with --private all "
-                    "count in full",
+                    f"{self._reason}",
                     topic=SHARE_TOPIC,
                 )
             )

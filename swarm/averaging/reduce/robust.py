@@ -15,7 +15,7 @@ nothing as long as it agrees with the others. In high dimensions honest peers ar
 without attackers almost nothing is cut off.
 
 Trusted peers (`RunConfig.trusts`) are only checked for scale: a much faster computer, or text in another language,
-cannot be told apart from an attack by these comparisons.
+cannot be told apart from an attack by these comparisons. A private run also looks for `faulty_peers`.
 
 Limits: one or two contributions have no median. With three, there are a median norm and a majority against a reversed
 contribution, but one that points in some other direction keeps its share. And nothing here helps if one person runs
@@ -42,6 +42,8 @@ the median. Drift grows with the root of the tokens if it is all noise, and with
 allows for a peer whose drift is all signal, with 64 times the tokens of the others"""
 TRUSTED_SCALE_LIMIT = 100.0
 """the same for a trusted peer. Beside slow peers whose optimizers are still warming up, a fast one exceeds 8"""
+USUAL_SIZE_LIMIT = 4.0
+"""a contribution of up to this multiple of recent results is never faulty"""
 CHANCE = 3.0
 """a negative cosine is chance up to this multiple of 1 / sqrt(numel), the typical cosine of two unrelated vectors"""
 NORM_LIMIT = 1.5
@@ -70,6 +72,8 @@ class RobustWeighting:
     centre_factor: float = 0.0
     too_large: frozenset[str] = frozenset()
     """peers that are left out because their contributions are out of all proportion"""
+    faulty: frozenset[str] = frozenset()
+    """`faulty_peers`, which are left out too"""
 
     def scaled(self, factor: float) -> RobustWeighting:
         factors = {peer_id: factor * one for peer_id, one in self.factors.items()}
@@ -143,6 +147,24 @@ def robust_weighting(
         along={peer_id: lengths[peer_id] * (1 - clipped[peer_id]) for peer_id in included},
         too_large=too_large,
     )
+
+
+def faulty_peers(sizes: Mapping[str, float], tokens: Mapping[str, int], *, usual: float) -> frozenset[str]:
+    """The peers whose contributions are far larger than both the others' and the `usual` size of recent results.
+
+    Neither comparison suffices alone: the others' steps are short while their optimizers warm up, and all steps grow
+    when the learning rate rises. Together they also decide between two contributors. A fast or late peer may be larger
+    in proportion to its tokens, as if its drift were all signal."""
+
+    def expected(peer_id: str, other: str) -> float:
+        ratio = tokens[peer_id] / tokens[other]
+        return sizes[other] * max(ratio, math.sqrt(ratio))
+
+    def exceeds_others(peer_id: str) -> bool:
+        estimates = [expected(peer_id, other) for other in sizes if other != peer_id and sizes[other]]
+        return bool(estimates) and sizes[peer_id] > SCALE_LIMIT * statistics.median_high(estimates)
+
+    return frozenset(p for p, size in sizes.items() if size > USUAL_SIZE_LIMIT * usual > 0 and exceeds_others(p))
 
 
 def _usual_cosine(peer_id: str, likely: Sequence[str], products: Mapping[str, Mapping[str, float]]) -> float:

@@ -15,7 +15,8 @@ from swarm.averaging.commits.messages import Commit
 from swarm.averaging.reduce import robust
 from swarm.averaging.reduce.robust import MIN_FOR_DIRECTION, RobustWeighting
 from swarm.averaging.state import policy, result_size, scaling, standing
-from swarm.config import AveragingConfig
+from swarm.averaging.state.rules import rules_of
+from swarm.config import AveragingConfig, RunConfig
 from swarm.events import Event, Warning
 
 MIN_CONTRIBUTORS = 3
@@ -121,14 +122,30 @@ class Trust:
         emit: Callable[[Event], None],
         trusts: Callable[[str], bool] = lambda peer_id: False,
         requires_standing: bool = False,
+        detects_faults: bool = False,
     ) -> None:
-        """`trusts`: see `RunConfig.trusts`; `requires_standing`: see `FormatRules`."""
+        """`trusts`: see `RunConfig.trusts`; `requires_standing`: see `FormatRules`; `detects_faults`: whether to leave
+        out `robust.faulty_peers`."""
         self._fragment, self._emit, self._trusts = fragment, emit, trusts
         self._averaging, self._is_exact = averaging, averaging.method.is_exact
         self._is_robust = averaging.robust and not self._is_exact
         self._requires_standing = requires_standing and self._is_robust
+        self._detects_faults = detects_faults and self._is_robust
         self._paces = PaceTracker()
         self._reported: set[str] = set()
+
+    @classmethod
+    def for_run(cls, run: RunConfig, *, fragment: int, emit: Callable[[Event], None]) -> Trust:
+        rules = rules_of(run)
+        return cls(
+            run.averaging,
+            fragment=fragment,
+            emit=emit,
+            trusts=run.trusts,
+            requires_standing=rules.requires_standing,
+            # The optimizer of a training script can take steps of any length.
+            detects_faults=rules.limits_invited_peers and run.is_private and run.loop is None,
+        )
 
     def believed(self, tokens: Mapping[str, int], *, version: int) -> dict[str, int]:
         """Peer id -> tokens that are believed, of those that each contributor to the round to `version` claims."""
@@ -164,6 +181,8 @@ class Trust:
             for p, values in contributions.items()
             if not self._requires_standing or self._trusts(p) or _exceeds(values, empty_below * claimed[p] ** 0.5)
         }
+        faulty = self._faulty(contributions, claimed, empty_below, plausible_below)
+        with_work = {p: count for p, count in with_work.items() if p not in faulty}
         major = self._compared(with_work)
         if len(major) == len(contributions):
             return self._compare(contributions, believed, warmth, peers, claimed, plausible_below)
@@ -179,7 +198,23 @@ class Trust:
             kept[p] = min(1.0, MINOR_NORM_LIMIT * norm_per_token * claimed[p] / norm) if norm else 0.0
             share = max(major.values()) if self._averaging.adaptive else claimed[p]
             factors[p] = kept[p] * share / sum(major.values())
-        return replace(found, factors=factors, kept=kept)
+        return replace(found, factors=factors, kept=kept, faulty=faulty)
+
+    def _faulty(
+        self,
+        contributions: Mapping[str, torch.Tensor],
+        tokens: Mapping[str, int],
+        empty_below: float,
+        plausible_below: float,
+    ) -> frozenset[str]:
+        if not self._detects_faults or len(contributions) < 2:
+            return frozenset()
+        sizes = {peer_id: result_size.size_of(values) for peer_id, values in contributions.items()}
+        usual = result_size.EMPTY_RATIO * empty_below * max(tokens.values()) ** 0.5
+        faulty = robust.faulty_peers(sizes, tokens, usual=usual)
+        if self._averaging.long_run:  # no peer learns such a text so well that its steps become short
+            return faulty
+        return frozenset(peer_id for peer_id in faulty if sizes[peer_id] >= plausible_below)
 
     def _compare(
         self,
@@ -211,7 +246,7 @@ class Trust:
         limited. No peer is reported as left out in the first round of a run, in which a peer that started before the
         others has rightly learnt far more. Nor is one whose size is `plausible` for the run's learning rate: at the end
         of a run the rate reaches zero sooner at some peers, and any work is large compared with theirs."""
-        abnormal = weighting.too_large.difference(plausible)
+        abnormal = weighting.too_large.difference(plausible) | weighting.faulty
         if self._is_robust and len(weighting.kept) < MIN_FOR_DIRECTION:
             self._report_too_few(len(weighting.kept))
         for peer_id, kept in weighting.kept.items():

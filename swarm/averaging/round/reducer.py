@@ -116,13 +116,7 @@ class PartReducer:
         self._feedback: dict[tuple[int, int], Feedback] = {}
         """by the first and the end block of a part"""
         self.archive = WorkArchive(context)
-        self.trust = Trust(
-            context.run.averaging,
-            fragment=applier.fragment,
-            emit=context.emit,
-            trusts=context.run.trusts,
-            requires_standing=rules_of(context.run).requires_standing,
-        )
+        self.trust = Trust.for_run(context.run, fragment=applier.fragment, emit=context.emit)
 
     async def expect(self, proposal: RoundProposal) -> None:
         """Take contributions to `proposal` from now on: this peer takes part in it."""

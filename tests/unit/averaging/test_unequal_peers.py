@@ -21,13 +21,11 @@ STEP = 0.001
 
 @pytest.fixture
 def make_peers(make_run, layout, keys, small_pieces):
-    def make(count, *, access=None, adaptive=False, bits=32):
+    def make(count, *, access=None, adaptive=False, bits=32, format=SPOKEN_FORMATS[1]):
         train = {"total_tokens": 10**5, "batch_sequences": 1, "sequence_length": 100, "learning_rate": STEP}
         run = make_run(train, bits=bits, tokens_per_round=1000, warm_steps=0)
         averaging = dataclasses.replace(run.averaging, adaptive=adaptive, outer_momentum=None if adaptive else 0.0)
-        world = World(
-            dataclasses.replace(run, format=SPOKEN_FORMATS[1], access=access, averaging=averaging), layout, seed=5
-        )
+        world = World(dataclasses.replace(run, format=format, access=access, averaging=averaging), layout, seed=5)
         peers = [Peer(world, key) for key in keys[:count]]
         for peer in peers:
             peer.averager.is_serving, peer.averager.context.trusted = True, [peers[0].id]
@@ -114,6 +112,40 @@ def test_a_diverged_peer_is_left_out_even_if_invited_and_then_starts_again(make_
         for _ in range(SHARE_WINDOW_ROUNDS):
             await train_and_average(peers, [1, 1, 1])
         assert any("it is discarded" in event.text for event in warnings_of(peers[2]))
+        assert peers[2].rounds()[-1].counted == 1
+
+    play(scenario())
+
+
+@pytest.mark.parametrize(
+    ("steps", "tokens", "counted"),
+    [
+        pytest.param([1, 1, 30], [1, 1, 1], [1, 1, 0], id="faulty friend"),
+        pytest.param([12, 1], [1, 1], [0, 1], id="faulty owner of two"),
+        pytest.param([1, 1, 30, 30], [1, 1, 1, 1], [1, 1, 0, 0], id="two faulty"),
+        pytest.param([10, 10, 30], [10, 10, 1], [1, 1, 0], id="slow and faulty"),
+        pytest.param([10, 1, 1], [10, 1, 1], [1, 1, 1], id="fast"),
+        pytest.param([40, 1, 1], [40, 1, 1], [1, 1, 1], id="fast and four rounds late"),
+        pytest.param([1, 0.02, 0.02], [1, 1, 1], [1, 1, 1], id="the others warm up"),
+        pytest.param([10, 10, 10], [1, 1, 1], [1, 1, 1], id="higher rate for all"),
+    ],
+)
+def test_invited_peers_are_left_out_only_for_an_absurd_size(make_peers, keys, steps, tokens, counted):
+    async def scenario():
+        peers = make_peers(len(steps), access=AccessConfig(keys[0].peer_id, "invite"))
+        await train_and_average(peers, [1] * len(peers))
+        await train_and_average(peers, steps, tokens)
+        assert [peer.rounds()[-1].counted for peer in peers] == counted
+        assert any("abnormal size" in one.text for peer in peers for one in warnings_of(peer)) == (0 in counted)
+
+    play(scenario())
+
+
+def test_format_6_keeps_its_limit_for_invited_peers(make_peers, keys):
+    async def scenario():
+        peers = make_peers(3, access=AccessConfig(keys[0].peer_id, "invite"), format=6)
+        for steps in (1, 30):
+            await train_and_average(peers, [1, 1, steps], [1, 1, 1])
         assert peers[2].rounds()[-1].counted == 1
 
     play(scenario())
