@@ -30,7 +30,8 @@ PERIODS = ((3600, 12), (86_400, 14), (600, 6))
 """(seconds, number of periods kept). With little room, one of each is kept in this order, then a second, and so on"""
 DISK_SHARE = 0.1
 """Share of the disk space that is free or taken by checkpoints"""
-MAX_DISK_BYTES = 20 * 10**9
+NEWEST_KEPT = 2
+"""The second one stands in if the newest is damaged"""
 
 
 class Autosave:
@@ -81,12 +82,15 @@ class Autosave:
 
 
 def checkpoints_to_keep(times: Sequence[float], sizes: Sequence[int], budget_bytes: int) -> set[int]:
-    """Indices of the checkpoints to keep, given when each was written and its bytes, oldest first. The newest
+    """Indices of the checkpoints to keep, given when each was written and its bytes, oldest first. Up to
     `KEPT_CHECKPOINTS` are kept even if they exceed the budget."""
-    kept = set(range(len(times))[-KEPT_CHECKPOINTS:])
+    indices = range(len(times))
+    kept = set(indices[-NEWEST_KEPT:])
     tiers = [_period_starts(times, period_s)[:count] for period_s, count in PERIODS]
-    for index in itertools.chain.from_iterable(itertools.zip_longest(*tiers)):
-        if index is not None and sum(sizes[i] for i in kept | {index}) <= budget_bytes:
+    for index in itertools.chain(*itertools.zip_longest(*tiers), indices[-KEPT_CHECKPOINTS:]):
+        if index is None:
+            continue
+        if len(kept) < KEPT_CHECKPOINTS or sum(sizes[i] for i in kept | {index}) <= budget_bytes:
             kept.add(index)
     return kept
 
@@ -101,7 +105,7 @@ def thin_out(folder: Path) -> None:
     """Delete the checkpoints in `folder` that are not to be kept. Raises OSError."""
     paths = checkpoint.all_checkpoints(folder)
     sizes = [checkpoint_bytes(path) for path in paths]
-    budget_bytes = min(MAX_DISK_BYTES, int(DISK_SHARE * (state_file.free_bytes(folder) + sum(sizes))))
+    budget_bytes = int(DISK_SHARE * (state_file.free_bytes(folder) + sum(sizes)))
     kept = checkpoints_to_keep([path.stat().st_mtime for path in paths], sizes, budget_bytes)
     for index, path in enumerate(paths):
         if index not in kept:

@@ -135,8 +135,20 @@ def test_checkpoints_are_kept_by_minutes_hours_and_days_within_the_budget() -> N
     ages = ages_after(now, room=100)
     assert ages[:7] == [0, 5, 10, 15, 25, 35, 45] and len(ages) <= 3 + 6 + 12 + 14
     assert {45 + 60 * hours for hours in range(12)} | {945 + 1440 * days for days in range(14)} <= set(ages)
-    assert ages_after(1440 + 945, room=5) == [0, 5, 10, 45, 945]
-    assert ages_after(1440 + 945, room=1) == [0, 5, 10], "the newest three, whatever the budget"
+    assert ages_after(1440 + 945, room=5) == [0, 5, 45, 105, 945]
+    assert ages_after(1440 + 945, room=1) == [0, 5, 45], "three, whatever the budget"
+
+
+@pytest.mark.parametrize(("free_gb", "oldest_hours"), [(2000, 150), (400, 24)])
+def test_large_checkpoints_reach_back_as_far_as_the_disk_allows(tmp_path, monkeypatch, free_gb, oldest_hours):
+    monkeypatch.setattr(autosave, "checkpoint_bytes", lambda path: 8 * 10**9)
+    monkeypatch.setattr(autosave.state_file, "free_bytes", lambda folder: free_gb * 10**9)
+    peer = Peer(tmp_path)
+    for hour in range(0, 169, 7):
+        peer.goes_on()
+        peer.write()
+        os.utime(checkpoint.all_checkpoints(tmp_path)[-1], (3600 * hour, 3600 * hour))
+    assert 168 - checkpoint.all_checkpoints(tmp_path)[0].stat().st_mtime / 3600 >= oldest_hours
 
 
 def test_concurrent_writes_keep_the_newest_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
