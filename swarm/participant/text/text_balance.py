@@ -289,12 +289,15 @@ class TextBalance:
             self._shown_texts = texts
         problem = text_messages.describe_own(own, self._me, len(texts)) if self._me.key else ""
         waits_for = "the owner" if problem and own is None else "the other texts to catch up"
+        if own is not None and own.state is TextState.DROPPED and not self._context.run.share_text:
+            waits_for = "the owner to take your text back"
         if self.awaited:
             problem = text_messages.describe_wait(self.awaited, self.views, is_owner=self._lister is not None)
             waits_for = text_messages.describe_people(self.awaited)
         unread = text_messages.describe_people([view for view in self.views if view.state is not TextState.READ])
         self._warning.update(problem, now, solved=f"the run goes on without {unread}" if unread else "the run goes on")
-        self._left_out.update(text_messages.describe_left_out(self.views), now, solved="no text is left out for now")
+        left_out = text_messages.describe_left_out(self.views, is_owner=self._lister is not None)
+        self._left_out.update(left_out, now, solved="no text is left out for now")
         if self._lister is not None:
             self._cut.update(text_messages.describe_cuts(self._others), now, solved="no online peer cuts its examples")
         if not (self.awaited or (self._pacer.must_wait() and (self._me.key or self._pacer.report().times))):

@@ -51,10 +51,15 @@ def limit_text(run: RunConfig, before: TextPlan, member: str, limit: int, *, tok
             f"The text of {printable(old.name)} misses its last {old.share * (before.total_tokens - tokens):,.0f} "
             f"tokens of training. During the other texts' {plan.total_tokens - tokens:,} tokens, the model can forget "
             "almost all that only this text has taught it. To keep the present model, export it now. To take the text "
-            f"back: swarm run texts {old.holder[-ID_CHARS:]} --limit {old.tokens}"
+            f"back: {take_back_command(old)}"
         )
         description += "\n" + textwrap.fill(cost, WIDTH, break_on_hyphens=False)
     return plan, description
+
+
+def take_back_command(text: RunText) -> str:
+    """The command that undoes `swarm run without`."""
+    return f"swarm run texts {text.holder[-ID_CHARS:]} --limit {text.tokens}"
 
 
 def _check_lists_texts(run: RunConfig) -> None:

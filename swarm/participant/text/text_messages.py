@@ -17,7 +17,7 @@ from swarm.errors import SwarmError
 from swarm.events import Check, Event, Warning
 from swarm.host.store.run_store import RunStore
 from swarm.network.wire.records import Status
-from swarm.participant.text.text_limits import ID_CHARS
+from swarm.participant.text.text_limits import ID_CHARS, take_back_command
 from swarm.units import format_count, printable
 
 WARN_S = 5.0
@@ -72,9 +72,14 @@ def describe_wait(awaited: Sequence[TextView], views: Sequence[TextView], *, is_
     return message
 
 
-def describe_left_out(views: Sequence[TextView]) -> str:
-    """The texts that the run goes on without, although the owner has not dropped them."""
-    parts = []
+def describe_left_out(views: Sequence[TextView], *, is_owner: bool) -> str:
+    """The texts that the run goes on without. A dropped one matters only to the owner, while a peer could read it."""
+    parts = [
+        f"{printable(view.text.label)} is online, but the run goes on without that text. To take it back: "
+        f"{take_back_command(view.text)}"
+        for view in views
+        if is_owner and view.state is TextState.DROPPED and view.is_online
+    ]
     if unreadable := [view for view in views if view.state is TextState.UNREADABLE]:
         parts.append(
             f"the run goes on without the text of {describe_people(unreadable)}, and the model can forget it: only "
@@ -93,7 +98,7 @@ def describe_own(own: TextView | None, me: TextPeer, num_texts: int) -> str:
         return "the run does not count your text: the owner's peer must be online once for that"
     text = own.text
     if own.state is TextState.DROPPED:
-        return "the owner has chosen to go on without your text"
+        return f"the owner has chosen to go on without your text, and can take it back with: {take_back_command(text)}"
     if not me.has_rows_of(text) and me.key in text.earlier and text.holder != me.peer_id:
         return (
             f"another peer named {printable(text.name)} has replaced this text, so it is read only while that peer is "

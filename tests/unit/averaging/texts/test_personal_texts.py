@@ -17,7 +17,7 @@ from swarm.participant.text import own_rows
 from swarm.participant.text.own_rows import OwnRows, RowHashes
 from swarm.participant.text.pause_book import PauseBook
 from swarm.participant.text.text_limits import describe_texts, limit_text
-from swarm.participant.text.text_messages import describe_own, describe_wait, takeover_note
+from swarm.participant.text.text_messages import describe_left_out, describe_own, describe_wait, takeover_note
 from tests.unit.averaging.texts import test_text_balance as format_5
 
 RUN = dataclasses.replace(format_5.RUN, format=6)
@@ -215,3 +215,14 @@ def test_format_5_signs_the_released_keys_and_knows_no_persons():
     pace = TextPace(own=format_5.text("ada", 10_001), clock=0.0, times={}, read={})
     statuses = {LAPTOP: Status(run_id=RUN.run_id, name="ada", role="trainer", pace=pace)}
     assert view_texts(texts, statuses, {}, 0.0)[1].state is TextState.GONE
+
+
+@pytest.mark.parametrize("computer", [LAPTOP, DESKTOP])
+def test_both_are_told_how_to_take_back_the_text_of_a_member_who_returns(group, computer):
+    group.texts[1] = group.texts[1].model_copy(update={"limit": 0})
+    del group.online[LAPTOP]
+    assert not describe_left_out(group.views(), is_owner=True)
+    group.join(computer, "ada", lines("ada"))
+    command = f"swarm run texts {LAPTOP[-6:]} --limit 10000"
+    assert command in describe_left_out(group.views(), is_owner=True)
+    assert command in describe_own(group.views()[1], TextPeer.of(computer, group.statuses()[computer]), 2)
