@@ -16,7 +16,7 @@ from pydantic import Field
 
 from swarm.averaging.state.roster import Roster
 from swarm.averaging.state.rules import rules_of
-from swarm.config import MAX_FRAGMENTS, RunConfig
+from swarm.config import MAX_FRAGMENTS, RunConfig, TrainConfig
 from swarm.errors import BadMessage, ConfigError
 from swarm.network.wire.keys import Keypair, verify
 from swarm.network.wire.records import (
@@ -36,6 +36,7 @@ SAME_SCHEDULE = "no change"
 MAX_TEXTS = 32
 """an amendment lists them all, and must fit into a round's proposal"""
 MAX_EARLIER_VERSIONS = 4
+MAX_RESCALED_DECAY = 0.1
 
 _Count = Annotated[int, Field(ge=0, le=2**40)]
 
@@ -98,15 +99,13 @@ class Changes(Strict):
         """The run with this schedule. It has another `run_id`, which must not be used. Raises ConfigError."""
         if self.learning_rate is None and self.total_tokens is None and self.added_text is None:
             return run
-        return dataclasses.replace(
-            run,
-            train=dataclasses.replace(
-                run.train,
-                learning_rate=self.learning_rate or run.train.learning_rate,
-                total_tokens=self.total_tokens or run.train.total_tokens,
-                warmup_tokens=max(run.train.warmup_tokens, self.added_text.restart_tokens if self.added_text else 0),
-            ),
+        train = _with_length(run, self.total_tokens or run.train.total_tokens)
+        train = dataclasses.replace(
+            train,
+            learning_rate=self.learning_rate or train.learning_rate,
+            warmup_tokens=max(train.warmup_tokens, self.added_text.restart_tokens if self.added_text else 0),
         )
+        return dataclasses.replace(run, train=train)
 
     def describe(self, before: Changes) -> str:
         """What differs from `before`, for a person."""
@@ -119,6 +118,21 @@ class Changes(Strict):
             "stopped" if self.is_stopped else "continued": self.is_stopped != before.is_stopped,
         }
         return ", ".join(text for text, differs in changed.items() if differs) or SAME_SCHEDULE
+
+
+def _with_length(run: RunConfig, total_tokens: int) -> TrainConfig:
+    """A shortened run keeps the share of its warm-up. An extended one keeps its tokens, so that the rate does not drop
+    back into it. The weights of a long run decay by the same total at any length."""
+    train = dataclasses.replace(run.train, total_tokens=total_tokens)
+    planned = run.train.total_tokens
+    if not rules_of(run).rescales_schedule:
+        return train
+    if total_tokens < planned:
+        train = dataclasses.replace(train, warmup_tokens=train.warmup_tokens * total_tokens // planned)
+    if run.averaging.long_run:
+        most = max(MAX_RESCALED_DECAY, train.weight_decay)
+        train = dataclasses.replace(train, weight_decay=min(most, train.weight_decay * (planned / total_tokens)))
+    return train
 
 
 class Amendment(Strict):

@@ -42,6 +42,11 @@ class PlainAdamW:
     def __init__(self, parameters: Sequence[torch.nn.Parameter], train: TrainConfig) -> None:
         self._optimizer = adamw(parameters, train)
 
+    def set_weight_decay(self, weight_decay: float) -> None:
+        for group in self._optimizer.param_groups:
+            if group["params"][0].dim() >= 2:
+                group["weight_decay"] = weight_decay
+
     def step(
         self, gradients: Sequence[torch.Tensor | None], learning_rate: float, *, scale: float = 1.0, eps: float = EPS
     ) -> None:
@@ -73,6 +78,9 @@ class StridedAdamW:
         self._moments: dict[int, Moments] = {}
         self._random = torch.Generator(self._parameters[0].device).manual_seed(0)
         self._steps = torch.zeros((), dtype=torch.int64)
+
+    def set_weight_decay(self, weight_decay: float) -> None:
+        self._decay = weight_decay
 
     @torch.no_grad()
     def step(

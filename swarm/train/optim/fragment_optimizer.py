@@ -126,8 +126,14 @@ class FragmentOptimizer:
     def state(self) -> list[torch.Tensor]:
         """The tensors that, with `steps`, are the optimizer's whole state. They are not copies: write to them to
         restore a state."""
-        optimizers = [*self._embeddings.values(), *(group.optimizer for group in self._groups)]
-        return [tensor for optimizer in optimizers for tensor in optimizer.state()]
+        return [tensor for optimizer in self._optimizers() for tensor in optimizer.state()]
+
+    def set_weight_decay(self, weight_decay: float) -> None:
+        for optimizer in self._optimizers():
+            optimizer.set_weight_decay(weight_decay)
+
+    def _optimizers(self) -> list[Muon | PlainAdamW | StridedAdamW]:
+        return [*self._embeddings.values(), *(group.optimizer for group in self._groups)]
 
     def _gradients(self) -> list[torch.Tensor | None]:
         return self._given if self._given is not None else [parameter.grad for parameter in self._parameters]

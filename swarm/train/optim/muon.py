@@ -44,6 +44,9 @@ class Muon:
         self._momenta = [torch.zeros(p.shape, dtype=kind, device=p.device) for p in self._parameters]
         self._random = torch.Generator(self._parameters[0].device).manual_seed(0)
 
+    def set_weight_decay(self, weight_decay: float) -> None:
+        self._decay = weight_decay
+
     @torch.no_grad()
     def step(self, gradients: Sequence[torch.Tensor | None], learning_rate: float, *, scale: float = 1.0) -> None:
         """One step with these gradients, of any floating type, times `scale`. Parameters without one stay."""
