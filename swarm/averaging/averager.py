@@ -67,6 +67,8 @@ class Averager:
         """True once this peer has the swarm's state and takes part in rounds"""
         self.rate_factor = 1.0
         """factor on this peer's learning rate while it recovers from a divergence"""
+        self.is_diverged = False
+        """whether training pauses because the loss has exploded (participant/recovery.py)"""
         self.take_turn: Callable[[], bool] = lambda: True
         """chooses the text of this peer's next step; False while it must wait for other texts (texts/pacer.py)"""
         self._fragments: dict[int, FragmentAverager] = {}
@@ -228,6 +230,10 @@ class Averager:
         if self._stalled_stages and not self._stalled_stages.isdisjoint(self.context.directory.alive()):
             return True
         return self.is_stalled
+
+    def must_pause(self) -> bool:
+        """Whether to read no text for now."""
+        return self.is_diverged or self.awaits_round()
 
     def awaited_peers(self) -> set[str]:
         """The peers that are known to hold up rounds. Call it on the network's event loop."""

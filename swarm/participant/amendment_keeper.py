@@ -8,10 +8,10 @@ from pathlib import Path
 
 from swarm.averaging.averager import Averager
 from swarm.averaging.state.control import NO_CHANGES, SAME_SCHEDULE, Amendment
-from swarm.errors import StateError, SwarmError
+from swarm.errors import SwarmError
 from swarm.events import Check, Warning
 from swarm.train.storage import checkpoint
-from swarm.train.storage.amendment_file import kept_versions, load_amendment, save_if_newer
+from swarm.train.storage.amendment_file import kept_states, load_amendment, save_if_newer
 
 LOAD_AGAIN_S = 10.0
 
@@ -23,6 +23,7 @@ class AmendmentKeeper:
         self._folder, self._averager, self._context = folder, averager, averager.context
         self._announced = NO_CHANGES
         self._problem = ""
+        self._reported_rollback = 0
         self._load_at = -math.inf
 
     async def refresh(self) -> None:
@@ -47,7 +48,7 @@ class AmendmentKeeper:
                 self._context.emit(Warning(f"an amendment to the run cannot be applied or saved: {error}"))
 
     async def _load_earlier_states(self, amendment: Amendment) -> None:
-        """From this peer's checkpoints, if it has them. Raises StateError if it is the owner's and does not.
+        """From this peer's checkpoints, if it has them. Raises StateError if one is damaged.
 
         They are needed again if this peer moves to a history that was not rolled back, as after a partition."""
         run, known = self._context.run, self._context.amendments
@@ -55,19 +56,29 @@ class AmendmentKeeper:
         if not wanted or (now := asyncio.get_running_loop().time()) < self._load_at:
             return
         self._load_at = now + LOAD_AGAIN_S
-        for kept in await asyncio.to_thread(kept_versions, self._folder, run):
-            if [tip.digest for tip in kept.tips] == amendment.rollback_digests:
-                saved = await asyncio.to_thread(
-                    checkpoint.load,
-                    kept.path,
-                    numels={state.fragment: state.weights.numel() for state in wanted},
-                    num_fragments=run.fragments,
-                    num_buffers=len(wanted[0].buffers),
+        paths = {one.tip.digest: one.path for one in await asyncio.to_thread(kept_states, self._folder)}
+        for state in wanted:
+            if (path := paths.get(amendment.rollback_digests[state.fragment])) is None:
+                self._report_missing(amendment)
+                continue
+            saved = await asyncio.to_thread(
+                checkpoint.load,
+                path,
+                numels={state.fragment: state.weights.numel()},
+                num_fragments=run.fragments,
+                num_buffers=len(state.buffers),
+            )
+            known.earlier_states |= {one.fragment: one for one in saved.states}
+
+    def _report_missing(self, amendment: Amendment) -> None:
+        access = self._context.run.access
+        changes = amendment.changes
+        is_owner = access is not None and access.owner == self._context.keypair.peer_id
+        if is_owner and changes.rollback_number != self._reported_rollback:
+            self._reported_rollback = changes.rollback_number
+            self._context.emit(
+                Warning(
+                    f"this peer has no checkpoint of version {changes.rollback_version}, and asks the others for it. "
+                    "If none has it, choose another one with swarm run rollback"
                 )
-                known.earlier_states |= {state.fragment: state for state in saved.states}
-                return
-        if run.access is not None and run.access.owner == self._context.keypair.peer_id:
-            raise StateError(
-                f"the checkpoint of version {amendment.changes.rollback_version} is gone",
-                do="choose another one with swarm run rollback",
             )

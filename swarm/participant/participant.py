@@ -89,6 +89,7 @@ class Participant(BaseParticipant):
         self.offers_text = False
         """Whether it declares its text without training, because it has joined a complete run"""
         self._training_tasks: list[concurrent.futures.Future[None]] = []
+        self._recovery: Recovery | None = None
         self._on_step = on_step
         self._all_threads = torch.get_num_threads()
 
@@ -259,10 +260,14 @@ class Participant(BaseParticipant):
         role = self.role
         if self.averager is not None and isinstance(role, Providing):
             self._balance_texts(self.averager, role.inputs)
+            if rules_of(self.run).allows_rollback:
+                self._recovery = Recovery(self.averager, self.entry.folder, role.inputs.text.own_key())
         if isinstance(role, Ready):
             is_whole = len(role.held.fragments) == self.run.fragments
             trainer, training = self._prepare_whole(role) if is_whole else self._prepare_stage(role)
             self.role = training
+            if self._recovery is not None:
+                trainer.on_skipped_step = functools.partial(self._recovery.on_loss, math.inf)
             self._begin_training(trainer)
             trainer.start()
             if self.shared_text is not None:
@@ -313,20 +318,13 @@ class Participant(BaseParticipant):
         trainer = WholeModelTrainer(
             role.held, role.plan, stream, averager, self.network, self.boundary, sampler=sampler, on_step=self._stepped
         )
-        recovery = None
-        if rules_of(run).allows_rollback:
-            recovery = Recovery(averager, self.entry.folder)
-            trainer.on_skipped_step = functools.partial(recovery.on_loss, math.inf)
-        return trainer, TrainingWhole(role.inputs, role.plan, role.held_tensors, role.stream, recovery)
-
-    def _recovery(self) -> Recovery | None:
-        return self.role.recovery if isinstance(self.role, TrainingWhole) else None
+        return trainer, TrainingWhole(role.inputs, role.plan, role.held_tensors, role.stream)
 
     def _stepped(self, loss: float, tokens: int) -> None:
         assert isinstance(self.role, Training)
         self.role.inputs.text.on_step(tokens)
-        if recovery := self._recovery():
-            recovery.on_loss(loss)
+        if self._recovery is not None:
+            self._recovery.on_loss(loss)
         self._on_step(loss, tokens)
 
     def set_limits(self, config: PeerConfig) -> None:
@@ -347,6 +345,8 @@ class Participant(BaseParticipant):
             fields = {**role.placement(), "speed": self.trainer.speed, "pieces": self.trainer.piece_limits}
         if self._is_training():
             fields["serving"] = span
+        if self._recovery is not None:
+            fields["health"] = self._recovery.health
         text = self._peer_text()
         if text is None:
             return fields
@@ -366,9 +366,8 @@ class Participant(BaseParticipant):
         return super().diagnostics() | (self.text_balance.diagnostics() if self.text_balance else {})
 
     async def _tick(self) -> None:
-        recovery = self._recovery()
-        if recovery is not None and self.averager is not None and self.phase is PeerPhase.ACTIVE:
-            recovery.poll(time.monotonic())
+        if self._recovery is not None and self.phase is PeerPhase.ACTIVE:
+            self._recovery.poll(time.monotonic())
         await super()._tick()
         if isinstance(self.role, TrainingWhole | TrainingStage):
             self.role.inputs.text.report_changes()
@@ -391,9 +390,8 @@ class Participant(BaseParticipant):
                 why=f"{type(error).__name__}: {error}",
                 do="start again: the same command resumes; -v shows where it happened",
             ) from error
-        recovery = self._recovery()
-        if recovery is not None and recovery.error is not None:
-            raise recovery.error
+        if self._recovery is not None and self._recovery.error is not None:
+            raise self._recovery.error
         return super().leave_reason()
 
     def leave(self) -> None:

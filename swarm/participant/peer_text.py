@@ -88,6 +88,13 @@ class PeerText:
         """Whether this peer has a text of its own, even one that it has not opened. Valid once it has joined."""
         return has_own_text(self._entry.run, self._entry.files)
 
+    def own_key(self) -> str:
+        """A string that changes with this peer's own text; empty if it reads only what all peers read."""
+        if not self.has_own:
+            return ""
+        stamps = RunStore(self._entry.folder).text_files.read_text()
+        return f"{self._reader} {self.declared.key if self.declared else stamps}"
+
     def status(self) -> TextStatus | None:
         """The text's part of this peer's status. It is cached briefly, because each heartbeat asks for it."""
         if self.shared is None and not (self._is_reader and self._division):

@@ -65,7 +65,7 @@ class ProgressReporter:
             progress = dataclasses.replace(progress, stages=stage_texts(own, others.values(), peer.blocks))
             amended = run if averager is None else averager.changes().applied_to(run)
             total, adaptive = amended.train.total_tokens, amended if run.averaging.adaptive else None
-            is_waiting = averager is not None and (averager.awaits_round() or averager.context.lacks_text(()))
+            is_waiting = averager is not None and (averager.must_pause() or averager.context.lacks_text(()))
             is_stuck = bool(missing) or is_waiting
             believed = believed_statuses(run, averager.states() if averager else [], others)
             yield with_outlook(progress, [own, *believed], total=total, is_stuck=is_stuck, adaptive=adaptive)
@@ -99,6 +99,8 @@ class ProgressReporter:
         if (trainer := peer.trainer) is None:
             awaited = "the result, while other peers train" if peer.averager else "peers that join through this one"
             return Activity("waiting", f"for {awaited}")
+        if peer.averager is not None and peer.averager.is_diverged:
+            return Activity("waiting", "because training has diverged")
         if activity := trainer.waiting or trainer.scoring:
             return activity
         if peer.averager is not None and peer.averager.awaits_round():

@@ -21,7 +21,6 @@ from swarm.data.rewards.reward import RewardSource
 from swarm.participant.assemble import PartBuilder
 from swarm.participant.mover import Mover
 from swarm.participant.peer_text import PeerText
-from swarm.participant.recovery import Recovery
 from swarm.participant.text.text_balance import TextBalance
 from swarm.participant.text.training_text import LazyText
 from swarm.train.holding.held_model import HeldModel
@@ -115,8 +114,7 @@ class Ready(Training):
 
 @dataclass
 class TrainingWhole(Training):
-    recovery: Recovery | None
-    """None in the formats without rollbacks"""
+    """It trains all fragments."""
 
 
 @dataclass

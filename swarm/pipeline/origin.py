@@ -113,6 +113,8 @@ class Origin:
         """numbers of the microbatches under way"""
         self._tuner, self._step, self._stages = PieceTuner(), 0, 1
         self._warn = warn
+        self.on_skipped: Callable[[], None] = lambda: None
+        """called for a microbatch of `run`, or a whole `step_in_pieces`, that is not finite"""
         self._left_out, self._warned_at = 0, float("-inf")
 
     async def run(self, *, until: Callable[[], bool]) -> None:
@@ -153,6 +155,8 @@ class Origin:
                 await asyncio.wait(self._running, return_when=asyncio.FIRST_COMPLETED)
             tokens[self._spawn(self._one(piece))] = size
         losses = await asyncio.gather(*tokens)
+        if losses and all(one is None for one in losses):
+            self.on_skipped()
         if may_cut:
             self._tuner.record(clock() - began, stages=self._stages)
         log.debug("a step of %d pieces took %.2f s", len(pieces), clock() - began)
@@ -165,7 +169,9 @@ class Origin:
     def _start(self, batch: Batch) -> None:
         async def one() -> None:
             loss = await self._one(Piece(batch, batch.numel()))
-            if loss is not None:
+            if loss is None:
+                self.on_skipped()
+            else:
                 self._on_done(loss, batch.numel())
 
         self._spawn(one())

@@ -9,6 +9,7 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
 from swarm.events import Validation, Warning
 from swarm.host.store.run_store import RunStore
+from swarm.participant.loss_watch import is_collapsed
 from swarm.participant.result.own_result import is_best_rolled_back
 from swarm.train.storage.checkpoint import Checkpoint, write_checkpoint
 from swarm.train.storage.validation_record import (
@@ -72,6 +73,13 @@ def is_overfitting(record: ValidationRecord) -> bool:
 def overfitting_warning(record: ValidationRecord, advice: str = KEPT) -> Warning:
     first, best, newest = record.first, record.best, record.newest
     name, (start, peak, now) = newest.score[0], (f"{one.score[1]:.3f}" for one in (first, best, newest))
+    if is_collapsed(newest.loss, best.loss):
+        return Warning(
+            f"the model has collapsed on held-out text (loss {best.loss:.3f} at {format_count(best.swarm_tokens)}"
+            f" tokens, now {newest.loss:.3f}). The owner can return to earlier weights with swarm run rollback, and"
+            " lower the learning rate",
+            OVERFITTING,
+        )
     if not first.swarm_tokens and change_of(first, best) == "worse":
         return Warning(
             f"the model is getting worse on held-out text ({name} {start} at the start, now {now})."

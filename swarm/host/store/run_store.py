@@ -70,6 +70,7 @@ class RunStore:
 
     # Scores and logs
     validation = File("validation.json", "Validation results, up to 50 of them with each row's scores", IGNORE)
+    best_loss = File("best-loss.json", "The best training loss, against which a collapse is judged", IGNORE)
     member_scores = File("member-scores.json", "Members' validation totals, by peer id", IGNORE)
     scorecard = File("scorecard.json", "The scorecard of the result", IGNORE)
     baseline = File("baseline.json", "A cache of the original model's outcomes, row by row", REBUILD)

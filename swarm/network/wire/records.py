@@ -239,6 +239,29 @@ class PieceLimits(Strict):
     """shortened rows should be padded to a multiple of this length"""
 
 
+class LossRecord(Strict):
+    """How well the model has done on a peer's text (participant/loss_watch.py)."""
+
+    scope: Annotated[str, Field(max_length=16)] = ""
+    """a hash of the text, the phase and the newest rollback; only losses of one scope can be compared"""
+    best: float | None = None
+    good_tokens: TokenCount = 0
+    """the run's tokens when the loss was last near the best one"""
+
+
+LossVerdict = Literal["none", "normal", "high", "diverged"]
+"""none: the peer reads no text; diverged: the loss has stayed high after it returned to the global weights"""
+
+
+class Health(Strict):
+    """A peer's vote on whether the run has collapsed (participant/recovery.py)."""
+
+    record: LossRecord
+    verdict: LossVerdict
+    rollback: Annotated[int, Field(ge=0, le=2**40)]
+    """the number of the newest rollback that all its fragments have"""
+
+
 class Status(Strict):
     """The state that a peer reports about itself."""
 
@@ -269,6 +292,8 @@ class Status(Strict):
     """None: it trains only on rows of the run's length"""
     claim: StageClaim | None = None
     loss: Annotated[float, Field(ge=0, le=1e6)] | None = None
+    health: Health | None = None
+    """None if the run has no rollbacks, and before release 0.7"""
     leaving: bool = False
     stalled: bool = False
     """its uncommitted work has reached its limit (averaging/lead.py)"""
@@ -299,7 +324,7 @@ class Status(Strict):
 
     def as_format_1(self) -> Status:
         """A copy without the keys that peers of format 1 refuse."""
-        later = "stalled formats abstains caught text pace presence duty notices pieces collects".split()
+        later = "health stalled formats abstains caught text pace presence duty notices pieces collects".split()
         return self.model_copy(update={key: Status.model_fields[key].default for key in later})
 
     @property

@@ -94,7 +94,7 @@ class StageTrainer(Trainer):
 
     def _on_accumulated(self) -> None:
         """Gradients were added up: take the steps that are due."""
-        self._restart_optimizers()
+        self._update_optimizers()
         before = self._serving.steps.weighted_tokens
         self._serving.steps.step_due()
         if self._serving.steps.weighted_tokens > before:
@@ -106,6 +106,7 @@ class StageTrainer(Trainer):
         """From now on this peer serves the first fragment, and makes microbatches of its own text."""
         self._stream, self._origin_ends = stream, False
         self._origin = self._serving.new_origin(stream, self._stepped)
+        self._origin.on_skipped = self.on_skipped_step
         self._originating = asyncio.create_task(self._originate(self._origin, stream))
 
     async def stop_origin(self, *, deadline_s: float) -> None:

@@ -53,7 +53,7 @@ class StageSteps:
     async def originate(self, origin: Origin, stream: TextStream, on_step: OnStep, until: Callable[[], bool]) -> None:
         """Send this peer's text down the pipeline until `until()`. `origin` itself has `stream` and `on_step` too."""
         while not until():
-            await origin.run(until=lambda: until() or not self._averager.may_train() or self._averager.awaits_round())
+            await origin.run(until=lambda: until() or not self._averager.may_train() or self._averager.must_pause())
             if not until():
                 await asyncio.sleep(STANDBY_POLL_S)
 
@@ -99,7 +99,7 @@ class AdaptiveSteps(StageSteps):
             if not self._averager.may_train():
                 await asyncio.sleep(STANDBY_POLL_S)
                 continue
-            if self._averager.awaits_round() or not self._averager.take_turn():
+            if self._averager.must_pause() or not self._averager.take_turn():
                 await asyncio.sleep(TURN_POLL_S)
                 continue
             batch = await next_batch_async(stream, self._run.train.batch_sequences)

@@ -13,6 +13,7 @@ from collections.abc import Callable
 import torch
 
 from swarm.averaging.averager import Averager
+from swarm.averaging.state.control import NO_CHANGES
 from swarm.config import RunConfig
 from swarm.errors import one_line
 from swarm.host.device import is_out_of_memory
@@ -47,6 +48,10 @@ class Trainer(TrainingMeter, ABC):
         super().__init__()
         self._run, self._serving, self._averager, self._network = run, serving, averager, network
         self._on_step = on_step
+        self.on_skipped_step: Callable[[], None] = lambda: None
+        """called instead of `on_step` if the loss or a gradient is not finite"""
+        self._changes = NO_CHANGES
+        self._weight_decay = run.train.weight_decay
         self._worked_at = 0.0
         self._discards: dict[int, int] = {}
         self._stop = threading.Event()
@@ -85,12 +90,18 @@ class Trainer(TrainingMeter, ABC):
         self.record_loss(loss)
         self._on_step(loss, tokens)
 
-    def _restart_optimizers(self) -> None:
-        """Reset the optimizers of fragments whose drift was discarded, since their moments belong to other weights."""
+    def _update_optimizers(self) -> None:
+        """Reset the optimizers of fragments whose drift was discarded, since their moments belong to other weights, and
+        give all of them the weight decay for the run's present length."""
         for index, ledger in self._averager.ledgers().items():
             if ledger.num_discards != self._discards.get(index, 0):
                 self._discards[index] = ledger.num_discards
                 self._serving.steps.optimizers.restart(index)
+        if (changes := self._averager.changes()) != self._changes:
+            self._changes = changes
+            self._weight_decay = changes.applied_to(self._run).train.weight_decay
+        for optimizer in self.fragment_optimizers().values():
+            optimizer.set_weight_decay(self._weight_decay)
 
     def _work_for_others(self) -> None:
         """Let rounds write to the weights, then do one microbatch, if one comes within `WAIT_S`."""

@@ -61,8 +61,6 @@ class WholeModelTrainer(Trainer):
         super().__init__(run, network.run(serving), averager, network, on_step=on_step)
         self._serving.compute.gradients.subscribe(self._serving.steps.step_due)  # at once, while they are fresh
         self._stream = stream
-        self.on_skipped_step: Callable[[], None] = lambda: None
-        """called when a step is left out, because its gradient is not finite"""
 
     def stop(self) -> None:
         self._optimizer.close()
@@ -83,11 +81,11 @@ class WholeModelTrainer(Trainer):
                 if not self._averager.may_train():  # the run has no seat for this peer
                     self._idle(STANDBY_POLL_S)
                     continue
-                if self._averager.awaits_round() or not self._averager.take_turn():
+                if self._averager.must_pause() or not self._averager.take_turn():
                     self._idle(TURN_POLL_S)
                     continue
                 self._serving.run_pending_work()
-                self._restart_optimizers()
+                self._update_optimizers()
                 batch = self._stream.next_batch(self._run.train.batch_sequences)
                 loss = self._optimizer.forward_backward(batch)
                 if step(batch):

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -39,16 +40,42 @@ class KeptVersion:
         return min(tip.tokens for tip in self.tips)
 
 
-def kept_versions(folder: Path, run: RunConfig) -> list[KeptVersion]:
-    """The checkpoints in a run's `folder` that have all fragments, the best one included, by their tokens."""
-    found = []
+@dataclass(frozen=True)
+class KeptState:
+    """A fragment in the checkpoint at `path`."""
+
+    path: Path
+    fragment: int
+    tip: Tip
+    rollback_number: int
+    written_at: float
+
+
+def kept_states(folder: Path) -> list[KeptState]:
+    """The trained fragments in all checkpoints of a run's `folder`, the best one included."""
     store = RunStore(folder)
-    for parent in (store.best, store.checkpoints):
-        for path in checkpoint.all_checkpoints(parent):
-            with contextlib.suppress(StateError, OSError):
-                tips = [state_file.read_tip(file)[1] for file in sorted(path.glob("fragment-*.safetensors"))]
-                if len(tips) == run.fragments and checkpoint.read_notes(path) != checkpoint.NOT_HELD:
-                    found.append(KeptVersion(path, tips, path.stat().st_mtime))
+    found = []
+    for path in checkpoint.all_checkpoints(store.best) + checkpoint.all_checkpoints(store.checkpoints):
+        if checkpoint.read_notes(path) == checkpoint.NOT_HELD:
+            continue
+        with contextlib.suppress(StateError, OSError):
+            found += [_kept_state(file) for file in sorted(path.glob("fragment-*.safetensors"))]
+    return found
+
+
+def _kept_state(file: Path) -> KeptState:
+    fragment, tip = state_file.read_tip(file)
+    number = state_file.read_control(file).changes.rollback_number
+    return KeptState(file.parent, fragment, tip, number, file.parent.stat().st_mtime)
+
+
+def kept_versions(folder: Path, run: RunConfig) -> list[KeptVersion]:
+    """The checkpoints in a run's `folder` that have all fragments, by their tokens."""
+    found = []
+    for path, group in itertools.groupby(kept_states(folder), lambda one: one.path):
+        states = list(group)
+        if len(states) == run.fragments:
+            found.append(KeptVersion(path, [one.tip for one in states], states[0].written_at))
     return sorted(found, key=lambda kept: kept.tokens)
 
 
@@ -82,7 +109,7 @@ def next_amendment(
     learning_rate: float | None = None,
     total_tokens: int | None = None,
     is_stopped: bool | None = None,
-    rollback: KeptVersion | None = None,
+    rollback: KeptVersion | list[Tip] | None = None,
     added_text: AddedText | None = None,
     texts: list[RunText] | None = None,
 ) -> Amendment:
@@ -90,14 +117,17 @@ def next_amendment(
     highest even if the owner has lost the earlier ones."""
     old = NO_CHANGES if before is None else before.changes
     number = max(old.number + 1, int(time.time()))
+    tips = rollback.tips if isinstance(rollback, KeptVersion) else rollback
     changes = Changes(
         number=number,
         learning_rate=learning_rate or old.learning_rate,
         total_tokens=total_tokens or old.total_tokens,
         is_stopped=old.is_stopped if is_stopped is None else is_stopped,
         rollback_number=old.rollback_number if rollback is None else number,
-        rollback_version=old.rollback_version if rollback is None else rollback.version,
+        rollback_version=old.rollback_version if tips is None else tips[0].version,
         added_text=added_text or old.added_text,
     )
-    digests = [tip.digest for tip in rollback.tips] if rollback else before.rollback_digests if before else []
+    digests = before.rollback_digests if before else []
+    if tips is not None:
+        digests = [tip.digest for tip in tips]
     return sign_amendment(keypair, run, changes, digests, texts or (before.texts if before else []))

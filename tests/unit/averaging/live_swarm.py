@@ -17,13 +17,13 @@ OWNER = KEYS[0]
 
 
 class LiveSwarm:
-    """One fragment. The first peer is the owner, and the others join through it."""
+    """By default one fragment. The first peer is the owner, and the others join through it."""
 
-    def __init__(self, loop, *, total_tokens=10**9, join="open", format=SPOKEN_FORMATS[1], **averaging):
+    def __init__(self, loop, *, total_tokens=10**9, join="open", format=SPOKEN_FORMATS[1], fragments=1, **averaging):
         rng = random.Random(1)
         self.run = RunConfig(
             name="live",
-            fragments=1,
+            fragments=fragments,
             format=format,
             model=ModelConfig(config={"model_type": "gptj"}),
             data=DataConfig(stdlib=True),
@@ -40,30 +40,30 @@ class LiveSwarm:
             ),
         )
         network = self.network = Network(loop, rng, loss=0.0, twice=0.0, delay_s=0.05)
-        starts = (replace(STARTS[0], buffers=()),)
-        self._around = Environment(loop, network, self.run, LAYOUTS[:1], starts, rng, lambda peer: None)
+        starts = tuple(replace(start, buffers=()) for start in STARTS[:fragments])
+        self._around = Environment(loop, network, self.run, LAYOUTS[:fragments], starts, rng, lambda peer: None)
         self.peers = []
 
-    def add(self, *, tokens=STEP_TOKENS, learns=1.0, every_s=1.0):
+    def add(self, *, tokens=STEP_TOKENS, learns=1.0, every_s=1.0, holds=(0,)):
         number = len(self.peers)
         disk = Disk(known={OWNER.peer_id}, trusted=frozenset({OWNER.peer_id})) if number else Disk()
-        peer = self._start(KEYS[number], disk, f"p{number}", tokens, every_s, newcomer=number > 0)
-        peer.learns[0] *= learns
+        peer = self._start(KEYS[number], disk, f"p{number}", tokens, every_s, newcomer=number > 0, holds=holds)
+        peer.learns[holds[0]] *= learns
         self.peers.append(peer)
         return peer
 
     def restart(self, peer):
-        again = self._start(peer.key, peer.disk, peer.name, STEP_TOKENS, 1.0, newcomer=False)
+        again = self._start(peer.key, peer.disk, peer.name, STEP_TOKENS, 1.0, newcomer=False, holds=peer.holds)
         self.peers[self.peers.index(peer)] = again
         return again
 
-    def _start(self, key, disk, name, tokens, every_s, *, newcomer):
+    def _start(self, key, disk, name, tokens, every_s, *, newcomer, holds=(0,)):
         return Peer(
             self._around,
             key,
             disk,
             name=name,
-            holds=(0,),
+            holds=holds,
             keep=FULL_RETENTION,
             tokens=tokens,
             every_s=every_s,

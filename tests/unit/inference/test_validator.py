@@ -98,6 +98,12 @@ def test_the_best_is_kept_and_exported(tmp_path, capsys):
     assert len(list((folder / "best").iterdir())) == 1 and record.first.loss == 5.0
 
 
+def test_a_collapse_is_not_called_overfitting(tmp_path):
+    record = note(tmp_path, make_weights(tmp_path), result(0, 10.4), result(10, 3.0), result(20, 9.0), result(30, 9.0))
+    text = overfitting_warning(record).text
+    assert "collapsed" in text and "rollback" in text and "overfit" not in text
+
+
 def test_a_model_that_never_improved_gets_other_advice(tmp_path):
     record = note(tmp_path, make_weights(tmp_path), result(0, 4.4), result(10, 5.5), result(20, 5.8), result(30, 5.9))
     assert is_overfitting(record) and "learning rate" in overfitting_warning(record).text

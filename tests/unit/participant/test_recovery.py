@@ -1,4 +1,4 @@
-"""A peer whose loss explodes: its own drift goes first, then the owner rolls back, and then it stops."""
+"""A peer whose loss explodes pauses alone. If most peers see that, all pause and the owner rolls the run back."""
 
 import asyncio
 import math
@@ -6,65 +6,203 @@ import math
 import pytest
 import torch
 
+from swarm.network.wire.records import LossRecord
 from swarm.participant.amendment_keeper import LOAD_AGAIN_S, AmendmentKeeper
-from swarm.participant.recovery import LOSS_WINDOW_STEPS, RECOVERED_STEPS, Recovery
+from swarm.participant.loss_watch import LossWatch
+from swarm.participant.recovery import ALONE, COLLAPSED, FIRST_PAUSE_S, NO_CHECKPOINT, RECOVERED_STEPS, Recovery
 from swarm.train.storage.amendment_file import kept_versions, load_amendment, next_amendment, save_amendment
 from swarm.train.storage.checkpoint import Checkpoint, write_checkpoint
 from tests.unit.averaging.live_swarm import OWNER, applier_of, play_live, state_of, warnings_of
 
 
-def show(peer, recovery, loss, steps=LOSS_WINDOW_STEPS):
-    for _ in range(steps):
-        recovery.on_loss(loss)
-    peer.process.context.run(recovery.poll, asyncio.get_running_loop().time())
+class Watched:
+    """A simulated peer with a `Recovery`. Its loss is `loss` until a rollback, and then `restored_loss`."""
+
+    def __init__(self, peer, parent, *, loss=3.0, text=""):
+        self.peer = peer
+        self.averager = peer.averager
+        self.loss = loss
+        self.restored_loss = 3.0
+        self.folder = parent / peer.name
+        self.folder.mkdir(exist_ok=True)
+        self.recovery = Recovery(peer.averager, self.folder, text)
+        status = peer.status
+        peer.status = lambda: status().model_copy(update={"health": self.recovery.health})
+        peer.process.begin(self._run())
+
+    @property
+    def is_rolled_back(self):
+        return state_of(self.peer).control.changes.rollback_number > 0
+
+    def save(self):
+        saved = Checkpoint(self.averager.states())
+        write_checkpoint(self.folder / "checkpoints", saved, num_fragments=self.averager.context.run.fragments)
+        return state_of(self.peer)
+
+    def show(self, loss, steps, *, later_s=0.0):
+        for _ in range(steps):
+            self.recovery.on_loss(loss)
+        self.peer.process.context.copy().run(self.recovery.poll, asyncio.get_running_loop().time() + later_s)
+
+    async def _run(self):
+        keeper = AmendmentKeeper(self.folder, self.averager)
+        while True:
+            reads = 0 in self.peer.holds and not self.averager.must_pause()
+            self.show(self.restored_loss if self.is_rolled_back else self.loss, 10 * reads)
+            if self.averager.is_diverged:  # for good, so that tests can compare the restored weights
+                self.peer.training = False
+            await keeper.refresh()
+            await asyncio.sleep(1)
 
 
-@pytest.mark.parametrize("bad_loss", [math.nan, 9.0])
-def test_divergence_warns_then_rolls_back_then_ends_the_peer(tmp_path, bad_loss):
+async def watch(swarm, count, folder):
+    watched = [Watched(peer, folder) for peer in await swarm.begin(count, seconds=20)]
+    await asyncio.sleep(3)
+    return watched
+
+
+async def collapse(*watched, loss=9.0, seconds=20):
+    for one in watched:
+        one.loss = loss
+    await asyncio.sleep(seconds)
+
+
+@pytest.mark.parametrize(
+    ("losses", "is_high"),
+    [
+        pytest.param([10.4] * 20 + [3] * 100 + [9] * 5, True, id="from scratch"),
+        pytest.param([10.4] * 20 + [3] * 100 + [7] * 5, True, id="to token frequencies"),
+        pytest.param([3 + step / 100 for step in range(500)], True, id="slowly"),
+        pytest.param([math.nan] * 5, True, id="never finite"),
+        pytest.param([3] * 20 + [math.inf] * 4, False, id="few skipped steps"),
+        pytest.param([7] * 100 + [1] * 20 + [7] * 9, False, id="easy document"),
+        pytest.param([0.1] * 100 + [4.5] * 9, False, id="new text after a memorized one"),
+    ],
+)
+def test_losses_are_judged_against_the_best_one(losses, is_high):
+    watched = LossWatch(LossRecord())
+    for loss in losses:
+        watched.add(loss, 0)
+    assert watched.is_high == is_high
+
+
+@pytest.mark.parametrize(("loss", "join"), [(math.nan, "open"), (9.0, "invite")])
+def test_collapse_is_rolled_back_to_the_last_good_checkpoint(tmp_path, loss, join):
     async def scenario(swarm):
-        owner, other = await swarm.begin(2, seconds=25)
-        recovery, keeper = Recovery(owner.averager, tmp_path), AmendmentKeeper(tmp_path, owner.averager)
-        good, rate = state_of(owner), other.averager.learning_rate()
-        write_checkpoint(tmp_path / "checkpoints", Checkpoint([good]), num_fragments=1)
-        show(owner, recovery, 3.0)
+        owner, other = await watch(swarm, 2, tmp_path)
+        good = owner.save()
+        await asyncio.sleep(3)
+        rate = other.averager.learning_rate()
+        await collapse(owner, other, loss=5.0)
+        assert owner.save().version > good.version
+        await collapse(owner, other, loss=loss)
+        for one in (owner, other):
+            assert torch.equal(state_of(one.peer).weights, good.weights)
+            assert one.averager.learning_rate() == pytest.approx(rate / 4, rel=1e-3)
+            assert not one.averager.must_pause()
+        assert load_amendment(owner.folder).changes.rollback_version == good.version
+
+        for one in (owner, other):
+            one.restored_loss = math.nan
+        await asyncio.sleep(40)
+        assert "two rollbacks" in str(owner.recovery.error)
+        assert other.recovery.error is None
+
+    play_live(scenario, join=join)
+
+
+@pytest.mark.parametrize(("count", "faulty"), [(3, 0), (3, 1), (2, 0)])
+def test_faulty_peer_pauses_alone_even_if_it_owns_the_run(tmp_path, count, faulty):
+    async def scenario(swarm):
+        peers = await watch(swarm, count, tmp_path)
+        peers[0].save()
+        broken = peers.pop(faulty)
+        await collapse(broken, seconds=10)
+        assert broken.averager.must_pause() and warnings_of(broken.peer)[-1] == ALONE
+        working = applier_of(broken.peer).layout.flatten(broken.peer.parameters)
+        assert torch.allclose(working, state_of(broken.peer).weights)
+        assert not any(one.averager.must_pause() or one.averager.changes().number for one in peers)
+
+        broken.show(3.0, 0, later_s=FIRST_PAUSE_S)
+        assert not broken.averager.must_pause() and broken.averager.rate_factor < 1
+        broken.show(3.0, RECOVERED_STEPS + 5)
+        assert broken.averager.rate_factor == 1 and warnings_of(broken.peer)[-1] == "training has recovered"
+
+    play_live(scenario, join="invite")
+
+
+def test_friends_wait_for_a_sleeping_owner_who_then_uses_their_newer_checkpoint(tmp_path):
+    async def scenario(swarm):
+        owner, first, second = await watch(swarm, 3, tmp_path)
+        old = owner.save()
+        owner.peer.kill()
+        await asyncio.sleep(60)
+        good = first.save()
+        assert good.version > old.version
+        await asyncio.sleep(20)
+        await collapse(first, second)
+        for one in (first, second):
+            one.show(9.0, 0, later_s=8 * 3600)
+            assert one.averager.must_pause() and COLLAPSED in warnings_of(one.peer) and one.recovery.error is None
+        returned = swarm.restart(owner.peer)
+        returned.training = False
+        await asyncio.sleep(10)
+        owner = Watched(returned, tmp_path, loss=9.0)
         await asyncio.sleep(25)
-        write_checkpoint(tmp_path / "checkpoints", Checkpoint([state_of(owner)]), num_fragments=1)
-        owner.training = other.training = False
+        for one in (owner, first, second):
+            assert torch.equal(state_of(one.peer).weights, good.weights) and not one.averager.must_pause()
 
-        show(owner, recovery, bad_loss)
-        await asyncio.sleep(1)
-        assert torch.equal(applier_of(owner).layout.flatten(owner.parameters), state_of(owner).weights)
-        assert owner.averager.learning_rate() == pytest.approx(rate / 4, rel=1e-3)
+    play_live(scenario, join="invite")
 
-        show(owner, recovery, bad_loss)
-        await owner.process.context.run(asyncio.ensure_future, keeper.refresh())
-        show(owner, recovery, bad_loss)
-        assert recovery.error is None, "it waits for the rollback"
+
+@pytest.mark.parametrize("owners_fragment", [0, 1])
+def test_stages_are_rolled_back_from_their_own_checkpoints(tmp_path, owners_fragment):
+    async def scenario(swarm):
+        peers = [swarm.add(holds=(owners_fragment,)), swarm.add(holds=(1 - owners_fragment,))]
+        await asyncio.sleep(10)
+        owner, friend = stages = [Watched(peer, tmp_path) for peer in peers]
+        good = [one.save() for one in stages]
+        hidden = (friend.folder / "checkpoints").rename(tmp_path / "hidden")
+        await asyncio.sleep(40)
+        assert all(state_of(peer).version > state.version for peer, state in zip(peers, good, strict=True))
+        await collapse(*stages, seconds=10)
+        assert warnings_of(owner.peer)[-1] == NO_CHECKPOINT
+        hidden.rename(friend.folder / "checkpoints")
+        await asyncio.sleep(30)
+        for one, state in zip(stages, good, strict=True):
+            assert torch.equal(state_of(one.peer).weights, state.weights) and not one.averager.must_pause()
+
+    play_live(scenario, join="invite", fragments=2)
+
+
+@pytest.mark.parametrize(("text", "pauses"), [("", True), ("another language", False)])
+def test_newcomer_is_judged_by_the_best_loss_on_the_same_text(tmp_path, text, pauses):
+    async def scenario(swarm):
+        await watch(swarm, 1, tmp_path)
+        newcomer = Watched(swarm.add(), tmp_path, loss=9.0, text=text)
         await asyncio.sleep(15)
-        show(owner, recovery, 3.0)
-        for peer in (owner, other):
-            assert torch.equal(state_of(peer).weights, good.weights)
-            assert peer.averager.learning_rate() == pytest.approx(rate / 4, rel=1e-3)
-        assert load_amendment(tmp_path).changes.rollback_version == good.version
+        assert newcomer.averager.must_pause() == pauses
 
-        show(owner, recovery, bad_loss)
-        assert "two rollbacks" in str(recovery.error)
-        assert sum("diverged" in text for text in warnings_of(owner)) == 1
+    play_live(scenario, join="invite")
+
+
+def test_best_loss_survives_a_restart(tmp_path):
+    async def scenario(swarm):
+        [owner] = await watch(swarm, 1, tmp_path)
+        owner.peer.kill()
+        owner = Watched(swarm.restart(owner.peer), tmp_path, loss=9.0)
+        await asyncio.sleep(10)
+        assert "no good checkpoint" in str(owner.recovery.error)
 
     play_live(scenario)
 
 
-def test_single_bad_steps_are_tolerated_and_the_rate_recovers(tmp_path):
+def test_strangers_cannot_vote_an_open_run_into_a_rollback(tmp_path):
     async def scenario(swarm):
-        [peer] = await swarm.begin(1, seconds=8)
-        recovery = Recovery(peer.averager, tmp_path)
-        show(peer, recovery, 3.0)
-        show(peer, recovery, math.inf, steps=LOSS_WINDOW_STEPS // 2)
-        assert not warnings_of(peer)
-        show(peer, recovery, math.inf)
-        assert peer.averager.rate_factor < 1
-        show(peer, recovery, 3.0, steps=RECOVERED_STEPS)
-        assert peer.averager.rate_factor == 1 and warnings_of(peer)[-1] == "training has recovered"
+        owner, *strangers = await watch(swarm, 3, tmp_path)
+        owner.save()
+        await collapse(*strangers)
+        assert not owner.averager.must_pause() and not owner.averager.changes().number
 
     play_live(scenario)
 
