@@ -171,6 +171,16 @@ class ConcatenatedSource(SourceConfig):
     """The `data` of a run without phases. Its documents are joined in the order of their names, over all patterns."""
 
 
+class Format6Source(SourceConfig):
+    """A source of a run of format 6."""
+
+    rules = FORMAT_RULES[6]
+
+
+class Format6ConcatenatedSource(ConcatenatedSource, Format6Source):
+    pass
+
+
 class Format5Source(SourceConfig):
     """A source of a run of format 5 or older, to which no later reading rule applies."""
 
@@ -208,6 +218,7 @@ def source_to_read(source: DataConfig | SourceConfig, *, run_format: int, is_con
         3: (LegacySource, LegacyConcatenatedSource),
         4: (Format4Source, Format4ConcatenatedSource),
         5: (Format5Source, Format5ConcatenatedSource),
+        6: (Format6Source, Format6ConcatenatedSource),
     }
     return kinds.get(max(3, run_format), (SourceConfig, ConcatenatedSource))[is_concatenated](**vars(source))
 

@@ -60,6 +60,8 @@ class FormatRules:
     """a private run leaves out a contribution that is far larger than the others and than usual (robust.py)"""
     rescales_schedule: bool = False
     """warm-up and weight decay follow the run's length when the owner changes it (control.py)"""
+    reads_corpora: bool = False
+    """local and hub files have one reader, which mixes shards and detects compression, splits and document ends"""
 
 
 FORMAT_RULES = {
@@ -94,6 +96,7 @@ FORMAT_RULES[6] = replace(
 )
 FORMAT_RULES[7] = replace(
     FORMAT_RULES[6],
+    reads_corpora=True,
     limits_invited_peers=True,
     rescales_schedule=True,
 )

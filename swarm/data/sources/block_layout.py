@@ -1,9 +1,9 @@
 """Cuts a streamed source into blocks, the units that peers divide among each other.
 
 The layout follows from the sizes of the files, so all peers compute the same one without reading them. Files are cut
-into sections (file_sections.py), which are shuffled and combined into bundles. The n-th block of a bundle has the n-th
-step of each of its sections. A block thus mixes text from many places, and a peer that reads consecutive blocks reads
-each of those places sequentially.
+into sections (file_sections.py), and a bundle takes a random section from each region of the source. The n-th block of
+a bundle has the n-th step of each of its sections. A block thus mixes text from all over the source, and a peer that
+reads consecutive blocks reads each of those places sequentially.
 """
 
 from __future__ import annotations
@@ -28,6 +28,8 @@ USUAL_SECTIONS = 4096
 LARGEST_SECTION_BYTES = 2**22
 MOST_SECTIONS = 2**17
 BUNDLE_SECTIONS = 16
+FEWEST_SECTIONS = 8
+"""However large they are, since each file may have a single topic"""
 FEWEST_TEXT_SECTIONS = 4
 USUAL_BUNDLES = 32
 """Bundles of plain text get fewer sections until there are this many, so that each peer can have its own. A file of
@@ -58,17 +60,20 @@ class _PassOrder(NamedTuple):
 class BlockLayout:
     """The blocks of a source and their order in each pass. Thread-safe."""
 
-    def __init__(self, shards: Sequence[Shard], *, key: str, is_text: bool) -> None:
-        """`key` seeds the shuffling. Opens the largest file of each kind, and so raises NetworkError."""
+    def __init__(self, shards: Sequence[Shard], *, key: str, is_text: bool, is_sample: bool = False) -> None:
+        """`key` seeds the shuffling. `is_sample`: only the first blocks will be read. Opens the largest file of each
+        kind, and so raises NetworkError."""
         files = [shard.file for shard in shards if shard.file is not None]
         assert len(files) == len(shards), "only streamed sources have a layout"
         sections = _sections(files)
-        shuffled = [sections[index] for index in seeded_rng(key).permutation(len(sections))]
         block_bytes = BLOCK_BYTES * TEXT_BLOCK_FACTOR if is_text else BLOCK_BYTES
         self.shards = shards
         self.file_sizes = [file.size for file in files]
         self.num_sections = len(sections)
-        self.bundles = _bundles(shuffled, block_bytes, is_text)
+        if shards[0].rules.reads_corpora:
+            self.bundles = _bundles(sections, _bundle_width(sections, block_bytes, is_text, is_sample), key)
+        else:
+            self.bundles = _format_6_bundles(sections, block_bytes, is_text, key)
         self.steps = [max(1, round(_size(bundle) / block_bytes)) for bundle in self.bundles]
         self.num_blocks = sum(self.steps)
         self._key = key
@@ -135,7 +140,7 @@ class _OpenSection:
 
 def sample_blocks(shards: Sequence[Shard]) -> Iterator[tuple[list[Sample], float]]:
     """Blocks from random places, the same on every machine, each with the share of the source that is read so far."""
-    layout = BlockLayout(shards, key="sample", is_text=False)
+    layout = BlockLayout(shards, key="sample", is_text=False, is_sample=True)
     reader = BlockReader(layout)
     share = 0.0
     for number in range(layout.num_blocks):
@@ -157,7 +162,30 @@ def _sections(files: Sequence[Divisible]) -> list[_Member]:
     return sections
 
 
-def _bundles(sections: list[_Member], block_bytes: int, is_text: bool) -> list[list[_Member]]:
+def _bundle_width(sections: list[_Member], block_bytes: int, is_text: bool, is_sample: bool) -> float:
+    mean_size = max(1.0, _size(sections) / len(sections))
+    width: float = BUNDLE_SECTIONS
+    if is_text:
+        divided_files = sum(member.section.number == 1 for member in sections)
+        width = min(width, max(divided_files, len(sections) / USUAL_BUNDLES))
+    if not is_sample:
+        width = min(width, LARGEST_BUNDLE_BYTES / mean_size)
+    return min(max(width, FEWEST_SECTIONS, block_bytes / mean_size), MOST_BUNDLE_SECTIONS)
+
+
+def _bundles(sections: list[_Member], width: float, key: str) -> list[list[_Member]]:
+    """Neighboring sections go to different bundles. A plain shuffle would leave some bundles with few topics."""
+    count = max(1, min(round(len(sections) / width), len(sections) // FEWEST_SECTIONS))
+    bundles: list[list[_Member]] = [[] for _ in range(count)]
+    rng = seeded_rng(key)
+    for start in range(0, len(sections), count):
+        for member, index in zip(sections[start : start + count], rng.permutation(count), strict=False):
+            bundles[index].append(member)
+    return bundles
+
+
+def _format_6_bundles(sections: list[_Member], block_bytes: int, is_text: bool, key: str) -> list[list[_Member]]:
+    sections = [sections[index] for index in seeded_rng(key).permutation(len(sections))]
     mean_size = max(1.0, _size(sections) / len(sections))
     width: float = BUNDLE_SECTIONS
     if is_text:

@@ -67,6 +67,8 @@ def read_samples(
                 why=f"the format {source.format} needs them, and {kind or 'this'} is text",
                 do=f"name files of these types: {', '.join(ROW_READERS)}",
             )
+    except GeneratorExit:  # while Python exits, the names in the next clause may be gone
+        raise
     except (OSError, UnicodeError, csv.Error) as error:
         raise explain(path, error) from None
 

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from swarm.config import SourceConfig
 from swarm.config.data import FORMAT_4_KEYS, LAYOUT_KEYS, ConcatenatedSource
+from swarm.config.formats import FormatRules
 from swarm.data.base.sample import Sample
 from swarm.data.files.file_content import ending
 from swarm.data.files.file_offsets import FilePosition, KnownOffsets
@@ -60,6 +61,7 @@ class Shard(NamedTuple):
     file: Divisible | None = None
     read_section: Callable[[Section], Iterator[tuple[int, Sample]]] | None = None
     """`file.read` without the bad rows. Both are only for streamed sources that peers divide."""
+    rules: FormatRules = SourceConfig.rules
 
 
 class ShardFile(NamedTuple):
@@ -220,6 +222,7 @@ def _as_shards(
             file.first_rows,
             file.file,
             None if file.file is None else partial(read_section, index, file.file),
+            source.rules,
         )
         for index, file in enumerate(found)
     ]
@@ -233,6 +236,8 @@ def cache_settings(source: SourceConfig) -> dict[str, object]:
     settings = {key: value for key, value in settings.items() if value or key not in LAYOUT_KEYS}
     if source.is_before_format_5:
         return settings
+    if source.rules.reads_corpora:
+        return settings | {"run_format": 7}
     return settings | {"run_format": 6 if source.rules.holds_out_by_size else 5}
 
 

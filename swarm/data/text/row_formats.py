@@ -43,6 +43,13 @@ _METADATA = re.compile(
     r"(.*_)?(id|idx|index|uuid|url|date|time|timestamp|at|meta|metadata)|n|no|nr|#|unnamed:.*|none,.*|__.*|"
 )
 """Names of columns that hold neither a text nor an answer."""
+_PROVENANCE = re.compile(
+    r"(.*_)?(source|dump|crawl|snapshot|subset|domain|lang|language|title|author|licen[cs]e|path|file|filename|name"
+    r"|added|created|year|version|hash|count|length|size|tokens|perplexity)"
+)
+"""Names of columns that describe a document of a corpus."""
+MOST_LABEL_COLUMNS = 3
+"""A table with more columns beside its text and its ids is a corpus with metadata."""
 LABEL_HINT = re.compile(r"to learn '(?P<answer>[^']+)' as the answer to '(?P<prompt>[^']+)'")
 """Finds the columns that `Columns.remark` suggests."""
 SCORED = "_score_eval"
@@ -196,6 +203,8 @@ def _describe_ignored(ignored: Sequence[str], columns: Columns, fields: Sequence
         return remark
     if find_chat_columns(fields, "chat", {}) is not None:
         return f"{remark}: to learn the rows as chats, use --chat (format: chat)"
+    if len(candidates) > MOST_LABEL_COLUMNS or _PROVENANCE.fullmatch(normalise_key(candidates[0])):
+        return remark
     options = f"--prompt-field {shlex.quote(columns.text)} --text-field {shlex.quote(candidates[0][:60])}"
     return f"{remark}: to learn {candidates[0][:60]!r} as the answer to {columns.text!r}, use {options}"
 

@@ -90,6 +90,31 @@ def test_a_label_column_is_asked_about_once(types, tmp_path, capsys, answer, fie
     assert start_config(words) == config and capsys.readouterr().err.count("Learn to answer") == 1
 
 
+@pytest.mark.parametrize(
+    ("table", "options"),
+    [
+        ("text,id,dump,url,language\nA page.,1,CRAWL-07,u,en", []),
+        ("text,pile_set_name\nA page.,Books", []),
+        ("text,a,b,c,d\nA page.,1,2,3,4", []),
+        ("text,category\n" + "A page. " * 100 + ",news", []),
+        ("text,label\nA page.,1", ["--from-scratch"]),
+    ],
+)
+def test_metadata_of_a_corpus_is_not_offered_as_an_answer(types, tmp_path, table, options):
+    (tmp_path / "web.csv").write_text(table)
+    types("\n")
+    assert start_config(["a/b", "web.csv", "--share-text", *options]).prompt_field is None
+
+
+def test_a_run_on_a_column_that_is_no_longer_offered_resumes(tmp_path):
+    (tmp_path / "web.csv").write_text("text,language\nA page.,en")
+    words = ["a/b", "web.csv", "--share-text", "--home", str(tmp_path)]
+    text = choose_text("web.csv")
+    agreed = start_config([*words, "--prompt-field", "text", "--text-field", "language"])
+    add_run_file(tmp_path, text.name, str, options_of(agreed, text), text)
+    assert start_config(words) == agreed
+
+
 def test_the_option_overrides_the_environment(monkeypatch):
     monkeypatch.setenv("SWARM_SHARE_TEXT", "true")
     assert not start_config(["a/b", "notes.txt", "--no-share-text"]).share_text
