@@ -10,6 +10,7 @@
     scripts/faults.py --long             absences that outlast what peers remember, amendments, up to 40 peers;
                                          every third schedule has liars, and with --liar all have
     scripts/faults.py --long --without one-history    the same without one safeguard, until a schedule fails
+    scripts/faults.py --day 1B --count 3 days of eight friends who join late and sleep, with a model of real size
     scripts/faults.py --seed 42          one, with a log of what happened
 
 After each it is checked that all peers agree (I1), that no commit has stale work, counts a token twice or changes a
@@ -255,6 +256,20 @@ def play_evenings(seeds: Sequence[int], *, with_log: bool) -> int:
     return 1 if failed else 0
 
 
+def play_days(size: str, seeds: Sequence[int], *, hours: float, halves: bool) -> int:
+    from swarm.testing.week.day import play_day
+
+    _quiet()
+    gc.freeze()
+    failed = 0
+    for seed in seeds:
+        outcome = play_day(size, seed, hours=hours, halves=halves)
+        print(f"seed {seed}, {outcome.text()}", *outcome.problems(), sep="\n  ", flush=True)
+        failed += bool(outcome.problems())
+    print(f"failed: {failed}")
+    return 1 if failed else 0
+
+
 def _quiet() -> None:
     import torch
 
@@ -276,11 +291,15 @@ def main(argv: Sequence[str] | None = None) -> int:
         parser.error("--long draws the places itself: leave out --places")
     if options.liar and options.format == 1:
         parser.error("format 1 does not withstand liars: leave out --liar or --format")
-    if options.texts:
+    if not options.day and (options.hours or options.halves):
+        parser.error("--hours and --halves need --day")
+    if options.texts or options.day:
         is_default = options.places == MOST_PLACES and options.format == SPOKEN_FORMATS[1]
         if options.liar or options.long or options.busy_line or options.without or not is_default:
-            parser.error("--texts takes only --count, --first and --seed")
+            parser.error(f"{'--day' if options.day else '--texts'} takes only --count, --first and --seed")
         seeds = range(options.first, options.first + options.count) if options.seed is None else [options.seed]
+        if options.day:
+            return guarded(lambda: play_days(options.day, seeds, hours=options.hours or 24, halves=options.halves))
         return guarded(lambda: play_evenings(seeds, with_log=options.seed is not None))
     kind = {
         "places": options.places,
@@ -316,7 +335,11 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--protected", action="store_const", dest="format", const=2, help="the same as --format 2")
     parser.add_argument("--liar", action="store_true", help="with a stranger who tells lies")
     parser.add_argument("--busy-line", action="store_true", help="with a queue of seconds on one uplink")
-    parser.add_argument("--texts", action="store_true", help="friends with their own texts, on one core")
+    story = parser.add_mutually_exclusive_group()
+    story.add_argument("--texts", action="store_true", help="friends with their own texts, on one core")
+    story.add_argument("--day", choices=("124M", "370M", "1B"), help="a day with a model of this size, on one core")
+    parser.add_argument("--hours", type=_positive, help="the length of that day (24)")
+    parser.add_argument("--halves", action="store_true", help="on that day, each friend holds half of the fragments")
     parser.add_argument("--long", action="store_true", help="absences that outlast what peers remember")
     parser.add_argument("--without", metavar="NAME", help="take a safeguard out, and stop at the first failure")
     parser.add_argument("--seed", type=_natural, help="only this one, with a log")

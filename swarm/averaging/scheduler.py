@@ -2,13 +2,15 @@
 
 A round of a fragment is due when its holders have trained enough tokens, or have waited long enough, or when one of
 them leaves. Statuses report each holder's version and pending tokens. Only holders are invited. If the fragment has a
-roster, only its peers and some guests are, and a pause follows each commit.
+roster, only its peers and some guests are, and a pause follows each commit. Where the uplinks or the memory are
+limiting, the fragments take turns (state/turns.py).
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 import statistics
 from collections import deque
@@ -27,7 +29,9 @@ from swarm.averaging.round import admission
 from swarm.averaging.seats.standby import Standby
 from swarm.averaging.state import policy, scaling
 from swarm.averaging.state.rules import rules_of
+from swarm.averaging.state.turns import FEWEST_RESTED_ROUNDS
 from swarm.errors import NetworkError, StateError
+from swarm.network.discovery.peer_table import ALIVE_S
 from swarm.network.wire.records import Status
 
 TICK_S, DORMANT_TICK_S = 0.2, 1.0
@@ -36,6 +40,8 @@ OPENING_RETRY_S = 0.5
 """delay before a failed proposal is retried"""
 FOLLOW_ROLLBACK_S = 15.0
 """how long a peer tries to follow a history that may have the owner's rollback before it opens that round itself"""
+RECONNECT_S = 20.0
+"""how long a peer that wakes up alone waits for the other holders, since a round of its own would fork the history"""
 TIMED_ROUNDS = 16
 """rounds whose time is remembered"""
 
@@ -78,6 +84,7 @@ class RoundScheduler:
         self._lockstep = context.run.averaging.method.is_lockstep
         self._is_due = self._is_step_due if self._lockstep else self._is_round_due
         self._schedules: WeakKeyDictionary[FragmentAverager, _Schedule] = WeakKeyDictionary()
+        self._woke_at = -math.inf
         self.is_stalled = False
         """whether the uncommitted work of a fragment has reached its limit (lead.py); any thread may read it"""
 
@@ -91,6 +98,7 @@ class RoundScheduler:
                 try:
                     fragment.applier.voters.poll(loop.time())
                     fragment.rounds.poll()
+                    fragment.rounds.member.uplinks.is_last_chance = self._is_ending(fragment)
                     if fragment.applier.is_final():
                         self._discard_surplus(fragment)
                     else:
@@ -100,7 +108,10 @@ class RoundScheduler:
                     log.exception("fragment %d: cannot decide whether to open a round", fragment.index)
             self.is_stalled = is_stalled
             tick_s = DORMANT_TICK_S if self._standby.is_dormant() else TICK_S
+            ticked_at = loop.time()
             await asyncio.sleep(TICK_S / 20 if self._lockstep else tick_s)
+            if statuses and loop.time() - ticked_at > ALIVE_S:
+                self._woke_at = loop.time()
 
     def on_status(self, peer_id: str, status: Status) -> None:
         """Handle a status from another peer."""
@@ -119,9 +130,11 @@ class RoundScheduler:
         schedule = self._schedule(fragment)
         schedule.last_commit_at, schedule.due_since = now, None
         schedule.progress.on_commit(commit, fragment.ledger.state.digest, now=now)
+        self._context.turns.on_commit(fragment.index, began_at=now - fragment.rounds.last_round_s)
         proposal = commit.proposal
+        has_passed = fragment.rounds.member.uplinks.passed_version == proposal.version
         # where peers take turns, it is normal to be left out
-        if self._me in commit.contributions or proposal.crowded or proposal.has_roster:
+        if self._me in commit.contributions or has_passed or proposal.crowded or proposal.has_roster:
             schedule.lead.on_commit(now, was_alone=len(proposal.members) == 1)
 
     def is_in_round(self, fragment: FragmentAverager) -> bool:
@@ -168,7 +181,17 @@ class RoundScheduler:
             alive = [peer_id for peer_id in alive if peer_id in invited]
         level = self._schedule(fragment).progress.peers_at(state.digest, alive)
         others = [p for p in alive if p not in level and not self._follower.is_excluded(fragment, p)]
-        return level, others
+        return level, [p for p in others if self._is_worth_inviting(fragment, statuses[p], level)]
+
+    def _is_worth_inviting(self, fragment: FragmentAverager, status: Status, level: list[str]) -> bool:
+        """Whether to invite a holder that lacks this peer's state. `level` are those that have it."""
+        state = fragment.ledger.state
+        tip = status.held()[fragment.index]
+        if (tip.version, tip.tokens) == (state.version, state.tokens):
+            # The same commit has given it another digest. It must repair itself, and has no veto against a majority.
+            return not level or not fragment.applier.voters.accept(state, [self._me, *level])
+        # It could not fetch several results in time, and those of this round would be sent to it in vain.
+        return not (self._context.turns.is_line_limited and tip.version < state.version - 1)
 
     def _follows_roster(self, fragment: FragmentAverager, statuses: Mapping[str, Status]) -> bool:
         """False if the fragment has no roster, or if its whole committee is gone and the survivors continue without it
@@ -262,17 +285,18 @@ class RoundScheduler:
         if is_crowd and self.is_in_round(fragment):
             # if this round fails the turns begin again, or all peers whose turn has passed would open at once
             self._schedule(fragment).due_since = None
-        busy = self.is_in_round(fragment) or self._follower.is_switching_history(fragment)
-        busy = busy or not self._context.has_room_for(fragment.index)
-        if busy or not fragment.lifecycle.takes_part or self._context.directory.is_confirming_loss():
-            return
         schedule = self._schedule(fragment)
-        if not self._may_open(fragment, statuses, now):
-            schedule.due_since = None
+        takes_turns = self._takes_turns(fragment, statuses)
+        if self._is_busy(fragment):
+            if takes_turns:  # or all holders would open at once when there is room again
+                schedule.due_since = None
             return
         holders, others = self.holders(fragment, statuses)
-        at_least = self._is_due(fragment, holders, now)
-        if at_least is None:
+        is_reconnecting = not holders and now - self._woke_at < RECONNECT_S and not self._is_ending(fragment)
+        at_least = None
+        if not is_reconnecting and self._may_open(fragment, statuses, now):
+            at_least = self._is_due(fragment, holders, now)
+        if at_least is None or (takes_turns and self._next_in_turn(statuses, now) != fragment.index):
             schedule.due_since = None
             return
         if schedule.due_since is None:
@@ -283,7 +307,9 @@ class RoundScheduler:
         if now - schedule.due_since < FOLLOW_ROLLBACK_S and self.may_follow_rollback(fragment):
             return
         order = self._turns(fragment, leaders)
-        patience_s = max(MIN_PATIENCE_S * crowd_factor, 3 * schedule.usual_round_s(1.0))
+        patience_s = MIN_PATIENCE_S * crowd_factor
+        if not takes_turns:  # otherwise all other fragments wait too
+            patience_s = max(patience_s, 3 * schedule.usual_round_s(1.0))
         turn_s = order.index(self._me) * patience_s
         if self._context.delays.is_own_line_busy(holders):  # the others skip this peer's turn
             turn_s += MIN_PATIENCE_S
@@ -297,6 +323,43 @@ class RoundScheduler:
             )
             reducers = [p for p in leaders if p == self._me or p in able]
             self._context.spawn(self._open(fragment, [*holders, *others], reducers, at_least))
+
+    def _is_busy(self, fragment: FragmentAverager) -> bool:
+        """Whether this peer cannot open a round of the fragment now, even if one is due."""
+        if self.is_in_round(fragment) or self._follower.is_switching_history(fragment):
+            return True
+        has_room = self._context.has_room_for(fragment.index)
+        return not has_room or not fragment.lifecycle.takes_part or self._context.directory.is_confirming_loss()
+
+    def _takes_turns(self, fragment: FragmentAverager, statuses: Mapping[str, Status]) -> bool:
+        """Whether the fragment has to share the memory or the uplinks with the others."""
+        lacks_memory = self._context.retention.max_rounds < len(self._fragments)
+        return (lacks_memory and not self._lockstep) or self._spares_uplinks(fragment, statuses)
+
+    def _spares_uplinks(self, fragment: FragmentAverager, statuses: Mapping[str, Status]) -> bool:
+        """Whether the next round can wait for a rest. A peer that leaves cannot, nor can a run with few rounds."""
+        if not self._context.turns.is_line_limited or self._is_ending(fragment):
+            return False
+        if self._schedule(fragment).progress.any_leaving(statuses):
+            return False
+        total = fragment.applier.run.train.total_tokens
+        trained = self.trained_tokens(fragment, statuses)
+        return trained < min(total, fragment.ledger.state.tokens + total / FEWEST_RESTED_ROUNDS)
+
+    def _next_in_turn(self, statuses: Mapping[str, Status], now: float) -> int | None:
+        """The fragment that may open its round now, if any."""
+        turns = self._context.turns
+        ready = []
+        for index, fragment in self._fragments.items():
+            is_resting = turns.is_resting(index, fragment.ledger.state.version + 1, now)
+            if (is_resting and self._spares_uplinks(fragment, statuses)) or self._is_busy(fragment):
+                continue
+            if fragment.applier.is_final() or not self._may_open(fragment, statuses, now):
+                continue
+            holders, _ = self.holders(fragment, statuses)
+            if self._is_due(fragment, holders, now) is not None:
+                ready.append(index)
+        return turns.first(ready, now)
 
     def may_follow_rollback(self, fragment: FragmentAverager) -> bool:
         """Whether this peer's state lacks the owner's newest rollback, and a holder in another history may have it.
@@ -347,11 +410,15 @@ class RoundScheduler:
             return 0  # even without tokens, since diverged weights yield none
         # tokens that the round will not take would make one round due after the other
         left_out = fragment.rounds.member.stragglers.dispensable([self._me, *holders])
-        pending = self._pending(fragment, [peer_id for peer_id in holders if peer_id not in left_out], now)
+        awaited = [peer_id for peer_id in holders if peer_id not in left_out]
+        pending = self._pending(fragment, awaited, now)
         if sum(pending) <= 0:
             return None
         if amendment or self._cannot_wait(fragment, holders, now):
             return 0
+        members = [self._me, *awaited]
+        if passing := fragment.rounds.member.uplinks.passing(members):
+            pending = [tokens for peer_id, tokens in zip(members, pending, strict=True) if peer_id not in passing]
         place = {"fragment": fragment.index, "version": state.version, "tokens": state.tokens}
         if run.averaging.adaptive:
             return 0 if scaling.is_round_due(run, pending, **place) else None
@@ -375,7 +442,10 @@ class RoundScheduler:
     def _cannot_wait(self, fragment: FragmentAverager, holders: list[str], now: float) -> bool:
         """Whether the round is overdue, or a peer with tokens is leaving."""
         schedule = self._schedule(fragment)
-        is_overdue = now - schedule.last_commit_at >= self._context.run.averaging.max_round_s
+        waited_s = now - schedule.last_commit_at
+        if self._context.turns.is_line_limited:  # or a slow member's upload would postpone the next round too
+            waited_s += fragment.rounds.last_round_s
+        is_overdue = waited_s >= self._context.run.averaging.max_round_s
         i_leave = self._is_ending(fragment) and fragment.ledger.pending_tokens > 0
         return is_overdue or i_leave or schedule.progress.any_leaving(holders)
 

@@ -246,6 +246,7 @@ class BaseParticipant(ABC):
             loss=trainer.loss if trainer else None,
             leaving=self.phase >= PeerPhase.LEAVING or isinstance(averager, ResultServer),
             stalled=averager is not None and averager.is_stalled,
+            upload_rate=averager.context.upload_meter.bytes_per_s if averager else 0,
             formats=list(SPOKEN_FORMATS),
             abstains=averager.abstains() if averager else [],
             caught=averager.context.reputation.caught() if averager else [],

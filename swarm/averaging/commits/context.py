@@ -16,7 +16,9 @@ from swarm.averaging.commits.history import ResultStore
 from swarm.averaging.commits.line_delays import LineDelays
 from swarm.averaging.commits.network import Directory, Messenger
 from swarm.averaging.commits.stale_work import DiscardReport
+from swarm.averaging.commits.upload_meter import UploadMeter
 from swarm.averaging.state.roster import Roster
+from swarm.averaging.state.turns import FragmentTurns, SlowUploads
 from swarm.averaging.state.unlinked import UnlinkedReducers
 from swarm.config import RunConfig
 from swarm.events import Event
@@ -60,6 +62,9 @@ class Context:
     reputation: Reputation = field(init=False)
     discards: DiscardReport = field(init=False)
     delays: LineDelays = field(init=False)
+    upload_meter: UploadMeter = field(init=False, default_factory=UploadMeter)
+    turns: FragmentTurns = field(init=False, default_factory=FragmentTurns)
+    slow_uploads: SlowUploads = field(init=False, default_factory=SlowUploads)
     unlinked: UnlinkedReducers = field(init=False, default_factory=UnlinkedReducers)
     rosters: dict[int, Roster | None] = field(init=False, default_factory=dict)
     """the newest known roster of each fragment that this peer holds (averaging/seats/standby.py)"""
@@ -126,7 +131,9 @@ class Context:
 
     async def notify(self, peer_id: str, method: str, header: dict[str, Any], body: bytes, deadline_s: float) -> None:
         """Send to another peer without an answer; returns once the body is on its way. Raises PeerGone."""
-        await self.endpoint.notify(peer_id, method, header, body, deadline_s=deadline_s)
+        clock = asyncio.get_running_loop().time
+        with self.upload_meter.timing(peer_id, len(body), is_linked=self.endpoint.is_responsive, clock=clock):
+            await self.endpoint.notify(peer_id, method, header, body, deadline_s=deadline_s)
 
     async def compute(self, function: Callable[[], T], *, num_values: int) -> T:
         """Do arithmetic on `num_values` values, in another thread where it would delay the event loop."""

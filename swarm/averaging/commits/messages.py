@@ -130,6 +130,11 @@ class RoundProposal(Hashed):
         return self.members[part.reducer]
 
     @property
+    def reducers(self) -> list[str]:
+        """The reducer of each part."""
+        return [self.reducer_of(part) for part in self.parts]
+
+    @property
     def opener(self) -> str:
         return self.members[0]
 

@@ -32,9 +32,11 @@ from swarm.averaging.round.deadlines import OpenerPatience
 from swarm.averaging.round.reducer import ContributorTokens, PartReducer, contributors_of
 from swarm.averaging.round.stragglers import Stragglers
 from swarm.averaging.round.subgroup import SubgroupLeader
+from swarm.averaging.round.uplinks import RoundUplinks
 from swarm.averaging.state import finality, policy
 from swarm.averaging.state.contribution import OfferedContribution
 from swarm.averaging.state.layout import FragmentLayout
+from swarm.averaging.state.shares import MAX_SHARE
 from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
@@ -46,8 +48,6 @@ PUSH_RETRY_S = 0.5
 """delay before a contribution is sent again after its link closed"""
 OVER = "that proposal is over"
 KEPT_OVER, MAX_ID = 16, 64
-MAX_SHARE = 2.0
-"""a member reduces at most this many times its fair share of a fragment: half of the others may have failed"""
 MAX_TAKEN = 256
 """the newest proposals of one version are remembered. More are not refused, or one peer could stop all rounds"""
 
@@ -95,6 +95,7 @@ class Member:
         self.subgroup_leader = SubgroupLeader(context, applier, self.reducer)
         self._on_joined, self._on_result, self._usual_push_s = on_joined, on_result, usual_push_s
         self.stragglers = Stragglers(applier)
+        self.uplinks = RoundUplinks(applier)
         self._current: _Current | None = None
         self._joined: dict[str, tuple[int, asyncio.Task[dict[str, Any]]]] = {}
         """id of a proposal of the next version that this peer has joined -> (that version, the peer's answer)"""
@@ -187,7 +188,8 @@ class Member:
         timeout for contributions if that is shorter than that of an opener which the run does not trust."""
         push_s = proposal.push_s
         if not self._context.run.trusts(proposal.opener):
-            push_s = min(push_s, self._usual_push_s() + self.stragglers.extra_s(proposal.members))
+            usual_s = max(self._usual_push_s(), self.uplinks.deadline_s(proposal.reducers, proposal.members))
+            push_s = min(push_s, usual_s + self.stragglers.extra_s(proposal.members))
         return 2 * push_s + 4.0
 
     def _knows_a_crowd(self) -> bool:
@@ -272,6 +274,8 @@ class Member:
             now = asyncio.get_running_loop().time()
             current = _Current(proposal, now, now + self._patience_s(proposal))
             self._current = current
+            transfer_s = self.uplinks.usual_s(proposal)
+            self._context.turns.on_round(self._fragment, proposal.version, transfer_s=transfer_s, now=now)
             contributing = self._context.spawn(self._contribute(current))
             self._joined[proposal.id] = proposal.version, contributing
             if len(self._joined) > MAX_TAKEN:
@@ -315,7 +319,7 @@ class Member:
             ledger.discard_drift()  # it may not be finite, and the round's average is not used
             self._context.schedule_at_boundary(ledger.write_pending_updates)
             ledger.trained(int(proposal.opener == self._me))  # a commit needs a contributor
-        if ledger.pending_tokens == 0 or self._is_final(proposal):
+        if ledger.pending_tokens == 0 or self._is_final(proposal) or self.uplinks.passes(proposal):
             self._push_all(current, proposal, 0, dict.fromkeys(range(len(proposal.parts)), b""))
             return 0
         take = partial(self._copy_drift, proposal, current)

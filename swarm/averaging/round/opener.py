@@ -22,7 +22,6 @@ from swarm.averaging.round.reducer import ContributorTokens, contributors_of
 from swarm.averaging.round.results import ResultCollector
 from swarm.averaging.state import policy
 from swarm.averaging.state.layout import FragmentLayout
-from swarm.codec import compress
 from swarm.errors import NetworkError
 
 OPENING_ATTEMPTS = 3
@@ -45,10 +44,7 @@ class Opener:
         self._at_least, self._crowded = 0, False
         self._announced = ""
         """id of the newest proposal whose commit this peer has sent out"""
-        fine = self._layout.num_fine_blocks
-        self.deadlines = RoundDeadlines(
-            compress.usual_bytes(fine, self._layout.num_blocks - fine, context.run.averaging.bits)
-        )
+        self.deadlines = RoundDeadlines(member.uplinks.contribution_bytes)
         self.invitations = Invitations(
             context,
             self.deadlines,
@@ -110,12 +106,14 @@ class Opener:
             for peer_id, status in self._context.directory.alive().items()
             if status.tip(self._fragment) is not None and (peer_id in members or not status.leaving)
         ]
+        uplinks = self._member.uplinks
+        equal = policy.split_into_parts(self._layout.num_blocks, reducers or [self._me], fragment=self._fragment)
+        assigned = uplinks.assign([reducer for _, _, reducer in equal], everyone)
         parts = [
             Part(start=start, end=end, owner=everyone.index(reducer))
-            for start, end, reducer in policy.split_into_parts(
-                self._layout.num_blocks, reducers or [self._me], fragment=self._fragment
-            )
+            for (start, end, _), reducer in zip(equal, assigned, strict=True)
         ]
+        push_s = max(self.deadlines.push_s(), uplinks.deadline_s(assigned, everyone))
         stragglers = self._member.stragglers
         extra_s = stragglers.extra_s(set(members) - stragglers.dispensable(everyone))
         return RoundProposal(
@@ -125,7 +123,7 @@ class Opener:
             members=everyone,
             parts=parts,
             nonce=self._context.nonce(),
-            push_s=min(self.deadlines.push_s() + extra_s, policy.MAX_WAIT_S),
+            push_s=min(push_s + extra_s, policy.MAX_WAIT_S),
             bits=policy.round_bits(run, state.tokens, crowded=self._crowded, alone=not members),
             crowded=self._crowded,
             format=policy.round_format(run, formats),
@@ -138,7 +136,7 @@ class Opener:
         average."""
         clock = asyncio.get_running_loop().time
         began = clock()
-        reducers = {proposal.reducer_of(part) for part in proposal.parts}
+        reducers = set(proposal.reducers)
         dispensable = self._member.stragglers.dispensable(proposal.members)
         replies = await self.invitations.send(proposal, self._member.take_part, dispensable=dispensable)
         self.missing = set(replies.failed)

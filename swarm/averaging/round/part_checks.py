@@ -121,7 +121,8 @@ class PartChecker:
             reputation.failed(reducer, "results of rounds")
         except NetworkError as error:
             log.info("fragment %d: %s does not provide its inputs: %s", self._applier.fragment, reducer[-6:], error)
-            if not isinstance(error, PeerGone) or self._context.endpoint.is_responsive(reducer):
+            is_alive = not isinstance(error, PeerGone) or self._context.endpoint.is_responsive(reducer)
+            if is_alive and not self._context.run.trusts(reducer):  # a late answer looks like an evasion
                 reputation.evaded(reducer, "results of rounds")
 
     async def _is_made_again(self, commit: Commit, index: int, before: _Before) -> bool:

@@ -12,7 +12,8 @@ Without failures, a round takes four trips over the network. If a member stays s
 reducers for a result of the others alone (`reduce`). A contribution is in a commit only if every reducer has its parts
 of it: so it is in exactly one round, or still in its peer's drift (I2). If a reducer fails, the opener tries again
 without it; if the opener fails, the next in rank opens. Every wait has a deadline that follows from recent rounds (I3).
-stragglers.py adapts a round to busy lines. Training continues meanwhile, for a few rounds (averaging/lead.py).
+uplinks.py adapts a round to the rates of the lines, and stragglers.py to their delays. Training continues meanwhile,
+for a few rounds (averaging/lead.py).
 """
 
 from __future__ import annotations
@@ -49,6 +50,8 @@ class FragmentRounds:
         self._me, self._min_round_s = context.keypair.peer_id, context.run.averaging.min_round_s
         self._known = applier.known
         self._measured_id = ""
+        self.last_round_s = 0.0
+        """How long this peer was in the round of the newest commit"""
 
     def poll(self) -> None:
         """Look for a busy line if the current round is slow. Every member does, since any may open the next one."""
@@ -95,7 +98,9 @@ class FragmentRounds:
     def on_commit(self, commit: Commit) -> None:
         """A commit was applied: end the rounds of its version."""
         proposal = commit.proposal
-        if (seconds := self.member.seconds_in(proposal.id)) is not None:
+        seconds = self.member.seconds_in(proposal.id)
+        self.last_round_s = seconds or 0.0
+        if seconds is not None:
             self.member.stragglers.record_round(seconds)
             if proposal.has_roster and proposal.opener != self._me:  # a seat opens too few rounds to learn from its own
                 self.opener.deadlines.committed(seconds)

@@ -25,9 +25,9 @@ from swarm.network.transport.incoming_requests import Answer
 from swarm.network.wire.records import Digest, Hashed
 
 KEPT_S = 30.0
-"""how long a reducer can show its work after a commit, or after the last request for it"""
+"""how long a reducer can show its work after a commit"""
 LONGEST_KEPT_S = 600.0
-"""upper limit after a commit, regardless of requests"""
+"""the same for work that a peer has begun to check, since each answer may wait behind the bodies of rounds"""
 MAX_FEEDBACK_VERSIONS = 16
 """older feedback is dropped, or others might not know the commit that it belongs to"""
 
@@ -134,8 +134,7 @@ class WorkArchive:
         self._context = context
         self._works: dict[str, ShownWork] = {}
         """by the hash of its worksheet"""
-        self._ends_at: dict[str, tuple[float, float]] = {}
-        """id of a committed proposal -> when its works are dropped, and when at the latest"""
+        self._requested: set[str] = set()
 
     def add(self, work: ShownWork) -> None:
         self._works[work.worksheet.hash] = work
@@ -143,26 +142,23 @@ class WorkArchive:
     def drop(self, proposal_id: str) -> None:
         """Drop the work of a proposal that has failed or expired."""
         self._works = {key: work for key, work in self._works.items() if work.worksheet.proposal_id != proposal_id}
+        self._requested &= self._works.keys()
 
     def on_commit(self, proposal_id: str) -> None:
         if any(work.worksheet.proposal_id == proposal_id for work in self._works.values()):
-            now = asyncio.get_running_loop().time()
-            self._ends_at[proposal_id] = now + KEPT_S, now + LONGEST_KEPT_S
-            self._context.spawn(self._drop_later(proposal_id))
+            loop = asyncio.get_running_loop()
+            loop.call_later(KEPT_S, self._drop_unrequested, proposal_id)
+            loop.call_later(LONGEST_KEPT_S, self.drop, proposal_id)
 
-    async def _drop_later(self, proposal_id: str) -> None:
-        clock = asyncio.get_running_loop().time
-        while (left_s := min(self._ends_at[proposal_id]) - clock()) > 0:
-            await asyncio.sleep(left_s)
-        del self._ends_at[proposal_id]
-        self.drop(proposal_id)
+    def _drop_unrequested(self, proposal_id: str) -> None:
+        for key in self._works.keys() - self._requested:
+            if self._works[key].worksheet.proposal_id == proposal_id:
+                del self._works[key]
 
     def answer(self, header: Mapping[str, Any]) -> Answer:
         """Answer a request for an item of the work with this worksheet. Raises NetworkError."""
         work = self._works.get(str(header.get("worksheet")))
         if work is None:
             raise PeerRefused("this peer no longer has that worksheet")
-        if work.worksheet.proposal_id in self._ends_at:
-            _, latest = self._ends_at[work.worksheet.proposal_id]
-            self._ends_at[work.worksheet.proposal_id] = asyncio.get_running_loop().time() + KEPT_S, latest
+        self._requested.add(work.worksheet.hash)
         return work.answer(header.get("item"))

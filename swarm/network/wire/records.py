@@ -41,6 +41,7 @@ MAX_TTL_S = 600.0
 MAX_SPARES = 128
 """limit on the spare copies in one status, which must fit into a heartbeat"""
 MAX_TOKENS = 10**15
+MAX_UPLOAD_RATE = 2**40
 MAX_CAUGHT = 8
 """maximum number of misbehaving peers that one status reports"""
 
@@ -297,6 +298,8 @@ class Status(Strict):
     leaving: bool = False
     stalled: bool = False
     """its uncommitted work has reached its limit (averaging/lead.py)"""
+    upload_rate: Annotated[int, Field(ge=0, le=MAX_UPLOAD_RATE)] = 0
+    """bytes per second that it sends in rounds (averaging/commits/upload_meter.py); 0 if not yet known"""
     formats: Formats = [1, 1]
     abstains: Annotated[list[Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]], Field(max_length=MAX_FRAGMENTS)] = []
     """fragments of which it may have missed versions, so that it opposes no new one (averaging/commits/voters.py)"""
@@ -324,7 +327,9 @@ class Status(Strict):
 
     def as_format_1(self) -> Status:
         """A copy without the keys that peers of format 1 refuse."""
-        later = "health stalled formats abstains caught text pace presence duty notices pieces collects".split()
+        later = (
+            "health stalled upload_rate formats abstains caught text pace presence duty notices pieces collects".split()
+        )
         return self.model_copy(update={key: Status.model_fields[key].default for key in later})
 
     @property

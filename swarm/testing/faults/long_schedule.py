@@ -81,6 +81,7 @@ def draw_long(seed: int, *, format: int = Schedule.format, liar: bool = False) -
         schedule = _with_early_crash(schedule)
     if not is_crowd and not liar:
         schedule = _like_a_default_run(schedule, random.Random(f"end {seed}"))
+        schedule = _like_a_long_run(schedule, random.Random(f"long run {seed}"))
     if not is_crowd:
         return _scaled_down(schedule, random.Random(f"scale {seed}"), has_insiders=lie in LIES)
     if count < MAX_PEERS:  # all are members, and the fragment has parts for eight of them
@@ -96,6 +97,13 @@ def _like_a_default_run(schedule: Schedule, rng: random.Random) -> Schedule:
         holds, rows = (tuple(range(fragments)),) * len(schedule.holds), schedule.rows * fragments
         schedule = replace(schedule, has_owner=True, is_private=True, adaptive=True, holds=holds, rows=rows)
     return replace(schedule, run_s=rng.uniform(FIRST_FAULT_S, schedule.until_s)) if rng.random() < 0.4 else schedule
+
+
+def _like_a_long_run(schedule: Schedule, rng: random.Random) -> Schedule:
+    """Some adaptive runs have outer momentum, and uplinks that limit their rounds."""
+    if not schedule.adaptive or not rules_of_format(schedule.format).scales_long_runs or rng.random() >= 0.4:
+        return schedule
+    return replace(schedule, long_run=True, upload_s=tuple(rng.choice((0.1, 0.2, 0.2, 1.0)) for _ in schedule.holds))
 
 
 def _with_early_crash(schedule: Schedule) -> Schedule:

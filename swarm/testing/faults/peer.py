@@ -335,6 +335,7 @@ class Peer(Endpoint):
             pending=self.averager.pending(),
             leaving=self.averager.leaving,
             stalled=self.averager.is_stalled,
+            upload_rate=self.averager.context.upload_meter.bytes_per_s,
             formats=list(self.formats),
             abstains=self.averager.abstains(),
             caught=self.averager.context.reputation.caught(),

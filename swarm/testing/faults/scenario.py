@@ -43,6 +43,7 @@ from swarm.testing.faults.owner import Owner
 from swarm.testing.faults.peer import Disk, Environment, Peer
 from swarm.testing.faults.schedule import Amend, BusyLine, Crash, Cut, Fault, Freeze, Infiltrate, Join, Schedule, Storm
 from swarm.testing.faults.shortcuts import shortcuts
+from swarm.testing.faults.uplink import BYTES_PER_MBIT, Uplink
 from swarm.train.storage.result_file import RunResult
 
 MAX_ROUND_S = 8.0
@@ -53,6 +54,7 @@ QUIET_S = 70.0
 LOOK_S = 1.0
 LAYOUTS = layouts_with(Schedule.rows)
 STARTS = starts_of(LAYOUTS)
+SCALE = 1000
 KEYS = [Keypair(bytes([number]) * 32) for number in range(1, MAX_PEERS + 1)]
 
 
@@ -85,11 +87,17 @@ class Scenario:
                 warm_steps=0 if is_exact else AveragingConfig.warm_steps,
                 tokens_per_round=int(schedule.round_s / fragments * speed),
                 adaptive=schedule.adaptive,
+                long_run=schedule.long_run,
             ),
             access=access if schedule.has_owner else None,
         )
         layouts = layouts_with(schedule.rows[:fragments])
         starts = starts_of(layouts, outer_step.num_buffers(run))
+        fine = layouts[0].num_fine_blocks
+        contribution_mbit = compress.usual_bytes(fine, layouts[0].num_blocks - fine, schedule.bits) / BYTES_PER_MBIT
+        for key, upload_s in zip(KEYS, schedule.upload_s, strict=False):
+            # The scale keeps the lists of commits small beside the tensors, as they are in a real run.
+            self.network.uplinks[key.peer_id] = Uplink(loop, SCALE * contribution_mbit / upload_s, scale=SCALE)
         self.around = Environment(loop, self.network, run, layouts, starts, self.rng, self.checker.watch)
         self.peers: dict[int, Peer] = {}
         """the newest process of each peer"""

@@ -134,6 +134,9 @@ class Schedule:
     """the swarm trains the tokens of a round in about this time"""
     step_tokens: int = 100
     adaptive: bool = False
+    long_run: bool = False
+    upload_s: tuple[float, ...] = ()
+    """the time in which each peer's uplink sends one contribution; empty if bytes take no time"""
     steady_versions: int = 0
     """that must follow after the recovery, once all peers vote again"""
     has_owner: bool = False
@@ -179,6 +182,10 @@ class Schedule:
             what.append(f"  peers keep {self.kept_commits} commits")
         if self.adaptive:
             what.append("  the run is adaptive")
+        if self.long_run:
+            what.append("  it is a long run")
+        if self.upload_s:
+            what.append(f"  the uplinks need {', '.join(map(str, self.upload_s))} s for a contribution")
         if self.is_private:
             what.append("  all peers are invited")
         if self.run_s is not None:
