@@ -1,9 +1,10 @@
 """A cache of results beside a benchmark's JSON file, so that an interrupted benchmark resumes. Each result is a file,
-named by a hash of its inputs."""
+named by a hash of its inputs and of the source code."""
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import hashlib
 import json
 from pathlib import Path
@@ -13,7 +14,16 @@ import torch
 from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 
+import swarm
 from swarm.host.home import atomic_write
+
+SOURCES = (Path(swarm.__file__).parent, Path(__file__).parents[1])
+
+
+@functools.cache
+def source_digest() -> bytes:
+    files = sorted(file for folder in SOURCES for file in folder.rglob("*.py"))
+    return hashlib.sha256(b"".join(file.read_bytes() for file in files)).digest()
 
 
 class Kept:
@@ -45,4 +55,4 @@ class Kept:
         partial.rename(self._file(key, "safetensors"))
 
     def _file(self, key: str, ending: str) -> Path:
-        return self._folder / f"{hashlib.sha256(key.encode()).hexdigest()[:16]}.{ending}"
+        return self._folder / f"{hashlib.sha256(source_digest() + key.encode()).hexdigest()[:16]}.{ending}"

@@ -9,7 +9,7 @@ from benches.public_tasks import score_tokens
 from benches.tuning import speed_up
 from transformers import AutoConfig, AutoModelForCausalLM
 
-from swarm.averaging.state import scaling
+from swarm.averaging.methods import fine_tune
 from tests.unit.inference.support import GPTJ, adapted
 
 
@@ -34,7 +34,7 @@ def test_an_answer_is_right_if_greedy_generation_gives_it():
 
 
 def test_friends_end_sooner_and_all_their_work_counts(tmp_path, monkeypatch):
-    monkeypatch.setattr(scaling, "LONG_RUN_STEPS", 150)  # the run has 156
+    monkeypatch.setattr(fine_tune, "SHORT_RUN_STEPS", 150)  # the run has 156
     adapted(tmp_path / "model")
     (tmp_path / "banking77").mkdir()
     for name in ("train.csv", "test.csv"):

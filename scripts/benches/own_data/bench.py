@@ -22,7 +22,7 @@ from benches.kept import Kept
 from benches.own_data.evening import play_evening
 from benches.own_data.flower import train_flower
 from benches.own_data.real import RealSwarm
-from benches.own_data.simulated import Person, TextSwarm
+from benches.own_data.simulated import Friends, Person
 from benches.public_tasks import TASKS, Pair, Task, task_folder
 from benches.tuning.speed_up import MODEL
 from transformers import AutoTokenizer
@@ -105,18 +105,18 @@ def play(options: argparse.Namespace, tasks: Sequence[Task], case: str, seed: in
         )
         return {"bytes": result.bytes_sent, "seconds": result.seconds} | scores(result.model)
     if case in LATE_CASES:
-        late = TextSwarm(options.model, people, folder, share_text=False, seed=seed)
-        late.run_until(1)
-        late.admit_latecomers()
-        late.run_until(1)
-        return late.figures() | scores(late.model())
+        with Friends(options.model, people, folder, share_text=False, seed=seed) as late:
+            late.run_until(1)
+            late.admit_latecomers()
+            late.run_until(1)
+            return late.figures() | scores(late.model())
     settings, figures = {"share_text": case == "shared", "seed": seed}, {}
     with contextlib.ExitStack() as stack:
         if options.real:
             swarm = RealSwarm(options.model, people, folder, **settings, tokens_per_s=options.real)
             stack.callback(swarm.close)
         else:
-            swarm = TextSwarm(options.model, people, folder, **settings)
+            swarm = stack.enter_context(Friends(options.model, people, folder, **settings))
         if case in ("returns", "never-returns"):
             swarm.run_until(0.5)
             swarm.leave(LEAVER)

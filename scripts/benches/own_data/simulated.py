@@ -1,4 +1,4 @@
-"""Peers with different texts on the simulated clock. The owner's amendments and all statuses arrive at once."""
+"""Peers with different texts in the simulation. The owner's amendments and the pacers' reports arrive at once."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 from benches.public_tasks import Pair, Task
-from benches.tuning.clocked_swarm import ClockedSwarm, Member, PeerPlan, replica_of
+from benches.simulation import PeerPlan, Simulation, Trainer
 from benches.tuning.speed_up import LINE, TOKENS_PER_S
 
-from swarm.averaging.state.control import Changes, RunText
+from swarm.averaging.state.control import Changes, RunText, sign_amendment
 from swarm.averaging.texts.pacer import TextPacer
 from swarm.averaging.texts.plan import TextPlan, replan
 from swarm.config import AccessConfig, RunConfig
@@ -27,7 +27,7 @@ from swarm.new_run.chosen_text import choose_text
 from swarm.new_run.settings import choose_settings
 from swarm.participant.text.training_text import vocabulary_of
 from swarm.train.holding.base_placement import add_base_panels
-from swarm.train.holding.held_model import build_held_model, load_states
+from swarm.train.holding.held_model import build_held_model
 
 ABSENCE_S = 30.0
 
@@ -40,13 +40,13 @@ class Person:
     """share of the run, as long as it is at that moment"""
 
 
-class TextSwarm(ClockedSwarm):
+class Friends(Simulation):
     def __init__(self, model: str, people: Sequence[Person], folder: Path, *, share_text: bool, seed: int) -> None:
         files = [folder / f"rows-{number}.jsonl" for number in range(len(people))]
         for person, file in zip(people, files, strict=True):
             Task(person.rows, []).write(file)
         run, _ = choose_settings(choose_text(str(files[0])), model, lora=True, chat=False)
-        run = self._config = replace(run, seed=seed, share_text=share_text, access=AccessConfig(join="invite"))
+        run = replace(run, seed=seed, share_text=share_text, access=AccessConfig(join="invite"))
         self.tokenizer, held = load_tokenizer(run, rows=vocabulary_of(run)), build_held_model(run)
         if has_panel_kernel():
             add_base_panels(held.model)
@@ -59,28 +59,25 @@ class TextSwarm(ClockedSwarm):
 
     def leave(self, number: int) -> None:
         self._absent.add(f"peer-{number}")
+        self.trainers[number].averager.leaving = True
 
     def wait(self) -> None:
         self.run_until(1, deadline_s=self.now_s + ABSENCE_S)
 
     def resume(self, number: int) -> None:
         self._absent.remove(f"peer-{number}")
+        self.trainers[number].averager.leaving = False
 
     def admit_latecomers(self) -> None:
         """Continue a complete run for the people who have not joined."""
-        for name in list(self._waiting):
-            self._join(name, self._waiting.pop(name))
+        self.plans = [replace(plan, joins_at=0.0) for plan in self.plans]
 
     def stop(self) -> None:
         self.wait()
 
-    def figures(self) -> dict[str, Any]:
-        return {"tokens": self.trained_tokens, "seconds": self.now_s, "counted": min(self.counted())}
-
     def model(self, number: int = 0) -> Any:
         """All peers have the same one."""
-        load_states(held := replica_of(self._start), self.states.values())
-        return held.model
+        return super().model()
 
     def _read(self, run: RunConfig, file: Path, number: int) -> tuple[RunText, TextRows]:
         run = run.with_sources({name: replace(one, files=[str(file)]) for name, one in run.named_sources().items()})
@@ -90,31 +87,32 @@ class TextSwarm(ClockedSwarm):
         text = RunText(holder=f"peer-{number}", name="", tokens=tokens, num_bytes=size)
         return text, TextRows(run, store, self.tokenizer, vocabulary=vocabulary_of(run))
 
-    def _open_stream(self, name: str, **options: Any) -> SharedStream:
-        (text, rows), tokens = self._texts[name], min(state.tokens for state in self.states.values())
+    def open_stream(self, trainer: Trainer, **options: Any) -> SharedStream:
+        name = trainer.name
+        text, rows = self._texts[name]
+        tokens = min(state.tokens for state in self.states)
         if self._plan.texts:
-            self._plan = replan(self._config, self._plan, [*self._plan.texts, text], tokens=tokens)
+            self._plan = replan(self.run, self._plan, [*self._plan.texts, text], tokens=tokens)
         else:
             self._plan.texts.append(text)
-        self.run = Changes(total_tokens=self._plan.total_tokens).applied_to(self._config)
-        pacer = self._pacers[name] = TextPacer(self._config)
+        changes = Changes(number=len(self._plan.texts), total_tokens=self._plan.total_tokens)
+        amendment = sign_amendment(self.keys[0], self.run, changes, [])
+        for one in [*self.trainers.values(), trainer]:
+            one.averager.amendment_exchange.take(amendment)
+        trainer.averager.take_turn = partial(self._take_turn, name)
+        pacer = self._pacers[name] = TextPacer(self.run)
         pacer.own = None if text.is_shared else text
-        if not self._config.share_text:
+        if not self.run.share_text:
             return SharedStream(rows, reader=name)
-        stream = super()._open_stream(name, own=None if text.is_shared else rows)
+        stream = super().open_stream(trainer, own=None if text.is_shared else rows)
         stream.reads_own = pacer.reads_own
         return stream
 
-    def _step(self, member: Member) -> None:
-        name, pacer = member.peer.name, self._pacers[member.peer.name]
-        pacer.update(
-            self._plan.texts,
-            {other: one.report() for other, one in self._pacers.items() if other != name},
-            self._absent,
-        )
-        member.is_leaving = name in self._absent
+    def _take_turn(self, name: str) -> bool:
+        pacer = self._pacers[name]
+        reports = {other: one.report() for other, one in self._pacers.items() if other != name}
+        pacer.update(self._plan.texts, reports, self._absent)
         if name in self._absent or not pacer.take_turn():
-            self._after(member.plan.step_s / 2, partial(self._step, member))
-            return
-        super()._step(member)
-        pacer.count(self.run.train.sequence_length * self.run.train.batch_sequences)
+            return False
+        pacer.count(self.run.train.step_tokens)
+        return True

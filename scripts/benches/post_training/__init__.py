@@ -7,7 +7,6 @@ Swarms have the settings that the one-line start chooses for one pass over the d
 from __future__ import annotations
 
 import argparse
-import copy
 import statistics
 import time
 from collections.abc import Mapping, Sequence
@@ -22,7 +21,7 @@ from benches import options as common
 from benches import table as tables
 from benches.post_training.tasks import ArtistTask, SlotTask, SolutionTask
 from benches.post_training.trainers import SwarmTrainers, train_with_trl
-from benches.tuning.clocked_swarm import ClockedSwarm, PeerPlan
+from benches.simulation import PeerPlan, Simulation
 from benches.tuning.speed_up import LINE
 from swarm.config import AccessConfig, RunConfig
 from swarm.data.shared.chunk_store import ChunkStore
@@ -33,7 +32,7 @@ from swarm.host.malloc import keep_freed_memory
 from swarm.model.architecture import architecture
 from swarm.new_run.chosen_text import choose_text
 from swarm.new_run.settings import HELD_OUT_PERCENT, choose_settings
-from swarm.train.holding.held_model import build_held_model, load_states
+from swarm.train.holding.held_model import build_held_model
 
 NAME = "post-training"
 HELP = "GRPO and DPO on public data: held-out scores of swarms, of shuffled rewards and of TRL"
@@ -111,16 +110,17 @@ def points_of(system: str, run: RunConfig, task: Any, options: argparse.Namespac
         held, store = build_held_model(run), ChunkStore.open(folder, write_shared_text(run, folder))
         vocabulary, peers = architecture(run).get_text_config().vocab_size, 1 if system == "shuffled" else int(system)
         text = TextRows(run, store, load_tokenizer(run), vocabulary=vocabulary)
-        with SwarmTrainers(run, shuffles=system == "shuffled") as trainers:
-            swarm = ClockedSwarm(held, text, [PeerPlan(STEP_S)] * peers, LINE, make_inner=trainers.make)
-            scored, cpu_s = copy.deepcopy(held), 0.0
+        with (
+            SwarmTrainers(run, shuffles=system == "shuffled") as trainers,
+            Simulation(held, text, [PeerPlan(STEP_S)] * peers, LINE, make_inner=trainers.make) as swarm,
+        ):
+            cpu_s = 0.0
             for share in options.scored_at:
                 began = time.process_time()
                 swarm.run_until(share)
                 cpu_s += time.process_time() - began
-                load_states(scored, swarm.states.values())
                 yield {
-                    **task.score(scored.model),
+                    **task.score(swarm.model()),
                     "seconds": round(swarm.now_s, 1),
                     "steps": trainers.steps,
                     "cpu_s_per_step": round(cpu_s / trainers.steps, 2),

@@ -200,21 +200,11 @@ class RoundResult(NamedTuple):
         ledger.write_pending_updates()
 
 
-def average(
-    run: RunConfig,
-    index: int,
-    holders: Sequence[Holder],
-    *,
-    names: Sequence[str] | None = None,
-    trust: Trust | None = None,
-    alone: bool = False,
-) -> RoundResult:
-    """A round of fragment `index`, whose result is not applied yet. Each holder reduces as many parts as the others.
-    `trust` remembers earlier rounds; without it all tokens are believed. `alone`: the round has no other members."""
+def average(run: RunConfig, index: int, holders: Sequence[Holder], *, names: Sequence[str]) -> RoundResult:
+    """A round of fragment `index`, whose result is not applied yet. Each holder reduces as many parts as the others."""
     state, layout = holders[0].ledgers[index].state, holders[0].held.layouts[index]
-    bits = policy.round_bits(run, state.tokens, alone=alone)
+    bits = policy.round_bits(run, state.tokens)
     version, proposal = state.version + 1, f"{index}/{state.version + 1}"
-    names = names or [f"peer-{number}" for number in range(len(holders))]
     split = policy.split_into_parts(layout.num_blocks, names, fragment=index)
     parts = [(start, end, names.index(reducer)) for start, end, reducer in split]
     decoded: list[dict[str, torch.Tensor]] = [{} for _ in parts]
@@ -230,18 +220,17 @@ def average(
             if bits < 32:  # with 32, the decoded values are these ones
                 values.sub_(decoded[part][name])
         holder.ledgers[index].mark_sent(proposal, _never_decoded, QuantisedVector.of(offered) if bits < 32 else None)
-    believed = trust.believed(counts, version=version) if trust else counts
-    trust = trust or Trust(run.averaging, fragment=index, emit=print, trusts=run.trusts)
+    trust = Trust(run.averaging, fragment=index, emit=print, trusts=run.trusts)
     trust.record(counts, version=version)
-    warm = contributor_history.warmth(state.contributor_history, believed, run)
+    warm = contributor_history.warmth(state.contributor_history, counts, run)
     plausible = result_size.plausible_below(run, result_size.size_limit(run, state, counts.values()))
     results, kept = [], dict.fromkeys(names, KeptShares())
     for (start, end, reducer), values in zip(parts, decoded, strict=True):
         fine = layout.fine_in(start, end)
-        weighting = trust.judge(values, believed, warm, claimed=counts, plausible_below=plausible)
+        weighting = trust.judge(values, counts, warm, claimed=counts, plausible_below=plausible)
         feedbacks, key = holders[reducer].feedback, (index, start, end)
         feedback = feedbacks.get(key, torch.zeros((end - start) * quantise.BLOCK_VALUES))
-        data, feedbacks[key], _ = reduce_part(values, believed, feedback, num_fine=fine, bits=bits, weighting=weighting)
+        data, feedbacks[key], _ = reduce_part(values, counts, feedback, num_fine=fine, bits=bits, weighting=weighting)
         sent += len(data) * (len(holders) - 1)
         results.append(compress.decompress_values(data, end - start, fine, bits))
         if rules_of(run).holds_back:

@@ -116,7 +116,7 @@ class Trial:
         host, number = self._lab.hosts[len(self.peers)], len(self.peers) if number is None else number
         program = ["benches.tuning.paced_peer", str(self._tokens_per_s)] if self._tokens_per_s else ["swarm"]
         if self.gate is not None:
-            program = ["benches.worth.gated_peer", str(self.gate), *program]
+            program = ["benches.worth.gated_peer", str(self.gate), "0", *program]
         argv = [sys.executable, "-m", *program, *words]
         argv += ["--home", str(self._folder / NAMES[number]), "--ui", "json", "--threads", "1"]
         errors = self._folder / f"{NAMES[number]}.err"

@@ -1,7 +1,7 @@
 """How much sooner do several peers reach the score of one tuned process?
 
 Swarms have the settings that the one-line start chooses, with --private and --share-text, and run on a simulated clock
-(clocked_swarm.py). The baseline is a plain AdamW loop over the same rows and epochs, at the speed of the fastest peer.
+(simulation.py). The baseline is a plain AdamW loop over the same rows and epochs, at the speed of the fastest peer.
 Its learning rate and batch size are the best of a small grid on the first seed.
 
 The target is the baseline's final score less the tolerance. Both sides are scored at several points of their runs; the
@@ -27,8 +27,8 @@ from benches import table as tables
 from benches.kept import Kept
 from benches.public_tasks import TASKS, Task, task_folder
 from benches.quality.lockstep import inner_optimizer
+from benches.simulation import Line, PeerPlan, Simulation
 from benches.tuning import real_swarm
-from benches.tuning.clocked_swarm import ClockedSwarm, Line, PeerPlan, replica_of
 from swarm.averaging.state import outer_step
 from swarm.config import AccessConfig, AveragingConfig, RunConfig, canonical_json
 from swarm.data.shared.chunk_store import ChunkStore
@@ -41,7 +41,7 @@ from swarm.model.base.cpu_panels import has_panel_kernel
 from swarm.new_run.chosen_text import choose_text
 from swarm.new_run.settings import choose_settings
 from swarm.train.holding.base_placement import add_base_panels
-from swarm.train.holding.held_model import HeldModel, build_held_model, load_states
+from swarm.train.holding.held_model import build_held_model
 
 NAME = "speed-up"
 HELP = "time until 1 to 16 peers reach the score of one tuned process, on public data and a simulated clock"
@@ -130,20 +130,19 @@ class Trial:
                 inner.forward_backward(batch)
                 inner.step(outer_step.learning_rate(run, tokens))
                 tokens += batch.numel()
-            curve.append(self._point(held, seconds=tokens))
+            curve.append(self._point(held.model, seconds=tokens))
         return curve
 
     def swarm(self, plans: Sequence[PeerPlan], line: Line) -> Curve:
-        swarm, scored, curve = ClockedSwarm(self._held, self._rows, plans, line), replica_of(self._held), []
-        for share in SCORED_AT:
-            swarm.run_until(share)
-            load_states(scored, swarm.states.values())
-            point = self._point(scored, seconds=swarm.now_s)
-            curve.append({**point, "tokens": swarm.trained_tokens, "counted": min(swarm.counted())})
+        curve = []
+        with Simulation(self._held, self._rows, plans, line) as swarm:
+            for share in SCORED_AT:
+                swarm.run_until(share)
+                curve.append(self._point(swarm.model(), **swarm.figures()))
         return curve
 
-    def _point(self, held: HeldModel, *, seconds: float) -> dict[str, float]:
-        return {"seconds": seconds, **self._task.score(held.model, self._tokenizer)._asdict()}
+    def _point(self, model: Any, **figures: float) -> dict[str, float]:
+        return figures | self._task.score(model, self._tokenizer)._asdict()
 
 
 def as_baseline(run: RunConfig, factors: str) -> RunConfig:

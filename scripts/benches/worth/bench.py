@@ -18,23 +18,31 @@ import torch
 from benches import options as common
 from benches import table as tables
 from benches.kept import Kept
-from benches.tuning.clocked_swarm import ClockedSwarm, Line, PeerPlan
+from benches.simulation import Line, PeerPlan, Simulation
 from benches.worth import real
 from benches.worth.corpus import Corpus, write_architecture
+from swarm.cli.start import start_config
+from swarm.config.averaging import AVERAGING_METHODS
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.sources.chunk_writer import write_shared_text
 from swarm.data.stream.shared_stream import TextRows
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError
 from swarm.forecast.needs import DDP_VALUE_BYTES
+from swarm.forecast.topology import parse_line
 from swarm.host.malloc import keep_freed_memory
-from swarm.new_run.chosen_text import choose_text
-from swarm.new_run.settings import choose_settings
-from swarm.train.holding.held_model import build_held_model, load_states
+from swarm.new_run.from_model import run_from_model
+from swarm.train.holding.held_model import build_held_model
 
 NAME = "worth"
 HELP = "how many machines a swarm is worth in a long run, from random or trained weights"
 QUICK_TOKENS = 8192
+METHOD_SETTINGS = {
+    "long-run": ["long_run=true"],
+    "fine-tune": ["long_run=false"],
+    "diloco": ["long_run=false", "adaptive=false"],
+    "sync": ["mode=sync", "averaging.bits=32", "adaptive=false"],
+}
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -46,9 +54,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--tokens", type=int, default=5_000_000, help="length of the run (5000000)")
     parser.add_argument("--real", type=int, nargs="+", default=[], metavar="PEERS", help="swarms in the lab")
     parser.add_argument("--faults", action="store_true", help="saturate one real peer's uplink, and kill another")
+    parser.add_argument("--simulated", type=int, nargs="+", default=[], metavar="PEERS", help="simulated swarms")
+    methods = sorted({*METHOD_SETTINGS, *AVERAGING_METHODS} - {"local"})
+    parser.add_argument("--method", choices=methods, help="of the swarms (as `swarm start` chooses)")
+    parser.add_argument("--set", nargs="+", default=[], metavar="KEY=VALUE", help="as for `swarm start`")
     parser.add_argument(
-        "--simulated", type=int, nargs="+", default=[], metavar="PEERS", help="swarms whose results arrive a round late"
+        "--line", metavar="UP/DOWN/RTT", help=f"of each peer (real: {real.HOME_LINE}; simulated: one that rounds fill)"
     )
+    parser.add_argument("--step-s", type=float, default=0.0, help="duration of an inner step (simulated: 1)")
     parser.add_argument(
         "--alone",
         nargs="+",
@@ -58,31 +71,25 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def simulate(corpus: Corpus, *, peers: int, tokens: int) -> dict[str, Any]:
+def simulate(corpus: Corpus, *, peers: int, settings: list[str], line: str | None, step_s: float) -> dict[str, Any]:
     with common.workspace() as folder:
-        run, _ = choose_settings(
-            choose_text(str(corpus.write_dataset(folder))),
-            str(corpus.model),
-            lora=False,
-            chat=False,
-            given={"train.total_tokens": tokens},
-            from_scratch=not corpus.is_pretrained,
-        )
+        words = [str(corpus.model), str(corpus.write_dataset(folder)), f"--home={folder / 'home'}"]
+        run, _ = run_from_model(start_config([*words, *real.start_options(corpus, settings)]))
         held = build_held_model(run)
         vocabulary = held.model.config.vocab_size
         store = ChunkStore.open(folder / "chunks", write_shared_text(run, folder / "chunks"))
         rows = TextRows(run, store, load_tokenizer(run, rows=vocabulary), vocabulary=vocabulary)
-        step_tokens = run.train.batch_sequences * run.train.sequence_length
-        # A step takes a second, and a round two round trips. Its result arrives just before the next round opens.
-        delay_s = run.averaging.tokens_per_round / step_tokens - 0.01
-        swarm = ClockedSwarm(held, rows, [PeerPlan(1.0)] * peers, Line(float("inf"), rtt_s=delay_s / 2))
-        swarm.run_until(1.0)
-    load_states(held, swarm.states.values())
-    return {
-        "loss": corpus.loss_of(held.model),
-        "tokens": [swarm.trained_tokens // peers] * peers,
-        "rounds": swarm.states[0].version,
-    }
+        home = parse_line(line or real.HOME_LINE)
+        round_s = step_s * run.averaging.tokens_per_round / run.train.step_tokens
+        uplink = Line(home.up_bits_per_s / 8, rtt_s=4 * home.latency_s, upload_s=None if line else round_s)
+        with Simulation(held, rows, [PeerPlan(step_s)] * peers, uplink) as swarm:
+            swarm.run_until(1.0)
+            return {
+                "loss": corpus.loss_of(swarm.model()),
+                "tokens": [one.trained_tokens for one in swarm.trainers.values()],
+                "rounds": swarm.states[0].version,
+                "seconds": round(swarm.now_s),
+            }
 
 
 def measure(options: argparse.Namespace) -> dict[str, Any]:
@@ -106,15 +113,32 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
         return found["value"]
 
     losses: dict[int, float] = {}
-    for settings in options.alone:
-        length, rate, step, *decay = settings.split(":")
-        loss = kept(settings, partial(corpus.train_alone, int(length), float(rate), int(step), *map(float, decay)))
+    for alone in options.alone:
+        length, rate, step, *decay = alone.split(":")
+        loss = kept(alone, partial(corpus.train_alone, int(length), float(rate), int(step), *map(float, decay)))
         losses[int(length)] = min(loss, losses.get(int(length), loss))
-    swarms = {f"{peers} simulated": partial(simulate, peers=peers) for peers in options.simulated}
+    swarms = {
+        f"{peers} simulated": partial(simulate, peers=peers, step_s=options.step_s or 1.0)
+        for peers in options.simulated
+    }
     for peers in options.real:
         name = f"{peers} real, with faults" if options.faults else f"{peers} real"
-        swarms[name] = partial(real.train, peers=peers, faults=options.faults, out=folder / f"real-{peers}")
-    found = {name: kept(f"{name} {tokens}", partial(train, corpus, tokens=tokens)) for name, train in swarms.items()}
+        swarms[name] = partial(
+            real.train,
+            peers=peers,
+            tokens=tokens,
+            step_s=options.step_s,
+            faults=options.faults,
+            out=folder / f"real-{peers}",
+        )
+    settings = [f"total_tokens={tokens}", *options.set]
+    if options.method:
+        settings += METHOD_SETTINGS.get(options.method, [f"mode={options.method}"])
+    inputs = f"{' '.join(settings)} line={options.line} step_s={options.step_s}"
+    found = {
+        name: kept(f"{name} {inputs}", partial(train, corpus, settings=settings, line=options.line))
+        for name, train in swarms.items()
+    }
     return {"alone": sorted(losses.items()), "swarms": found}
 
 

@@ -19,9 +19,10 @@ from wanlab.topology import parse
 from benches import options as common
 from benches.labpeer import DidNotFinish, Peer, popen
 from benches.worth.corpus import DATASET, Corpus
+from swarm.forecast.topology import parse_line
 from swarm.host.saved_run import saved_runs
 
-HOME_LINE = {"up": "20mbit", "down": "100mbit", "latency": "20ms"}
+HOME_LINE = "20/100/80ms"
 HUB_PORT = 8080
 STALL_S = 400.0
 BUSY_AT = 0.3
@@ -31,14 +32,15 @@ KILL_AT = 0.7
 
 
 class Homes:
-    def __init__(self, lab: Lab, folder: Path) -> None:
+    def __init__(self, lab: Lab, folder: Path, step_s: float) -> None:
         self._lab = lab
+        self._step_s = step_s
         self._folder = folder
         self.peers: list[Peer] = []
 
     def start(self, module: str, *words: str) -> Peer:
         number = len(self.peers)
-        gated = ["benches.worth.gated_peer", str(self._folder / "go"), module]
+        gated = ["benches.worth.gated_peer", str(self._folder / "go"), str(self._step_s), module]
         argv = self._command(number, *gated, *words, "--ui", "json", "--threads", "1")
         self.peers.append(Peer.start(self._lab, number, f"p{number}", argv, errors=self._folder / f"{number}.err"))
         return self.peers[-1]
@@ -83,9 +85,26 @@ class Homes:
         return ["env", *variables, sys.executable, "-m", *words, "--home", str(self._folder / str(number))]
 
 
-def train(corpus: Corpus, *, peers: int, tokens: int, faults: bool, out: Path) -> dict[str, Any]:
+def start_options(corpus: Corpus, settings: list[str]) -> list[str]:
+    return ["--full" if corpus.is_pretrained else "--from-scratch", "--open", *(f"--set={one}" for one in settings)]
+
+
+def train(
+    corpus: Corpus,
+    *,
+    peers: int,
+    tokens: int,
+    settings: list[str],
+    line: str | None,
+    step_s: float,
+    faults: bool,
+    out: Path,
+) -> dict[str, Any]:
     """`out` receives the owner's export, and the events and the log of each peer. Raises DidNotFinish."""
-    hosts = {f"p{number}": HOME_LINE for number in range(peers)} | {"hub": {"up": "1gbit", "down": "1gbit"}}
+    home = parse_line(line or HOME_LINE)
+    rates = {"up": f"{home.up_bits_per_s / 1e3:.0f}kbit", "down": f"{home.down_bits_per_s / 1e3:.0f}kbit"}
+    link = rates | {"latency": f"{home.latency_s * 1e3:g}ms"}
+    hosts = {f"p{number}": link for number in range(peers)} | {"hub": {"up": "1gbit", "down": "1gbit"}}
     out.mkdir(parents=True, exist_ok=True)
     with common.workspace() as folder, common.lab(parse({"hosts": hosts}), name=f"worth{os.getpid()}") as lab:
         corpus.write_dataset(folder / "hub")
@@ -93,10 +112,9 @@ def train(corpus: Corpus, *, peers: int, tokens: int, faults: bool, out: Path) -
         popen(lab, "hub", [sys.executable, "-m", "swarm.testing.hub", str(folder / "hub"), *address])
         if faults:
             popen(lab, "hub", ["iperf3", "--server", "--one-off"], stdout=subprocess.DEVNULL)
-        homes = Homes(lab, folder)
+        homes = Homes(lab, folder, step_s)
         try:
-            options = ["--full" if corpus.is_pretrained else "--from-scratch", "--open", f"--set=total_tokens={tokens}"]
-            owner = homes.start("swarm", "start", str(corpus.model), DATASET, *options)
+            owner = homes.start("swarm", "start", str(corpus.model), DATASET, *start_options(corpus, settings))
             homes.wait(owner.is_ready)
             for _ in range(peers - 1):
                 homes.start("swarm.peer", "--initial-peers", *owner.last("ready", "maddrs"))

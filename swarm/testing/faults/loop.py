@@ -212,23 +212,28 @@ def _note(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
     loop.problems.append(f"{context.get('message')} {where}: {context.get('exception')!r}")
 
 
+def finish(loop: StepLoop) -> None:
+    """Cancel all tasks, and close the loop."""
+    for process in loop.processes:
+        process.thaw()
+    for _ in range(THROES):
+        left = asyncio.all_tasks(loop)
+        if not left:
+            break
+        loop.run_until_complete(asyncio.sleep(0))  # a task that never started would leave its coroutine unawaited
+        for task in left:
+            task.cancel()
+        loop.run_until_complete(asyncio.gather(*left, return_exceptions=True))
+    loop.close()
+
+
 def play(scenario: Callable[[StepLoop], Coroutine[Any, Any, None]], rng: random.Random) -> StepLoop:
     """Run a scenario to its end, and cancel the tasks that it leaves behind."""
     loop = StepLoop(rng)
     try:
         loop.run_until_complete(scenario(loop))
     finally:
-        for process in loop.processes:
-            process.thaw()
-        for _ in range(THROES):
-            left = asyncio.all_tasks(loop)
-            if not left:
-                break
-            loop.run_until_complete(asyncio.sleep(0))  # a task that never started would leave its coroutine unawaited
-            for task in left:
-                task.cancel()
-            loop.run_until_complete(asyncio.gather(*left, return_exceptions=True))
-        loop.close()
+        finish(loop)
     for task in list(loop.tasks):
         if task._log_traceback:  # asyncio would report it only if the garbage collector happened to run
             _note(loop, {"message": "Task exception was never retrieved", "task": task, "exception": task.exception()})

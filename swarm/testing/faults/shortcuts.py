@@ -41,8 +41,8 @@ class _HashKey:
 
 
 @contextlib.contextmanager
-def shortcuts() -> Iterator[None]:
-    decode, parse = functools.lru_cache(CACHED_RESULTS)(compress.decompress_values), records.parse
+def shortcuts(*, cached_results: int = CACHED_RESULTS) -> Iterator[None]:
+    decode, parse = functools.lru_cache(cached_results)(compress.decompress_values), records.parse
     key_of = functools.cache(_HashKey)
     parsed: dict[tuple[object, ...], tuple[dict[str, Any], records.Strict]] = {}
 

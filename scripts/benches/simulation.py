@@ -1,0 +1,228 @@
+"""Trains a real model on the fault simulator (swarm/testing/faults/).
+
+Each peer has the product's optimizer, text stream, scheduler and averager. Only the clock and the connections are
+simulated: a step takes a given time, and bytes take time on each uplink. The processor time of rounds does not count.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import copy
+import gc
+import itertools
+import math
+import random
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Self
+
+import torch
+
+from benches.labpeer import DidNotFinish
+from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.state.trainer_count import upload_share
+from swarm.data.stream.shared_stream import ReadingReports, SharedStream, TextRows
+from swarm.events import Round
+from swarm.forecast.needs import costs_of
+from swarm.host.retention import FULL_RETENTION
+from swarm.network.wire.keys import Keypair
+from swarm.network.wire.records import Status
+from swarm.testing.faults import loop, peer
+from swarm.testing.faults.network import Network
+from swarm.testing.faults.shortcuts import shortcuts
+from swarm.testing.faults.uplink import BYTES_PER_MBIT, Uplink
+from swarm.train.holding.held_model import HeldModel, load_states
+from swarm.train.optim.inner import InnerOptimizer
+
+POLL_S = 0.05
+STALL_S = 7200.0
+
+
+@dataclass(frozen=True)
+class Line:
+    upload_bytes_per_s: float
+    rtt_s: float
+    upload_s: float | None = None
+    """time to upload one round of all fragments, whatever its size; None: it follows from the rate"""
+
+
+@dataclass(frozen=True)
+class PeerPlan:
+    step_s: float
+    joins_at: float = 0.0
+    """share of the run"""
+    leaves_at: float = math.inf
+
+
+def replica_of(held: HeldModel) -> HeldModel:
+    """A copy without global states, which shares the frozen tensors."""
+    tensors = itertools.chain(held.model.parameters(), held.model.buffers())
+    return copy.deepcopy(held, {id(one): one for one in tensors if not one.requires_grad} | {id(held.states): {}})
+
+
+class Trainer(peer.Peer):
+    """A simulated peer with the loop of train/loop/whole.py."""
+
+    def __init__(self, swarm: Simulation, number: int, plan: PeerPlan) -> None:
+        super().__init__(
+            swarm.around,
+            swarm.keys[number],
+            peer.Disk(known={one.id for one in swarm.trainers.values()}),
+            name=f"peer-{number}",
+            holds=tuple(swarm.start.states),
+            keep=FULL_RETENTION,
+            tokens=swarm.run.train.step_tokens,
+            every_s=plan.step_s,
+            newcomer=bool(swarm.trainers),
+        )
+        held = replica_of(swarm.start)
+        for name, parameter in self.parameters.items():
+            held.model.get_parameter(name).data = parameter.data.view_as(held.model.get_parameter(name))
+        self.life = self.process.tasks[-1]
+        self.trained_tokens = 0
+        self.reports: ReadingReports = {}
+        self._stream = swarm.open_stream(self)
+        self._inner = swarm.make_inner(held)
+        self._swarm = swarm
+        self._plan = plan
+
+    def _learns(self, fragment: int) -> torch.Tensor:
+        return torch.zeros(0)
+
+    async def at_boundary(self, function: Callable[[], Any]) -> Any:
+        """A step has computed its gradient before it waits, so the weights may change at any time."""
+        return function()
+
+    def status(self) -> Status:
+        return super().status().model_copy(update={"duty": self.averager.standby.duty})
+
+    async def _live(self) -> None:
+        averager = self.averager
+        self.training = False
+        self._spawn(self._beat_forever())
+        await asyncio.gather(*map(self.exchange_status, sorted(self.disk.known)))
+        await averager.sync_all()
+        averager.start()
+        await asyncio.sleep(-self._swarm.now_s)  # the first peers begin together
+        while self._swarm.progress < self._plan.leaves_at:
+            must_wait = averager.is_complete() or averager.awaits_round() or not averager.may_train()
+            self.training = not must_wait and averager.take_turn()
+            await (self._inner_step() if self.training else asyncio.sleep(POLL_S))
+        self.training = False
+        averager.leaving = True
+        await averager.announce()
+        await averager.wait_until_committed(deadline_s=STALL_S)
+        self.kill()
+
+    async def _inner_step(self) -> None:
+        run = self.around.run
+        batch = self._stream.next_batch(run.train.batch_sequences)
+        self.reports = self._stream.reports()
+        self._inner.forward_backward(batch)
+        await asyncio.sleep(self._plan.step_s)
+        self.trained_tokens += batch.numel()
+        if run.averaging.method.has_inner_steps:
+            self._inner.step(self.averager.learning_rate())
+            self.averager.trained(batch.numel())
+            return
+        self._inner.clip()
+        self.averager.trained(batch.numel(), {name: one.grad for name, one in self._inner.parameters.items()})
+        await self.averager.announce()
+        await self.averager.wait_until_committed(deadline_s=run.averaging.max_round_s)
+
+
+class Simulation(contextlib.ExitStack):
+    """Use it in a `with` block. The first peer is the owner, if the run has one."""
+
+    def __init__(
+        self,
+        start: HeldModel,
+        rows: TextRows,
+        plans: Sequence[PeerPlan],
+        line: Line,
+        *,
+        make_inner: Callable[[HeldModel], InnerOptimizer] | None = None,
+    ) -> None:
+        super().__init__()
+        run = rows.run
+        self.start = start
+        self.keys = [Keypair(f"{run.seed:16}{number:16}".encode()) for number in range(len(plans))]
+        self.run = replace(run, access=run.access and replace(run.access, owner=self.keys[0].peer_id))
+        self.make_inner = make_inner or (lambda held: InnerOptimizer(held.model, held.fragments, run))
+        self.trainers: dict[int, Trainer] = {}
+        self.plans = list(plans)
+        self._rows = rows
+        rng = random.Random(run.seed)
+        clock = loop.StepLoop(rng)
+        network = Network(clock, rng, loss=0.0, twice=0.0, delay_s=line.rtt_s / 2)
+        rate = line.upload_bytes_per_s
+        if line.upload_s:
+            rate = upload_share(max(2, len(plans))) * sum(costs_of(run).round_bytes) / line.upload_s
+        network.uplinks = {key.peer_id: Uplink(clock, rate / BYTES_PER_MBIT) for key in self.keys}
+        fragments = tuple(start.layouts.values()), tuple(start.states.values())
+        self.around = peer.Environment(clock, network, self.run, *fragments, rng, lambda one: None)
+
+    def __enter__(self) -> Self:
+        random.seed(self.run.seed)  # the scheduler draws the delays of its retries
+        self.enter_context(shortcuts(cached_results=4 * len(self.plans)))
+        gc.enable()
+        self.callback(loop.finish, self.around.loop)
+        return self
+
+    @property
+    def now_s(self) -> float:
+        """The time since the first step."""
+        return self.around.loop.time() - loop.START_S - peer.MEET_S
+
+    @property
+    def states(self) -> list[GlobalState]:
+        """Those of the peer that is furthest."""
+        held = [one.averager.states() for one in self.trainers.values()]
+        return max([*held, list(self.around.starts)], key=lambda states: sum(state.tokens for state in states))
+
+    @property
+    def progress(self) -> float:
+        """Share of the run that all fragments have committed."""
+        total = max((one.averager.total_tokens() for one in self.trainers.values()), default=1)
+        return min(state.tokens for state in self.states) / total
+
+    def run_until(self, progress: float, *, deadline_s: float = math.inf) -> None:
+        """Raises DidNotFinish."""
+        self.around.loop.run_until_complete(self._run_until(progress, deadline_s))
+
+    async def _run_until(self, progress: float, deadline_s: float) -> None:
+        reached_at: dict[float, float] = {}
+        while self.now_s < deadline_s:
+            for number, plan in enumerate(self.plans):
+                if number not in self.trainers and plan.joins_at <= self.progress:
+                    self.trainers[number] = Trainer(self, number, plan)
+            if (reached := self.progress) >= progress:
+                return
+            if self.now_s - reached_at.setdefault(reached, self.now_s) > STALL_S:
+                raise DidNotFinish(f"no round for {STALL_S:.0f} simulated seconds")
+            for trainer in self.trainers.values():
+                if trainer.life.done() and not trainer.process.dead:
+                    trainer.life.result()  # raises its error
+            await asyncio.sleep(POLL_S)
+
+    def open_stream(self, trainer: Trainer, **options: Any) -> SharedStream:
+        def others() -> dict[str, Any]:
+            alive = trainer.alive()
+            return {one.name: one.reports for one in self.trainers.values() if one.id in alive}
+
+        return SharedStream(self._rows, reader=trainer.name, clock=lambda: self.now_s, others=others, **options)
+
+    def model(self) -> Any:
+        """A model with the global weights."""
+        load_states(held := replica_of(self.start), self.states)
+        return held.model
+
+    def figures(self) -> dict[str, float]:
+        """`counted` is the lowest mean share of a peer's contributions that went into commits."""
+        means = [1.0]
+        for trainer in self.trainers.values():
+            if shares := [one.counted for one in trainer.events if isinstance(one, Round) and one.counted is not None]:
+                means.append(sum(shares) / len(shares))
+        tokens = sum(one.trained_tokens for one in self.trainers.values())
+        return {"seconds": self.now_s, "tokens": tokens, "counted": min(means)}
