@@ -86,6 +86,7 @@ _RENAMED = {
     "averaging.reduce.pace": "averaging.reduce.trust",
     "averaging.round.patience": "averaging.round.deadlines",
     "averaging.state.course": "averaging.state.control",
+    "averaging.state.long_run": "averaging.methods.long_run",
     "averaging.sync.heads": "averaging.catch_up.tips",
     "config_access": "config.access",
     "config_data": "config.data",

@@ -24,6 +24,7 @@ from swarm.averaging.follow import Follower
 from swarm.averaging.fragment import FragmentAverager, Lifecycle
 from swarm.averaging.handlers import RequestHandlers
 from swarm.averaging.lead import stalled_stages
+from swarm.averaging.methods import method_of
 from swarm.averaging.scheduler import TICK_S, RoundScheduler
 from swarm.averaging.seats.standby import Standby
 from swarm.averaging.spares.keeper import SpareKeeper
@@ -245,11 +246,11 @@ class Averager:
         that others report count up to one round, which limits how far a false report can move the schedule."""
         certain = self.swarm_tokens() + max(self.pending(), default=0)
         estimate = max(certain, min(self._trained_tokens, certain + self.context.run.averaging.tokens_per_round))
-        if not self.context.run.averaging.adaptive:
-            return estimate
-        # statuses are too rare for rounds of a few steps, so the others are assumed to keep pace with this peer
         me = self.context.keypair.peer_id
-        expected = (fragment.ledger.expected_progress(fragment.applier.run, me) for fragment in self._ready())
+        expected = (
+            method_of(one.applier.run).pace.expected_tokens(one.ledger.state, me, one.ledger.pending_tokens)
+            for one in self._ready()
+        )
         return max(estimate, min(expected, default=0))
 
     def learning_rate(self) -> float:

@@ -97,7 +97,7 @@ def plan(options: argparse.Namespace) -> dict[str, Any]:
             why="a `sync` run waits for every round",
             do="leave out --line and --topology, or plan with averaging.mode: local",
         )
-    if run.averaging.adaptive and "format" not in load_yaml(Path(run_file(options.run))):
+    if run.averaging.pace.follows_peers and "format" not in load_yaml(Path(run_file(options.run))):
         run = dataclasses.replace(run, format=SPOKEN_FORMATS[1])  # as a new run is scaled by the newest rules
     as_written, run = run, scaled_to(run, replicas)
     costs, planner = costs_of(run), planner_of(run, on_gpu=False, main_bytes=0, gpu_bytes=0)
@@ -106,7 +106,7 @@ def plan(options: argparse.Namespace) -> dict[str, Any]:
 
     def outlook(need: FewestMachines, computer: HardwareSpec, lines: LineTopology) -> dict[str, Any] | None:
         usual = describe_forecast(run, costs, need, computer, lines, options)
-        if usual is None or not run.averaging.adaptive:
+        if usual is None or not run.averaging.pace.follows_peers:
             return usual
         # a slow line makes rounds longer, and an adaptive run then needs more tokens
         slowed = scaled_to(as_written, replicas, round_tokens=usual["period_s"] * usual["tokens_per_s"] / replicas)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import functools
 
-from swarm.averaging.state import scaling, trainer_count
+from swarm.averaging.methods import method_of
+from swarm.averaging.state import trainer_count
 from swarm.config import RunConfig
 from swarm.forecast.needs import Costs
 from swarm.forecast.round_time import round_time
@@ -67,7 +68,7 @@ def describe_gain(run: RunConfig, costs: Costs, *, tokens_per_s: float, upload_b
     all_train = not trainer_count.limits_trainers(run)
     two, four = (sooner(run, costs, peers=peers, all_train=all_train) for peers in (2, 4))
     line = f"at {8 * upload_bytes_per_s / 1e6:.3g} Mbit/s of upload (--expected-upload)"
-    if scaling.limits_of(run).speed_up(4) < LEAST_GAIN:
+    if method_of(run).limits.speed_up(4) < LEAST_GAIN:
         gain = "would not end this run sooner: it has too few steps to divide among peers"
     elif max(two, four) < LEAST_GAIN:
         gain = f"would not end this run sooner {line}: it is too short for the time that a round takes"

@@ -26,7 +26,7 @@ from swarm.pipeline import microbatch_codec
 from swarm.train.holding.memory_planner import HoldingPlan, MemoryPlanner
 from swarm.train.holding.microbatches import microbatch_sequences
 from swarm.train.holding.mode_selector import MemoryModeSelector
-from swarm.train.optim import muon
+from swarm.train.optim.matrix_optimizer import matrix_optimizer
 
 PUBLISHED_DDP_BYTES, PUBLISHED_BYTES = 633e12, 12.7e12
 """Published bytes sent per machine for GPT-JT (Together, 29 November 2022): with data parallelism, and as trained"""
@@ -182,6 +182,7 @@ def costs_of(run: RunConfig) -> Costs:
     has_reference = loss_of(run).has_reference
     flop = block_flop(plain, length=length)
     launches = block_launches(plain, is_nf4=run.model.lora is not None and run.model.lora.base == "nf4")
+    optimizer = matrix_optimizer(run.train)
     return Costs(
         run.train.total_tokens,
         math.ceil(run.train.total_tokens / run.averaging.tokens_per_round),
@@ -198,10 +199,10 @@ def costs_of(run: RunConfig) -> Costs:
         passes=(2 if lora else 3) + has_reference,
         microbatch_tokens=microbatch_sequences(run) * length,
         step_flop=tuple(
-            sum(muon.step_flop(*tensor.shape) for tensor in fragment.tensors if tensor.is_hidden_matrix)
+            sum(optimizer.step_flop(*tensor.shape) for tensor in fragment.tensors if tensor.is_hidden_matrix)
             for fragment in fragments
         )
-        if run.train.optimizer == "muon"
+        if optimizer
         else (),
         launches=tuple(sum(launches[slice(*fragment.blocks)]) for fragment in fragments),
     )

@@ -21,7 +21,7 @@ def is_saturated(run: RunConfig, status: Mapping[str, Any]) -> bool:
     peers = [peer for peer in status.get("peers", []) if peer["tokens_per_s"]]
     rounds = [one for one in status.get("rounds", []) if one["contributors"]]
     is_whole = all(len(peer["held"]) == run.fragments for peer in peers)
-    if not (run.averaging.adaptive and run.has_common_text and peers and is_whole and rounds):
+    if not (run.averaging.pace.follows_peers and run.has_common_text and peers and is_whole and rounds):
         return False
     amended = Changes(total_tokens=status["progress"]["total_tokens"]).applied_to(run)
     speeds = sorted((peer["tokens_per_s"] for peer in peers), reverse=True)

@@ -9,7 +9,7 @@ from typing import Protocol
 import psutil
 
 from swarm.averaging.averager import Averager
-from swarm.averaging.state import scaling
+from swarm.averaging.methods import method_of
 from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
 from swarm.events import Activity, Contributors, Event, Progress, Warning
@@ -64,11 +64,10 @@ class ProgressReporter:
         if progress := progress_event(peer, others.values(), self._data_parallel):
             progress = dataclasses.replace(progress, stages=stage_texts(own, others.values(), peer.blocks))
             amended = run if averager is None else averager.changes().applied_to(run)
-            total, adaptive = amended.train.total_tokens, amended if run.averaging.adaptive else None
             is_waiting = averager is not None and (averager.must_pause() or averager.context.lacks_text(()))
             is_stuck = bool(missing) or is_waiting
             believed = believed_statuses(run, averager.states() if averager else [], others)
-            yield with_outlook(progress, [own, *believed], total=total, is_stuck=is_stuck, adaptive=adaptive)
+            yield with_outlook(progress, [own, *believed], amended, is_stuck=is_stuck)
         names = new_names(statuses.items(), self._names)
         if names:
             self._names |= set(names)
@@ -127,21 +126,20 @@ def believed_statuses(run: RunConfig, states: Sequence[GlobalState], others: Map
     ]
 
 
-def with_outlook(
-    progress: Progress, statuses: Sequence[Status], *, total: int, is_stuck: bool, adaptive: RunConfig | None = None
-) -> Progress:
-    """Add the remaining time. `statuses` begins with this peer's, and `total` is the run's length in tokens. If
-    training `is_stuck`, the measured speeds are stale. `adaptive` is the run if it counts progress, which grows more
-    slowly than the tokens of several peers."""
+def with_outlook(progress: Progress, statuses: Sequence[Status], run: RunConfig, *, is_stuck: bool) -> Progress:
+    """Add the remaining time. `statuses` begins with this peer's. If training `is_stuck`, the speeds are stale."""
+    total = run.train.total_tokens
+    pace = method_of(run).pace
     expected = []
     for index, tip in statuses[0].held().items():  # the tips of other peers are only claims
         pending = [tokens for status in statuses for tokens in status.pending[index : index + 1]]
-        coming = round(scaling.pending_progress(adaptive, pending)) if adaptive else sum(pending)
+        coming = round(pace.pending_progress(pending))
         expected.append(min(total, tip.tokens + coming))
     trained = max(progress.swarm_tokens, min(expected, default=0))
     speed = 0.0 if is_stuck else sum(status.tokens_per_s for status in statuses)
     speeds = [status.tokens_per_s for status in statuses if status.tip(0) is not None]
-    progress_per_s = speed * scaling.efficiency(adaptive, speeds) if adaptive else speed
+    round_s = run.averaging.tokens_per_round / (max(speeds, default=0) or 1.0)
+    progress_per_s = speed * pace.efficiency([one * round_s for one in speeds])
     return dataclasses.replace(
         progress,
         tokens_per_s=0.0 if is_stuck else progress.tokens_per_s,

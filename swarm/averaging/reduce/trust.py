@@ -196,7 +196,7 @@ class Trust:
         for p in with_work.keys() - major.keys():
             norm = float(contributions[p].norm())
             kept[p] = min(1.0, MINOR_NORM_LIMIT * norm_per_token * claimed[p] / norm) if norm else 0.0
-            share = max(major.values()) if self._averaging.adaptive else claimed[p]
+            share = max(major.values()) if self._averaging.pace.sums_drifts else claimed[p]
             factors[p] = kept[p] * share / sum(major.values())
         return replace(found, factors=factors, kept=kept, faulty=faulty)
 
@@ -225,8 +225,9 @@ class Trust:
         claimed: Mapping[str, int],
         plausible_below: float = 0.0,
     ) -> RobustWeighting:
-        adaptive, trusted = self._averaging.adaptive, [peer_id for peer_id in believed if self._trusts(peer_id)]
-        shares = policy.contribution_shares(dict.fromkeys(believed, 1) if adaptive else believed, warmth, trusted)
+        is_sum = self._averaging.pace.sums_drifts
+        trusted = [peer_id for peer_id in believed if self._trusts(peer_id)]
+        shares = policy.contribution_shares(dict.fromkeys(believed, 1) if is_sum else believed, warmth, trusted)
         tokens = robust.tokens_of_one_peer(believed, peers or {}, exact=self._is_exact)
         weighting = (
             robust.robust_weighting(contributions, tokens, shares, warmth, exact=self._is_exact, trusted=trusted)
@@ -236,7 +237,7 @@ class Trust:
         large = weighting.too_large if plausible_below else ()
         if large and all(result_size.size_of(contributions[peer_id]) < plausible_below for peer_id in large):
             weighting = robust.plain(shares)
-        if not adaptive:
+        if not is_sum:
             return weighting
         included = [claimed[peer_id] for peer_id, kept in weighting.kept.items() if kept]
         return weighting.scaled(len(included) / scaling.parallelism(included))

@@ -26,7 +26,6 @@ from typing import Concatenate, ParamSpec, TypeVar
 
 import torch
 
-from swarm.averaging.methods import method_of
 from swarm.averaging.state.contribution import (
     Contribution,
     EstimatedContribution,
@@ -42,7 +41,6 @@ from swarm.averaging.state.contribution import (
 from swarm.averaging.state.drift import Drift, GradientAccumulator, NoDrift
 from swarm.averaging.state.global_state import GlobalState
 from swarm.codec.quantise import QuantisedVector
-from swarm.config import RunConfig
 from swarm.host.retention import FULL_RETENTION, Retention
 
 P = ParamSpec("P")
@@ -125,9 +123,6 @@ class Ledger:
     @property
     def previous(self) -> GlobalState | None:
         return self._applied.before if self._applied else None
-
-    def expected_progress(self, run: RunConfig, peer_id: str) -> int:
-        return method_of(run).pace.expected_tokens(self.state, peer_id, self.pending_tokens)
 
     def trained(self, tokens: int, gradients: Mapping[str, torch.Tensor] | None = None) -> None:
         """An inner step is done. A `sync` run gives the `gradients` of the mean loss over `tokens`."""

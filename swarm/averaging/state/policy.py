@@ -102,7 +102,7 @@ def target_tokens(run: RunConfig, *, fragment: int, version: int, tokens: int, s
 
     The first round of each fragment has a different length, so that fragments take turns from then on. This uses the
     uplink evenly. Growing rounds keep that order, since all grow by the same rule. The last round has half to one and a
-    half times the usual tokens, so that all fragments end with the run; it is a plain average (outer_step.py).
+    half times the usual tokens, so that all fragments end with the run; it is a plain average (diloco.py).
     """
     if not staggered:
         return run.averaging.tokens_per_round
@@ -134,7 +134,7 @@ def round_bits(run: RunConfig, tokens: int, *, crowded: bool = False, alone: boo
     """
     if crowded:
         return max(run.averaging.bits, run.averaging.last_bits, CROWDED_BITS)
-    if alone and run.averaging.adaptive:
+    if alone and run.averaging.pace.follows_peers:
         return 32 if run.loop and rules_of(run).trusts_scripts else max(run.averaging.bits, LONE_BITS)
     return max(run.averaging.bits, run.averaging.last_bits) if is_last_round(run, tokens) else run.averaging.bits
 

@@ -59,19 +59,6 @@ def _pace(run: RunConfig) -> Pace:
     return method_of(run).pace
 
 
-def limits_of(run: RunConfig) -> Limits:
-    return _pace(run).limits
-
-
-def speed_up_of(run: RunConfig, tokens: Collection[float]) -> float:
-    return _pace(run).speed_up(tokens)
-
-
-def efficiency(run: RunConfig, speeds: Collection[float]) -> float:
-    fastest = max(speeds, default=0) or 1.0
-    return _pace(run).efficiency([run.averaging.tokens_per_round * speed / fastest for speed in speeds])
-
-
 def pending_progress(run: RunConfig, tokens: Collection[float]) -> float:
     return _pace(run).pending_progress(tokens)
 

@@ -50,7 +50,7 @@ def balances_texts(run: RunConfig) -> bool:
     reads_files = run.loop is None and all(
         source.files and not source.commit for source in run.named_sources().values()
     )
-    return rules_of(run).balances_texts and run.is_private and run.averaging.adaptive and reads_files
+    return rules_of(run).balances_texts and run.is_private and run.averaging.pace.follows_peers and reads_files
 
 
 def tokens_per_epoch(run: RunConfig, run_tokens: float) -> int:

@@ -390,7 +390,7 @@ class InvariantChecker:
                 f"I2: {peer.process.name} has trained {trained} tokens; {committed} are in its history at version "
                 f"{ledger.state.version}, {ledger.pending_tokens} pending"
             )
-        is_whitened = peer.around.run.averaging.adaptive  # then what is sent is not what was learnt
+        is_whitened = peer.around.run.averaging.pace.follows_peers  # then what is sent is not what was learnt
         is_discarded = (peer.account, fragment) in self.discarded_at
         if weights and forgone is None and not (peer.has_estimated_drift or is_whitened or is_discarded):
             self._check_weights(peer, fragment, step)

@@ -58,7 +58,7 @@ from swarm.train.holding.microbatches import (
     microbatch_sequences,
     own_in_flight,
 )
-from swarm.train.optim.muon import largest_stack
+from swarm.train.optim.matrix_optimizer import matrix_optimizer
 from swarm.units import format_layers
 
 MEASURE_ABOVE_BYTES = 100_000_000
@@ -241,7 +241,7 @@ class MemoryPlanner:
         would compile its blocks again for each length."""
         mode, work = self.memory_mode, self.work
         is_sliced = 0 < mode.forward_sequences < work.microbatch_sequences and not mode.keeps_parts
-        if not self.run.averaging.adaptive or is_sliced or mode.block_forward is not plain_forward:
+        if not self.run.averaging.pace.needs_fresh_gradients or is_sliced or mode.block_forward is not plain_forward:
             return None
         return PieceLimits(
             count=MAX_IN_FLIGHT if overflow else self._whole_pieces(held, in_flight, 0),
@@ -371,6 +371,7 @@ def planner_of(run: RunConfig, *, on_gpu: bool, main_bytes: int, gpu_bytes: int)
     phase = run.all_phases()[0]
     sampled_tokens = phase.group_size * run.train.sequence_length if phase.spec.samples_answers else 0
     rows = microbatch_sequences(run) * (1 + loss_of(run).has_reference)
+    optimizer = matrix_optimizer(run.train)
     work = Workload(
         hidden_size=text_config.hidden_size,
         num_heads=getattr(text_config, "num_attention_heads", 0),
@@ -384,7 +385,7 @@ def planner_of(run: RunConfig, *, on_gpu: bool, main_bytes: int, gpu_bytes: int)
         on_gpu=on_gpu,
         masked=run.is_mixture,
         mask_keys=0 if _needs_square_masks(run, whole) else MASK_KEYS,
-        muon_values=max(map(largest_stack, hidden)) if run.train.optimizer == "muon" else 0,
+        muon_values=max(map(optimizer.working_values, hidden)) if optimizer else 0,
         loss_tokens=CHUNK_TARGETS if has_chunked_loss(whole) else 0,
         adapters=is_adapted(whole),
         cache_values=sampled_tokens and sampled_tokens * cache_values(whole.config),

@@ -26,7 +26,7 @@ def microbatch_sequences(run: RunConfig) -> int:
 
 def drains(run: RunConfig) -> bool:
     """Whether an origin finishes each step before it begins the next one."""
-    return run.averaging.adaptive or run.averaging.method.is_lockstep
+    return run.averaging.pace.needs_fresh_gradients or run.averaging.method.is_lockstep
 
 
 def own_in_flight(run: RunConfig, memory_for: int) -> int:
@@ -35,7 +35,7 @@ def own_in_flight(run: RunConfig, memory_for: int) -> int:
     The rates of an adaptive run are chosen for fresh gradients, so it has only those of one step. With two steps under
     way, every stage's gradient is one step old, which costs 6 to 8 points on 1,000 rows of banking77."""
     per_step = math.ceil(run.train.batch_sequences / microbatch_sequences(run))
-    return min(memory_for, per_step) if run.averaging.adaptive else memory_for
+    return min(memory_for, per_step) if run.averaging.pace.needs_fresh_gradients else memory_for
 
 
 def forward_sizes(run: RunConfig, *, on_gpu: bool) -> list[int]:

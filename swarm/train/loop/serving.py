@@ -97,7 +97,7 @@ async def start_pipeline_service(
         autocast=mode.autocast,
         keeps_parts=mode.keeps_parts,
         training_loss=loss_of(run),
-        uses_trees=run.averaging.adaptive,
+        uses_trees=run.averaging.pace.needs_fresh_gradients,
     )
     compute.oom_splitter.next_mode = NextMode(mode, lambda: compute.stage.model, inner)
     if isinstance(inner, InnerOptimizer):

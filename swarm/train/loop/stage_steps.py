@@ -160,7 +160,9 @@ def make_steps(
 ) -> StageSteps:
     """`announce` notifies other peers that there are gradients to average."""
     if run.averaging.method.has_inner_steps:
-        return (AdaptiveSteps if run.averaging.adaptive else StageSteps)(run, inner, compute, averager)
+        return (AdaptiveSteps if run.averaging.pace.needs_fresh_gradients else StageSteps)(
+            run, inner, compute, averager
+        )
     return SyncSteps(run, inner, compute, averager, announce=announce)
 
 

@@ -20,12 +20,13 @@ import torch
 
 from swarm.config import TrainConfig
 from swarm.train.optim.adamw import EPS, PlainAdamW, StridedAdamW, ramp
+from swarm.train.optim.matrix_optimizer import MatrixOptimizer, matrix_optimizer
 from swarm.train.optim.muon import Muon
 
 
 class _Group(NamedTuple):
     indices: list[int]
-    optimizer: Muon | PlainAdamW | StridedAdamW
+    optimizer: MatrixOptimizer | PlainAdamW | StridedAdamW
     rate_factor: float = 1.0
 
 
@@ -49,16 +50,19 @@ class FragmentOptimizer:
             own = [self._parameters[index] for index in indices]
             return PlainAdamW(own, train) if self._exact else StridedAdamW(own, train, bits=bits)
 
-        muons = [index for index, inside in enumerate(hidden) if inside and train.optimizer == "muon"]
+        kind = matrix_optimizer(train)
+        matrices = [index for index, inside in enumerate(hidden) if inside and kind]
         self._embeddings = {
             index: adamw_of([index]) for index, own in enumerate(by_token) if own and train.embeddings_differ
         }
-        others = sorted(set(range(len(self._parameters))) - {*muons, *self._embeddings})
+        others = sorted(set(range(len(self._parameters))) - {*matrices, *self._embeddings})
         vectors = [index for index in others if train.vector_rate != 1 and self._parameters[index].ndim < 2]
         others = sorted(set(others) - set(vectors))
         self._groups: list[_Group] = []
-        if muons:
-            self._groups.append(_Group(muons, Muon([self._parameters[index] for index in muons], train, bits=bits)))
+        if kind and matrices:
+            self._groups.append(
+                _Group(matrices, kind([self._parameters[index] for index in matrices], train, bits=bits))
+            )
         if others:
             self._groups.append(_Group(others, adamw_of(others)))
         if vectors:

@@ -22,6 +22,7 @@ from swarm.config import TrainConfig
 from swarm.model.compute import split_bf16
 from swarm.model.compute.autocast import has_fast_bf16
 from swarm.train.optim.adamw import EPS
+from swarm.train.optim.matrix_optimizer import MatrixOptimizer
 
 RMS = 0.2
 """root mean square of the changes that AdamW makes to weights, in learning rates"""
@@ -32,7 +33,7 @@ STACK_VALUES = 2**22
 """matrices of one shape are computed together, up to this number of values"""
 
 
-class Muon:
+class Muon(MatrixOptimizer):
     """For matrices in fp32, or in bfloat16 with further bits. The momentum takes half the memory of AdamW's moments."""
 
     def __init__(self, parameters: Sequence[torch.nn.Parameter], train: TrainConfig, *, bits: int) -> None:
@@ -81,20 +82,19 @@ class Muon:
                 weights.mul_(1 - learning_rate * self._decay).add_(change[start:end], alpha=-length)
                 split_bf16.write_fp32(parameter, start, weights, random_from=self._random)
 
+    @staticmethod
+    def working_values(shapes: Sequence[tuple[int, ...]]) -> int:
+        return max((math.prod(shape) * min(shapes.count(shape), _stack_height(shape)) for shape in shapes), default=0)
 
-def largest_stack(shapes: Sequence[tuple[int, ...]]) -> int:
-    """Values that a step of these matrices works on at once."""
-    return max((math.prod(shape) * min(shapes.count(shape), _stack_height(shape)) for shape in shapes), default=0)
+    @staticmethod
+    def step_flop(rows: int, columns: int) -> float:
+        """Each iteration has three products."""
+        small, large = sorted((rows, columns))
+        return ITERATIONS * (4.0 * small * small * large + 2.0 * small**3)
 
 
 def _stack_height(shape: Sequence[int]) -> int:
     return max(1, STACK_VALUES // math.prod(shape))
-
-
-def step_flop(rows: int, columns: int) -> float:
-    """Floating-point operations of a step of one matrix, at most: three products in each iteration."""
-    small, large = sorted((rows, columns))
-    return ITERATIONS * (4.0 * small * small * large + 2.0 * small**3)
 
 
 def orthogonal(matrices: torch.Tensor) -> torch.Tensor:

@@ -123,12 +123,16 @@ def test_data_parallelism_would_have_sent_gradients_at_each_step() -> None:
     assert event is not None and event.data_parallel_bytes == 3 * 2000
 
 
+def run_of(total, **averaging):
+    train = TrainConfig(total_tokens=total)
+    return SimpleNamespace(averaging=AveragingConfig(**averaging), train=train, lowest_format=3)
+
+
 def test_the_outlook_of_an_adaptive_run_is_in_progress_not_in_tokens() -> None:
     tip = Tip(version=1, tokens=1000, digest="a" * 64)
     statuses = [Status(run_id="run-" + "0" * 12, name="", role="trainer", heads=[tip], pending=[100], tokens_per_s=10)]
     now = report.Progress(tokens=0, swarm_tokens=1000, loss=1.0, tokens_per_s=80.0, peers=8)
-    run = SimpleNamespace(averaging=AveragingConfig(adaptive=True), train=TrainConfig(), lowest_format=3)
-    found = report.with_outlook(now, 8 * statuses, total=9000, is_stuck=False, adaptive=run)
+    found = report.with_outlook(now, 8 * statuses, run_of(9000, adaptive=True), is_stuck=False)
     gain = FORMAT_3_LIMITS.speed_up(8)
     assert found.trained_tokens == 1000 + round(100 * gain) < 1800 and found.tokens_per_s == 80
     assert found.seconds_left == round((9000 - found.trained_tokens) / (10 * gain), 1)
@@ -141,7 +145,7 @@ def test_tokens_that_wait_for_a_round_count_towards_the_end() -> None:
         for tips, pending in [([tip, tip], [300, 300]), ([None, tip], [0, 200]), ([tip, None], [200, 0])]
     ]
     now = report.Progress(tokens=0, swarm_tokens=1000, loss=1.0, tokens_per_s=50.0, peers=3)
-    going, stuck = (report.with_outlook(now, statuses, total=2000, is_stuck=one) for one in (False, True))
+    going, stuck = (report.with_outlook(now, statuses, run_of(2000), is_stuck=one) for one in (False, True))
     assert (going.trained_tokens, going.seconds_left, stuck.tokens_per_s, stuck.seconds_left) == (1500, 10, 0, None)
 
 
@@ -153,7 +157,7 @@ def test_the_claims_of_a_stranger_change_neither_progress_nor_the_time_left():
     states = [SimpleNamespace(fragment=index, credit={"ada": 7}) for index in range(4)]
     believed = report.believed_statuses(run, states, {"ada": honest, "stranger": stranger})
     now = report.Progress(tokens=0, swarm_tokens=7, loss=1.0, tokens_per_s=1e9, peers=3)
-    found = report.with_outlook(now, [honest, *believed], total=107, is_stuck=False)
+    found = report.with_outlook(now, [honest, *believed], run_of(107), is_stuck=False)
     assert (found.trained_tokens, found.seconds_left) == (7, 10)
 
 

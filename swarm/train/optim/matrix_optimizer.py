@@ -1,0 +1,35 @@
+"""The interface of an inner optimizer for the matrices of a model's blocks. config/optimizers.py lists them."""
+
+from __future__ import annotations
+
+import pkgutil
+from collections.abc import Sequence
+from typing import Protocol
+
+import torch
+
+from swarm.config import TrainConfig
+from swarm.config.optimizers import INNER_OPTIMIZERS
+
+
+class MatrixOptimizer(Protocol):
+    def __init__(self, parameters: Sequence[torch.nn.Parameter], train: TrainConfig, *, bits: int) -> None: ...
+
+    def step(self, gradients: Sequence[torch.Tensor | None], learning_rate: float, *, scale: float = 1.0) -> None: ...
+
+    def state(self) -> list[torch.Tensor]:
+        """The memory plan allows as much for it as for AdamW's moments."""
+
+    @staticmethod
+    def working_values(shapes: Sequence[tuple[int, ...]]) -> int:
+        """Values that a step of these matrices works on at once."""
+
+    @staticmethod
+    def step_flop(rows: int, columns: int) -> float:
+        """Floating-point operations of a step of one matrix, at most."""
+
+
+def matrix_optimizer(train: TrainConfig) -> type[MatrixOptimizer] | None:
+    """None if AdamW trains the matrices too."""
+    name = INNER_OPTIMIZERS[train.optimizer].implementation
+    return pkgutil.resolve_name(f"{__package__}.{name}") if name else None
