@@ -56,6 +56,12 @@ def parse_number(text: str) -> float:
         raise ValueError(f"{text!r} is not a number such as 3, 0.5 or 2e-4") from None
 
 
+def parse_duration(text: str) -> float:
+    """Seconds: "20min" and "20 minutes" -> 1200, "3d" and "3 days" -> 259200. Raises ValueError."""
+    short = re.sub(r"(?<=min)(ute)?s?$|(?<=h)ours?$|(?<=d)ays?$|(?<=w)eeks?$", "", text.strip().lower())
+    return parse_quantity(short, DURATIONS | {"w": 7 * DURATIONS["d"]}, example="20min or 3d")
+
+
 def parse_quantity(value: object, units: Mapping[str, float], *, example: str) -> float:
     """ "100mbit" -> 1e8 with RATE_UNITS, "20ms" -> 0.02 with TIME_UNITS; 0 needs no unit. Raises ValueError."""
     match = re.fullmatch(r"([0-9]+(?:\.[0-9]+)?) ?([a-z%]*)", str(value).strip().lower())

@@ -44,7 +44,8 @@ def start(
 
     Args:
         model: A folder, an id on the Hugging Face hub, or a loaded transformers model. `tokenizer=` names the tokenizer
-            of a loaded model, if that is not the one from where it was loaded.
+            of a loaded model, if that is not the one from where it was loaded. "new" pretrains a model that suits the
+            data and `duration="8h"`, or one of `size="30M"`.
         data: A file, folder or pattern; the id of a data set on the hub, with `subset=` and `split=`; or rows: a list
             of dicts or strings, a `datasets.Dataset` or a DataFrame.
             Of a `DatasetDict`, `train` is trained on and `validation` validated on. `eval_data=` takes a path or rows.

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from swarm._moved import moved_attribute
 
 COMMANDS = {
-    "start": "fine-tune a model on your data, or resume your run",
+    "start": "fine-tune or pretrain a model on your data, or resume your run",
     "invite": "invite a friend to your run",
     "join": "train in a friend's run",
     "follow": "take part in every run of a friend's group",

@@ -1,12 +1,13 @@
-"""swarm start: fine-tune a model on your data, in a private run that friends can join.
+"""swarm start: fine-tune or pretrain a model on your data, in a private run that friends can join.
 
     swarm start HuggingFaceTB/SmolLM2-135M-Instruct chats.jsonl
     swarm start ./my-model notes/ --rank 8 --epochs 2
+    swarm start new novels/ --duration 3d --friends 4
     swarm start EleutherAI/pythia-14m roneneldan/TinyStories --from-scratch
     swarm start                 resume your last run
 
-The run trains LoRA adapters. Your text stays on this machine unless you agree to share it. Ctrl+C stops the peer, and
-the same command resumes the run.
+A fine-tune trains LoRA adapters. `new` makes a model and a tokenizer that suit your text and your time. Your text stays
+on this machine unless you agree to share it. Ctrl+C stops the peer, and the same command resumes the run.
 """
 
 from __future__ import annotations
@@ -27,10 +28,11 @@ from swarm.host.presets import run_file
 from swarm.host.program import confirm, guarded, print_stderr, start_words
 from swarm.inference.model_target import is_hub_id
 from swarm.new_run.chosen_text import choose_data
-from swarm.new_run.early_checks import check_early, is_model_folder
+from swarm.new_run.early_checks import check_early
 from swarm.new_run.encoding_question import with_encoding
 from swarm.new_run.label_column import with_label_column
 from swarm.new_run.moved_text import run_of_moved_text
+from swarm.new_run.new_model.request import is_model_folder, is_new_model
 from swarm.new_run.run_files import list_run_files, options_of
 from swarm.peer.peer_options import parse_peer_config
 from swarm.peer.process import launch
@@ -51,7 +53,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def start_config(arguments: Sequence[str]) -> PeerConfig:
     """The config of the equivalent `swarm peer` command. May ask what to learn and share. Raises SwarmError."""
-    operands, options = split_operands(arguments, make_parser())
+    operands, options = split_operands(arguments, make_parser(), expected=2)
     for flag, (opposite, _) in _OPPOSITES.items():
         if flag in options and opposite in options:
             raise ConfigError(f"{flag} cannot be used together with {opposite}", do="leave out one of the two")
@@ -75,6 +77,8 @@ def start_config(arguments: Sequence[str]) -> PeerConfig:
     config = parse_peer_config(words, os.environ, command="start")
     # these flags override SWARM_* variables and the config file
     config = dataclasses.replace(config, lora="--full" not in flags, private="--open" not in flags)
+    if is_new_model(config.model):
+        config = dataclasses.replace(config, from_scratch=True, lora="--lora" in flags)
     config = with_label_column(with_encoding(config))
     shares = "--no-share-text" not in flags and (config.share_text or _agrees_to_share(config))
     return dataclasses.replace(config, share_text=shares)
@@ -89,10 +93,10 @@ def _check_first_operand(operands: Sequence[str]) -> None:
                 f"{operands[0]} describes a whole run, and swarm start takes a model and data",
                 do=f"{start_words('peer')} --new-swarm --run {shlex.quote(operands[0])}",
             )
-    if len(operands) == 2:
+    if len(operands) == 2 and not is_new_model(operands[0]):
         first, second = (Path(operand).expanduser() for operand in operands)
         is_data = first.exists() and not is_model_folder(first) and first.suffix not in (".gguf", ".safetensors")
-        if is_data and (is_model_folder(second) or is_hub_id(second)):
+        if is_data and (is_model_folder(second) or is_hub_id(second) or is_new_model(operands[1])):
             raise ConfigError(
                 "the model comes first, and then the data", do=f"{start_words('start')} {shlex.join(operands[::-1])}"
             )
@@ -130,7 +134,7 @@ def _agrees_to_share(config: PeerConfig) -> bool:
 def make_parser() -> argparse.ArgumentParser:
     parser = verb_parser("start", __doc__, _SHOWN)
     parser.usage = "%(prog)s [MODEL DATA] [options]"
-    parser.add_argument("model_name", nargs="?", metavar="MODEL", help="folder or Hugging Face id of the model")
+    parser.add_argument("model_name", nargs="?", metavar="MODEL", help="folder or Hugging Face id of the model, or new")
     parser.add_argument("data_path", nargs="?", metavar="DATA", help="file, folder, pattern or hub data set")
     for flag, (_, text) in _OPPOSITES.items():
         parser.add_argument(flag, action="store_true", help=text)

@@ -62,6 +62,8 @@ class FormatRules:
     """warm-up and weight decay follow the run's length when the owner changes it (control.py)"""
     reads_corpora: bool = False
     """local and hub files have one reader, which mixes shards and detects compression, splits and document ends"""
+    marks_new_models: bool = False
+    """a run may have `model.from_scratch`, and chats use the template that a new model has reserved (tokenizer.py)"""
 
 
 FORMAT_RULES = {
@@ -96,6 +98,7 @@ FORMAT_RULES[6] = replace(
 )
 FORMAT_RULES[7] = replace(
     FORMAT_RULES[6],
+    marks_new_models=True,
     reads_corpora=True,
     limits_invited_peers=True,
     rescales_schedule=True,

@@ -12,7 +12,7 @@ from swarm.config.data import BUILTIN_REWARDS, COLUMN_PARTS, REWARD_CHOICES, REW
 from swarm.config.hours import parse_hours
 from swarm.config.option import Group, Value, choice, count, declared_options, matching, option, positive
 from swarm.config.relay import RELAY
-from swarm.units import format_bytes, is_peer_name, parse_bytes, parse_count, parse_rate
+from swarm.units import format_bytes, is_peer_name, parse_bytes, parse_count, parse_duration, parse_rate
 
 MAX_FRAGMENTS = 256
 TRACKERS = ("tensorboard", "wandb")
@@ -76,6 +76,13 @@ _UPLOAD = Value(
     why="with less, downloads of the model from this peer would time out",
     do="write it as 10mbit or 1MB, or leave it out",
 )
+_DURATION = Value(
+    "TIME",
+    must_be="2min to 365d",
+    is_valid=lambda text: 120 <= parse_duration(text) <= parse_duration("365d"),
+    do="allow 20min for a first try, and hours or days for a model to keep",
+)
+_SIZE = Value("N", parse_count, "100k to 10B parameters", lambda size: 10**5 <= size <= 10**10, do="write it as 30M")
 
 TEXT_TIMEOUT_S = 600.0
 
@@ -91,7 +98,7 @@ class PeerConfig:
     run: str | None = option(None, RUN, Value("FILE"))
     """config of the new run: a YAML file, or a preset such as gpt-jt (default: demo)"""
     model: str | None = option(None, RUN, Value("MODEL"))
-    """instead of --run: folder or hub id of a model to fine-tune on --data"""
+    """instead of --run: folder or hub id of a model to fine-tune on --data, or `new` to pretrain one"""
     lora: bool = option(False, MODEL)
     """train LoRA adapters instead of all weights: less memory and traffic"""
     chat: bool = option(False, MODEL)
@@ -245,6 +252,12 @@ class PeerConfig:
     finish_without_absent: bool = option(False, RUN)
     """in your own run, go on without a member who has been gone for --text-timeout-s (600), instead of stopping; the
     model can forget their text"""
+    duration: str | None = option(None, MODEL, _DURATION)
+    """with the model `new`: the time to train, such as 8h or 3d, which decides its size"""
+    friends: int | None = option(None, MODEL, count(0, 255))
+    """with --duration: how many friends will train all that time, on machines like this one (default: 0)"""
+    size: int | None = option(None, MODEL, _SIZE)
+    """with the model `new`: its parameters, such as 124M (default: chosen for the text and the duration)"""
 
     def without_model(self) -> PeerConfig:
         """Without the options that a new run file is made from."""

@@ -68,6 +68,9 @@ class ModelConfig:
     """Branch, tag or commit of the hub id. From format 4 on, the peer that starts the run fills in the commit"""
     lora: LoraConfig | None = None
     """Train small adapters on a frozen model. Default: all weights are trained"""
+    from_scratch: bool = False
+    """Records that the weights began random, so that an export claims no chat template or generation settings from the
+    tokenizer's folder. Needs format 7"""
 
 
 @dataclass(frozen=True)
@@ -339,6 +342,8 @@ def canonical_json(run: RunConfig) -> bytes:
         for name in OMITTED_IF_EMPTY:
             if not document[name]:
                 del document[name]
+        if not run.model.from_scratch:
+            del document["model"]["from_scratch"]
         if run.model.lora is None:
             del document["model"]["lora"]
         else:
@@ -474,6 +479,9 @@ def _check_run(run: RunConfig) -> None:
     need(not averaging.adaptive or run.format >= 3, "averaging.adaptive needs format 3", why)
     need(not run.share_text or run.format >= 3, "share_text needs format 3", why)
     need(not train.epochs or run.format >= 5, "train.epochs needs format 5", why)
+    if model.from_scratch:
+        need(rules_of_format(run.format).marks_new_models, "model.from_scratch needs format 7", why)
+        need(model.source is None and whole, "remove model.from_scratch to use model.source or model.lora")
     allows_long = rules_of_format(run.format).scales_long_runs
     need(not averaging.long_run or allows_long, "averaging.long_run needs format 6", why)
     first = averaging.method.first_format

@@ -18,6 +18,7 @@ from swarm.forecast.hardware import hardware_spec
 from swarm.forecast.needs import Costs
 from swarm.forecast.outlook import forecast_run
 from swarm.forecast.topology import LineTopology
+from swarm.host.device import release_cached_memory
 from swarm.model import frozen_matrix
 from swarm.model.base.cpu_panels import add_decoded_panels
 from swarm.model.chunked_loss import has_chunked_loss
@@ -28,6 +29,7 @@ from swarm.model.model_builder import CausalModel
 from swarm.model.objectives.training_loss import loss_of
 from swarm.model.skeleton import build_skeleton
 from swarm.pipeline.pieces import cut
+from swarm.train.holding.device_check import inner_optimizer_on
 from swarm.train.holding.memory_planner import HoldingPlan
 
 MEASURE_S = 1.0
@@ -37,6 +39,10 @@ CPU_BREAK_EVEN_WIDTH = 250
 """Model width at which a CPU spends half of a step in matrix products, whose work grows with its square"""
 GPU_PRODUCT_SHARE = 0.5
 """Assumed share of a GPU's step that matrix products take, for the LM head and for a block that cannot be timed"""
+SCORING_SHARE = 0.1
+"""Usual share of a run's time, within the limits of evaluation/online/time_budget.py"""
+TIMED_STEPS_S = 2.0
+"""Whole steps are timed for this long, if one is expected to take less and the weights need no download"""
 
 log = logging.getLogger(__name__)
 
@@ -70,7 +76,26 @@ def measure_tokens_per_s(
         return forecast_run(work, plans, hardware, line, run.averaging, buffers=buffers, pieces=pieces).tokens_per_s
 
     most = min(plan.planner.concurrency(plan.fragment_span) for plan in plans) if plans[1:] and sample.segments else 1
-    return max(speed(2**power) for power in range(most.bit_length()))
+    estimate = max(speed(2**power) for power in range(most.bit_length()))
+    if run.model.from_scratch and len(plans) == 1 and costs.step_tokens < TIMED_STEPS_S * estimate:
+        return _timed_tokens_per_s(plans[0], sample, device)
+    return estimate
+
+
+def _timed_tokens_per_s(plan: HoldingPlan, sample: Batch, device: torch.device) -> float:
+    """Matrix products say little about a small model, which spends most of a step outside them."""
+    run = plan.planner.run
+    inner = inner_optimizer_on(run, device, plan.planner.memory_mode)
+    batch = Batch(sample.tokens[:1].repeat(run.train.batch_sequences, 1))
+    ends: list[float] = []
+    while not ends or ends[-1] - ends[0] < TIMED_STEPS_S:  # the first step loads kernels, and does not count
+        inner.forward_backward(batch)
+        inner.step(0.0)
+        ends.append(time.monotonic())
+    del inner
+    gc.collect()
+    release_cached_memory()
+    return (len(ends) - 1) * batch.numel() / (ends[-1] - ends[0])
 
 
 def measure_loading_s(plan: HoldingPlan, costs: Costs, device: torch.device) -> float:

@@ -6,6 +6,7 @@ tokenizer came with, so an export has the vocabulary files of its source.
 
 from __future__ import annotations
 
+import copy
 import json
 from pathlib import Path
 from typing import Any
@@ -16,10 +17,11 @@ from tokenizers import Tokenizer, decoders, models, normalizers
 from transformers import PreTrainedTokenizerBase, PreTrainedTokenizerFast
 
 from swarm.config import RunConfig
+from swarm.data.text.special_tokens import document_separator
 from swarm.data.text.template_traits import with_fixed_date
-from swarm.data.text.tokenizer import BYTES, EOS, EOS_ID, load_tokenizer, tokenizer_source
+from swarm.data.text.tokenizer import BYTES, EOS, EOS_ID, UNTRAINED_TEMPLATE, load_tokenizer, tokenizer_source
 from swarm.data.text.tokenizer_files import VOCABULARY_FILES
-from swarm.inference.prompt_format import special_tokens_of
+from swarm.inference.prompt_format import is_pretrained, knows_template, special_tokens_of
 from swarm.model.export.export_settings import GENERATION_FILE
 from swarm.model.export.hf_folder import with_names
 
@@ -36,11 +38,29 @@ def exported_tokenizer(
     `base`: folder of the frozen model, if it is known. Raises ConfigError as `load_tokenizer` does."""
     if is_gguf_byte_model(run, model_type=model_type, rows=rows):
         return _sentencepiece_bytes()
-    tokenizer = load_tokenizer(run, base=base)
+    tokenizer = _as_trained(load_tokenizer(run, base=base), run)
     if isinstance(tokenizer.chat_template, str):  # Llama 3.2 writes the date into each prompt, and training fixes it
         tokenizer.chat_template = with_fixed_date(tokenizer.chat_template)
     uses_ul2 = any(phase.spec.has_sentinels for phase in run.all_phases())
     return with_names(tokenizer, special_tokens_of(tokenizer, rows).names) if uses_ul2 else tokenizer
+
+
+def _as_trained(tokenizer: PreTrainedTokenizerBase, run: RunConfig) -> PreTrainedTokenizerBase:
+    """The tokenizer with only the context and the chat template that the model has learned."""
+    if is_pretrained(run) and UNTRAINED_TEMPLATE not in tokenizer.init_kwargs:
+        return tokenizer
+    tokenizer = copy.deepcopy(tokenizer)
+    if not is_pretrained(run):
+        tokenizer.model_max_length = run.train.sequence_length
+    if tokenizer.chat_template and knows_template(run):
+        tokenizer.init_kwargs.pop(UNTRAINED_TEMPLATE, None)
+    elif tokenizer.chat_template:
+        source, *_ = run.named_sources().values()
+        tokenizer.eos_token = tokenizer.convert_ids_to_tokens(document_separator(tokenizer, source))
+        tokenizer.init_kwargs[UNTRAINED_TEMPLATE] = tokenizer.get_chat_template()
+        tokenizer.init_kwargs.pop("chat_template", None)
+        tokenizer.chat_template = None
+    return tokenizer
 
 
 def is_gguf_byte_model(run: RunConfig, *, model_type: str, rows: int) -> bool:
@@ -61,6 +81,8 @@ def generation_settings(run: RunConfig, base: str | None = None) -> dict[str, An
     """The generation_config.json of the model that the run started from: stop tokens, temperature. Empty if there is
     none. `base`: folder of the model, if it is known. A run from a folder names only its tokenizer, which then is from
     the same model in most cases."""
+    if run.model.from_scratch:
+        return {}
     sources = (base, None), (run.model.source, run.model.revision), (run.tokenizer, run.tokenizer_revision or None)
     for source, revision in sources:
         content = None if source in (None, BYTES) else _read(str(source), GENERATION_FILE, revision)

@@ -60,22 +60,28 @@ def prompt_format_of_run(
 ) -> PromptFormat:
     """The prompt format after the run's last phase. `files`: its text, which may have a system prompt."""
     phase = run.all_phases()[-1]
-    knows_template = is_pretrained(run) or any(source.format in CHAT_FORMATS for source in run.sources.values())
     found = make_prompt_format(
         tokenizer,
         sequence_length=run.train.sequence_length,
         objective=phase.objective,
         vocabulary=vocabulary,
-        is_chat=knows_template and not phase.spec.has_prefix,
+        is_chat=knows_template(run) and not phase.spec.has_prefix,
         system_prompt=system_prompt_of(run, files),
     )
     return replace(found, stops=found.stops | separators_of_run(run, tokenizer))
+
+
+def knows_template(run: RunConfig) -> bool:
+    """Whether the model can have learned its tokenizer's chat template, in this run or before it."""
+    return is_pretrained(run) or any(source.format in CHAT_FORMATS for source in run.sources.values())
 
 
 def is_pretrained(run: RunConfig) -> bool:
     """Whether the run started from a trained model. Otherwise its model knows nothing but the run's rows.
 
     A run from a model folder has no `source`, and names that folder only as its tokenizer."""
+    if run.model.from_scratch:
+        return False
     return run.model.source is not None or run.model.lora is not None or is_path(run.tokenizer)
 
 

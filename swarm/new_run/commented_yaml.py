@@ -21,6 +21,7 @@ COMMENTS = {
     "format": "version of the protocol that peers must speak",
     "model.source": "a folder, or an id on the Hugging Face hub",
     "model.config": "the architecture; the weights start random",
+    "model.from_scratch": "remove it if you add a source",
     "model.lora": "small adapters are trained, and the model itself is frozen",
     "model.lora.rank": "more can learn more, and costs more memory and traffic",
     "model.lora.alpha": "scale of the adapters: twice the rank is usual",

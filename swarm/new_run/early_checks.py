@@ -13,6 +13,7 @@ from swarm.host.presets import run_file
 from swarm.network.nat.relay_choice import require_iroh
 from swarm.new_run.chosen_text import choose_data, choose_text
 from swarm.new_run.from_model import check_sharing_options
+from swarm.new_run.new_model.request import check_request, is_model_folder, is_new_model
 from swarm.units import format_bytes, is_path
 
 LITTLE_TEXT_BYTES = 20_000
@@ -25,10 +26,13 @@ def check_early(config: PeerConfig) -> str:
         require("miniupnpc", "--open-port")
     if config.model is not None:
         assert config.data is not None, "parse_peer_config asks for it"
-        check_model_path(config.model)
+        if not is_new_model(config.model):
+            check_model_path(config.model)
         if config.eval_data is not None:
             choose_text(config.eval_data, all_files=config.all_files, option="--eval-data")
-        return warn_of_little_text(choose_data(config).num_bytes)
+        text = choose_data(config)
+        check_request(config, text)
+        return warn_of_little_text(text.num_bytes)
     if config.data is not None and not Path(config.data).expanduser().exists():
         raise no_such_folder(Path(config.data))
     return warn_of_little_text(check_run_file(config)) if config.new_swarm else ""
@@ -63,11 +67,6 @@ def warn_of_little_text(num_bytes: int) -> str:
     )
 
 
-def is_model_folder(folder: Path) -> bool:
-    """Whether it holds a model or an adapter."""
-    return any((folder / name).is_file() for name in ("config.json", "adapter_config.json"))
-
-
 def check_model_path(model: str) -> None:
     """Raises ConfigError for a folder that does not exist, or that has neither a model nor an adapter."""
     folder = Path(model).expanduser()
@@ -77,6 +76,8 @@ def check_model_path(model: str) -> None:
             why="swarm trains a model's original weights, which Ollama does not keep",
             do="find the model on huggingface.co and give its id, such as HuggingFaceTB/SmolLM2-135M-Instruct",
         )
+    if folder.is_file() and is_model_folder(folder.parent):
+        raise ConfigError(f"{model} is a file", why="a model is a whole folder", do=f"name its folder: {folder.parent}")
     if is_path(model) and not folder.is_dir():
         beside = [path.name for path in folder.parent.iterdir()] if folder.parent.is_dir() else []
         raise ConfigError(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import secrets
 import time
 from collections.abc import Callable
@@ -17,6 +18,7 @@ from swarm.host.home import Home
 from swarm.new_run.chosen_text import ChosenText, choose_data, with_tilde
 from swarm.new_run.commented_yaml import commented_yaml
 from swarm.new_run.from_adapter import adapter_digest, merged_model_folder
+from swarm.new_run.new_model.request import is_new_model
 from swarm.new_run.overrides import given_settings
 from swarm.new_run.run_files import (
     RunFile,
@@ -51,6 +53,11 @@ def write_run_file(config: PeerConfig, home: Home, emit: Callable[[Check | Warni
         else:
             run, size = run_from_model(config, lambda text: emit(Check("model", text, 0.0)))
             tokens = size.tokens
+            if run.model.source is None:
+                from swarm.new_run.pretraining_advice import describe_model, plan_warnings  # imports torch
+
+                emit(Check("model", describe_model(run), 0.0))
+                warnings += plan_warnings(run, config, dict.fromkeys(run.named_sources(), tokens))
             remark = f"{format_ratio(run.train.total_tokens / max(1, tokens))} times your text"
         if config.new_data:  # without a nonce of its own, the file would resume an earlier run with the same settings
             run = dataclasses.replace(run, nonce=secrets.token_hex(8))
@@ -111,14 +118,22 @@ def check_sharing_options(config: PeerConfig, run: RunConfig, file: str) -> None
             )
 
 
-def run_from_model(config: PeerConfig, say: Callable[[str], object] = lambda text: None) -> tuple[RunConfig, TextSize]:
-    """Return the new run that `config` describes, and the size of its text. Raises ConfigError."""
+def run_from_model(
+    config: PeerConfig, say: Callable[[str], object] = lambda text: None, *, scratch: Path | None = None
+) -> tuple[RunConfig, TextSize]:
+    """Return the new run that `config` describes, and the size of its text. `scratch`: where to write a new model
+    instead of the home folder. Raises ConfigError."""
     from swarm.new_run.fitting_base import with_exact_base, with_fitting_base  # not at the top, since they import torch
+    from swarm.new_run.new_model.design import design_model
     from swarm.new_run.settings import USUAL_SWARM, choose_settings
     from swarm.new_run.shared_model import shared_model_folder
 
     text = choose_data(config)
     upload = config.expected_upload or USUAL_SWARM.upload_bytes_per_s
+    design = None
+    if is_new_model(config.model):
+        config = dataclasses.replace(config, from_scratch=True, share_model=False)  # peers send it in any case
+        design = functools.partial(design_model, config, scratch or Path(config.home), say)
     if config.from_scratch and adapter_digest(Path(str(config.model)).expanduser()):
         raise ConfigError("--from-scratch needs a model", why=f"{config.model} is an adapter", do="name its base model")
     merged = None if config.from_scratch else merged_model_folder(str(config.model), Path(config.home), say)
@@ -143,6 +158,7 @@ def run_from_model(config: PeerConfig, say: Callable[[str], object] = lambda tex
         columns=dict(named.split("=", 1) for named in config.column),
         system_prompt=config.system_prompt or "",
         from_scratch=config.from_scratch,
+        design=design,
     )
     if not any(key in ("model.lora", "model.lora.base") for key in given_settings(config)):
         run = with_fitting_base(run, config, say)

@@ -17,10 +17,12 @@ from swarm.errors import ConfigError, did_you_mean
 
 OPTION_KEYS = {name: option.sets for name, option in OPTIONS.items() if option.sets}
 """Options of a peer, and the keys of the run config that they set"""
+CONFIG_PREFIX = "model.config."
 ALPHA_PER_RANK = 2
 _SET_BY_OPTION = {
     "model.source": "--model",
-    "model.config": "--model",
+    "model.config": "--model, or --set model.config.KEY=VALUE",
+    "model.from_scratch": "--from-scratch",
     "data.files": "--data",
     "data.all_files": "--all-files",
     "share_text": "--share-text",
@@ -70,9 +72,15 @@ def given_settings(config: PeerConfig) -> dict[str, Any]:
     return given
 
 
+def config_settings(given: Mapping[str, Any]) -> dict[str, Any]:
+    """The `given` values for the model's config.json, which `with_settings` leaves to from_scratch.py."""
+    return {key.removeprefix(CONFIG_PREFIX): value for key, value in given.items() if key.startswith(CONFIG_PREFIX)}
+
+
 def with_settings(run: RunConfig, given: Mapping[str, Any], *, without: tuple[str, ...] = ()) -> RunConfig:
     """The run with the `given` values, except for those of the sections `without`. Raises ConfigError."""
-    wanted = {key: value for key, value in given.items() if key.partition(".")[0] not in without}
+    skipped = (CONFIG_PREFIX, *(f"{section}." for section in without))
+    wanted = {key: value for key, value in given.items() if not key.startswith(skipped)}
     if not wanted:
         return run
     document = dataclasses.asdict(run)
@@ -100,11 +108,13 @@ def _parse_assignment(assignment: str) -> tuple[str, Any]:
     key = _full_key(name.strip().replace("-", "_"))
     if key in _SET_BY_OPTION:
         raise ConfigError(f"--set cannot change {key}", why="it has an option", do=f"use {_SET_BY_OPTION[key]}")
-    hint = KEY_TYPES[key]
+    hint = KEY_TYPES.get(key)
     try:
         value = text if hint in (str, str | None) else yaml.load(text, Loader=Yaml)
     except (yaml.YAMLError, ValueError, RecursionError):
         value = text  # `convert` says which type is expected
+    if hint is None:  # transformers checks the values of a model's config
+        return key, value
     if typing.get_origin(hint) is list and isinstance(value, str):
         value = value.split(",")
     return key, convert(hint, value, origin="--set", at=key)
@@ -112,6 +122,8 @@ def _parse_assignment(assignment: str) -> tuple[str, Any]:
 
 def _full_key(name: str) -> str:
     """A key may be shortened from the left while it stays unique: `weight_decay` means `train.weight_decay`."""
+    if name.startswith((CONFIG_PREFIX, "config.")):
+        return f"model.{name.removeprefix('model.')}"
     name = OPTION_KEYS.get(name, name)
     found = [name] if name in KEY_TYPES else [key for key in KEY_TYPES if key.endswith(f".{name}")]
     if len(found) == 1:

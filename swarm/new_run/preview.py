@@ -22,12 +22,12 @@ from swarm.data.sources.found_format import with_found_formats
 from swarm.data.sources.hub_commits import describe_hub_source
 from swarm.data.sources.left_out import MAX_SHOWN
 from swarm.data.sources.shards import find_eval_shards, find_shards
-from swarm.data.sources.text_size import measure_text
+from swarm.data.sources.text_size import TextSize, measure_text
 from swarm.data.stream.readable_samples import format_files, format_samples
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.events import Check, Warning
 from swarm.forecast.friends import describe_gain, home_line
-from swarm.forecast.measured import measure_loading_s, measure_tokens_per_s
+from swarm.forecast.measured import SCORING_SHARE, measure_loading_s, measure_tokens_per_s
 from swarm.forecast.needs import Costs, MachineMemory, costs_of, fewest_machines
 from swarm.host.device import choose_device
 from swarm.host.presets import run_file
@@ -37,6 +37,7 @@ from swarm.model.export.gguf_file import GGUF_FAMILIES
 from swarm.new_run.chosen_text import choose_data
 from swarm.new_run.from_model import find_run_file, run_from_model
 from swarm.new_run.post_training import format_groups, format_pairs
+from swarm.new_run.pretraining_advice import describe_model, passes_by_source, plan_warnings
 from swarm.new_run.settings import USUAL_SWARM
 from swarm.new_run.start_notes import describe_access
 from swarm.participant.post_training import describe_objective, find_reward
@@ -51,19 +52,23 @@ from swarm.units import format_bytes, format_count, format_ratio, format_time_le
 
 NUM_SAMPLES, MAX_FILES_NAMED = 3, 20
 PREVIEW_WIDTH, NAME_WIDTH = 80, 9
-SCORING_SHARE = 0.1
-"""Usual share of a run's time, within the limits of evaluation/online/time_budget.py"""
 FRIEND_GIGABYTES = (8, 16, 32, 64)
 
 
 def preview_run(config: PeerConfig) -> Iterator[str]:
     """The lines to print. Raises SwarmError for a run that could not start."""
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as scratch:
+        yield from _preview(config, Path(scratch))
+
+
+def _preview(config: PeerConfig, scratch: Path) -> Iterator[str]:
+    notes: list[str] = []
     if config.model is None:
         run = load_run(run_file(config.run))
     else:
         text = choose_data(config)
         file, warnings = find_run_file(config, Path(config.home).expanduser().absolute(), text)
-        run = run_from_model(config)[0] if file is None else load_run(file.path)
+        run = run_from_model(config, notes.append, scratch=scratch)[0] if file is None else load_run(file.path)
         if file is not None:
             yield from _item("run file", f"{file}, {'with your edits' if file.is_edited else 'from an earlier start'}")
         for warning in warnings:
@@ -78,7 +83,11 @@ def preview_run(config: PeerConfig) -> Iterator[str]:
     yield from _item("access", describe_access(run))
     if objective := describe_objective(run):
         yield from _item("learns", objective)
-    sample = yield from _text(run, files, config)
+    sizes = _source_sizes(run, files, config)
+    sample = yield from _text(run, files, config, sizes)
+    for note in (*notes, describe_model(run)):
+        yield from _item("model", note)
+    advice = list(plan_warnings(run, config, {name: size.tokens for name, size in sizes.items()}))
     events: list[Check | Warning] = []
     run = previewed_run(run, config, None if config.model else run_file(config.run), files=files, emit=events.append)
     for event in events:
@@ -86,23 +95,38 @@ def preview_run(config: PeerConfig) -> Iterator[str]:
     if run.model.source and architecture(run).model_type not in GGUF_FAMILIES:
         yield from _item("export", "for Ollama and GGUF, this family needs llama.cpp's source (--converter)")
     yield from _needs(run, config, sample)
+    for warning in advice:
+        yield from _item("warning", runnable(warning))
 
 
-def _text(run: RunConfig, files: LocalFiles, config: PeerConfig) -> Generator[str, None, Batch]:
+def _source_sizes(run: RunConfig, files: LocalFiles, config: PeerConfig) -> dict[str, TextSize]:
+    tokenizer = load_tokenizer(run)
+    if len(run.sources) <= 1:
+        size = measure_text(run, tokenizer, files, with_hub=config.model is not None and bool(run.sources))
+        return dict.fromkeys(run.named_sources(), size)
+    phases = [] if run.objective.is_supervised else [replace(run.phases[-1], mixture={})]
+    return {
+        name: measure_text(replace(run, sources={name: source}, phases=phases), tokenizer, files)
+        for name, source in run.sources.items()
+    }
+
+
+def _text(
+    run: RunConfig, files: LocalFiles, config: PeerConfig, sizes: dict[str, TextSize]
+) -> Generator[str, None, Batch]:
     """Returns the sample that it has shown."""
     tokenizer, reward = load_tokenizer(run), find_reward(run, config.reward)
-    size = measure_text(run, tokenizer, files, with_hub=config.model is not None and len(run.sources) == 1)
-    total = run.train.total_tokens
     for source in run.named_sources().values():
         if source.hub is not None:
             yield from _item("data", describe_hub_source(source))
     if summary := files.summary():
         yield from _item("files", summary + ("; sent to everyone who joins" if run.share_text else ""))
         yield from format_files(files.found())
-    if size.tokens:
+    for name, passes in passes_by_source(run, {name: size.tokens for name, size in sizes.items()}).items():
+        size = sizes[name]
         texts = f"{size.documents:,} text{'' if size.documents == 1 else 's'}, about {format_count(size.tokens)} tokens"
-        trained = f"the run trains {format_count(total)}, {format_ratio(total / size.tokens)} times the text"
-        yield from _item("text", f"{texts}; {trained}")
+        trained = f"the run trains {format_count(round(passes * size.tokens))}, {format_ratio(passes)} times the text"
+        yield from _item("text", f"{name}: {texts}; {trained}" if len(sizes) > 1 else f"{texts}; {trained}")
     warnings: list[str] = []
     for source in run.named_sources().values():
         if shards := find_eval_shards(dataclasses.replace(source, streaming=True), files=files, warn=warnings.append):

@@ -30,6 +30,7 @@ from swarm.host.home import atomic_write
 from swarm.host.saved_run import saved_runs
 from swarm.new_run.chosen_text import ChosenText, choose_text, with_tilde
 from swarm.new_run.from_adapter import adapter_digest
+from swarm.new_run.new_model.request import is_new_model
 
 RUN_FILES = "run-files"
 """Folder in the home folder."""
@@ -95,6 +96,9 @@ def options_of(config: PeerConfig, text: ChosenText) -> RunOptions:
     values = {key: getattr(config, key) for key in _DECIDING}
     values["set"] = sorted(config.set)
     model = with_tilde(str(folder.absolute())) if folder.is_dir() else config.model
+    if is_new_model(config.model):
+        model = config.model
+        values["from_scratch"] = True
     if digest := adapter_digest(folder):  # another adapter in the same folder starts another run
         model = f"{model} {digest}"
     if config.reward is not None:  # a changed reward file starts another run

@@ -7,7 +7,7 @@ They describe a run of one peer. The run is adaptive, so it scales them to the p
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
@@ -40,7 +40,7 @@ from swarm.model.architecture import architecture
 from swarm.model.objectives.training_loss import loss_of, prepare_for_loss
 from swarm.model.skeleton import build_skeleton
 from swarm.new_run.chosen_text import ChosenText, choose_eval_files
-from swarm.new_run.from_scratch import with_random_weights
+from swarm.new_run.from_scratch import with_random_weights, with_trained_context
 from swarm.new_run.overrides import with_settings
 from swarm.new_run.post_training import (
     PAIRS_PER_STEP,
@@ -128,11 +128,12 @@ def choose_settings(
     columns: dict[str, str] | None = None,
     system_prompt: str = "",
     from_scratch: bool = False,
+    design: Callable[[RunConfig], tuple[RunConfig, dict[str, Any]]] | None = None,
 ) -> tuple[RunConfig, TextSize]:
     """A run that trains this model on this text, and how much text it is. `memory_bytes`: what the starter may use; by
     default all of its GPU, or else of its main memory. `reward`: the value of --reward. `given`: values that the user
-    has chosen, by key; the other settings adapt to them. Raises SwarmError for a model, text or reward that cannot be
-    used."""
+    has chosen, by key; the other settings adapt to them. `design` makes a new model once the text is known. Raises
+    SwarmError for a model, text or reward that cannot be used."""
     given = given or {}
     source = None if reward is None else RewardSource.read(reward)
     may_use_pairs = lora and not chat and text_field is None
@@ -170,11 +171,14 @@ def choose_settings(
     if not run.phases and any(one.format not in ("text", "chat") for one in run.sources.values()):
         run = replace(run, phases=[PhaseConfig(objective="answers")])  # as for chats, which need no objective
     run = with_settings(run, given, without=("train", "averaging", "phases"))
-    if from_scratch:
-        run = with_random_weights(run)
-        given = {key: value for key, value in given.items() if key != "model.revision"}
     if "phases.objective" in given:  # the defaults below depend on it
         run = with_settings(run, {"phases.objective": given["phases.objective"]})
+    if design is not None:
+        run, planned = design(run)
+        given = {**planned, **given}
+    if from_scratch:
+        run = with_random_weights(run, given)
+        given = {key: value for key, value in given.items() if key != "model.revision"}
     config = architecture(run)
     text_config = config.get_text_config()
     tokenizer = load_tokenizer(run, rows=text_config.vocab_size)
@@ -210,6 +214,8 @@ def choose_settings(
     rate = float(f"{rate * run.objective.rate_factor:.2g}")
     run = replace(run, train=replace(train, learning_rate=learning_rate or rate))
     run = with_settings(run, given, without=("averaging",))
+    if from_scratch:
+        run = with_trained_context(run, given)
     averaging = choose_rounds(run, expected.upload_bytes_per_s, chosen_bits=given.get("averaging.bits"))
     run = with_settings(replace(run, averaging=averaging), given)
     chosen_keys = [*given, "train.learning_rate"] if learning_rate else list(given)

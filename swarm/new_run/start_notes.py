@@ -105,7 +105,10 @@ def _restart_notes(
     folder = f"./{earlier.run_id}"
     if config.model is not None:
         then = f"repeat this command with {folder} as its model"
-        then += ", and with --full in place of --from-scratch" if config.from_scratch else ""
+        if flags := [f"--{key.replace('_', '-')}" for key in ("duration", "friends", "size") if getattr(config, key)]:
+            then += f", and with --full in place of {' and '.join(flags)}"
+        elif config.from_scratch:
+            then += ", and with --full in place of --from-scratch"
     else:
         file = with_tilde(str(run_file(config.run)))
         then = f"set model.source to {folder} in the run file, and start that with --new-swarm --run {file}"

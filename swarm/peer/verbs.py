@@ -27,9 +27,14 @@ def verb_parser(command: str, description: str | None, shown: Collection[str]) -
     return parser
 
 
-def split_operands(arguments: Sequence[str], parser: argparse.ArgumentParser) -> tuple[list[str], list[str]]:
-    """Separate the operands from the options and their values. Prints the help and exits if that is asked for."""
+def split_operands(
+    arguments: Sequence[str], parser: argparse.ArgumentParser, *, expected: int = 0
+) -> tuple[list[str], list[str]]:
+    """Separate the operands from the options and their values. Prints the help and exits if that is asked for.
+
+    While fewer than the `expected` operands are found, a list ends at the first word that cannot be in it."""
     operands, options, values_left = list[str](), list[str](), 0
+    action = None
     for word in map(dashed, plain_arguments(arguments)):
         if word in ("-h", "--help"):
             parser.parse_args([word])
@@ -40,9 +45,19 @@ def split_operands(arguments: Sequence[str], parser: argparse.ArgumentParser) ->
             values_left = len(arguments) if count == "+" else 0 if count == 0 else 1
             options.append(word)
         else:
+            has_item = action is not None and action.nargs == "+" and values_left < len(arguments)
+            if action and has_item and len(operands) < expected and not _can_be_item(action.dest, word):
+                values_left = 0
             (options if values_left > 0 else operands).append(word)
             values_left -= 1
     return operands, options
+
+
+def _can_be_item(key: str, word: str) -> bool:
+    value = OPTIONS[key].value
+    if value.metavar == "MADDR":
+        return plain_word(word).startswith(("/ip4/", "/ip6/", "/dns"))
+    return bool(value.is_valid(word.partition(",")[0]))
 
 
 def line_arguments(line: str) -> list[str]:

@@ -19,6 +19,7 @@ from transformers import AutoTokenizer, PreTrainedTokenizerBase, PreTrainedToken
 
 from swarm.config import RunConfig
 from swarm.config.data import CHAT_FORMATS
+from swarm.config.formats import rules_of_format
 from swarm.data.base.sample import Ids
 from swarm.data.text.chat_template import plain_template
 from swarm.data.text.chat_tokens import EncodedText, encode_continuation
@@ -41,6 +42,8 @@ BYTES = "bytes"
 EOS = "<eos>"
 EOS_ID = 256
 BATCH_CHARS = 2**19
+UNTRAINED_TEMPLATE = "untrained_chat_template"
+"""Key of tokenizer_config.json with a chat template that the model has tokens for, but has yet to learn"""
 PROBE = "Hello, world 12"
 
 install_hub_client()
@@ -59,7 +62,7 @@ def load_tokenizer(run: RunConfig, *, rows: int | None = None, base: str | None 
     tokenizer.chat_template = original_template(tokenizer.chat_template) or tokenizer.chat_template
     has_chats = any(source.format in CHAT_FORMATS for source in run.sources.values())
     if has_chats and not tokenizer.chat_template:
-        tokenizer.chat_template = plain_template(start=bool(start_ids(tokenizer)))
+        tokenizer.chat_template = untrained_template(run, tokenizer) or plain_template(start=bool(start_ids(tokenizer)))
     # added tokens, such as padding, do not count: many models have no row for them, and text does not need them
     needed = max(tokenizer.vocab_size, int(tokenizer.eos_token_id) + 1)
     if rows is not None and rows < needed:
@@ -71,6 +74,12 @@ def load_tokenizer(run: RunConfig, *, rows: int | None = None, base: str | None 
     if rows is not None and rows < len(tokenizer):
         _spell_out_tokens(tokenizer, rows, template=str(tokenizer.chat_template) if has_chats else "")
     return tokenizer
+
+
+def untrained_template(run: RunConfig, tokenizer: PreTrainedTokenizerBase) -> str | None:
+    """The template that the tokenizer has reserved for its first run on chats."""
+    template = tokenizer.init_kwargs.get(UNTRAINED_TEMPLATE)
+    return template if isinstance(template, str) and rules_of_format(run.format).marks_new_models else None
 
 
 def _spell_out_tokens(tokenizer: PreTrainedTokenizerBase, rows: int, *, template: str) -> None:

@@ -24,7 +24,7 @@ from swarm.data.sources.shards import find_shards
 from swarm.data.text.cell_values import Note
 from swarm.data.text.special_tokens import SpecialTokens
 from swarm.data.text.template_traits import TemplateTraits
-from swarm.data.text.tokenizer import load_tokenizer
+from swarm.data.text.tokenizer import load_tokenizer, untrained_template
 from swarm.errors import ConfigError
 from swarm.events import Check, Warning
 from swarm.host.store.run_store import RunStore
@@ -208,6 +208,8 @@ def _tokens_to_train(run: RunConfig, folder: str | None, files: LocalFiles, say:
     used = _used_tokens(run, tokenizer, added, files)
     checkpoint = SafetensorsCheckpoint(source, revision=None if folder else run.model.revision)
     found = untrained_tokens(checkpoint, whole, used)
+    if template := untrained_template(run, tokenizer):  # after a short pretraining, their rows still look random
+        found = sorted({*found, *(token for token in used if added[token] in template)})
     if any(phase.spec.has_sentinels for phase in run.phases):  # these tokens are unused by definition
         special = SpecialTokens.of(tokenizer, rows)
         found = list(dict.fromkeys([*found, *special.modes, *special.sentinels]))

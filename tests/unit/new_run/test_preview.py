@@ -23,6 +23,7 @@ def test_the_preview_shows_text_samples_memory_and_time_and_writes_nothing(asked
         "access",
         "files",
         "text",
+        "model",
         "device",
         "memory",
         "time",

@@ -1,0 +1,1 @@
+"""`swarm start new`: a model and a tokenizer that suit a corpus and a duration."""

@@ -1,0 +1,174 @@
+"""Chooses the size and the length of a new model, and writes its config and its tokenizer into a folder.
+
+The model is the largest one that fits this machine, and for which both the time and the text give enough tokens. From
+there on, the run is one with `--from-scratch` and that folder.
+"""
+
+from __future__ import annotations
+
+import bisect
+import functools
+import json
+import math
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from swarm.config import ModelConfig, PeerConfig, RunConfig
+from swarm.config.formats import rules_of_format
+from swarm.data.base.sample import utf8_size
+from swarm.data.base.spread_sample import spread_sample
+from swarm.data.sources.text_size import SAMPLE_CHARS
+from swarm.data.text.tokenizer import load_tokenizer, tokenise_texts
+from swarm.data.text.tokenizer_files import files_digest
+from swarm.errors import ConfigError
+from swarm.host.saved_run import DISPOSABLE_MARKER
+from swarm.model.architecture import from_values
+from swarm.model.export.hf_folder import new_folder
+from swarm.new_run.chosen_text import with_tilde
+from swarm.new_run.from_adapter import MERGED_MODELS
+from swarm.new_run.new_model.pace import Pace, measure_pace
+from swarm.new_run.new_model.request import FINE_TUNE, check_enough_text
+from swarm.new_run.new_model.shapes import Shape, all_shapes, shape_of_size
+from swarm.new_run.new_model.tokenizer_training import FEWEST_TOKENS, CorpusSample, sample_corpus, train_tokenizer
+from swarm.new_run.overrides import config_settings, given_settings, with_settings
+from swarm.new_run.pretraining_advice import USUAL_PASSES, USUAL_TOKENS_PER_PARAMETER
+from swarm.new_run.pretraining_config import with_config_values
+from swarm.new_run.settings import USUAL_SWARM, choose_fragments, rounded
+from swarm.train.optim.long_run_defaults import with_long_run_defaults
+from swarm.units import format_count, format_ratio, format_time_left, parse_duration
+
+TOKENS_PER_BLOCK_PARAMETER = 10
+"""The fewest. Embeddings do not count, since they are most of a small model and need few tokens"""
+USUAL_TOKEN_BYTES = 3.5
+"""The size is chosen before there is a tokenizer"""
+
+
+def design_model(
+    config: PeerConfig, home: Path, say: Callable[[str], object], run: RunConfig
+) -> tuple[RunConfig, dict[str, Any]]:
+    """`run`, which has its text, with a new model in a folder below `home`, and the settings that were chosen for it,
+    by key. Raises SwarmError."""
+    given = given_settings(config)
+    sample = sample_corpus(run)
+    check_enough_text(config, sample.corpus_bytes)
+    has_tokenizer = "tokenizer" in given
+    vocabulary = len(load_tokenizer(run)) if has_tokenizer else _chosen_vocabulary(given)
+    planner = Planner(run, config)
+    shape = planner.choose_shape(sample.corpus_bytes / USUAL_TOKEN_BYTES, vocabulary)
+    files = {"config.json": json.dumps(shape.config(), indent=2).encode()}
+    if not has_tokenizer:
+        say(f"training a tokenizer of up to {shape.vocabulary:,} tokens")
+        files |= train_tokenizer(sample.excerpts, shape.vocabulary)
+    source = _write_folder(home, run.name, files)
+    run = replace(run, model=ModelConfig(source=source), tokenizer=given.get("tokenizer", source))
+    tokens = planner.choose_length(shape, _count_tokens(sample, run), say)
+    return run, {"train.sequence_length": shape.context, "train.total_tokens": tokens}
+
+
+class Planner:
+    def __init__(self, run: RunConfig, config: PeerConfig) -> None:
+        self._run = run
+        self._config = config
+        self._given = given_settings(config)
+        self._length: int | None = self._given.get("train.total_tokens")
+        self._seconds = parse_duration(config.duration) if config.duration else 0.0
+        self._passes = config.epochs or USUAL_PASSES
+        self._pace = functools.cache(self._measure)
+
+    def choose_shape(self, text_tokens: float, vocabulary: int | None) -> Shape:
+        """Raises ConfigError if no model suits the duration or this machine."""
+        if self._config.size:
+            shape = shape_of_size(self._config.size, vocabulary)
+            if self._seconds:
+                self._required_pace(shape)
+            return shape
+        smallest, *larger = all_shapes(vocabulary)
+        larger = [shape for shape in larger if _fewest_tokens(shape) <= (self._length or self._passes * text_tokens)]
+        if count := bisect.bisect(larger, False, key=self._is_too_large):
+            return larger[count - 1]
+        needed_s = self._required_pace(smallest).seconds_for(_fewest_tokens(smallest))
+        if 0 < self._seconds < needed_s:
+            raise ConfigError(
+                f"{self._config.duration} is too short for a new model on this machine",
+                why=f"even the smallest needs {format_time_left(needed_s)}",
+                do=f"allow more time, or fine-tune a model that knows the language already: {FINE_TUNE}",
+            )
+        return smallest
+
+    def choose_length(self, shape: Shape, text_tokens: float, say: Callable[[str], object]) -> int:
+        """The run's tokens."""
+        if self._length:
+            return self._length
+        most = self._passes * text_tokens
+        if not self._seconds:
+            return rounded(most if self._config.epochs else min(most, USUAL_TOKENS_PER_PARAMETER * shape.parameters))
+        pace = self._required_pace(shape)
+        possible = pace.tokens_in(self._seconds)
+        tokens = math.ceil(float(f"{min(most, possible):.3g}"))
+        machines = pace.machines * pace.copies
+        company = "this machine" if machines == 1 else f"{machines} machines like this one"
+        say(f"planned for {format_time_left(pace.seconds_for(tokens))} on {company}")
+        if most < possible:
+            say(
+                f"the run ends early, after {format_ratio(self._passes)} passes over the text (--epochs). With more "
+                f"text, {self._config.duration} would give a better model"
+            )
+        return tokens
+
+    def _is_too_large(self, shape: Shape) -> bool:
+        pace = self._pace(shape)
+        if pace is None or pace.machines > 1:
+            return True
+        return 0 < self._seconds < pace.seconds_for(_fewest_tokens(shape))
+
+    def _required_pace(self, shape: Shape) -> Pace:
+        if (pace := self._pace(shape)) is None:
+            raise ConfigError(
+                f"a model of {format_count(shape.parameters)} parameters does not fit machines like this one",
+                why="so the time that it needs cannot be measured here",
+                do="choose a smaller --size, or allow more memory. If friends have larger machines, give only --size",
+            )
+        return pace
+
+    def _measure(self, shape: Shape) -> Pace | None:
+        upload = self._config.expected_upload or USUAL_SWARM.upload_bytes_per_s
+        return measure_pace(functools.partial(self._run_of, shape), _fewest_tokens(shape), self._config, upload)
+
+    def _run_of(self, shape: Shape, tokens: int) -> RunConfig:
+        """A run with the steps and the rounds that this shape would get."""
+        values = with_config_values(shape.config(), config_settings(self._given))
+        run = replace(
+            self._run,
+            model=ModelConfig(config=values, from_scratch=rules_of_format(self._run.format).marks_new_models),
+            fragments=choose_fragments(from_values(values).num_hidden_layers, shape.parameters),
+            train=replace(self._run.train, sequence_length=shape.context, total_tokens=tokens),
+        )
+        return with_long_run_defaults(with_settings(run, self._given), list(self._given), is_pretrained=False)
+
+
+def _fewest_tokens(shape: Shape) -> int:
+    return TOKENS_PER_BLOCK_PARAMETER * shape.block_parameters
+
+
+def _chosen_vocabulary(given: dict[str, Any]) -> int | None:
+    size = config_settings(given).get("vocab_size")
+    if size is not None and not (isinstance(size, int) and FEWEST_TOKENS <= size <= 2**20):
+        raise ConfigError(f"model.config.vocab_size must be {FEWEST_TOKENS} to {2**20}", why=f"got {size!r}")
+    return size
+
+
+def _count_tokens(sample: CorpusSample, run: RunConfig) -> float:
+    excerpts = spread_sample(sample.excerpts, SAMPLE_CHARS, size=len)
+    tokens = sum(map(len, tokenise_texts(excerpts, load_tokenizer(run), starts=False)))
+    return sample.corpus_bytes * tokens / max(1, sum(map(utf8_size, excerpts)))
+
+
+def _write_folder(home: Path, name: str, files: dict[str, bytes]) -> str:
+    folder = home.expanduser().absolute() / MERGED_MODELS / f"new-{files_digest(files)[:12]}" / name
+    with new_folder(folder) as fresh:
+        (fresh / DISPOSABLE_MARKER).touch()
+        for file, content in files.items():
+            (fresh / file).write_bytes(content)
+    return with_tilde(str(folder))

@@ -1,0 +1,79 @@
+"""Recognizes and checks a command that asks for a new model. It imports no large library, so that advice is quick."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from swarm.config import PeerConfig
+from swarm.errors import ConfigError
+from swarm.new_run.chosen_text import ChosenText
+from swarm.new_run.overrides import config_settings, given_settings
+from swarm.units import format_bytes
+
+NEW = "new"
+FEWEST_TEXT_BYTES = 200_000
+FINE_TUNE = "swarm start HuggingFaceTB/SmolLM2-135M DATA"
+_UNCOMPRESSED = (".txt", ".md", ".json", ".jsonl", ".csv", ".tsv")
+
+
+def is_model_folder(folder: Path) -> bool:
+    """Whether it holds a model or an adapter."""
+    return any((folder / name).is_file() for name in ("config.json", "adapter_config.json"))
+
+
+def is_new_model(model: str | None) -> bool:
+    """A model folder that is named `new` keeps its meaning."""
+    return model == NEW and not is_model_folder(Path(NEW))
+
+
+def check_request(config: PeerConfig, text: ChosenText) -> None:
+    """Raises ConfigError for options that do not suit the command's model, and for too little text."""
+    if not is_new_model(config.model):
+        _refuse_plan_options(config)
+        return
+    if config.lora or config.reward:
+        raise ConfigError(
+            f"{'--lora' if config.lora else '--reward'} needs a pretrained model",
+            why="a new model starts from random weights",
+            do="leave it out, and use it to fine-tune the export afterwards",
+        )
+    has_length = "train.total_tokens" in given_settings(config)
+    if config.duration and has_length:
+        raise ConfigError("--duration and total_tokens both set the length of the run", do="leave out one of the two")
+    if config.friends and not config.duration:
+        raise ConfigError("--friends needs --duration", why="it only serves to plan the time", do="add --duration 8h")
+    if not (config.duration or config.size or has_length):
+        raise ConfigError(
+            "a new model needs a duration or a size",
+            why="the best size depends on the time that you have",
+            do="add --duration 8h, or --size 30M. With --check, you see the plan and nothing starts",
+        )
+    if text.paths and all(path.suffix.lower() in _UNCOMPRESSED for path in text.paths):
+        check_enough_text(config, text.num_bytes)
+
+
+def check_enough_text(config: PeerConfig, num_bytes: int) -> None:
+    """Raises ConfigError, unless the user has chosen the size."""
+    if num_bytes < FEWEST_TEXT_BYTES and not config.size:
+        raise ConfigError(
+            f"{format_bytes(num_bytes)} of text is too little for a new model",
+            why=f"even the smallest needs {format_bytes(FEWEST_TEXT_BYTES)}, and sentences take many megabytes",
+            do=f"add text, or fine-tune a model that knows the language already: {FINE_TUNE}",
+        )
+
+
+def _refuse_plan_options(config: PeerConfig) -> None:
+    if config_settings(given_settings(config)) and not config.from_scratch:
+        raise ConfigError(
+            "--set model.config is only for a model that starts from random weights",
+            why="trained weights need the config that they were trained with",
+            do="add --from-scratch, or edit config.json in a copy of the model's folder",
+        )
+    for key in ("duration", "size", "friends"):
+        if getattr(config, key) is None:
+            continue
+        what = f"--{key} is only for a new model"
+        if config.model == NEW:
+            raise ConfigError(what, why=f"here, {NEW} is a folder with a model", do="rename that folder")
+        do = "use swarm start new DATA. For this model, --epochs sets the length, and --check shows the time"
+        raise ConfigError(what, why=f"{config.model} has its size already", do=do)

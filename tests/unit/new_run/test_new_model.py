@@ -1,0 +1,169 @@
+"""`swarm start new` chooses a model and trains a tokenizer."""
+
+import os
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from transformers import AutoTokenizer
+
+from swarm.cli.start import start_config
+from swarm.config import DataConfig, ModelConfig, PeerConfig, PhaseConfig, RunConfig, SourceConfig, load_run
+from swarm.errors import ConfigError
+from swarm.host.home import Home
+from swarm.model.architecture import from_values
+from swarm.model.export.gguf_vocabulary import pre_tokenizer_name
+from swarm.model.skeleton import skeleton_from_config
+from swarm.new_run.early_checks import check_early
+from swarm.new_run.from_model import run_from_model, write_run_file
+from swarm.new_run.new_model import pace
+from swarm.new_run.new_model.design import Planner
+from swarm.new_run.new_model.shapes import shape_of_size
+from swarm.new_run.new_model.tokenizer_training import train_tokenizer
+from swarm.new_run.pretraining_advice import passes_by_source, plan_warnings
+from swarm.new_run.preview import preview_run
+
+RUN = RunConfig("new", ModelConfig(source="new"), DataConfig(stdlib=True), format=7)
+TEXTS = [
+    "בְּרֵאשִׁית בָּרָא אֱלֹהִים, \u200fשלום עולם 1948.\r\n",
+    "学而时习之\uff0c不亦说乎\uff1f\u3000有朋自远方来。\uf900",
+    " e\u0301  \ufb01n ,\tdo n't 👩\u200d👧 \u2581 ",
+]
+
+
+@pytest.fixture
+def plan(monkeypatch):
+    """Plans for a machine with a fixed speed."""
+
+    def plan(duration, text_tokens=1e7, flops=2e10, **options):
+        monkeypatch.setattr(pace, "measure_tokens_per_s", lambda _, costs, *rest: flops / 3 / sum(costs.forward_flop))
+        planner = Planner(RUN, PeerConfig(model="new", duration=duration, device="cpu", **options))
+        shape = planner.choose_shape(text_tokens, None)
+        notes = []
+        return shape.parameters, planner.choose_length(shape, text_tokens, notes.append), " ".join(notes)
+
+    return plan
+
+
+def test_time_and_friends_give_a_larger_model(plan):
+    alone, longer, together = plan("20min"), plan("3 hours"), plan("20min", friends=7)
+    assert alone[0] < longer[0] and alone[0] < together[0]
+    assert "20 min on this machine" in alone[2] and "20 min on 8 machines" in together[2]
+
+
+def test_a_slow_line_gives_fewer_tokens(plan):
+    slow, fast = (
+        plan("10min", 1e10, 1e13, friends=3, size=10**7, expected_upload=rate)[1] for rate in (50_000, 50_000_000)
+    )
+    assert slow < 0.7 * fast
+
+
+def test_a_small_text_limits_the_size_and_the_length(plan):
+    parameters, tokens, notes = plan("1w", text_tokens=1e6)
+    assert parameters < 1e6 and tokens == 5e6 and "ends early" in notes
+
+
+def test_a_slow_machine_is_told_the_time_that_it_needs(plan):
+    with pytest.raises(ConfigError, match=r"(?s)2min is too short.*needs \d+ min"):
+        plan("2min", flops=1e8)
+
+
+@pytest.mark.parametrize("size", [10**6, 124 * 10**6, 10**9])
+def test_a_named_size_is_met(size):
+    shape = shape_of_size(size)
+    model = skeleton_from_config(from_values(shape.config())).model
+    assert model.num_parameters() == shape.parameters == pytest.approx(size, rel=0.06)
+
+
+@pytest.mark.parametrize("own", TEXTS, ids=["hebrew", "chinese", "unnormalized"])
+def test_a_tokenizer_shortens_its_text_and_keeps_any_unchanged(tmp_path, own):
+    for name, content in train_tokenizer([own] * 5, 400).items():
+        (tmp_path / name).write_bytes(content)
+    tokenizer = AutoTokenizer.from_pretrained(tmp_path)
+    assert [tokenizer.decode(tokenizer.encode(text)) for text in TEXTS] == TEXTS
+    assert len(tokenizer.encode(own)) < 0.6 * len(own.encode())
+    assert tokenizer.encode("<|im_start|><|im_end|>") == [1, 2] and pre_tokenizer_name(tokenizer) == "qwen2"
+
+
+def test_the_command_and_the_api_resume_the_same_run(asked):
+    Path("letters").rename("new")  # a folder without a model does not hide the word
+    settings = ["model.config.num_hidden_layers=3"]
+    config = start_config(["--home", asked.home, "new", "new", "--size=200k", "--open", "--set", *settings])
+    events = []
+    with Home.open(Path(asked.home)) as home:
+        file = write_run_file(config, home, events.append).run
+        assert (
+            write_run_file(replace(asked, model="new", data="new", size=200_000, set=settings), home, print).run == file
+        )
+    run = load_run(file)
+    assert run.model.from_scratch and run.model.config["num_hidden_layers"] == 3
+    assert run.model.config["max_position_embeddings"] == run.train.sequence_length
+    assert "reveals its frequent words" in str(events)
+    assert "reveals" not in " ".join(plan_warnings(replace(run, share_text=True), config, {}))
+
+
+def test_a_preview_warns_and_writes_nothing(asked, monkeypatch):
+    monkeypatch.setattr("swarm.forecast.measured.TIMED_STEPS_S", 0.2)
+    shown = " ".join(" ".join(preview_run(replace(asked, model="new", size=400_000, check=True))).split())
+    assert "parameters in 3 layers" in shown and "tokens per parameter are too few" in shown
+    assert "With --duration alone" in shown and not Path(asked.home).exists()
+
+
+def test_passes_follow_the_mixture_of_each_phase():
+    sources = {name: SourceConfig(files=[name]) for name in ("novels", "tales")}
+    phases = [PhaseConfig(tokens=500_000, mixture={"novels": 1}), PhaseConfig(mixture={"novels": 4, "tales": 1})]
+    run = RUN.with_sources(sources, phases=phases, model=ModelConfig(config=shape_of_size(10**5).config()))
+    sizes = {"novels": 900_000, "tales": 5000}
+    assert passes_by_source(run, sizes) == {"novels": 1, "tales": 20}
+    (warning,) = plan_warnings(run, PeerConfig(), sizes)
+    assert warning.startswith("tales is read 20 times") and warning.endswith("by 4")
+
+
+@pytest.mark.parametrize(
+    "command, advice",
+    [
+        ("new letters", "add --duration 8h"),
+        ("new letters --duration 1h", "add text, or fine-tune"),
+        ("new letters --duration 1min", "allow 20min"),
+        ("new letters --duration 7", "such as 20min or 3d"),
+        ("new letters --size 124", "write it as 30M"),
+        ("new letters --size 1M --friends 2", "--friends needs --duration"),
+        ("new letters --size 1M --lora", "needs a pretrained model"),
+        ("new letters --size 1M --rank 4", "setting of LoRA"),
+        ("new letters --duration 1h --set total_tokens=1000", "both set the length"),
+        ("letters new --duration 1h", "the model comes first"),
+        ("model letters --duration 1h", "--epochs sets the length"),
+        ("model letters --set model.config.hidden_size=8", "add --from-scratch"),
+        ("model/config.json letters --from-scratch", "name its folder: model"),
+    ],
+)
+def test_advice_comes_before_anything_is_written(asked, command, advice):
+    with pytest.raises(ConfigError, match=advice):
+        check_early(start_config([*command.split(), "--home", asked.home]))
+    assert sorted(os.listdir()) == ["letters", "model"]
+
+
+def test_a_model_folder_named_new_is_fine_tuned(asked):
+    Path("model").rename("new")
+    config = start_config(["new", "letters"])
+    assert config.lora and not config.from_scratch
+    with pytest.raises(ConfigError, match="rename that folder"):
+        start_config(["new", "letters", "--duration", "1h"])
+
+
+def test_a_config_without_a_tokenizer_gets_advice_that_works(asked):
+    Path("tiny").mkdir()
+    Path("model/config.json").rename("tiny/config.json")
+    config = replace(asked, model="tiny", from_scratch=True)
+    with pytest.raises(ConfigError, match="--set tokenizer=bytes"):
+        run_from_model(config)
+    assert run_from_model(replace(config, set=["tokenizer=bytes"]))[0].model.config["vocab_size"] == 257
+
+
+@pytest.mark.parametrize(
+    "options",
+    ["--home h", "--listen /ip4/127.0.0.1/tcp/0 /ip6/::1/tcp/0", "--report-to wandb tensorboard", "--column prompt=a"],
+)
+def test_options_may_come_before_the_arguments(asked, options):
+    last = start_config(f"model letters {options}".split())
+    assert start_config(f"{options} model letters".split()) == start_config(f"model {options} letters".split()) == last
