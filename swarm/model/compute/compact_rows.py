@@ -17,7 +17,7 @@ from torch import nn
 
 from swarm.host.device import copies_async
 from swarm.model.base.tables import activation_dtype
-from swarm.model.compute.packed_mask import MASK_KEYS
+from swarm.model.compute.packed_mask import MASK_KEYS, are_causal_texts, takes_one_call
 from swarm.model.compute.segment_attention import IGNORED, Segments, has_forks, targets_of
 from swarm.model.compute.token_tree import TokenTree, build_token_tree, with_ancestors
 from swarm.model.compute.tree_attention import tree_mask
@@ -46,6 +46,8 @@ TREE_FAMILIES = frozenset(
     }
 )
 """families for which the tests show that trees give the same losses and gradients"""
+FULL_ROWS_SHARE = 0.8
+"""if this share of the tokens is predicted, as in plain text, flash attention over the full rows is preferred to trees"""
 GPU_LENGTH_MULTIPLE = 8
 """fused attention on a GPU copies a mask whose rows are not aligned"""
 METAL_LENGTH_MULTIPLE = 64
@@ -109,7 +111,9 @@ def token_trees(
 ) -> list[TokenTree] | None:
     """The tree of each row that has one of the positions, or None if the model must compute the full rows."""
     length = tokens.shape[1]
-    if not len(positions) or not _are_causal_texts(segments) or not _takes_trees(model, length):
+    if not len(positions) or not are_causal_texts(segments) or not _takes_trees(model, length):
+        return None
+    if takes_one_call(segments, model.device) and _target_share(tokens, segments) >= FULL_ROWS_SHARE:
         return None
     needed: list[list[int]] = [[] for _ in segments]
     for position in positions.tolist():
@@ -161,13 +165,8 @@ def _only_at(module: nn.Module, index: torch.Tensor) -> Iterator[None]:
         yield
 
 
-def _are_causal_texts(segments: Segments) -> bool:
-    """False if a text has a prefix whose tokens see each other. Padding at the end of a row and forks have none."""
-    return all(
-        prefix <= 1 or not length or (prefix == length and index == len(row) - 1)
-        for row in segments
-        for index, (prefix, length) in enumerate(row)
-    )
+def _target_share(tokens: torch.Tensor, segments: Segments) -> float:
+    return sum(length - abs(prefix) for row in segments for prefix, length in row) / tokens.numel()
 
 
 def _takes_trees(model: Any, length: int) -> bool:

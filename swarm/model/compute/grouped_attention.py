@@ -1,4 +1,4 @@
-"""Keeps grouped-query attention fused on NVIDIA cards without flash attention, such as the T4, RTX 20 and V100.
+"""Keeps grouped-query attention fused on NVIDIA cards without flash attention, such as a T4 or any on Windows.
 
 Without a mask, transformers passes grouped keys to `scaled_dot_product_attention`. In torch 2.13 only flash attention
 takes those, so other cards, and fp32 on any card, would store all scores. With repeated keys the memory-efficient
@@ -13,12 +13,15 @@ import torch
 from transformers import AttentionInterface
 from transformers.integrations.sdpa_attention import repeat_kv, sdpa_attention_forward, use_gqa_in_sdpa
 
-from swarm.model.compute.autocast import has_fast_bf16, product_dtype
+from swarm.model.compute.autocast import product_dtype
+from swarm.model.compute.flash_attention import has_flash_attention
 
 
 def fuse_grouped_attention() -> None:
     """Applies to all models of this process. Those on other devices compute as before."""
     AttentionInterface.register("sdpa", _attention)
+    # Some cards prefer cuDNN's attention, which takes up to a second to plan for each new length.
+    torch.backends.cuda.enable_cudnn_sdp(False)
 
 
 def repeat_heads(grouped: torch.Tensor, heads: int) -> torch.Tensor:
@@ -35,7 +38,7 @@ def _attention(
     *args: Any,
     **kwargs: Any,
 ) -> Any:
-    is_unfused = query.is_cuda and not (has_fast_bf16(query.device) and product_dtype(query) != torch.float32)
+    is_unfused = query.is_cuda and not (has_flash_attention(query.device) and product_dtype(query) != torch.float32)
     if is_unfused and query.shape[2] > 1 and use_gqa_in_sdpa(attention_mask, key, value):
         key, value = repeat_heads(key, query.shape[1]), repeat_heads(value, query.shape[1])
     return sdpa_attention_forward(module, query, key, value, attention_mask, *args, **kwargs)

@@ -17,6 +17,8 @@ import torch
 from torch.nn.functional import scaled_dot_product_attention
 from torch.utils._pytree import tree_map
 
+from swarm.model.compute.flash_attention import VarlenAttention, has_varlen_attention
+
 LONG_ROW = 512
 MEAN_TEXT, GPU_MEAN_TEXT = 32, 512
 """minimum mean text length in tokens; with shorter texts the extra calls cost more than they save"""
@@ -41,6 +43,41 @@ def packed_mask(
     segments: Sequence[Row], mask_of: Callable[[Sequence[Row]], torch.Tensor], dtype: torch.dtype, device: torch.device
 ) -> torch.Tensor:
     """`mask_of(segments)`, which has this dtype and device, as a `PackedMask` if that is faster."""
+    if not takes_one_call(segments, device):
+        return _mask_in_pieces(segments, mask_of, dtype, device)
+    varlen = VarlenAttention([_tokens(text) for row in segments for text in _split_texts(row)], device)
+    fallback = functools.cache(lambda: _mask_in_pieces(segments, mask_of, dtype, device))
+
+    def attend(tensors: Sequence[torch.Tensor], options: dict[str, Any]) -> torch.Tensor:
+        if varlen.supports(tensors, options):
+            return varlen(tensors, options)
+        if isinstance(mask := fallback(), PackedMask):
+            return mask.attend(tensors, options)
+        return scaled_dot_product_attention(tensors[0], tensors[1], tensors[2], attn_mask=mask, **options)
+
+    shape = len(segments), _tokens(segments[0])
+    return lazy_mask(shape, dtype, device, functools.partial(mask_of, segments), attend)
+
+
+def takes_one_call(segments: Sequence[Row], device: torch.device) -> bool:
+    """Whether these are long rows of causal texts without forks, on a device with `VarlenAttention`."""
+    if not has_varlen_attention(device) or _tokens(segments[0]) < LONG_ROW:
+        return False
+    return are_causal_texts(segments) and all(length for row in segments for _, length in row)
+
+
+def are_causal_texts(segments: Sequence[Row]) -> bool:
+    """False if a text has a prefix whose tokens see each other. Padding at the end of a row and forks have none."""
+    return all(
+        prefix <= 1 or not length or (prefix == length and index == len(row) - 1)
+        for row in segments
+        for index, (prefix, length) in enumerate(row)
+    )
+
+
+def _mask_in_pieces(
+    segments: Sequence[Row], mask_of: Callable[[Sequence[Row]], torch.Tensor], dtype: torch.dtype, device: torch.device
+) -> torch.Tensor:
     rows, length = len(segments), _tokens(segments[0])
     texts = [text for row in segments for text in _split_texts(row)]
     is_long = rows * length >= len(texts) * (MEAN_TEXT if device.type == "cpu" else GPU_MEAN_TEXT)

@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 
+from swarm.testing.gpu import varlen
 from swarm.testing.gpu.meter import meter
 
 CPU = torch.device("cpu")
@@ -45,9 +46,13 @@ def register_aten() -> None:
             operator = getattr(getattr(torch.ops.aten, name), overload or "default")
             library.impl(operator, _kernel(operator, name), key)
     library.impl("scaled_dot_product_attention", _attention, f"Autograd{key}")
+    emulated: dict[str, Callable[..., Any]] = {}
     if meter.kind != "mps":  # Metal has no fused backward
-        for name, on_cpu in (("_fused_rms_norm", _rms_norm), ("_fused_rms_norm_backward", _rms_norm_backward)):
-            library.impl(name, _kernel(getattr(torch.ops.aten, name).default, name, on_cpu), key)
+        emulated |= {"_fused_rms_norm": _rms_norm, "_fused_rms_norm_backward": _rms_norm_backward}
+    if meter.kind == "cuda":
+        emulated |= {"_flash_attention_forward": varlen.forward, "_flash_attention_backward": varlen.backward}
+    for name, on_cpu in emulated.items():
+        library.impl(name, _kernel(getattr(torch.ops.aten, name).default, name, on_cpu), key)
 
 
 def register_custom(space: str, names: Sequence[str]) -> None:

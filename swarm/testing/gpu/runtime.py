@@ -98,6 +98,7 @@ def _install_card() -> None:
     _patch(torch.Tensor, record_stream=lambda self, stream: None)
     if meter.kind == "cuda":
         _patch(torch.version, cuda="13.0")
+        _patch(torch.backends.cuda, is_flash_attention_available=lambda: True)
         _patch(torch._C, _cuda_getCurrentRawStream=lambda index: 0)
     _patch(
         module,

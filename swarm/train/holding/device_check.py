@@ -28,6 +28,8 @@ from swarm.host.device import choose_device, device_name, has_own_memory, rehear
 from swarm.host.device_timing import TIMED_FEATURES, product_seconds
 from swarm.host.system import IS_WINDOWS
 from swarm.model.compute.autocast import fast_half_dtype, half_autocast, set_fast_half_dtype
+from swarm.model.compute.flash_attention import VarlenAttention, disable_varlen_attention, has_varlen_attention
+from swarm.model.compute.segment_attention import segment_mask
 from swarm.train.holding.held_model import build_held_model
 from swarm.train.holding.memory_modes import MemoryMode, memory_modes
 from swarm.train.optim.inner import InnerOptimizer
@@ -43,6 +45,8 @@ CHECK_MODEL = {
     "num_key_value_heads": 1,
     "vocab_size": CHECK_VOCABULARY,
 }
+CHECK_TEXTS = ((1, 190, 65), (129, 127))
+"""the lengths of the texts in each row, which cross the tiles of flash attention"""
 CHECK_RATE = 1e-3
 FP32_TOLERANCE, HALF_TOLERANCE, PROGRESS_TOLERANCE = 1e-3, 0.05, 0.1
 """relative errors: of the gradient and the logits in each precision, and of what one step takes off the loss"""
@@ -106,6 +110,28 @@ def check_device(device: torch.device, *, weights: str = "auto") -> DeviceCheck:
             return DeviceCheck(f"a step lowers the loss by {found.progress:.3g}, on the CPU by {exact.progress:.3g}")
         largest = max(largest, difference)
     return DeviceCheck("", largest)
+
+
+def varlen_problem(device: torch.device) -> str:
+    """Compare `VarlenAttention` and its gradients with the CPU's under a mask. Returns what is wrong, or ""."""
+    mask = segment_mask([[(0, length) for length in row] for row in CHECK_TEXTS])
+    shape = (4, len(CHECK_TEXTS), 2, sum(CHECK_TEXTS[0]), 64)
+    values = torch.randn(shape, generator=torch.Generator().manual_seed(0))
+
+    def outcome(values: torch.Tensor, attend: Callable[..., torch.Tensor]) -> torch.Tensor:
+        inputs = [one.detach().requires_grad_() for one in values[:3]]
+        with torch.enable_grad():
+            result = attend(*inputs)
+        return torch.stack([result.detach(), *torch.autograd.grad(result, inputs, values[3])]).to("cpu", torch.float32)
+
+    exact = outcome(values, functools.partial(torch.nn.functional.scaled_dot_product_attention, attn_mask=mask))
+    try:
+        varlen = VarlenAttention([length for row in CHECK_TEXTS for length in row], device)
+        found = outcome(values.to(device, torch.bfloat16), lambda *inputs: varlen(inputs, {}))
+    except Exception as error:  # each driver fails in its own way
+        return f"it fails: {one_line(error)}"
+    difference = _relative_error(found, exact)
+    return "" if difference <= HALF_TOLERANCE else f"it differs from the CPU's result by {difference:.1%}"
 
 
 def measure_precision(device: torch.device) -> dict[str, float]:
@@ -212,6 +238,9 @@ def choose_checked_device(
             set_fast_half_dtype(device, None)
             return device, reason, dataclasses.replace(config, weights="fp32")
     if not problem:
+        if has_varlen_attention(device) and (problem := varlen_problem(device)):
+            disable_varlen_attention(device)
+            emit(Warning(f"{name} trains packed rows without flash attention, since {problem}. {REPORT_DEVICE}"))
         return device, reason, config
     if config.device != "auto":
         raise ConfigError(

@@ -16,7 +16,7 @@ import torch
 
 from swarm.config import PeerConfig
 from swarm.model.base.cpu_panels import has_panel_kernel
-from swarm.model.compute.autocast import has_fast_bf16
+from swarm.model.compute.flash_attention import has_flash_attention
 from swarm.placement.placement_snapshot import (
     StageSpan,
 )
@@ -41,7 +41,8 @@ class MemoryModeSelector:
         fast_bf16: bool | None = None,
     ) -> None:
         """`planner`: its own memory mode does not matter. `problem`, `fast_bf16`: as in `memory_modes`."""
-        run, has_flash = planner.run, has_fast_bf16(device) if fast_bf16 is None else fast_bf16
+        run = planner.run
+        has_flash = has_flash_attention(device) if fast_bf16 is None else fast_bf16
         work = replace(planner.work, mask_keys=0) if config.compile else planner.work
         self._planner = replace(planner, work=work, device_type=device.type, has_flash_attention=has_flash)
         largest = max(size.num_parameters for size in planner.sizes)
