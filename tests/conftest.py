@@ -98,6 +98,13 @@ def nothing_is_left():
 
 
 @pytest.fixture(autouse=True, scope="session")
+def slow_bfloat16():
+    """Memory plans and losses must not depend on whether the CPU that runs the tests has AMX."""
+    if module := sys.modules.get("swarm.train.holding.cpu_precision"):
+        module.cpu_bf16_slowdown = lambda: 1.0
+
+
+@pytest.fixture(autouse=True, scope="session")
 def one_thread():
     try:
         import torch

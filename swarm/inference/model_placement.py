@@ -80,7 +80,7 @@ def checkpoint_model(found: GlobalWeights, placement: Placement) -> PreTrainedMo
         found = replace(found, held=held)
     model = found.load(device).model
     use_kernel_layout(model, device)
-    if lora.base != "fp32":
+    if lora.base != "fp32" and device.type != "cpu":  # a CPU's precision was timed for training only
         _use_fast_precision(model, device)
     return model
 

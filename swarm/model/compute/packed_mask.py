@@ -17,6 +17,7 @@ import torch
 from torch.nn.functional import scaled_dot_product_attention
 from torch.utils._pytree import tree_map
 
+from swarm.model.compute.autocast import product_dtype
 from swarm.model.compute.flash_attention import VarlenAttention, has_varlen_attention
 
 LONG_ROW = 512
@@ -105,6 +106,13 @@ def lazy_mask(
     return packed
 
 
+def widened_mask(mask: torch.Tensor | None, query: torch.Tensor) -> torch.Tensor | None:
+    """The mask of a bfloat16 model for a query in fp32 (cpu_attention.py). A `PackedMask` widens its own pieces."""
+    if mask is None or isinstance(mask, PackedMask) or mask.dtype != torch.bfloat16:
+        return mask
+    return mask.float() if product_dtype(query) == torch.float32 else mask
+
+
 def without_texts(value: Any) -> Any:
     return value.build() if isinstance(value, PackedMask) else value
 
@@ -138,7 +146,7 @@ def _attention_of(group: Row, mask_of: Callable[[Sequence[Row]], torch.Tensor]) 
         return functools.partial(_attend, [(prefix, _tokens(group))])
     mask = None if is_one_text else mask_of([group])
     return lambda tensors, options: scaled_dot_product_attention(
-        tensors[0], tensors[1], tensors[2], attn_mask=mask, is_causal=mask is None, **options
+        tensors[0], tensors[1], tensors[2], attn_mask=widened_mask(mask, tensors[0]), is_causal=mask is None, **options
     )
 
 

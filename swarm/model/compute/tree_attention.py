@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.nn.functional import scaled_dot_product_attention
 
-from swarm.model.compute.packed_mask import GPU_MEAN_TEXT, MEAN_TEXT, lazy_mask
+from swarm.model.compute.packed_mask import GPU_MEAN_TEXT, MEAN_TEXT, lazy_mask, widened_mask
 from swarm.model.compute.token_tree import TokenTree
 
 MAX_PAIRS_SHARE = 0.6
@@ -98,9 +98,9 @@ def _attend_in_blocks(
         strict=True,
     )
     found = [
-        scaled_dot_product_attention(query, key, value, attn_mask=mask, is_causal=mask is None, **options).transpose(
-            1, 2
-        )
+        scaled_dot_product_attention(
+            query, key, value, attn_mask=widened_mask(mask, query), is_causal=mask is None, **options
+        ).transpose(1, 2)
         for mask, query, key, value in parts
     ]
     return torch.unflatten(torch.cat(found, dim=1).squeeze(0), 0, (len(tensors[0]), -1)).transpose(1, 2)

@@ -174,7 +174,8 @@ class _DeviceKernels(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         name, options = getattr(func, "__name__", ""), kwargs or {}
-        if self._setting.autocast and name in HALF_FUNCTIONS | FP32_FUNCTIONS:
+        is_widened = func is functional.scaled_dot_product_attention and not torch.is_autocast_enabled("cpu")
+        if self._setting.autocast and not is_widened and name in HALF_FUNCTIONS | FP32_FUNCTIONS:
             dtype = torch.bfloat16 if name in HALF_FUNCTIONS else torch.float32
             args, options = [_cast(one, dtype) for one in args], {key: _cast(options[key], dtype) for key in options}
         if func is functional.scaled_dot_product_attention:

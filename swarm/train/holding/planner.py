@@ -25,6 +25,7 @@ from swarm.placement.placement_snapshot import (
     contains,
 )
 from swarm.train.holding import peer_snapshot
+from swarm.train.holding.cpu_precision import fastest_cpu_precision
 from swarm.train.holding.memory_planner import DoesNotFit, HoldingPlan, MemoryPlanner, planner_of
 from swarm.train.holding.mode_selector import MemoryModeSelector
 
@@ -41,6 +42,8 @@ def plan_holding(
     has_own_text: bool = False,
 ) -> HoldingPlan:
     """`previous`: as in `choose_stage`. Raises ConfigError if the requested fragments do not fit, and DoesNotFit."""
+    if device.type == "cpu":
+        fastest_cpu_precision(run, config.weights).apply()
     has_stages = any(0 < len(status.held()) < run.fragments for status in statuses.values())
     base = replace(_planner_here(run, config, device), is_needed=has_stages)
     modes = MemoryModeSelector(base, config, device=device)
