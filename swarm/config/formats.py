@@ -58,6 +58,8 @@ class FormatRules:
     """a peer stands by if the run ends sooner without it (trainer_count.py)"""
     limits_invited_peers: bool = False
     """a private run leaves out a contribution that is far larger than the others and than usual (robust.py)"""
+    grows_steps: bool = False
+    """the step of a long run grows with its length, but its microbatches do not (train/optim/step_size.py)"""
     rescales_schedule: bool = False
     """warm-up and weight decay follow the run's length when the owner changes it (control.py)"""
     reads_corpora: bool = False
@@ -101,6 +103,7 @@ FORMAT_RULES[7] = replace(
     marks_new_models=True,
     reads_corpora=True,
     limits_invited_peers=True,
+    grows_steps=True,
     rescales_schedule=True,
 )
 

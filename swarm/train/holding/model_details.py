@@ -74,7 +74,7 @@ def run_to_start(
         return run
     if file is not None and not _is_stored(detailed, home):
         as_written = detailed
-        detailed = with_file_defaults(as_written, file)
+        detailed = _with_stored_defaults(as_written, file, home)
         if detailed != as_written:
             notes.append("keys that the file leaves out have the defaults of a long run (docs/tuning.md)")
     for note in notes:
@@ -122,6 +122,14 @@ def with_model_details(run: RunConfig, *, folder: str | None, files: LocalFiles,
             lora = replace(lora, tokens=tokens)
         run = _with_lora(run, lora)
     return run if folder is None or run.model.source is not None else _with_folder_details(run, folder)
+
+
+def _with_stored_defaults(run: RunConfig, file: Path, home: Path) -> RunConfig:
+    """The defaults of the release that has started this file in `home`, or else the newest ones."""
+    for number in range(run.format, SPOKEN_FORMATS[1]):
+        if _is_stored(earlier := with_file_defaults(run, file, number), home):
+            return earlier
+    return with_file_defaults(run, file)
 
 
 def _is_stored(run: RunConfig, home: Path) -> bool:

@@ -16,12 +16,10 @@ from swarm.config.formats import rules_of_format
 from swarm.config.reader import load_yaml
 from swarm.model.architecture import architecture
 from swarm.model.skeleton import skeleton_from_config
+from swarm.train.optim.step_size import default_step_rows
 
 FEWEST_TOKENS = 1_000_000
 """A pretrained model is only fine-tuned unless the run has more tokens than this, and than the model has parameters"""
-STEP_TOKENS_PER_WIDTH = 8
-"""Small steps parallelize best, but a step of Muon costs as much as three to five tokens for each unit of width"""
-FEWEST_STEPS = 800
 RATE_AT_WIDTH_1 = 0.034
 EMBEDDING_RATE = 1.5
 VECTOR_RATE = 0.25
@@ -70,8 +68,7 @@ def with_long_run_defaults(run: RunConfig, given: Collection[str], *, is_pretrai
         return replace(run, **{section: replace(getattr(run, section), **unset)})
 
     width = config.get_text_config().hidden_size
-    usual_step = STEP_TOKENS_PER_WIDTH * width
-    run = fill("train", batch_sequences=max(1, min(usual_step, total // FEWEST_STEPS) // run.train.sequence_length))
+    run = fill("train", batch_sequences=default_step_rows(run, width))
     step = run.train.batch_sequences * run.train.sequence_length
     rate = RATE_AT_WIDTH_1 / math.sqrt(width)
     if is_pretrained:
@@ -108,12 +105,12 @@ def with_long_run_defaults(run: RunConfig, given: Collection[str], *, is_pretrai
     )
 
 
-def with_file_defaults(run: RunConfig, file: Path) -> RunConfig:
-    """The same for a new run from a run file. A file that names its format is taken as it is written."""
+def with_file_defaults(run: RunConfig, file: Path, number: int = SPOKEN_FORMATS[1]) -> RunConfig:
+    """The same for a run of format `number` from a run file. A file that names its format is taken as written."""
     document = load_yaml(file)
     if "format" in document or (run.train.total_tokens <= FEWEST_TOKENS and not run.averaging.long_run):
         return run
     given = [f"{section}.{key}" for section in ("train", "averaging") for key in document.get(section) or ()]
-    newest = replace(run, format=SPOKEN_FORMATS[1])
-    filled = with_long_run_defaults(newest, given, is_pretrained=bool(document["model"].get("source")))
+    numbered = replace(run, format=number)
+    filled = with_long_run_defaults(numbered, given, is_pretrained=bool(document["model"].get("source")))
     return filled if filled.averaging.long_run else run

@@ -1,5 +1,8 @@
+from dataclasses import replace
+
 import pytest
 import torch
+import yaml
 
 from swarm.config import PeerConfig, load_run
 from swarm.host.home import Home
@@ -33,6 +36,22 @@ def test_a_stored_run_of_that_file_keeps_its_rules(tmp_path, number):
     earlier = started(tmp_path, format=number)
     assert not earlier.averaging.long_run
     assert started(tmp_path, format=None).run_id == earlier.run_id
+
+
+@pytest.mark.parametrize("chooses_batch", [True, False])
+def test_a_long_run_of_release_0_6_resumes_from_its_file(tmp_path, chooses_batch):
+    file = write_run(tmp_path, format=None, averaging=None, train={"total_tokens": 10**9})
+    document = yaml.safe_load(file.read_text())
+    if not chooses_batch:
+        del document["train"]["batch_sequences"]
+    file.write_text(yaml.safe_dump(document))
+    defaults = with_file_defaults(load_run(file), file, 6)
+    config = PeerConfig(new_swarm=True, run=str(file), home=str(tmp_path / "home"))
+    with Home.open(tmp_path / "home") as home:
+        new = choose_run(config, home, torch.device("cpu"), peer_id=OWNER).run
+        stored = replace(new, format=6, train=defaults.train, averaging=defaults.averaging)
+        save_run(stored, home)
+        assert choose_run(config, home, torch.device("cpu"), peer_id=OWNER).run.run_id == stored.run_id
 
 
 def test_a_round_length_in_the_file_still_counts_the_tokens_of_all_peers(tmp_path):
