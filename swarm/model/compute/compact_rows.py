@@ -47,7 +47,7 @@ TREE_FAMILIES = frozenset(
 )
 """families for which the tests show that trees give the same losses and gradients"""
 FULL_ROWS_SHARE = 0.8
-"""if this share of the tokens is predicted, as in plain text, flash attention over the full rows is preferred to trees"""
+"""if this share of the tokens is predicted, as in plain text, flash attention over full rows replaces trees"""
 GPU_LENGTH_MULTIPLE = 8
 """fused attention on a GPU copies a mask whose rows are not aligned"""
 METAL_LENGTH_MULTIPLE = 64

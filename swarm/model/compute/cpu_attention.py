@@ -9,13 +9,14 @@ import torch
 from torch import Tensor
 from transformers import AttentionInterface
 from transformers.integrations.sdpa_attention import sdpa_attention_forward
+from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 
 from swarm.model.compute.autocast import product_dtype
 from swarm.model.compute.packed_mask import widened_mask
 
 
 def has_fp32_attention() -> bool:
-    return AttentionInterface()["sdpa"] is _attention
+    return ALL_ATTENTION_FUNCTIONS["sdpa"] is _attention
 
 
 def set_fp32_attention(enabled: bool) -> None:

@@ -33,7 +33,7 @@ from swarm.model.lora import cast_frozen_parameters, is_adapted, use_kernel_layo
 from swarm.model.model_builder import CausalModel
 from swarm.model.recompute import BlockForward, plain_forward, recompute_blocks, train_blocks_with
 from swarm.train.holding.base_placement import add_base_panels
-from swarm.train.holding.microbatches import forward_sizes, microbatch_sequences
+from swarm.train.holding.microbatches import GPU_FORWARD_TOKENS, forward_sizes, microbatch_sequences
 from swarm.train.optim.moments import eight_bit_problem
 from swarm.train.optim.optimizers import OptimizerSet
 
@@ -199,7 +199,8 @@ def _with_forward_sizes(
         for kept, size in itertools.product(_kept(mode, run, round_bytes=round_bytes), some):
             at_once = size if size < run.train.batch_sequences else 0
             sized = replace(kept, forward_sequences=at_once, keeps_parts=keeps_parts and size in sliced)
-            if has_own_memory(device) and not mode.recompute and not at_once:
+            is_large = run.averaging.long_run and size * run.train.sequence_length >= GPU_FORWARD_TOKENS
+            if has_own_memory(device) and not mode.recompute and (is_large or not at_once):
                 yield replace(sized, chunk_targets=ROOMY_CHUNK_TARGETS)
             yield sized
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 
 from swarm.config import RunConfig
+from swarm.config.formats import rules_of_format
 
 MICROBATCHES_PER_STEP = 4
 MAX_IN_FLIGHT = 32
@@ -21,7 +22,10 @@ GPU_FORWARD_TOKENS = 4096
 
 
 def microbatch_sequences(run: RunConfig) -> int:
-    return max(1, run.train.batch_sequences // MICROBATCHES_PER_STEP)
+    sequences = run.train.batch_sequences // MICROBATCHES_PER_STEP
+    if run.averaging.long_run and rules_of_format(run.format).grows_steps:  # a stage's memory and messages stay small
+        sequences = min(sequences, FORWARD_TOKENS // run.train.sequence_length)
+    return max(1, sequences)
 
 
 def drains(run: RunConfig) -> bool:

@@ -90,7 +90,7 @@ class Trainer(TrainingMeter, ABC):
         self.record_loss(loss)
         self._on_step(loss, tokens)
 
-    def _update_optimizers(self) -> None:
+    def _update_optimizers(self, decay_scale: float = 1.0) -> None:
         """Reset the optimizers of fragments whose drift was discarded, since their moments belong to other weights, and
         give all of them the weight decay for the run's present length."""
         for index, ledger in self._averager.ledgers().items():
@@ -101,7 +101,7 @@ class Trainer(TrainingMeter, ABC):
             self._changes = changes
             self._weight_decay = changes.applied_to(self._run).train.weight_decay
         for optimizer in self.fragment_optimizers().values():
-            optimizer.set_weight_decay(self._weight_decay)
+            optimizer.set_weight_decay(decay_scale * self._weight_decay)
 
     def _work_for_others(self) -> None:
         """Let rounds write to the weights, then do one microbatch, if one comes within `WAIT_S`."""

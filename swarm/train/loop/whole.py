@@ -25,6 +25,7 @@ from swarm.train.loop.stage_steps import STANDBY_POLL_S, TURN_POLL_S, scale_grad
 from swarm.train.loop.trainer import DRAIN_S, Trainer
 from swarm.train.optim.grpo import GrpoOptimizer
 from swarm.train.optim.inner import InnerOptimizer
+from swarm.train.optim.step_size import OwnStep
 
 SYNC_POLL_S = 0.05
 
@@ -61,6 +62,7 @@ class WholeModelTrainer(Trainer):
         super().__init__(run, network.run(serving), averager, network, on_step=on_step)
         self._serving.compute.gradients.subscribe(self._serving.steps.step_due)  # at once, while they are fresh
         self._stream = stream
+        self._own_step = OwnStep(run, held.model.config.get_text_config().hidden_size)
 
     def stop(self) -> None:
         self._optimizer.close()
@@ -85,10 +87,12 @@ class WholeModelTrainer(Trainer):
                     self._idle(TURN_POLL_S)
                     continue
                 self._serving.run_pending_work()
-                self._update_optimizers()
-                batch = self._stream.next_batch(self._run.train.batch_sequences)
+                self._update_optimizers(self._own_step.scale)
+                batch = self._stream.next_batch(self._own_step.rows)
+                began = time.monotonic()
                 loss = self._optimizer.forward_backward(batch)
                 if step(batch):
+                    self._own_step.record(time.monotonic() - began)
                     self.count(batch.numel(), for_others=self._serving.steps.weighted_tokens)
                     self._stepped(loss, batch.numel())
                     if self._run.averaging.method.is_lockstep:
@@ -108,7 +112,7 @@ class WholeModelTrainer(Trainer):
             self.boundary.run_pending()  # rounds need not wait for the whole step, which can take seconds on a CPU
 
         self._serving.compute.before_write(None)
-        return self._optimizer.step(self._averager.learning_rate(), within=within)
+        return self._optimizer.step(self._own_step.scale * self._averager.learning_rate(), within=within)
 
     def _sync_step(self, batch: Batch) -> bool:
         """Hand the gradients to the next round, which takes the step. Returns False if they are not finite."""

@@ -20,7 +20,7 @@ import torch
 
 from swarm.config import TrainConfig
 from swarm.model.compute import split_bf16
-from swarm.model.compute.autocast import has_fast_bf16
+from swarm.model.compute.autocast import fast_half_dtype
 from swarm.train.optim.adamw import EPS
 from swarm.train.optim.matrix_optimizer import MatrixOptimizer
 
@@ -106,8 +106,8 @@ def orthogonal(matrices: torch.Tensor) -> torch.Tensor:
     values = values / values.abs().amax((1, 2), keepdim=True).clamp(min=torch.finfo(torch.float32).tiny)
     values /= torch.linalg.matrix_norm(values, keepdim=True).clamp(min=1)
     wide = values if rows <= columns else values.mT
-    if has_fast_bf16(matrices.device):  # many times faster, and the result is rough anyway
-        wide = _iterate(wide.to(torch.bfloat16)).to(torch.float32)
+    if half := fast_half_dtype(matrices.device):  # many times faster, and the result is rough anyway
+        wide = _iterate(wide.to(half)).to(torch.float32)
     else:
         wide = _iterate_on_gram(wide) if wide.shape[2] >= 2 * wide.shape[1] else _iterate(wide)
     return (wide if rows <= columns else wide.mT).reshape(matrices.shape)
