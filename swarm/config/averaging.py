@@ -27,8 +27,8 @@ class AveragingMethod:
     """everything is computed and sent in fp32, and the average is the mean by tokens (I6)"""
     is_lockstep: bool = False
     """each step waits for a round of every fragment, so peers also keep the fragments that they start with"""
-    has_large_chunks: bool = False
-    """plain text is shuffled and shared in larger chunks"""
+    is_long: bool = False
+    """it reads far more text than the model can memorize, with a weight decay that suits the run's length"""
     wire_bits: Mapping[int, WireBits] = field(default_factory=lambda: {4: (4, 8), 8: (8, 8), 32: (32, 32)})
     """allowed values of `pipeline.activation_bits` -> bits of (activations, gradients). Gradients never have 4 bits:
     their errors go into the weights, while norms and residuals even out those of activations"""
@@ -52,7 +52,7 @@ FIXED_PACE = PaceTraits()
 ADAPTIVE_PACE = PaceTraits(follows_peers=True, sums_drifts=True, needs_fresh_gradients=True)
 DILOCO = AveragingMethod("DiLoCo", "diloco:DiLoCo")
 FINE_TUNE = AveragingMethod("fine-tune", "fine_tune:FineTune", first_format=3)
-LONG_RUN = AveragingMethod("long run", "long_run:LongRun", first_format=6, has_large_chunks=True)
+LONG_RUN = AveragingMethod("long run", "long_run:LongRun", first_format=6, is_long=True)
 AVERAGING_METHODS = {
     "local": DILOCO,
     "sync": AveragingMethod(

@@ -11,6 +11,7 @@ from tests.compat.released import ROOT
 FIRST_RELEASE, SECOND_RELEASE, THIRD_RELEASE = "025c8e6", "866728e", "39046dd"
 FOURTH_RELEASE = "f63b8fa"
 FIFTH_RELEASE = "c1c89aa7"
+SIXTH_RELEASE = "be4fa35f"
 
 
 @pytest.fixture(scope="session")
@@ -41,6 +42,12 @@ def fourth_release(tmp_path_factory):
 def fifth_release(tmp_path_factory):
     """The same for the fifth release, which has format 5."""
     return checkout(FIFTH_RELEASE, tmp_path_factory.mktemp("fifth-release"))
+
+
+@pytest.fixture(scope="session")
+def sixth_release(tmp_path_factory):
+    """The same for the sixth release, which has format 6 and long runs."""
+    return checkout(SIXTH_RELEASE, tmp_path_factory.mktemp("sixth-release"))
 
 
 def checkout(commit, folder):

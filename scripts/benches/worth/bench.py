@@ -73,7 +73,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def simulate(corpus: Corpus, *, peers: int, settings: list[str], line: str | None, step_s: float) -> dict[str, Any]:
     with common.workspace() as folder:
-        words = [str(corpus.model), str(corpus.write_dataset(folder)), f"--home={folder / 'home'}"]
+        words = [str(corpus.model), str(corpus.write_dataset(folder)), "--no-share-text", f"--home={folder / 'home'}"]
         run, _ = run_from_model(start_config([*words, *real.start_options(corpus, settings)]))
         held = build_held_model(run)
         vocabulary = held.model.config.vocab_size

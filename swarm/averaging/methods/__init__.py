@@ -1,4 +1,4 @@
-"""The training methods, one per file. base.py has their interface."""
+"""The training methods, one per file. base.py has their interface, and docs/methods.md their equations."""
 
 from __future__ import annotations
 

@@ -212,7 +212,7 @@ class Trust:
         sizes = {peer_id: result_size.size_of(values) for peer_id, values in contributions.items()}
         usual = result_size.EMPTY_RATIO * empty_below * max(tokens.values()) ** 0.5
         faulty = robust.faulty_peers(sizes, tokens, usual=usual)
-        if self._averaging.long_run:  # no peer learns such a text so well that its steps become short
+        if self._averaging.method.is_long:  # no peer learns such a text so well that its steps become short
             return faulty
         return frozenset(peer_id for peer_id in faulty if sizes[peer_id] >= plausible_below)
 

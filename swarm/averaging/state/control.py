@@ -129,7 +129,7 @@ def _with_length(run: RunConfig, total_tokens: int) -> TrainConfig:
         return train
     if total_tokens < planned:
         train = dataclasses.replace(train, warmup_tokens=train.warmup_tokens * total_tokens // planned)
-    if run.averaging.long_run:
+    if run.averaging.method.is_long:
         most = max(MAX_RESCALED_DECAY, train.weight_decay)
         train = dataclasses.replace(train, weight_decay=min(most, train.weight_decay * (planned / total_tokens)))
     return train

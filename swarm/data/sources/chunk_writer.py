@@ -58,7 +58,7 @@ PIECE_CHARS = 2**16
 def chunk_factor(run: RunConfig, source: str) -> int:
     """The size of a source's chunks, as a multiple of the usual one."""
     is_plain_text = run.named_sources()[source].format == "text"
-    return LONG_RUN_CHUNK_FACTOR if run.averaging.method.has_large_chunks and is_plain_text else 1
+    return LONG_RUN_CHUNK_FACTOR if run.averaging.method.is_long and is_plain_text else 1
 
 
 def write_shared_text(

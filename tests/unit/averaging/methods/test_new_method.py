@@ -1,0 +1,53 @@
+"""The method of docs/extending.md. tests/swarm/test_main_job.py and tests/benches/test_bench_worth.py train with it."""
+
+from functools import partial
+
+import pytest
+import torch
+
+from swarm.averaging.methods import method_of
+from swarm.averaging.state.drift import Drift
+from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.state.ledger import Ledger
+from swarm.errors import ConfigError
+from tests.method_example import installed_example
+
+
+@pytest.fixture(autouse=True)
+def example():
+    with installed_example():
+        yield
+
+
+def test_the_ledger_keeps_the_drift_on_top_of_the_merge_base(make_run, layout):
+    def state(version):
+        """Its merge base is 9 times its version."""
+        ones = torch.ones(layout.numel)
+        return GlobalState(0, version, version, 10 * version * ones, (2 * version * ones,))
+
+    def working():
+        ledger.write_pending_updates()
+        return parameters["matrix"].unique().item()
+
+    parameters = dict(layout.views(state(1).weights))
+    merge_base = partial(method_of(make_run(mode="lookahead")).merge_base, layout=layout)
+    ledger = Ledger(state(1), Drift(layout, parameters), merge_base=merge_base)
+    assert working() == 9
+    parameters["matrix"] += 0.5
+    offered = ledger.contribute("round", 2)
+    assert dict(layout.views(offered.values))["matrix"].unique().item() == -0.5
+    ledger.mark_sent("round", offered.values.clone, None)
+    parameters["matrix"] += 0.25
+    ledger.apply(state(2), "round", included=True)
+    assert working() == 18.25
+    ledger.undo_commit()
+    assert working() == 9.75
+    ledger.adopt(state(4), absorbed=["round"])
+    assert working() == 36.25
+    ledger.discard_drift()
+    assert working() == 36
+
+
+def test_a_run_that_admits_older_peers_cannot_have_it(make_run):
+    with pytest.raises(ConfigError, match="mode lookahead needs format 7"):
+        make_run(mode="lookahead", format=6)
