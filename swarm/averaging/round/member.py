@@ -274,13 +274,18 @@ class Member:
             now = asyncio.get_running_loop().time()
             current = _Current(proposal, now, now + self._patience_s(proposal))
             self._current = current
-            transfer_s = self.uplinks.usual_s(proposal)
-            self._context.turns.on_round(self._fragment, proposal.version, transfer_s=transfer_s, now=now)
+            self.count_turn(proposal)
             contributing = self._context.spawn(self._contribute(current))
             self._joined[proposal.id] = proposal.version, contributing
             if len(self._joined) > MAX_TAKEN:
                 del self._joined[next(iter(self._joined))]
         return await shield(self._joined[proposal.id][1])
+
+    def count_turn(self, proposal: RoundProposal) -> None:
+        """Tell the other fragments for how long this round occupies the uplinks."""
+        now = asyncio.get_running_loop().time()
+        transfer_s = self.uplinks.usual_s(proposal)
+        self._context.turns.on_round(self._fragment, proposal.version, transfer_s=transfer_s, now=now)
 
     async def _contribute(self, current: _Current) -> dict[str, Any]:
         """Contribute this peer's drift or, if a round has no room for all holders, its subgroup's average."""

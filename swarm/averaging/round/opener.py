@@ -42,6 +42,8 @@ class Opener:
         self.missing: set[str] = set()
         """the members that failed in this peer's newest proposal, until the next commit"""
         self._at_least, self._crowded = 0, False
+        self._known_slow: set[str] = set()
+        """members that were slow at a proposal since this peer's last commit, so that each can abort only one"""
         self._announced = ""
         """id of the newest proposal whose commit this peer has sent out"""
         self.deadlines = RoundDeadlines(member.uplinks.contribution_bytes)
@@ -97,6 +99,15 @@ class Opener:
         if self._attempting is not None and self._attempting[0] != proposal_id:
             self._attempting[1].cancel()
 
+    def replace_slow_reducers(self) -> None:
+        """Abort this peer's proposal if a reducer has turned out to be slow. Every member would have to wait for its
+        results, and the next proposal gives it no parts."""
+        proposal = self._member.proposal
+        if proposal is None or self._attempting is None or self._attempting[0] == self._announced:
+            return
+        if (self._member.uplinks.slow(proposal.members) - self._known_slow) & set(proposal.reducers):
+            self._attempting[1].cancel()
+
     def _make_proposal(self, members: list[str], reducers: list[str]) -> RoundProposal:
         run, state = self._applier.run, self._applier.ledger.state
         everyone = [self._me, *members]
@@ -107,6 +118,7 @@ class Opener:
             if status.tip(self._fragment) is not None and (peer_id in members or not status.leaving)
         ]
         uplinks = self._member.uplinks
+        self._known_slow |= uplinks.slow(everyone)
         equal = policy.split_into_parts(self._layout.num_blocks, reducers or [self._me], fragment=self._fragment)
         assigned = uplinks.assign([reducer for _, _, reducer in equal], everyone)
         parts = [
@@ -183,6 +195,7 @@ class Opener:
             self._back_off(left_out)
             return None, set()  # no peer would follow it: the missing ones may be in a round of their own
         self._announced = proposal.id
+        self._known_slow.clear()
         for peer_id in proposal.members[1:]:
             self._spawn_tell(peer_id, "commit", {"commit": commit.document})
         try:

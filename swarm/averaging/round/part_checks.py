@@ -6,7 +6,8 @@ differs between processors: in 10 of 12 measured cases the bytes were the same, 
 values differed.
 
 What it finds goes into its `Reputation`, and the commit stands in any case. `sync` runs are not checked: their rounds
-are over before a check could start.
+are over before a check could start. Nor are private runs: a check downloads as much as half a round, which delays the
+rounds on a home connection, and invited peers could steer the model anyway.
 """
 
 from __future__ import annotations
@@ -97,7 +98,8 @@ class PartChecker:
 
     def _choose(self, proposal: RoundProposal) -> int | None:
         """The part to recompute, preferably a suspect's, or None if this peer checks nothing in this round."""
-        if self._me not in proposal.members:
+        run = self._context.run
+        if self._me not in proposal.members or (run.is_private and run.trusts(self._me)):
             return None
         usual, reputation = CHECKED / max(1, len(proposal.members) - 1), self._context.reputation
         roster = self._applier.roster_before

@@ -55,8 +55,13 @@ class FragmentRounds:
 
     def poll(self) -> None:
         """Look for a busy line if the current round is slow. Every member does, since any may open the next one."""
+        self.opener.replace_slow_reducers()
         proposal = self.member.proposal
-        if proposal is None or proposal.id == self._measured_id:
+        if proposal is None:
+            return
+        if not self._context.turns.is_line_limited:  # the first round measures the uplinks
+            self.member.count_turn(proposal)
+        if proposal.id == self._measured_id:
             return
         limit_s = max(SLOW_ROUND_S, SLOW_ROUND_FACTOR * self.member.stragglers.usual_round_s())
         if (self.member.seconds_in(proposal.id) or 0.0) > limit_s * policy.crowd_factor(len(proposal.members)):

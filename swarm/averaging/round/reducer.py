@@ -35,7 +35,7 @@ from swarm.averaging.reduce.robust import RobustWeighting
 from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.round.worksheet import Feedback, ShownWork, SignedContribution, WorkArchive, Worksheet
 from swarm.averaging.state import contributor_history, result_size
-from swarm.averaging.state.policy import MAX_SUBGROUP_PEERS
+from swarm.averaging.state.policy import MAX_SUBGROUP_PEERS, MAX_WAIT_S
 from swarm.averaging.state.rules import rules_of
 from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
@@ -92,6 +92,7 @@ class _Gathered:
     """part -> member -> what it has sent"""
     results: dict[tuple[int, ContributorTokens], _Reduced] = field(default_factory=dict)
     """by the part and its contributors"""
+    sending: list[asyncio.Task[None]] = field(default_factory=list)
     reducing: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
@@ -128,9 +129,11 @@ class PartReducer:
             self._changed.notify_all()
 
     def drop_contributions(self, proposal_id: str) -> None:
-        """Free the contributions to a proposal that failed. Its results are kept."""
+        """Free the contributions to a proposal that failed. Its results are kept, but no longer sent."""
         if proposal_id in self._gathered:
             self._gathered[proposal_id].received.clear()
+            for task in self._gathered[proposal_id].sending:
+                task.cancel()
             self.archive.drop(proposal_id)
 
     def proposal(self, proposal_id: object) -> RoundProposal | None:
@@ -278,7 +281,7 @@ class PartReducer:
         }
         for peer_id in [proposal.opener] if proposal.party_of else proposal.members:
             if peer_id != self._context.keypair.peer_id:
-                self._context.spawn(self._hand_over(peer_id, header, data, proposal.push_s))
+                gathered.sending.append(self._context.spawn(self._hand_over(peer_id, header, data)))
         return result
 
     def _feedback_for(self, proposal: RoundProposal, part: Part) -> Feedback | None:
@@ -316,9 +319,9 @@ class PartReducer:
         self.archive.add(ShownWork(worksheet, contributions, before, left.data if left is not None else b""))
         return worksheet
 
-    async def _hand_over(self, peer_id: str, header: dict[str, Any], data: bytes, deadline_s: float) -> None:
+    async def _hand_over(self, peer_id: str, header: dict[str, Any], data: bytes) -> None:
         try:
-            await self._send(peer_id, "reduced", header, data, deadline_s)
+            await self._send(peer_id, "reduced", header, data, MAX_WAIT_S)
         except NetworkError:
             return  # it fetches the bytes by their hash once it hears of the commit
 

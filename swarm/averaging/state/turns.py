@@ -41,11 +41,11 @@ class FragmentTurns:
         return self._transfer_s > 0
 
     def on_round(self, fragment: int, version: int, *, transfer_s: float, now: float) -> None:
-        """Record that this peer is in a round. Further attempts at the same version cost no further rest."""
+        """Record that this peer is in a round. Further calls for the same version cost no further rest."""
+        self._transfer_s = transfer_s
         if self._versions.get(fragment) == version:
             return
         self._versions[fragment] = version
-        self._transfer_s = transfer_s
         self._sent_at = now + transfer_s
         # Idle time counts as rest for one round of each fragment, so that rounds make up for a slow member's upload.
         turn_s = transfer_s / LINE_SHARE
