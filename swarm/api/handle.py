@@ -6,6 +6,7 @@ import contextlib
 import sys
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -122,16 +123,25 @@ class PeerHandle:
         self._process.finish()
         self._process.raise_if_failed()
 
-    def export(self, folder: PathLike, *, adapter: bool = False, checkpoint: Which = "auto") -> Path:
+    def export(
+        self,
+        folder: PathLike,
+        *,
+        adapter: bool = False,
+        checkpoint: Which = "auto",
+        license: str | None = None,
+        language: str | None = None,
+    ) -> Path:
         """Write the model as a Hugging Face folder, or only its PEFT adapter, like `swarm export`.
 
         `checkpoint` is "newest", "best" (on held-out text), or "auto": the best one if the run is complete and has
-        overfitted."""
+        overfitted. `license` and `language`, such as "mit" and "en,de", are for the model card."""
         from swarm.inference.global_weights import from_home
         from swarm.inference.run_export import export_adapter, export_run
 
         self._write_checkpoint()
         weights = from_home(self.home, run_id=self.run_id, with_base=not adapter, say=self._say, which=checkpoint)
+        weights = replace(weights, provenance=weights.provenance.with_choices(license, language))
         (export_adapter if adapter else export_run)(weights, Path(folder), say=print_stderr)
         return Path(folder).expanduser().resolve()
 

@@ -17,6 +17,7 @@ from __future__ import annotations
 import argparse
 import json
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -56,6 +57,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     for name in ("converter", "quantize"):
         if getattr(options, name) is not None and not wants_gguf(options):
             parser.error(f"--{name} is for --gguf and --ollama")
+    if options.out is None and (options.license or options.language):
+        parser.error("--license and --language are for the model card in FOLDER")
     return guarded(lambda: run(options))
 
 
@@ -88,7 +91,10 @@ def run(options: argparse.Namespace) -> int:
 def _export(options: argparse.Namespace, targets: GgufTargets | None, dtype: str) -> int:
     from swarm.inference import global_weights
     from swarm.model.export.hf_folder import check_replaceable
+    from swarm.model.export.provenance import Provenance
 
+    choices = {key: getattr(options, key, None) for key in ("license", "language")}
+    Provenance().with_choices(**choices)  # a mistake is reported before any download
     if options.out is not None:
         check_replaceable(options.out.expanduser().resolve())
     if options.initial_peers:
@@ -109,6 +115,7 @@ def _export(options: argparse.Namespace, targets: GgufTargets | None, dtype: str
             say=say,
             which=chosen_checkpoint(options),
         )
+    found = replace(found, provenance=found.provenance.with_choices(**choices))
     if targets is not None:
         targets.prepare(found, _torch_dtype(dtype))
     result = write(found, options.out, max_shard_bytes=options.max_shard_size, adapter=options.adapter, dtype=dtype)
@@ -275,6 +282,10 @@ def make_parser() -> argparse.ArgumentParser:
         default="auto",
         help="dtype of the weights; auto is fp32 up to a billion parameters, that of the original model above, and"
         " fp16 for GGUF and Ollama (auto)",
+    )
+    parser.add_argument("--license", metavar="ID", help="for the model card, such as mit (that of the original model)")
+    parser.add_argument(
+        "--language", metavar="CODES", help="for the model card, such as en,de (those of the original model)"
     )
     add_join_timeout(parser)
     parser.add_argument(

@@ -37,6 +37,19 @@ def model_name(run: RunConfig) -> str:
     return str(config.get("model_type", ""))
 
 
+def data_names(run: RunConfig) -> list[str]:
+    """The hub ids of the run's data sets, and the names of its files or of the folders that its patterns search."""
+    names = []
+    for key, source in run.named_sources().items():
+        if source.hub:
+            names.append(source.hub)
+            continue
+        for pattern in source.files:
+            fixed = [part for part in PurePosixPath(pattern).parts if set(part).isdisjoint("*?[") and part.strip("~./")]
+            names.append(fixed[-1] if fixed else key)
+    return list(dict.fromkeys(names))
+
+
 def differing_settings(runs: Sequence[RunConfig]) -> list[dict[str, Any]]:
     """For each run, its values of the keys on which the runs do not all agree. A key that it lacks has None."""
     settings = [dict(_flattened(dataclasses.asdict(run), "")) for run in runs]

@@ -29,13 +29,16 @@ from swarm.host.store.progress import StoredProgress
 from swarm.host.store.run_store import RunStore
 from swarm.host.store.states import Schedule
 from swarm.inference.model_target import enclosing_run_folder, home_with_run
+from swarm.model.export.provenance import Provenance, stored_provenance
 from swarm.model.fragments import fragments_of
 from swarm.model.received_base import is_received
 from swarm.model.skeleton import build_skeleton
 from swarm.model.stage import Stage
+from swarm.network.wire.maddr import peer_id_of
 from swarm.observer import Observer
 from swarm.participant import report
 from swarm.participant.contributor_book import read_names
+from swarm.participant.provenance_exchange import ask_provenance
 from swarm.participant.result.own_result import is_best_the_result
 from swarm.participant.run_folder import allow_local_copy, check_has_base, noted_files, resolve_base_folder
 from swarm.train.holding import held_model
@@ -93,6 +96,8 @@ class GlobalWeights:
     scorecard: Scorecard | None = None
     """of these weights, if they are the result of the run"""
     is_complete: bool = True
+    provenance: Provenance = field(default_factory=Provenance)
+    """of the model that the run started from"""
 
     @property
     def tokens(self) -> int:
@@ -191,7 +196,8 @@ def _from_own_swarm(home: Home, run: RunConfig, *, base: str | None, with_base: 
     peers = [*home.join_maddrs, *home.address_book]
     found = from_swarm(peers, run_id=run.run_id, base=base, with_base=with_base, say=say, home=home.path)
     names = {**read_names(folder), **found.chosen_names}
-    return replace(found, chosen_names=names, files=noted_files(run, folder) or LocalFiles())
+    provenance = stored_provenance(folder) or found.provenance
+    return replace(found, chosen_names=names, provenance=provenance, files=noted_files(run, folder) or LocalFiles())
 
 
 def from_swarm(
@@ -219,6 +225,8 @@ def from_swarm(
         if warning := _outdated_warning(states):
             say(warning)
         chosen_names = {seen.peer_id: seen.status.name for seen in observer.seen()}
+        network = observer.network
+        provenance = network.run(ask_provenance(observer.run, network, map(peer_id_of, initial_peers)))
         progress = _progress_of(observer.run, None, states)
         _say_if_incomplete(progress, say)
         return GlobalWeights(
@@ -230,6 +238,7 @@ def from_swarm(
             base=base,
             missing_tokens=progress.missing_tokens,
             is_complete=progress.is_complete,
+            provenance=provenance or Provenance(),
         )
 
 
@@ -367,6 +376,7 @@ def _saved(
         progress.missing_tokens,
         card if card is not None and card.digests == [state.digest for state in saved.states] else None,
         progress.is_complete,
+        stored_provenance(run_folder) or Provenance(),
     )
 
 

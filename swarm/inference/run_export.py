@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import math
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -37,6 +38,9 @@ from swarm.model.support.extras import is_multimodal, open_extras
 from swarm.train.storage.scorecard import Scorecard, exported_scores
 from swarm.ui.contributors import contributor_rows
 from swarm.ui.scorecard_text import scorecard_markdown
+
+RANDOM_LOSS_SHARE = 0.95
+"""Of the loss of guessing uniformly. A model with more is untrained, whichever way its run was started"""
 
 
 def export_run(
@@ -140,6 +144,9 @@ def model_card_facts(
     is_chat = card.samples[0].is_chat if card.samples else prompt_format.is_chat
     if card.own_rows or (file_sources(run) and not run.share_text):
         card = card.model_copy(update={"samples": []})  # they quote a text that was not shared
+    original_loss = next((one.before for one in card.scores if one.name == "loss"), None)
+    if original_loss and original_loss > RANDOM_LOSS_SHARE * math.log(len(tokenizer)):
+        card = card.model_copy(update={"samples": [one.model_copy(update={"before": None}) for one in card.samples]})
     contributors = [one.model_dump() for one in card.contributors] or contributor_rows(
         mean_credit([state.credit for state in found.states]), found.chosen_names
     )
@@ -162,6 +169,7 @@ def model_card_facts(
         results=scorecard_markdown(card),
         example_prompt=card.samples[0].prompt if card.samples else "",
         is_chat=is_chat,
+        provenance=found.provenance,
     )
 
 

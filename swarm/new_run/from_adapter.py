@@ -6,6 +6,7 @@ Merging suits every kind of adapter and of run, and makes the adapted model the 
 from __future__ import annotations
 
 import hashlib
+import shutil
 from collections.abc import Callable
 from pathlib import Path
 
@@ -37,6 +38,7 @@ def merged_model_folder(source: str, home: Path, say: Callable[[str], object]) -
     from swarm.host.device import available_bytes  # not at the top, since they import torch
     from swarm.model.adapters.peft_folder import find_adapter
     from swarm.model.export.hf_folder import MARKER, new_folder
+    from swarm.model.export.provenance import CARD_FILE
 
     adapter = find_adapter(source)
     if adapter is None:
@@ -56,4 +58,6 @@ def merged_model_folder(source: str, home: Path, say: Callable[[str], object]) -
             (fresh / DISPOSABLE_MARKER).touch()
             model.save_pretrained(fresh)
             tokenizer.save_pretrained(fresh)
+            if (adapter.folder / CARD_FILE).is_file():
+                shutil.copyfile(adapter.folder / CARD_FILE, fresh / CARD_FILE)
     return with_tilde(str(folder))

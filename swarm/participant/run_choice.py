@@ -31,6 +31,7 @@ from swarm.host.presets import is_preset, run_file
 from swarm.host.saved_run import saved_run, saved_runs
 from swarm.host.store.run_store import RunStore
 from swarm.model.architecture import architecture, check_positions, is_folder
+from swarm.model.export.provenance import store_provenance
 from swarm.model.model_builder import embed_local_config
 from swarm.model.received_base import is_received
 from swarm.model.safetensors_reader import check_has_safetensors
@@ -120,6 +121,7 @@ def choose_run(
     run = prepare_shared_text(run, home, files, emit)
     folder = home.run_folder(run.run_id)
     store_extras(run, draft.weights_from, folder)
+    store_provenance(run, draft.weights_from, folder)
     remember_hub_revisions(run, file, folder)
     _keep_model(run, home, draft.base_folder, held, emit)
     if others and is_needed_owner(run, peer_id) and not RunStore(folder).has_checkpoints():

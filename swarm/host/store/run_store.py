@@ -38,6 +38,8 @@ class RunStore:
     amendment_lock = File("amendment.lock", "Held while the amendment is replaced", NOT_READ)
     stopped_at = File("stopped-at.json", "How far other peers were at `swarm run stop`", IGNORE)
     result = File("result.json", "The final and best states of a complete run, signed by its owner", IGNORE)
+    parameters = File("parameters.txt", "The size of the model, for invitations and monitors", REBUILD)
+    provenance = File("provenance.json", "History, license and languages from the original model's card", IGNORE)
 
     # Weights
     checkpoints = Folder("checkpoints", "Numbered checkpoints of the global state", SKIP)

@@ -38,6 +38,7 @@ from swarm.model.support.extras import composite_prefixes
 from swarm.units import is_path
 
 _HUB_FILES = [
+    "README.md",
     CONFIG_FILE,
     WEIGHTS_FILE,
     RunStore.config.path.name,

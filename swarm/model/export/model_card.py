@@ -10,14 +10,16 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from swarm.config import RunConfig, canonical_json
+from swarm.config.describe import data_names
 from swarm.errors import ConfigError, HomeError
+from swarm.model.export.provenance import CARD_FILE, HISTORY_HEADING, PEOPLE_HEADING, Provenance
 from swarm.units import printable
 
-FILE = "README.md"
+FILE = CARD_FILE
 BEGIN, END = "<!-- evaluation -->", "<!-- /evaluation -->"
 NOT_YET = "`swarm evaluate FOLDER --card` writes further scores here."
 CHAT_PROMPT, TEXT_PROMPT = "What can you help me with?", "Once upon a time"
@@ -76,16 +78,20 @@ class ModelCardFacts:
     """the model answers messages in its chat template"""
     example_prompt: str = ""
     """a message that it answers, or a text that it continues"""
+    provenance: Provenance = field(default_factory=Provenance)
 
 
 def render_model_card(facts: ModelCardFacts) -> str:
     """The card as Markdown."""
     run = facts.run
+    history = facts.provenance.safe_history()
+    names = ", ".join(_harmless(name, max_chars=200) for name in data_names(run))
     parts = [
         _front_matter(facts),
         f"# {run.name}",
         f"{_what(facts)} of {facts.parameters:,} parameters, trained for {facts.tokens:,} tokens by a swarm: people"
         f"'s own computers on ordinary links, without a server. Run `{run.run_id}`.",
+        *(["It builds on [earlier training](#earlier-training), which is not counted here."] if history else []),
         *(["## Results", facts.results] if facts.results else []),
         "## Use",
         _use(facts),
@@ -93,11 +99,13 @@ def render_model_card(facts: ModelCardFacts) -> str:
         "## Evaluation",
         f"{BEGIN}\n{NOT_YET}\n{END}",
         "## Training",
+        *([f"Trained on {names}."] if names else []),
         _sources(facts),
         _folded("The run config", "```json\n" + _config(run) + "\n```"),
         *_amendments(facts.amendments),
-        "## Who trained it",
+        PEOPLE_HEADING,
         _people(facts.contributors, facts.names),
+        *([HISTORY_HEADING, history] if history else []),
         "## What is in it",
         *([] if facts.dtype == "float32" else [f"The weights are rounded to {facts.dtype}."]),
         *_adapters(facts),
@@ -160,6 +168,7 @@ def _front_matter(facts: ModelCardFacts) -> str:
         "library_name": "peft" if facts.is_adapter else "transformers",
         "pipeline_tag": "text-generation",
         "tags": ["swarm", *(["prefix-lm"] if facts.has_bidirectional_prompt else [])],
+        **facts.provenance.metadata.model_dump(exclude_defaults=True),
     }
     if run.model.source is not None:
         values["base_model"] = run.model.source
