@@ -13,6 +13,7 @@ from swarm.data.files.local_files import LocalFiles, NoFileMatches, split_patter
 from swarm.data.files.named_splits import divide_files
 from swarm.errors import ConfigError, similar_path
 from swarm.host.installation import require
+from swarm.host.saved_run import saved_runs
 
 MAX_EVAL_FILES_NAMED = 8
 """A run config has little room."""
@@ -40,7 +41,8 @@ class ChosenText:
 def choose_data(config: PeerConfig) -> ChosenText:
     """The text of a command with `--model`. The hub is not asked yet. Raises ConfigError."""
     data = str(config.data)
-    if (hub := _hub_id(data)) is None:
+    hub = _hub_id(data)
+    if hub is None or (hub == data and not _can_be_read(hub, Path(config.home).expanduser())):
         text = choose_text(data, all_files=config.all_files)
         if config.subset or config.split:
             raise ConfigError(
@@ -69,6 +71,13 @@ def _hub_id(data: str) -> str | None:
         return None
     looks_local = Path(data).parent.exists() or Path(data).suffix.lower() in _FILE_ENDINGS
     return match["id"] if match["prefix"] or not looks_local else None
+
+
+def _can_be_read(hub: str, home: Path) -> bool:
+    """In the hub's offline mode, only a stored run can use a data set."""
+    if os.environ.get("HF_HUB_OFFLINE", "").upper() not in ("1", "ON", "YES", "TRUE"):
+        return True
+    return any(source.hub == hub for run in saved_runs(home) for source in run.named_sources().values())
 
 
 def choose_text(data: str, *, all_files: bool = False, option: str = "--data") -> ChosenText:

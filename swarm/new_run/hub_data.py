@@ -6,8 +6,6 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from huggingface_hub import constants
-
 from swarm.config import SourceConfig
 from swarm.data.sources import hub_files
 from swarm.data.sources.block_layout import FEWEST_TEXT_SECTIONS, BlockLayout
@@ -59,9 +57,8 @@ def _pinned(source: SourceConfig) -> SourceConfig:
         what = f"there is no file or folder {name}, and no such data set can be read from the hub"
         raise ConfigError(what, why=error.why, do=error.do) from None
     except NetworkError as error:
-        kind = ConfigError if constants.HF_HUB_OFFLINE else NetworkError  # in offline mode, a retry cannot succeed
         what = f"there is no file or folder {name}, and the hub cannot be asked for such a data set"
-        raise kind(what, why=error.why, do=f"check the path. If you mean a data set, {error.do}") from None
+        raise NetworkError(what, why=error.why, do=f"check the path. If you mean a data set, {error.do}") from None
     script = f"{name.partition('/')[2]}.py"
     if source.revision is None and (commit is None or script in hub_files.list_folder(name, commit)):
         source = replace(source, revision=PARQUET)

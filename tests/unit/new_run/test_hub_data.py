@@ -108,7 +108,7 @@ def test_a_missing_folder_is_called_missing_without_the_hub(start, hub, monkeypa
     hub.answers["texts/novels"] = (503, {})
     with pytest.raises(NetworkError, match="no file or folder texts/novels"):
         run_from_model(start("texts/novels"))
-    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     with pytest.raises(ConfigError, match="no file or folder texts/novels"):
         run_from_model(start("texts/novels"))
 
