@@ -126,6 +126,8 @@ class Progress(Event):
     """Names of up to eight of the other live peers"""
     stages: list[str] = field(default_factory=list)
     """Who holds what, with one text for each stage, such as `layers 1-2: you, ada`"""
+    learning_rate: float | None = None
+    """Of this peer's next step. None if it does not train, or if a training script sets the rate"""
 
 
 @dataclass(frozen=True)
@@ -211,6 +213,10 @@ class Validation(Event):
     """Held-out rows that were read but not measured, for lack of time or because they are too long"""
     rows: dict[str, list[float | None]] = field(default_factory=dict, compare=False)
     """The `reward`, `ranking` and summed `loss` of each row, from which verdicts are computed. May be empty"""
+    bits_per_byte: float | None = None
+    """The loss per byte of UTF-8, which is comparable between tokenizers. None unless all rows are plain text"""
+    source_losses: dict[str, float] = field(default_factory=dict)
+    """The loss on each source, if there are several"""
 
     @property
     def score(self) -> tuple[str, float]:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import shutil
 import sys
 import time
@@ -20,19 +21,26 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from swarm.host.program import CommandParser, add_join_timeout, guarded, start
+from swarm.errors import JoinError
+from swarm.host.program import CommandParser, add_join_timeout, default_home, guarded, start
 from swarm.host.system import clear_screen_code
 from swarm.participant.stage_map import Blocks, HeldStage, describe_stages, format_stage, held_stages
 from swarm.ui.count_history import CountHistory
+from swarm.units import format_count, format_time_left, printable
 
 if TYPE_CHECKING:
+    from swarm.config import RunConfig
     from swarm.network.wire.records import Status
     from swarm.observer import Observer, Seen, SwarmSize
+    from swarm.ui.public_page import PublicPage
+    from swarm.ui.run_overview import RunOverview
 
 COLUMNS = "{:<16} {:<10} {:>7} {:>7} {:>7} {:>7} {:>6} {:>6}  {}"
 WIDTH_WITH_IDS = 128
 MAX_PEER_ROWS = 64
 STAGES_WIDTH = 79
+_OVERVIEW_S = 3.0
+"""Peers leave soon after the end of a run, which a long --interval would miss"""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -44,39 +52,78 @@ def watch(options: argparse.Namespace) -> int:
     from swarm.host.home import Home
     from swarm.host.saved_run import saved_run
     from swarm.observer import Observer  # imports torch: --help must not wait for it
-    from swarm.ui.public_page import PublicPage, check_page_path
+    from swarm.ui.public_page import PublicPage, prepare_page_path
 
     html = getattr(options, "html", None)  # programs for earlier releases pass options without it
     if html is not None:
-        check_page_path(html)
-    peers, run_id = options.initial_peers, options.run_id
+        prepare_page_path(html)
+    peers = options.initial_peers
+    stored = None
     if not peers:
         home = Home.open(options.home, exclusive=False)
-        peers, run_id = [*home.join_maddrs, *home.address_book], saved_run(home, run_id).run_id
-    with Observer(peers, run_id=run_id, home=options.home, join_timeout_s=options.join_timeout_s) as observer:
+        peers = [*home.join_maddrs, *home.address_book]
+        stored = saved_run(home, options.run_id)
+    run_id = stored.run_id if stored else options.run_id
+    try:
+        observer = Observer(peers, run_id=run_id, home=options.home, join_timeout_s=options.join_timeout_s)
+    except JoinError:
+        if html is not None and stored is not None:
+            _write_stored_page(html, stored, options.home)
+        raise
+    with observer:
         page = None if html is None else PublicPage(html, observer.run)
         observer.ask_everybody(at_least=max(1, options.min_peers))
-        history = CountHistory()
         try:
-            while True:
-                view = show(observer, options, history)
-                if page is not None:
-                    page.write(view, stages_of(observer.seen(), observer.run.fragments), observer.blocks())
-                if view["peers"] < options.min_peers:
-                    print(f"{view['peers']} peers, fewer than {options.min_peers}", file=sys.stderr)
-                    return 1
-                if options.once:
-                    return 0
-                time.sleep(options.interval)
-                observer.ask_again()
+            return _follow(observer, options, page)
         except KeyboardInterrupt:
             return 0  # the ordinary end of watching
 
 
-def show(observer: Observer, options: argparse.Namespace, history: CountHistory | None = None) -> dict[str, Any]:
+def _follow(observer: Observer, options: argparse.Namespace, page: PublicPage | None) -> int:
+    from swarm.ui.run_overview import OverviewReader
+
+    history = CountHistory()
+    overviews = OverviewReader(observer.run, options.home or default_home())
+    overviews.refresh(observer.network, observer.credit())
+    while True:
+        view = show(observer, options, history, overviews.newest)
+        if page is not None:
+            page.write(view, stages_of(observer.seen(), observer.run.fragments), observer.blocks(), overviews.newest)
+        if view["peers"] < options.min_peers:
+            print(f"{view['peers']} peers, fewer than {options.min_peers}", file=sys.stderr)
+            return 1
+        if options.once:
+            return 0
+        num_polls = max(1, math.ceil(options.interval / _OVERVIEW_S))
+        for _ in range(num_polls):
+            time.sleep(options.interval / num_polls)
+            overviews.refresh(observer.network, observer.credit())
+        observer.ask_again()
+
+
+def _write_stored_page(html: Path, run: RunConfig, home: Path) -> None:
+    from swarm.ui.public_page import PublicPage
+    from swarm.ui.run_overview import OverviewReader
+
+    overviews = OverviewReader(run, home)
+    overviews.read_stored()
+    view = summary(run.run_id, [], num_fragments=run.fragments, overview=overviews.newest)
+    PublicPage(html, run).write(view, stages_of([], run.fragments), (), overviews.newest)
+    print(f"{html} now has the last known figures", file=sys.stderr)
+
+
+def show(
+    observer: Observer,
+    options: argparse.Namespace,
+    history: CountHistory | None = None,
+    overview: RunOverview | None = None,
+) -> dict[str, Any]:
     size, seen, run = observer.size(), observer.seen(), observer.run
     blocks = observer.blocks()
-    view = summary(run.run_id, seen, num_fragments=run.fragments, credit=observer.credit(), size=size, blocks=blocks)
+    credit = observer.credit()
+    view = summary(
+        run.run_id, seen, num_fragments=run.fragments, credit=credit, size=size, blocks=blocks, overview=overview
+    )
     if options.json:
         print(json.dumps(view), flush=True)
     else:
@@ -98,6 +145,7 @@ def summary(
     credit: Mapping[str, int] = {},
     size: SwarmSize | None = None,
     blocks: Blocks = (),
+    overview: RunOverview | None = None,
 ) -> dict[str, Any]:
     """What --json prints. Its keys are a contract; `tokens` are those in committed rounds. A peer's `versions` and
     `digests` have an entry for each fragment, null for those that it does not hold. `contributors` are all peers that
@@ -105,7 +153,14 @@ def summary(
     from swarm.averaging.catch_up.tips import rank_tips
     from swarm.ui.contributors import contributor_rows
     from swarm.ui.peer_summary import mean_reported_loss, summarise_peer
+    from swarm.ui.run_overview import RunOverview
 
+    overview = overview or RunOverview()
+    names = {one.peer_id: one.name for one in overview.contributors if one.peer_id}
+    names |= {peer.peer_id: peer.status.name for peer in seen}
+    contributors = contributor_rows(credit, names)
+    if overview.is_complete and len(overview.contributors) >= len(contributors):  # `credit` may lack the last rounds
+        contributors = [one.model_dump() for one in overview.contributors]
     alive = [peer for peer in seen if peer.alive]
     following = [peer for peer in alive if not peer.status.is_dormant]  # the others only keep old states
     fragments, tokens = [], []
@@ -114,7 +169,7 @@ def summary(
         # anybody can claim a version, whereas credit comes from commits, and one holder alone cannot add any
         proven = [tip for peer in following if peer.peer_id in credit and (tip := peer.status.tip(index)) is not None]
         newest = rank_tips(proven or tips)[0] if tips else None
-        tokens.append(newest.tokens if newest else 0)
+        tokens.append(newest.tokens if newest else overview.tokens)
         fragments.append(
             {
                 "fragment": index,
@@ -142,7 +197,7 @@ def summary(
             }
             for peer in alive
         ],
-        "contributors": contributor_rows(credit, {peer.peer_id: peer.status.name for peer in seen}),
+        "contributors": contributors,
         "peers_error": 0 if size is None else size.error,
         "answering": len(alive),
         "time": round(time.time(), 1),
@@ -150,6 +205,7 @@ def summary(
             {"layers": format_stage(stage.fragments, blocks), "fragments": list(stage.fragments), "names": stage.names}
             for stage in stages_of(seen, num_fragments)
         ],
+        **overview.model_dump(exclude={"tokens", "curve", "contributors"}),
     }
 
 
@@ -163,7 +219,6 @@ def table(view: dict[str, Any], seen: Sequence[Seen], *, ids: bool = True, block
     ids."""
     from swarm.ui.peer_summary import format_peer_count
     from swarm.ui.status import fold_fields
-    from swarm.units import format_count, printable
 
     loss = "?" if view["loss"] is None else f"{view['loss']:.3f}"
     peers = format_peer_count(view["peers"], view["peers_error"])
@@ -171,6 +226,7 @@ def table(view: dict[str, Any], seen: Sequence[Seen], *, ids: bool = True, block
     lines = [
         f"run {view['run_id']}  peers {peers}  tokens {format_count(view['tokens'])}"
         f"  {format_count(view['tokens_per_s'])} tok/s  loss {loss}",
+        *filter(None, ["  ".join(_outlook_fields(view))]),
         "",
         COLUMNS.format("peer", "role", holds, "tokens", "credit", "tok/s", "loss", "heard", "peer id" * ids).rstrip(),
     ]
@@ -194,6 +250,8 @@ def table(view: dict[str, Any], seen: Sequence[Seen], *, ids: bool = True, block
         lines.append(f"and {len(seen) - MAX_PEER_ROWS:,} more, which --json lists")
     if 0 < view["answering"] < view["peers"]:
         lines.append(f"speed, loss and holders are those of the {view['answering']:,} that answer the monitor")
+    if view.get("is_complete") and not view["answering"]:
+        return lines[:2]
     if not seen:
         lines.append("no peer has answered yet")
     stages = describe_stages(stages_of(seen, len(view["fragments"])), blocks)
@@ -209,6 +267,21 @@ def table(view: dict[str, Any], seen: Sequence[Seen], *, ids: bool = True, block
         row = f"{index:>8}  {fragment['version']:>7}  {fragment['holders']:>7}  {current:>15}  {digest[:16]}  {layers}"
         lines.append(row.rstrip())
     return lines
+
+
+def _outlook_fields(view: Mapping[str, Any]) -> list[str]:
+    fields = []
+    if view.get("is_complete"):
+        fields.append("complete")
+    elif view.get("total_tokens"):
+        fields.append(f"{min(99, 100 * view['tokens'] // view['total_tokens'])} % done")
+    if view.get("seconds_left"):
+        fields.append(f"about {format_time_left(view['seconds_left'])} left")
+    if view.get("held_out_loss") is not None:
+        fields.append(f"held-out loss {view['held_out_loss']:.3f}")
+    if view.get("bits_per_byte") is not None:
+        fields.append(f"{view['bits_per_byte']:.3f} bits per byte")
+    return fields
 
 
 def _shown_role(status: Status) -> str:

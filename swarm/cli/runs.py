@@ -92,8 +92,13 @@ def list_runs(home: Path, chosen: Sequence[str] = ()) -> list[dict[str, Any]]:
         row["settings"] = {key: value for key, value in settings.items() if key not in _NOT_SETTINGS}
         if version and len(set(versions)) > 1:
             row["settings"]["data version"] = version
+    has_same_lengths = len({row["total_tokens"] for row in rows}) == 1
     for row, run in zip(rows, runs, strict=True):
-        if "train.total_tokens" in row["settings"] and (epochs := given_epochs(home, run)):
+        if has_same_lengths:
+            row["settings"].pop("train.total_tokens", None)
+            continue
+        row["settings"]["train.total_tokens"] = row["total_tokens"]
+        if row["total_tokens"] == run.train.total_tokens and (epochs := given_epochs(home, run)):
             row["settings"]["epochs"] = epochs
     damaged = sorted(set(chosen or stored_run_ids(home)) - {run.run_id for run in runs})
     return rows + [{"run_id": name, "state": "damaged", "bytes": _run_bytes(home, name)} for name in damaged]
@@ -194,6 +199,7 @@ def _describe_run(run: RunConfig, home: Path, status: dict[str, Any]) -> dict[st
         "state": state,
         "percent": percent,
         "tokens": stored.tokens,
+        "total_tokens": stored.total_tokens,
         "bytes": _run_bytes(home, run.run_id),
         "score": score_fields(record.curve if record else (), ending),
         "validation": record and record.newest.as_json(),

@@ -11,9 +11,15 @@ from swarm.config import RunConfig
 from swarm.evaluation.dataset import Subset, spread
 from swarm.evaluation.held_out_evaluation import target_bytes
 from swarm.evaluation.measurement import Measurement
-from swarm.evaluation.metrics import loss_terms, row_scores
+from swarm.evaluation.metrics import loss_terms, plain_text_bytes, row_scores
 from swarm.model.objectives.training_loss import CROSS_ENTROPY, loss_of
-from swarm.train.storage.scorecard import MAX_SAMPLES, MAX_TEXT_CHARS, ComparedAnswers, ComparedScore, Scorecard
+from swarm.train.storage.scorecard import (
+    MAX_SAMPLES,
+    MAX_TEXT_CHARS,
+    ComparedAnswers,
+    ComparedScore,
+    Scorecard,
+)
 from swarm.train.storage.verdict import RowScores, judge_metric, paired, verdict_of
 
 DEGENERATE_SHARE, FEWEST_DEGENERATE = 0.1, 2
@@ -33,8 +39,11 @@ def compare(before: Measurement, after: Measurement, subset: Subset, run: RunCon
     scores += _score("pairs ranked right", old, new, "ranking")
     sequences = [[one.dataset.examples[index].sequences[0] for index in used.losses] for one in (before, after)]
     targets = [[row.num_targets for row in rows] for rows in sequences]
+    in_bits = []
     if targets[0] == targets[1]:
         scores += _score("loss", old, new, "loss", [*map(sum, targets)])
+        if num_bytes := plain_text_bytes(after, used):
+            in_bits = _score("bits per byte", old, new, "loss", [num_bytes * math.log(2)] * 2)
     else:  # losses per token cannot be compared between tokenizers
         both = zip((before.dataset.tokenizer, after.dataset.tokenizer), sequences, strict=True)
         sizes = [sum(target_bytes(row, tokenizer) for row in rows) for tokenizer, rows in both]
@@ -50,11 +59,15 @@ def compare(before: Measurement, after: Measurement, subset: Subset, run: RunCon
         warnings.append("the loss is not finite, so the model has diverged")
     warnings += _left_out(after, subset, used)
     return Scorecard(
-        scores=scores, samples=samples, warnings=warnings, verdict=verdict_of(old, new) if any(common) else ""
+        scores=scores,
+        bits_per_byte=next(iter(in_bits), None),
+        samples=samples,
+        warnings=warnings,
+        verdict=verdict_of(old, new) if any(common) else "",
     )
 
 
-def _score(name: str, old: RowScores, new: RowScores, metric: str, totals: Sequence[int] = ()) -> list[ComparedScore]:
+def _score(name: str, old: RowScores, new: RowScores, metric: str, totals: Sequence[float] = ()) -> list[ComparedScore]:
     """Empty without finite values. `totals`: what the sums of both models are divided by; by default the rows."""
     values = paired(old if old[metric] else new, new, metric)
     rows, is_share = len(values[1]), not totals and name != "reward"

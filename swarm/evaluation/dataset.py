@@ -128,9 +128,24 @@ def make_dataset(
     return Dataset(tokenizer, examples, len(windows) + sum(map(len, rows.values())) - len(examples))
 
 
-def text_example(window: Batch, tokenizer: PreTrainedTokenizerBase) -> Example:
-    ids = tuple(window.tokens[0, :OPENING_TOKENS].tolist())
-    return Example("", {"opening": ids_to_text(tokenizer, ids)}, ids, "", CONTINUATION_TOKENS, (window,), False)
+def text_example(window: Batch, tokenizer: PreTrainedTokenizerBase, source: str = "") -> Example:
+    ids = _whole_words(tuple(window.tokens[0, : OPENING_TOKENS + 1].tolist()), tokenizer)
+    return Example(source, {"opening": ids_to_text(tokenizer, ids)}, ids, "", CONTINUATION_TOKENS, (window,), False)
+
+
+def _whole_words(ids: tuple[int, ...], tokenizer: PreTrainedTokenizerBase) -> tuple[int, ...]:
+    """The tokens up to the last space, and from the first one unless they begin like a sentence or a word. A script
+    without spaces is cut between two characters."""
+    text = ids_to_text(tokenizer, ids)
+    heads = {end: ids_to_text(tokenizer, ids[:end]) for end in range(1, len(ids))}
+    following = {end: text[len(head) :][:1] for end, head in heads.items() if head and text.startswith(head)}
+    cuts = [end for end, character in following.items() if character.isspace()]
+    if len(cuts) < 2:
+        cuts = [end for end, character in following.items() if character not in ("", "\ufffd")]
+    if len(cuts) < 2:
+        return ids[:OPENING_TOKENS]
+    is_start_whole = text[0].isspace() or text[0].isupper() or ids[0] in tokenizer.all_special_ids
+    return ids[0 if is_start_whole else cuts[0] : cuts[-1]]
 
 
 def encode_examples(source: str, rows: Sequence[Row], tokenizer: PreTrainedTokenizerBase) -> list[Example | None]:

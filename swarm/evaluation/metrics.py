@@ -11,6 +11,7 @@ import torch
 
 from swarm.data.base.batch import Batch, packed_batch
 from swarm.evaluation.dataset import Subset
+from swarm.evaluation.held_out_evaluation import target_bytes
 from swarm.evaluation.measurement import Measurement
 from swarm.events import Validation
 from swarm.model.objectives.training_loss import CROSS_ENTROPY, PairLoss, Predictions, TrainingLoss
@@ -56,7 +57,13 @@ def validation_of(
         margins = [float(loss.margins(*_loss_inputs(measured, index, loss, original))) for index in subset.losses]
         return replace(result, right=sum(margin > 0 for margin in margins), questions=len(margins), ranks_pairs=True)
     if subset.losses:
-        return result
+        num_bytes = plain_text_bytes(measured, subset)
+        bits = sum(filter(None, rows["loss"])) / math.log(2)
+        return replace(
+            result,
+            bits_per_byte=round(bits / num_bytes, 4) if num_bytes else None,
+            source_losses=_source_losses(measured, subset),
+        )
     answers, rewards = [measured.answers[index] for index in subset.answers], rewards or [0.0]
     tokens = sum(len(answer.ids) for answer in answers)
     return replace(
@@ -67,6 +74,23 @@ def validation_of(
         reward_error=round(pstdev(rewards) / math.sqrt(len(rewards)), 4),
         answer_tokens=round(tokens / len(answers), 1),
     )
+
+
+def plain_text_bytes(measured: Measurement, subset: Subset) -> int:
+    """The size of the text whose loss is measured; 0 unless all of it is plain text."""
+    examples = [measured.dataset.examples[index] for index in subset.losses]
+    if not all(one.is_plain_text for one in examples):
+        return 0
+    return sum(target_bytes(one.sequences[0], measured.dataset.tokenizer) for one in examples)
+
+
+def _source_losses(measured: Measurement, subset: Subset) -> dict[str, float]:
+    log_probs: dict[str, list[float]] = {}
+    for index in subset.losses:
+        log_probs.setdefault(measured.dataset.examples[index].source, []).extend(measured.log_probs[index][0])
+    if len(log_probs) < 2:
+        return {}
+    return {source: round(-fmean(values), 4) for source, values in sorted(log_probs.items()) if values}
 
 
 def is_loss_only(result: Validation, first: Validation | None) -> bool:

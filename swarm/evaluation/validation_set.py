@@ -74,7 +74,7 @@ class ValidationSet:
             cache=cache,
             with_chats=is_packed or (run.objective.is_supervised and not dataset.examples),
         )
-        examples = [text_example(window, tokenizer) for window in windows] + dataset.examples
+        examples = [text_example(window, tokenizer, source) for source, window in windows] + dataset.examples
         if not examples and dataset.unusable:
             raise ConfigError(f"all held-out rows have more than {longest:,} tokens, or the chat template refuses them")
         if not examples:
@@ -164,8 +164,10 @@ def held_out_sequences(
     files: LocalFiles | None,
     cache: Path | None = None,
     with_chats: bool = False,
-) -> list[Batch]:
-    """Up to `sequences` single sequences of each source, cut and packed as in training. Raises SwarmError."""
+) -> list[tuple[str, Batch]]:
+    """Up to `sequences` single sequences of each source, with its name, cut and packed as in training.
+
+    Raises SwarmError."""
     names = {
         name
         for name, source in run.named_sources().items()
@@ -185,14 +187,15 @@ def held_out_sequences(
             objective=objective,
             with_chats=with_chats,
         )
-        rows = [row for name, batch in batches.items() if name in names for row in batch.split(1)]
-        return [_without_padding(row) for row in rows if row.num_targets]
+        rows = [(name, row) for name, batch in batches.items() if name in names for row in batch.split(1)]
+        return [(name, _without_padding(row)) for name, row in rows if row.num_targets]
     length = run.train.sequence_length
     max_chars = CHARS_READ_PER_TOKEN * sequences * length
     tokens = held_out_tokens(run, tokenizer, files=files, cache=cache, max_chars=max_chars)
     if len(tokens) < 2:
         return []
-    return held_out_windows(tokens, sequence_length=min(length, len(tokens)), num_sequences_max=sequences).split(1)
+    windows = held_out_windows(tokens, sequence_length=min(length, len(tokens)), num_sequences_max=sequences)
+    return [("data", window) for window in windows.split(1)]
 
 
 def _without_padding(row: Batch) -> Batch:

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import shlex
 from dataclasses import dataclass
-from pathlib import PurePath
 
 from swarm.averaging.texts.plan import balances_texts
 from swarm.config import RunConfig
-from swarm.config.describe import model_name
+from swarm.config.describe import data_names, model_name
 from swarm.errors import BadMessage, ConfigError
 from swarm.host.home import Home
 from swarm.host.installation import as_invitation
@@ -20,6 +19,7 @@ from swarm.network.wire.maddr import join_command
 from swarm.network.wire.relay_address import is_relayed, through_relay
 from swarm.participant.access_file import own_ticket
 from swarm.participant.mailbox.run_key import invitation_secret
+from swarm.participant.model_size import describe_model
 from swarm.participant.text.expected_texts import expect_text
 from swarm.units import printable
 
@@ -63,12 +63,13 @@ def invite_line(
     return FriendLine(as_invitation(command), invited)
 
 
-def describe_run(run: RunConfig) -> str:
-    """The model and its data, such as `EleutherAI/pythia-14m on bank.csv`."""
-    names = []
-    for source in run.named_sources().values():
-        names += [source.hub] if source.hub else [PurePath(file).name for file in source.files]
+def describe_run(run: RunConfig, parameters: int) -> str:
+    """The model and its data, such as `EleutherAI/pythia-14m on bank.csv`. A model that friends cannot look up on the
+    hub is described by the run's name and its size."""
+    names = data_names(run)
     data = f" on {printable(', '.join(names), max_chars=100)}" if names else ""
+    if run.model.source is None and run.loop is None:
+        return f"{run.name} ({describe_model(run, parameters)}){data}"
     return printable(model_name(run)) + data
 
 

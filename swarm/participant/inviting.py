@@ -14,6 +14,7 @@ from swarm.config import SPOKEN_FORMATS, RunConfig
 from swarm.config.formats import release_of_format
 from swarm.config.loop import HOW_TO_JOIN_LOOP
 from swarm.errors import ConfigError, SwarmError
+from swarm.host.control_socket import status_in_run
 from swarm.host.gated_models import access_note
 from swarm.host.home import Home
 from swarm.host.installation import ARCHIVE, install_and_join, install_on_windows, installable_copy, public_url
@@ -25,7 +26,8 @@ from swarm.network.wire.maddr import who_can_join
 from swarm.network.wire.relay_address import relay_in
 from swarm.participant.access_file import own_ticket
 from swarm.participant.invitation import describe_run, invite_line, with_name
-from swarm.units import DURATIONS, is_peer_name
+from swarm.participant.model_size import stored_parameters
+from swarm.units import DURATIONS, format_time_left, is_peer_name
 
 
 def may_invite(run: RunConfig, home: Home, peer_id: str) -> bool:
@@ -99,13 +101,19 @@ def _attachment_notes(attachment: Path | None) -> list[str]:
 
 def _request(folder: Path, run: RunConfig | None) -> str:
     """Says what is trained, how large it is, and under which name the friend will see the sender."""
-    request = f"Help me train {describe_run(run) if run else 'my models'}."
+    request = "Help me train my models."
+    if run is not None:
+        parameters = stored_parameters(RunStore.of(folder.expanduser(), run.run_id))
+        request = f"Help me train {describe_run(run, parameters)}."
     with contextlib.suppress(SwarmError):
         home = Home.open(folder, exclusive=False)
         if home.join_maddrs:
             name = home.remembered_name(None) or friendly_name(Keypair(home.key_bytes()).peer_id)
             memory = _planned_memory(home.run_folder(run.run_id)) if run else ""
             request += f" My peer, {name}, needs {memory}." if memory else f" My peer is called {name}."
+        progress = status_in_run(home.path, run.run_id).get("progress") if run else None
+        if progress and progress["seconds_left"]:
+            request += f" Without you, it takes about {format_time_left(progress['seconds_left'])}."
     return request
 
 

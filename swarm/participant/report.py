@@ -180,6 +180,9 @@ def progress_event(
         if not known:
             return None
         loss = sum(known) / len(known)
+    learning_rate = None
+    if trainer and averager and peer.run.loop is None:
+        learning_rate = averager.learning_rate()
     return Progress(
         tokens=trainer.tokens if trainer else 0,
         swarm_tokens=peer.swarm_tokens(),
@@ -193,6 +196,7 @@ def progress_event(
         bytes_received=endpoint.bytes_received,
         download_bytes_sent=sum(endpoint.answered_bytes[method] for method in DOWNLOAD_METHODS),
         data_parallel_bytes=data_parallel.bytes_by(trainer.tokens, len(others) + 1) if data_parallel and trainer else 0,
+        learning_rate=learning_rate,
         **(trainer.more_progress() if trainer else {}),
     )
 

@@ -33,6 +33,7 @@ from swarm.network.nat.first_contact import lacks_network
 from swarm.new_run.early_checks import check_early
 from swarm.new_run.from_model import write_run_file
 from swarm.new_run.moved_text import run_of_moved_text
+from swarm.participant.model_size import store_parameters
 from swarm.participant.result.ending import Action, EndingDriver
 from swarm.peer import child_peer, every_gpu, peer_options, restart
 from swarm.peer.joining import join_swarm, watch_first_contact
@@ -191,8 +192,8 @@ class Peer:
     def _open_views(self) -> None:
         config, home, bus, closing = self._config, self._home, self._bus, contextlib.closing
         home.key_bytes()  # now, so that a damaged key is reported at once
-        screen = self._stack.enter_context(closing(make_ui(config.ui, sys.stdout, verbose=config.verbose)))
-        for listener in (screen, self._dashboard):
+        self._screen = self._stack.enter_context(closing(make_ui(config.ui, sys.stdout, verbose=config.verbose)))
+        for listener in (self._screen, self._dashboard):
             bus.listen(listener)
         self._stack.enter_context(redirect_download_progress(self._show_download))
         self._log = open_log_and_socket(self._stack, home, bus, self._handle_command)
@@ -278,10 +279,30 @@ class Peer:
 
         stack.enter_context(announcing(participant, self._home, config, bus.emit))
         self._dashboard.recall_validations(participant.entry.folder)
+        if config.ui != "json" and len(curve := self._dashboard.state.validations) > 1:
+            self._screen(curve[0])  # so that a resumed run keeps its baseline
+            self._screen(curve[-1])
         self._dashboard.watch(participant)
+        self._serve_descriptions(participant)
         for name in dict.fromkeys(config.report_to):
             self._report_to(name, participant)
         return participant
+
+    def _serve_descriptions(self, participant: Participant) -> None:
+        """What monitors and model cards need, and training does not."""
+        from swarm.participant.provenance_exchange import share_provenance  # these import torch
+        from swarm.ui.run_overview import RunOverview, overview_of, serve_overview
+
+        store = RunStore(participant.entry.folder)
+
+        def overview() -> RunOverview:
+            status = self._dashboard.document()
+            return overview_of(status, store, tokens=participant.swarm_tokens(), is_complete=participant.is_complete())
+
+        if participant.has_model or self._config.new_swarm:
+            store_parameters(participant.run, store)
+        serve_overview(participant.network, overview)
+        share_provenance(participant.run, participant.network, participant.entry.folder)
 
     def _report_to(self, name: str, participant: Participant) -> None:
         bus = self._bus

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import math
+import os
 import sys
 import time
 from collections.abc import Callable
@@ -21,6 +22,7 @@ from swarm.participant.stage_map import Blocks, format_stage
 from swarm.peer.ending_effects import PeerEffects
 from swarm.peer.participant_views import ResultHolder, StateHolder
 from swarm.peer.peer_signals import Interrupted, Stop
+from swarm.peer.restart import FOLLOWING_VARIABLE
 from swarm.ui.ending import ending_of, home_option
 
 if TYPE_CHECKING:
@@ -31,6 +33,8 @@ if TYPE_CHECKING:
 
 QUIET_WAIT_S = 2.0
 """Shorter waits are not reported"""
+EXTENSION_S = 300.0
+"""How long a friend who restarts a complete run waits for its owner, who may be starting it with a new length"""
 DISK_RETRY_S = 2.0
 DISK_GRACE_S = 20.0
 """How long a full disk keeps a script waiting that has asked the peer to stop"""
@@ -104,6 +108,7 @@ class RunEnding(PeerEffects):
         self._scores = scores
         self._on_summary = on_summary
         self._has_returned = peer.handover is not None and len(peer.contributors()[0]) > 1
+        self._may_be_extended = peer.handover is not None and bool(peer.handover.result.signature)
         self._summarized = EndingView(None)
         self._shown: Activity | None = None
         self._exchanging_since = time.monotonic()
@@ -111,11 +116,12 @@ class RunEnding(PeerEffects):
 
     def view(self) -> EndingView:
         handover = self._peer.handover
+        view = super().view()
         return dataclasses.replace(
-            super().view(),
+            view,
             has_returned=self._has_returned,
             is_patient=_is_patient(self._config),
-            stays=self._config.stay,
+            stays=self._config.stay or self._awaits_extension(view.agreement),
             can_unload=self._may_unload and handover is not None and handover.can_resume,
             is_interrupted=self._stop.asked,
         )
@@ -124,6 +130,7 @@ class RunEnding(PeerEffects):
         agreement = view.agreement
         if agreement is not None:
             self._report_further(agreement)
+            self._may_be_extended &= agreement.owner not in agreement.offers
         match action:
             case Action.SAVE:
                 save_last_checkpoint(self._peer, self._config, self._bus, self._stop)
@@ -149,6 +156,15 @@ class RunEnding(PeerEffects):
             case _:
                 super().perform(action, view)
         self._exchanging_since = time.monotonic()
+
+    def _awaits_extension(self, agreement: Agreement | None) -> bool:
+        """Scripts expect an exit, and the members of a group are restarted for them."""
+        config = self._config
+        if not is_attended(config) or config.wait_for_owner == "no" or FOLLOWING_VARIABLE in os.environ:
+            return False
+        if agreement is None or agreement.is_owner or config.stay:
+            return False
+        return self._may_be_extended and agreement.elapsed_s < EXTENSION_S
 
     def _fetch_base(self) -> None:
         from swarm.participant.result.whole_base import fetch_whole_base  # imports torch
@@ -194,6 +210,8 @@ class RunEnding(PeerEffects):
         awaited = agreement.awaited_peers() or agreement.surplus_peers()
         if self._is_serving and agreement.owner_lacks_result:
             self._show(Activity("waiting", f"for {self._absent(agreement)}; Ctrl+C quits"))
+        elif self._is_serving and self._awaits_extension(agreement):
+            self._show(Activity("waiting", "a few minutes, in case the owner extends the run; Ctrl+C quits"))
         elif awaited and time.monotonic() - self._exchanging_since > QUIET_WAIT_S:
             names = ", ".join(sorted(map(self._name, awaited))[:3])
             self._show(Activity("waiting", f"to exchange the result with {names}; Ctrl+C quits"))

@@ -21,6 +21,7 @@ from swarm.host.store.run_store import RunStore
 from swarm.participant.stage_map import format_stage
 from swarm.train.storage.validation_record import read_validations, shown_curve
 from swarm.ui.blocks import ending_block, friend_line, wrap_words
+from swarm.ui.curve_start import curve_start
 from swarm.ui.journal import json_safe, last_progress
 from swarm.ui.peer_summary import summarise_peer
 from swarm.ui.status import UiState, age_of, answer_rows, apply_event, detail_lines, headline, trend_of
@@ -217,6 +218,8 @@ def page_data(
         "progress": now.as_json() if now else None,
         "times_less": times_less(now),
         "curve": curve,
+        "curve_start": curve_start(curve),
+        "validations_start": curve_start([(one.swarm_tokens, one.loss) for one in status.validations]),
         "rounds": [event.as_json() for event in reversed(status.rounds)],
         "warnings": [runnable(text) for text in reversed(status.warnings)],
         "warned_at": [at for at, _ in reversed(status.warned)],

@@ -1,11 +1,12 @@
 """Writes the page of `swarm monitor --html`: one static file that can be published.
 
 The page has no scripts, and the template receives only names and numbers: no addresses, ids, keys or training text. The
-file also stores the points of its charts, so they continue when the monitor is restarted or run by cron.
+file also stores its charts and figures, so they outlast the peers, and a monitor that is restarted or run by cron.
 """
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import hashlib
 import math
@@ -20,12 +21,17 @@ import jinja2
 from pydantic import TypeAdapter
 
 from swarm.config import RunConfig
-from swarm.config.describe import model_name
 from swarm.errors import ConfigError
 from swarm.host.home import atomic_write
+from swarm.network.wire.keys import friendly_name
+from swarm.network.wire.records import Strict
+from swarm.participant.model_size import describe_model
 from swarm.participant.stage_map import Blocks, HeldStage, format_stage
+from swarm.train.storage.scorecard import Contributor
+from swarm.ui.curve_start import curve_start
 from swarm.ui.peer_summary import format_peer_count
-from swarm.units import format_count, printable
+from swarm.ui.run_overview import RunOverview
+from swarm.units import format_count, format_time_left, printable
 
 MAX_SAMPLES = 500
 MAX_PAGE_BYTES = 4_000_000
@@ -44,18 +50,29 @@ class Chart(NamedTuple):
     """The points of an SVG polyline, in a box of 100 by 100"""
     low: float
     high: float
-    first_s: float
-    last_s: float
+    first: float
+    last: float
+
+
+class _Figures(Strict):
+    """What the page shows when no peer tells it."""
+
+    overview: RunOverview = RunOverview()
+    contributors: list[Contributor] = []
+    """With hashes in place of peer ids"""
 
 
 _SAMPLES = TypeAdapter(list[Sample])
 
 
-def check_page_path(path: Path) -> None:
+def prepare_page_path(path: Path) -> None:
     if path.is_dir():
         raise ConfigError(f"{path} is a folder", why="--html writes one file", do=f"use --html {path / 'index.html'}")
-    if not path.parent.is_dir():
-        raise ConfigError(f"cannot write {path}", why=f"there is no folder {path.parent}", do="create the folder")
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        why = f"the folder {path.parent} cannot be created: {error.strerror}"
+        raise ConfigError(f"cannot write {path}", why=why, do="choose another folder") from None
 
 
 class PublicPage:
@@ -64,47 +81,79 @@ class PublicPage:
         self._path = path.resolve()
         self._run = run
         # The run id is the key of the peers' DHT records, so the page has only its hash.
-        self._run_hash = hashlib.sha256(f"public page/{run.run_id}".encode()).hexdigest()[:16]
-        self._samples = self._stored_samples()
+        self._run_hash = _hashed(run.run_id)
+        self._samples, self._figures = self._read()
         environment = jinja2.Environment(autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True)
-        environment.filters.update(short=format_count, printable=printable, utc=_format_utc)
+        environment.filters.update(short=format_count, printable=printable, utc=_format_utc, duration=format_time_left)
         source = resources.files("swarm.ui").joinpath("public_page.html").read_text(encoding="utf-8")
         self._template = environment.from_string(source)
 
-    def write(self, view: Mapping[str, Any], stages: Sequence[HeldStage], blocks: Blocks) -> None:
+    def write(
+        self, view: Mapping[str, Any], stages: Sequence[HeldStage], blocks: Blocks, overview: RunOverview | None = None
+    ) -> None:
         """Replace the file atomically. `view` is the monitor's summary. Raises HomeError."""
         tokens = view["tokens"]
         if self._samples and not all(stage.names for stage in stages):
-            tokens = self._samples[-1].tokens  # the count is unknown while a fragment has no holder
+            tokens = max(tokens, self._samples[-1].tokens)  # the count is unknown while a fragment has no holder
         samples = downsample([*self._samples, Sample(view["time"], tokens, view["peers"], view["loss"])])
         self._samples = samples
         losses = [(sample.time_s, sample.loss) for sample in samples if sample.loss is not None]
+        if overview is not None and overview.tokens < tokens and not view["answering"]:
+            overview = None  # it is from a home folder that has missed later rounds
+        figures = _Figures(overview=self._completed(overview), contributors=self._contributors(view["contributors"]))
+        self._figures = figures
+        curve = figures.overview.curve
         page = self._template.render(
             name=self._run.name,
-            model=model_name(self._run),
+            model=describe_model(self._run, figures.overview.parameters),
             run_hash=self._run_hash,
             samples=_SAMPLES.dump_json(samples).decode(),
+            figures=base64.b64encode(figures.model_dump_json().encode()).decode(),
             now=samples[-1],
+            overview=figures.overview,
+            last_loss=losses[-1][1] if losses else None,
             peers=format_peer_count(view["peers"], view["peers_error"]),
             answering=view["answering"],
             tokens_per_s=view["tokens_per_s"],
-            loss_chart=_chart(losses),
+            loss_chart=_chart(losses[curve_start(losses) :]),
+            held_out_chart=_chart(curve[curve_start(curve) :]),
             peer_chart=_chart([(sample.time_s, sample.peers) for sample in samples], from_zero=True),
             stages=[(format_stage(stage.fragments, blocks), stage.holders(NAMES_PER_STAGE)) for stage in stages],
-            contributors=[(row["name"], row["tokens"], row["share"]) for row in view["contributors"]],
+            contributors=[(one.name, one.tokens, one.share) for one in figures.contributors],
         )
         atomic_write(self._path, page.encode(), mode=0o644)
 
-    def _stored_samples(self) -> list[Sample]:
+    def _completed(self, overview: RunOverview | None) -> RunOverview:
+        """The overview without ids, and with earlier figures in place of those that it lacks."""
+        earlier = self._figures.overview
+        if overview is None:
+            return earlier.model_copy(update={"seconds_left": None})
+        keys = ("total_tokens", "parameters", "held_out_loss", "bits_per_byte", "curve")
+        known = {key: getattr(overview, key) or getattr(earlier, key) for key in keys}
+        return overview.model_copy(update={**known, "contributors": []})
+
+    def _contributors(self, rows: Sequence[Mapping[str, Any]]) -> list[Contributor]:
+        names = {one.peer_id: one.name for one in self._figures.contributors}
+        found = []
+        for row in rows:
+            key = _hashed(f"{self._run.run_id}/{row['peer_id']}")
+            is_unnamed = row["peer_id"] and row["name"] == friendly_name(row["peer_id"])
+            name = names.get(key, row["name"]) if is_unnamed else row["name"]
+            found.append(Contributor(peer_id=key, name=name, tokens=row["tokens"], share=row["share"]))
+        return found or self._figures.contributors
+
+    def _read(self) -> tuple[list[Sample], _Figures]:
         if not self._path.exists():
-            return []
+            return [], _Figures()
         if self._path.is_file():
             with contextlib.suppress(OSError, ValueError), self._path.open(encoding="utf-8") as file:
                 text = file.read(MAX_PAGE_BYTES)
                 if not text:
-                    return []
+                    return [], _Figures()
                 if stored := re.search(f'data-run="{self._run_hash}" data-samples="([^"]*)"', text):
-                    return _SAMPLES.validate_json(stored[1])
+                    encoded = re.search('<template id="figures">([^<]*)', text)  # pages of release 0.6 have none
+                    figures = _Figures.model_validate_json(base64.b64decode(encoded[1])) if encoded else _Figures()
+                    return _SAMPLES.validate_json(stored[1]), figures
         raise ConfigError(
             f"{self._path} already exists",
             why="it cannot be read as the page of this run, so it is not replaced",
@@ -125,13 +174,17 @@ def downsample(samples: list[Sample]) -> list[Sample]:
 def _chart(points: Sequence[tuple[float, float]], *, from_zero: bool = False) -> Chart | None:
     if len(points) < 2:
         return None
-    times, values = zip(*points, strict=True)
+    positions, values = zip(*points, strict=True)
     low = 0 if from_zero else min(values)
-    first_s = min(times)
-    width = max(times) - first_s or math.inf
+    first = min(positions)
+    width = max(positions) - first or math.inf
     height = max(values) - low or math.inf
-    places = (f"{100 * (at - first_s) / width:.2f},{100 - 100 * (value - low) / height:.2f}" for at, value in points)
-    return Chart(" ".join(places), low, max(values), first_s, max(times))
+    places = (f"{100 * (at - first) / width:.2f},{100 - 100 * (value - low) / height:.2f}" for at, value in points)
+    return Chart(" ".join(places), low, max(values), first, max(positions))
+
+
+def _hashed(text: str) -> str:
+    return hashlib.sha256(f"public page/{text}".encode()).hexdigest()[:16]
 
 
 def _format_utc(time_s: float) -> str:

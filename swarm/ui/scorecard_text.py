@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import textwrap
 import unicodedata
+from itertools import compress
 
 from swarm.host.program import runnable
 from swarm.train.storage.scorecard import ComparedAnswers, ComparedScore, Scorecard
@@ -34,7 +35,10 @@ def scorecard_lines(
 ) -> list[str]:
     lines = []
     if card.scores:
-        table = [[title, *labels, "rows", ""], *([f"  {name}", *rest] for name, *rest in map(_cells, card.scores))]
+        table = [
+            [title, *labels, "rows", ""],
+            *([f"  {name}", *rest] for name, *rest in map(_cells, card.shown_scores)),
+        ]
         widths = [max(map(len, column)) for column in zip(*table, strict=True)]
         for name, *figures, verdict in table:
             cells = (cell.rjust(width) for cell, width in zip(figures, widths[1:], strict=False))
@@ -60,7 +64,7 @@ def scorecard_markdown(card: Scorecard, *, title: str = "On held-out rows", labe
     """The scores, warnings and answers; empty if there are none. A model card lists the contributors itself."""
     parts = []
     if card.scores:
-        rows = [[title, *labels, "rows", "change"], ["-", "-:", "-:", "-:", "-"], *map(_cells, card.scores)]
+        rows = [[title, *labels, "rows", "change"], ["-", "-:", "-:", "-:", "-"], *map(_cells, card.shown_scores)]
         parts.append(_table([[_without_markup(cell) for cell in row] for row in rows]))
     parts += [f"**Verdict:** {_without_markup(card.verdict)}."] if card.verdict else []
     parts += [f"**Warning:** {_without_markup(warning)}." for warning in card.warnings]
@@ -70,7 +74,13 @@ def scorecard_markdown(card: Scorecard, *, title: str = "On held-out rows", labe
             answers = (_one_line(text or "", CARD_CHARS) for text in (sample.expected, sample.before, sample.after))
             texts = [_one_line(sample.prompt, CARD_CHARS, keeps_end=True), *answers]
             rows.append([*map(_code_cell, texts)])
-        parts.append(_table(rows))
+        is_used = [
+            True,
+            any(one.expected for one in card.samples),
+            any(one.before is not None for one in card.samples),
+            True,
+        ]
+        parts.append(_table([list(compress(row, is_used)) for row in rows]))
     return "\n\n".join(parts)
 
 

@@ -136,6 +136,8 @@ def score_fields(results: Sequence[Validation], complete: Complete | None = None
     first, newest = results[0], results[-1]
     trend = trend_of(results) or f"since {format_count(first.swarm_tokens)} tokens"
     fields = [trend, f"{newest.score[0]} {first.score[1]:.3f} -> {newest.score[1]:.3f}"]
+    if newest.bits_per_byte is not None:
+        fields.append(f"{newest.bits_per_byte:.3f} bits per byte")
     scored = [one for one in results[1:] if one.questions]  # some validations skip the answers
     return fields + [f"{first.right} -> {right_line(one)}" for one in scored[-1:]]
 
@@ -183,6 +185,8 @@ def outlook_fields(status: UiState) -> list[str]:
 
 def validation_line(result: Validation) -> str:
     name, value = result.score
+    if result.bits_per_byte is not None:
+        return f"{name} {value:.3f}, {result.bits_per_byte:.3f} bits per byte"
     return f"{name} {value:.3f}" + (f", {right_line(result)}" if result.questions else "")
 
 

@@ -134,6 +134,7 @@ def metrics_of(event: Event) -> tuple[dict[str, float], int]:
         tokens = max(event.trained_tokens, event.swarm_tokens)
         metrics = {
             "train/loss": event.loss,
+            "train/learning_rate": event.learning_rate,
             "train/tokens_per_second": event.tokens_per_s,
             "swarm/peers": event.peers,
             "swarm/bytes_sent": event.bytes_sent,
@@ -143,6 +144,8 @@ def metrics_of(event: Event) -> tuple[dict[str, float], int]:
     elif isinstance(event, Validation):
         tokens, accuracy = event.swarm_tokens, event.right / event.questions if event.questions else None
         metrics = {"eval/loss": event.loss, "eval/accuracy": accuracy, "eval/reward": event.reward}
+        metrics["eval/bits_per_byte"] = event.bits_per_byte
+        metrics |= {f"eval/{source}_loss": loss for source, loss in event.source_losses.items()}
     else:
         return {}, 0
     return {name: value for name, value in metrics.items() if value is not None and math.isfinite(value)}, tokens

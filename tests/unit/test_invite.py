@@ -11,7 +11,7 @@ import time
 import pytest
 
 from swarm.cli import identity, invite
-from swarm.config import AccessConfig, DataConfig, PeerConfig
+from swarm.config import AccessConfig, DataConfig, ModelConfig, PeerConfig
 from swarm.errors import ConfigError
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
@@ -19,6 +19,7 @@ from swarm.network.access.tickets import MAX_USES, decode, encode
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.maddr import through, who_can_join
 from swarm.participant.access_file import accept_ticket, own_ticket, save_ticket
+from swarm.participant.invitation import describe_run
 from swarm.participant.inviting import may_invite
 from swarm.participant.run_choice import with_owner
 from tests.join_support import join_config
@@ -252,3 +253,17 @@ def test_an_installed_wheel_does_not_point_to_a_script_that_it_lacks(tmp_path, c
     assert invite.main(["--home", str(make_home(tmp_path)[0])]) == 0
     said = capsys.readouterr().err
     assert "scripts/" not in said and "the package that I installed" in said
+
+
+@pytest.mark.parametrize(
+    ("files", "names"),
+    [
+        (["~/litbank/*.txt", "grimm/**/*.txt"], "litbank, grimm"),
+        (["a/*.txt", "a/*.md", "b/c.csv"], "a, c.csv"),
+        (["~/*"], "data"),
+    ],
+)
+def test_a_new_model_is_described_by_its_name_size_and_sources(files, names):
+    model = ModelConfig(config={"model_type": "llama"})
+    run = dataclasses.replace(RUN, name="novels", model=model, data=DataConfig(files=files))
+    assert describe_run(run, 230_000) == f"novels (llama, 230k parameters) on {names}"

@@ -57,7 +57,7 @@ class ChosenRows:
         windows = held_out_sequences(
             run, model.tokenizer, vocabulary=model.vocabulary, sequences=sequences, files=files
         )
-        return cls(model, rows, windows, max_tokens or answer_limit(run), warn)
+        return cls(model, rows, [window for _, window in windows], max_tokens or answer_limit(run), warn)
 
     @classmethod
     def of_file(

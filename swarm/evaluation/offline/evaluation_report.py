@@ -3,6 +3,7 @@ card."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -63,13 +64,13 @@ def tables(report: Mapping[str, Any]) -> list[tuple[str, list[str], list[list[st
             [
                 f"{loss['source']}, {loss['objective']}",
                 f"{loss['nats_per_token']:.4f}",
-                f"{loss['nats_per_byte']:.4f}",
+                f"{loss['nats_per_byte'] / math.log(2):.4f}",
                 f"{loss['targets']:,}",
                 f"{loss['sequences']:,}",
             ]
             for loss in report["held_out"]
         ]
-        columns = ["source, objective", "nats per token", "nats per byte", "tokens", "rows"]
+        columns = ["source, objective", "nats per token", "bits per byte", "tokens", "rows"]
         found.append((f"Loss on {file or 'text that no peer trained on'}", columns, rows))
     if report.get("tasks"):
         columns = ["source", "right", "95 % interval", "macro-F1", "rows"]

@@ -66,11 +66,17 @@ class Scorecard(_Record):
     """Digest of the rows, if they are from that peer's own text"""
     scores: Annotated[list[ComparedScore], Field(max_length=16)] = []
     """The most telling one first"""
+    bits_per_byte: ComparedScore | None = None
+    """The loss in another unit, for plain text"""
     verdict: Text = ""
     """From all scores (verdict.py). Empty without the original's scores, and in scorecards of earlier releases"""
     samples: Annotated[list[ComparedAnswers], Field(max_length=MAX_SAMPLES)] = []
     warnings: Annotated[list[Text], Field(max_length=16)] = []
     contributors: Annotated[list[Contributor], Field(max_length=MAX_CONTRIBUTORS)] = []
+
+    @property
+    def shown_scores(self) -> list[ComparedScore]:
+        return [*self.scores, self.bits_per_byte] if self.bits_per_byte else self.scores
 
 
 def prefers_greedy(card: Scorecard | None) -> bool:
@@ -80,7 +86,7 @@ def prefers_greedy(card: Scorecard | None) -> bool:
 
 def exported_scores(card: Scorecard | None) -> dict[str, bytes]:
     """The scorecard's file in an export. It has no rows and names, which a user may remove from the model card."""
-    public = {"tokens", "digests", "scores", "verdict"}
+    public = {"tokens", "digests", "scores", "bits_per_byte", "verdict"}
     return {SCORECARD_FILE: card.model_dump_json(include=public, indent=1).encode()} if card else {}
 
 

@@ -30,6 +30,8 @@ RESULTS_WITH_ROWS = 50
 """Any result may have to be compared with the final one (member_scores.py). The limit keeps the file small"""
 MOST_CANDIDATES = 10
 """further results are so close to these that they add little chance of a lucky one"""
+_DETAILS = ("bits_per_byte", "source_losses")
+"""Stored apart from their results, because the mailbox takes the file to releases that refuse unknown keys there"""
 
 
 @dataclass(frozen=True)
@@ -60,7 +62,10 @@ class ValidationRecord:
     """the owner has added text, of which none is held out. The best result may then be from before it was learnt"""
 
     def to_json(self) -> str:
-        return json.dumps(dataclasses.asdict(self))
+        document = dataclasses.asdict(self)
+        results = (document["first"], document["best"], document["newest"], *document["curve"])
+        document["details"] = {one["swarm_tokens"]: {key: one.pop(key) for key in _DETAILS} for one in results}
+        return json.dumps(document)
 
     @property
     def prefers_best(self) -> bool:
@@ -196,8 +201,9 @@ def write_validations(folder: Path, record: ValidationRecord) -> None:
 
 def _parse_record(content: bytes, has_added_text: bool) -> ValidationRecord:
     found = json.loads(content)
+    details = found.get("details", {})
     first, best, newest, *curve = (
-        Validation(**{"held_out": found["held_out"], **one})
+        Validation(**{"held_out": found["held_out"], **one}, **details.get(str(one["swarm_tokens"]), {}))
         for one in (found["first"], found["best"], found["newest"], *found.get("curve", ()))
     )
     known = {one.swarm_tokens: one for one in (first, best, newest)}  # files of older versions have no curve

@@ -15,6 +15,8 @@ from swarm.host.control_socket import ControlSocket
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.inference.model_target import model_folder
+from swarm.network.wire.keys import Keypair
+from swarm.train.storage.amendment_file import next_amendment, save_amendment
 from swarm.train.storage.validation_record import ValidationRecord, write_validations
 from swarm.ui.journal import Journal
 from tests.unit.host.store_support import write_weights
@@ -125,3 +127,10 @@ def test_the_start_of_an_id_names_a_run(say, tmp_path, monkeypatch):
     monkeypatch.setenv("SWARM_HOME", str(tmp_path))
     assert model_folder(Path(start)) == tmp_path / "runs" / FIRST.run_id
     assert model_folder(Path("notes")) == Path("notes")
+
+
+def test_a_run_is_listed_with_its_present_length(say, tmp_path):
+    amendment = next_amendment(Keypair(bytes(32)), FIRST, None, total_tokens=1700)
+    save_amendment(tmp_path / "runs" / FIRST.run_id, amendment)
+    lengths = {row["run_id"]: row["settings"]["train.total_tokens"] for row in json.loads(say(runs, "--json"))}
+    assert lengths == {FIRST.run_id: 1700, SECOND.run_id: 1000}

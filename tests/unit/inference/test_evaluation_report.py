@@ -40,9 +40,9 @@ def test_lines_line_up() -> None:
     found = report_lines(REPORT)
     table = found[1:4]
     assert found[0] == "Loss on text that no peer trained on:"
-    assert " ".join(table[0].split()) == "source, objective nats per token nats per byte tokens rows"
+    assert " ".join(table[0].split()) == "source, objective nats per token bits per byte tokens rows"
     assert "sums 62.5 % 47.0 to 75.8 50.0 % 40" in [" ".join(line.split()) for line in found]
-    assert table[1].split() == ["pile,", "causal", "2.3457", "0.7000", "12,345", "9"]
+    assert table[1].split() == ["pile,", "causal", "2.3457", "1.0099", "12,345", "9"]
     assert len({len(line) for line in table}) == 1
     assert ["average", "31.2", "50.0", "240"] in [line.split() for line in found]
     assert found[-1] == "note: another" and "\x1b" not in "".join(found)

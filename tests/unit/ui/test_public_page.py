@@ -1,5 +1,6 @@
 """The public page shows names as text, continues its charts, and replaces no other file."""
 
+import base64
 import html
 import re
 from dataclasses import replace
@@ -13,7 +14,10 @@ from swarm.errors import ConfigError
 from swarm.host.presets import run_file
 from swarm.network.wire.records import Status, Tip
 from swarm.observer import Seen
-from swarm.ui.public_page import MAX_SAMPLES, PublicPage, Sample, check_page_path, downsample
+from swarm.train.storage.scorecard import Contributor
+from swarm.ui.curve_start import curve_start
+from swarm.ui.public_page import MAX_SAMPLES, PublicPage, Sample, downsample, prepare_page_path
+from swarm.ui.run_overview import RunOverview
 from swarm.units import printable
 
 RUN = load_run(run_file("gpt-jt-small"))
@@ -29,7 +33,7 @@ HOSTILE_NAMES = [
 ]
 
 
-def write_page(path, names=("ada", "bob"), *, time_s=0.0, loss=2.5, run=RUN):
+def write_page(path, names=("ada", "bob"), *, time_s=0.0, loss=2.5, run=RUN, overview=None):
     """Write the page as a new monitor would, for peers that hold the two halves of the model in turn."""
     tip = Tip(version=3, digest="a" * 64, tokens=96_000)
     seen = []
@@ -37,13 +41,18 @@ def write_page(path, names=("ada", "bob"), *, time_s=0.0, loss=2.5, run=RUN):
         tips = [tip if index // 2 == number % 2 else None for index in range(4)]
         status = Status(run_id=run.run_id, name=name, role="trainer", heads=tips, loss=loss)
         seen.append(Seen(f"id-{number}", status, 0.0, True))
-    view = monitor.summary(run.run_id, seen, num_fragments=4, credit={peer.peer_id: 1000 for peer in seen})
-    PublicPage(path, run).write(view | {"time": time_s}, monitor.stages_of(seen, 4), list(pairwise(range(5))))
+    credit = {"id-0": 1000, "id-1": 1000} if seen else {}
+    view = monitor.summary(run.run_id, seen, num_fragments=4, credit=credit, overview=overview)
+    PublicPage(path, run).write(view | {"time": time_s}, monitor.stages_of(seen, 4), list(pairwise(range(5))), overview)
     return path.read_text(encoding="utf-8")
 
 
+def text_of(page):
+    return " ".join(re.sub("<[^>]*>", " ", page).split())
+
+
 def test_page_shows_the_run_and_is_readable_by_a_web_server(tmp_path):
-    text = " ".join(re.sub("<[^>]*>", " ", write_page(tmp_path / "page")).split())
+    text = text_of(write_page(tmp_path / "page"))
     for part in ("Training gptj", "Peers 2", "loss 2.500", "trained 96k", "layers 3-4 bob", "ada 1k 50.0 %"):
         assert part in text
     assert (tmp_path / "page").stat().st_mode & 0o777 == 0o644
@@ -75,10 +84,11 @@ def test_other_files_are_not_replaced(tmp_path):
         assert path.read_bytes() == before
 
 
-@pytest.mark.parametrize(("name", "problem"), [("", "is a folder"), ("missing/index.html", "there is no folder")])
+@pytest.mark.parametrize(("name", "problem"), [("", "is a folder"), ("file/index.html", "cannot be created")])
 def test_unusable_path_is_refused(tmp_path, name, problem):
+    (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match=problem):
-        check_page_path(tmp_path / name)
+        prepare_page_path(tmp_path / name)
 
 
 def test_samples_of_a_long_run_stay_few_and_evenly_spread():
@@ -88,3 +98,44 @@ def test_samples_of_a_long_run_stay_few_and_evenly_spread():
     times = [sample.time_s for sample in samples]
     assert len(times) <= MAX_SAMPLES and (times[0], times[-1]) == (0, 9_999)
     assert max(later - earlier for earlier, later in pairwise(times)) <= 32
+
+
+def test_page_has_the_outlook_and_keeps_names_and_the_result(tmp_path):
+    path = tmp_path / "public" / "index.html"
+    prepare_page_path(path)
+    running = RunOverview(
+        tokens=96_000,
+        total_tokens=200_000,
+        seconds_left=600.0,
+        parameters=2_100_000,
+        held_out_loss=3.0,
+        bits_per_byte=1.5,
+    )
+    text = text_of(write_page(path, overview=running))
+    for part in ("2.1M parameters", "48 % done", "10 min left", "Held-out loss 3.000", "Bits per byte 1.500"):
+        assert part in text
+    assert "bob 1k" in text_of(write_page(path, ["ada"], overview=running))
+    text = text_of(write_page(path, []))
+    assert "No peer is online" in text and "min left" not in text and "bob 1k" in text
+
+    final = [Contributor(peer_id="id-1", name="bob", tokens=200_000, share=1.0)]
+    write_page(path, [], overview=RunOverview(tokens=200_000, is_complete=True, contributors=final))
+    page = write_page(path, [], overview=running)  # from a home folder that has missed the end
+    for part in ("Complete", "trained 200k", "bob 200k", "Held-out loss 3.000", "Training loss 2.500"):
+        assert part in text_of(page)
+    assert b"id-1" not in base64.b64decode(re.search('"figures">([^<]*)', page)[1])
+    assert "Complete" not in write_page(path, overview=running), "the run was extended"
+
+
+def test_a_page_without_stored_figures_is_continued(tmp_path):
+    path = tmp_path / "page"
+    path.write_text(write_page(path).partition("<template")[0])
+    assert "<polyline" in write_page(path, time_s=60.0)
+
+
+@pytest.mark.parametrize(
+    ("losses", "start"),
+    [([10.8, 4.0, 3.7, 3.6], 1), ([4.2, 4.0, 3.7, 3.6], 0), ([10.8, 4.0], 0), ([5.0, 3.0, 9.0, 3.0], 0), ([], 0)],
+)
+def test_only_a_start_that_would_flatten_the_curve_is_left_out(losses, start):
+    assert curve_start(list(enumerate(losses))) == start

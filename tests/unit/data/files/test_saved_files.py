@@ -168,6 +168,6 @@ def test_documents_beside_chats_are_trained_and_validated(tmp_path, num_lines):
     shared = replace(run, share_text=True, text_digest=write_shared_text(run, tmp_path / "shared"))
     for files in (LocalFiles(), SharedFiles(shared, tmp_path / "shared")):
         assert all("messages" in chat for chat in held_out_chats(run, files=files)["data"])
-        windows = held_out_sequences(run, tokenizer, vocabulary=320, sequences=8, files=files)
+        windows = [row for _, row in held_out_sequences(run, tokenizer, vocabulary=320, sequences=8, files=files)]
         held = "".join(tokenizer.decode(window.tokens[0]) for window in windows)
         assert "Mind the gap." in held and "Late." not in held

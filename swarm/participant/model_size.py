@@ -1,0 +1,36 @@
+"""The size of a run's model, for invitations and monitors. A peer stores it, since counting needs transformers."""
+
+from __future__ import annotations
+
+import contextlib
+
+from swarm.config import RunConfig
+from swarm.config.describe import model_name
+from swarm.errors import SwarmError
+from swarm.host.store.run_store import RunStore
+from swarm.units import format_count, printable
+
+
+def describe_model(run: RunConfig, parameters: int) -> str:
+    """Such as `llama, 124M parameters`."""
+    name = printable(model_name(run))
+    return f"{name}, {format_count(parameters)} parameters" if parameters else name
+
+
+def stored_parameters(store: RunStore) -> int:
+    """0 if the size is unknown."""
+    return store.parameters.read(int) or 0
+
+
+def store_parameters(run: RunConfig, store: RunStore) -> None:
+    from swarm.model.architecture import architecture
+    from swarm.model.skeleton import skeleton_from_config
+
+    if stored_parameters(store):
+        return
+    with contextlib.suppress(SwarmError):  # the next start tries again
+        model, tied = skeleton_from_config(architecture(run))
+        sizes = {name: tensor.numel() for name, tensor in model.named_parameters()}
+        if tied and run.model.lora is not None:  # only training all weights unties the head
+            del sizes[tied[0]]
+        store.parameters.write(str(sum(sizes.values())))

@@ -1,0 +1,49 @@
+"""Scores and sample prompts of plain text."""
+
+import json
+import math
+
+import pytest
+import torch
+
+from swarm.data.base.batch import Batch
+from swarm.data.text.tokenizer import byte_tokenizer
+from swarm.evaluation.comparison import compare
+from swarm.evaluation.dataset import Dataset, Subset, text_example
+from swarm.evaluation.measurement import Measurement
+from swarm.evaluation.metrics import validation_of
+from swarm.train.storage.validation_record import ValidationRecord, read_validations, write_validations
+from swarm.ui.trackers import metrics_of
+
+TOKENIZER = byte_tokenizer()
+
+
+def example(content, source=""):
+    return text_example(Batch(torch.tensor([list(content)])), TOKENIZER, source)
+
+
+@pytest.mark.parametrize(
+    ("content", "prompt"),
+    [
+        (b"ck brown fox jumps overboard", " brown fox jumps"),
+        (b"The brown fox jumps overboard", "The brown fox jumps"),
+        ("天地玄黄宇宙洪荒日月".encode()[1:], "地玄黄宇宙洪"),
+        (b"ab", "ab"),
+    ],
+)
+def test_a_prompt_has_whole_words(content, prompt):
+    assert example(content).text == prompt
+
+
+def test_bits_per_byte_and_source_losses_are_reported_and_stored(tmp_path):
+    measured = Measurement(Dataset(TOKENIZER, [example(b"abcd", "novels"), example(b"ab", "tales")]))
+    measured.add_losses(0, [math.log(2)])
+    measured.add_losses(1, [math.log(32)])
+    subset = Subset([0, 1], [])
+    result = validation_of(measured, subset)
+    assert result.bits_per_byte == compare(measured, measured, subset).bits_per_byte.after == 2.0
+    assert metrics_of(result)[0].items() >= {"eval/novels_loss": 0.6931, "eval/bits_per_byte": 2.0}.items()
+    record = ValidationRecord("", result, result, result, (result,))
+    write_validations(tmp_path, record)
+    assert read_validations(tmp_path) == record
+    assert "bits_per_byte" not in json.loads(record.to_json())["best"], "release 0.6 would refuse the file"
