@@ -166,6 +166,11 @@ def test_averaging_imports_no_transformers_even_indirectly():
     assert ROOT / "swarm/model/specs.py" in chains and wrong == set()
 
 
+def test_the_default_methods_load_without_torch():
+    program = "import sys; from swarm.averaging.methods import fine_tune, long_run; sys.exit('torch' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", program], cwd=ROOT).returncode == 0
+
+
 PLAIN_LOOP = """
 import sys, torch, swarm
 model = torch.nn.Linear(4, 4)

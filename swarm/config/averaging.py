@@ -153,6 +153,11 @@ class AveragingConfig:
         return AVERAGING_METHODS[self.mode]
 
     @property
+    def diloco_keys(self) -> list[str]:
+        """The keys that only DiLoCo reads, if they differ from their defaults."""
+        return [key for key in CHOSEN_IF_ADAPTIVE if getattr(self, key) != getattr(AveragingConfig, key)]
+
+    @property
     def pace(self) -> PaceTraits:
         return ADAPTIVE_PACE if self.adaptive else FIXED_PACE
 
@@ -195,7 +200,7 @@ def check_averaging(averaging: AveragingConfig) -> None:
     why = f"got {first} and {averaging.ramp_tokens}"
     need((first > 0) == (averaging.ramp_tokens > 0), "averaging.first_round_tokens and ramp_tokens go together", why)
     need(first <= full, "averaging.first_round_tokens must be at most tokens_per_round", f"got {first} > {full}")
-    fixed = [key for key in CHOSEN_IF_ADAPTIVE if getattr(averaging, key) != getattr(AveragingConfig, key)]
+    fixed = averaging.diloco_keys
     why = "an adaptive run chooses this itself; remove the key, or turn off averaging.adaptive"
     need(not (averaging.adaptive and fixed), f"averaging.{', '.join(fixed)} cannot be set with averaging.adaptive", why)
     why = "a long run chooses this itself; remove the key, or turn off averaging.long_run"

@@ -66,6 +66,8 @@ class FormatRules:
     """local and hub files have one reader, which mixes shards and detects compression, splits and document ends"""
     marks_new_models: bool = False
     """a run may have `model.from_scratch`, and chats use the template that a new model has reserved (tokenizer.py)"""
+    bounds_round_count: bool = False
+    """the default rounds of a very long run grow, so that their number is bounded (methods/long_run.py)"""
 
 
 FORMAT_RULES = {
@@ -105,6 +107,7 @@ FORMAT_RULES[7] = replace(
     limits_invited_peers=True,
     grows_steps=True,
     rescales_schedule=True,
+    bounds_round_count=True,
 )
 
 

@@ -374,7 +374,7 @@ def load_run(path: str | Path) -> RunConfig:
         keys = ("adaptive", "seats", "min_round_s")
         if document.get("share_text") or (isinstance(averaging, dict) and any(map(averaging.get, keys))):
             document = {**document, "format": 3}
-        for older in (document, {**document, "format": 4}, {**document, "format": 5}):
+        for older in (document, *({**document, "format": number} for number in range(4, SPOKEN_FORMATS[1]))):
             with contextlib.suppress(ConfigError):
                 return run_from_dict(older, origin=str(path))
         document = {**document, "format": SPOKEN_FORMATS[1]}
@@ -474,7 +474,7 @@ def _check_run(run: RunConfig) -> None:
     need(re.fullmatch(r"([0-9a-f]{32})?", run.tokenizer_digest) is not None, "tokenizer_digest must be 32 hex digits")
     need(re.fullmatch(r"([0-9a-f]{16})?", run.nonce) is not None, "nonce must be 16 hex digits")
     sets_seats = (averaging.seats, averaging.min_round_s) != (AveragingConfig.seats, AveragingConfig.min_round_s)
-    why = f"the format is {run.format}"
+    why = f"the format is {run.format}; a run file without `format` gets the newest"
     need(not sets_seats or run.format >= 3, "averaging.seats and min_round_s need format 3", why)
     need(not averaging.adaptive or run.format >= 3, "averaging.adaptive needs format 3", why)
     need(not run.share_text or run.format >= 3, "share_text needs format 3", why)
@@ -492,8 +492,6 @@ def _check_run(run: RunConfig) -> None:
     need(0 <= train.plateau < 1, "train.plateau must be 0 to below 1")
     need(0 <= train.muon_momentum < 1, "train.muon_momentum must be 0 to below 1")
     need(0 < train.vector_rate <= 1, "train.vector_rate must be over 0 and at most 1")
-    has_momentum = train.muon_momentum != TrainConfig.muon_momentum
-    need(train.optimizer == "muon" or not has_momentum, "train.muon_momentum needs train.optimizer muon")
     need(train.vector_rate == 1 or whole, "train.vector_rate needs a model without adapters")
     need(0 <= train.epochs <= 10**6, "train.epochs must be 0 to 1000000")
     need(not run.tokenizer_revision or run.format >= PINNED_FORMAT, "tokenizer_revision needs format 4", why)

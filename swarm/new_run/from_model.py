@@ -105,7 +105,7 @@ def check_sharing_options(config: PeerConfig, run: RunConfig, file: str) -> None
     is_filtered = any(source.files and not source.all_files for source in run.named_sources().values())
     for flag, is_missing, lines in (
         ("--private", config.private and not is_private(run), "`access: {join: invite}`"),
-        ("--share-text", config.share_text and not run.share_text, "`share_text: true` and `format: 3`"),
+        ("--share-text", config.share_text and not run.share_text, "`share_text: true`"),
         ("--all-files", config.all_files and is_filtered, "`all_files: true` beside `files`"),
     ):
         if is_missing:

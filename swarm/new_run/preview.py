@@ -14,6 +14,7 @@ from pathlib import Path
 import torch
 
 from swarm.config import SPOKEN_FORMATS, PeerConfig, RunConfig, load_run
+from swarm.config.optimizers import INNER_OPTIMIZERS
 from swarm.config.reader import load_yaml
 from swarm.data.base.batch import Batch
 from swarm.data.files.local_files import FilesBelow, LocalFiles
@@ -92,11 +93,18 @@ def _preview(config: PeerConfig, scratch: Path) -> Iterator[str]:
     run = previewed_run(run, config, None if config.model else run_file(config.run), files=files, emit=events.append)
     for event in events:
         yield from _item("warning" if isinstance(event, Warning) else "model", event.text)
+    yield from _item("method", _describe_method(run))
     if run.model.source and architecture(run).model_type not in GGUF_FAMILIES:
         yield from _item("export", "for Ollama and GGUF, this family needs llama.cpp's source (--converter)")
     yield from _needs(run, config, sample)
     for warning in advice:
         yield from _item("warning", runnable(warning))
+
+
+def _describe_method(run: RunConfig) -> str:
+    train = run.train
+    optimizer = f"{INNER_OPTIMIZERS[train.optimizer].name} at a learning rate of {train.learning_rate:g}"
+    return f"{run.averaging.method.name}: {optimizer}, in steps of {train.step_tokens:,} tokens"
 
 
 def _source_sizes(run: RunConfig, files: LocalFiles, config: PeerConfig) -> dict[str, TextSize]:
@@ -226,7 +234,7 @@ def _time(
     yield from _item("time", f"about {time} {company}, at {format_count(speed)} tokens/s")
     if friends:
         yield from _item("friends", f"{friends} needed with a machine like this one, to hold the rest of the model")
-    elif run.averaging.adaptive:
+    elif run.averaging.pace.follows_peers:
         yield from _item("friends", describe_gain(run, costs, tokens_per_s=speed, upload_bytes_per_s=upload))
 
 

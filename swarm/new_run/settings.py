@@ -1,7 +1,7 @@
 """Default hyperparameters for a given model and amount of data.
 
 They describe a run of one peer. The run is adaptive, so it scales them to the peers that take part
-(averaging/state/scaling.py).
+(averaging/methods/fine_tune.py).
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from typing import Any
 import psutil
 import torch
 
+from swarm.averaging.methods.fine_tune import PEER_BETAS, choose_rate, choose_round_tokens
 from swarm.averaging.state.rules import rules_of
 from swarm.averaging.texts.plan import DEFAULT_EPOCHS
 from swarm.config import (
@@ -71,25 +72,11 @@ USUAL_STEPS, FEWEST_STEPS, LARGEST_STEP_TOKENS = 800, 20, 8192
 """The batch size grows only once a run has the usual number of steps, since many small steps parallelise better than a
 few large ones"""
 WARMUP_SHARE, INNER_RAMP_STEPS = 0.03, 5
-PEER_BETAS = (0.5, 0.998)
-"""A peer takes few steps between rounds, so its first moment must adapt quickly. It sees a rare token less often than a
-single process would, so its second moment needs a longer memory"""
-LORA_RATE, LORA_RATE_SIZE, RATE_EXPONENT = 7e-4, 10_000_000, 0.35
-"""LoRA's learning rate at this value of layers times squared width (135 M parameters), and the exponent with which it
-decreases for larger models: 1.7e-4 for 8 B parameters"""
-LORA_LEARNING_RATES = 10
-"""LoRA's learning rate, as a multiple of the one for all weights (https://thinkingmachines.ai/blog/lora/)"""
-HIGHEST_LORA_RATE, HIGHEST_FULL_RATE = 1e-3, 2e-4
 FP32_BASE_PARAMETERS = 200_000_000
 """A smaller base that is not stored in bfloat16 is kept in fp32"""
 BASE_MEMORY_SHARE = 0.5
 """A base is quantised to nf4 if in bfloat16 it would take more than this share of the memory"""
 FRAGMENT_PARAMETERS, FEWEST_FRAGMENTS = 200_000_000, 4
-SHORTEST_ROUND_STEPS, LONGEST_ROUND_STEPS, USUAL_ROUNDS = 4, 20, 200
-"""Shorter rounds would allow a short run a higher speed-up, which leaves each peer too few steps to learn the task"""
-FULL_ROUND_TOKENS, FEWEST_ROUNDS = 4096, 20
-"""A round of all weights costs as much CPU time as training about a thousand tokens. This is therefore its minimum
-length, unless the run would have too few rounds"""
 FULL_BITS, LORA_BITS, LONGEST_UPLOAD_S = 2, (4, 2), 60
 """Adapters use the highest of these precisions at which a peer can upload its share within this time, and at
 which rounds keep up with its GPU"""
@@ -206,6 +193,9 @@ def choose_settings(
     has_examples = any(one.format != "text" for one in run.sources.values())
     run = _with_enough_held_out(run, size.documents) if has_examples else run
     most = longest_row(ESTIMATE_MARGIN * size.usual_longest if has_examples else 0)
+    others = {key: value for key, value in given.items() if key != "train.total_tokens"}
+    if given.get("train.total_tokens") == _steps_for(run, size, most=most, epochs=epochs, given=others).total_tokens:
+        given = others  # the default length, which members' texts may extend
     train = _steps_for(run, size, most=most, epochs=epochs, given=given)
     has_own_texts = rules_of(run).balances_texts and text.hub is None
     if has_own_texts and not given.keys() & {"train.total_tokens", "phases", "phases.tokens"}:
@@ -228,12 +218,6 @@ def _with_enough_held_out(run: RunConfig, rows: int) -> RunConfig:
     wanted, most = HELD_OUT_ANSWERS if run.objective.is_supervised else HELD_OUT_REWARDS
     percent = min(most, max(source.held_out_percent, round(100 * wanted / max(1, rows))))
     return replace(run, sources={name: replace(source, held_out_percent=float(percent))})
-
-
-def choose_rate(*, layers: int, width: int, lora: bool) -> float:
-    rate = LORA_RATE * (LORA_RATE_SIZE / (layers * width**2)) ** RATE_EXPONENT
-    rate = min(rate, HIGHEST_LORA_RATE) if lora else min(rate / LORA_LEARNING_RATES, HIGHEST_FULL_RATE)
-    return float(f"{rate:.2g}")
 
 
 def choose_base(parameters: int, *, is_bf16: bool, memory_bytes: int) -> str:
@@ -293,15 +277,10 @@ def _train_config(length: int, sequences: int, total: int) -> TrainConfig:
 
 def choose_rounds(run: RunConfig, upload_bytes_per_s: int, *, chosen_bits: int | None = None) -> AveragingConfig:
     """Choose the averaging settings. On a slow connection, rounds get longer automatically."""
-    train = run.train
-    step = train.sequence_length * train.batch_sequences
-    tokens = min(max(train.total_tokens // USUAL_ROUNDS, SHORTEST_ROUND_STEPS * step), LONGEST_ROUND_STEPS * step)
-    if run.model.lora is None:
-        tokens = max(tokens, min(FULL_ROUND_TOKENS, train.total_tokens // FEWEST_ROUNDS))
     for bits in (FULL_BITS,) if run.model.lora is None else LORA_BITS:
         averaging = AveragingConfig(
             adaptive=True,
-            tokens_per_round=tokens // step * step,
+            tokens_per_round=choose_round_tokens(run),
             bits=bits,
             last_bits=bits,
             error_feedback=float((chosen_bits or bits) in FEEDBACK_BITS),

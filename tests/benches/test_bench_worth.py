@@ -9,6 +9,8 @@ from benches import kept
 from benches.worth.bench import tokens_alone
 from benches.worth.corpus import Corpus, write_architecture
 
+from tests.method_example import installed_example
+
 
 def test_tokens_are_interpolated_but_never_extrapolated():
     curve = [(100, 4.0), (400, 3.0)]
@@ -28,13 +30,14 @@ def test_one_process_and_a_simulated_swarm_learn_from_random_weights(tmp_path):
     assert result["swarms"]["2 simulated"]["loss"] < math.log(1024) / 2
 
 
-@pytest.mark.parametrize("method", ["fine-tune", "diloco", "sync"])
+@pytest.mark.parametrize("method", ["fine-tune", "diloco", "sync", "lookahead"])
 def test_each_method_learns_in_the_simulation(tmp_path, method):
     text = tmp_path / "text.txt"
     text.write_text("".join(f"Line {number} of a text that is easy to learn. " for number in range(2000)))
     out = tmp_path / "worth.json"
     options = ["--quick", "--width=32", "--layers=1", "--simulated=2", f"--method={method}", "--line=1/10/50ms"]
-    assert bench.main(["worth", str(text), str(text), *options, "--set=learning_rate=0.01", f"--out={out}"]) == 0
+    with installed_example():
+        assert bench.main(["worth", str(text), str(text), *options, "--set=learning_rate=0.01", f"--out={out}"]) == 0
     assert json.loads(out.read_text())["result"]["swarms"]["2 simulated"]["loss"] < math.log(1024) / 2
 
 

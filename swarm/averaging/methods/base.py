@@ -2,6 +2,8 @@
 
 All peers must get the same bits from an outer step (I1). So every operation in it is elementary and rounded by itself
 as IEEE 754 says: add, multiply, divide and square root, but never addcmul, lerp or `alpha=`, which may fuse two.
+
+The default methods import torch only to compute, because `swarm invite` asks for their limits and must start quickly.
 """
 
 from __future__ import annotations
@@ -9,19 +11,21 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Collection
-from dataclasses import dataclass
-from typing import NamedTuple
-
-from torch import Tensor
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from swarm.averaging.methods.pace import AdaptivePace, Pace
 from swarm.averaging.state.contributor_history import ContributorHistory
-from swarm.averaging.state.global_state import GlobalState
-from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.scaling import Limits
 from swarm.config import RunConfig
 
-Stepped = tuple[Tensor, tuple[Tensor, ...]]
+if TYPE_CHECKING:
+    from torch import Tensor
+
+    from swarm.averaging.state.global_state import GlobalState
+    from swarm.averaging.state.layout import FragmentLayout
+
+Stepped = tuple["Tensor", tuple["Tensor", ...]]
 """The weights and the buffers after an outer step, each fp32 [numel]"""
 
 
@@ -34,6 +38,20 @@ class RoundResult(NamedTuple):
     """The run's token count including this round"""
     restart: bool = False
     """Whether momentum starts again, since most contributors were replaced (contributor_history.py)"""
+
+
+class NewRun(NamedTuple):
+    """What the defaults of a new run on all weights depend on."""
+
+    given: Collection[str]
+    """The keys that the user has set"""
+    width: int
+    parameters: int
+    is_pretrained: bool
+
+    def fill(self, run: RunConfig, section: str, **defaults: Any) -> RunConfig:
+        unset = {key: value for key, value in defaults.items() if f"{section}.{key}" not in self.given}
+        return replace(run, **{section: replace(getattr(run, section), **unset)})
 
 
 @dataclass(frozen=True)
@@ -57,6 +75,10 @@ class Method(ABC):
         kind = AdaptivePace if self.run.averaging.pace.follows_peers else Pace
         return kind(self.run, self.limits)
 
+    def with_defaults(self, new: NewRun) -> RunConfig:
+        """The run with this method's values for the keys that the user has not set."""
+        return self.run
+
     def inner_scale(self, history: ContributorHistory) -> float:
         """The factor on the scheduled learning rate of the inner steps that follow the newest commit."""
         return 1.0
@@ -73,6 +95,13 @@ class Method(ABC):
         """The weights onto which a peer merges what it has trained while the result that made `state` was under way.
         They depend on nothing else, so the ledger can undo a merge, and can also merge onto a downloaded state."""
         return state.weights
+
+
+def descend(weights: Tensor, change: Tensor) -> Tensor:
+    """`weights - change`. It overwrites `change`, since allocating memory takes longer than the arithmetic."""
+    import torch
+
+    return torch.sub(weights, change, out=change)
 
 
 def learning_rate(run: RunConfig, swarm_tokens: int) -> float:

@@ -16,7 +16,7 @@ import math
 import torch
 from torch import Tensor
 
-from swarm.averaging.methods.base import Method, RoundResult, Stepped
+from swarm.averaging.methods.base import Method, RoundResult, Stepped, descend
 from swarm.averaging.state import whitening
 from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.averaging.state.global_state import GlobalState
@@ -47,10 +47,10 @@ class DiLoCo(Method):
         rate, beta = outer_settings(self.run, result.tokens_after)
         if not state.buffers:
             change = torch.mul(result.average, rate)
-            return torch.sub(state.weights, change, out=change), ()
+            return descend(state.weights, change), ()
         momentum = torch.mul(state.buffers[0], 0.0 if result.restart else beta).add_(result.average)
         change = torch.mul(momentum, beta).add_(result.average).mul_(rate)
-        return torch.sub(state.weights, change, out=change), (momentum,)  # in place, since allocating takes longest
+        return descend(state.weights, change), (momentum,)
 
     def is_plain_average(self, tokens_before: int, tokens_after: int) -> bool:
         """The round that completes the run is averaged plainly, which is 0.5 % better on short runs. The opener only

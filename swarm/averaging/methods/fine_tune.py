@@ -7,24 +7,26 @@ a task needs some number of sequential steps that no batch size replaces. Its do
 their minimum, so whitening, which shrinks them, would leave the model undertrained. And it gains more from a higher
 inner learning rate than from a longer outer step.
 
-The constants were chosen with `scripts/bench.py speed-up`.
+The constants were chosen with `scripts/bench.py speed-up`. new_run/settings.py applies the defaults.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Collection
+from typing import TYPE_CHECKING
 
-import torch
-from torch import Tensor
-
-from swarm.averaging.methods.base import Method, RoundResult, Stepped
-from swarm.averaging.state import whitening
+from swarm.averaging.methods.base import Method, RoundResult, Stepped, descend
 from swarm.averaging.state.contributor_history import ContributorHistory
-from swarm.averaging.state.global_state import GlobalState
-from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.rules import rules_of
 from swarm.averaging.state.scaling import Limits, last_parallelism, parallelism
+from swarm.config import RunConfig
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+    from swarm.averaging.state.global_state import GlobalState
+    from swarm.averaging.state.layout import FragmentLayout
 
 FORMAT_3_LIMITS = Limits(critical_peers=9.0, round_share=math.inf)
 FULL_LIMITS = Limits(critical_peers=9.0, round_share=0.3)
@@ -36,6 +38,20 @@ INNER_SHARE = 0.25
 """share of the additional step length that comes from the inner learning rate, unless the run is short"""
 WHITENING_PARALLELISM = 1.5
 """contributions are whitened from this parallelism on. A single peer learns less with whitening"""
+PEER_BETAS = (0.5, 0.998)
+"""A peer takes few steps between rounds, so its first moment must adapt quickly. It sees a rare token less often than a
+single process would, so its second moment needs a longer memory"""
+LORA_RATE, LORA_RATE_SIZE, RATE_EXPONENT = 7e-4, 10_000_000, 0.35
+"""LoRA's learning rate at this value of layers times squared width (135 M parameters), and the exponent with which it
+decreases for larger models: 1.7e-4 for 8 B parameters"""
+LORA_LEARNING_RATES = 10
+"""LoRA's learning rate, as a multiple of the one for all weights (https://thinkingmachines.ai/blog/lora/)"""
+HIGHEST_LORA_RATE, HIGHEST_FULL_RATE = 1e-3, 2e-4
+SHORTEST_ROUND_STEPS, LONGEST_ROUND_STEPS, USUAL_ROUNDS = 4, 20, 200
+"""Shorter rounds would allow a short run a higher speed-up, which leaves each peer too few steps to learn the task"""
+FULL_ROUND_TOKENS, FEWEST_ROUNDS = 4096, 20
+"""A round of all weights costs as much CPU time as training about a thousand tokens. This is therefore its minimum
+length, unless the run would have too few rounds"""
 
 
 class FineTune(Method):
@@ -58,6 +74,8 @@ class FineTune(Method):
         return 1 + share * (self.pace.last_speed_up(history) - 1)
 
     def prepare(self, drift: Tensor, layout: FragmentLayout, tokens: int, history: ContributorHistory) -> Tensor:
+        from swarm.averaging.state import whitening
+
         if not whitens(history):
             return drift.clone()
         if not rules_of(self.run).bounds_whitening:
@@ -68,7 +86,7 @@ class FineTune(Method):
 
     def outer_step(self, state: GlobalState, result: RoundResult, layout: FragmentLayout) -> Stepped:
         change = result.average.mul_(self._outer_rate(state, result.trained))
-        return torch.sub(state.weights, change, out=change), ()
+        return descend(state.weights, change), ()
 
     def _outer_rate(self, state: GlobalState, trained: Collection[int]) -> float:
         if self.run.is_buffer_fragment(state.fragment):  # the plain mean, since each peer has a whole estimate
@@ -80,3 +98,18 @@ class FineTune(Method):
 
 def whitens(history: ContributorHistory) -> bool:
     return last_parallelism(history) >= WHITENING_PARALLELISM
+
+
+def choose_rate(*, layers: int, width: int, lora: bool) -> float:
+    rate = LORA_RATE * (LORA_RATE_SIZE / (layers * width**2)) ** RATE_EXPONENT
+    rate = min(rate, HIGHEST_LORA_RATE) if lora else min(rate / LORA_LEARNING_RATES, HIGHEST_FULL_RATE)
+    return float(f"{rate:.2g}")
+
+
+def choose_round_tokens(run: RunConfig) -> int:
+    train = run.train
+    step = train.step_tokens
+    tokens = min(max(train.total_tokens // USUAL_ROUNDS, SHORTEST_ROUND_STEPS * step), LONGEST_ROUND_STEPS * step)
+    if run.model.lora is None:
+        tokens = max(tokens, min(FULL_ROUND_TOKENS, train.total_tokens // FEWEST_ROUNDS))
+    return tokens // step * step

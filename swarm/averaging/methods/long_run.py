@@ -17,15 +17,39 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection
+from typing import TYPE_CHECKING
 
-import torch
-from torch import Tensor
-
-from swarm.averaging.methods.base import Method, RoundResult, Stepped
+from swarm.averaging.methods.base import Method, NewRun, RoundResult, Stepped, descend
 from swarm.averaging.state.contributor_history import ContributorHistory
-from swarm.averaging.state.global_state import GlobalState
-from swarm.averaging.state.layout import FragmentLayout
+from swarm.averaging.state.rules import rules_of
 from swarm.averaging.state.scaling import Limits
+from swarm.config import RunConfig
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+    from swarm.averaging.state.global_state import GlobalState
+    from swarm.averaging.state.layout import FragmentLayout
+
+RATE_AT_WIDTH_1 = 0.034
+EMBEDDING_RATE = 1.5
+VECTOR_RATE = 0.25
+"""Norms that move quickly oscillate when results arrive late"""
+MUON_MOMENTUM = 0.9
+"""The usual 0.95 delays a gradient by more than a round, which adds to the delays of results and of outer momentum"""
+PRETRAINING_TOKENS_PER_PARAMETER = 20
+"""A shorter run on trained weights has a lower learning rate, since it could not relearn what a high one destroys"""
+DECAY_PER_RUN = 2.2
+"""Learning rate times weight decay times steps, so that the weights decay equally in runs of any length"""
+PRETRAINED_DECAY_PER_RUN = 0.14
+"""Trained weights have to last, since the run may be too short to learn them again"""
+PLATEAU = 0.4
+SHORTEST_ROUND_STEPS = 13
+"""For the same traffic, longer rounds cost less loss than one bit per value does"""
+LONGEST_ROUND_STEPS = 30
+USUAL_ROUNDS = 4000
+MOST_ROUNDS = 16_000
+"""More rounds would only cost traffic"""
 
 
 class LongRun(Method):
@@ -56,14 +80,66 @@ class LongRun(Method):
 
     def outer_step(self, state: GlobalState, result: RoundResult, layout: FragmentLayout) -> Stepped:
         beta = 0.0 if result.restart else self.momentum(state, result.trained)
-        velocity = torch.add(state.buffers[0], result.average).mul_(beta)
+        velocity = (state.buffers[0] + result.average).mul_(beta)
         change = self.add_velocity(result.average, velocity, layout)
-        return torch.sub(state.weights, change, out=change), (velocity,)
+        return descend(state.weights, change), (velocity,)
 
     def add_velocity(self, values: Tensor, velocity: Tensor, layout: FragmentLayout) -> Tensor:
         """Add each tensor's share of `velocity` to `values`, in place."""
         for slot in layout.slots:
             span = slice(slot.start, slot.start + slot.numel)
             if len(slot.shape) >= 2:
-                values[span].add_(torch.mul(velocity[span], self.lm_head_share) if slot.is_lm_head else velocity[span])
+                values[span].add_(velocity[span] * self.lm_head_share if slot.is_lm_head else velocity[span])
         return values
+
+    def with_defaults(self, new: NewRun) -> RunConfig:
+        """They describe one peer. `scripts/bench.py worth` measures the result."""
+        return _with_rounds(_with_inner_steps(self.run, new), new)
+
+
+def _with_inner_steps(run: RunConfig, new: NewRun) -> RunConfig:
+    total = run.train.total_tokens
+    rate = RATE_AT_WIDTH_1 / math.sqrt(new.width)
+    if new.is_pretrained:
+        rate *= math.sqrt(min(1.0, total / new.parameters / PRETRAINING_TOKENS_PER_PARAMETER))
+    run = new.fill(run, "train", learning_rate=float(f"{rate:.2g}"))
+    decay_per_run = PRETRAINED_DECAY_PER_RUN if new.is_pretrained else DECAY_PER_RUN
+    weight_decay = min(0.1, decay_per_run * run.train.step_tokens / total / run.train.learning_rate)
+    run = new.fill(
+        run,
+        "train",
+        optimizer="muon",
+        betas=(0.8, 0.998),
+        embedding_rate=EMBEDDING_RATE,
+        vector_rate=VECTOR_RATE,
+        weight_decay=float(f"{weight_decay:.2g}"),
+        warmup_tokens=total * 3 // 100,
+        plateau=PLATEAU,
+        final_learning_rate=0.0,
+        ramp_steps=5,
+    )
+    if run.train.optimizer == "muon":
+        run = new.fill(run, "train", muon_momentum=MUON_MOMENTUM)
+    return run
+
+
+def _with_rounds(run: RunConfig, new: NewRun) -> RunConfig:
+    step = run.train.step_tokens
+    steps = run.train.total_tokens // step
+    tokens = step * min(max(steps // USUAL_ROUNDS, SHORTEST_ROUND_STEPS), LONGEST_ROUND_STEPS)
+    has_own_rounds = "averaging.tokens_per_round" in new.given
+    if rules_of(run).bounds_round_count:
+        tokens = max(tokens, steps // MOST_ROUNDS * step)
+        has_own_rounds &= run.averaging.tokens_per_round != tokens
+    return new.fill(
+        run,
+        "averaging",
+        # An adaptive run would take a round length that was meant for the whole swarm as that of one peer.
+        adaptive=run.averaging.adaptive or not has_own_rounds,
+        tokens_per_round=tokens,
+        bits=2,
+        last_bits=2,
+        error_feedback=1.0,
+        fine_embeddings=False,
+        warm_steps=0,
+    )

@@ -38,7 +38,7 @@ class OwnStep:
     def __init__(self, run: RunConfig, width: int) -> None:
         self._most = run.train.batch_sequences
         self._fewest = self._most
-        if run.averaging.long_run and self._most == default_step_rows(run, width):  # a chosen batch size is kept
+        if run.averaging.method.is_long and self._most == default_step_rows(run, width):  # a chosen batch size is kept
             fewest = max(small_step_rows(run, width), FEWEST_PARTIAL_TOKENS // run.train.sequence_length)
             self._fewest = min(self._most, fewest)
         self.rows = self._fewest

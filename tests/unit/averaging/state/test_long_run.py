@@ -10,6 +10,7 @@ from swarm.averaging.state.layout import fragment_layout
 from swarm.config import run_from_dict
 from swarm.errors import ConfigError
 from swarm.model.specs import FragmentSpec, TensorSpec
+from swarm.train.optim.long_run_defaults import with_long_run_defaults
 
 TOTAL = 10_000_000
 ROUND = 8192
@@ -85,7 +86,7 @@ def test_keys_that_released_peers_lack_need_format_6(key):
 
 def test_keys_that_would_have_no_effect_are_refused():
     with pytest.raises(ConfigError, match=r"muon_momentum needs train\.optimizer muon"):
-        run_of(train={"muon_momentum": 0.5})
+        with_long_run_defaults(run_of(averaging={}, train={"muon_momentum": 0.5}), [], is_pretrained=True)
     with pytest.raises(ConfigError, match="vector_rate needs a model without adapters"):
         run_of(model={"source": "a/b", "lora": {}}, averaging={}, train={"vector_rate": 0.5})
 

@@ -54,6 +54,18 @@ def test_a_long_run_of_release_0_6_resumes_from_its_file(tmp_path, chooses_batch
         assert choose_run(config, home, torch.device("cpu"), peer_id=OWNER).run.run_id == stored.run_id
 
 
+def test_a_stored_run_that_named_its_optimizer_keeps_its_method(tmp_path):
+    earlier = started(tmp_path, format=6, train={"optimizer": "muon"})
+    assert not earlier.averaging.long_run
+    assert started(tmp_path, format=None, train={"optimizer": "muon"}).run_id == earlier.run_id
+
+
+@pytest.mark.parametrize("number, round_steps", [(6, 30), (7, 100)])
+def test_a_very_long_run_has_a_bounded_number_of_rounds(tmp_path, number, round_steps):
+    file = write_run(tmp_path, format=None, averaging=None, train={"total_tokens": 1_600_000 * 128})
+    assert with_file_defaults(load_run(file), file, number).averaging.tokens_per_round == round_steps * 128
+
+
 def test_a_round_length_in_the_file_still_counts_the_tokens_of_all_peers(tmp_path):
     file = write_run(tmp_path, format=None)
     averaging = with_file_defaults(load_run(file), file).averaging
@@ -63,7 +75,6 @@ def test_a_round_length_in_the_file_still_counts_the_tokens_of_all_peers(tmp_pat
 @pytest.mark.parametrize(
     "changes",
     [
-        {"train": {"optimizer": "adamw"}},
         {"train": {"total_tokens": 1_000_000}},
         {"averaging": {"long_run": False}},
         {"averaging": {"outer_momentum": 0.9}},
