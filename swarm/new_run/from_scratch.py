@@ -39,10 +39,7 @@ def with_random_weights(run: RunConfig, given: Mapping[str, Any]) -> RunConfig:
             do="add --set tokenizer=bytes, or name a folder or a hub id in place of bytes. To have a tokenizer "
             "trained: swarm start new DATA --duration 8h",
         )
-    keeps_rows = has_own_tokenizer or run.objective.has_sentinels
-    config = fit_for_pretraining(
-        read_config(folder), load_tokenizer(run), config_settings(given), keeps_rows=keeps_rows
-    )
+    config = fit_for_pretraining(read_config(folder), load_tokenizer(run), config_settings(given))
     return replace(run, model=ModelConfig(config=config, from_scratch=rules_of_format(run.format).marks_new_models))
 
 

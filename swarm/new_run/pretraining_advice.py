@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 
 from swarm.config import PeerConfig, RunConfig
+from swarm.data.text.tokenizer import load_tokenizer
 from swarm.model.architecture import architecture
 from swarm.model.skeleton import skeleton_from_config
 from swarm.new_run.new_model.request import FINE_TUNE, is_new_model
@@ -64,6 +65,9 @@ def plan_warnings(run: RunConfig, config: PeerConfig, text_tokens: Mapping[str, 
                 yield f"{name} {risk}. Divide its share of the mixture by {format_ratio(excess)}"
             else:
                 yield f"the text {risk}. Add text, or train only {format_count(total / excess)} tokens"
+    rows = architecture(run).get_text_config().vocab_size
+    if "tokenizer" in given_settings(config) and 2 * (needed := len(load_tokenizer(run))) < rows:
+        yield f"the tokenizer uses {needed:,} of {rows:,} rows. To train faster: --set model.config.vocab_size={needed}"
     if has_experts(architecture(run).get_text_config()) and not balances_experts(run.model.config):
         yield "the experts are not balanced, so a few of them may do all the work. Prefer a family such as qwen3_moe"
     if is_new_model(config.model) and "tokenizer" not in given_settings(config) and not run.has_common_text:

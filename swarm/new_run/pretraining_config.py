@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import dataclasses
 import itertools
 import math
 import re
@@ -24,13 +25,10 @@ BALANCING_COEFFICIENT = 0.01
 _DROPOUT = re.compile(r"dropout|pdrop|layerdrop")
 
 
-def fit_for_pretraining(
-    original: Mapping[str, Any], tokenizer: Any, chosen: Mapping[str, Any], *, keeps_rows: bool
-) -> dict[str, Any]:
+def fit_for_pretraining(original: Mapping[str, Any], tokenizer: Any, chosen: Mapping[str, Any]) -> dict[str, Any]:
     """The config with the tokenizer's ids, an aligned vocabulary, balanced experts and no dropout.
 
-    `chosen`: the user's values, which override all of that. `keeps_rows`: whether the embedding keeps the rows that
-    the tokenizer does not need. Raises ConfigError."""
+    `chosen`: the user's values, which override all of that. Raises ConfigError."""
     values = {key: value for key, value in original.items() if key not in (*NOISE, "quantization_config")}
     values = with_config_values(values, chosen)
     config = from_values(copy.deepcopy(values)).get_text_config()
@@ -40,7 +38,7 @@ def fit_for_pretraining(
     text = _text_part(values)
     text |= ids
     text |= {key: 0.0 for key, rate in vars(config).items() if _DROPOUT.search(key) and type(rate) is float and rate}
-    rows = max(len(tokenizer), config.vocab_size if keeps_rows else 0)
+    rows = max(len(tokenizer), config.vocab_size)
     # llama.cpp reads a model of bytes only if it has no spare rows.
     text["vocab_size"] = rows if is_byte_tokenizer(tokenizer) else ROW_MULTIPLE * math.ceil(rows / ROW_MULTIPLE)
     return with_config_values(_with_balancing(values, config), chosen)
@@ -107,11 +105,14 @@ def _token_ids(config: Any, tokenizer: Any) -> dict[str, int | None]:
     padding = getattr(config, "pad_token_id", None)
     in_text = (tokenizer.bos_token_id, tokenizer.eos_token_id, document_separator(tokenizer))
     is_only_padding = padding == tokenizer.pad_token_id and padding not in in_text
-    return {
+    needs_padding = getattr(config, "is_decoder", False) or hasattr(config, "pad_index")  # for positions or masks
+    ids = {
         "bos_token_id": tokenizer.bos_token_id,
         "eos_token_id": tokenizer.eos_token_id,
-        "pad_token_id": padding if is_only_padding else None,
+        "pad_token_id": padding if is_only_padding or needs_padding else None,
     }
+    required = {field.name for field in dataclasses.fields(config) if field.type is int}
+    return {key: token for key, token in ids.items() if token is not None or key not in required}
 
 
 def _text_part(values: dict[str, Any]) -> dict[str, Any]:

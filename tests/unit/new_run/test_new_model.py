@@ -157,7 +157,8 @@ def test_a_config_without_a_tokenizer_gets_advice_that_works(asked):
     config = replace(asked, model="tiny", from_scratch=True)
     with pytest.raises(ConfigError, match="--set tokenizer=bytes"):
         run_from_model(config)
-    assert run_from_model(replace(config, set=["tokenizer=bytes"]))[0].model.config["vocab_size"] == 257
+    config = replace(config, set=["tokenizer=bytes", "model.config.vocab_size=1024"])
+    assert "uses 257 of 1,024 rows" in " ".join(plan_warnings(run_from_model(config)[0], config, {}))
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,13 @@ from swarm.new_run.new_model.tokenizer_training import CHAT_TEMPLATE, train_toke
 from swarm.new_run.pretraining_advice import plan_warnings
 from swarm.new_run.pretraining_config import fit_for_pretraining, with_context
 
-SMALL = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 2, "num_attention_heads": 2}
+SMALL = {
+    "vocab_size": 260,
+    "hidden_size": 16,
+    "intermediate_size": 16,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 2,
+}
 
 
 def run_of(config, **settings):
@@ -28,9 +34,7 @@ def run_of(config, **settings):
 
 
 def fitted(family, chosen=None, **values):
-    return fit_for_pretraining(
-        {"model_type": family, **SMALL, **values}, byte_tokenizer(), chosen or {}, keeps_rows=False
-    )
+    return fit_for_pretraining({"model_type": family, **SMALL, **values}, byte_tokenizer(), chosen or {})
 
 
 @pytest.fixture
@@ -46,7 +50,7 @@ def chat_folder(tmp_path):
 @pytest.mark.parametrize("padding", [0, 2, 77])
 def test_ids_are_the_tokenizers_and_every_row_can_learn(chat_folder, padding):
     original = {"model_type": "llama", **SMALL, "eos_token_id": [3, 4], "bos_token_id": 9, "pad_token_id": padding}
-    config = fit_for_pretraining(original, AutoTokenizer.from_pretrained(chat_folder), {}, keeps_rows=False)
+    config = fit_for_pretraining(original, AutoTokenizer.from_pretrained(chat_folder), {})
     assert (config["bos_token_id"], config["eos_token_id"], config["vocab_size"]) == (None, 2, 320)
     assert build_model(run_of(config)).get_input_embeddings().padding_idx is None
 
@@ -68,6 +72,17 @@ def test_experts_are_balanced_or_the_user_is_told(family):
     run = run_of(fitted(family, moe_intermediate_size=4))
     assert is_balanced(build_model(run)) and "balanced" not in warnings(run)
     assert "not balanced" in warnings(run_of(fitted(family, {"output_router_logits": False})))
+
+
+@pytest.mark.parametrize("rows, aligned", [(100, 320), (32_000, 32_000), (50_257, 50_304)])
+def test_the_vocabulary_only_grows(chat_folder, rows, aligned):
+    original = {"model_type": "llama", "vocab_size": rows}
+    assert fit_for_pretraining(original, AutoTokenizer.from_pretrained(chat_folder), {})["vocab_size"] == aligned
+
+
+@pytest.mark.parametrize("family, values", [("roberta", {"is_decoder": True}), ("modernbert-decoder", {})])
+def test_a_family_keeps_the_padding_id_that_it_requires(family, values):
+    assert fitted(family, pad_token_id=1, **values)["pad_token_id"] == 1
 
 
 def test_chosen_values_reach_aliases_and_lists_of_layers():
