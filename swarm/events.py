@@ -128,6 +128,9 @@ class Progress(Event):
     """Who holds what, with one text for each stage, such as `layers 1-2: you, ada`"""
     learning_rate: float | None = None
     """Of this peer's next step. None if it does not train, or if a training script sets the rate"""
+    daily_bytes: int = 0
+    """Bytes sent per day, as measured after 30 minutes with other peers. Until then, a forecast for the rounds of four
+    peers like this one"""
 
 
 @dataclass(frozen=True)

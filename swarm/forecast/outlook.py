@@ -22,6 +22,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from swarm.averaging.methods import method_of
+from swarm.averaging.traffic import shortest_interval_s
 from swarm.config import AveragingConfig, RunConfig
 from swarm.forecast.hardware import HardwareSpec
 from swarm.forecast.needs import Costs
@@ -169,7 +170,8 @@ def forecast_run(
     speed = _fixed_point(lambda rate: sum(chain.tokens_per_s for chain in chains_at(rate)))
     chains, due = chains_at(speed), due_s(speed)
     seconds, wanted_s = costs.total_tokens / speed, min(due, averaging.max_round_s)
-    period_s = max(wanted_s, line_s, cpu_s, *(one.total_s for one in rounds))
+    rested_s = line_s if averaging.method.is_lockstep else shortest_interval_s(line_s, seconds)
+    period_s = max(wanted_s, rested_s, cpu_s, *(one.total_s for one in rounds))
     num_rounds = math.ceil(seconds / period_s - 1e-6)
     sent = max(
         num_rounds * sum(one.wire_bytes for one in rounds[slice(*stage.fragment_span)])

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import torch
 
+from swarm.averaging.traffic import DAY_S, daily_round_bytes
 from swarm.config import SPOKEN_FORMATS, PeerConfig, RunConfig, load_run
 from swarm.config.optimizers import INNER_OPTIMIZERS
 from swarm.config.reader import load_yaml
@@ -208,25 +209,40 @@ def _needs(run: RunConfig, config: PeerConfig, sample: Batch) -> Iterator[str]:
     if device.type != "cpu":
         measure_precision(device)
     costs = costs_of(run)
+    upload = config.expected_upload or USUAL_SWARM.upload_bytes_per_s
+    plans: list[HoldingPlan] = []
     try:
         plan = plan_holding(run, config, device=device, statuses={}, peer_id="")
     except DoesNotFit:
         if not run.has_common_text:
             raise
         yield from _item("memory", "too little to train: this peer would serve the text and collect the result")
-        yield from _larger_friends(run)
     else:
         yield from _memory(plan)
-        plans = plan_chain(plan, config, device)
-        yield from _time(plans, costs, config, sample, device) if plans else _larger_friends(run)
-    yield from _item("traffic", f"{format_bytes(sum(costs.round_bytes))} for each round, in both directions")
+        plans = plan_chain(plan, config, device) or []
+    if plans:
+        speed = measure_tokens_per_s(plans, costs, sample, device, home_line(upload))
+        yield from _time(plans, costs, config, device, speed=speed, upload=upload)
+    else:
+        speed = 0.0
+        yield from _larger_friends(run)
+    yield from _traffic(run, costs, stages=max(1, len(plans)), speed=speed, upload=upload)
+
+
+def _traffic(run: RunConfig, costs: Costs, *, stages: int, speed: float, upload: int) -> Iterator[str]:
+    round_bytes = sum(costs.round_bytes)
+    daily = daily_round_bytes(run, round_bytes // stages, tokens_per_s=speed, upload_bytes_per_s=upload)
+    if stages > 1:
+        daily = min(daily + round(DAY_S * speed * (costs.forward_bytes + costs.back_bytes)), DAY_S * upload)
+    each_round = f"{format_bytes(round_bytes)} for each round"
+    yield from _item("traffic", f"about {format_bytes(daily)} a day with friends, in both directions; {each_round}")
 
 
 def _time(
-    plans: list[HoldingPlan], costs: Costs, config: PeerConfig, sample: Batch, device: torch.device
+    plans: list[HoldingPlan], costs: Costs, config: PeerConfig, device: torch.device, *, speed: float, upload: int
 ) -> Iterator[str]:
-    run, upload = plans[0].planner.run, config.expected_upload or USUAL_SWARM.upload_bytes_per_s
-    speed, friends = measure_tokens_per_s(plans, costs, sample, device, home_line(upload)), len(plans) - 1
+    run = plans[0].planner.run
+    friends = len(plans) - 1
     company = f"with {friends} friend{'' if friends == 1 else 's'}" if friends else "alone"
     loadings = 1 + (1 / len(plans) if friends else 0)  # friends load their parts after the starter has read all
     seconds = loadings * measure_loading_s(plans[0], costs, device) + run.train.total_tokens / speed

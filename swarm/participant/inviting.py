@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from swarm.averaging.traffic import MOST_DAILY_BYTES
 from swarm.config import SPOKEN_FORMATS, RunConfig
 from swarm.config.formats import release_of_format
 from swarm.config.loop import HOW_TO_JOIN_LOOP
@@ -27,7 +28,7 @@ from swarm.network.wire.relay_address import relay_in
 from swarm.participant.access_file import own_ticket
 from swarm.participant.invitation import describe_run, invite_line, with_name
 from swarm.participant.model_size import stored_parameters
-from swarm.units import DURATIONS, format_time_left, is_peer_name
+from swarm.units import DURATIONS, format_bytes, format_time_left, is_peer_name
 
 
 def may_invite(run: RunConfig, home: Home, peer_id: str) -> bool:
@@ -114,6 +115,10 @@ def _request(folder: Path, run: RunConfig | None) -> str:
         progress = status_in_run(home.path, run.run_id).get("progress") if run else None
         if progress and progress["seconds_left"]:
             request += f" Without you, it takes about {format_time_left(progress['seconds_left'])}."
+        if progress and progress.get("daily_bytes"):
+            request += f" Upload: about {format_bytes(progress['daily_bytes'])} a day."
+        elif run is not None and run.averaging.method.has_inner_steps:  # the speed is not known yet
+            request += f" Upload: up to {format_bytes(MOST_DAILY_BYTES)} a day at 20 Mbit/s."
     return request
 
 

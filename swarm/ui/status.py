@@ -270,6 +270,7 @@ def detail_lines(status: UiState, wall_time: float | None = None) -> list[str]:
             f"averaged {format_count(now.swarm_tokens)}  mine {format_count(now.tokens)}"
             + "".join(f"  {one}" for one in counted_fields(status)),
             f"up {format_bytes(now.bytes_sent)}  down {format_bytes(now.bytes_received)}"
+            + (f"  about {format_bytes(now.daily_bytes)} a day" if now.daily_bytes and now.peers > 1 else "")
             + (f"  memory {format_bytes(now.memory_bytes)}" if now.memory_bytes else ""),
         ]
     return lines + held_out_lines(status, wall_time)
