@@ -199,7 +199,7 @@ def _with_forward_sizes(
         for kept, size in itertools.product(_kept(mode, run, round_bytes=round_bytes), some):
             at_once = size if size < run.train.batch_sequences else 0
             sized = replace(kept, forward_sequences=at_once, keeps_parts=keeps_parts and size in sliced)
-            is_large = run.averaging.long_run and size * run.train.sequence_length >= GPU_FORWARD_TOKENS
+            is_large = run.averaging.method.is_long and size * run.train.sequence_length >= GPU_FORWARD_TOKENS
             if has_own_memory(device) and not mode.recompute and (is_large or not at_once):
                 yield replace(sized, chunk_targets=ROOMY_CHUNK_TARGETS)
             yield sized

@@ -23,7 +23,8 @@ GPU_FORWARD_TOKENS = 4096
 
 def microbatch_sequences(run: RunConfig) -> int:
     sequences = run.train.batch_sequences // MICROBATCHES_PER_STEP
-    if run.averaging.long_run and rules_of_format(run.format).grows_steps:  # a stage's memory and messages stay small
+    if run.averaging.method.is_long and rules_of_format(run.format).grows_steps:
+        # A stage's memory and messages must not grow with the step.
         sequences = min(sequences, FORWARD_TOKENS // run.train.sequence_length)
     return max(1, sequences)
 
