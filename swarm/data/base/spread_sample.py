@@ -3,22 +3,30 @@
 from __future__ import annotations
 
 import heapq
+import random
 from collections.abc import Callable, Iterable
 from typing import TypeVar
 
 GOLDEN_RATIO = (5**0.5 - 1) / 2
+EVEN_ITEMS = 256
 T = TypeVar("T")
 
 
-def spread_sample(items: Iterable[T], budget: int, size: Callable[[T], int] = lambda item: 1) -> list[T]:
+def spread_sample(
+    items: Iterable[T], budget: int, size: Callable[[T], int] = lambda item: 1, *, is_random: bool = True
+) -> list[T]:
     """The fewest items whose sizes reach `budget`, or all, in their order.
 
-    Multiples of the golden ratio cover a sorted file more evenly than random numbers do. Unlike every n-th item, they
-    do not fall into step with rows that alternate."""
+    Multiples of the golden ratio cover a sorted file more evenly than random numbers do. They get a new random
+    offset every `EVEN_ITEMS` items, so that each item has the same chance, whatever pattern the items follow."""
+    rng = random.Random(0)
+    offset = 0.0
     chosen: list[tuple[float, int, T]] = []
     total = 0
     for index, item in enumerate(items):
-        heapq.heappush(chosen, (index * GOLDEN_RATIO % 1, index, item))
+        if is_random and index % EVEN_ITEMS == 0:
+            offset = rng.random()
+        heapq.heappush(chosen, ((offset + index * GOLDEN_RATIO) % 1, index, item))
         total += size(item)
         while total - size(chosen[0][2]) >= budget:
             total -= size(heapq.heappop(chosen)[2])

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import codecs
+import contextlib
 import io
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -11,7 +13,16 @@ from typing import Any
 from swarm.errors import ConfigError, one_line
 from swarm.host.installation import require
 
-PACKED = {".gz": "gzip", ".zst": "zstd"}
+FORMAT_6_PACKED = {".gz": "gzip", ".zst": "zstd"}
+"""Before format 7, these extensions decide how a file is decompressed."""
+PACKED = (*FORMAT_6_PACKED, ".gzip", ".zstd", ".xz", ".bz2")
+_SIGNATURE = re.compile(
+    rb"(?P<gzip>\x1f\x8b\x08)|(?P<zstd>\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18)|(?P<xz>\xfd7zXZ\0)"
+    rb"|(?P<bz2>BZh[1-9](?:1AY&SY|\x17rE8P\x90))"
+)
+_ZLIB_SIGNATURES = (b"x\x01", b"x\x5e", b"x\x9c", b"x\xda")
+"""Text can also begin with these, so they count only in a .gz file."""
+SMALL_BLOCK = 2**10
 BLOCK = 2**16
 LFS_POINTER = b"version https://git-lfs.github.com/spec/"
 MAX_ROW_BYTES = 2**26
@@ -27,24 +38,71 @@ def ending(path: Path) -> str:
     return Path(path.stem if path.suffix.lower() in PACKED else path.name).suffix.lower()
 
 
+def has_later_suffix(path: Path) -> bool:
+    """Whether it ends with the extension of a compression that runs before format 7 do not know."""
+    return path.suffix.lower() in PACKED and path.suffix.lower() not in FORMAT_6_PACKED
+
+
+def compression_of(path: Path) -> str | None:
+    """The compression that the first bytes show, whatever the file is called. Raises OSError."""
+    with path.open("rb", buffering=0) as file:
+        start = file.read(16)
+    if path.suffix.lower() == ".gz" and start.startswith(_ZLIB_SIGNATURES):
+        return "gzip"
+    found = _SIGNATURE.match(start)
+    return found.lastgroup if found else None
+
+
+def read_prefix(path: Path, size: int) -> tuple[bytes, float]:
+    """At least `size` bytes of the content, or all, and the share of the stored file that they take.
+
+    A decompressor reads ahead, so the two correspond only when it asks for more. Raises as `open_unpacked`."""
+    content = bytearray()
+    file = path.open("rb", buffering=0)
+    with _open_raw(path, _SmallReads(file), SMALL_BLOCK) as stream:
+        consumed = 0
+        while block := stream.read(SMALL_BLOCK):
+            if len(content) >= size and file.tell() > consumed:
+                return bytes(content), consumed / path.stat().st_size
+            content += block
+            consumed = file.tell()
+    return bytes(content), 1.0
+
+
 def open_unpacked(path: Path) -> io.BufferedReader:
     """Open a file and decompress it. Raises OSError, and ConfigError for a Git LFS pointer."""
-    stream = io.BufferedReader(_open_raw(path), BLOCK)
-    if stream.peek().startswith(LFS_POINTER):
-        stream.close()
-        raise ConfigError(f"{path} is a Git LFS pointer", why="git has not fetched its content", do="run: git lfs pull")
+    with contextlib.ExitStack() as on_error:
+        file = on_error.enter_context(path.open("rb", buffering=0))
+        stream = io.BufferedReader(_open_raw(path, file, BLOCK), BLOCK)
+        if stream.peek().startswith(LFS_POINTER):
+            why = "git has not fetched its content"
+            raise ConfigError(f"{path} is a Git LFS pointer", why=why, do="run: git lfs pull")
+        on_error.pop_all()
     return stream
 
 
-def _open_raw(path: Path) -> Any:
-    codec = PACKED.get(path.suffix.lower())
-    if codec is None:
-        return path.open("rb", buffering=0)
+def _open_raw(path: Path, file: Any, block_bytes: int) -> Any:
+    codec = compression_of(path)
+    return file if codec is None else _Unpacked(file, codec, path, block_bytes)
+
+
+def _decompressor(file: Any, codec: str, path: Path) -> tuple[Any, type[Exception]]:
+    """A stream, and the error that it raises for damage. Python can be built without lzma and bz2."""
+    try:
+        if codec == "xz":
+            import lzma
+
+            return lzma.LZMAFile(file), lzma.LZMAError
+        if codec == "bz2":
+            import bz2
+
+            return bz2.BZ2File(file), EOFError
+    except ImportError:
+        raise ConfigError(f"cannot read {path}", why=f"this Python lacks {codec}", do="decompress the file") from None
     require("pyarrow", path.name)
     import pyarrow
 
-    limit = max(MAX_UNPACKED_BYTES, MAX_UNPACKED_RATIO * path.stat().st_size)
-    return _Unpacked(pyarrow.input_stream(path.open("rb"), compression=codec), path, limit)
+    return pyarrow.input_stream(file, compression=codec), EOFError
 
 
 class _Blocks(io.RawIOBase):
@@ -70,13 +128,25 @@ class _Blocks(io.RawIOBase):
         super().close()
 
 
+class _SmallReads(_Blocks):
+    def _next_block(self) -> bytes:
+        return bytes(self._source.read(SMALL_BLOCK))
+
+
 class _Unpacked(_Blocks):
-    def __init__(self, source: Any, path: Path, limit: int) -> None:
-        super().__init__(source)
-        self._path, self._limit, self._size = path, limit, 0
+    def __init__(self, file: Any, codec: str, path: Path, block_bytes: int) -> None:
+        super().__init__(file)
+        self._content, self._damage = _decompressor(file, codec, path)
+        self._path = path
+        self._block_bytes = block_bytes
+        self._limit = max(MAX_UNPACKED_BYTES, MAX_UNPACKED_RATIO * path.stat().st_size)
+        self._size = 0
 
     def _next_block(self) -> bytes:
-        block: bytes = self._source.read(BLOCK)
+        try:
+            block: bytes = self._content.read(self._block_bytes)
+        except (EOFError, self._damage) as error:
+            raise OSError(one_line(error)) from None
         self._size += len(block)
         if self._size > self._limit:
             raise too_large(f"the unpacked content of {self._path}", self._limit, do="if that is intended, unpack it")
@@ -119,6 +189,14 @@ def open_utf8(path: Path, encoding: str = "") -> io.BufferedReader:
             f"{path} is UTF-16 without a byte-order mark", why="every second byte is 0", do="save it as UTF-8"
         )
     return stream
+
+
+def open_lines(path: Path, encoding: str = "") -> io.BufferedReader:
+    """As `open_utf8`, but lines that end in CR alone, as on classic Mac OS, end in LF."""
+    stream = open_utf8(path, encoding)
+    if b"\n" in stream.peek().rstrip():
+        return stream
+    return io.BufferedReader(_AsUtf8(io.TextIOWrapper(stream, "utf-8", "surrogateescape")), BLOCK)
 
 
 def begins_with(path: Path, start: bytes) -> bool:

@@ -12,7 +12,7 @@ from swarm.data.files.file_content import (
     MAX_ROW_BYTES,
     MAX_UNPACKED_BYTES,
     MAX_UNPACKED_RATIO,
-    PACKED,
+    compression_of,
     ending,
     explain,
     open_unpacked,
@@ -31,6 +31,8 @@ if TYPE_CHECKING:
 
 PARQUET_ENDING = ".parquet"
 ROWS_AT_ONCE, BUFFER = 1_000, 2**20
+COLUMN_BUFFER = 2**22
+"""The column of a usual row group fits, and so takes one request."""
 BATCH_BYTES = 2**25
 """Fewer rows of parquet are decoded at a time if they could be larger than this together."""
 SPLIT_ROW = "split its text into several rows"
@@ -71,8 +73,9 @@ def read_parquet_range(file: RangedFile, metadata: Any, pick: Pick, span: range)
     """The rows with these numbers. Only the selected columns of their row groups are read. Raises as `read_tables`."""
     from pyarrow import ArrowException, parquet
 
+    stream = file.open_range()
     try:
-        with parquet.ParquetFile(file.open_range(), metadata=metadata, buffer_size=BUFFER, pre_buffer=False) as table:
+        with parquet.ParquetFile(stream, metadata=metadata, buffer_size=COLUMN_BUFFER, pre_buffer=False) as table:
             yield from _numbered_rows(_parquet_batches(table, file.as_path(), pick, span), file.as_path(), span)
     except ArrowException as error:
         raise explain(file.as_path(), error) from None
@@ -129,7 +132,7 @@ def _batches(path: Path, pick: Pick, span: range) -> Iterator[tuple[int, pyarrow
 
     start = 0
     open_unpacked(path).close()  # recognises a Git LFS pointer
-    if path.suffix.lower() in PACKED:
+    if compression_of(path):
         source = pyarrow.BufferReader(read_whole(path))
     else:
         source = path.open("rb") if isinstance(path, RangedFile) else pyarrow.OSFile(bytes(path))

@@ -13,7 +13,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
-from swarm.data.files.file_content import MAX_ROW_BYTES, not_utf8, open_utf8, too_large
+from swarm.data.files.file_content import MAX_ROW_BYTES, not_utf8, open_lines, open_utf8, too_large
 from swarm.data.files.file_offsets import FilePosition
 from swarm.data.files.file_rows import Pick, Row
 from swarm.data.files.named_splits import split_named
@@ -33,13 +33,20 @@ _Values = Iterator[tuple[str, int, Any]]
 
 
 def read_json(
-    path: Path, pick: Pick, position: FilePosition, *, is_before_format_5: bool = False, encoding: str = ""
+    path: Path,
+    pick: Pick,
+    position: FilePosition,
+    *,
+    is_before_format_5: bool = False,
+    encoding: str = "",
+    allows_cr: bool = True,
 ) -> Iterator[Row]:
     """Empty lines count for the row numbers but are skipped. Raises ConfigError if a list is damaged after some rows,
     and the errors of `open_utf8`."""
     pick = _only_if_new(pick)
     rows_inside = partial(_rows_inside, pick=pick, is_before_format_5=is_before_format_5)
-    with open_utf8(path, encoding) as lines:
+    open_text = open_lines if allows_cr else open_utf8
+    with open_text(path, encoding) as lines:
         start = lines.peek().lstrip()
         values = _read_list(path, lines) if _SPREAD.match(start) else _read_lines(path, lines, position)
         for where, number, value in values if position.row else _unwrap(values, path, rows_inside, position):

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Sequence
+from itertools import compress
 from pathlib import Path
 from typing import NamedTuple
 
-from swarm.data.files.file_content import ending
+from swarm.config import SourceConfig
+from swarm.data.files.file_content import ending, has_later_suffix
 from swarm.data.files.saved_datasets import keep_data_files, splits_of
 
 VALIDATION_NAMES = ("validation", "valid", "val", "validate", "eval", "evaluation", "dev")
@@ -19,6 +22,11 @@ _COMPONENT = re.compile(rf"(?:^|[/.]){_SPLIT}(?=[/.])")
 _WHOLE_NAME = re.compile(rf"{_SPLIT}[-_0-9of]*\.[^/]*")
 _JOINED = re.compile(rf"(?<=[a-z])(?=Train|Test|Dev|Val)|(?i:{_SPLIT}(?:data|set|split)+)")
 """Matches where such a word is joined to another, as in devset.csv and drugsComTest.tsv."""
+ABOUT_THE_DATA = re.compile(r"(readme|licen[cs]e|notice|changelog|citation|dataset_infos?)([._-].*)?|chat\.html", re.I)
+INCIDENTAL_BYTES = 2**14
+INCIDENTAL_SHARE = 0.1
+"""Files that are below both limits together have the names of splits by chance, as requirements/dev.txt has."""
+_NEW_SOURCE = SourceConfig()
 
 NamedPath = tuple[str, Path]
 
@@ -29,9 +37,9 @@ class SplitFiles(NamedTuple):
     test: list[NamedPath]
 
 
-def divide_files(found: Sequence[NamedPath], split: str = "train", *, whole_words: bool = False) -> SplitFiles:
-    """Divide the files that one pattern matches. `split`: the one to train on, of a saved data set.
-    `whole_words`: as before format 5, devset.csv is not the name of a split.
+def divide_files(found: Sequence[NamedPath], split: str = "train", source: SourceConfig = _NEW_SOURCE) -> SplitFiles:
+    """Divide the files that one pattern matches, by the rules of `source`. `split`: the one to train on, of a saved
+    data set.
 
     A name such as dev_notes.csv marks a split only beside a file that is named as the training split. Files that are
     all of one split were chosen on purpose, and are trained on. Raises the errors of `keep_data_files`."""
@@ -40,17 +48,46 @@ def divide_files(found: Sequence[NamedPath], split: str = "train", *, whole_word
         names = [name for name in VALIDATION_NAMES if name in saved and name != split]
         others = [file for name in names[:1] for file in keep_data_files(found, name)]
         return SplitFiles(rows, sorted({*others} - {*rows}), [])
-    names = [name if whole_words else _separate_words(name) for name, _ in rows]
-    marks = [_split_of(name) for name in names]
+    names = [name if source.is_before_format_5 else _separate_words(name) for name, _ in rows]
+    if source.rules.reads_corpora:
+        marks = _weighed_marks(names, [path for _, path in rows])
+    else:
+        names = ["" if has_later_suffix(Path(name)) else name for name in names]
+        marks = [_split_of(name) for name in names]
     if "train" not in marks:
         marks = [_split_of(name) if _WHOLE_NAME.fullmatch(name.lower()) else "" for name in names]
-        if not any(ending(path) in TABLES + TEXTS for mark, (_, path) in zip(marks, rows, strict=True) if not mark):
+        if not any(ending(Path(name)) in TABLES + TEXTS for mark, name in zip(marks, names, strict=True) if not mark):
             return SplitFiles(rows, [], [])
     train, validation, test = (
         [file for file, mark in zip(rows, marks, strict=True) if mark in wanted]
         for wanted in (("", "train"), ("validation",), ("test",))
     )
     return SplitFiles(train, validation, test)
+
+
+def doubtful_files(names: Sequence[str]) -> list[str]:
+    """Those among the training files that are named like a validation or test split beside a training split."""
+    marks = {name: split_named(name) for name in names if ending(Path(name)) in TABLES + TEXTS}
+    return [name for name, mark in marks.items() if mark not in ("", "train")] if "train" in marks.values() else []
+
+
+def _weighed_marks(names: list[str], paths: list[Path]) -> list[str]:
+    """The split of each file. Names that differ only in that word, as Tales-train.txt and Tales-valid.txt do, count if
+    such files hold most of the text."""
+    marks = [_split_of(name) for name in names]
+    words = [_last_split(_WORD, name) if ending(Path(name)) in TEXTS else "" for name in names]
+    if "train" not in marks + words:
+        return marks
+    sizes = [os.path.getsize(one) if one.is_file() and not ABOUT_THE_DATA.fullmatch(one.name) else 0 for one in paths]
+    stems = [re.sub("[0-9]+", "", _WORD.sub("*", name.lower())) for name in names]
+    trained = {stem for stem, word in zip(stems, words, strict=True) if word == "train"}
+    wider = [word if stem in trained else mark for mark, word, stem in zip(marks, words, stems, strict=True)]
+    is_text = [ending(path) in (*TABLES, *TEXTS, ".md") for path in paths]
+    if 2 * sum(compress(sizes, wider)) > sum(compress(sizes, is_text)):
+        marks = wider
+    has_top_table = any("/" not in name and ending(Path(name)) in TABLES for name in compress(names, marks))
+    is_incidental = sum(compress(sizes, marks)) < min(INCIDENTAL_BYTES, INCIDENTAL_SHARE * sum(sizes))
+    return [""] * len(marks) if is_incidental and not has_top_table else marks
 
 
 def _split_of(name: str) -> str:

@@ -14,6 +14,8 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from swarm.config import SourceConfig
+from swarm.config.formats import FormatRules
 from swarm.data.files.file_content import MAX_WHOLE_BYTES, ending, explain, open_utf8, read_whole, too_large
 from swarm.data.files.file_offsets import FilePosition
 from swarm.data.files.file_rows import HEADER_LINES, Pick, Row, column_indices, find_header, numbered_header
@@ -81,24 +83,26 @@ class Extracted(NamedTuple):
     """A remark on each kind of content that the text lacks."""
 
 
-def extract_text(path: Path, note: Note = ignore_note, *, is_legacy: bool = False, uses_pdfium: bool = True) -> str:
+def extract_text(
+    path: Path, note: Note = ignore_note, *, is_legacy: bool = False, rules: FormatRules = SourceConfig.rules
+) -> str:
     """The text of a file whose type is in `EXTRACTORS`. `is_legacy`: without Word's line breaks, formulas and notes.
     Raises ConfigError and OSError."""
-    text, left_out = _extract(path, stamp_of(path), is_legacy, uses_pdfium)
+    text, left_out = _extract(path, stamp_of(path), is_legacy, rules)
     for remark in left_out:
         note(remark)
     return text
 
 
 @functools.lru_cache(CACHED_DOCUMENTS)
-def _extract(path: Path, stamp: str, is_legacy: bool, uses_pdfium: bool) -> Extracted:
+def _extract(path: Path, stamp: str, is_legacy: bool, rules: FormatRules) -> Extracted:
     """Cached, because a start reads its files several times and a PDF can take seconds."""
     with _library_errors(path):
         kind = ending(path)
         if kind == ".docx":
             text, left_out = _docx_text(path, is_legacy)
         elif kind == ".pdf":
-            text, left_out = _pdf_text(path, uses_pdfium)
+            text, left_out = _pdf_text(path, rules)
         else:
             text, left_out = EXTRACTORS[kind](path)
         return Extracted(text.encode("utf-8", "replace").decode().replace("\0", ""), left_out)
@@ -124,8 +128,8 @@ def _docx_text(path: Path, is_legacy: bool = False) -> Extracted:
     return Extracted(f"{text}{notes}".strip(), tuple(f"the {kind} of Word documents are left out" for kind in kinds))
 
 
-def _pdf_text(path: Path, uses_pdfium: bool = True) -> Extracted:
-    pages = pdfium_pages(path) if uses_pdfium else pypdf_pages(path)
+def _pdf_text(path: Path, rules: FormatRules = SourceConfig.rules) -> Extracted:
+    pages = pdfium_pages(path, keeps_compounds=rules.reads_corpora) if rules.detects_layouts else pypdf_pages(path)
     if not any(pages):
         raise ConfigError(f"{path} has no text", why="its pages may be scans", do="add it, for example with ocrmypdf")
     text = "\n\n".join(pages).strip()

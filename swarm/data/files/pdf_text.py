@@ -24,11 +24,16 @@ _SYMPTOMS = {
     "words are reversed": (r"(?<!\S)[\u05da\u05dd\u05df\u05e3\u05e5\u0629]\w+", 0.05),
 }
 """A pattern for each, and the share of the text from which it counts."""
+_BROKEN_WORD = re.compile(r"\b(\w+)\ufffe(?=(\w+))")
+"""PDFium puts U+FFFE in place of a hyphen at the end of a line."""
+_COMPOUND_STARTS = ("well", "self", "half", "cross")
+_SUFFIXES = ("ness", "less", "ing", "ings", "ish", "ed", "es", "way")
+SHORTEST_COMPOUND_PART = 4
 _PDFIUM_LOCK = threading.Lock()
 """PDFium is not thread-safe, even for different documents."""
 
 
-def pdfium_pages(path: Path) -> list[str]:
+def pdfium_pages(path: Path, *, keeps_compounds: bool = True) -> list[str]:
     require("pypdfium2", path.name)
     import pypdfium2
 
@@ -44,8 +49,27 @@ def pdfium_pages(path: Path) -> list[str]:
             for page in document:
                 with contextlib.closing(page), contextlib.closing(page.get_textpage()) as text:
                     pages.append(text.get_text_range())
-    # U+FFFE marks a word that was hyphenated at the end of a line
+    if keeps_compounds:
+        pages = restore_hyphens(pages)
     return [page.replace("\r\n", "\n").replace("\ufffe", "").strip() for page in pages]
+
+
+def restore_hyphens(pages: list[str]) -> list[str]:
+    """Keep the hyphen of a compound that a line end has broken. The document's own spelling decides, if it has one."""
+    text = " ".join(pages).lower()
+    words = set(re.findall(r"[\w\ufffe]+", text))
+    compounds = set(re.findall(r"\b(\w+)-(?=(\w+))", text))
+
+    def is_compound(first: str, second: str) -> bool:
+        parts = first.lower(), second.lower()
+        if parts in compounds or "".join(parts) in words:
+            return parts in compounds
+        if first[-1].isdigit() or second[0].isdigit() or (first[-1].islower() and second[0].isupper()):
+            return True
+        are_words = all(len(part) >= SHORTEST_COMPOUND_PART and part in words for part in parts)
+        return parts[1] not in _SUFFIXES and (are_words or parts[0] in _COMPOUND_STARTS)
+
+    return [_BROKEN_WORD.sub(lambda word: word[1] + "-" * is_compound(word[1], word[2]), page) for page in pages]
 
 
 def pypdf_pages(path: Path) -> list[str]:

@@ -19,32 +19,33 @@ Fetch = Callable[[int, int], bytes]
 class RangedFile:
     """Has the part of `Path`'s interface that the file readers use, and knows how far they have read."""
 
-    def __init__(self, location: str, size: int, fetch: Fetch) -> None:
+    def __init__(self, location: str, size: int, fetch: Fetch, *, is_remote: bool = False) -> None:
         """`location` names the file in messages, and ends with its name."""
         path = PurePosixPath(location)
         self.name = path.name
         self.stem = path.stem
         self.suffix = path.suffix
         self.size = size
+        self.is_remote = is_remote
         self._location = location
         self._fetch = fetch
         self._streams: list[_RangeStream] = []
 
     @classmethod
-    def local(cls, path: Path) -> RangedFile:
+    def local(cls, path: Path, location: str = "") -> RangedFile:
         def fetch(start: int, end: int) -> bytes:
             with path.open("rb") as file:
                 file.seek(start)
                 return file.read(end - start)
 
-        return cls(str(path), path.stat().st_size, fetch)
+        return cls(location or str(path), path.stat().st_size, fetch)
 
     def __str__(self) -> str:
         return self._location
 
     def copy(self) -> RangedFile:
         """The same file with a `position` of its own."""
-        return RangedFile(self._location, self.size, self._fetch)
+        return RangedFile(self._location, self.size, self._fetch, is_remote=self.is_remote)
 
     def as_path(self) -> Path:
         return cast(Path, self)

@@ -1,5 +1,5 @@
-"""Documents of a text file. A file is one document; a `.txt` file may have several, with a line `<|endoftext|>` between
-them, as TinyStories is published."""
+"""Documents of a text file as runs before format 7 read them, and what corpus_text.py shares with that. A file is one
+document; a `.txt` file may have several, with a line `<|endoftext|>` between them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import IO
 
 from swarm.data.base.sample import Sample
-from swarm.data.files.file_content import ending, not_utf8, open_utf8
+from swarm.data.files.file_content import ending, has_later_suffix, not_utf8, open_utf8
 from swarm.data.files.file_offsets import FilePosition
 from swarm.errors import ConfigError
 
@@ -40,12 +40,10 @@ def read_documents(
 
     Line ends stay as they are, so that all systems see the same text.
     Raises ConfigError for a file that is not text, and the errors of `open_utf8`."""
-    converter = CONVERTERS.get(ending(path))
-    if converter is not None:
-        raise ConfigError(f"{path} is not plain text", do=f"convert it, for example with {converter}")
+    check_is_plain(path)
     with open_utf8(path, encoding) as text:
         if b"\0" in text.peek():  # before a large binary file is read into memory
-            raise _has_zeros(str(path))
+            raise has_zeros(str(path))
         position.skip_to(text)
         held, may_separate, is_numbered = bytearray(), ending(path) == TXT, position.row > 0
         longest = limit = LONGEST_PART if is_streamed else LONGEST
@@ -75,10 +73,15 @@ def read_documents(
         yield _document(held.rstrip(b"\r\n"), position.row, name, path)
 
 
+def check_is_plain(path: Path) -> None:
+    if converter := CONVERTERS.get(ending(path)):
+        raise ConfigError(f"{path} is not plain text", do=f"convert it, for example with {converter}")
+
+
 def is_long_document(path: Path) -> bool:
     """Whether a text file starts with a document that streaming splits into parts."""
     try:
-        if path.stat().st_size < LONGEST:
+        if path.stat().st_size < LONGEST or has_later_suffix(path):
             return False
         with open_utf8(path) as text:
             return SEPARATOR not in text.read(LONGEST_PART)
@@ -116,14 +119,14 @@ def _document(text: bytes | bytearray, number: int, name: str, path: Path) -> Sa
     if number != ONLY:
         text, name, where = text.lstrip(b"\r\n"), f"{name}#{number}", f"{path}, document {number}"
     if 0 in text:
-        return _has_zeros(where)
+        return has_zeros(where)
     try:
         return Sample(name, text.decode())
     except UnicodeDecodeError as error:
         return not_utf8(where, error)
 
 
-def _has_zeros(where: str) -> ConfigError:
+def has_zeros(where: str) -> ConfigError:
     return ConfigError(f"{where} is not text", why="it has NUL bytes, as pictures and programs do")
 
 

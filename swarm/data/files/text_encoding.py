@@ -46,9 +46,11 @@ class AmbiguousEncoding(ConfigError):
         self.candidates = candidates
 
 
-def find_encoding(path: Path, given: str = "", *, searched_bytes: int = SEARCHED_BYTES) -> str:
+def find_encoding(path: Path, given: str = "", *, searched_bytes: int = SEARCHED_BYTES, all_eras: bool = True) -> str:
     """The `given` or detected encoding. Empty for Unicode, for binary files, and for a few stray bytes, whose rows the
-    reader reports. Raises AmbiguousEncoding and the errors of `open_unpacked`."""
+    reader reports. `all_eras`: also consider the encodings of ISO 8859, Mac OS and DOS.
+
+    Raises AmbiguousEncoding and the errors of `open_unpacked`."""
     lines, num_lines = _foreign_lines(path, searched_bytes)
     invalid = [line for line in lines if not _is_utf8(line)]
     if 2 * len(invalid) <= len(lines):
@@ -57,7 +59,7 @@ def find_encoding(path: Path, given: str = "", *, searched_bytes: int = SEARCHED
         return given
     require("chardet", f"the encoding of {path.name}")
     sample = b" ".join(_FOREIGN_WORDS.findall(b"\n".join(invalid)))[:SCORED_BYTES]
-    if not (candidates := _candidates(sample)):
+    if not (candidates := _candidates(sample, all_eras)):
         return ""
     has_lead = all(candidates[0].score > CLEAR_LEAD * other.score for other in candidates[1:])
     if has_lead and len(sample) - len(sample.decode("ascii", "ignore")) >= FEWEST_FOREIGN_BYTES:
@@ -93,16 +95,35 @@ def _is_utf8(line: bytes) -> bool:
 
 
 @functools.lru_cache(4096)
-def _candidates(sample: bytes) -> list[Candidate]:
+def _candidates(sample: bytes, all_eras: bool) -> list[Candidate]:
     """The likeliest encodings that give different texts, best first."""
-    import chardet
+    found = _decodings(sample, all_eras=False)
+    if all_eras:
+        text, best = next(iter(found.items()), ("", Candidate("", 0.0, "")))
+        # The older encodings are rare, and some differ from one of Windows in only a few letters
+        for other_text, other in _decodings(sample, all_eras=True).items():
+            if other.score >= best.score or _count_symbols(other_text) < _count_symbols(text):
+                found.setdefault(other_text, other)
+    return sorted(found.values(), key=lambda candidate: -candidate.score)[:MAX_CANDIDATES]
 
+
+def _count_symbols(text: str) -> int:
+    """Those that touch letters on both sides, where a wrong encoding puts them."""
+    return len(re.findall(r"(?<=\w)[^\w\x00-\x7f\u2010-\u2026](?=\w)", text))
+
+
+def _decodings(sample: bytes, *, all_eras: bool) -> dict[str, Candidate]:
+    """By the text that they give, best first."""
+    import chardet
+    from chardet.enums import EncodingEra
+
+    era = EncodingEra.ALL if all_eras else EncodingEra.MODERN_WEB
     found: dict[str, Candidate] = {}
-    for guess in chardet.detect_all(sample, ignore_threshold=True):
+    for guess in chardet.detect_all(sample, ignore_threshold=True, encoding_era=era):
         encoding = (guess["encoding"] or "ascii").lower()
         encoding = SUPERSETS.get(encoding, encoding)
         with contextlib.suppress(UnicodeError, LookupError):
             text = codecs.getincrementaldecoder(encoding)().decode(sample)
             if not _C1_CONTROL.search(text):
                 found.setdefault(text, Candidate(encoding, guess["confidence"], printable(text[:EXCERPT_CHARS])))
-    return list(found.values())[:MAX_CANDIDATES]
+    return found

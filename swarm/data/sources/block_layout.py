@@ -10,14 +10,18 @@ from __future__ import annotations
 
 import bisect
 import math
-from collections.abc import Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
-from swarm.data.base.sample import Sample
+from swarm.data.base.sample import Sample, utf8_size
 from swarm.data.base.seeded_rng import seeded_rng
+from swarm.data.base.thread_map import thread_map
 from swarm.data.sources.file_sections import Divisible, Section
-from swarm.data.sources.shards import Shard
+
+if TYPE_CHECKING:
+    from swarm.data.sources.shards import Shard
 
 BLOCK_BYTES = 3 * 2**18
 """About 200,000 tokens, and less than a second of tokenizing"""
@@ -68,6 +72,8 @@ class BlockLayout:
         sections = _sections(files)
         block_bytes = BLOCK_BYTES * TEXT_BLOCK_FACTOR if is_text else BLOCK_BYTES
         self.shards = shards
+        self.is_remote = any(file.is_remote for file in files)
+        self.block_bytes = block_bytes
         self.file_sizes = [file.size for file in files]
         self.num_sections = len(sections)
         if shards[0].rules.reads_corpora:
@@ -92,6 +98,10 @@ class BlockLayout:
         """The fraction of the source that a block holds."""
         return _size(self.bundles[block.bundle]) / self.steps[block.bundle] / max(1, sum(self.file_sizes))
 
+    def is_costly_to_enter(self, block: Block) -> bool:
+        """Whether a peer that begins at this block must first read past more than `LARGEST_BUNDLE_BYTES`."""
+        return self.shards[0].rules.reads_corpora and block.step * self.block_bytes > LARGEST_BUNDLE_BYTES
+
     def _order(self, pass_number: int) -> _PassOrder:
         orders = self._orders
         if pass_number not in orders:
@@ -115,23 +125,27 @@ class BlockReader:
         self._last = None
         if last is None or last.bundle != block.bundle or last.step >= block.step:
             self._open = [self._open_section(member, block) for member in self._layout.bundles[block.bundle]]
-        samples = [sample for section in self._open for sample in section.take(block.step) if sample.text]
+        taken = thread_map(lambda one: list(one.take(block.step)), self._open, is_parallel=self._layout.is_remote)
         self._last = block
-        return samples
+        return [sample for samples in taken for sample in samples if sample.text]
 
     def _open_section(self, member: _Member, block: Block) -> _OpenSection:
         read = self._layout.shards[member.shard].read_section
         assert read is not None
         section = member.section._replace(steps=self._layout.steps[block.bundle], first_step=block.step)
-        return _OpenSection(read(section))
+        return _OpenSection(lambda: read(section))
 
 
 class _OpenSection:
-    def __init__(self, samples: Iterator[tuple[int, Sample]]) -> None:
-        self._samples = samples
-        self._next = next(samples, None)
+    def __init__(self, read: Callable[[], Iterator[tuple[int, Sample]]]) -> None:
+        self._read = read
+        self._samples: Iterator[tuple[int, Sample]] | None = None
+        self._next: tuple[int, Sample] | None = None
 
     def take(self, step: int) -> Iterator[Sample]:
+        if self._samples is None:
+            self._samples = self._read()
+            self._next = next(self._samples, None)
         while self._next is not None and self._next[0] <= step:
             if self._next[0] == step:
                 yield self._next[1]
@@ -147,6 +161,36 @@ def sample_blocks(shards: Sequence[Shard]) -> Iterator[tuple[list[Sample], float
         block = layout.block(0, number)
         share += layout.share_of(block)
         yield reader.read(block), share
+
+
+def sample_source(shards: Sequence[Shard]) -> tuple[list[Sample], float]:
+    """Samples for estimates, from a random place in each region of a streamed source, and their share of its text."""
+    starts = [0, *accumulate(shard.size for shard in shards)]
+    total = starts[-1]
+    budget = BUNDLE_SECTIONS * BLOCK_BYTES
+    is_remote = any(shard.file is not None and shard.file.is_remote for shard in shards)
+    if total <= budget and len(shards) <= BUNDLE_SECTIONS * MOST_BUNDLE_SECTIONS:
+        whole = thread_map(lambda shard: list(shard.samples()), shards, is_parallel=is_remote)
+        return [sample for samples in whole for sample in samples], 1.0
+    count = min(max(BUNDLE_SECTIONS, budget * len(shards) // max(1, total)), MOST_BUNDLE_SECTIONS)
+    places: defaultdict[int, list[float]] = defaultdict(list)
+    for region, offset in enumerate(seeded_rng("estimate").rand(count if total else 0)):
+        position = (region + offset) * total / count
+        index = bisect.bisect_right(starts, position) - 1
+        places[index].append((position - starts[index]) / shards[index].size)
+
+    def read(index: int) -> tuple[list[Sample], float]:
+        """Also returns how many samples of the source each of them stands for."""
+        sample = shards[index].sample
+        assert sample is not None
+        samples, share = sample(places[index], BLOCK_BYTES)
+        return samples, len(places[index]) * total / count / (share * shards[index].size)
+
+    found = thread_map(read, list(places), is_parallel=is_remote)
+    sizes = [(utf8_size(one.prompt + one.text), weight) for samples, weight in found for one in samples]
+    estimate = sum(size * weight for size, weight in sizes)
+    share = sum(size for size, _ in sizes) / estimate if estimate else 1.0
+    return [sample for samples, _ in found for sample in samples], float(share)
 
 
 def _sections(files: Sequence[Divisible]) -> list[_Member]:

@@ -12,8 +12,17 @@ from pathlib import Path
 
 from swarm.config import SourceConfig
 from swarm.data.base.sample import Sample
+from swarm.data.files.corpus_text import read_text
 from swarm.data.files.csv_rows import read_csv
-from swarm.data.files.file_content import BLOCK, begins_with, ending, explain
+from swarm.data.files.file_content import (
+    BLOCK,
+    FORMAT_6_PACKED,
+    begins_with,
+    compression_of,
+    ending,
+    explain,
+    open_unpacked,
+)
 from swarm.data.files.file_offsets import FilePosition
 from swarm.data.files.file_rows import Pick, Row, read_tables
 from swarm.data.files.json_rows import read_json
@@ -34,7 +43,7 @@ ROW_READERS: dict[str, ReadRows] = {
 """Maps an extension to its row reader. Any file may be compressed. Other files are read as text."""
 _COLUMN_NUMBER = re.compile("[0-9]{1,2}")
 """A larger number, such as a year, is a name in a header."""
-_BINARY = {".parquet", ".arrow", ".xlsx", *EXTRACTORS, *CONVERTERS}
+BINARY = {".parquet", ".arrow", ".xlsx", *EXTRACTORS, *CONVERTERS}
 
 
 def read_samples(
@@ -46,6 +55,7 @@ def read_samples(
     Raises ConfigError if the file cannot be read to its end."""
     position = position or FilePosition()
     try:
+        _check_compression(path, source)
         kind = ending(path)
         if not kind and begins_with(path, b'{"'):
             kind = JSON_LINES
@@ -56,8 +66,10 @@ def read_samples(
         elif kind in ROW_READERS:
             yield from _read_rows(ROW_READERS[kind], path, name, source, position, note)
         elif source.format == "text" and kind in EXTRACTORS:
-            text = extract_text(path, note, is_legacy=source.is_legacy, uses_pdfium=source.rules.detects_layouts)
+            text = extract_text(path, note, is_legacy=source.is_legacy, rules=source.rules)
             yield Sample(name, text)
+        elif source.format == "text" and source.rules.reads_corpora:
+            yield from read_text(path, name, encoding_of(path, source, note), note)
         elif source.format == "text":
             encoding = encoding_of(path, source, note)
             yield from read_documents(path, name, position, is_streamed=source.streaming, encoding=encoding)
@@ -73,11 +85,25 @@ def read_samples(
         raise explain(path, error) from None
 
 
+def _check_compression(path: Path, source: SourceConfig) -> None:
+    """Peers of earlier releases go by the extension, and all peers of a run must leave out the same files."""
+    if source.rules.reads_corpora or not path.stat().st_size:
+        return
+    if (codec := compression_of(path)) != FORMAT_6_PACKED.get(path.suffix.lower()):
+        open_unpacked(path).close()  # recognizes a Git LFS pointer
+        if codec is None:
+            raise OSError("it is not compressed")
+        why = "runs before format 7 read only gzip as .gz and zstd as .zst"
+        raise ConfigError(f"{path} is compressed with {codec}", why=why, do="decompress it")
+
+
 def encoding_of(path: Path, source: SourceConfig, note: Note = ignore_note) -> str:
     """See `find_encoding`. `note` receives the name of a detected encoding."""
-    if not source.rules.detects_layouts or source.hub is not None or ending(path) in _BINARY:
+    is_detected = source.rules.reads_corpora or (source.rules.detects_layouts and source.hub is None)
+    if not is_detected or ending(path) in BINARY:
         return ""
-    encoding = find_encoding(path, source.encoding, searched_bytes=BLOCK if source.streaming else SEARCHED_BYTES)
+    searched = BLOCK if source.streaming else SEARCHED_BYTES
+    encoding = find_encoding(path, source.encoding, searched_bytes=searched, all_eras=source.rules.reads_corpora)
     if encoding and not source.encoding:
         note(f"text that is not UTF-8 is read as {encoding}; if that is wrong, use --encoding")
     return encoding
@@ -102,6 +128,7 @@ def is_text_table(path: Path, source: SourceConfig) -> bool:
 def has_validation_rows(path: Path, source: SourceConfig) -> bool:
     """Whether a table has a validation split beside the split of `source`."""
     with contextlib.suppress(OSError, UnicodeError, csv.Error, ConfigError):  # reading the samples reports it
+        _check_compression(path, source)
         read = _with_options(ROW_READERS[ending(path)], path, source, ignore_note)
         reader = RowReader(source, lambda pick: read(path, pick, FilePosition()))
         return "validation" in reader.splits
@@ -130,7 +157,8 @@ def _read_rows(
     about_all_rows: list[str] = []
     read = _with_options(read, path, source, about_all_rows.append)
     reader = RowReader(source, lambda pick: read(path, pick, FilePosition()))
-    for sample in reader.samples(read(path, reader.pick, position), name, note, on_joined=position.reset):
+    rows = reader.with_joined_lines(read(path, reader.pick, position))
+    for sample in reader.samples(rows, name, note, on_joined=position.reset):
         for remark in about_all_rows:  # warnings say how many rows they concern
             note(remark)
         yield sample
@@ -141,7 +169,12 @@ def _with_options(read: ReadRows, path: Path, source: SourceConfig, note: Note) 
         return read
     encoding = encoding_of(path, source, note)
     if read is read_json:
-        return partial(read_json, is_before_format_5=source.is_before_format_5, encoding=encoding)
+        return partial(
+            read_json,
+            is_before_format_5=source.is_before_format_5,
+            encoding=encoding,
+            allows_cr=source.rules.reads_corpora,
+        )
     named = {source.text_field, source.prompt_field or "", *source.columns.values()} - {"", "text"}
     is_numbered = source.rules.detects_layouts and bool(named) and all(map(_COLUMN_NUMBER.fullmatch, named))
     if is_numbered:

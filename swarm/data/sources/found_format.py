@@ -4,7 +4,6 @@ It is written into the run config before the run starts, so that all peers agree
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -15,8 +14,9 @@ from pathlib import Path
 from swarm.config import RunConfig, SourceConfig
 from swarm.data.base.sample import Sample
 from swarm.data.base.spread_sample import spread_sample
-from swarm.data.files.file_content import ending
+from swarm.data.files.file_content import PACKED, ending
 from swarm.data.files.local_files import LocalFiles
+from swarm.data.files.named_splits import ABOUT_THE_DATA
 from swarm.data.sources.file_samples import ROW_READERS, is_text_table, read_samples
 from swarm.data.sources.shards import find_paths, find_shards
 from swarm.data.text.row_formats import MissingColumn, OtherFormat
@@ -24,7 +24,6 @@ from swarm.errors import ConfigError, SwarmError
 
 FILES_PROBED, ROWS_PROBED = 32, 20
 PROSE = (".txt", ".md", ".markdown", ".rst", ".tex", ".html", ".pdf", ".docx")
-_ABOUT_THE_DATA = re.compile(r"(readme|licen[cs]e|notice|changelog|citation|dataset_infos?)([._-].*)?|chat\.html", re.I)
 _Reading = tuple[str, str]
 """(format, text_field)"""
 
@@ -47,7 +46,7 @@ def with_mixed_files(run: RunConfig) -> RunConfig:
     ((name, source),) = run.named_sources().items()
     if source.hub is not None or source.format not in ("text", "chat"):
         return run
-    paths = [path for _, path in find_paths(source, LocalFiles()) if not _ABOUT_THE_DATA.fullmatch(path.name)]
+    paths = [path for _, path in find_paths(source, LocalFiles()) if not ABOUT_THE_DATA.fullmatch(path.name)]
     tables = spread_sample((path for path in paths if ending(path) in ROW_READERS), FILES_PROBED)
     probe = replace(source, streaming=True)
     readings = [_reading_of(partial(read_samples, path, path.name, probe), source) for path in tables]
@@ -69,7 +68,7 @@ def holds_pairs(source: SourceConfig) -> bool:
             return False
     paths = [path for _, path in find_paths(source, LocalFiles()) if ending(path) in ("", *ROW_READERS)]
     for path in sorted(paths, key=lambda path: path.stat().st_size, reverse=True)[:FILES_PROBED]:
-        if not _ABOUT_THE_DATA.fullmatch(path.name):
+        if not ABOUT_THE_DATA.fullmatch(path.name):
             is_read = _reading_of(partial(read_samples, path, path.name, pairs), pairs) is not None
             votes += path.stat().st_size * (1 if is_read else -1)
     return votes > 0
@@ -100,7 +99,7 @@ def _reading_on_hub(source: SourceConfig) -> _Reading | None:
 
 def _reading_of_most(paths: list[Path], source: SourceConfig) -> _Reading | None:
     """The format that fits the most bytes of the largest files. Files that describe a data set are ignored."""
-    sizes = {path: path.stat().st_size for path in paths if not _ABOUT_THE_DATA.fullmatch(path.name)}
+    sizes = {path: path.stat().st_size for path in paths if not ABOUT_THE_DATA.fullmatch(path.name)}
     votes: Counter[_Reading | None] = Counter()
     tables = [path for path in sizes if ending(path) in ("", *ROW_READERS)]
     for path in sorted(tables, key=sizes.__getitem__, reverse=True)[:FILES_PROBED]:
@@ -109,12 +108,14 @@ def _reading_of_most(paths: list[Path], source: SourceConfig) -> _Reading | None
     del votes[None]
     if votes.keys() - {("text", source.text_field)}:
         documents = sizes.keys() - {*tables}
-        votes["text", source.text_field] += sum(sizes[path] for path in documents if _is_text(path))
+        votes["text", source.text_field] += sum(sizes[path] for path in documents if _is_text(path, source))
     return max(votes, key=votes.__getitem__, default=None)
 
 
-def _is_text(path: Path) -> bool:
+def _is_text(path: Path, source: SourceConfig) -> bool:
     """Images next to a table are ignored too."""
+    if source.rules.reads_corpora and ending(path) in PROSE and path.suffix.lower() in PACKED:
+        return True
     with path.open("rb") as file:
         return b"\0" not in file.read(1024)
 

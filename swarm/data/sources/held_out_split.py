@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 from swarm.config import SourceConfig
 from swarm.data.base.sample import Sample, utf8_size
 from swarm.data.files.local_files import LocalFiles
+from swarm.data.sources.copied_passages import CopiedPassages
 from swarm.data.sources.held_out_balance import hash_rank, held_out_percents
 from swarm.data.sources.shards import Shard, find_eval_shards
 
@@ -94,6 +95,8 @@ class HeldOutRule:
     """Whether `percent` is a share of the size of plain text, instead of the number of its documents."""
     is_mixed: bool = False
     """Whether there may be plain text among rows with prompts."""
+    on_copies: Callable[[str], None] | None = None
+    """If given, passages of the validation files are cut out of plain text, and this receives the warnings."""
 
     @classmethod
     def of(
@@ -107,13 +110,18 @@ class HeldOutRule:
         """Raises the errors of `find_eval_shards`."""
         shards = find_eval_shards(source, cache=cache, files=files, warn=warn)
         by_size = source.rules.holds_out_by_size and not source.stdlib and shards is None
-        return cls(source.held_out_percent, source.is_legacy or source.stdlib, shards, by_size, source.documents)
+        by_name = source.is_legacy or source.stdlib
+        on_copies = warn if source.rules.reads_corpora and shards else None
+        return cls(source.held_out_percent, by_name, shards, by_size, source.documents, on_copies)
 
     def pieces(self, sample: Sample) -> list[tuple[Sample, bool]]:
         """The parts of a non-empty sample, each with whether it is excluded from training."""
         if self.by_size and not sample.prompt and utf8_size(sample.text) > WHOLE_DOCUMENT_BYTES:
             return split_document(sample, self.percent)
-        return [(sample, self.excludes(sample))]
+        is_excluded = self.excludes(sample)
+        if is_excluded or sample.prompt or self._passages is None:
+            return [(sample, is_excluded)]
+        return [(sample._replace(text=text), is_copy) for text, is_copy in self._passages.split(sample.text)]
 
     def excludes(self, sample: Sample) -> bool:
         """Whether a non-empty sample is held out, or is a copy of one in the validation files."""
@@ -124,6 +132,12 @@ class HeldOutRule:
     def eval_samples(self) -> Iterator[SplitSample]:
         """The samples of the validation files."""
         return _mark_documents([shard.samples for shard in self.eval_shards or ()], lambda *_: True)
+
+    @cached_property
+    def _passages(self) -> CopiedPassages | None:
+        if self.on_copies is None:
+            return None
+        return CopiedPassages((sample.text for sample, *_ in self.eval_samples() if not sample.prompt), self.on_copies)
 
     @cached_property
     def _eval_keys(self) -> set[bytes]:
@@ -275,10 +289,13 @@ def _without_copies(
     shards: Sequence[ReadSamples], rule: HeldOutRule, warn: Callable[[str], None]
 ) -> Iterator[SplitSample]:
     copies = total = 0
-    for found in _mark_documents(shards, rule.excludes):
-        copies, total = copies + found.is_held_out, total + 1
-        if not found.is_held_out:
-            yield found
+    for sample, is_copy, is_first in _mark_documents(shards, rule.excludes):
+        pieces = [(sample, is_copy)] if sample.prompt or rule.on_copies is None else rule.pieces(sample)
+        trained = [piece for piece, is_excluded in pieces if not is_excluded]
+        copies += not trained
+        total += 1
+        for number, piece in enumerate(trained):
+            yield SplitSample(piece, False, is_first or number > 0)
     if copies:
         warn(f"left out {copies:,} of {total:,} training rows, whose prompt or text is also in the validation data")
 

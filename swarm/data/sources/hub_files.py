@@ -1,4 +1,4 @@
-"""The files of a streamed data set on the hub, of which a peer fetches only the byte ranges that it reads.
+"""The files of a data set on the hub. A peer that streams them fetches only the byte ranges that it reads.
 
 `datasets` decides which files belong to a subset and a split. It also reads the few types that swarm cannot.
 """
@@ -10,7 +10,7 @@ import functools
 import math
 import posixpath
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import unquote
@@ -20,12 +20,21 @@ from huggingface_hub.errors import RevisionNotFoundError
 
 from swarm.config import SourceConfig
 from swarm.data.base.sample import Sample, utf8_size
-from swarm.data.files.file_content import ending
-from swarm.data.files.named_splits import split_named
-from swarm.data.files.ranged_file import RangedFile
+from swarm.data.files.file_content import ending, has_later_suffix
+from swarm.data.files.named_splits import TEXTS, split_named
+from swarm.data.files.ranged_file import LEAST_READ_AHEAD, RangedFile
 from swarm.data.sources import hub
 from swarm.data.sources.file_samples import ROW_READERS, read_samples
-from swarm.data.sources.file_sections import Divisible, FileSections, KeepGood, ReadAll, Section, within_section
+from swarm.data.sources.file_sections import (
+    Divisible,
+    FileSections,
+    KeepGood,
+    ReadAll,
+    Section,
+    content_size,
+    sample_start,
+    within_section,
+)
 from swarm.data.text.cell_values import Note
 from swarm.data.text.row_formats import is_scored_task
 from swarm.errors import ConfigError, NetworkError, one_line
@@ -36,9 +45,56 @@ from swarm.units import printable
 HIGHEST_COMPRESSION_RATIO = 8
 """Assumed for files that `datasets` unpacks. A ratio that is too high only leaves their last blocks empty"""
 TIMEOUT_S = 30.0
+CACHED_BEGINNINGS = 64
+"""Readers open a file several times, to detect its compression, encoding and layout"""
+ZIP = ".zip"
+PARTIAL = "a partial split has only the first 5 GB of the data set, where the hub stops converting it"
 _READER_OPTIONS = ("field", "names", "column_names", "skiprows", "filters")
 """A data set's card can set these, and only `datasets` applies them"""
 _ADDRESS = re.compile(r".*?/datasets/(?P<repository>[^@]+?)(?:(?:@|/resolve/)(?P<revision>[^/]+))/(?P<path>.+)")
+
+
+class HubFile(RangedFile):
+    def __init__(self, repository: str, revision: str, entry: RepoFile) -> None:
+        super().__init__(f"{repository}/{entry.path}", entry.size, self._fetch_range, is_remote=True)
+        self.blob_id = entry.blob_id
+        self.sha256 = entry.lfs.sha256 if entry.lfs else None
+        self._repository = repository
+        self._revision = revision
+        self._path = entry.path
+
+    def url(self) -> str:
+        return hf_hub_url(self._repository, self._path, repo_type="dataset", revision=self._revision)
+
+    def download_range(self, start: int, end: int) -> bytes:
+        """Even a refusal is a NetworkError. Otherwise the file would count as damaged, and its rows as read."""
+        revision = self._revision
+        try:
+            return b"".join(stream_range(self.url(), start, end))
+        except OSError as error:
+            answer = _answer(error)
+            if isinstance(error.__cause__, RevisionNotFoundError):
+                self._follow_conversion()
+        if self._revision != revision:
+            return self.download_range(start, end)
+        raise answer._replace(may_pass=True).error(f"cannot read {self} from the hub")
+
+    def _fetch_range(self, start: int, end: int) -> bytes:
+        is_beginning = start in (0, LEAST_READ_AHEAD) and end <= 3 * LEAST_READ_AHEAD  # a stream's first two reads
+        return _cached_range(self, start, end) if is_beginning else self.download_range(start, end)
+
+    def _follow_conversion(self) -> None:
+        """The hub deletes the commits of its conversions to parquet. The newest one may have the same file."""
+        with contextlib.suppress(ConfigError):
+            if commit := find_commit(self._repository, hub.PARQUET):
+                entry = list_tree(self._repository, commit, posixpath.dirname(self._path)).get(self._path)
+                if entry is not None and (entry.blob_id, entry.size) == (self.blob_id, self.size):
+                    self._revision = commit
+
+
+@functools.lru_cache(CACHED_BEGINNINGS)
+def _cached_range(file: HubFile, start: int, end: int) -> bytes:
+    return file.download_range(start, end)
 
 
 class ListedFiles(NamedTuple):
@@ -47,10 +103,14 @@ class ListedFiles(NamedTuple):
     """Whether only `datasets` can read them"""
 
 
-class StreamedPart(NamedTuple):
+class HubPart(NamedTuple):
     name: str
     read: Callable[[Note], Iterator[Sample | ConfigError]]
-    file: Divisible
+    size: int = 0
+    """See `Divisible.size`"""
+    location: str = ""
+    stamp: str = ""
+    file: Divisible | None = None
 
 
 _listed: dict[str, ListedFiles] = {}
@@ -58,19 +118,20 @@ _validation_splits: dict[str, str | None] = {}
 """What is known of pinned sources, which never change. Listing a large data set takes many requests"""
 
 
-def find_streamed_parts(source: SourceConfig, cache: Path | None) -> list[StreamedPart]:
+def find_streamed_parts(source: SourceConfig, cache: Path | None) -> list[HubPart]:
     """Raises the errors of `hub.open_rows`."""
     files, needs_library = list_files(source, cache)
     if not needs_library:
         return [
-            _own_part(file, name, source) for file, name in zip(files, hub.part_names(source, len(files)), strict=True)
+            own_part(file, name, source) for file, name in zip(files, hub.part_names(source, len(files)), strict=True)
         ]
     parts = hub.find_parts(source, cache)
     sizes = [file.size * (HIGHEST_COMPRESSION_RATIO if is_packed(file) else 1) for file in files]
     if len(sizes) != len(parts):  # an archive has several parts
         sizes = [sum(sizes) // len(parts)] * len(parts)
     return [
-        StreamedPart(name, read, _LibraryPart(read, size)) for (name, _, read), size in zip(parts, sizes, strict=True)
+        HubPart(name, read, size, file=_LibraryPart(read, size))
+        for (name, _, read), size in zip(parts, sizes, strict=True)
     ]
 
 
@@ -79,9 +140,10 @@ def is_packed(file: RangedFile) -> bool:
 
 
 def missing_split(source: SourceConfig, splits: list[str]) -> ConfigError:
+    remark = f"; {PARTIAL}" if any(name.startswith("partial-") for name in splits) else ""
     return ConfigError(
         f"the data set {source.hub!r} has no split {source.split!r}",
-        why=f"it has {printable(', '.join(splits))}",
+        why=f"it has {printable(', '.join(splits))}{remark}",
         do="choose one with --split NAME, or with `split` in a run file",
     )
 
@@ -89,11 +151,18 @@ def missing_split(source: SourceConfig, splits: list[str]) -> ConfigError:
 def list_files(source: SourceConfig, cache: Path | None = None) -> ListedFiles:
     """The files of the source's split. Raises the errors of `hub.open_rows`."""
     key = _key(source)
-    if key not in _listed or not source.commit:
+    if key not in _listed or not source.commit or not _listed[key].files:
         _listed[key] = _list_files(source, cache)
     found = _listed[key]
     wanted = [file for file in found.files if source.format != "p3" or not is_scored_task(str(file))]
-    return found._replace(files=wanted or found.files)
+    has_other_types = not all(_is_readable(file.as_path(), source) for file in found.files)
+    return ListedFiles(wanted or found.files, found.needs_library or has_other_types)
+
+
+def _is_readable(path: Path, source: SourceConfig) -> bool:
+    if not source.rules.reads_corpora:
+        return ending(path) in ROW_READERS and not has_later_suffix(path)
+    return ending(path) in (*ROW_READERS, *TEXTS) or (path.suffix.lower() == ZIP and not source.streaming)
 
 
 def validation_split(source: SourceConfig, cache: Path | None) -> str | None:
@@ -122,6 +191,15 @@ def list_folder(repository: str, commit: str, folder: str | None = None) -> list
     with hub_errors(repository):
         entries = HfApi().list_repo_tree(repository, folder, revision=commit, repo_type="dataset")
         return [posixpath.basename(entry.path) + ("" if isinstance(entry, RepoFile) else "/") for entry in entries]
+
+
+def list_tree(repository: str, commit: str, folder: str | None) -> dict[str, RepoFile]:
+    """The files in and below a folder of a data set, by path. Raises SwarmError."""
+    with hub_errors(repository):
+        entries = HfApi().list_repo_tree(
+            repository, folder or None, recursive=True, revision=commit, repo_type="dataset"
+        )
+        return {entry.path: entry for entry in entries if isinstance(entry, RepoFile)}
 
 
 @contextlib.contextmanager
@@ -153,9 +231,11 @@ def _list_files(source: SourceConfig, cache: Path | None) -> ListedFiles:
     if not splits.keys() >= {*names}:
         raise missing_split(source, list(splits))
     addresses = [address for name in names for address in splits[name]]
-    is_local = hub.is_local(str(source.hub))
-    files = [RangedFile.local(Path(path)) for path in addresses] if is_local else _remote_files(addresses)
-    return ListedFiles(files, has_options or any(ending(file.as_path()) not in ROW_READERS for file in files))
+    if not hub.is_local(str(source.hub)) and (source.streaming or all(map(_ADDRESS.fullmatch, addresses))):
+        return ListedFiles(_remote_files(addresses), has_options)
+    if not source.streaming and any("://" in address for address in addresses):
+        return ListedFiles([], needs_library=True)
+    return ListedFiles([RangedFile.local(Path(path)) for path in addresses], has_options)
 
 
 def _remote_files(addresses: list[str]) -> list[RangedFile]:
@@ -165,38 +245,27 @@ def _remote_files(addresses: list[str]) -> list[RangedFile]:
             why = "its address names no revision"
             raise ConfigError(f"cannot stream {printable(address)}", why=why, do="set streaming: false")
         paths.setdefault((match["repository"], unquote(match["revision"])), []).append(match["path"])
-    files = []
+    files: list[RangedFile] = []
     for (repository, revision), names in paths.items():
-        folder = posixpath.commonpath([posixpath.dirname(name) for name in names]) or None
+        entries = list_tree(repository, revision, posixpath.commonpath([posixpath.dirname(name) for name in names]))
         with hub_errors(repository):
-            entries = HfApi().list_repo_tree(repository, folder, recursive=True, revision=revision, repo_type="dataset")
-            sizes = {entry.path: entry.size for entry in entries if isinstance(entry, RepoFile)}
-            for name in names:
-                url = hf_hub_url(repository, name, repo_type="dataset", revision=revision)
-                location = f"{repository}/{name}"
-                files.append(RangedFile(location, sizes[name], functools.partial(_fetch, url, location)))
+            files += [HubFile(repository, revision, entries[name]) for name in names]
     return files
 
 
-def _fetch(url: str, location: str, start: int, end: int) -> bytes:
-    """Even a refusal is a NetworkError. Otherwise the file would count as damaged, and its rows as read."""
-    try:
-        return b"".join(stream_range(url, start, end))
-    except OSError as error:
-        raise _answer(error)._replace(may_pass=True).error(f"cannot read {location} from the hub") from None
-
-
-def _own_part(file: RangedFile, name: str, source: SourceConfig) -> StreamedPart:
+def own_part(file: RangedFile, name: str, source: SourceConfig) -> HubPart:
     def read(note: Note) -> Iterator[Sample | ConfigError]:
         return read_samples(file.copy().as_path(), name, source, note=note)
 
-    return StreamedPart(name, read, FileSections(file, name, lambda: source))
+    size = content_size(file, source)
+    return HubPart(name, read, size, str(file), file=FileSections(file, name, size, lambda: source))
 
 
 class _LibraryPart:
     """A `Divisible` whose positions count the bytes of its samples, since `datasets` does not tell its offset."""
 
     kind = ""
+    is_remote = False  # the library does not promise that threads can share a data set
 
     def __init__(self, read: ReadAll, size: int) -> None:
         self.size = size
@@ -204,6 +273,9 @@ class _LibraryPart:
 
     def smallest_section(self) -> float:
         return math.inf
+
+    def sample(self, places: Sequence[float], size: int, keep_good: KeepGood) -> tuple[list[Sample], float]:
+        return sample_start(self, size * len(places), keep_good)
 
     def read(self, section: Section, keep_good: KeepGood) -> Iterator[tuple[int, Sample]]:
         def positioned() -> Iterator[tuple[int, Sample]]:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from swarm.data.base.sample import Sample
-from swarm.data.text.cell_values import Note
+from swarm.data.text.cell_values import Finding, Note
 from swarm.data.text.row_formats import OtherFormat
 from swarm.errors import ConfigError
 
@@ -24,6 +24,18 @@ MAX_SHOWN = 3
 """Limit on the file names, and on the distinct reasons, in a warning."""
 MAX_REMARKS = 10
 """Limit on the distinct remarks about the rows of one source."""
+NEGLIGIBLE_BYTES = 2**14
+"""Unreadable data files that are smaller together never stop a run that has other text."""
+FILES_TRIED = 16
+"""A streamed source is judged after this many files of it have failed, before all are read."""
+LEAST_STREAMED_SHARE = 0.01
+
+
+class Weight(NamedTuple):
+    """What a file counts in the bulk of its source."""
+
+    if_read: int
+    if_left_out: int
 
 
 class Tally(NamedTuple):
@@ -49,10 +61,17 @@ class LeftOut:
     """Skips and counts the bad rows and files of one source. Thread-safe."""
 
     def __init__(
-        self, names: Sequence[str], *, is_streamed: bool, warn: Callable[[str], None], max_tried: int | None = None
+        self,
+        names: Sequence[str],
+        *,
+        is_streamed: bool,
+        warn: Callable[[str], None],
+        max_tried: int | None = None,
+        weights: Sequence[Weight] = (),
     ) -> None:
         """`names`: of all files. `warn` is called once after all are read; for a streamed source, at the first problem
-        and rarely afterwards. `max_tried`: give up if this many files are bad and none is good."""
+        and rarely afterwards. `max_tried`: give up if this many files are bad and none is good. `weights`: of all
+        files, if a source whose bulk is left out is to be refused."""
         self._names, self._is_streamed, self._warn = names, is_streamed, warn
         self._max_tried = len(names) if max_tried is None else min(max_tried, len(names))
         self._lock = threading.Lock()
@@ -60,7 +79,8 @@ class LeftOut:
         self._ended: set[int] = set()
         self._failed: set[int] = set()
         """The files that were skipped when they were last read."""
-        self._has_good = False
+        self._good: set[int] = set()
+        self._weights = weights
         self._num_problems = 0
         self._warn_at = 1
         self._remarks: dict[int, Counter[str]] = {}
@@ -79,6 +99,8 @@ class LeftOut:
         remarks: Counter[str] = Counter()
 
         def note(remark: str) -> None:
+            if isinstance(remark, Finding):
+                return
             if remark in remarks:
                 remarks[remark] += 1
             elif len(remarks) < MAX_REMARKS:
@@ -90,7 +112,7 @@ class LeftOut:
             for sample in read(note):
                 if isinstance(sample, Sample):
                     good += 1
-                    self._has_good = True
+                    self._good.add(file)
                     yield sample
                     continue
                 bad += 1
@@ -104,7 +126,7 @@ class LeftOut:
         except ConfigError as problem:
             error, is_cut = error or problem, True
         self._count(file, Tally(good, bad, error, is_cut), has_ended=True)
-        self._check()
+        self._check(file)
         self._warn_if_new()
         self._count_remarks(file, remarks)
 
@@ -141,15 +163,17 @@ class LeftOut:
                 self._ended.add(file)
                 (self._failed.add if tally.is_left_out else self._failed.discard)(file)
 
-    def _check(self) -> None:
+    def _check(self, file: int) -> None:
         with self._lock:
-            is_hopeless = len(self._failed) >= self._max_tried and not self._has_good
+            is_hopeless = len(self._failed) >= self._max_tried and not self._good
             if self._failed and (is_hopeless or len(self._failed) == len(self._names)):
                 error = self._errors()[0]
                 if len(self._names) == 1 or isinstance(error, OtherFormat):
                     raise error
                 what = f"none of {len(self._failed)} files can be read"
                 raise ConfigError(what, why=f"the first: {error.summary}", do=error.do)
+            if self._weights and (self._has_read_all() or (self._is_streamed and file in self._failed)):
+                self._check_bulk()
             if self._is_streamed or not self._has_read_all():
                 return
             bad, rows = self._count_rows()
@@ -166,6 +190,22 @@ class LeftOut:
         self._warn(text)
 
     # -- with the lock held -----------------------------------------------------------------------------------------
+
+    def _check_bulk(self) -> None:
+        lost = {file: size for file in self._failed if (size := self._weights[file].if_left_out)}
+        if not lost:
+            return
+        lost_bytes = sum(lost.values())
+        other_bytes = sum(weight.if_read for file, weight in enumerate(self._weights) if file not in self._failed)
+        read_bytes = sum(self._weights[file].if_read for file in self._good.copy())
+        is_most = not other_bytes or lost_bytes > max(other_bytes, NEGLIGIBLE_BYTES)
+        is_all_so_far = len(lost) >= FILES_TRIED and read_bytes < LEAST_STREAMED_SHARE * lost_bytes
+        if (is_most or is_all_so_far) and (error := self._tallies[max(lost, key=lost.__getitem__)].error):
+            raise ConfigError(
+                f"most of the data cannot be read: {len(lost):,} of {len(self._names):,} files have failed",
+                why=error.summary,
+                do=f"{error.do or 'check that file'}. To train on the other files, name only those",
+            )
 
     def _has_read_all(self) -> bool:
         return len(self._ended) == len(self._names)

@@ -10,6 +10,7 @@ from itertools import chain, islice
 
 from swarm.config import SourceConfig
 from swarm.data.base.sample import Sample
+from swarm.data.files.document_ends import SAMPLED_ROWS, Boundary, join_lines, row_boundary
 from swarm.data.files.file_rows import Pick, Row
 from swarm.data.files.named_splits import is_split_column, split_named
 from swarm.data.text.cell_values import Note, cell_text, is_verdict_column, normalise_key
@@ -20,6 +21,8 @@ from swarm.data.text.row_formats import Columns, find_columns, to_sample
 from swarm.errors import ConfigError
 
 ROWS_SEARCHED = 100_000
+MOST_LINE_COLUMNS = 2
+"""A table of lines has at most an id beside them."""
 
 
 class RowReader:
@@ -29,6 +32,9 @@ class RowReader:
         self._is_verdict: dict[str, bool] = {}
         self._columns: Columns | None = None
         self._split_column = ""
+        self._num_fields = 0
+        self.boundary: Boundary | None = None
+        """Where documents end, if `detect_lines` has found that the rows are their lines"""
 
     def copy(self) -> RowReader:
         """A reader for other rows of the same table, which need not search the table again."""
@@ -42,6 +48,7 @@ class RowReader:
     def pick(self, fields: Sequence[str], where: str) -> list[str]:
         """A `Pick`. The rows that follow are read by these columns."""
         source, named = self._source, self._source.columns
+        self._num_fields = len(fields)
         column = next(filter(is_split_column, fields), "")
         self._split_column = column if column and self.splits else ""
         fields = [name for name in fields if name != column] if self._split_column else fields
@@ -77,6 +84,28 @@ class RowReader:
         found = {*map(split_named, {*map(str, self._cells(is_split_column, ROWS_SEARCHED))})}
         return found if "train" in found else set()
 
+    def detect_lines(self) -> None:
+        """Set `boundary` from the first cells of the picked column."""
+        is_plain = self._source.format == "text" and self._num_fields <= MOST_LINE_COLUMNS and not self._split_column
+        if self._source.rules.reads_corpora and is_plain and self._columns is not None:
+            cells = self._cells(self._columns.text.__eq__, SAMPLED_ROWS)
+            self.boundary = row_boundary(cells, is_only_column=self._num_fields == 1)
+
+    def join_lines(self, rows: Iterable[Row], span: range = range(2**62)) -> Iterable[Row]:
+        """See `join_lines` in document_ends.py. Without a `boundary`, the rows stay as they are."""
+        if self.boundary is None or self._columns is None:
+            return rows
+        return join_lines(rows, self._columns.text, self.boundary, span)
+
+    def with_joined_lines(self, rows: Iterator[Row]) -> Iterator[Row]:
+        """Both of the above for all rows of a table, whose columns are known only after its first good row."""
+        for first in rows:
+            if isinstance(first[2], ConfigError):
+                yield first
+            else:
+                self.detect_lines()
+                yield from self.join_lines(chain([first], rows))
+
     def samples(
         self, rows: Iterable[Row], name: str, note: Note, *, on_joined: Callable[[], None] = lambda: None
     ) -> Iterator[Sample | ConfigError]:
@@ -87,6 +116,8 @@ class RowReader:
                 yield row
                 continue
             assert self._columns is not None
+            if self.boundary is not None:
+                note(f"the rows look like lines, and are joined into documents that end {self.boundary.description}")
             if self._source.rules.detects_layouts:
                 row = with_usual_cells(self._columns, row, note)
             sample: Sample | ConfigError

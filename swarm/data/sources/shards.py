@@ -7,8 +7,9 @@ are asked for.
 from __future__ import annotations
 
 import contextlib
+import functools
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import islice
@@ -19,20 +20,29 @@ from swarm.config import SourceConfig
 from swarm.config.data import FORMAT_4_KEYS, LAYOUT_KEYS, ConcatenatedSource
 from swarm.config.formats import FormatRules
 from swarm.data.base.sample import Sample
-from swarm.data.files.file_content import ending
+from swarm.data.files.file_content import ending, has_later_suffix
 from swarm.data.files.file_offsets import FilePosition, KnownOffsets
 from swarm.data.files.local_files import LocalFiles
-from swarm.data.files.named_splits import NamedPath, SplitFiles, divide_files, split_named
+from swarm.data.files.named_splits import (
+    ABOUT_THE_DATA,
+    TEXTS,
+    NamedPath,
+    SplitFiles,
+    divide_files,
+    doubtful_files,
+    split_named,
+)
 from swarm.data.files.ranged_file import RangedFile
 from swarm.data.files.saved_datasets import keep_data_files
 from swarm.data.files.stdlib import standard_library
 from swarm.data.files.task_files import task_paths
 from swarm.data.files.text_cache import TextCache, stamp_of
 from swarm.data.files.text_documents import is_long_document
+from swarm.data.sources.block_layout import sample_blocks
 from swarm.data.sources.file_samples import ROW_READERS, has_validation_rows, read_samples
-from swarm.data.sources.file_sections import Divisible, FileSections, Section
-from swarm.data.sources.left_out import MAX_SHOWN, LeftOut
-from swarm.data.text.cell_values import Note
+from swarm.data.sources.file_sections import Divisible, FileSections, Section, content_size
+from swarm.data.sources.left_out import MAX_SHOWN, LeftOut, Weight
+from swarm.data.text.cell_values import Finding, Note
 from swarm.data.text.row_formats import is_scored_task
 from swarm.errors import ConfigError
 from swarm.host.installation import require
@@ -43,7 +53,10 @@ different parts. The second limit is for one long document, whose rows have mega
 SEARCHED_FILES, STREAMED_EVAL_ROWS = 8, 2_500
 """Limits on the tables that are searched for validation rows, and on the files and rows of a streamed validation
 split, which is read before training begins."""
+STREAMED_EVAL_BLOCKS = 8
+"""From format 7 on, such a split is sampled in blocks."""
 PROBED_ROWS = 20
+_ARCHIVES = (".zip", ".tar", ".tgz", ".7z", ".lz4")
 _TEST_SPLIT = re.compile(r"(^|[/_.-])(test|valid|validation|dev|eval)[/_.-]")
 
 
@@ -62,6 +75,12 @@ class Shard(NamedTuple):
     read_section: Callable[[Section], Iterator[tuple[int, Sample]]] | None = None
     """`file.read` without the bad rows. Both are only for streamed sources that peers divide."""
     rules: FormatRules = SourceConfig.rules
+    size: int = 0
+    """See `Divisible.size`; 0 if unknown."""
+    sample: Callable[[Sequence[float], int], tuple[list[Sample], float]] | None = None
+    """`file.sample` without the bad rows."""
+    findings: Callable[[], list[str]] = list
+    """What the reader detects at the start of the file."""
 
 
 class ShardFile(NamedTuple):
@@ -72,6 +91,7 @@ class ShardFile(NamedTuple):
     read: Callable[[FilePosition, Note], Iterator[Sample | ConfigError]]
     first_rows: int = FIRST_ROWS
     file: Divisible | None = None
+    size: int = 0
 
 
 def is_read_in_blocks(source: SourceConfig) -> bool:
@@ -97,16 +117,14 @@ def find_shards(
     files = files or LocalFiles()
     if source.hub is not None:
         require("datasets", f"the data set {source.hub}")
-        from swarm.data.sources import hub, hub_files
+        from swarm.data.sources import hub, hub_parts
 
         if not files.may_replace_hub:
             hub.check_leads_to_hub(source)
-        if is_read_in_blocks(source):
-            streamed = hub_files.find_streamed_parts(source, cache)
-            found = [ShardFile(name, "", partial(_from_beginning, read), file=file) for name, read, file in streamed]
-        else:
-            parts = hub.find_parts(source, cache)
-            found = [ShardFile(name, stamp, partial(_from_beginning, read)) for name, stamp, read in parts]
+        found = [
+            ShardFile(part.name, part.stamp, partial(_from_beginning, part.read), file=part.file, size=part.size)
+            for part in hub_parts.find_parts(source, cache, warn)
+        ]
         return _as_shards(found, source, cache=None, warn=warn, max_tried=hub.MAX_TRIED)
     return _as_shards(_local_files(find_paths(source, files, warn), source, files), source, cache=cache, warn=warn)
 
@@ -131,6 +149,7 @@ def find_eval_shards(
         splits = _divided_files(source, files)
         paths = [file for split in splits for file in split.validation]
         tables = [file for split in splits for file in split.train if finds_split and ending(file[1]) in ROW_READERS]
+        tables = [file for file in tables if source.rules.reads_corpora or not has_later_suffix(file[1])]
         if not (paths := paths or [file for file in tables[:SEARCHED_FILES] if has_validation_rows(file[1], source)]):
             return None
     source = replace(source, streaming=False, split="validation")
@@ -142,14 +161,24 @@ def _hub_eval_shards(
     source: SourceConfig, cache: Path | None, warn: Callable[[str], None], files: LocalFiles
 ) -> list[Shard] | None:
     require("datasets", f"the data set {source.hub}")
-    from swarm.data.sources import hub, hub_files
+    from swarm.data.sources import hub, hub_parts
 
     if not files.may_replace_hub:
         hub.check_leads_to_hub(source)
-    if (split := hub_files.validation_split(source, cache)) is None:
+    if (split := hub_parts.validation_split(source, cache)) is None:
         return None
     shards = find_shards(replace(source, split=split), cache=cache, warn=lambda text: warn(f"validation: {text}"))
+    if source.streaming and source.rules.reads_corpora:
+        return [_sampled(shards, hub.part_names(replace(source, split=split), 1)[0])]
     return [*map(_beginning, shards[:SEARCHED_FILES])] if source.streaming else shards
+
+
+def _sampled(shards: list[Shard], name: str) -> Shard:
+    @functools.cache
+    def read() -> list[Sample]:
+        return [sample for block, _ in islice(sample_blocks(shards), STREAMED_EVAL_BLOCKS) for sample in block]
+
+    return Shard(name, lambda: iter(read()))
 
 
 def _beginning(shard: Shard) -> Shard:
@@ -162,10 +191,12 @@ def _local_files(paths: list[NamedPath], source: SourceConfig, files: LocalFiles
     columns = "" if first == source else repr((first.text_field, first.prompt_field, first.columns)) + first.encoding
     found = []
     for name, path in paths:
-        file = ShardFile(name, stamp_of(path) + columns, partial(_read_file, path, name, readings))
+        ranged = RangedFile.local(path)
+        size = content_size(ranged, source)
+        file = ShardFile(name, stamp_of(path) + columns, partial(_read_file, path, name, readings), size=size)
         if is_read_in_blocks(source):
             reading = partial(_reading_of, path, name, readings)
-            found.append(file._replace(file=FileSections(RangedFile.local(path), name, reading)))
+            found.append(file._replace(file=FileSections(ranged, name, size, reading)))
         else:
             found.append(file._replace(first_rows=_first_rows(path, source)))
     return found
@@ -194,7 +225,9 @@ def _as_shards(
     warn: Callable[[str], None],
     max_tried: int | None = None,
 ) -> list[Shard]:
-    left_out = LeftOut([file.name for file in found], is_streamed=source.streaming, warn=warn, max_tried=max_tried)
+    names = [file.name for file in found]
+    weights = [_weight_of(file, source) for file in found if source.rules.reads_corpora]
+    left_out = LeftOut(names, is_streamed=source.streaming, warn=warn, max_tried=max_tried, weights=weights)
     store = None
     if source.streaming and cache is not None:
         store = TextCache(cache, settings=[cache_settings(source)], content=[file.stamp for file in found])
@@ -213,6 +246,9 @@ def _as_shards(
         is_partial = section.total > 1 or section.first_step > 0
         return file.read(section, partial(left_out.keep_good, index, passed=int(is_partial)))
 
+    def sample(index: int, file: Divisible, places: Sequence[float], size: int) -> tuple[list[Sample], float]:
+        return file.sample(places, size, partial(left_out.keep_good, index))
+
     return [
         Shard(
             file.name,
@@ -223,9 +259,30 @@ def _as_shards(
             file.file,
             None if file.file is None else partial(read_section, index, file.file),
             source.rules,
+            file.size,
+            None if file.file is None else partial(sample, index, file.file),
+            partial(_findings, file),
         )
         for index, file in enumerate(found)
     ]
+
+
+def _weight_of(file: ShardFile, source: SourceConfig) -> Weight:
+    """Pictures and programs are no loss, and a README is no corpus. An archive is one only if there is nothing else."""
+    path = Path(file.name)
+    if source.hub is not None:
+        return Weight(file.size, file.size)
+    if ABOUT_THE_DATA.fullmatch(path.name):
+        return Weight(0, 0)
+    is_data = ending(path) in ROW_READERS or (ending(path) in TEXTS and source.format == "text")
+    return Weight(file.size, file.size if is_data else int(ending(path) in _ARCHIVES))
+
+
+def _findings(file: ShardFile) -> list[str]:
+    remarks: list[str] = []
+    with contextlib.suppress(ConfigError):  # reading the samples reports it
+        next(file.read(FilePosition(), remarks.append), None)
+    return [remark for remark in remarks if isinstance(remark, Finding)]
 
 
 def cache_settings(source: SourceConfig) -> dict[str, object]:
@@ -288,7 +345,10 @@ def _divided_files(
         if source.is_legacy or len(matches) == len(patterns):  # files that are named one by one are all meant
             splits.append(SplitFiles(keep_data_files(matches, source.split), [], []))
         else:
-            splits.append(divide_files(matches, source.split, whole_words=source.is_before_format_5))
+            splits.append(divide_files(matches, source.split, source))
+            is_checked = source.rules.reads_corpora and not source.eval_files
+            if is_checked and (doubtful := doubtful_files([name for name, _ in splits[-1].train])):
+                warn(f"trained on, although named like a split: {_some(doubtful)}. --eval-data validates on a file")
     return splits
 
 
@@ -297,7 +357,7 @@ def _eval_paths(source: SourceConfig, files: LocalFiles) -> list[NamedPath]:
     if not source.eval_files:
         return []
     found = files.find_eval(source.eval_files, all_files=source.all_files)
-    split = divide_files(found, whole_words=source.is_before_format_5)
+    split = divide_files(found, source=source)
     is_each_named = len(found) == len(source.eval_files)
     return found if is_each_named else split.validation or split.test or split.train
 

@@ -1,7 +1,7 @@
 """Keeps rows of a source ready that no other peer has read in this pass.
 
 Each block (sample_blocks.py) has the same number of slots, which its rows divide evenly, as the chunks of shared text
-do. A thread loads the current block and the one that will probably follow, so a peer reads little more than its part.
+do. A thread loads the current block and those that will probably follow, so a peer reads little more than its part.
 """
 
 from __future__ import annotations
@@ -44,7 +44,8 @@ class DividedFeed(Feed):
         self._slot = 0
         """A slot of the next row"""
         self._wanted: list[int] = []
-        """The block of that slot, and the probable next one"""
+        """The block of that slot, and the probable next ones"""
+        self._blocks_ahead = 1
         self._loaded: dict[int, list[PackedRow]] = {}
         self._empty_blocks = 0
 
@@ -87,6 +88,9 @@ class DividedFeed(Feed):
         if not place.split.may_continue_at(following * CHUNK_SLOTS):
             following = place.jump_target(without=_slots_of(block)) // CHUNK_SLOTS
         self._wanted = [block, following]
+        while len(self._wanted) <= self._blocks_ahead and place.split.may_continue_at((following + 1) * CHUNK_SLOTS):
+            following += 1
+            self._wanted.append(following)
         self._loaded = {number: rows for number, rows in self._loaded.items() if number in self._wanted}
         self._since = self._clock()
         self._changed.notify_all()
@@ -136,7 +140,20 @@ class DividedFeed(Feed):
                 slots = blocks.num_blocks * CHUNK_SLOTS
                 self._place = self._division.open(name, blocks.content, pass_slots=slots, entries=entries)
                 self._place.least_claim = LOADING_CLAIM_SLOTS
+                self._blocks_ahead = blocks.blocks_ahead
+                _avoid_costly_restart(self._place, blocks)
         return blocks
+
+
+def _avoid_costly_restart(place: Place, blocks: SampleBlocks) -> None:
+    """A peer that has stopped deep inside of compressed files begins unread ones, if there are any. The rest of its
+    files is read at the end of the pass."""
+
+    def is_costly(slot: int) -> bool:
+        return blocks.is_costly_to_enter(*divmod(slot // CHUNK_SLOTS, blocks.num_blocks))
+
+    if is_costly(place.split.position) and not is_costly(target := place.jump_target()):
+        place.split.mark_read((target, target + 1))
 
 
 def _slots_of(block: int) -> Slots:

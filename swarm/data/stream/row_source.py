@@ -26,6 +26,7 @@ from swarm.data.files.local_files import LocalFiles
 from swarm.data.files.text_cache import TextCache
 from swarm.data.shared.shared_files import SharedFiles
 from swarm.data.sources.held_out_split import HeldOutRule, SplitSample, split_samples
+from swarm.data.sources.interleaved import interleave_if_large
 from swarm.data.sources.shards import Shard, cache_settings, find_shards
 from swarm.data.stream.sample_blocks import SampleBlocks, ShuffledBlocks, StreamedBlocks
 from swarm.data.stream.sample_reader import (
@@ -117,6 +118,8 @@ class SampleSource:
         """All samples in their order, each with its side; of a shared source only the held-out ones."""
         if isinstance(self._files, SharedFiles) and self.is_shared:
             return (SplitSample(sample, is_held_out=True, is_first=True) for sample in self._files.held_out(self.name))
+        if self.source.rules.reads_corpora and self.source.format == "text":
+            return split_samples(interleave_if_large(self._found()), self.rule(), self.warn)
         return split_samples([shard.samples for shard in self._found()], self.rule(), self.warn)
 
     def text_cache(self, folder: Path, *settings: object) -> TextCache:

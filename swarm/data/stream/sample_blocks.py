@@ -18,6 +18,10 @@ from swarm.data.stream.sample_reader import ReadSettings, SampleFile, ShuffledRe
 
 COMPARED_SAMPLES = 256
 """Of a cache file, so many samples give its fingerprint and its approximate size"""
+BYTES_AHEAD = 2**23
+"""A fast GPU trains on this much text while the files of the next bundle are opened on the hub"""
+LARGEST_SHARE_AHEAD = 1 / 64
+"""Another peer may take the blocks that this one has loaded"""
 
 
 class SampleBlocks(Protocol):
@@ -25,6 +29,11 @@ class SampleBlocks(Protocol):
     """In each pass"""
     content: object
     """Tells this text from others, whatever its files are called"""
+    blocks_ahead: int
+    """How many to load before they are needed"""
+
+    def is_costly_to_enter(self, pass_number: int, number: int) -> bool:
+        """Whether much has to be read in vain to begin at this block."""
 
     def entries(self, pass_number: int) -> Sequence[int]:
         """The blocks at which reading is cheapest to begin. Thread-safe."""
@@ -49,6 +58,11 @@ class StreamedBlocks:
         self._settings = settings
         self.num_blocks = self._layout.num_blocks
         self.content: object = key, self._layout.file_sizes, first.prompt, first.text
+        ahead = min(BYTES_AHEAD / self._layout.block_bytes, LARGEST_SHARE_AHEAD * self.num_blocks)
+        self.blocks_ahead = math.ceil(ahead) if self._layout.is_remote else 1
+
+    def is_costly_to_enter(self, pass_number: int, number: int) -> bool:
+        return self._layout.is_costly_to_enter(self._layout.block(pass_number, number))
 
     def entries(self, pass_number: int) -> Sequence[int]:
         return self._layout.bundle_starts(pass_number)
@@ -81,6 +95,10 @@ class ShuffledBlocks:
             chars += stride * (len(sample.prompt) + len(sample.text))
         self.num_blocks = min(len(text), math.ceil(chars / settings.chunk_chars))
         self.content: object = key, len(text), digest.digest()
+        self.blocks_ahead = 1
+
+    def is_costly_to_enter(self, pass_number: int, number: int) -> bool:
+        return False
 
     def entries(self, pass_number: int) -> Sequence[int]:
         return range(self.num_blocks)

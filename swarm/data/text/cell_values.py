@@ -22,6 +22,10 @@ _FALSE = frozenset({"false", "0", "0.0", "-1", "no", "bad", "wrong", "incorrect"
 _TRUE = frozenset({"true", "1", "1.0", "yes", "good", "right", "correct", "chosen", "desirable"})
 
 
+class Finding(str):
+    """A remark that a preview shows, and that is no reason for a warning."""
+
+
 def ignore_note(remark: str) -> None:
     """A `Note` for callers that report nothing."""
 

@@ -117,7 +117,7 @@ def test_bad_lines_and_damaged_files_are_reported(tmp_path):
     assert sum(map(len, texts_by_block(source, warnings.append))) == len(ROWS)
     assert "a.jsonl, the line at byte" in warnings[0]
     write_file(tmp_path / "a.jsonl")
-    (tmp_path / "b.parquet").write_text(LINES)
+    (tmp_path / "b.parquet").write_text(LINES[:50_000])
     assert sum(map(len, texts_by_block(source, warnings.append))) == len(ROWS)
     assert "b.parquet is damaged" in warnings[-1]
 

@@ -128,7 +128,7 @@ def test_a_column_that_is_there_twice_is_an_error(tmp_path: Path) -> None:
     ("name", "content", "says"),
     [
         ("a.jsonl.zst", pyarrow.compress(as_lines(), codec="zstd", asbytes=True)[:-20], "a.jsonl.zst is damaged"),
-        ("a.jsonl.gz", b"not packed", "a.jsonl.gz is damaged"),
+        ("a.jsonl.gz", b"\x1f\x8b\x08 not packed", "a.jsonl.gz is damaged"),
         ("a.parquet", b"PAR1", "does not match its extension"),
         ("a.arrow", b"x" * 99, "does not match its extension"),
         ("a.json", b'[{"text": "x"}, {"text": ', "row 1 is not JSON"),

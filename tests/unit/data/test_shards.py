@@ -113,7 +113,7 @@ def local_hub(tmp_path: Path) -> str:
 
 
 def test_a_data_set_is_one_part_or_streamed_by_its_files(local_hub: str, tmp_path: Path) -> None:
-    kept = samples_of(SourceConfig(format="p3", hub=local_hub), tmp_path / "cache")
+    kept = samples_of(Format6Source(format="p3", hub=local_hub), tmp_path / "cache")
     [(name, samples)] = kept.items()
     assert name == f"{local_hub}/train" and len(samples) == 12
     assert samples[5] == Sample(f"{name}#5", "yes", "1.1?", name)
@@ -121,6 +121,7 @@ def test_a_data_set_is_one_part_or_streamed_by_its_files(local_hub: str, tmp_pat
     assert [len(part) for part in streamed.values()] == [4, 4, 4]
     assert [s.prompt for part in streamed.values() for s in part] == [s.prompt for s in samples]
     assert next(iter(streamed)) == f"{local_hub}/train/0"
+    assert samples_of(SourceConfig(format="p3", hub=local_hub), tmp_path / "cache") == streamed
 
 
 def test_all_tasks_of_p3_s_parquet_revision_are_one_source(tmp_path: Path) -> None:
@@ -168,8 +169,10 @@ def test_unknown_columns_are_listed(streaming: bool, local_hub: str, tmp_path: P
 @pytest.mark.parametrize("changes", [{"split": "nosuch"}, {"subset": "nosuch"}])
 def test_missing_dataset_is_refused(changes: dict[str, str], local_hub: str, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="cannot load the data set") as caught:
-        find_shards(SourceConfig(format="p3", hub=local_hub, **changes), cache=tmp_path / "cache")
+        find_shards(Format6Source(format="p3", hub=local_hub, **changes), cache=tmp_path / "cache")
     assert caught.value.why and hub.PARQUET in caught.value.do
+    with pytest.raises(ConfigError, match=r"it has train|its subsets are"):
+        find_shards(SourceConfig(format="p3", hub=local_hub, **changes), cache=tmp_path / "cache")
 
 
 def test_a_data_set_with_a_script_is_refused_with_what_to_write(tmp_path: Path) -> None:
@@ -231,7 +234,7 @@ def test_a_data_set_that_breaks_off_can_be_tried_again(local_hub: str, monkeypat
             raise EOFError("connection reset")
 
     monkeypatch.setattr(hub, "open_rows", lambda source, cache: [Broken()])
-    [shard] = find_shards(SourceConfig(format="p3", hub="a/b"))
+    [shard] = find_shards(Format6Source(format="p3", hub="a/b"))
     samples = shard.samples()
     assert next(samples).text == "y"
     with pytest.raises(NetworkError, match="could not be read to its end") as caught:

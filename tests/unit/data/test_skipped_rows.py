@@ -74,7 +74,7 @@ def test_invalid_hub_rows_are_skipped_only_when_streaming(monkeypatch: pytest.Mo
     monkeypatch.setattr(hub, "open_rows", lambda source, cache: [[{"text": "a"}, {"text": 3}, {"text": "b"}]])
     [shard] = find_shards(Format5Source(hub="a/b", streaming=True))
     assert [sample.name for sample in shard.samples()] == ["a/b/train#0", "a/b/train#2"]
-    [shard] = find_shards(SourceConfig(hub="a/b"))
+    [shard] = find_shards(Format5Source(hub="a/b"))
     with pytest.raises(ConfigError, match="row 1"):
         list(shard.samples())
 
@@ -123,7 +123,7 @@ def test_one_bad_file_does_not_stop_the_others(damage: str, streaming: bool, tmp
     assert ("the rest of 1 damaged file" if damage == "cut" else "1 of 5 files (4.jsonl.zst)") in warning
     for other in tmp_path.iterdir():
         other.write_bytes(b"<html>503 Service Unavailable</html>")
-    with pytest.raises(ConfigError, match="none of 5 files can be read"):
+    with pytest.raises(ConfigError, match=r"most of the data cannot be read: [23] of 5 files"):
         [sample for shard in shards for sample in shard.samples()]
 
 
