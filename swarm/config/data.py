@@ -99,6 +99,9 @@ class DataConfig:
     """Commit of the hub data set that all peers read. Filled in by the peer that starts the run. Needs format 6"""
     encoding: str = ""
     """[Encoding](data.md#encodings) of the local files that are not Unicode. Default: detected. Needs format 6"""
+    files_digest: str = ""
+    """Identifies the files of a hub data set's conversion to parquet, whose `commit` the hub may delete. Filled in by
+    the peer that starts the run. Needs format 7"""
 
 
 @dataclass(frozen=True)
@@ -157,6 +160,9 @@ class SourceConfig:
     documents: bool = False
     """With `format: chat`: also learn the [plain text among its files](data.md#documents-beside-chats). Needs
     format 6"""
+    files_digest: str = ""
+    """Identifies the files of a hub data set's conversion to parquet, whose `commit` the hub may delete. Filled in by
+    the peer that starts the run. Needs format 7"""
 
     rules = FORMAT_RULES[max(FORMAT_RULES)]  # not a key: the reading rules, see `source_to_read`
     is_legacy = False  # not a key: see `LegacySource`
@@ -266,6 +272,7 @@ def check_later_keys(sources: dict[str, SourceConfig]) -> None:
             need(not (source.is_legacy and getattr(source, key)), f"{key} of {name} needs format 4")
         need(source.rules.divides_sources or not source.commit, f"commit of {name} needs format 6")
         need(re.fullmatch("([0-9a-f]{40})?", source.commit) is not None, f"commit of {name} must be 40 hex digits")
+        need(source.rules.reads_corpora or not source.files_digest, f"files_digest of {name} needs format 7")
         for key in LAYOUT_KEYS:
             need(source.rules.detects_layouts or not getattr(source, key), f"{key} of {name} needs format 6")
         need(source.format == "chat" or not source.documents, f"documents of {name} needs format: chat")

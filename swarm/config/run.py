@@ -332,7 +332,7 @@ def canonical_json(run: RunConfig) -> bytes:
             for key in keys:
                 if document[section][key] == getattr(defaults, key):
                     del document[section][key]
-        for key in ("all_files", "eval_files", "encoding", "commit"):
+        for key in ("all_files", "eval_files", "encoding", "commit", "files_digest"):
             if run.data is not None and not document["data"][key]:
                 del document["data"][key]
         document["sources"] = {name: _non_defaults(source) for name, source in run.sources.items()}

@@ -9,8 +9,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from swarm.config import PeerConfig
+from swarm.data.files.file_content import PACKED
 from swarm.data.files.local_files import LocalFiles, NoFileMatches, split_pattern
-from swarm.data.files.named_splits import divide_files
+from swarm.data.files.named_splits import TABLES, divide_files
 from swarm.errors import ConfigError, similar_path
 from swarm.host.installation import require
 from swarm.host.saved_run import saved_runs
@@ -19,7 +20,7 @@ MAX_EVAL_FILES_NAMED = 8
 """A run config has little room."""
 HUB_PREFIX = "hf://datasets/"
 _HUB_DATA = re.compile(rf"(?P<prefix>{HUB_PREFIX}|https://huggingface\.co/datasets/)?(?P<id>\w[\w.-]*/\w[\w.-]*)", re.A)
-_FILE_ENDINGS = ".txt .md .json .jsonl .ndjson .csv .tsv .parquet .arrow .xlsx .docx .pdf .gz .zst .zip".split()
+_FILE_ENDINGS = (".txt", ".md", ".docx", ".pdf", ".zip", *TABLES, *PACKED)
 
 
 @dataclass(frozen=True)

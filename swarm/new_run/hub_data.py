@@ -6,14 +6,17 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from swarm.config import SourceConfig
+from swarm.config import SPOKEN_FORMATS, SourceConfig
+from swarm.config.data import source_to_read
 from swarm.data.sources import hub_files
-from swarm.data.sources.block_layout import FEWEST_TEXT_SECTIONS, BlockLayout
+from swarm.data.sources.block_layout import FEWEST_SECTIONS, BlockLayout
 from swarm.data.sources.found_format import with_found_format
 from swarm.data.sources.hub import PARQUET, MissingSubset
+from swarm.data.sources.hub_downloads import split_names
 from swarm.data.sources.shards import find_shards
 from swarm.errors import ConfigError, NetworkError, did_you_mean
-from swarm.units import printable
+from swarm.host.program import print_stderr
+from swarm.units import format_bytes, printable
 
 TINY_BYTES = 2**20
 SMALL_BYTES = 2**25
@@ -31,21 +34,32 @@ def hub_source(name: str, source: SourceConfig, given: Mapping[str, Any]) -> Sou
     chosen = {key.removeprefix("data."): value for key, value in given.items() if key.startswith("data.")}
     chosen.setdefault("hub", name)
     source = _pinned(replace(source, files=[], **chosen))
-    if "[" in source.split:  # only a download can be sliced
-        return source
+    whole = replace(source, split="+".join(split_names(source)), streaming=True)
+    streamed = source_to_read(whole, run_format=given.get("format", SPOKEN_FORMATS[1]), is_concatenated=False)
+    if streamed.rules.reads_corpora:
+        source = replace(source, files_digest=hub_files.conversion_digest(source, source.commit))
     try:
-        files, needs_library = hub_files.list_files(source)
+        listed = hub_files.list_files(streamed)
     except MissingSubset as error:
         raise _subset_error(source, error.subsets) from None
-    size = sum(file.size for file in files)
-    if size > LARGE_BYTES:
-        source = replace(source, held_out_percent=SourceConfig.held_out_percent)
-    is_archive = needs_library and any(map(hub_files.is_packed, files))  # only a download can be measured
+    size = sum(file.size for file in listed.files)
+    if "[" not in source.split:  # only a download can be sliced
+        if size > LARGE_BYTES:
+            source = replace(source, held_out_percent=SourceConfig.held_out_percent)
+        if "streaming" not in chosen:
+            source = replace(source, streaming=_is_worth_streaming(streamed, listed, size))
+    if size > SMALL_BYTES and not source.streaming:
+        print_stderr(f"note: {name} is not streamed, so each peer downloads {format_bytes(size)}, and so does --check")
+    return source
+
+
+def _is_worth_streaming(source: SourceConfig, listed: hub_files.ListedFiles, size: int) -> bool:
+    is_archive = listed.needs_library and any(map(hub_files.is_packed, listed.files))  # only a download can be measured
     if size <= TINY_BYTES or is_archive:
-        return source
-    streamed = with_found_format(replace(source, streaming=True))
-    layout = BlockLayout(find_shards(streamed), key="", is_text=False)
-    return replace(source, streaming=size > SMALL_BYTES or layout.num_sections >= FEWEST_TEXT_SECTIONS)
+        return False
+    if size > SMALL_BYTES:
+        return True
+    return BlockLayout(find_shards(with_found_format(source)), key="", is_text=False).num_sections >= FEWEST_SECTIONS
 
 
 def _pinned(source: SourceConfig) -> SourceConfig:

@@ -83,6 +83,9 @@ def with_settings(run: RunConfig, given: Mapping[str, Any], *, without: tuple[st
     wanted = {key: value for key, value in given.items() if not key.startswith(skipped)}
     if not wanted:
         return run
+    source_keys = [key.removeprefix("data.") for key in wanted if key.startswith("data.")]
+    if run.data is not None and not all(hasattr(run.data, key) for key in source_keys):  # such as `streaming`
+        run = run.with_sources(run.named_sources())
     document = dataclasses.asdict(run)
     for key, value in wanted.items():
         *sections, name = key.split(".")

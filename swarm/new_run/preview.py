@@ -4,7 +4,6 @@ started, and nothing is written outside the Hugging Face cache."""
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import tempfile
 import textwrap
 from collections.abc import Callable, Generator, Iterator
@@ -27,6 +26,7 @@ from swarm.data.sources.shards import find_eval_shards, find_shards
 from swarm.data.sources.text_size import TextSize, measure_text
 from swarm.data.stream.readable_samples import format_files, format_samples
 from swarm.data.text.tokenizer import load_tokenizer
+from swarm.errors import NetworkError
 from swarm.events import Check, Warning
 from swarm.forecast.friends import describe_gain, home_line
 from swarm.forecast.measured import SCORING_SHARE, measure_loading_s, measure_tokens_per_s
@@ -54,6 +54,7 @@ from swarm.units import format_bytes, format_count, format_ratio, format_time_le
 
 NUM_SAMPLES, MAX_FILES_NAMED = 3, 20
 PREVIEW_WIDTH, NAME_WIDTH = 80, 9
+LARGEST_CHECKED_STREAM_BYTES = 2**29
 FRIEND_GIGABYTES = (8, 16, 32, 64)
 
 
@@ -136,9 +137,12 @@ def _text(
         texts = f"{size.documents:,} text{'' if size.documents == 1 else 's'}, about {format_count(size.tokens)} tokens"
         trained = f"the run trains {format_count(round(passes * size.tokens))}, {format_ratio(passes)} times the text"
         yield from _item("text", f"{name}: {texts}; {trained}" if len(sizes) > 1 else f"{texts}; {trained}")
+    for finding in _findings(run, files):
+        yield from _item("layout", finding)
     warnings: list[str] = []
     for source in run.named_sources().values():
-        if shards := find_eval_shards(dataclasses.replace(source, streaming=True), files=files, warn=warnings.append):
+        shown = source if source.rules.reads_corpora else replace(source, streaming=True)
+        if shards := find_eval_shards(shown, files=files, warn=warnings.append):
             count = sum(bool(sample.text) for shard in shards for sample in shard.samples())
             names = ", ".join(shard.name for shard in shards[:MAX_SHOWN]) + (", ..." if shards[MAX_SHOWN:] else "")
             yield from _item(
@@ -192,15 +196,25 @@ def _sample(run: RunConfig, config: PeerConfig, sampler: RolloutSampler, batch: 
         return sampler.sample(model, prompts, generator=generator, at_once=plan.prompts_at_once)
 
 
+def _findings(run: RunConfig, files: LocalFiles) -> list[str]:
+    """Where documents end in the largest files of plain text."""
+    found = []
+    for source in run.named_sources().values():
+        if source.format == "text" and source.rules.reads_corpora:
+            with contextlib.suppress(NetworkError):  # the stream reports it
+                largest = sorted(find_shards(source, files=files), key=lambda shard: -shard.size)[:MAX_SHOWN]
+                found += [finding for shard in largest for finding in shard.findings()]
+    return list(dict.fromkeys(found))
+
+
 def _read_all(run: RunConfig, files: LocalFiles, warn: Callable[[str], None]) -> list[str]:
-    """Read every file on this machine to its end, which a few samples would not. Returns those that have no text."""
-    return [
-        shard.name
-        for source in run.named_sources().values()
-        if source.hub is None
-        for shard in find_shards(source, files=files, warn=warn)
-        if not sum(1 for _ in shard.samples())
-    ]
+    """Read the files on this machine to their end, which a few samples would not. Returns those that have no text."""
+    empty = []
+    for source in run.named_sources().values():
+        shards = find_shards(source, files=files, warn=warn) if source.hub is None else []
+        if not source.streaming or sum(shard.size for shard in shards) <= LARGEST_CHECKED_STREAM_BYTES:
+            empty += [shard.name for shard in shards if not sum(1 for _ in shard.samples())]
+    return empty
 
 
 def _needs(run: RunConfig, config: PeerConfig, sample: Batch) -> Iterator[str]:

@@ -85,6 +85,7 @@ def test_the_hash_of_a_known_config_never_changes():
     assert document.pop("access") is None and document.pop("nonce") == document.pop("tokenizer_digest") == ""
     assert (document["data"].pop("all_files"), document["data"].pop("eval_files")) == (False, [])
     assert not document["data"].pop("encoding") and not document["data"].pop("commit")
+    assert not document["data"].pop("files_digest")
     assert (document.pop("share_text"), document.pop("text_digest")) == (False, "")
     assert (document.pop("extras_digest"), document.pop("extras_bytes")) == ("", 0)
     assert document.pop("tokenizer_revision") == "" and document.pop("loop") is None

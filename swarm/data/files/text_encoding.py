@@ -102,7 +102,9 @@ def _candidates(sample: bytes, all_eras: bool) -> list[Candidate]:
         text, best = next(iter(found.items()), ("", Candidate("", 0.0, "")))
         # The older encodings are rare, and some differ from one of Windows in only a few letters
         for other_text, other in _decodings(sample, all_eras=True).items():
-            if other.score >= best.score or _count_symbols(other_text) < _count_symbols(text):
+            loses_letters = sum(map(str.isalpha, other_text)) < sum(map(str.isalpha, text))
+            needed = CLEAR_LEAD * best.score if loses_letters else best.score
+            if other.score > needed or _count_symbols(other_text) < _count_symbols(text):
                 found.setdefault(other_text, other)
     return sorted(found.values(), key=lambda candidate: -candidate.score)[:MAX_CANDIDATES]
 

@@ -34,7 +34,7 @@ MOST_SECTIONS = 2**17
 BUNDLE_SECTIONS = 16
 FEWEST_SECTIONS = 8
 """However large they are, since each file may have a single topic"""
-FEWEST_TEXT_SECTIONS = 4
+FORMAT_6_TEXT_SECTIONS = 4
 USUAL_BUNDLES = 32
 """Bundles of plain text get fewer sections until there are this many, so that each peer can have its own. A file of
 tasks or chats often holds a single task, so those are always mixed widely"""
@@ -233,7 +233,7 @@ def _format_6_bundles(sections: list[_Member], block_bytes: int, is_text: bool, 
     mean_size = max(1.0, _size(sections) / len(sections))
     width: float = BUNDLE_SECTIONS
     if is_text:
-        width = min(width, max(FEWEST_TEXT_SECTIONS, len(sections) / USUAL_BUNDLES))
+        width = min(width, max(FORMAT_6_TEXT_SECTIONS, len(sections) / USUAL_BUNDLES))
     width = min(max(width, block_bytes / mean_size), MOST_BUNDLE_SECTIONS, LARGEST_BUNDLE_BYTES / mean_size)
     count = max(1, round(len(sections) / max(1, width)))
     return [sections[first::count] for first in range(count)]

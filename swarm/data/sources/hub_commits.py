@@ -4,13 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
+from typing import NamedTuple
 
 from swarm.config import RunConfig, SourceConfig
 from swarm.host.installation import require
 from swarm.units import printable
 
 
-def current_commits(run: RunConfig, *, renew: bool = False) -> dict[str, str]:
+class Pin(NamedTuple):
+    """The keys of a source that say which version it has."""
+
+    commit: str
+    files_digest: str
+
+
+def current_commits(run: RunConfig, *, renew: bool = False) -> dict[str, Pin]:
     """By source, the commits that its revisions stand for now. Pinned sources are included only with `renew`, and none
     in offline mode, where earlier downloads are read. Raises ConfigError and NetworkError."""
     from huggingface_hub import constants  # not at the top, since `--help` imports this module
@@ -22,18 +30,21 @@ def current_commits(run: RunConfig, *, renew: bool = False) -> dict[str, str]:
             from swarm.data.sources import hub, hub_files
 
             if not hub.is_local(source.hub) and (commit := hub_files.find_commit(source.hub, source.revision)):
-                commits[name] = commit
+                digest = hub_files.conversion_digest(source, commit) if source.rules.reads_corpora else ""
+                is_unchanged = source.commit and digest and digest == source.files_digest
+                commits[name] = Pin(source.commit if is_unchanged else commit, digest)
     return commits
 
 
-def commits_of(run: RunConfig) -> dict[str, str]:
-    return {name: source.commit for name, source in run.named_sources().items() if source.commit}
+def commits_of(run: RunConfig) -> dict[str, Pin]:
+    return {name: Pin(one.commit, one.files_digest) for name, one in run.named_sources().items() if one.commit}
 
 
-def with_commits(run: RunConfig, commits: Mapping[str, str]) -> RunConfig:
+def with_commits(run: RunConfig, commits: Mapping[str, Pin]) -> RunConfig:
+    keys = {name: pin._asdict() for name, pin in commits.items()}
     if run.data is not None:
-        return replace(run, data=replace(run.data, commit=commits.get("data", run.data.commit)))
-    sources = {name: replace(source, commit=commits.get(name, source.commit)) for name, source in run.sources.items()}
+        return replace(run, data=replace(run.data, **keys.get("data", {})))
+    sources = {name: replace(source, **keys.get(name, {})) for name, source in run.sources.items()}
     return replace(run, sources=sources)
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import hashlib
 import math
 import posixpath
 import re
@@ -191,6 +192,17 @@ def list_folder(repository: str, commit: str, folder: str | None = None) -> list
     with hub_errors(repository):
         entries = HfApi().list_repo_tree(repository, folder, revision=commit, repo_type="dataset")
         return [posixpath.basename(entry.path) + ("" if isinstance(entry, RepoFile) else "/") for entry in entries]
+
+
+def conversion_digest(source: SourceConfig, commit: str) -> str:
+    """The source's `files_digest` at this commit; empty unless it is a conversion to parquet. Raises SwarmError."""
+    if source.revision != hub.PARQUET:
+        return ""
+    entries = list_tree(str(source.hub), commit, None if source.files else source.subset)
+    lines = sorted(
+        f"{path} {entry.size} {entry.blob_id}" for path, entry in entries.items() if path.endswith(".parquet")
+    )
+    return hashlib.sha256("\n".join(lines).encode()).hexdigest()
 
 
 def list_tree(repository: str, commit: str, folder: str | None) -> dict[str, RepoFile]:

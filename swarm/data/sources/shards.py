@@ -288,9 +288,8 @@ def _findings(file: ShardFile) -> list[str]:
 def cache_settings(source: SourceConfig) -> dict[str, object]:
     """What the caches of a source depend on. Those of an older run keep their names, since they can be large."""
     settings = {key: value for key, value in vars(source).items() if not (source.is_legacy and key in FORMAT_4_KEYS)}
-    if not source.commit:
-        del settings["commit"]
-    settings = {key: value for key, value in settings.items() if value or key not in LAYOUT_KEYS}
+    optional = ("commit", "files_digest", *LAYOUT_KEYS)
+    settings = {key: value for key, value in settings.items() if value or key not in optional}
     if source.is_before_format_5:
         return settings
     if source.rules.reads_corpora:

@@ -14,10 +14,11 @@ import pytest
 from benches.documents import load_documents, tokenise_documents
 
 from swarm.config import DataConfig, SourceConfig
+from swarm.config.data import Format5Source
 from swarm.data.base.sample import Sample
 from swarm.data.base.text_stream import TextClosed, TextStream
+from swarm.data.files import corpus_text, text_documents
 from swarm.data.files import file_offsets as file_places
-from swarm.data.files import text_documents
 from swarm.data.files.file_offsets import FilePosition
 from swarm.data.files.text_documents import split_text
 from swarm.data.sources import file_samples
@@ -67,8 +68,9 @@ def test_a_long_document_in_parts_is_the_same_text(name: str, tmp_path: Path, mo
     whole = load_documents(data)
     monkeypatch.setattr(text_documents, "LONGEST", 500)
     monkeypatch.setattr(text_documents, "LONGEST_PART", 200)
-    source = SourceConfig(files=data.files)
-    assert max(len(sample.text) for shard in find_shards(source) for sample in shard.samples()) <= 500
+    monkeypatch.setattr(corpus_text, "LONGEST_PART", 500)
+    for source in (SourceConfig(files=data.files), Format5Source(files=data.files)):
+        assert max(len(sample.text) for shard in find_shards(source) for sample in shard.samples()) <= 500
     for side, parts in zip(whole, load_documents(data), strict=True):
         assert side["name"][:] == parts["name"][:] and side["text"][:] == parts["text"][:]
 
@@ -77,7 +79,7 @@ def test_a_long_document_in_parts_is_the_same_text(name: str, tmp_path: Path, mo
 def test_a_stream_goes_on_in_the_middle_of_a_file(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(file_places, "SAMPLES_APART", 20)
     monkeypatch.setattr(text_documents, "LONGEST_PART", 300)
-    source = SourceConfig(files=[str(write(tmp_path, name))], streaming=True)
+    source = Format5Source(files=[str(write(tmp_path, name))], streaming=True)
     begun_at: list[FilePosition] = []
     read = file_samples.read_samples
 

@@ -10,7 +10,7 @@ import datasets
 import pytest
 
 from swarm.config import SourceConfig
-from swarm.config.data import FORMATS, Format5Source, TextFormat, check_sources
+from swarm.config.data import FORMATS, Format5Source, Format6Source, TextFormat, check_sources
 from swarm.data.base.sample import Sample
 from swarm.data.sources import hub
 from swarm.data.sources.shards import find_shards

@@ -5,6 +5,7 @@ import random
 
 import numpy as np
 import pytest
+from benches.quality import distinct_rows
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 
@@ -18,10 +19,11 @@ from swarm.data.sources.added_text import write_new_text
 from swarm.data.sources.chunk_writer import write_shared_text
 from swarm.data.sources.held_out_split import HeldOutRule, split_samples
 from swarm.data.sources.shards import find_shards
-from swarm.data.sources.text_size import measure_text
+from swarm.data.sources.text_size import measure_longest, measure_text
 from swarm.data.stream.concatenated_stream import tokenise_parts
 from swarm.data.stream.held_out_data import held_out_rows
 from swarm.data.stream.row_source import SampleSource
+from tests.unit.data.task_sets import write_jsonl
 
 WORDS = ("extraordinary ", "river ", "שם ", "河 ")
 
@@ -76,6 +78,17 @@ def test_token_estimate_does_not_depend_on_the_order_of_files(tmp_path, seed):
     for order in (texts, texts[::-1]):
         size = measure_text(run_on(tmp_path, order), word_tokenizer(), LocalFiles())
         assert size.tokens == pytest.approx(count_tokens(texts), rel=0.04)
+
+
+@pytest.mark.parametrize("row_format", ["chat", "p3"])
+@pytest.mark.parametrize("period", [2, 10, 34])
+def test_rows_fit_a_minority_of_examples_with_more_tokens_per_byte(tmp_path, period, row_format):
+    answers = ["abcdefghi " * 40 if number % period else "a " * 190 for number in range(340)]
+    keys = ("prompt", "completion") if row_format == "chat" else ("inputs", "targets")
+    path = write_jsonl(tmp_path / "a.jsonl", [dict(zip(keys, ("Why? ", answer), strict=True)) for answer in answers])
+    run = distinct_rows.run_on({"sources": {"a": {"format": row_format, "files": [str(path)]}}})
+    assert measure_text(run, word_tokenizer(), LocalFiles()).usual_longest >= 190
+    assert measure_longest(run.sources["a"], word_tokenizer(), LocalFiles()) >= 190
 
 
 def test_sample_covers_sorted_and_alternating_rows():

@@ -4,13 +4,16 @@ import dataclasses
 
 import pytest
 import yaml
+import zstandard
 from benches.quality.distinct_rows import MODEL, write_corpus
 
 from swarm.averaging.texts.plan import balances_texts
 from swarm.cli.start import start_config
 from swarm.config import load_run
 from swarm.config.run import canonical_json
+from swarm.data.sources import hub_files
 from swarm.data.sources.hub import PARQUET
+from swarm.data.sources.shards import find_shards
 from swarm.errors import ConfigError, NetworkError
 from swarm.host.home import Home
 from swarm.new_run.chosen_text import choose_data
@@ -131,3 +134,38 @@ def test_a_run_file_keeps_the_commit_or_the_id_of_its_stored_run(hub, tmp_path, 
     push_commit(monkeypatch)
     assert with_hub_revisions(written, file, tmp_path / "new") == pinned
     assert with_hub_revisions(written, file, tmp_path / "old") == written
+
+
+def test_a_conversion_is_read_after_the_hub_has_squashed_its_branch(start, hub, monkeypatch):
+    def count_rows():
+        return sum(1 for shard in find_shards(source, warn=warnings.append) for _ in shard.samples())
+
+    folder = hub.add("datasets", "ada/rows", PARQUET) / "default" / "partial-train"
+    write_corpus(folder, "text", ".parquet", files=1, rows=50)
+    with pytest.raises(ConfigError, match="only the first 5 GB"):
+        run_from_model(start("ada/rows"))
+    source = run_from_model(start("ada/rows", "--split", "partial-train", "--set", "streaming=true"))[0].sources["data"]
+    warnings = []
+    push_commit(monkeypatch)
+    assert count_rows() == 50, "a peer that is running"
+    monkeypatch.setattr(hub_files, "_listed", {})
+    assert count_rows() == 50, "a peer that joins"
+    assert "only the first 5 GB" in warnings[0]
+    write_corpus(folder, "text", ".parquet", files=1, rows=60)
+    with pytest.raises(ConfigError, match="no longer has this run's version"):
+        count_rows()
+
+
+def test_a_large_data_set_is_streamed_or_its_download_is_announced(start, hub, monkeypatch, capsys):
+    monkeypatch.setattr("swarm.new_run.hub_data.TINY_BYTES", 0)
+    monkeypatch.setattr("swarm.new_run.hub_data.SMALL_BYTES", 0)
+    content = zstandard.compress(b'{"text": "A page."}\n' * 50)
+    (hub.add("datasets", "ada/rows") / "a.jsonl.zstd").write_bytes(content)
+    assert run_from_model(start("ada/rows"))[0].sources["data"].streaming
+    assert "downloads" not in capsys.readouterr().err
+    run_from_model(start("ada/rows", "--set", "streaming=false"))
+    assert f"each peer downloads {len(content)} B" in capsys.readouterr().err
+
+
+def test_local_text_can_be_streamed(start):
+    assert run_from_model(start("letters", "--set", "streaming=true"))[0].sources["data"].streaming
