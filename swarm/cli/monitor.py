@@ -39,8 +39,6 @@ COLUMNS = "{:<16} {:<10} {:>7} {:>7} {:>7} {:>7} {:>6} {:>6}  {}"
 WIDTH_WITH_IDS = 128
 MAX_PEER_ROWS = 64
 STAGES_WIDTH = 79
-_OVERVIEW_S = 3.0
-"""Peers leave soon after the end of a run, which a long --interval would miss"""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -80,7 +78,7 @@ def watch(options: argparse.Namespace) -> int:
 
 
 def _follow(observer: Observer, options: argparse.Namespace, page: PublicPage | None) -> int:
-    from swarm.ui.run_overview import OverviewReader
+    from swarm.ui.run_overview import POLL_S, OverviewReader
 
     history = CountHistory()
     overviews = OverviewReader(observer.run, options.home or default_home())
@@ -94,7 +92,7 @@ def _follow(observer: Observer, options: argparse.Namespace, page: PublicPage | 
             return 1
         if options.once:
             return 0
-        num_polls = max(1, math.ceil(options.interval / _OVERVIEW_S))
+        num_polls = max(1, math.ceil(options.interval / POLL_S))
         for _ in range(num_polls):
             time.sleep(options.interval / num_polls)
             overviews.refresh(observer.network, observer.credit())
@@ -226,7 +224,7 @@ def table(view: dict[str, Any], seen: Sequence[Seen], *, ids: bool = True, block
     lines = [
         f"run {view['run_id']}  peers {peers}  tokens {format_count(view['tokens'])}"
         f"  {format_count(view['tokens_per_s'])} tok/s  loss {loss}",
-        *filter(None, ["  ".join(_outlook_fields(view))]),
+        *fold_fields("  ".join(_outlook_fields(view)), STAGES_WIDTH).splitlines(),
         "",
         COLUMNS.format("peer", "role", holds, "tokens", "credit", "tok/s", "loss", "heard", "peer id" * ids).rstrip(),
     ]

@@ -113,8 +113,8 @@ def _request(folder: Path, run: RunConfig | None) -> str:
             memory = _planned_memory(home.run_folder(run.run_id)) if run else ""
             request += f" My peer, {name}, needs {memory}." if memory else f" My peer is called {name}."
         progress = status_in_run(home.path, run.run_id).get("progress") if run else None
-        if progress and progress["seconds_left"]:
-            request += f" Without you, it takes about {format_time_left(progress['seconds_left'])}."
+        if progress and (progress["seconds_left"] or 0) > 3600:  # a shorter time is outdated when the friend reads it
+            request += f" Time left: {format_time_left(progress['seconds_left'])}."
         if progress and progress.get("daily_bytes"):
             request += f" Upload: about {format_bytes(progress['daily_bytes'])} a day."
         elif run is not None and run.averaging.method.has_inner_steps:  # the speed is not known yet

@@ -291,7 +291,7 @@ class Peer:
     def _serve_descriptions(self, participant: Participant) -> None:
         """What monitors and model cards need, and training does not."""
         from swarm.participant.provenance_exchange import share_provenance  # these import torch
-        from swarm.ui.run_overview import RunOverview, overview_of, serve_overview
+        from swarm.ui.run_overview import OverviewServer, RunOverview, overview_of
 
         store = RunStore(participant.entry.folder)
 
@@ -301,7 +301,7 @@ class Peer:
 
         if participant.has_model or self._config.new_swarm:
             store_parameters(participant.run, store)
-        serve_overview(participant.network, overview)
+        self._overview = OverviewServer(participant.network, overview)
         share_provenance(participant.run, participant.network, participant.entry.folder)
 
     def _report_to(self, name: str, participant: Participant) -> None:
@@ -389,9 +389,14 @@ class Peer:
     def _shut_down(self, participant: Participant, step: Callable[[], None]) -> None:
         run_or_exit(step, save=participant.write_checkpoint, report=lambda error: _report(error, self._config))
 
+    def _wait_for_viewers(self) -> None:
+        if self._page is not None:
+            self._page.wait_for_browsers()
+        if not self._stop.asked:
+            self._overview.wait_for_monitors()
+
     def _end_run(self, participant: Participant, scores: SharedScorecard, late_texts: LateTexts) -> tuple[str, int]:
         reason = participant.leave_reason() or TOLD_TO_STOP
-        on_summary = self._page.wait_for_browsers if self._page is not None else lambda: None
         ending = RunEnding(
             participant,
             participant.config,
@@ -399,7 +404,7 @@ class Peer:
             self._bus,
             self._stop,
             scores,
-            on_summary,
+            self._wait_for_viewers,
             late_texts=late_texts,
             has_model=participant.has_model,
             blocks=participant.blocks,

@@ -95,8 +95,11 @@ class PublicPage:
         tokens = view["tokens"]
         if self._samples and not all(stage.names for stage in stages):
             tokens = max(tokens, self._samples[-1].tokens)  # the count is unknown while a fragment has no holder
-        samples = downsample([*self._samples, Sample(view["time"], tokens, view["peers"], view["loss"])])
-        self._samples = samples
+        now = Sample(view["time"], tokens, view["peers"], view["loss"])
+        is_over = self._figures.overview.is_complete and any(one.tokens == tokens for one in self._samples[-1:])
+        if not is_over:  # otherwise the time after the end would crowd the run out of its charts
+            self._samples = downsample([*self._samples, now])
+        samples = self._samples
         losses = [(sample.time_s, sample.loss) for sample in samples if sample.loss is not None]
         if overview is not None and overview.tokens < tokens and not view["answering"]:
             overview = None  # it is from a home folder that has missed later rounds
@@ -109,7 +112,7 @@ class PublicPage:
             run_hash=self._run_hash,
             samples=_SAMPLES.dump_json(samples).decode(),
             figures=base64.b64encode(figures.model_dump_json().encode()).decode(),
-            now=samples[-1],
+            now=now,
             overview=figures.overview,
             last_loss=losses[-1][1] if losses else None,
             peers=format_peer_count(view["peers"], view["peers_error"]),

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
+import time
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from typing import Annotated, Any
@@ -29,6 +31,9 @@ from swarm.ui.stored_run import stored_status
 
 MAX_OVERVIEW_BYTES = 64 * 1024
 MAX_ASKED = 3
+POLL_S = 3.0
+"""How often a monitor asks, whatever its --interval, since peers leave soon after the end of a run"""
+LINGER_S = POLL_S + 2.0
 _Figure = Annotated[float, Field(ge=0, le=1e12)]
 
 
@@ -67,14 +72,26 @@ def overview_of(status: Mapping[str, Any], store: RunStore, *, tokens: int, is_c
     )
 
 
-def serve_overview(network: Network, current: Callable[[], RunOverview]) -> None:
-    async def answer(*_: object) -> tuple[dict[str, Any], bytes]:
+class OverviewServer:
+    """Answers monitors from its creation on."""
+
+    def __init__(self, network: Network, current: Callable[[], RunOverview]) -> None:
+        self._current = current
+        self._asked_at = -math.inf
+        network.endpoint.register_handler("overview", self._answer, rate=CallRate(1.0, burst=4))
+
+    def wait_for_monitors(self) -> None:
+        """Give the monitors that follow this peer the time to fetch the result."""
+        if time.monotonic() - self._asked_at < 2 * LINGER_S:
+            time.sleep(LINGER_S)
+
+    async def _answer(self, *_: object) -> tuple[dict[str, Any], bytes]:
+        self._asked_at = time.monotonic()
         try:
-            return {}, (await asyncio.to_thread(current)).model_dump_json().encode()
+            overview = await asyncio.to_thread(self._current)
         except ValueError:
             raise PeerRefused("this peer's figures are out of range") from None
-
-    network.endpoint.register_handler("overview", answer, rate=CallRate(1.0, burst=4))
+        return {}, overview.model_dump_json().encode()
 
 
 class OverviewReader:

@@ -25,6 +25,7 @@ from tests.swarm.support import peers_in_process, wait_until, write_run
 
 ROOT = Path(__file__).parents[2]
 NOBODY = "/ip4/127.0.0.1/tcp/1/p2p/12D3KooWDpJ7As7BWAwRMfu1VU2WCqNjvq387JEYKDBj4kx6nXTN"
+OVERVIEW_KEYS = ["total_tokens", "parameters", "seconds_left", "is_complete", "held_out_loss", "bits_per_byte"]
 KEYS = [
     "run_id",
     "peers",
@@ -89,7 +90,7 @@ def watch(capsys, *arguments):
 
 def test_monitor_shows_both_peers_and_their_common_tip(pair, capsys):
     code, view, _ = watch(capsys, "--initial-peers", *pair.maddrs, "--min-peers", "2")
-    assert code == 0 and list(view) == KEYS
+    assert code == 0 and list(view) == KEYS + OVERVIEW_KEYS
     assert view["run_id"] == pair.run_id and view["peers"] == 2
     assert view["tokens"] >= 4_000 and 0 < view["loss"] < 6
     assert [list(fragment) for fragment in view["fragments"]] == [["fragment", "holders", "version", "digest"]] * 2
@@ -136,13 +137,13 @@ def test_monitor_refreshes_until_ctrl_c(pair, capsys, monkeypatch):
 
     def pause(seconds):
         looks.append(seconds)
-        if len(looks) == 2:
+        if len(looks) == 4:
             raise KeyboardInterrupt
 
-    monkeypatch.setattr(monitor, "time", SimpleNamespace(sleep=pause, time=lambda: 7.0 * len(looks)))
+    monkeypatch.setattr(monitor, "time", SimpleNamespace(sleep=pause, time=lambda: sum(looks)))
     assert monitor.main(["--initial-peers", *pair.maddrs, "--interval", "7"]) == 0
     out = capsys.readouterr().out
-    assert looks == [7.0, 7.0] and out.count(pair.run_id) == 2 and out.count("2 peers in 10 s") == 1
+    assert looks == [7 / 3] * 4 and out.count(pair.run_id) == 2 and out.count("2 peers in 10 s") == 1
     assert "first?[2J" in out and "\x1b" not in out  # a name must not be able to rewrite the screen
 
 

@@ -72,7 +72,7 @@ def test_an_invitation_says_what_and_how_large_on_one_screen(home, previous, cap
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
     assert invite.main(["bob", "--home", str(home.path)]) == 0
     text = "".join(capsys.readouterr())
-    assert "gptj on text.txt. My peer, Ada, needs 3.6 GB of memory" in " ".join(text.split())
+    assert "(gptj) on text.txt. My peer, Ada, needs 3.6 GB of memory" in " ".join(text.split())
     assert "my-swarm/scripts/install.ps1\n" in text
     assert sum(1 + len(line) // 81 for line in text.splitlines()) < 24
 

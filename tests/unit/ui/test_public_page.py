@@ -123,6 +123,7 @@ def test_page_has_the_outlook_and_keeps_names_and_the_result(tmp_path):
     page = write_page(path, [], overview=running)  # from a home folder that has missed the end
     for part in ("Complete", "trained 200k", "bob 200k", "Held-out loss 3.000", "Training loss 2.500"):
         assert part in text_of(page)
+    assert re.findall("<html.*", write_page(path, [], time_s=9e6)) == re.findall("<html.*", page), "no more samples"
     assert b"id-1" not in base64.b64decode(re.search('"figures">([^<]*)', page)[1])
     assert "Complete" not in write_page(path, overview=running), "the run was extended"
 
