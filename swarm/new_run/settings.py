@@ -194,11 +194,12 @@ def choose_settings(
     run = _with_enough_held_out(run, size.documents) if has_examples else run
     most = longest_row(ESTIMATE_MARGIN * size.usual_longest if has_examples else 0)
     others = {key: value for key, value in given.items() if key != "train.total_tokens"}
-    if given.get("train.total_tokens") == _steps_for(run, size, most=most, epochs=epochs, given=others).total_tokens:
-        given = others  # the default length, which members' texts may extend
-    train = _steps_for(run, size, most=most, epochs=epochs, given=given)
+    train = _steps_for(run, size, most=most, epochs=epochs, given=others)
+    has_own_length = given.get("train.total_tokens", train.total_tokens) != train.total_tokens
+    if has_own_length:
+        train = _steps_for(run, size, most=most, epochs=epochs, given=given)
     has_own_texts = rules_of(run).balances_texts and text.hub is None
-    if has_own_texts and not given.keys() & {"train.total_tokens", "phases", "phases.tokens"}:
+    if has_own_texts and not has_own_length and not given.keys() & {"phases", "phases.tokens"}:
         train = replace(train, epochs=epochs or min(DEFAULT_EPOCHS, round(train.total_tokens / max(1, size.tokens), 1)))
     rate = choose_rate(layers=text_config.num_hidden_layers, width=text_config.hidden_size, lora=lora)
     rate = float(f"{rate * run.objective.rate_factor:.2g}")

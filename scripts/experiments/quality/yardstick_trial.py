@@ -15,13 +15,13 @@ from benches.quality.lockstep import Alone, Simulation, started
 from experiments.quality import loss_rounds
 from experiments.quality.yardstick_text import TextAndTasks
 from swarm.averaging.methods.diloco import expected_rounds, momentum_of
+from swarm.averaging.methods.fine_tune import LORA_LEARNING_RATES
 from swarm.averaging.state.layout import fragment_layout
 from swarm.config import DataConfig, LoraConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.errors import ConfigError
 from swarm.model.architecture import architecture
 from swarm.model.fragments import fragments_of
 from swarm.model.skeleton import build_skeleton
-from swarm.new_run.settings import LORA_LEARNING_RATES
 
 HOPELESS_PERCENT = 15.0
 """A swarm is stopped at this gap in the middle of its run, where gaps are larger than at the end"""

@@ -21,7 +21,6 @@ import torch
 from swarm.config import TrainConfig
 from swarm.train.optim.adamw import EPS, PlainAdamW, StridedAdamW, ramp
 from swarm.train.optim.matrix_optimizer import MatrixOptimizer, matrix_optimizer
-from swarm.train.optim.muon import Muon
 
 
 class _Group(NamedTuple):
@@ -136,7 +135,7 @@ class FragmentOptimizer:
         for optimizer in self._optimizers():
             optimizer.set_weight_decay(weight_decay)
 
-    def _optimizers(self) -> list[Muon | PlainAdamW | StridedAdamW]:
+    def _optimizers(self) -> list[MatrixOptimizer | PlainAdamW | StridedAdamW]:
         return [*self._embeddings.values(), *(group.optimizer for group in self._groups)]
 
     def _gradients(self) -> list[torch.Tensor | None]:

@@ -17,6 +17,8 @@ class MatrixOptimizer(Protocol):
 
     def step(self, gradients: Sequence[torch.Tensor | None], learning_rate: float, *, scale: float = 1.0) -> None: ...
 
+    def set_weight_decay(self, weight_decay: float) -> None: ...
+
     def state(self) -> list[torch.Tensor]:
         """The memory plan allows as much for it as for AdamW's moments."""
 
