@@ -17,7 +17,7 @@ from typing import NamedTuple
 from urllib.parse import unquote
 
 from huggingface_hub import HfApi, RepoFile, constants, hf_hub_url
-from huggingface_hub.errors import RevisionNotFoundError
+from huggingface_hub.errors import RemoteEntryNotFoundError, RevisionNotFoundError
 
 from swarm.config import SourceConfig
 from swarm.data.base.sample import Sample, utf8_size
@@ -206,12 +206,13 @@ def conversion_digest(source: SourceConfig, commit: str) -> str:
 
 
 def list_tree(repository: str, commit: str, folder: str | None) -> dict[str, RepoFile]:
-    """The files in and below a folder of a data set, by path. Raises SwarmError."""
-    with hub_errors(repository):
+    """The files in and below a folder of a data set, by path; none if the folder is gone. Raises SwarmError."""
+    with hub_errors(repository), contextlib.suppress(RemoteEntryNotFoundError):
         entries = HfApi().list_repo_tree(
             repository, folder or None, recursive=True, revision=commit, repo_type="dataset"
         )
         return {entry.path: entry for entry in entries if isinstance(entry, RepoFile)}
+    return {}
 
 
 @contextlib.contextmanager

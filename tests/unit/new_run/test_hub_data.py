@@ -154,6 +154,9 @@ def test_a_conversion_is_read_after_the_hub_has_squashed_its_branch(start, hub, 
     write_corpus(folder, "text", ".parquet", files=1, rows=60)
     with pytest.raises(ConfigError, match="no longer has this run's version"):
         count_rows()
+    folder.parent.rename(folder.parent.with_name("other"))
+    with pytest.raises(ConfigError, match="no longer has this run's version"):
+        count_rows()
 
 
 def test_a_large_data_set_is_streamed_or_its_download_is_announced(start, hub, monkeypatch, capsys):
