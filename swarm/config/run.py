@@ -91,7 +91,8 @@ class TrainConfig:
     warmup_tokens: int = 0
     """Swarm tokens over which the learning rate rises from 0"""
     total_tokens: int = 1_000_000
-    """Length of the run, and of the learning-rate schedule, in tokens of the whole swarm"""
+    """Length of the run, and of the learning-rate schedule, in tokens of the whole swarm. In an adaptive run, these
+    are the tokens that one peer alone would train, and several peers together train somewhat more"""
     betas: tuple[float, float] = (0.9, 0.95)
     """Decay of AdamW's first and second moment"""
     weight_decay: float = 0.1

@@ -42,7 +42,8 @@ GPU_PRODUCT_SHARE = 0.5
 SCORING_SHARE = 0.1
 """Usual share of a run's time, within the limits of evaluation/online/time_budget.py"""
 TIMED_STEPS_S = 2.0
-"""Whole steps are timed for this long, if one is expected to take less and the weights need no download"""
+LONGEST_TIMED_STEP_S = 10.0
+"""Whole steps are timed if one is expected to take less than this, and the weights need no download"""
 
 log = logging.getLogger(__name__)
 
@@ -77,7 +78,7 @@ def measure_tokens_per_s(
 
     most = min(plan.planner.concurrency(plan.fragment_span) for plan in plans) if plans[1:] and sample.segments else 1
     estimate = max(speed(2**power) for power in range(most.bit_length()))
-    if run.model.from_scratch and len(plans) == 1 and costs.step_tokens < TIMED_STEPS_S * estimate:
+    if run.model.from_scratch and len(plans) == 1 and costs.step_tokens < LONGEST_TIMED_STEP_S * estimate:
         return _timed_tokens_per_s(plans[0], sample, device)
     return estimate
 

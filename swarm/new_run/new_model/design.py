@@ -37,10 +37,14 @@ from swarm.new_run.pretraining_advice import USUAL_PASSES, USUAL_TOKENS_PER_PARA
 from swarm.new_run.pretraining_config import with_config_values
 from swarm.new_run.settings import USUAL_SWARM, choose_fragments, rounded
 from swarm.train.optim.long_run_defaults import with_long_run_defaults
+from swarm.train.optim.step_size import SMALL_TOKENS_PER_WIDTH
 from swarm.units import format_count, format_ratio, format_time_left, parse_duration
 
-TOKENS_PER_BLOCK_PARAMETER = 10
-"""The fewest. Embeddings do not count, since they are most of a small model and need few tokens"""
+TOKENS_PER_BLOCK_PARAMETER = 6
+"""The fewest; the gaps between shapes make it about twice that on average. Embeddings do not count, since they are most
+of a small model and need few tokens"""
+SMALLEST_STEP_TOKENS = 1024
+"""In a smaller step, a narrow model spends most of its time in Python"""
 USUAL_TOKEN_BYTES = 3.5
 """The size is chosen before there is a tokenizer"""
 
@@ -59,12 +63,12 @@ def design_model(
     shape = planner.choose_shape(sample.corpus_bytes / USUAL_TOKEN_BYTES, vocabulary)
     files = {"config.json": json.dumps(shape.config(), indent=2).encode()}
     if not has_tokenizer:
-        say(f"training a tokenizer of up to {shape.vocabulary:,} tokens")
+        say(f"a tokenizer of up to {shape.vocabulary:,} tokens is trained on the text")
         files |= train_tokenizer(sample.excerpts, shape.vocabulary)
     source = _write_folder(home, run.name, files)
     run = replace(run, model=ModelConfig(source=source), tokenizer=given.get("tokenizer", source))
     tokens = planner.choose_length(shape, _count_tokens(sample, run), say)
-    return run, {"train.sequence_length": shape.context, "train.total_tokens": tokens}
+    return run, planner.settings_of(shape, tokens)
 
 
 class Planner:
@@ -117,6 +121,14 @@ class Planner:
             )
         return tokens
 
+    def settings_of(self, shape: Shape, tokens: int) -> dict[str, Any]:
+        """The user's settings and those that follow from the shape, by key."""
+        settings = {"train.sequence_length": shape.context, "train.total_tokens": tokens} | self._given
+        if SMALL_TOKENS_PER_WIDTH * shape.width < SMALLEST_STEP_TOKENS:
+            rows = SMALLEST_STEP_TOKENS // max(1, settings["train.sequence_length"])
+            settings.setdefault("train.batch_sequences", max(1, rows))
+        return settings
+
     def _is_too_large(self, shape: Shape) -> bool:
         pace = self._pace(shape)
         if pace is None or pace.machines > 1:
@@ -143,9 +155,9 @@ class Planner:
             self._run,
             model=ModelConfig(config=values, from_scratch=rules_of_format(self._run.format).marks_new_models),
             fragments=choose_fragments(from_values(values).num_hidden_layers, shape.parameters),
-            train=replace(self._run.train, sequence_length=shape.context, total_tokens=tokens),
         )
-        return with_long_run_defaults(with_settings(run, self._given), list(self._given), is_pretrained=False)
+        settings = self.settings_of(shape, tokens)
+        return with_long_run_defaults(with_settings(run, settings), list(settings), is_pretrained=False)
 
 
 def _fewest_tokens(shape: Shape) -> int:

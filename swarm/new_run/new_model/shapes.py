@@ -6,9 +6,9 @@ import math
 from dataclasses import dataclass, replace
 from typing import Any
 
-WIDTHS = (32, 48, 64, 96, 128, 160, 192, 256, 320, 384, 512, 640, 768, 1024, 1280, 1536, 2048, 2560, 3072, 4096, 5120)
-LAYERS_AT_WIDTH_1 = 0.4
-"""The depth grows with the square root of the width, to 11 layers at GPT-2's width of 768"""
+WIDTHS = (32, 64, 96, 128, 160, 192, 256, 320, 384, 512, 640, 768, 1024, 1280, 1536, 2048, 2560, 3072, 4096, 5120)
+LAYERS_AT_WIDTH_1 = 0.37
+"""The depth grows with the square root of the width, to 10 layers at GPT-2's width of 768"""
 MLP_RATIO = 3
 TOKENS_PER_WIDTH = 32
 """A larger vocabulary would spend most of a small model's time in its LM head"""
