@@ -15,8 +15,10 @@ import torch
 
 from swarm.averaging.catch_up.amendment_exchange import AmendmentExchange
 from swarm.averaging.catch_up.departure import KeepHistory
+from swarm.averaging.catch_up.latecomers import Latecomers
 from swarm.averaging.catch_up.state_sync import Synchroniser
 from swarm.averaging.catch_up.tips import SwarmTokenCounter
+from swarm.averaging.commits import result_fetcher
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
@@ -85,7 +87,8 @@ class Averager:
         self._rebuilder = blocks_at and Rebuilder(context, sync, specs, layouts, own=self.states, blocks_at=blocks_at)
         self.rebuilt: list[int] = []
         """fragments that were lost, and that this peer has recreated"""
-        follower = self._follower = Follower(context, sync)
+        self._latecomers = Latecomers()
+        follower = self._follower = Follower(context, sync, self._latecomers)
         self.standby = Standby(
             context,
             lambda: [fragment.roster_watch for fragment in self._ready()],
@@ -96,7 +99,12 @@ class Averager:
             context, self._fragments, follower, self.standby, is_leaving=lambda: self.leaving
         )
         self._handlers = RequestHandlers(
-            context, self._fragments, is_serving=lambda: self.is_serving, spares=lambda: self.spares
+            context,
+            self._fragments,
+            is_serving=lambda: self.is_serving,
+            spares=lambda: self.spares,
+            latecomers=self._latecomers,
+            backlog=sync.backlog,
         )
         self.amendment_exchange = AmendmentExchange(context, self._followed_states)
         self.spares: SpareCopies | None = None
@@ -123,6 +131,7 @@ class Averager:
     async def sync_all(self) -> int:
         """Bring every held fragment to the swarm's newest tip; returns how many were downloaded. Raises StateError if a
         newer tip exists and no peer can give it."""
+        self.synchroniser.backlog.is_joining = not self.is_serving
         return sum(await asyncio.gather(*(self._sync(fragment.applier) for fragment in self._fragments.values())))
 
     async def _sync(self, applier: Applier) -> bool:
@@ -137,6 +146,7 @@ class Averager:
     def start(self) -> None:
         """Begin to open rounds and to take part in others'."""
         self.is_serving = True
+        self.synchroniser.backlog.is_joining = False
         self.standby.poll()
         self.context.directory.subscribe(on_status=self._on_status)
         for fragment in self._fragments.values():
@@ -156,6 +166,8 @@ class Averager:
     async def stop(self) -> None:
         self.is_serving = False
         await cancel_and_wait([task for task in [self._tick_task, *self.context.tasks] if task is not None])
+        for fragment in list(self._fragments.values()):
+            await fragment.delete_files()
 
     # -- what training sees -----------------------------------------------------------------------------------------
 
@@ -209,7 +221,8 @@ class Averager:
 
     def abstains(self) -> list[int]:
         """Fragments of which this peer opposes no new version, since it may have missed some."""
-        return [fragment.index for fragment in self._ready() if fragment.applier.voters.abstains()]
+        appliers = [fragment.applier for fragment in self._ready()]
+        return [applier.fragment for applier in appliers if applier.is_damaged or applier.voters.abstains()]
 
     def swarm_tokens(self) -> int:
         """Tokens in committed rounds, of the fragment that has fewest. Other holders report the fragments that this
@@ -284,6 +297,26 @@ class Averager:
             await asyncio.sleep(TICK_S / 4)
         return not any(self.pending())
 
+    def slowest_round_s(self) -> float:
+        """The time that the bytes of a round of each fragment take on a slow line. It is 0 while this peer is alone, or
+        too far behind to take part."""
+        if self.synchroniser.backlog.text or not self.context.directory.alive():
+            return 0.0
+        size = sum(fragment.applier.results.usual_bytes(self.context.run.averaging.bits) for fragment in self._ready())
+        return 2 * size / result_fetcher.SLOW_BYTES_PER_S
+
+    def is_last_donor(self) -> bool:
+        """Whether another peer is fetching a state from this one that no peer that stays could give it."""
+        return any(map(self._is_last_donor_of, self._ready()))
+
+    def _is_last_donor_of(self, fragment: FragmentAverager) -> bool:
+        served = self._latecomers.being_served(fragment.index)
+        if not any(peer_id in fragment.applier.known or self.context.run.trusts(peer_id) for peer_id in served):
+            return False  # a stranger could keep this peer for ever
+        staying = [status for status in self.context.directory.alive().values() if not status.leaving]
+        versions = [tip.version for status in staying if (tip := status.tip(fragment.index)) is not None]
+        return max(versions, default=-1) < fragment.ledger.state.version
+
     async def announce(self) -> None:
         """Notify the next openers immediately that there is something to average. Peers do so in `sync` runs, and when
         they leave."""
@@ -333,11 +366,12 @@ class Averager:
         fragment = self._fragments[index]
         fragment.enter(Lifecycle.LEAVING)
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + deadline_s
-        while not self._may_go(fragment) and loop.time() < deadline:
+        deadline = loop.time() + deadline_s + self.slowest_round_s()
+        while (not self._may_go(fragment) and loop.time() < deadline) or self._is_last_donor_of(fragment):
             await asyncio.sleep(TICK_S)
         fragment.enter(Lifecycle.GONE)
         del self._fragments[index]
+        await fragment.delete_files()
         if self.spares is not None and not self._tips_elsewhere(index):  # no other peer has it
             await self.spares.write(fragment.ledger.state, fragment.applier.history)
         self._token_counter.on_released(index, fragment.ledger.state.tokens)
@@ -374,6 +408,7 @@ class Averager:
 
     def _on_commit(self, fragment: FragmentAverager, commit: Commit) -> None:
         self.context.colleagues.on_commit(self.context.run, fragment.ledger.state)
+        self._latecomers.on_commit(fragment.index)
         self._scheduler.on_commit(fragment, commit)
         self.standby.on_commit(fragment.roster_watch, commit)
 
@@ -389,6 +424,8 @@ class Averager:
     def _refresh_counts(self) -> None:
         self._refreshed_at, statuses = asyncio.get_running_loop().time(), self.context.directory.alive()
         self.amendment_exchange.poll()
+        for fragment in self._ready():
+            fragment.tidy_snapshots()
         self._trained_tokens = min((self._scheduler.trained_tokens(one, statuses) for one in self._ready()), default=0)
         if len(self._fragments) < self.context.run.fragments:
             self._token_counter.on_statuses(statuses.values())

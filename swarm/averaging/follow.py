@@ -11,10 +11,11 @@ import logging
 from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
 
-from swarm.averaging.catch_up.replay import replay_commits
+from swarm.averaging.catch_up.latecomers import Latecomers
 from swarm.averaging.catch_up.state_sync import Synchroniser
 from swarm.averaging.commits.context import Context
 from swarm.averaging.fragment import FragmentAverager
+from swarm.averaging.state import policy
 from swarm.errors import NetworkError, PeerRefused, StateError
 from swarm.network.wire.records import Tip
 
@@ -57,7 +58,8 @@ class _CatchUpState:
 
 
 class Follower:
-    def __init__(self, context: Context, synchroniser: Synchroniser) -> None:
+    def __init__(self, context: Context, synchroniser: Synchroniser, latecomers: Latecomers) -> None:
+        self._latecomers = latecomers
         self._context, self._synchroniser = context, synchroniser
         self._catch_up_states: WeakKeyDictionary[FragmentAverager, _CatchUpState] = WeakKeyDictionary()
 
@@ -87,7 +89,9 @@ class Follower:
         return bool(record.following or record.downloading)
 
     def is_excluded(self, fragment: FragmentAverager, peer_id: str) -> bool:
-        """Whether that peer recently claimed another version and could not provide it."""
+        """Whether that peer is still catching up, or recently claimed another version and could not provide it."""
+        if self._latecomers.is_behind(peer_id, fragment.index):
+            return True
         exclusion = self._catch_up_state(fragment).excluded.get(peer_id)
         return exclusion is not None and asyncio.get_running_loop().time() <= exclusion.until
 
@@ -102,7 +106,19 @@ class Follower:
     def is_switching_history(self, fragment: FragmentAverager) -> bool:
         """Whether this peer is moving to a history that outranks its own. It then opens no rounds, since they would
         extend a history that it is about to leave."""
+        if fragment.applier.is_damaged:
+            tips = self._synchroniser.tips(fragment.index)
+            return any(_can_repair(fragment, peer_id, tip) for peer_id, tip in tips.items())
         return self._synchroniser.is_switching_history(fragment.index)
+
+    def delays_lone_round(self, fragment: FragmentAverager, num_held: int) -> bool:
+        """Whether a round that this peer would make alone waits for a peer that is catching up."""
+        if not self._latecomers.being_served(fragment.index):
+            return False
+        bits = policy.round_bits(fragment.applier.run, fragment.ledger.state.tokens, alone=True)
+        return self._latecomers.is_outrun_by_lone_round(
+            fragment.index, num_held * fragment.applier.results.usual_bytes(bits)
+        )
 
     def _catch_up_state(self, fragment: FragmentAverager) -> _CatchUpState:
         return self._catch_up_states.get(fragment) or self._catch_up_states.setdefault(fragment, _CatchUpState())
@@ -111,6 +127,8 @@ class Follower:
         """Whether this peer may have to move to this tip, and has not refused it just now."""
         applier, until = fragment.applier, self._catch_up_state(fragment).refused_until.get((peer_id, tip.digest), 0.0)
         was_refused = asyncio.get_running_loop().time() < until
+        if applier.is_damaged:
+            return not was_refused and _can_repair(fragment, peer_id, tip)
         return applier.voters.is_news(applier.history, fragment.ledger.state, tip, was_refused=was_refused)
 
     async def _follow(self, fragment: FragmentAverager, peer_id: str, tip: Tip) -> None:
@@ -136,11 +154,13 @@ class Follower:
 
     async def _catch_up(self, fragment: FragmentAverager, peer_id: str) -> bool:
         """Follow a peer by its commits. Returns False if a download is needed. Peers keep many more commits than
-        results: for a large model, only the results of a few rounds."""
+        results."""
         clock, record = asyncio.get_running_loop().time, self._catch_up_state(fragment)
         began = clock()
         try:
-            return await replay_commits(fragment.applier, peer_id)
+            return not fragment.applier.is_damaged and await self._synchroniser.replayer.replay(
+                fragment.applier, peer_id
+            )
         except PeerRefused:
             here, (digest, at) = fragment.ledger.state.digest, record.catch_up_refused
             if digest == here and at < began:
@@ -150,12 +170,21 @@ class Follower:
 
     async def _download_state(self, fragment: FragmentAverager, peer_id: str) -> bool:
         """Download a peer's state if its history is preferred to this one."""
-        before, downloading = fragment.ledger.state, self._catch_up_state(fragment).downloading
+        before = fragment.ledger.state.digest
+        downloading = self._catch_up_state(fragment).downloading
         is_known = peer_id in fragment.applier.known
-        if is_known not in downloading:
+        if is_known not in downloading and (is_known or not self._is_occupied(fragment)):
             downloading.add(is_known)
             try:
                 await self._synchroniser.download(fragment.applier, source=peer_id)
             finally:
                 downloading.discard(is_known)
-        return fragment.ledger.state is not before
+        return fragment.ledger.state.digest != before
+
+    def _is_occupied(self, fragment: FragmentAverager) -> bool:
+        """Whether the fragment needs a known peer's state, or is getting one. Strangers then have to wait."""
+        return fragment.applier.is_damaged or self._synchroniser.backlog.is_long(fragment.index)
+
+
+def _can_repair(fragment: FragmentAverager, peer_id: str, tip: Tip) -> bool:
+    return peer_id in fragment.applier.known and tip.tokens >= fragment.ledger.state.tokens

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 
 import torch
 
-from swarm.averaging.catch_up.download import Donor
+from swarm.averaging.catch_up.donor import Donor
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
@@ -19,6 +19,7 @@ from swarm.averaging.state.drift import Drift, GradientAccumulator
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
+from swarm.events import Warning
 
 
 class Lifecycle(enum.Enum):
@@ -76,11 +77,13 @@ class FragmentAverager:
             ledger=self.ledger,
             start_is_valid=start_is_valid,
             gets_results_pushed=lambda proposal_id: self.rounds.member.gets_results_pushed(proposal_id),
+            seconds_in=lambda proposal_id: self.rounds.member.seconds_in(proposal_id),
             on_applied=self._on_applied,
         )
         self.rounds = FragmentRounds(context, self.applier)
         self.roster_watch = RosterWatch(context, self.applier)
-        self.donor = Donor(self.served_states, asyncio.get_running_loop().time, max_leases=context.retention.leases)
+        self.donor = Donor(self.served_states, asyncio.get_running_loop().time, context.spool)
+        self._tidying: asyncio.Task[None] | None = None
         self._on_commit = on_commit
         self._lifecycle = Lifecycle.JOINING
 
@@ -104,6 +107,26 @@ class FragmentAverager:
         earlier = self._amendments.earlier_states.get(self.index)
         return [self.ledger.state, *(state for state in (previous, earlier) if state is not None)]
 
+    def tidy_snapshots(self) -> None:
+        """Free the memory and the disk space of states that are only kept for downloads."""
+        if (self._tidying is None or self._tidying.done()) and self.donor.is_untidy():
+            self._tidying = self.applier.context.spawn(self._tidy())
+
+    async def delete_files(self) -> None:
+        """Delete what was kept for other peers."""
+        if self._tidying is not None:
+            await asyncio.wait([self._tidying])
+        await self.donor.clear()
+        await self.applier.results.log.clear(until=self.ledger.state.version)
+
+    async def _tidy(self) -> None:
+        try:
+            await self.donor.tidy()
+        except OSError as error:
+            text = f"this peer cannot keep weights for a peer that is catching up: {error.strerror}"
+            self.applier.context.emit(Warning(f"{text}. Free some disk space"))
+
     def _on_applied(self, commit: Commit) -> None:
+        self.tidy_snapshots()
         self.rounds.on_commit(commit)
         self._on_commit(self, commit)

@@ -10,7 +10,9 @@ import contextlib
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from swarm.averaging.catch_up.download import Donor
+from swarm.averaging.catch_up.backlog import Backlog
+from swarm.averaging.catch_up.donor import Donor
+from swarm.averaging.catch_up.latecomers import CatchUpNotice, Latecomers
 from swarm.averaging.catch_up.replay import replay_commits
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import CommitHistory
@@ -54,11 +56,15 @@ class RequestHandlers:
         fragments: Mapping[int, FragmentAverager],
         is_serving: Callable[[], bool],
         spares: Callable[[], SpareCopies | None],
+        latecomers: Latecomers,
+        backlog: Backlog,
     ) -> None:
         """`fragments` are those held, by their index in the run; they may change. `is_serving` returns whether this
         peer has the swarm's state yet. `spares` are copies of other fragments; their states and commits are served as
         well."""
         self._context, self._fragments, self._is_serving, self._spares = context, fragments, is_serving, spares
+        self._latecomers = latecomers
+        self._backlog = backlog
         self._introducing: asyncio.Task[None] | None = None
 
     def register(self) -> None:
@@ -86,6 +92,7 @@ class RequestHandlers:
         endpoint.register_handler("chunk", self._on_chunk, rate=CHUNKS)
         endpoint.register_handler("knows", self._on_knows, rate=each_part)
         endpoint.register_handler("credit", self._on_credit, rate=each_part)
+        endpoint.register_handler("catching_up", self._on_catching_up, rate=each_round)
         if rules_of(run).has_seats:
             notices = CallRate(run.fragments, burst=4 * run.fragments)
             endpoint.register_handler("roster_notice", self._on_notice, rate=notices)
@@ -105,6 +112,8 @@ class RequestHandlers:
             raise PeerRefused(f"this peer does not hold fragment {index}")
         if not fragment.lifecycle.takes_part:
             raise PeerRefused(f"this peer is still downloading fragment {index}")
+        if fragment.applier.is_damaged:
+            raise PeerRefused(f"this peer is repairing fragment {index}")
         return fragment
 
     def _spares_for(self, header: dict[str, Any]) -> SpareCopies | None:
@@ -129,6 +138,8 @@ class RequestHandlers:
         proposal.check(fragment.applier.layout.num_blocks)
         if proposal.opener != link.peer_id or self._context.keypair.peer_id not in proposal.members:
             raise BadMessage("a proposal with the wrong sender or recipient")
+        if self._backlog.is_long(fragment.index) and fragment.ledger.state.version < proposal.version - 1:
+            raise PeerRefused("this peer is still catching up")
         coming = self._context.spawn(self._say_that_it_comes(proposal))
         try:
             return await self._take_part(fragment, invitation, link), b""
@@ -209,15 +220,33 @@ class RequestHandlers:
         if header.get("wait") is True:  # the asker knows that it will arrive here soon
             await self._context.results.arrival(wanted, timeout_s=ARRIVES_S)
         data = self._context.results.get(wanted)
+        for fragment in list(self._fragments.values()):
+            data = data or await fragment.applier.results.log.read(wanted)
         if data is None:
             raise PeerRefused("this peer does not have those bytes")
+        self._latecomers.on_served(len(data))
         return {}, data
 
     async def _on_state(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         return (await self._donor(header)).manifest(header.get("digest"))
 
     async def _on_chunk(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        return {}, (await self._donor(header)).chunk(header.get("digest"), header.get("index"))
+        data = (await self._donor(header)).chunk(header.get("digest"), header.get("index"))
+        self._latecomers.on_served(len(data))
+        if (fragment := self._fragments.get(header["fragment"])) is not None:
+            fragment.applier.results.log.keep()  # peers of earlier releases send no notices
+        return {}, data
+
+    async def _on_catching_up(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
+        notice = records.parse(CatchUpNotice, header)
+        self._latecomers.on_notice(link.peer_id, notice.fragments)
+        for index, digest in zip(notice.fragments, notice.digests, strict=False):
+            with contextlib.suppress(PeerRefused):
+                fragment = self._fragment({"fragment": index})
+                fragment.applier.results.log.keep()
+                if digest is not None:
+                    fragment.donor.keep(digest)
+        return {}, b""
 
     async def _on_credit(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         page, rest = split_credit((await self._donor(header)).credit(header.get("digest")))
@@ -232,5 +261,5 @@ class RequestHandlers:
             raise BadMessage("a tip without version and digest")
         if header.get("keep") is True:
             with contextlib.suppress(PeerRefused):  # others may have it
-                (await self._donor(header)).find(digest)
+                (await self._donor(header)).keep(digest)
         return {"known": self._history(header).attests(version, digest)}, b""

@@ -18,10 +18,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
 
-from swarm.averaging.catch_up.download import LEASE_S
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
-from swarm.averaging.follow import STATE_ROUNDS, Follower
+from swarm.averaging.follow import Follower
 from swarm.averaging.fragment import FragmentAverager, Lifecycle
 from swarm.averaging.lead import LeadLimit
 from swarm.averaging.progress import HolderProgress
@@ -302,7 +301,7 @@ class RoundScheduler:
         if schedule.due_since is None:
             schedule.due_since = now
         leaders = self._leaders(holders, statuses)
-        if self._me not in leaders or self._waits_for_downloads(fragment, now - schedule.due_since):
+        if self._me not in leaders:
             return
         if now - schedule.due_since < FOLLOW_ROLLBACK_S and self.may_follow_rollback(fragment):
             return
@@ -373,10 +372,12 @@ class RoundScheduler:
         )
 
     def _may_open(self, fragment: FragmentAverager, statuses: Mapping[str, Status], now: float) -> bool:
-        """What seats require of an opener. The last rounds of a run need no pause, since peers wait for them to
-        leave."""
+        """What seats and latecomers require of an opener. The last rounds of a run need no pause, since peers
+        wait for them to leave."""
         state = fragment.ledger.state
         if self._standby.is_dormant() or fragment.roster_watch.is_overtaken(now):
+            return False
+        if self._would_outrun_latecomer(fragment, statuses):
             return False
         if state.control.roster is None:
             return not self._waits_for_earlier_roster(fragment, statuses, now)
@@ -453,13 +454,11 @@ class RoundScheduler:
         """Whether this peer has stopped training the fragment."""
         return self._is_leaving() or fragment.lifecycle is Lifecycle.LEAVING
 
-    def _waits_for_downloads(self, fragment: FragmentAverager, due_s: float) -> bool:
-        """Some peers have no memory for older versions. While another peer downloads the newest version from one of
-        them, it opens no round: the download would have to start again. `due_s` is how long the round has been due.
-        Holders with more memory open it in their turn; where there are none, it waits until the download ends or times
-        out. Meanwhile all tokens stay in the drift."""
-        limit_s = max(LEASE_S, STATE_ROUNDS * self._schedule(fragment).usual_round_s(0.0))
-        return due_s < limit_s and not self._is_ending(fragment) and fragment.donor.has_unleased_download()
+    def _would_outrun_latecomer(self, fragment: FragmentAverager, statuses: Mapping[str, Status]) -> bool:
+        if not self._follower.delays_lone_round(fragment, len(self._fragments)) or self._is_ending(fragment):
+            return False
+        holders, _ = self.holders(fragment, statuses)
+        return not holders and self._context.amendments.next_for(fragment.ledger.state) is None
 
     def _all_are_whole(self) -> bool:
         """Whether every peer holds all fragments. Only then does a peer's first status after a `sync` step count all of

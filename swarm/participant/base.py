@@ -62,6 +62,8 @@ from swarm.units import format_bytes
 
 PROGRESS_S, REACHABILITY_CHECK_S = 1.0, 15.0
 MAX_OWN_MADDRS = 8
+LONG_HAND_OVER_S = 30.0
+LAST_CHECKPOINT_S = 300.0
 
 log = logging.getLogger(__name__)
 
@@ -81,6 +83,9 @@ class BaseParticipant(ABC):
         self._phase = PeerPhase.JOINING
         self.collects = False
         """Whether this is an owner that trains nothing, even while it joins or only serves a stored result"""
+        self.is_pausing = False
+        """Whether it leaves to free the computer, and so does not stay for other peers' downloads"""
+        self._handing_over_at = -math.inf
         self.handover: Handover | None = None
         """Set from the phase AGREEING on"""
         self.averager: Averager | None = None
@@ -378,17 +383,31 @@ class BaseParticipant(ABC):
         self._advance(PeerPhase.STOPPED)
         if self.averager is not None:
             self.averager.leaving = True
-            lost = self.network.run(leave.hand_over(self.averager, self.network.directory))
+            lost = self.network.run(self._hand_over(self.averager))
             if self._amendments is not None:
                 self.network.run(self._amendments.refresh())
             if lost:
-                late = f"{lost} tokens of this peer were not averaged within {leave.FINAL_ROUND_S:.0f} s"
+                late = f"{lost} tokens of this peer were not averaged within the time of a round"
                 self.bus.emit(Warning(f"{late}; they are kept for its next start" if self._will_resume() else late))
             if warning := outdated_model_warning(self.averager):
                 self.bus.emit(warning)
             self.write_checkpoint()
         with contextlib.suppress(Exception):
             self._emit_progress()
+
+    async def _hand_over(self, averager: Averager) -> int:
+        task = averager.context.spawn(leave.hand_over(averager, self.network.directory, stays=not self.is_pausing))
+        await asyncio.wait([task], timeout=LONG_HAND_OVER_S)
+        if not task.done():  # a person or a service manager may soon lose patience
+            await asyncio.to_thread(self.write_checkpoint)
+        while not task.done():
+            self._handing_over_at = time.monotonic()
+            await asyncio.wait([task], timeout=PROGRESS_S)
+        return task.result()
+
+    def is_handing_over(self) -> bool:
+        """Whether `leave` has recently waited for a slow line, and so is not stuck. Any thread may call it."""
+        return time.monotonic() - self._handing_over_at < LAST_CHECKPOINT_S
 
     def retire(self) -> Handover | None:
         """Stop averaging, and propose a result. Call it when the run is complete and its last checkpoint is written.

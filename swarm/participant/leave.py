@@ -7,16 +7,18 @@ import asyncio
 from collections.abc import Iterable
 
 from swarm.averaging.averager import Averager
+from swarm.events import Activity
 from swarm.network.discovery.peer_directory import PeerDirectory
 from swarm.network.wire.records import Status, Tip
 
 FINAL_ROUND_S = 30.0
-"""how long to wait for a round with the last contribution"""
+"""how long to wait for a round with the last contribution, in addition to the time that its bytes may take"""
 HAND_OVER_S = 20.0
 """how long to wait for other peers: those that leave as well may still have microbatches under way"""
 LINGER_S = 1.0
 """how long to stay at least: other peers notice the end of the run a moment later"""
 HANDOVER_POLL_S = 0.3
+LAST_DONOR = "once another peer has the newest weights, which only this one can give; Ctrl+C again quits now"
 
 
 async def notify_alive_peers(directory: PeerDirectory) -> None:
@@ -24,21 +26,29 @@ async def notify_alive_peers(directory: PeerDirectory) -> None:
     await asyncio.gather(*(directory.exchange_status(peer_id) for peer_id in directory.alive()))
 
 
-async def hand_over(averager: Averager, directory: PeerDirectory) -> int:
-    """Called after training has ended. Returns the number of tokens that no round took in time."""
+async def hand_over(averager: Averager, directory: PeerDirectory, *, stays: bool = True) -> int:
+    """Called after training has ended. Returns the number of tokens that no round took in time. With `stays`,
+    the last peer with the newest weights serves them for as long as their transfer advances."""
     await directory.exchange_all_statuses()
-    await averager.wait_until_committed(deadline_s=FINAL_ROUND_S)
+    await averager.wait_until_committed(deadline_s=FINAL_ROUND_S + averager.slowest_round_s())
     if averager.standby.duty == "surplus":  # it would wait for rounds that it does not follow
         return max(averager.pending(), default=0)
     loop = asyncio.get_running_loop()
     soonest, deadline = loop.time() + LINGER_S, loop.time() + HAND_OVER_S
+    has_told = False
     while directory.alive() and loop.time() < deadline:
         await notify_alive_peers(directory)
         statuses, tips = directory.alive().values(), averager.tips()
         needed = any(needs_us(status, tips) for status in statuses) or spares_need_us(statuses, tips)
-        needed = needed or (surplus_needs_us(statuses) and not averager.is_complete())
+        is_last_donor = stays and averager.is_last_donor() and not averager.is_complete()
+        needed = needed or is_last_donor or (surplus_needs_us(statuses) and not averager.is_complete())
         if loop.time() >= soonest and not needed:
             break
+        if is_last_donor:
+            deadline = loop.time() + HAND_OVER_S
+            if not has_told:
+                has_told = True
+                averager.context.emit(Activity("leaving", LAST_DONOR))
         await asyncio.sleep(HANDOVER_POLL_S)
     return max(averager.pending(), default=0)
 

@@ -102,8 +102,11 @@ class ProgressReporter:
             return Activity("waiting", "because training has diverged")
         if activity := trainer.waiting or trainer.scoring:
             return activity
+        backlog = peer.averager.synchroniser.backlog.text if peer.averager is not None else ""
         if peer.averager is not None and peer.averager.awaits_round():
-            return Activity("waiting", "for an overdue round")
+            return Activity("waiting", f"for {backlog or 'an overdue round'}")
+        if backlog:
+            return Activity("training", f"and fetching {backlog}")
         if is_idle:
             return Activity("waiting", "for a peer that holds only earlier layers: only such peers send work here")
         if own.serving and own.serving[0] > 0 and not trainer.tokens and not own.speed:
@@ -262,7 +265,7 @@ def standby_activity(averager: Averager) -> Activity | None:
     if averager.may_train():
         return None
     if averager.standby.surplus.is_returning:
-        return Activity("waiting", "for the newest weights, to train again")
+        return Activity("waiting", f"for {averager.synchroniser.backlog.text or 'the newest weights, to train again'}")
     if averager.standby.surplus.stands_by:
         why = "on these connections, one more trainer would slow this short run"
         return Activity("waiting", f"for a trainer to leave, or for the finished model: {why}")

@@ -13,11 +13,14 @@ from typing import Any
 import torch
 
 from swarm.averaging.averager import Averager
+from swarm.averaging.catch_up.donor import SNAPSHOT_PREFIX
 from swarm.averaging.commits.context import Context
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
 from swarm.events import Warning
+from swarm.host.spool import DiskSpool
+from swarm.host.stay_awake import stay_awake
 from swarm.host.store.run_store import RunStore
 from swarm.model.compute import split_bf16
 from swarm.model.specs import FragmentSpec
@@ -71,6 +74,9 @@ def restore_state(
 
     layouts = {fragment.index: fragment_layout(fragment) for fragment in held.fragments}
     numels = {index: layout.numel for index, layout in layouts.items()}
+    checkpoint_bytes = sum(state.num_bytes for state in held.states.values())
+    context.spool = DiskSpool(RunStore(folder).catch_up, reserved_bytes=2 * checkpoint_bytes)
+    context.spool.remove(*context.spool.sizes(SNAPSHOT_PREFIX))
     disk = SpareDisk(
         RunStore(folder).spares,
         room_bytes=spare_budget_bytes(spare_disk, folder),
@@ -128,7 +134,8 @@ def restore_state(
             position = resumed or position
         return averager, await averager.sync_all()
 
-    averager, downloaded = network.run(join())
+    with stay_awake():
+        averager, downloaded = network.run(join())
     versions = ", ".join(str(state.version) for state in averager.states())
     spare = [state.fragment for state in averager.states() if state.digest != held.states[state.fragment].digest]
     rebuilt = averager.rebuilt

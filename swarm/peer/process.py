@@ -367,6 +367,7 @@ class Peer:
                 self._bus.emit(Check("leaving", "finishing the round; Ctrl+C again stops at once", 0.0))
             elif pause and not (reason or overdue) and participant.text_balance is not None:
                 participant.text_balance.announce_pause(self._steering.paused_until())
+            participant.is_pausing = bool(pause)
             self._shut_down(participant, participant.leave)
             save_last_checkpoint(participant, participant.config, self._bus, self._stop)
             if reason:
@@ -387,7 +388,12 @@ class Peer:
             members.wait_for_final_scores(participant.swarm_tokens() if participant.is_complete() else None)
 
     def _shut_down(self, participant: Participant, step: Callable[[], None]) -> None:
-        run_or_exit(step, save=participant.write_checkpoint, report=lambda error: _report(error, self._config))
+        run_or_exit(
+            step,
+            save=participant.write_checkpoint,
+            report=lambda error: _report(error, self._config),
+            is_advancing=participant.is_handing_over,
+        )
 
     def _wait_for_viewers(self) -> None:
         if self._page is not None:

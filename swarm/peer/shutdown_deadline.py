@@ -16,9 +16,14 @@ RESCUE_S = 60.0
 
 
 def run_or_exit(
-    step: Callable[[], object], *, save: Callable[[], object], report: Callable[[SwarmError], object]
+    step: Callable[[], object],
+    *,
+    save: Callable[[], object],
+    report: Callable[[SwarmError], object],
+    is_advancing: Callable[[], bool] = lambda: False,
 ) -> None:
-    """Run one step of a shutdown. If it misses the deadline, try to `save` the weights, `report` it, and exit."""
+    """Run one step of a shutdown. If it misses the deadline, try to `save` the weights, `report` it, and exit.
+    The deadline begins again if the step `is_advancing` by then."""
     error = SwarmError(
         f"this peer did not shut down within {SHUTDOWN_DEADLINE_S:.0f} s",
         why="one of its threads is stuck",
@@ -30,6 +35,13 @@ def run_or_exit(
         report(error)
         sys.stderr.flush()
 
+    is_done = threading.Event()
+
+    def watch() -> None:
+        while not is_done.wait(SHUTDOWN_DEADLINE_S):
+            if not is_advancing():
+                give_up()
+
     def give_up() -> None:
         for action in (save, explain):  # either may need a lock that the stuck thread holds
             thread = threading.Thread(target=action, daemon=True)
@@ -37,10 +49,8 @@ def run_or_exit(
             thread.join(RESCUE_S)
         os._exit(error.exit_code)  # the watchdog ends p2pd
 
-    timer = threading.Timer(SHUTDOWN_DEADLINE_S, give_up)
-    timer.daemon = True
-    timer.start()
+    threading.Thread(target=watch, name="shutdown deadline", daemon=True).start()
     try:
         step()
     finally:
-        timer.cancel()
+        is_done.set()

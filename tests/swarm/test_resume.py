@@ -8,12 +8,11 @@ import shutil
 import signal
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from pathlib import Path
 
 import pytest
 
-from swarm.averaging.catch_up import state_sync
+from swarm.averaging.catch_up.patience import Patience
 from swarm.peer.local_swarm import LocalPeer
 from tests.seeds import slow
 from tests.swarm.support import QUICK, InProcessPeer, Swarm, peers_in_process, wait_until, write_run
@@ -236,8 +235,8 @@ def test_a_donor_is_killed_in_the_middle_of_a_download(
 def kill_when_chunks_arrive(victim: LocalPeer, monkeypatch: pytest.MonkeyPatch) -> None:
     """The download is under way at all donors when `victim` gets SIGKILL."""
 
-    def on_progress(done: int, total: int) -> None:
+    def on_progress(patience: Patience, done: int, total: int) -> None:
         if 0 < done < total:
             victim.process.kill()
 
-    monkeypatch.setattr(state_sync, "download", partial(state_sync.download, on_progress=on_progress))
+    monkeypatch.setattr(Patience, "on_progress", on_progress)

@@ -1,3 +1,6 @@
-"""How a peer that is behind takes over the swarm's state. `tips.py` says which state to believe, `download.py` fetches
-it, `reconcile.py` finds out which of this peer's contributions it includes, and `state_sync.py` ties them together.
-A peer that is only a little behind applies the commits that it has missed (`replay.py`)."""
+"""How a peer that is behind takes over the swarm's state. `state_sync.py` ties the steps together.
+
+`tips.py` says which state to believe. `transfer.py` downloads it from the snapshots of `donor.py`, and keeps the
+results of later rounds. `reconcile.py` finds out which of this peer's contributions the state includes, and
+`replayer.py` applies the later commits. A peer that is only a little behind needs only this last step.
+"""

@@ -1,120 +1,42 @@
 """Downloads a fragment's state, which is its weights and outer optimizer buffers, in hashed chunks from several peers
-at once; and serves it to others.
+at once (donor.py).
 
-A peer that serves a state (a donor) keeps that version while a peer downloads it, even if newer rounds end
-meanwhile. A donor without the memory for this delays its next round instead (averaging/scheduler.py). If a donor dies
-or sends wrong chunks, they are fetched from another one. The state is used only after its digest was compared with the
-one that the swarm attests.
+If a donor dies or sends wrong chunks, they are fetched from another one, so a download fails only when all donors fail
+at the same time. The state is used only after its digest was compared with the one that the swarm attests.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass
-from typing import Any
-
-import torch
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 from swarm.averaging.catch_up.ask_credit import ask_credit
+from swarm.averaging.catch_up.partial_state import PartialState, StateInMemory, StateShape
 from swarm.averaging.commits.network import Messenger
+from swarm.averaging.commits.request_windows import CHUNKS_IN_FLIGHT, RequestWindows
 from swarm.averaging.state import contributor_history
-from swarm.averaging.state.control import NO_CONTROL, ControlState
+from swarm.averaging.state.control import ControlState
 from swarm.averaging.state.credit import Credit, agreed_credit
-from swarm.averaging.state.global_state import (
-    HASH_BYTES,
-    GlobalState,
-    Manifest,
-    chunk_length,
-    digest_of,
-    hash_chunk,
-    num_chunks,
-)
+from swarm.averaging.state.global_state import HASH_BYTES, GlobalState, Manifest, chunk_length, digest_of, hash_chunk
 from swarm.errors import BadMessage, NetworkError, PeerRefused, StateError
 from swarm.network.wire import records
-from swarm.network.wire.records import MAX_TOKENS
+from swarm.network.wire.background_tasks import cancel_and_wait
+from swarm.network.wire.records import MAX_TOKENS, Tip
 
-LEASE_S = 30.0
-"""a donor keeps an old version this long after the last request for it"""
-ASKED_S = 10.0
-"""a download counts as under way for this long after its last request, since chunks are requested one by one"""
-MAX_LEASES = 4
 MAX_VERSION = 2**40
-CHUNKS_IN_FLIGHT = 4
-"""requests to one donor at a time"""
 CHUNK_S = 30.0
+DONOR_RETRY_S, MAX_DONOR_RETRY_S = 2.0, 30.0
+"""pause after a donor's failure, which doubles. It may be about to reach that version, or asleep"""
 CREDIT_S = (5.0, 25.0)
 """deadlines of two attempts: a state that arrives without its credit table loses the older entries for good"""
 
+OnProgress = Callable[[int, int], None]
+"""Called with the number of chunks that have arrived, and their total"""
+
 log = logging.getLogger(__name__)
-
-
-class Donor:
-    """Serves a fragment's newest states, and older ones that a peer is still downloading."""
-
-    def __init__(
-        self, states: Callable[[], Iterable[GlobalState]], clock: Callable[[], float], *, max_leases: int = MAX_LEASES
-    ) -> None:
-        self._states, self._clock, self._max_leases = states, clock, max_leases
-        self._leases: dict[str, tuple[GlobalState, float]] = {}
-        self._unleased_request_at = float("-inf")
-        """time of the last request for a version that there was no room to keep"""
-
-    def has_unleased_download(self) -> bool:
-        """Whether a peer is downloading a version that is not kept for it, so that the next round would end its
-        download."""
-        return self._clock() - self._unleased_request_at < ASKED_S
-
-    def find(self, digest: object) -> GlobalState:
-        """The state with this digest, which is kept for `LEASE_S` from now on if there is room. Raises PeerRefused."""
-        now = self._clock()
-        self._leases = {key: lease for key, lease in self._leases.items() if lease[1] > now}
-        has_room = str(digest) in self._leases or len(self._leases) < self._max_leases
-        if not has_room:
-            self._unleased_request_at = now
-        for state in [*self._states(), *(lease[0] for lease in self._leases.values())]:
-            if state.digest == digest:
-                if has_room:
-                    self._leases[state.digest] = (state, now + LEASE_S)
-                return state
-        raise PeerRefused("this peer no longer has that version")
-
-    def manifest(self, digest: object) -> tuple[dict[str, Any], bytes]:
-        """(version, tokens and contributor history; hash of each chunk) of the state with this digest; None: of the
-        newest state."""
-        state = self.find(next(iter(self._states())).digest if digest is None else digest)
-        header: dict[str, Any] = {
-            "version": state.version,
-            "tokens": state.tokens,
-            "roll": contributor_history.to_json(state.contributor_history),
-        }
-        if state.control != NO_CONTROL:
-            header["course"] = state.control.model_dump()
-        return header, state.chunk_hashes
-
-    def credit(self, digest: object) -> Credit:
-        """Who has trained how much of the state with this digest; None: of the newest state. It is not kept for that.
-        Raises PeerRefused."""
-        for state in [*self._states(), *(lease[0] for lease in self._leases.values())]:
-            if digest in (None, state.digest):
-                return state.credit
-        raise PeerRefused("this peer no longer has that version")
-
-    def chunk(self, digest: object, index: object) -> bytes:
-        state = self.find(digest)
-        if not isinstance(index, int) or not 0 <= index < state.num_chunks:
-            raise BadMessage("there is no such chunk")
-        return bytes(state.chunk(index))
-
-
-@dataclass(frozen=True)
-class StateShape:
-    """Size of a fragment's state, which follows from the run config."""
-
-    fragment: int
-    numel: int
-    num_buffers: int
 
 
 @dataclass(frozen=True)
@@ -127,17 +49,148 @@ class DownloadTarget:
     num_buffers: int
 
 
-@dataclass
-class _Transfer:
-    """A download under way. `todo`: indices of the chunks that have not been requested, the next one last."""
+class Offer(NamedTuple):
+    """A donor's description of one state."""
 
-    wanted: DownloadTarget
     manifest: Manifest
     hashes: bytes
-    tensors: list[torch.Tensor]
-    todo: list[int]
-    done: int = 0
-    in_flight: int = 0
+    snapshot: Tip | None
+    """An earlier state that the donor keeps, if it has no room to keep this one"""
+
+
+class StateGone(StateError):
+    """No donor that answers has the state any more."""
+
+
+class Download:
+    def __init__(self, endpoint: Messenger, shape: StateShape, offer: Offer, witnesses: Sequence[str]) -> None:
+        """`witnesses` are asked for the credit table."""
+        self.manifest = offer.manifest
+        self._endpoint = endpoint
+        self._shape = shape
+        self._hashes = offer.hashes
+        self._witnesses = witnesses
+        self._credit: list[Credit] = []
+        self._todo: asyncio.Queue[int] = asyncio.Queue()
+        self._num_missing = shape.num_chunks
+        self._num_working = 0
+        """calls of `_fetch_from` whose last request has not failed"""
+
+    @classmethod
+    async def begin(cls, endpoint: Messenger, shape: StateShape, digest: str, donors: Sequence[str]) -> Download:
+        """Get the manifest from the first donor that has the right one. Raises StateError."""
+        problems: list[NetworkError] = []
+        for number, donor in enumerate(donors):
+            try:
+                offer = await ask_offer(endpoint, donor, shape, digest=digest)
+                if offer.manifest.digest != digest:
+                    raise BadMessage("a manifest that does not match the digest")
+                return cls(endpoint, shape, offer, donors[number:])
+            except NetworkError as error:
+                log.info("no manifest from %s: %s", donor[-6:], error)
+                problems.append(error)
+        is_gone = any(isinstance(problem, (PeerRefused, BadMessage)) for problem in problems)
+        raise (StateGone if is_gone else StateError)(
+            f"fragment {shape.fragment}: no peer sent the manifest of {digest[:12]}",
+            why=str(problems[-1]) if problems else "no peer holds it",
+        )
+
+    async def fetch(
+        self, partial: PartialState, donors: Sequence[str], windows: RequestWindows, on_progress: OnProgress
+    ) -> None:
+        """Add the chunks that `partial` lacks. Raises StateError and OSError."""
+        fragment = self._shape.fragment
+        for index in await partial.missing(self._is_right):
+            self._todo.put_nowait(index)
+        self._num_missing = self._todo.qsize()
+        credit = asyncio.ensure_future(
+            ask_credit(self._endpoint, fragment, self._witnesses, digest=self.manifest.digest, deadlines_s=CREDIT_S)
+        )
+        workers = [
+            asyncio.ensure_future(self._fetch_from(donor, partial, windows, on_progress))
+            for donor in donors
+            for _ in range(min(CHUNKS_IN_FLIGHT, self._num_missing))
+        ]
+        self._num_working = len(workers)
+        try:
+            pending = set(workers)
+            while self._num_missing and self._num_working:
+                done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+                for worker in done:
+                    worker.result()
+            if self._num_missing:
+                raise StateError(
+                    f"fragment {fragment}: {self._num_missing} of {self._shape.num_chunks} chunks are missing",
+                    why="every peer that had this version has stopped sending it",
+                    do="start again when one of them is back",
+                )
+            self._credit = await credit
+        finally:
+            await cancel_and_wait([credit, *workers])
+
+    async def load(self, partial: PartialState) -> GlobalState:
+        """The state, after `fetch`. Raises StateError and OSError."""
+        manifest = self.manifest
+        state = replace(
+            await partial.load(),
+            version=manifest.version,
+            tokens=manifest.tokens,
+            contributor_history=manifest.contributor_history,
+            credit=agreed_credit(self._credit, manifest.contributor_history, manifest.tokens),
+            control=manifest.control,
+        )
+        if await asyncio.to_thread(lambda: state.digest) != manifest.digest:
+            raise StateError(f"fragment {state.fragment}: the downloaded state does not match its digest")
+        return state
+
+    async def _fetch_from(
+        self, donor: str, partial: PartialState, windows: RequestWindows, on_progress: OnProgress
+    ) -> None:
+        """Returns when the download is complete, this donor has lied, or all donors have failed."""
+        total = self._shape.num_chunks
+        pause_s = 0.0
+        while self._num_missing:
+            try:
+                index, data = await self._next_chunk(donor, windows)
+            except NetworkError as error:
+                self._num_working -= not pause_s
+                if isinstance(error, BadMessage) or not self._num_working:
+                    return
+                pause_s = min(max(DONOR_RETRY_S, 2 * pause_s), MAX_DONOR_RETRY_S)
+                await asyncio.sleep(pause_s)
+                continue
+            self._num_working += bool(pause_s)
+            pause_s = 0.0
+            await partial.write(index, data)
+            self._num_missing -= 1
+            on_progress(total - self._num_missing, total)
+
+    async def _next_chunk(self, donor: str, windows: RequestWindows) -> tuple[int, bytes]:
+        """A chunk is assigned only once the donor has room, so that the last ones do not wait for a slow donor."""
+        while True:
+            async with windows.reserve([donor], chunk_length(self._shape.numel, 0)):
+                if not self._todo.empty():
+                    index = self._todo.get_nowait()
+                    return index, await self._ask_chunk(donor, index)
+            self._todo.put_nowait(await self._todo.get())  # waits until another donor fails
+
+    async def _ask_chunk(self, donor: str, index: int) -> bytes:
+        header = {"fragment": self._shape.fragment, "digest": self.manifest.digest, "index": index}
+        size = chunk_length(self._shape.numel, index)
+        try:
+            _, data = await self._endpoint.call(donor, "chunk", header, deadline_s=CHUNK_S, max_answer=size)
+            if not self._is_right(index, data):
+                raise BadMessage(f"chunk {index} does not match its hash, or the run config's shape")
+        except NetworkError as error:
+            log.info("chunk %d from %s: %s", index, donor[-6:], error)
+            self._todo.put_nowait(index)
+            raise
+        return data
+
+    def _is_right(self, index: int, data: bytes) -> bool:
+        if len(data) != chunk_length(self._shape.numel, index):
+            return False
+        return hash_chunk(data, self.manifest.control) == self._hashes[index * HASH_BYTES : (index + 1) * HASH_BYTES]
 
 
 async def download(
@@ -145,115 +198,29 @@ async def download(
     wanted: DownloadTarget,
     donors: list[str],
     *,
-    on_progress: Callable[[int, int], None] = lambda done, total: None,
+    on_progress: OnProgress = lambda done, total: None,
 ) -> GlobalState:
-    """Fetch one state from those of `donors` that have it. Raises StateError if they cannot give all of it.
-    `on_progress` is called with the number of chunks received and their total."""
-    transfer, witnesses = await _manifest(endpoint, wanted, donors)
-    credit, _ = await asyncio.gather(
-        ask_credit(endpoint, wanted.fragment, witnesses, digest=wanted.digest, deadlines_s=CREDIT_S),
-        asyncio.gather(
-            *(_fetch_from(endpoint, transfer, donor, on_progress) for donor in donors for _ in range(CHUNKS_IN_FLIGHT))
-        ),
-    )
-    total = num_chunks(wanted.numel, wanted.num_buffers)
-    if transfer.done < total:
-        raise StateError(
-            f"fragment {wanted.fragment}: {total - transfer.done} of {total} chunks are missing",
-            why="every peer that had this version has left or replaced it",
-            do="retrying with a newer version",
-        )
-    weights, *buffers = transfer.tensors
-    manifest = transfer.manifest
-    history, tokens = manifest.contributor_history, manifest.tokens
-    agreed = agreed_credit(credit, history, tokens)
-    state = GlobalState(
-        wanted.fragment, manifest.version, tokens, weights, tuple(buffers), history, agreed, manifest.control
-    )
-    if await asyncio.to_thread(lambda: state.digest) != wanted.digest:
-        raise StateError(f"fragment {wanted.fragment}: the downloaded state does not match its digest")
-    return state
+    """Fetch one state into memory, from those of `donors` that have it. Raises StateError."""
+    shape = StateShape(wanted.fragment, wanted.numel, wanted.num_buffers)
+    transfer = await Download.begin(endpoint, shape, wanted.digest, donors)
+    partial = StateInMemory(shape)
+    await transfer.fetch(partial, donors, RequestWindows(), on_progress)
+    return await transfer.load(partial)
 
 
-async def newest_manifest(endpoint: Messenger, fragment: int, donor: str, *, numel: int, num_buffers: int) -> Manifest:
-    """The state that a donor has now, and keeps for this peer. In a fast swarm, the tip in its last status may be
-    replaced already."""
-    return (await _ask_manifest(endpoint, donor, fragment, num_chunks(numel, num_buffers)))[0]
-
-
-async def _manifest(endpoint: Messenger, wanted: DownloadTarget, donors: list[str]) -> tuple[_Transfer, list[str]]:
-    """The transfer as it begins, with the manifest of the first donor that has the right one, and the donors from that
-    one on. Raises StateError."""
-    total = num_chunks(wanted.numel, wanted.num_buffers)
-    problem: Exception | None = None
-    for number, donor in enumerate(donors):
-        try:
-            manifest, hashes = await _ask_manifest(endpoint, donor, wanted.fragment, total, digest=wanted.digest)
-            if manifest.digest != wanted.digest:
-                raise BadMessage("a manifest that does not match the digest")
-            tensors = [torch.empty(wanted.numel) for _ in range(1 + wanted.num_buffers)]
-            return _Transfer(wanted, manifest, hashes, tensors, list(range(total))[::-1]), donors[number:]
-        except NetworkError as error:
-            log.info("no manifest from %s: %s", donor[-6:], error)
-            problem = error
-    raise StateError(f"fragment {wanted.fragment}: no peer sent the manifest of {wanted.digest[:12]}", why=str(problem))
-
-
-async def _ask_manifest(
-    endpoint: Messenger, donor: str, fragment: int, total: int, **which: str
-) -> tuple[Manifest, bytes]:
-    """The manifest of a donor's newest state, or of the one with a `digest`, and the hashes of its `total` chunks.
-    Raises NetworkError."""
-    asked = {"fragment": fragment, **which}
-    header, hashes = await endpoint.call(donor, "state", asked, deadline_s=CHUNK_S, max_answer=total * HASH_BYTES)
+async def ask_offer(endpoint: Messenger, donor: str, shape: StateShape, **which: str) -> Offer:
+    """Ask for a donor's newest state, or for the one with a `digest`. In a fast swarm, the tip in its last status may
+    be replaced already. Raises NetworkError."""
+    asked = {"fragment": shape.fragment, **which}
+    size = shape.num_chunks * HASH_BYTES
+    header, hashes = await endpoint.call(donor, "state", asked, deadline_s=CHUNK_S, max_answer=size)
     version, tokens = header.get("version"), header.get("tokens")
     if not (type(version) is int and type(tokens) is int and version >= 0 and tokens >= 0):  # True is an int too
         raise BadMessage("a manifest without version and tokens")
-    if len(hashes) != total * HASH_BYTES or version > MAX_VERSION or tokens > MAX_TOKENS:
+    if len(hashes) != size or version > MAX_VERSION or tokens > MAX_TOKENS:
         raise BadMessage("a manifest that does not fit the run config")
     control = records.parse(ControlState, header.get("course", {}))
     contributors = contributor_history.from_json(header.get("roll", []))
-    digest = digest_of(fragment, version, tokens, hashes, contributors, control)
-    return Manifest(version, tokens, digest, contributors, control), hashes
-
-
-async def _fetch_from(
-    endpoint: Messenger, transfer: _Transfer, donor: str, on_progress: Callable[[int, int], None]
-) -> None:
-    """Fetch chunks from the list until it is empty or this donor fails. A chunk that failed goes back to the list."""
-    wanted = transfer.wanted
-    total = num_chunks(wanted.numel, wanted.num_buffers)
-    while transfer.todo or transfer.in_flight:
-        if not transfer.todo:
-            await asyncio.sleep(0.02)  # other donors send the last chunks; if one fails, its chunk comes back
-            continue
-        index = transfer.todo.pop()
-        transfer.in_flight += 1
-        try:
-            _, data = await endpoint.call(
-                donor,
-                "chunk",
-                {"fragment": wanted.fragment, "digest": wanted.digest, "index": index},
-                deadline_s=CHUNK_S,
-                max_answer=chunk_length(wanted.numel, index),
-            )
-            _store(transfer, index, data)
-            on_progress(transfer.done, total)
-        except NetworkError as error:
-            log.info("chunk %d from %s: %s", index, donor[-6:], error)
-            transfer.todo.append(index)
-            return
-        finally:
-            transfer.in_flight -= 1
-
-
-def _store(transfer: _Transfer, index: int, data: bytes) -> None:
-    expected = transfer.hashes[index * HASH_BYTES : (index + 1) * HASH_BYTES]
-    if (
-        len(data) != chunk_length(transfer.wanted.numel, index)
-        or hash_chunk(data, transfer.manifest.control) != expected
-    ):
-        raise BadMessage(f"chunk {index} does not match its hash, or the run config's shape")
-    state = GlobalState(0, 0, 0, transfer.tensors[0], tuple(transfer.tensors[1:]))
-    state.chunk(index)[:] = data
-    transfer.done += 1
+    digest = digest_of(shape.fragment, version, tokens, hashes, contributors, control)
+    snapshot = records.parse(Tip, header["snapshot"]) if "snapshot" in header else None
+    return Offer(Manifest(version, tokens, digest, contributors, control), hashes, snapshot)

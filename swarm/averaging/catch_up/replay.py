@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
 
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.history import COMMITS_AT_ONCE
@@ -16,21 +16,53 @@ from swarm.network.wire.records import Tip
 MAX_COMMITS_BYTES = 2 * 1024 * 1024
 
 
+class ReplayStep(NamedTuple):
+    """A commit of another peer's history. `Applier.try_apply` explains the other fields."""
+
+    commit: Commit
+    backers: set[str]
+    makes: str | None
+
+    async def apply(self, applier: Applier, source: str) -> bool:
+        return await applier.try_apply(self.commit, source=source, backers=self.backers, makes=self.makes)
+
+
 async def replay_commits(applier: Applier, peer_id: str) -> bool:
-    """Follow a peer's commits from the version before this peer's, whose newest commit the other may have replaced.
-    Returns False if its newest commit did not become part of this peer's history, so that a download is needed."""
+    """Follow a peer's next commits. Returns False if the last of them did not become part of this peer's history, so
+    that a download is needed."""
     is_there = False
+    for step in await fetch_steps(applier, peer_id):
+        is_there = await step.apply(applier, peer_id)
+    return is_there
+
+
+async def fetch_steps(applier: Applier, peer_id: str) -> list[ReplayStep]:
+    """A peer's commits from the version before this peer's, whose newest commit the other may have replaced."""
     commits = await fetch_commits(applier, peer_id, {"since": max(0, applier.ledger.state.version - 1)})
     bases = [commit.proposal.base for commit in commits[1:]]
     status = applier.context.directory.alive().get(peer_id)
     tip = status.tip(applier.fragment) if status is not None else None
     if commits and tip is not None and tip.version == commits[-1].proposal.version:
         bases.append(tip.digest)
+    steps = []
     for number, commit in enumerate(commits):
         signers = {peer_id for later in commits[number + 1 :] for peer_id in later.signers}
-        backers, makes = signers | applier.voters.standing_at(bases[number:]), next(iter(bases[number:]), None)
-        is_there = await applier.try_apply(commit, source=peer_id, backers=backers, makes=makes)
-    return is_there
+        backers = signers | applier.voters.standing_at(bases[number:])
+        steps.append(ReplayStep(commit, backers, next(iter(bases[number:]), None)))
+    return steps
+
+
+def version_of(applier: Applier, peer_id: str) -> int:
+    """The version in a peer's newest status, or -1 unless it is a live holder."""
+    status = applier.context.directory.alive().get(peer_id)
+    tip = status.tip(applier.fragment) if status is not None else None
+    return -1 if tip is None else tip.version
+
+
+def furthest_holder(applier: Applier, peers: Iterable[str], *, after: int) -> str | None:
+    """The one of `peers` with the newest version, if that is newer than `after`."""
+    furthest = max(peers, key=lambda peer_id: version_of(applier, peer_id), default=None)
+    return furthest if furthest is not None and version_of(applier, furthest) > after else None
 
 
 async def fetch_commits_leading_to(applier: Applier, tip: Tip, peer_id: str) -> list[Commit]:

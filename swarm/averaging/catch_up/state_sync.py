@@ -1,5 +1,5 @@
-"""Takes over the swarm's state of a fragment: chooses the version (tips.py), downloads it (download.py), and finds out
-what it includes of this peer's own work (reconcile.py).
+"""Takes over the swarm's state of a fragment: chooses the version (tips.py), downloads it (transfer.py), finds out
+what it includes of this peer's own work (reconcile.py), and replays the rounds since (replayer.py).
 
 The peer with most tokens is asked for its newest tip, because the one in its status may be replaced by now.
 """
@@ -9,13 +9,19 @@ from __future__ import annotations
 import asyncio
 import logging
 import statistics
-from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable
 
+from swarm.averaging.catch_up.backlog import Backlog
 from swarm.averaging.catch_up.departure import Departures, KeepHistory
-from swarm.averaging.catch_up.download import DownloadTarget, StateShape, download, newest_manifest
+from swarm.averaging.catch_up.download import Download, Offer, OnProgress, ask_offer
+from swarm.averaging.catch_up.partial_state import StateInMemory, StateOnDisk, StateShape
+from swarm.averaging.catch_up.patience import Patience
 from swarm.averaging.catch_up.reconcile import UNANSWERED_RETRY_S, reconcile_with
-from swarm.averaging.catch_up.tips import ATTEST_S, TIP_RETRY_S, AttestedTip, choose_tip
+from swarm.averaging.catch_up.replay import furthest_holder
+from swarm.averaging.catch_up.replayer import Replayer
+from swarm.averaging.catch_up.tips import ATTEST_S, MAX_TIP_QUERIES, TIP_RETRY_S, AttestedTip, choose_tip
+from swarm.averaging.catch_up.transfer import SPOOL_POLL_S, Transfer
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import Reconciliation
@@ -25,15 +31,10 @@ from swarm.errors import NetworkError, StateError
 from swarm.events import Warning
 from swarm.network.wire.records import Tip
 
-DOWNLOAD_ATTEMPTS = 5
 SWITCHING_S = 5.0
 """a failed attempt to compare histories counts as under way for this long: the next attempt comes before"""
 
 log = logging.getLogger(__name__)
-
-
-async def _accept(manifest: Manifest, donors: list[str]) -> bool:
-    return True
 
 
 class Synchroniser:
@@ -47,12 +48,20 @@ class Synchroniser:
         self._has_strangers = rules_of(context.run).is_protected and not context.run.is_private
         """False if every peer is believed: in format 1, and where all were invited"""
         self.departures = Departures(context, appliers, keep_left_history)
+        self.backlog = Backlog(context)
+        self.replayer = Replayer(self.backlog)
         self.attested_by_one = False
         """a state was taken that only one peer attests, because there was no other to ask"""
         self._doubted_at: dict[int, float] = {}
         """fragment -> when a comparison with a contributor's history last failed because a peer did not answer"""
-        self._moving: set[int] = set()
-        """fragments whose preferred history is being downloaded"""
+        self._moving: defaultdict[int, list[set[str]]] = defaultdict(list)
+        """fragment -> for each download of a preferred history, the peers that attest it"""
+        self._joining: set[int] = set()
+        """fragments that `sync_fragment` has yet to bring level"""
+        self._loading = asyncio.Semaphore(context.retention.max_rounds)
+        """limits the downloaded states that are in memory besides those that they replace"""
+        self._failed: Counter[str] = Counter()
+        """how often each peer has failed as a source since the last complete download"""
         self._unanswered: dict[int, tuple[str, float, float]] = {}
         """fragment -> (digest of this peer's version, when a comparison with a better history first and last failed
         because a peer did not answer)"""
@@ -60,70 +69,147 @@ class Synchroniser:
         """when strangers may be believed; None: there was no need yet"""
 
     async def sync_fragment(self, applier: Applier) -> bool:
-        """Download one fragment if others have more tokens of it, or if this peer's start is not the run's. False: that
-        was not necessary. Raises StateError."""
+        """Catch up in one fragment if others have more tokens of it, or if this peer's start is not the run's. False:
+        that was not necessary. Raises StateError."""
         index = applier.fragment
         await self._listen(index)
         newest = max((tip.tokens for tip in self._usual_tips(index, self.tips(index)).values()), default=-1)
-        if newest <= applier.ledger.state.tokens and applier.start_is_valid:
+        is_behind = newest > applier.ledger.state.tokens or not applier.start_is_valid
+        if is_behind:
+            with self.backlog.track(applier):
+                self._joining.add(index)
+                try:
+                    await self._join(applier, has_holder=newest >= 0)
+                finally:
+                    self._joining.discard(index)
+                while self._joining and self.replayer.is_costly(applier):  # or it would fall behind again
+                    await asyncio.sleep(SPOOL_POLL_S)
+                    await self._replay_newest(applier)
+        await self._discard_download(applier)
+        return is_behind
+
+    async def _join(self, applier: Applier, *, has_holder: bool) -> None:
+        if applier.start_is_valid and await self._replay_newest(applier):
+            return
+        patience = Patience()
+        while True:
+            try:
+                return await self.download(applier, on_progress=patience.on_progress)
+            except StateError as error:
+                log.info("download of fragment %d: %s", applier.fragment, error)
+                if not has_holder or not await patience.retries():
+                    raise
+            # After a long download, a new peer waits for holders that sleep, as it would for the one that invited it.
+            while patience.is_long and self.backlog.is_joining and not self.tips(applier.fragment):
+                await asyncio.sleep(SPOOL_POLL_S)
+
+    async def _replay_newest(self, applier: Applier) -> bool:
+        """Replay the commits of the furthest peer, if bytes matter. Returns whether that has worked."""
+        index = applier.fragment
+        if not self.replayer.is_costly(applier):
             return False
+        source = furthest_holder(applier, self._usual_tips(index, self.tips(index)), after=applier.ledger.state.version)
         try:
-            await self.download(applier)
+            return source is not None and await self.replayer.replay(applier, source)
+        except NetworkError as error:
+            log.info("replay of fragment %d: %s", index, error)
+            return False
+
+    async def download(
+        self, applier: Applier, *, source: str | None = None, on_progress: OnProgress = lambda done, total: None
+    ) -> None:
+        """Download the swarm's newest tip, or that of the peer `source`, and switch to it, keeping the drift; but only
+        where its history is preferred to this peer's. Raises StateError, after which another call resumes."""
+        index = applier.fragment
+        offer, attested = await self._choose(StateShape.of(applier.ledger.state), source)
+        if not await self._is_preferred(applier, offer.manifest, attested.peers):
+            return
+        under_way = self._moving[index]
+        if any(not donors.isdisjoint(attested.peers) for donors in under_way) and self.replayer.is_costly(applier):
+            return  # the same history, which this peer has heard of from a known peer and from a stranger
+        compared_digest = applier.ledger.state.digest
+        donors = self._donors(index, attested)
+        under_way.append(set(attested.peers))
+        try:
+            with self.backlog.track(applier) as lag:
+                transfer = Transfer(lag, donors, uses_disk=len(under_way) == 1)
+                tip = await transfer.begin(offer)
+                await transfer.fetch(on_progress)
+                self._on_downloaded(index, attested)
+                # By now no peer stands at that state, so a second choice would have less to go by than the first.
+                is_chosen = lag.is_long and (tip == offer.manifest.tip or not self._has_strangers)
+                async with self._loading:
+                    chosen_over = compared_digest if is_chosen else None
+                    await self._adopt(applier, await transfer.load(), attested.peers, chosen_over=chosen_over)
+                await self._replay_newest(applier)
+        except OSError as error:
+            raise StateError(
+                f"fragment {index}: its download cannot be stored",
+                why=str(error),
+                do="free some disk space, and start again",
+            ) from None
         except StateError:
-            if newest < 0 or self.tips(index) or not await self._wait_for_holder(index):
-                raise
-            await self.download(applier)
+            self._failed[donors[0]] += 1
+            raise
+        finally:
+            under_way.remove(set(attested.peers))
+        if index not in self._joining:  # a new peer has no checkpoint until all fragments have arrived
+            await self._discard_download(applier)
+
+    async def _discard_download(self, applier: Applier) -> None:
+        """Delete the file of a download that is no longer needed."""
+        if not self._moving[applier.fragment]:
+            earlier = StateOnDisk.find(self._context.spool, StateShape.of(applier.ledger.state))
+            if earlier is not None:
+                await earlier.remove()
+
+    async def _is_preferred(self, applier: Applier, manifest: Manifest, donors: list[str]) -> bool:
+        if applier.is_damaged:
+            return manifest.tokens >= applier.ledger.state.tokens
+        if applier.start_is_valid and not _outranks(manifest, applier.voters.must_outrank(applier.ledger.state)):
+            return False
+        found = await self._reconcile(applier, manifest.tip, donors)
+        if applier.start_is_valid and not applier.prefers_history(manifest, found):
+            self.departures.on_refused(applier, manifest.tip, found)
+            return False
         return True
 
-    async def _wait_for_holder(self, index: int) -> bool:
-        """Whether a holder returns. One is briefly absent while it is overloaded, or begins to serve the result."""
-        for _ in range(round(ATTEST_S / TIP_RETRY_S)):
-            await asyncio.sleep(TIP_RETRY_S)
-            if self.tips(index):
-                return True
-        return False
+    def _donors(self, index: int, attested: AttestedTip) -> list[str]:
+        """The peers that know the tip, and those that may be about to reach it."""
+        tips = self._usual_tips(index, self.tips(index))
+        near = [peer_id for peer_id, tip in tips.items() if 0 < attested.tip.version - tip.version <= 2]
+        return list(dict.fromkeys([*attested.peers, *near]))[: 1 + MAX_TIP_QUERIES]
 
-    async def download(self, applier: Applier, *, source: str | None = None) -> None:
-        """Download the swarm's newest tip, or that of the peer `source`, and switch to it, keeping the drift; but only
-        where its history is preferred to this peer's. Raises StateError."""
+    def _on_downloaded(self, index: int, attested: AttestedTip) -> None:
+        """The user is warned only now, since anybody can claim a version that this peer then refuses."""
+        self._failed.clear()
+        if len(attested.peers) == 1 and attested.num_holders > 1:
+            text = f"fragment {index}: only one peer knows version {attested.tip.version}"
+            self._context.emit(Warning(f"{text}; it is used, since no peer has more tokens"))
 
-        async def is_preferred(manifest: Manifest, donors: list[str]) -> bool:
-            found = await self._reconcile(applier, manifest.tip, donors)
-            if applier.start_is_valid and not applier.prefers_history(manifest, found):
-                self.departures.on_refused(applier, manifest.tip, found)
-                return False
-            self._moving.add(applier.fragment)
-            return True
-
-        shape = StateShape(applier.fragment, applier.layout.numel, len(applier.ledger.state.buffers))
-        better_than = applier.voters.must_outrank(applier.ledger.state) if applier.start_is_valid else None
-        try:
-            found = await self.fetch(shape, better_than=better_than, before=is_preferred, source=source)
-            await self._adopt(applier, found)
-        finally:
-            self._moving.discard(applier.fragment)
-
-    async def _adopt(self, applier: Applier, found: tuple[GlobalState, list[str]] | None) -> None:
-        if found is not None:
-            state, donors = found
-            manifest = Manifest.of(state)
-            adopted = False
-            while not adopted:  # a round may have ended during the comparison
-                compared = await self._reconcile(applier, manifest.tip, donors)
-                if applier.prefers_history(manifest, compared):
+    async def _adopt(
+        self, applier: Applier, state: GlobalState, donors: list[str], *, chosen_over: str | None = None
+    ) -> None:
+        """`chosen_over`: as in `Applier.adopt`."""
+        manifest = Manifest.of(state)
+        adopted = False
+        while not adopted:  # a round may have ended during the comparison
+            compared = await self._reconcile(applier, manifest.tip, donors)
+            if not applier.is_damaged:
+                if chosen_over == applier.ledger.state.digest or applier.prefers_history(manifest, compared):
                     await self.departures.before_leaving(applier, state, compared)
                 elif applier.start_is_valid:
                     break  # `adopt` waits for a lock, and might then leave this history without a copy
-                adopted = await applier.adopt(state, compared)
-            self._unanswered.pop(applier.fragment, None)
-            statuses = self._context.directory.alive().values()
-            if state.tokens and all(status.tip(state.fragment) is None for status in statuses):
-                self._context.emit(
-                    Warning(
-                        f"fragment {state.fragment}: no peer holds it; resumed from a spare copy of version"
-                        f" {state.version}, {state.tokens} tokens"
-                    )
+            adopted = await applier.adopt(state, compared, chosen_over=chosen_over)
+        self._unanswered.pop(applier.fragment, None)
+        statuses = self._context.directory.alive().values()
+        if state.tokens and all(status.tip(state.fragment) is None for status in statuses):
+            self._context.emit(
+                Warning(
+                    f"fragment {state.fragment}: no peer holds it; resumed from a spare copy of version"
+                    f" {state.version}, {state.tokens} tokens"
                 )
+            )
 
     async def _reconcile(self, applier: Applier, tip: Tip, donors: list[str]) -> Reconciliation:
         """Raises StateError while a peer does not answer, but only for a limited time, so that silence cannot keep this
@@ -143,47 +229,31 @@ class Synchroniser:
             raise
 
     def is_switching_history(self, fragment: int) -> bool:
-        """There is a better history: it is being downloaded, or it is still being found out which of this peer's
+        """There is a better history: it is being fetched, or it is still being found out which of this peer's
         contributions it includes."""
         last = self._doubted_at.get(fragment, float("-inf"))
-        return fragment in self._moving or asyncio.get_running_loop().time() - last < SWITCHING_S
+        is_doubted = asyncio.get_running_loop().time() - last < SWITCHING_S
+        return is_doubted or bool(self._moving[fragment]) or self.backlog.is_long(fragment)
 
-    async def fetch(
-        self,
-        shape: StateShape,
-        *,
-        better_than: Ranked | None,
-        before: Callable[[Manifest, list[str]], Awaitable[bool]] = _accept,
-        source: str | None = None,
-    ) -> tuple[GlobalState, list[str]] | None:
-        """(state of the newest tip, peers that know the tip); None: it is no better than `better_than`, or `before`,
-        which is called with its manifest and these peers before the download, has refused it. `source`: the peer whose
-        tip is wanted, from any peer. Raises StateError, and whatever `before` raises.
-        """
-        problem: StateError | None = None
-        failed: Counter[str] = Counter()
-        for _ in range(DOWNLOAD_ATTEMPTS):
-            manifest, attested = await self._choose(shape, failed, source)
-            donors = attested.peers
-            if better_than is not None and not outranks(manifest.tokens, manifest.digest, better_than):
+    async def fetch(self, shape: StateShape, *, better_than: Ranked | None) -> tuple[GlobalState, list[str]] | None:
+        """(state of the newest tip, peers that know the tip) of a fragment that this peer does not hold; None: it is no
+        better than `better_than`. Raises StateError."""
+        patience = Patience()
+        while True:
+            offer, attested = await self._choose(shape, None)
+            if not _outranks(offer.manifest, better_than):
                 return None
-            if not await before(manifest, donors):
-                return None
-            wanted = DownloadTarget(shape.fragment, manifest.digest, shape.numel, shape.num_buffers)
+            download = Download(self._context.endpoint, shape, offer, attested.peers)
+            partial = StateInMemory(shape)
             try:
-                state = await download(self._context.endpoint, wanted, donors)
-                # only now, since anybody can claim a version that this peer then refuses
-                if len(donors) == 1 and attested.num_holders > 1:
-                    text = f"fragment {shape.fragment}: only one peer knows version {manifest.version}"
-                    self._context.emit(Warning(f"{text}; it is used, since no peer has more tokens"))
-                return state, donors
-            except StateError as error:  # the swarm replaced this version during the download: take a newer one
-                log.info("download of fragment %d: %s", shape.fragment, error)
-                problem = error
-                failed[donors[0]] += 1  # it may lack the memory to keep old versions
-                await asyncio.sleep(0.5)
-        assert problem is not None
-        raise problem
+                await download.fetch(partial, attested.peers, self._context.windows, patience.on_progress)
+            except StateError:
+                self._failed[attested.peers[0]] += 1
+                if not await patience.retries():
+                    raise
+            else:
+                self._on_downloaded(shape.fragment, attested)
+                return await download.load(partial), attested.peers
 
     def tips(self, index: int) -> dict[str, Tip]:
         """Peer -> tip of those that hold the fragment, and of those with a spare copy that is newer than all of them:
@@ -235,14 +305,12 @@ class Synchroniser:
         ):
             await asyncio.sleep(TIP_RETRY_S)
 
-    async def _choose(
-        self, shape: StateShape, failed: Counter[str], source_wanted: str | None
-    ) -> tuple[Manifest, AttestedTip]:
+    async def _choose(self, shape: StateShape, source_wanted: str | None) -> tuple[Offer, AttestedTip]:
         """The newest tip of one peer, attested by a second one if there is one, and the peers that know it, that peer
-        first. Of peers with the same tip, the one that has `failed` least is asked. Raises StateError."""
+        first. Of peers with the same tip, the one that has failed least is asked. Raises StateError."""
         index, endpoint = shape.fragment, self._context.endpoint
         problem = ""
-        manifests: dict[str, Manifest] = {}
+        offers: dict[str, Offer] = {}
 
         async def ask_best_holder() -> dict[str, Tip | None]:
             nonlocal problem
@@ -258,21 +326,23 @@ class Synchroniser:
                     f"fragment {index}: only unknown peers hold it, and their history differs from this peer's",
                     do="to adopt theirs, join again: --initial-peers and the address of one of them",
                 )
-            source = min(usual, key=lambda peer: (-usual[peer].tokens, usual[peer].digest, failed[peer]))
+            source = min(usual, key=lambda peer: (-usual[peer].tokens, usual[peer].digest, self._failed[peer]))
             try:
-                newest = await newest_manifest(
-                    endpoint, index, source, numel=shape.numel, num_buffers=shape.num_buffers
-                )
+                offer = await ask_offer(endpoint, source, shape)
             except NetworkError as error:
-                failed[source] += 1
+                self._failed[source] += 1
                 problem = str(error)
                 return {}
-            manifests[newest.digest] = newest
-            return {peer_id: newest.tip if peer_id == source else None for peer_id in tips}
+            offers[offer.manifest.digest] = offer
+            return {peer_id: offer.manifest.tip if peer_id == source else None for peer_id in tips}
 
         found = await choose_tip(endpoint, ask_best_holder, fragment=index, keep=True)
         if found is None:
             raise StateError(f"fragment {index}: no peer answers with its newest version", why=problem)
         if found.num_holders == 1:
             self.attested_by_one = True
-        return manifests[found.tip.digest], found
+        return offers[found.tip.digest], found
+
+
+def _outranks(manifest: Manifest, other: Ranked | None) -> bool:
+    return other is None or outranks(manifest.tokens, manifest.digest, other)

@@ -19,9 +19,11 @@ from swarm.averaging.commits.amendments import amended_state
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import CommitHistory, Reconciliation
 from swarm.averaging.commits.known_peers import KnownPeers
+from swarm.averaging.commits.memory_check import MemoryCheck
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.commits.own_share import OwnShare
 from swarm.averaging.commits.result_fetcher import OversizedResult, ResultFetcher, check_sizes
+from swarm.averaging.commits.result_log import ResultLog
 from swarm.averaging.commits.stale_work import DriftAge
 from swarm.averaging.commits.voters import Candidate, make_voters
 from swarm.averaging.state import finality, outer_step, result_size
@@ -33,7 +35,7 @@ from swarm.averaging.state.ledger import Ledger
 from swarm.averaging.state.roster import Roster
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, PeerRefused
-from swarm.events import Round
+from swarm.events import Round, Warning
 from swarm.network.wire.background_tasks import shield
 
 CLAIM_LIMIT = 16
@@ -60,10 +62,11 @@ class Applier:
         history: CommitHistory | None = None,
         start_is_valid: bool = True,
         gets_results_pushed: Callable[[str], bool] = lambda proposal_id: False,
+        seconds_in: Callable[[str], float | None] = lambda proposal_id: None,
         on_applied: Callable[[Commit], None] = lambda commit: None,
     ) -> None:
         """`gets_results_pushed(proposal id)` says whether reducers push the results of that proposal to this peer.
-        `on_applied` is called with each applied commit."""
+        `seconds_in` says how long it has been a member of it. `on_applied` is called with each applied commit."""
         self.fragment, self.layout, self.ledger = fragment, layout, ledger
         if history is None:
             history = CommitHistory()
@@ -71,12 +74,18 @@ class Applier:
         self.history = history
         self.start_is_valid = start_is_valid
         """False if this machine's initial weights are not the run's, so that it must download the state first"""
+        self.is_damaged = False
+        """The state is not what its commits make. It is not served, and a download replaces it"""
+        self._memory = MemoryCheck()
+        self._memory.record(ledger.state)
+        self._seconds_in = seconds_in
         self.roster_before: Roster | None = None
         """under which the commit was made that was applied last"""
         self.max_claimed_tokens = max_claimed_tokens(context.run)
         self.voters = make_voters(context, fragment, is_new_run=ledger.state.version == 0)
         self.known = KnownPeers(context, ledger, history, self.voters)
-        self.results = ResultFetcher(context, layout, gets_results_pushed)
+        result_log = ResultLog(context.spool, fragment, ledger.state.num_bytes)
+        self.results = ResultFetcher(context, layout, result_log, gets_results_pushed)
         self.context, self._on_applied = context, on_applied
         self._worse = ""
         """hash of a commit that has as many tokens as the newest one and leads to a higher digest: it is not tried
@@ -111,6 +120,16 @@ class Applier:
         self._drift_age.reset()
         self.context.schedule_at_boundary(self.ledger.write_pending_updates)
 
+    def mark_damaged(self, symptom: str) -> None:
+        if not self.is_damaged:
+            self.is_damaged = True
+            self.context.emit(
+                Warning(
+                    f"this peer's weights of fragment {self.fragment} {symptom}. They are downloaded again if another"
+                    " peer has them. If this happens again, test this computer's memory"
+                )
+            )
+
     def has_majority(self, commit: Commit, backers: Collection[str] = ()) -> bool:
         """Whether enough recent contributors support a commit that leads on from this peer's version: its signers,
         `backers`, and this peer if it contributed through a subgroup."""
@@ -142,6 +161,8 @@ class Applier:
     ) -> bool:
         clock = asyncio.get_running_loop().time
         asked_at = clock()
+        if began_at is None:
+            began_at = asked_at - (self._seconds_in(commit.proposal.id) or 0.0)
         commit.check(self.layout.num_blocks, max_claim=self.max_claimed_tokens)
         async with self._lock:
             if self._refused[0] == commit.hash and self._refused[1] >= asked_at:
@@ -153,20 +174,23 @@ class Applier:
             if base is None:
                 return False
             replaces = base is not self.ledger.state
+            encoded, earlier = await self._fetch(base, commit, source)
             async with self.context.applying:
-                state = await self._make_state(base, commit, source)
+                state = await self._make_state(base, commit, encoded, earlier)
                 if makes is not None and state.digest != makes:
                     raise BadMessage("a commit that does not belong to the history that it came with")
                 if replaces and not self._prefers(base, Candidate(commit.signers, state.tokens, state.digest)):
                     self._worse = commit.hash
                     return False
+                results = {result.hash: data for result, data in zip(commit.results, encoded, strict=True)}
+                await self.results.log.on_commit(commit, results)
                 kept = await self._install(commit, state, replaces=replaces)
             if replaces:
                 self.voters.on_history_switched()
             self.history.add(commit, state.digest)
             self.roster_before = base.control.roster
         self._on_applied(commit)
-        seconds = clock() - (asked_at if began_at is None else began_at)
+        seconds = clock() - began_at
         self._emit_round(commit, seconds, counted=self._own_share.record(kept))
         return True
 
@@ -193,15 +217,26 @@ class Applier:
         self.context.amendments.check_proposal(proposal, base)
         return base
 
-    async def _make_state(self, base: GlobalState, commit: Commit, source: str) -> GlobalState:
-        """Fetch the commit's results and take the outer step. The ledger does not change yet."""
+    async def _fetch(self, base: GlobalState, commit: Commit, source: str) -> tuple[list[bytes], GlobalState | None]:
+        """The commit's results, and the state to which it rolls back, if any."""
         try:
             earlier = await self.context.amendments.rollback_target(commit.proposal, base, source)
-            average = await self.results.gather(commit, source)
-            return await asyncio.to_thread(self._step, base, commit, average, earlier)
+            return await self.results.gather(commit, source), earlier
         except PeerRefused:
             self._refused = commit.hash, asyncio.get_running_loop().time()
             raise
+
+    async def _make_state(
+        self, base: GlobalState, commit: Commit, encoded: list[bytes], earlier: GlobalState | None
+    ) -> GlobalState:
+        """Take the outer step. The ledger does not change yet."""
+        if await self.context.compute(partial(self._memory.has_changed, base), num_values=self.layout.numel):
+            self.mark_damaged("have changed in memory")
+        if commit.signers == {self.context.keypair.peer_id}:
+            self.is_damaged = False  # nobody else has this version, so it is the only one that there is
+        try:
+            average = await self.results.average(commit.proposal, encoded)
+            return await asyncio.to_thread(self._step, base, commit, average, earlier)
         except OversizedResult as error:  # its reducers have signed it
             for peer_id in sorted(error.reducers - {self.context.keypair.peer_id}):
                 self.context.reputation.failed(peer_id, "results of rounds", is_certain=True)
@@ -257,7 +292,7 @@ class Applier:
             new = replace(new, control=new.control.model_copy(update={"roster": roster}))
         if commit.proposal.amendment is not None:
             new = amended_state(new, commit.proposal.amendment, base=state, earlier=earlier)
-        new.digest  # noqa: B018 - hash here, in a worker thread
+        self._memory.record(new)  # this also computes the digest, here in a worker thread
         return new
 
     async def _change(self, change: Callable[[], int]) -> None:
@@ -275,18 +310,22 @@ class Applier:
             self.context.schedule_at_boundary(self.ledger.write_pending_updates)
         self.context.discards.on_discarded(discarded, asyncio.get_running_loop().time())
 
-    async def adopt(self, state: GlobalState, reconciliation: Reconciliation | None = None) -> bool:
+    async def adopt(
+        self, state: GlobalState, reconciliation: Reconciliation | None = None, *, chosen_over: str | None = None
+    ) -> bool:
         """Move to a downloaded state, which was checked against its digest (see `Ledger.adopt`). `reconciliation` says
         what became of this peer's contributions in that history. False: there are newer ones by now, so it must be made
-        again."""
+        again. `chosen_over` is the digest of a state of this peer to which that history was already preferred."""
         async with self._lock:
-            if not self.start_is_valid or self._is_better(state, reconciliation):
+            is_decided = not self.start_is_valid or self.is_damaged or chosen_over == self.ledger.state.digest
+            if is_decided or self._is_better(state, reconciliation):
                 if reconciliation is not None and not reconciliation.known >= self.ledger.recent().keys():
                     return False
                 self.start_is_valid = True
                 reconciliation = reconciliation or Reconciliation()
                 is_continuation = reconciliation.common == self.ledger.state.version
                 await self._change(partial(self._move_to, state, reconciliation))
+                self.is_damaged = False
                 self.history.switch_history(reconciliation, state.version, state.digest)
                 if not is_continuation:  # or rounds would proceed without this peer, and it would fall behind again
                     self.voters.on_history_switched()
@@ -294,7 +333,8 @@ class Applier:
 
     def _move_to(self, state: GlobalState, found: Reconciliation) -> int:
         """Returns the stale tokens that were discarded."""
-        is_stale = self.is_work_stale_in(state, found)
+        self._memory.record(state)
+        is_stale = self.is_damaged or self.is_work_stale_in(state, found)  # a drift is relative to the damaged weights
         self._drift_age.on_adopted(self.run_at(state), self.history, state, found)
         self.ledger.adopt(state, absorbed=found.absorbed, lost=found.lost, kept=found.kept)
         if not is_stale:

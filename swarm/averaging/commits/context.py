@@ -15,6 +15,7 @@ from swarm.averaging.commits.colleagues import Colleagues
 from swarm.averaging.commits.history import ResultStore
 from swarm.averaging.commits.line_delays import LineDelays
 from swarm.averaging.commits.network import Directory, Messenger
+from swarm.averaging.commits.request_windows import RequestWindows
 from swarm.averaging.commits.stale_work import DiscardReport
 from swarm.averaging.commits.upload_meter import UploadMeter
 from swarm.averaging.state.roster import Roster
@@ -23,6 +24,7 @@ from swarm.averaging.state.unlinked import UnlinkedReducers
 from swarm.config import RunConfig
 from swarm.events import Event
 from swarm.host.retention import FULL_RETENTION, Retention
+from swarm.host.spool import MemorySpool, Spool
 from swarm.network.access.reputation import Reputation
 from swarm.network.wire.keys import Keypair
 
@@ -56,6 +58,8 @@ class Context:
     """decides what this peer checks, so it must be unpredictable"""
     lacks_text: Callable[[Collection[str]], bool] = lambda failed: False
     """whether a round without these peers would leave out a text that is due (averaging/texts/pacer.py)"""
+    spool: Spool = field(default_factory=MemorySpool)
+    windows: RequestWindows = field(init=False, default_factory=RequestWindows)
     results: ResultStore = field(init=False)
     amendments: KnownAmendments = field(init=False)
     colleagues: Colleagues = field(init=False, default_factory=Colleagues)

@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
+from typing import TypeVar
 
 import torch
 
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit, Part, RoundProposal
+from swarm.averaging.commits.result_log import ResultLog
 from swarm.averaging.state import result_size
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
@@ -20,15 +22,21 @@ from swarm.codec.quantise import BLOCK_VALUES
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, NetworkError, PeerRefused
 
+T = TypeVar("T")
+
 PUSHED_S, SLOW_BYTES_PER_S = 3.0, 128e3
 """a result that its reducer pushes is fetched after this time, and the time that its bytes take at 1 Mbit/s"""
 FETCH_S = 30.0
+"""deadline of a request, in addition to the time that a result takes at that rate"""
 PUSH_CHECK_S = 0.5
 """how often to check that a reducer is alive whose result is awaited"""
 
 
 class ResultFetcher:
-    def __init__(self, context: Context, layout: FragmentLayout, gets_results_pushed: Callable[[str], bool]) -> None:
+    def __init__(
+        self, context: Context, layout: FragmentLayout, log: ResultLog, gets_results_pushed: Callable[[str], bool]
+    ) -> None:
+        self.log = log
         self._context, self._layout, self._gets_results_pushed = context, layout, gets_results_pushed
         self._held: dict[int, tuple[str, bytes]] = {}
         """part -> (hash, bytes) of its newest result"""
@@ -37,9 +45,9 @@ class ResultFetcher:
         """Keep the result of a part until the next commit. A small `ResultStore` has no room for a whole round."""
         self._held[index] = result_hash, data
 
-    async def gather(self, commit: Commit, source: str) -> torch.Tensor:
-        """The average of all parts, fp32 [numel], from the bytes that the reducers have signed for."""
-        proposal, me = commit.proposal, self._context.keypair.peer_id
+    async def gather(self, commit: Commit, source: str) -> list[bytes]:
+        """The result of each part: the bytes that its reducer has signed for."""
+        proposal = commit.proposal
         held = dict(self._held.values())
         if self._gets_results_pushed(proposal.id):
             # reducers send them to all members at once: what is still missing after that was lost on its way
@@ -47,26 +55,35 @@ class ResultFetcher:
             limit_s = min(proposal.push_s, PUSHED_S + size / SLOW_BYTES_PER_S)
             await asyncio.gather(
                 *(
-                    self._await_pushed(result.hash, proposal.reducer_of(part), limit_s)
+                    self._await_pushed(result.hash, proposal, part, limit_s)
                     for part, result in zip(proposal.parts, commit.results, strict=True)
                     if result.hash not in held
                 )
             )
             held.update(self._held.values())
 
-        async def data_of(index: int, part: Part, result_hash: str) -> bytes:
-            if result_hash in held:
-                return held[result_hash]
-            holders, relay = sources_of_part(commit, index, me=me, source=source)
-            return await self._fetch(result_hash, holders, self.part_bytes(proposal, part), relay=relay)
+        async def data_of(index: int, result_hash: str) -> bytes:
+            data = held.get(result_hash) or self._context.results.get(result_hash) or await self.log.read(result_hash)
+            if data is None:
+                data = await self._fetch(commit, index, source)
+                self._context.results.put(data)  # from here others can fetch it too
+            return data
 
-        encoded = await asyncio.gather(
-            *(
-                data_of(index, part, result.hash)
-                for index, (part, result) in enumerate(zip(proposal.parts, commit.results, strict=True))
-            )
-        )
+        encoded = await _all_or_none(data_of(index, result.hash) for index, result in enumerate(commit.results))
         self._held.clear()
+        return encoded
+
+    async def spool(self, commit: Commit, source: str) -> None:
+        """Fetch the results of a commit that cannot be applied yet, and write them to the log."""
+
+        async def spool_part(index: int, result_hash: str) -> None:
+            if result_hash not in self.log:
+                await self.log.write(commit.proposal.version, {result_hash: await self._fetch(commit, index, source)})
+
+        await _all_or_none(spool_part(index, result.hash) for index, result in enumerate(commit.results))
+
+    async def average(self, proposal: RoundProposal, encoded: Sequence[bytes]) -> torch.Tensor:
+        """Decode what `gather` has returned, to fp32 [numel]."""
         return await self._context.compute(partial(self._decode, proposal, encoded), num_values=self._layout.numel)
 
     def _decode(self, proposal: RoundProposal, encoded: Sequence[bytes]) -> torch.Tensor:
@@ -78,41 +95,69 @@ class ResultFetcher:
             compress.decompress_values(data, part.end - part.start, fine, proposal.bits, out=out)
         return average
 
-    async def _await_pushed(self, result_hash: str, reducer: str, limit_s: float) -> None:
+    async def _await_pushed(self, result_hash: str, proposal: RoundProposal, part: Part, limit_s: float) -> None:
         """Wait for a result that its reducer pushes, instead of fetching it as well."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + limit_s
+        reducer = proposal.reducer_of(part)
         while loop.time() < deadline and self._context.endpoint.is_responsive(reducer):
             if await self._context.results.arrival(result_hash, timeout_s=PUSH_CHECK_S):
                 return
+            status = self._context.directory.alive().get(reducer)
+            if status and (tip := status.tip(proposal.fragment)) and tip.version > proposal.version + 1:
+                return  # it was sent long ago, while this peer slept
 
-    async def _fetch(self, result_hash: str, holders: list[str], size: int, *, relay: str) -> bytes:
-        data = self._context.results.get(result_hash)
+    async def _fetch(self, commit: Commit, index: int, source: str) -> bytes:
+        """Get the result of one part from the first of its holders that has room for a request."""
+        context = self._context
+        me = context.keypair.peer_id
+        result_hash = commit.results[index].hash
+        size = self.part_bytes(commit.proposal, commit.proposal.parts[index])
+        deadline_s = FETCH_S + size / SLOW_BYTES_PER_S
+        sources, relay = sources_of_part(commit, index, me=me, source=source)
+        holders = [peer_id for peer_id in dict.fromkeys(sources) if peer_id != me]
         problem: NetworkError | None = None
-        alive = self._context.directory.alive()  # dialling a dead peer takes long
-        for holder in sorted(dict.fromkeys(holders), key=lambda peer_id: peer_id not in alive):
-            if data is not None:
-                break
-            if holder == self._context.keypair.peer_id:
-                continue
-            try:
-                header = {"hash": result_hash, "wait": holder == relay}
-                _, body = await self._context.call(holder, "result", header, deadline_s=FETCH_S, max_answer=size)
-                if hashlib.sha256(body).hexdigest() != result_hash:
-                    raise BadMessage(f"{holder[-6:]} sent other bytes than the hash says")
-                data = body
-            except NetworkError as error:
-                if not isinstance(problem, PeerRefused):  # a refusal leads to a download, and a dead peer to a retry
-                    problem = error
-        if data is None:
-            raise problem or PeerRefused("nobody else was in that round")
-        self._context.results.put(data)  # from here others can fetch it too
-        return data
+        while holders:
+            alive = context.directory.alive()  # dialling a dead peer takes long
+            candidates = [peer_id for peer_id in holders if peer_id in alive] or holders
+            if relay in candidates:
+                candidates = [relay]
+            async with context.windows.reserve(candidates, size, is_urgent=True) as holder:
+                holders.remove(holder)
+                if (data := context.results.get(result_hash)) is not None:
+                    return data
+                try:
+                    header = {"hash": result_hash, "wait": holder == relay}
+                    _, data = await context.call(holder, "result", header, deadline_s=deadline_s, max_answer=size)
+                    if hashlib.sha256(data).hexdigest() != result_hash:
+                        raise BadMessage(f"{holder[-6:]} sent other bytes than the hash says")
+                    return data
+                except NetworkError as error:
+                    if not isinstance(problem, PeerRefused):  # a refusal leads to a download, a dead peer to a retry
+                        problem = error
+        raise problem or PeerRefused("nobody else was in that round")
+
+    def usual_bytes(self, bits: int) -> int:
+        """The usual size of all results of a round."""
+        fine = self._layout.num_fine_blocks
+        if bits not in compress.USUAL_BITS:  # another peer's commit can name any number
+            return self._layout.numel * bits // 8
+        return compress.usual_bytes(fine, self._layout.num_blocks - fine, bits)
 
     def part_bytes(self, proposal: RoundProposal, part: Part) -> int:
         """The most bytes that a contribution to this part, or its result, may have."""
         fine = self._layout.fine_in(part.start, part.end)
         return compress.max_size(fine, part.end - part.start - fine, proposal.bits)
+
+
+async def _all_or_none(fetches: Iterable[Awaitable[T]]) -> list[T]:
+    """Like `asyncio.gather`, but a failure cancels the rest, which would fill the line in vain."""
+    tasks = [asyncio.ensure_future(fetch) for fetch in fetches]
+    try:
+        return await asyncio.gather(*tasks)
+    finally:
+        for task in tasks:
+            task.cancel()
 
 
 def sources_of_part(commit: Commit, part: int, *, me: str, source: str = "") -> tuple[list[str], str]:

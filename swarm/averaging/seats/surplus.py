@@ -17,6 +17,7 @@ from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.state import trainer_count
 from swarm.averaging.state.roster import is_owner
+from swarm.events import Warning
 from swarm.network.wire.records import Duty, Status
 
 FEWEST_MEASURED_ROUNDS = 2
@@ -40,6 +41,8 @@ class SurplusWatch:
         self._upload_tokens: deque[float] = deque(maxlen=MEASURED_ROUNDS)
         """What the fastest peer trained while each member uploaded the fragments once"""
         self._choice: _Choice | None = None
+        self._reached_tokens = 0
+        """How far the trainers have got while this peer stood by"""
         self.is_returning = False
 
     @property
@@ -63,6 +66,8 @@ class SurplusWatch:
             self._choose(appliers, {peer_id: count + before[peer_id] for peer_id, count in tokens.items()})
 
     def duty(self, appliers: Sequence[Applier], statuses: Mapping[str, Status], *, total_tokens: int) -> Duty:
+        if self.stands_by:
+            self._reached_tokens = max(self._reached_tokens, self.swarm_tokens(statuses))
         if self._choice is not None and self._is_needed(self._choice, statuses, total_tokens):
             self._choice = None
             self.is_returning = True
@@ -72,13 +77,26 @@ class SurplusWatch:
                 applier.voters.on_history_switched()
         if self._choice is not None:
             return "following" if any(applier.ledger.pending_tokens for applier in appliers) else "surplus"
-        self.is_returning = self.is_returning and any(_is_behind(applier, statuses) for applier in appliers)
+        if self.is_returning and not any(_is_behind(applier, statuses) for applier in appliers):
+            self.is_returning = False
+            self._warn_if_left_behind(appliers, statuses)
         return "following" if self.is_returning else "training"
 
     def swarm_tokens(self, statuses: Mapping[str, Status]) -> int:
         """The tokens of the furthest peer that holds the whole model."""
         whole = filter(self._is_whole, statuses.values())
         return max((min(tip.tokens for tip in status.held().values()) for status in whole), default=0)
+
+    def _warn_if_left_behind(self, appliers: Sequence[Applier], statuses: Mapping[str, Status]) -> None:
+        tokens = min((applier.ledger.state.tokens for applier in appliers), default=0)
+        if max(tokens, self.swarm_tokens(statuses)) < self._reached_tokens:
+            self._context.emit(
+                Warning(
+                    f"the trainers left at {self._reached_tokens:,} tokens before this peer had their weights, so it"
+                    f" continues from {tokens:,} tokens. To keep their work, start one of them again soon"
+                )
+            )
+        self._reached_tokens = 0
 
     def _choose(self, appliers: Sequence[Applier], tokens: Mapping[str, int]) -> None:
         run = appliers[-1].run

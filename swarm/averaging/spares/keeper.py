@@ -21,7 +21,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from typing import TypeVar
 
-from swarm.averaging.catch_up.download import StateShape
+from swarm.averaging.catch_up.partial_state import StateShape
 from swarm.averaging.catch_up.replay import replay_commits
 from swarm.averaging.catch_up.state_sync import Synchroniser
 from swarm.averaging.commits.apply import Applier
@@ -36,6 +36,7 @@ from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
 from swarm.codec import compress
 from swarm.errors import NetworkError, StateError
+from swarm.host.spool import MemorySpool
 from swarm.host.write_budget import WriteBudget
 from swarm.network.wire.records import Status, Tip
 
@@ -75,9 +76,10 @@ class SpareKeeper:
         self.copies = SpareCopies(store, held)
         self.keeps_all = False
         """whether to copy every fragment, and not only the assigned ones"""
-        self._quiet = replace(context, emit=lambda event: None, at_boundary=_run_now)
+        self._quiet = replace(context, emit=lambda event: None, at_boundary=_run_now, spool=MemorySpool(is_full=True))
         """for commits that a copy follows: they are no events of this peer, and do not involve its training thread"""
         self._quiet.results, self._quiet.applying = context.results, context.applying  # shared with the peer's rounds
+        self._quiet.windows = context.windows
         self._num_buffers = outer_step.num_buffers(context.run)
         self._not_before: dict[int, float] = {}
         self._budget: WriteBudget | None = None

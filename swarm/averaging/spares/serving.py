@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Protocol
 
-from swarm.averaging.catch_up.download import Donor
+from swarm.averaging.catch_up.donor import Donor
 from swarm.averaging.commits.history import CommitHistory
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import PeerRefused

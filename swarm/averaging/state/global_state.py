@@ -54,6 +54,10 @@ class GlobalState:
     def num_chunks(self) -> int:
         return num_chunks(self.weights.numel(), len(self.buffers))
 
+    @property
+    def num_bytes(self) -> int:
+        return self.weights.nbytes * (1 + len(self.buffers))
+
     def chunk(self, index: int) -> memoryview:
         """Bytes of one chunk. The chunks of the weights come first, then those of each buffer; none has parts of
         two."""
@@ -128,6 +132,17 @@ def chunk_length(numel: int, index: int) -> int:
     """Bytes of chunk `index` of a state whose tensors have `numel` values."""
     start = index % _chunks_of(numel) * STATE_CHUNK_BYTES
     return min(STATE_CHUNK_BYTES, numel * 4 - start)
+
+
+def in_chunks(num_bytes: int) -> float:
+    """A size in units of chunks."""
+    return num_bytes / STATE_CHUNK_BYTES
+
+
+def chunk_offset(numel: int, index: int) -> int:
+    """Where chunk `index` begins if a state's tensors follow each other."""
+    tensor, place = divmod(index, _chunks_of(numel))
+    return tensor * numel * 4 + place * STATE_CHUNK_BYTES
 
 
 def _chunks_of(numel: int) -> int:

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Sequence
 
 from swarm.averaging.averager import Averager
-from swarm.averaging.catch_up.download import Donor
+from swarm.averaging.catch_up.donor import Donor
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import CommitHistory
 from swarm.averaging.spares.serving import SpareCopies

@@ -26,6 +26,7 @@ from swarm.config import SPOKEN_FORMATS, RunConfig
 from swarm.errors import NetworkError, StateError
 from swarm.events import Event
 from swarm.host.retention import Retention
+from swarm.host.spool import MemorySpool
 from swarm.host.store.run_store import RunStore
 from swarm.network.discovery.peer_directory import HEARTBEAT_S
 from swarm.network.discovery.peer_table import ALIVE_S, UNSURE_S
@@ -68,6 +69,7 @@ class Disk:
     paused: tuple[Peer, dict[int, UnfinishedWork]] | None = None
     """the process that has paused, and its drift by fragment"""
     checkpoints: deque[dict[int, GlobalState]] = field(default_factory=lambda: deque(maxlen=KEPT_CHECKPOINTS))
+    spool: MemorySpool = field(default_factory=MemorySpool)
     colleagues: list[str] = field(default_factory=list)
     amendment: Amendment | None = None
     earlier_states: dict[int, GlobalState] = field(default_factory=dict)
@@ -168,6 +170,7 @@ class Peer(Endpoint):
             self.at_boundary,
             self.events.append,
             retention=keep,
+            spool=self.disk.spool,
             nonce=lambda: f"{around.rng.getrandbits(64):016x}",
             trusted=self.disk.trusted,
             chance=random.Random(self.id),

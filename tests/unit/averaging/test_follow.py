@@ -71,6 +71,7 @@ def test_state_is_downloaded_if_results_have_been_dropped(run_scenario: RunScena
         await rounds_without(away, others, count=3)
         for peer in others:
             peer.averager.context.results = ResultStore()
+            await held(peer).delete_files()
         if is_last_survivor:  # errors from the dead must not hide its refusal
             for peer in (others[0], others[2]):
                 await peer.kill()

@@ -108,7 +108,7 @@ def test_each_holder_gives_the_fragment_that_was_asked_for(run_scenario: Callabl
     run_scenario(scenario)
 
 
-def test_announced_download_leases_its_version(run_scenario: Callable[[Scenario], None]) -> None:
+def test_announced_download_keeps_its_version(run_scenario: Callable[[Scenario], None]) -> None:
     async def scenario(peers: list[Peer]) -> None:
         peer, tip, fragment = peers[1], tip_in(peers[1], 0), fragment_of(peers[1], 0)
         asked = {"fragment": 0, "version": tip.version, "digest": tip.digest}
@@ -117,7 +117,7 @@ def test_announced_download_leases_its_version(run_scenario: Callable[[Scenario]
             with mock.patch.object(fragment.donor, "_states", list):  # it has moved on
                 kept = True
                 try:
-                    fragment.donor.find(tip.digest)
+                    fragment.donor.keep(tip.digest)
                 except PeerRefused:
                     kept = False
             assert kept is keep

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import torch
 
-from swarm.averaging.catch_up.download import Donor
+from swarm.averaging.catch_up.donor import Donor
 from swarm.averaging.commits.apply import CLAIM_LIMIT
 from swarm.averaging.commits.messages import (
     Contributor,

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import hashlib
+import weakref
 from collections import Counter
 from collections.abc import Callable
 from typing import Any
@@ -16,12 +16,16 @@ import pytest
 import torch
 
 from swarm.averaging.catch_up import download as module
-from swarm.averaging.catch_up.download import ASKED_S, LEASE_S, MAX_LEASES, Donor, DownloadTarget, download
+from swarm.averaging.catch_up.donor import IDLE_S, MAX_SNAPSHOTS, RESUME_S, Donor
+from swarm.averaging.catch_up.download import Download, DownloadTarget, download
+from swarm.averaging.catch_up.partial_state import StateOnDisk, StateShape
+from swarm.averaging.commits.request_windows import RequestWindows
 from swarm.averaging.state import contributor_history
 from swarm.averaging.state.contributor_history import Entry
 from swarm.averaging.state.control import ControlState
-from swarm.averaging.state.global_state import STATE_CHUNK_BYTES, GlobalState
+from swarm.averaging.state.global_state import STATE_CHUNK_BYTES, GlobalState, Manifest
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused, StateError
+from swarm.host.spool import DiskSpool
 from swarm.network.wire.keys import Keypair
 
 NUMEL = 3 * STATE_CHUNK_BYTES // 4 + 100
@@ -273,7 +277,7 @@ def test_contributor_history_is_downloaded_with_the_state() -> None:
     state = dataclasses.replace(state_of(), contributor_history=ROLL)
     wire = Wire({"a": donor_of(state), "b": donor_of(state)})
     assert fetch(wire, wanted_of(state), ["a", "b"]).contributor_history == ROLL
-    tip = asyncio.run(module.newest_manifest(wire, 1, "a", numel=NUMEL, num_buffers=1)).tip  # type: ignore[arg-type]
+    tip = asyncio.run(module.ask_offer(wire, "a", StateShape.of(state))).manifest.tip
     assert tip.digest == state.digest
 
 
@@ -301,88 +305,76 @@ def test_donor_with_a_wrong_contributor_history_is_skipped(lie: object) -> None:
         fetch(Wire({"a": donor_of(state)}, {"a": liar}), wanted_of(state), ["a"])
 
 
-def test_chunks_written_one_by_one_make_the_state() -> None:
+@pytest.mark.parametrize(
+    ("damage", "fetched_again"),
+    [(lambda data: data, 0), (lambda data: b"xxxx" + data[4:], 1), (lambda data: data[:100], 3)],
+)
+def test_interrupted_download_resumes_with_the_undamaged_chunks(tmp_path, damage, fetched_again):
     state = state_of()
-    transfer = module._Transfer(
-        wanted_of(state),
-        module.Manifest.of(state),
-        state.chunk_hashes,
-        [torch.full((NUMEL,), float("nan")) for _ in range(2)],
-        list(range(state.num_chunks)),
-    )
-    for index in reversed(range(state.num_chunks)):
-        module._store(transfer, index, bytes(state.chunk(index)))
-    assert transfer.done == state.num_chunks
-    assert torch.equal(transfer.tensors[0], state.weights) and torch.equal(transfer.tensors[1], state.buffers[0])
-    with pytest.raises(BadMessage, match="chunk 0"):
-        module._store(transfer, 0, bytes(state.chunk(1)))
+    shape = StateShape.of(state)
+
+    async def fetch_to(partial, wire):
+        transfer = await Download.begin(wire, shape, state.digest, ["a"])
+        await transfer.fetch(partial, ["a"], RequestWindows(), lambda done, total: None)
+        return await transfer.load(partial)
+
+    partial = StateOnDisk(DiskSpool(tmp_path), shape, Manifest.of(state).tip)
+    with pytest.raises(StateError):
+        asyncio.run(fetch_to(partial, Wire({"a": donor_of(state)}, {"a": dying_after(3)})))
+    [file] = tmp_path.iterdir()
+    file.write_bytes(damage(file.read_bytes()))
+    wire = Wire({"a": donor_of(state)})
+    assert same_bits(asyncio.run(fetch_to(StateOnDisk.find(DiskSpool(tmp_path), shape), wire)), state)
+    assert wire.chunks["a"] == state.num_chunks - 3 + fetched_again
 
 
-def test_a_donor_keeps_an_old_version_while_somebody_downloads_it() -> None:
-    now, states = [0.0], [state_of(7), state_of(6)]
-    donor = Donor(lambda: states, lambda: now[0])
-    old = states[0]
-    donor.manifest(old.digest)
-    states[:] = [state_of(9), state_of(8)]  # two rounds have passed
-    for index in range(old.num_chunks):
-        now[0] += LEASE_S * 0.9  # slow, but never silent for long
-        data = donor.chunk(old.digest, index)
-        assert hashlib.sha256(data).digest() == old.chunk_hashes[index * 32 : index * 32 + 32]
-    now[0] += LEASE_S * 1.1
-    with pytest.raises(PeerRefused, match="no longer has that version"):
-        donor.chunk(old.digest, 0)
-
-
-def test_leases_are_bounded() -> None:
-    """Each keeps a whole fragment in memory; a stranger may ask for anything."""
-    states = [state_of(version, seed=version, numel=256) for version in range(1, MAX_LEASES + 3)]
-    shown = list(states)
-    donor = Donor(lambda: shown, lambda: 0.0)
-    for state in states:
-        donor.manifest(state.digest)
-    shown.clear()
-    kept = 0
-    for state in states:
-        try:
-            donor.find(state.digest)
-            kept += 1
-        except PeerRefused:
-            continue
-    assert kept == MAX_LEASES
-
-
-def test_donor_without_room_knows_that_a_download_is_outrun() -> None:
+def test_outdated_snapshot_is_served_from_disk_until_it_expires(tmp_path):
     now, states = [0.0], [state_of(7)]
-    donor = Donor(lambda: states, lambda: now[0], max_leases=0)
-    assert not donor.has_unleased_download()
-    donor.manifest(states[0].digest)
-    now[0] += ASKED_S * 0.9
-    assert donor.has_unleased_download()
-    donor.chunk(states[0].digest, 0)
-    now[0] += ASKED_S * 0.9
-    assert donor.has_unleased_download(), "as long as somebody asks"
-    old, states[:] = states[0], [state_of(8)]
+    donor = Donor(lambda: states, lambda: now[0], DiskSpool(tmp_path))
+    wanted, weights = wanted_of(states[0]), weakref.ref(states[0].weights)
+    donor.chunk(wanted.digest, 0)
+    assert not donor.is_untidy(), "the newest state is in memory anyway"
+    states[:] = [state_of(8, seed=1)]
+    now[0] += 0.9 * RESUME_S
+    asyncio.run(donor.tidy())
+    assert weights() is None
+    assert same_bits(fetch(Wire({"a": donor}), wanted, ["a"]), state_of(7))
+    now[0] += 1.1 * RESUME_S
+    asyncio.run(donor.tidy())
+    assert not list(tmp_path.iterdir())
+    with pytest.raises(PeerRefused, match="no longer has that version"):
+        donor.chunk(wanted.digest, 0)
+
+
+def test_donor_with_too_many_snapshots_offers_the_newest_of_them(tmp_path):
+    now, states = [0.0], []
+    donor = Donor(lambda: states, lambda: now[0], DiskSpool(tmp_path))
+    for version in range(1, MAX_SNAPSHOTS + 3):
+        states[:] = [state_of(version, numel=256)]
+        donor.chunk(None, 0)
+        asyncio.run(donor.tidy())
+    assert len(list(tmp_path.iterdir())) == MAX_SNAPSHOTS
+    assert donor.manifest(None)[0]["snapshot"]["version"] == MAX_SNAPSHOTS
+    now[0] += 1.1 * IDLE_S
+    assert "snapshot" not in donor.manifest(None)[0], "an idle one has made room"
+
+
+def test_snapshot_leaves_the_reserved_disk_space_free(tmp_path):
+    states = [state_of(7, numel=256)]
+    donor = Donor(lambda: states, lambda: 0.0, DiskSpool(tmp_path, reserved_bytes=2**60))
+    donor.keep(digest := states[0].digest)
+    states[:] = [state_of(8, numel=256)]
+    with pytest.raises(OSError, match="nearly full"):
+        asyncio.run(donor.tidy())
     with pytest.raises(PeerRefused):
-        donor.chunk(old.digest, 1)
-    now[0] += ASKED_S * 0.9
-    assert donor.has_unleased_download(), "it starts again, and needs the next one to stay"
-    now[0] += ASKED_S
-    assert not donor.has_unleased_download(), "it has what it wants, or is gone"
+        donor.chunk(digest, 0)
+    assert not list(tmp_path.iterdir())
 
 
-def test_a_donor_with_room_keeps_what_is_asked_for_and_need_not_wait() -> None:
-    donor = donor_of(state_of(7))
-    donor.manifest(None)
-    with pytest.raises(PeerRefused):
-        donor.manifest("0" * 64)
-    assert not donor.has_unleased_download()
-
-
-def test_request_without_a_version_leases_the_newest() -> None:
-    state = state_of(numel=256)
-    donor = donor_of(state)
-    assert donor.manifest(None) == donor.manifest(state.digest)
-    assert donor.find(state.digest) is state
+def test_request_without_a_version_keeps_the_newest() -> None:
+    states = [state_of(numel=256)]
+    donor = Donor(lambda: states, lambda: 0.0)
+    assert donor.manifest(None) == donor.manifest(states.pop().digest)
 
 
 @pytest.mark.parametrize("digest", [5, {}, [], "x", "0" * 64])

@@ -261,7 +261,7 @@ def test_a_history_is_only_left_after_it_was_saved(run_scenario: RunScenario) ->
         few, many = await part_ways(peers, together=1, apart=2)
         applier, before = held(few[0]).applier, few[0].tip
         with mock.patch.object(applier, "prefers_history", side_effect=[False, True]):
-            await few[0].averager.synchroniser._adopt(applier, (held(many[0]).ledger.state, [many[0].id]))
+            await few[0].averager.synchroniser._adopt(applier, held(many[0]).ledger.state, [many[0].id])
         assert few[0].tip == before
 
     run_scenario(scenario)

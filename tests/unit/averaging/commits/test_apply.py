@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import torch
 
-from swarm.averaging.catch_up.download import Donor
+from swarm.averaging.catch_up.donor import Donor
 from swarm.averaging.catch_up.replay import replay_commits
 from swarm.averaging.catch_up.state_sync import Synchroniser
 from swarm.averaging.commits.apply import Applier
@@ -104,6 +104,9 @@ class Peer:
 
     def is_responsive(self, peer_id: str) -> bool:
         return False  # nobody pushes results here: they are fetched
+
+    async def notify(self, *message: Any, deadline_s: float) -> None:
+        pass
 
     async def call(
         self,
@@ -425,7 +428,7 @@ def test_download_tries_another_donor_if_a_version_is_dropped(peers: list[Peer])
 
         for peer in others:
             peer.answer = forgetful(peer)  # type: ignore[method-assign]
-        await synchroniser(late).download(late.applier)
+        await synchroniser(late).sync_fragment(late.applier)
         assert late.tip == others[0].tip and len(asked) == 2 and asked[0] is not asked[1]
 
     play(scene())

@@ -99,4 +99,5 @@ def test_the_owner_can_continue_a_complete_run():
 )
 def test_scenario_fails_without_its_safeguard(name, schedule, problem):
     with REVERTS[name]():
-        assert problem in outcome_of(schedule).problem
+        # some of these problems need a race, which not every seed draws
+        assert any(problem in outcome_of(replace(schedule, seed=seed)).problem for seed in range(1, 6))

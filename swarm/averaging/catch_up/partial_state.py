@@ -1,0 +1,105 @@
+"""The chunks of a state that have arrived: in memory, or in a file from which a download can be resumed."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Protocol
+
+import torch
+
+from swarm.averaging.state.global_state import GlobalState, chunk_length, chunk_offset, num_chunks
+from swarm.host.spool import Spool
+from swarm.network.wire.records import Tip
+
+PARTIAL_PREFIX = "partial-"
+
+
+@dataclass(frozen=True)
+class StateShape:
+    """Size of a fragment's state, which follows from the run config."""
+
+    fragment: int
+    numel: int
+    num_buffers: int
+
+    @classmethod
+    def of(cls, state: GlobalState) -> StateShape:
+        return cls(state.fragment, state.weights.numel(), len(state.buffers))
+
+    @property
+    def num_chunks(self) -> int:
+        return num_chunks(self.numel, self.num_buffers)
+
+    def allocate(self) -> GlobalState:
+        weights, *buffers = (torch.empty(self.numel) for _ in range(1 + self.num_buffers))
+        return GlobalState(self.fragment, 0, 0, weights, tuple(buffers))
+
+
+class PartialState(Protocol):
+    """All methods may raise OSError."""
+
+    async def missing(self, is_right: Callable[[int, bytes], bool]) -> list[int]:
+        """The chunks that a download must fetch. `is_right` checks one of an earlier download."""
+
+    async def write(self, index: int, data: bytes) -> None: ...
+
+    async def load(self) -> GlobalState:
+        """A state of which only the tensors are set."""
+
+
+class StateInMemory:
+    def __init__(self, shape: StateShape) -> None:
+        self._state = shape.allocate()
+
+    async def missing(self, is_right: Callable[[int, bytes], bool]) -> list[int]:
+        return list(range(self._state.num_chunks))
+
+    async def write(self, index: int, data: bytes) -> None:
+        self._state.chunk(index)[:] = data
+
+    async def load(self) -> GlobalState:
+        return self._state
+
+
+class StateOnDisk:
+    def __init__(self, spool: Spool, shape: StateShape, tip: Tip) -> None:
+        self.tip = tip
+        self._spool = spool
+        self._shape = shape
+        self._name = f"{PARTIAL_PREFIX}{shape.fragment}-{tip.version}-{tip.tokens}-{tip.digest}"
+
+    @classmethod
+    def find(cls, spool: Spool, shape: StateShape) -> StateOnDisk | None:
+        """What an earlier download of the fragment has left."""
+        for name in spool.sizes(f"{PARTIAL_PREFIX}{shape.fragment}-"):
+            if found := re.fullmatch(r"\w+-\d+-(\d{1,12})-(\d{1,15})-([0-9a-f]{64})", name):
+                return cls(spool, shape, Tip(version=int(found[1]), tokens=int(found[2]), digest=found[3]))
+        return None
+
+    async def missing(self, is_right: Callable[[int, bytes], bool]) -> list[int]:
+        indices = range(self._shape.num_chunks)
+        if not self._spool.sizes(self._name):
+            return list(indices)
+        return await self._spool.run(lambda: [index for index in indices if not is_right(index, self._read(index))])
+
+    async def write(self, index: int, data: bytes) -> None:
+        await self._spool.run(lambda: self._spool.write(self._name, data, chunk_offset(self._shape.numel, index)))
+
+    async def load(self) -> GlobalState:
+        return await self._spool.run(self._load)
+
+    async def remove(self) -> None:
+        await self._spool.run(lambda: self._spool.remove(self._name))
+
+    def _load(self) -> GlobalState:
+        state = self._shape.allocate()
+        for index in range(state.num_chunks):
+            data = self._read(index)
+            state.chunk(index)[: len(data)] = data
+        return state
+
+    def _read(self, index: int) -> bytes:
+        numel = self._shape.numel
+        return self._spool.read(self._name, chunk_length(numel, index), chunk_offset(numel, index))

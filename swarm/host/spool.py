@@ -1,0 +1,107 @@
+"""Scratch files for states and results that are on their way to another peer, or from one.
+
+Readers check the content against hashes, so nothing is synced and a torn write does no harm.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from typing import Protocol, TypeVar
+
+from swarm.host.files import open_private, remove_file
+
+T = TypeVar("T")
+
+
+class Spool(Protocol):
+    """`write` and `read` raise OSError."""
+
+    def sizes(self, prefix: str) -> dict[str, int]:
+        """The sizes of the files whose names begin with `prefix`."""
+
+    def has_room(self, num_bytes: int) -> bool: ...
+
+    def write(self, name: str, data: bytes | memoryview, offset: int = 0) -> None: ...
+
+    def read(self, name: str, size: int, offset: int = 0) -> bytes:
+        """Returns fewer bytes at the end of the file."""
+
+    def remove(self, *names: str) -> None: ...
+
+    async def run(self, work: Callable[[], T]) -> T:
+        """Call `work`, which uses this spool, without making the event loop wait for a disk."""
+
+
+class DiskSpool:
+    def __init__(self, folder: Path, *, reserved_bytes: int = 0) -> None:
+        """`reserved_bytes` of the disk stay free. The folder is created by the first write."""
+        self._folder = folder
+        self._reserved_bytes = reserved_bytes
+
+    def sizes(self, prefix: str) -> dict[str, int]:
+        sizes = {}
+        for path in sorted(self._folder.glob(f"{prefix}*")):
+            with contextlib.suppress(OSError):
+                sizes[path.name] = path.stat().st_size
+        return sizes
+
+    def has_room(self, num_bytes: int) -> bool:
+        try:
+            return shutil.disk_usage(self._folder.parent).free >= num_bytes + self._reserved_bytes
+        except OSError:
+            return False
+
+    def write(self, name: str, data: bytes | memoryview, offset: int = 0) -> None:
+        self._folder.mkdir(exist_ok=True)
+        with open(open_private(self._folder / name, os.O_WRONLY | os.O_CREAT), "wb") as file:
+            file.seek(offset)
+            file.write(data)
+
+    def read(self, name: str, size: int, offset: int = 0) -> bytes:
+        with (self._folder / name).open("rb") as file:
+            file.seek(offset)
+            return file.read(size)
+
+    def remove(self, *names: str) -> None:
+        for name in names:
+            with contextlib.suppress(OSError):
+                remove_file(self._folder / name)
+
+    async def run(self, work: Callable[[], T]) -> T:
+        return await asyncio.to_thread(work)
+
+
+class MemorySpool:
+    """For peers without a folder, such as simulated ones."""
+
+    def __init__(self, *, is_full: bool = False) -> None:
+        self._is_full = is_full
+        self._files: dict[str, bytearray] = {}
+
+    def sizes(self, prefix: str) -> dict[str, int]:
+        return {name: len(data) for name, data in self._files.items() if name.startswith(prefix)}
+
+    def has_room(self, num_bytes: int) -> bool:
+        return not self._is_full
+
+    def write(self, name: str, data: bytes | memoryview, offset: int = 0) -> None:
+        file = self._files.setdefault(name, bytearray())
+        file.extend(bytes(max(0, offset - len(file))))
+        file[offset : offset + len(data)] = data
+
+    def read(self, name: str, size: int, offset: int = 0) -> bytes:
+        if name not in self._files:
+            raise FileNotFoundError(name)
+        return bytes(self._files[name][offset : offset + size])
+
+    def remove(self, *names: str) -> None:
+        for name in names:
+            self._files.pop(name, None)
+
+    async def run(self, work: Callable[[], T]) -> T:
+        return work()
