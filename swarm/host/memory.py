@@ -325,7 +325,7 @@ def old_weight_values(size: StageSize, work: Workload) -> int:
 def _averaging(size: StageSize, work: Workload) -> list[MemoryItem]:
     n, keep = size.num_parameters, work.retention
     state = (1 + work.buffers) * FP32_BYTES
-    kept = n * state * (keep.keeps_previous + keep.leases)
+    kept = n * state * keep.keeps_previous
     if keep.keeps_previous:
         # with the contribution to that version, and the error feedback before it
         kept += n * (FP32_BYTES + (2 if work.averaging_bits < 32 else 0))

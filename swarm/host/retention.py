@@ -1,13 +1,11 @@
 """How many old states, contributions and results a peer keeps, and how many rounds it takes part in at the same time.
 
-- The previous version of a fragment: to roll back when a better commit of the same version arrives, and for newcomers
-  that are downloading it.
+- The previous version of a fragment: to roll back when a better commit of the same version arrives.
 - Own contributions: to reconcile the two sides of a network partition when it heals.
-- Results of rounds: for members that missed them.
+- Results of rounds: for members that have just missed them. Peers that catch up are served from disk.
 
-No round needs any of these. A peer with little memory keeps less, downloads a state where another peer would roll back,
-and its newcomers start their downloads again after each round. In every case each token is in exactly one commit, or
-still in the drift.
+No round needs any of these. A peer with little memory keeps less, and downloads a state where another peer would roll
+back. In every case each token is in exactly one commit, or still in the drift.
 """
 
 from __future__ import annotations
@@ -22,8 +20,6 @@ class Retention:
     name: str = "ample"
     keeps_previous: bool = True
     """whether to keep the previous version of each fragment"""
-    leases: int = 4
-    """older versions of a fragment that are kept at the same time, for newcomers that are downloading them"""
     own_contribution_values: int = 32 * 1024 * 1024
     """limit on the total number of values in a fragment's stored own contributions"""
     min_own_contributions: int = 4
@@ -42,7 +38,6 @@ class Retention:
 
 FULL_RETENTION = Retention()
 REDUCED_RETENTION = Retention(
-    leases=1,
     own_contribution_values=4 * 1024 * 1024,
     min_own_contributions=1,
     results_bytes=128 * 1024 * 1024,
@@ -51,7 +46,6 @@ REDUCED_RETENTION = Retention(
 )
 MINIMAL_RETENTION = Retention(
     keeps_previous=False,
-    leases=0,
     own_contribution_values=1024 * 1024,
     min_own_contributions=1,
     results_bytes=16 * 1024 * 1024,

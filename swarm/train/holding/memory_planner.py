@@ -98,8 +98,8 @@ class HoldingPlan:
 
     @property
     def needed(self) -> MemoryPlan:
-        """The part of `memory_plan` that the peer's own training takes. The rest is used only on demand: by further
-        microbatches, and by old versions that newcomers download."""
+        """The part of `memory_plan` that the peer's own training takes. The rest is used only on demand, by further
+        microbatches."""
         mode, is_whole = self.planner.memory_mode, self.fragment_span == (0, len(self.planner.sizes))
         run, kept, sizes = self.planner.run, mode.retention, self.planner.sizes[slice(*self.fragment_span)]
         values = math.ceil(run.train.total_tokens / run.averaging.tokens_per_round) * sum(
@@ -107,7 +107,6 @@ class HoldingPlan:
         )
         kept = replace(  # a short run does not fill its history
             kept,
-            leases=0,
             results_bytes=min(kept.results_bytes, encoded_result_bytes(run, values)),
             own_contribution_values=min(kept.own_contribution_values, values // len(sizes)),
         )

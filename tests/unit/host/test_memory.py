@@ -52,7 +52,7 @@ def test_rows_match_a_worked_example() -> None:
         "accumulated gradients": 4_000_000,
         "weights of microbatches in flight": 4_000_000,
         "global weights and momentum": 8_000_000,
-        "older versions": 5 * 8_000_000 + 6_000_000,
+        "older versions": 8_000_000 + 6_000_000,
         "error feedback": 2_000_000,
         "own contributions": 2 * 32 * 1024 * 1024 // 2,
         "round results": 512 * 1024 * 1024,

@@ -8,7 +8,7 @@ from swarm.host.retention import FULL_RETENTION, MAX_OWN_CONTRIBUTIONS, MINIMAL_
 def test_each_level_retains_less() -> None:
     levels = list(RETENTION_LEVELS)
     for more, less in zip(levels, levels[1:], strict=False):
-        assert more.leases >= less.leases and more.keeps_previous >= less.keeps_previous
+        assert more.keeps_previous >= less.keeps_previous
         assert more.results_bytes > less.results_bytes
         assert more.max_own_contributions(10**8) >= less.max_own_contributions(10**8)
         assert more.max_rounds > less.max_rounds

@@ -89,7 +89,8 @@ def test_peer_holds_the_whole_model_if_it_fits() -> None:
 def test_a_peer_holds_what_it_was_told_to_also_where_more_would_fit() -> None:
     chosen = place(fragments="1:3")
     assert chosen.fragment_span == (1, 3) and chosen.max_in_flight == MAX_IN_FLIGHT
-    assert chosen.description.endswith("fp32 weights, 32-bit moments") and chosen.planner.memory_mode.retention.leases
+    assert chosen.description.endswith("fp32 weights, 32-bit moments")
+    assert chosen.planner.memory_mode.retention.keeps_previous
     assert chosen.memory_plan.main_bytes < place().memory_plan.main_bytes
 
 
