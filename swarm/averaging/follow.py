@@ -127,6 +127,10 @@ class Follower:
         """Whether this peer may have to move to this tip, and has not refused it just now."""
         applier, until = fragment.applier, self._catch_up_state(fragment).refused_until.get((peer_id, tip.digest), 0.0)
         was_refused = asyncio.get_running_loop().time() < until
+        if self._synchroniser.is_downloading_from(applier, [peer_id]):
+            return False
+        if tip.tokens < fragment.ledger.state.tokens and self._latecomers.is_behind(peer_id, fragment.index):
+            return False  # it may be older than all that this peer remembers, and would be compared again and again
         if applier.is_damaged:
             return not was_refused and _can_repair(fragment, peer_id, tip)
         return applier.voters.is_news(applier.history, fragment.ledger.state, tip, was_refused=was_refused)

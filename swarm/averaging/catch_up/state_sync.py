@@ -124,9 +124,9 @@ class Synchroniser:
         offer, attested = await self._choose(StateShape.of(applier.ledger.state), source)
         if not await self._is_preferred(applier, offer.manifest, attested.peers):
             return
+        if self.is_downloading_from(applier, attested.peers):
+            return  # this peer has heard of the same history from a known peer and from a stranger
         under_way = self._moving[index]
-        if any(not donors.isdisjoint(attested.peers) for donors in under_way) and self.replayer.is_costly(applier):
-            return  # the same history, which this peer has heard of from a known peer and from a stranger
         compared_digest = applier.ledger.state.digest
         donors = self._donors(index, attested)
         under_way.append(set(attested.peers))
@@ -155,6 +155,12 @@ class Synchroniser:
             under_way.remove(set(attested.peers))
         if index not in self._joining:  # a new peer has no checkpoint until all fragments have arrived
             await self._discard_download(applier)
+
+    def is_downloading_from(self, applier: Applier, peers: Iterable[str]) -> bool:
+        """Whether a costly download of these peers' history is under way. Among invited peers, any download counts."""
+        attesting = set().union(*self._moving[applier.fragment])
+        is_theirs = not self._has_strangers or not attesting.isdisjoint(peers)
+        return bool(attesting) and is_theirs and self.replayer.is_costly(applier)
 
     async def _discard_download(self, applier: Applier) -> None:
         """Delete the file of a download that is no longer needed."""
