@@ -128,6 +128,32 @@ def test_the_modules_of_participant_have_no_import_cycle():
     assert order.index("swarm.participant.report") < order.index("swarm.participant.base")
 
 
+def test_methods_use_only_modules_that_do_not_ask_the_method():
+    folder = ROOT / "swarm/averaging/methods"
+    used = {module for path, modules in imports().items() if path.parent == folder for module in modules}
+    names = {module.split(".")[3] for module in used if module.startswith("swarm.averaging.state.")}
+    assert "global_state" in names
+    assert [name for name in names if "method_of" in PACKAGE[folder.parent / "state" / f"{name}.py"]] == []
+
+
+def test_only_the_config_and_the_methods_read_the_keys_that_select_a_method():
+    """Others ask for the traits in `averaging.method` and `averaging.pace`, which a new method has too."""
+    readers = {
+        name_of(path)
+        for path, tree in trees().items()
+        if path.parent.name not in ("config", "methods")
+        for node in ast.walk(tree)
+        if isinstance(node, ast.Attribute) and node.attr in ("mode", "adaptive", "long_run", "whiten", "optimizer")
+        if ast.unparse(node.value).endswith(("averaging", "train"))
+    }
+    assert readers == {
+        "swarm/train/optim/long_run_defaults.py",  # fills them in for a new run
+        "swarm/train/optim/matrix_optimizer.py",  # looks up the optimizer's class
+        "swarm/new_run/preview.py",  # looks up its name
+        "swarm/new_run/run_files.py",  # recognizes the files of an early release
+    }
+
+
 def test_the_package_imports_nothing_from_beside_it():
     outside = {"scripts", "peers", "tests"}
     wrong = [name_of(path) for path, modules in imports().items() if outside & {m.split(".")[0] for m in modules}]

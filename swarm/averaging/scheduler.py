@@ -23,10 +23,11 @@ from swarm.averaging.commits.messages import Commit
 from swarm.averaging.follow import Follower
 from swarm.averaging.fragment import FragmentAverager, Lifecycle
 from swarm.averaging.lead import LeadLimit
+from swarm.averaging.methods import method_of
 from swarm.averaging.progress import HolderProgress
 from swarm.averaging.round import admission
 from swarm.averaging.seats.standby import Standby
-from swarm.averaging.state import policy, scaling
+from swarm.averaging.state import policy
 from swarm.averaging.state.rules import rules_of
 from swarm.averaging.state.turns import FEWEST_RESTED_ROUNDS
 from swarm.errors import NetworkError, StateError
@@ -144,8 +145,7 @@ class RoundScheduler:
         """Tokens in the commits of a fragment, and by estimate in the drifts of its holders."""
         state, progress = fragment.ledger.state, self._schedule(fragment).progress
         pending = self._pending(fragment, progress.peers_at(state.digest, statuses), asyncio.get_running_loop().time())
-        run = fragment.applier.run
-        return state.tokens + int(scaling.pending_progress(run, pending) if run.averaging.adaptive else sum(pending))
+        return state.tokens + int(method_of(fragment.applier.run).pace.pending_progress(pending))
 
     def first_openers(self) -> set[str]:
         """The peers that are first in turn to open the next round of each fragment."""
@@ -220,7 +220,7 @@ class RoundScheduler:
         rounds = fragment.ledger.pending_tokens / averaging.tokens_per_round
         if not rounds:
             lead.restart(now)
-        if not averaging.adaptive:  # a round has the tokens of all contributors together
+        if not averaging.pace.follows_peers:  # a round has the tokens of all contributors together
             rounds *= max(1, len(fragment.ledger.state.contributor_history))
         if not lead.is_exceeded(rounds, now):
             return False
@@ -421,9 +421,7 @@ class RoundScheduler:
         if passing := fragment.rounds.member.uplinks.passing(members):
             pending = [tokens for peer_id, tokens in zip(members, pending, strict=True) if peer_id not in passing]
         place = {"fragment": fragment.index, "version": state.version, "tokens": state.tokens}
-        if run.averaging.adaptive:
-            return 0 if scaling.is_round_due(run, pending, **place) else None
-        return 0 if sum(pending) >= policy.target_tokens(run, **place, staggered=True) else None
+        return 0 if method_of(run).pace.is_round_due(pending, **place) else None
 
     def _is_step_due(self, fragment: FragmentAverager, holders: list[str], now: float) -> int | None:
         """The same in a `sync` run, whose step needs its whole batch: a round with fewer tokens is aborted."""

@@ -15,14 +15,10 @@ lines both learning rates and the progress thus shrink together, down to those o
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Iterable
+from typing import NamedTuple
 
 from swarm.averaging.state.contributor_history import ContributorHistory
-from swarm.config import RunConfig
-
-if TYPE_CHECKING:
-    from swarm.averaging.methods.pace import Pace
 
 
 class Limits(NamedTuple):
@@ -50,18 +46,3 @@ def last_contributions(history: ContributorHistory) -> dict[str, int]:
 
 def last_parallelism(history: ContributorHistory) -> float:
     return parallelism(last_contributions(history).values())
-
-
-def _pace(run: RunConfig) -> Pace:
-    """For the callers of the functions below, until they use the method."""
-    from swarm.averaging.methods import method_of
-
-    return method_of(run).pace
-
-
-def pending_progress(run: RunConfig, tokens: Collection[float]) -> float:
-    return _pace(run).pending_progress(tokens)
-
-
-def is_round_due(run: RunConfig, pending: Collection[float], **place: int) -> bool:
-    return _pace(run).is_round_due(pending, **place)
