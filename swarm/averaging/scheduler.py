@@ -62,6 +62,9 @@ class _Schedule:
     recent_round_s: deque[float] = field(default_factory=lambda: deque(maxlen=TIMED_ROUNDS))
     """durations of the last rounds that this peer opened"""
     is_opening: bool = False
+    opened_at: float = -math.inf
+    can_rest: bool = False
+    """whether the next round waits until the uplinks have rested"""
 
     def usual_round_s(self, default: float) -> float:
         return statistics.median(self.recent_round_s or [default])
@@ -285,8 +288,10 @@ class RoundScheduler:
             # if this round fails the turns begin again, or all peers whose turn has passed would open at once
             self._schedule(fragment).due_since = None
         schedule = self._schedule(fragment)
-        takes_turns = self._takes_turns(fragment, statuses)
-        if self._is_busy(fragment):
+        schedule.can_rest = self._can_rest(fragment, statuses)
+        lacks_memory = self._context.retention.max_rounds < len(self._fragments) and not self._lockstep
+        takes_turns = schedule.can_rest or lacks_memory
+        if self._is_busy(fragment, now):
             if takes_turns:  # or all holders would open at once when there is room again
                 schedule.due_since = None
             return
@@ -314,6 +319,7 @@ class RoundScheduler:
             turn_s += MIN_PATIENCE_S
         if now - schedule.due_since >= turn_s and now >= schedule.retry_at:
             schedule.is_opening = True
+            schedule.opened_at = now
             if is_crowd:
                 schedule.due_since = None  # the round may fail before the next tick
             directory, unlinked = self._context.directory, self._context.unlinked
@@ -323,19 +329,17 @@ class RoundScheduler:
             reducers = [p for p in leaders if p == self._me or p in able]
             self._context.spawn(self._open(fragment, [*holders, *others], reducers, at_least))
 
-    def _is_busy(self, fragment: FragmentAverager) -> bool:
+    def _is_busy(self, fragment: FragmentAverager, now: float) -> bool:
         """Whether this peer cannot open a round of the fragment now, even if one is due."""
         if self.is_in_round(fragment) or self._follower.is_switching_history(fragment):
+            return True
+        is_resting = self._context.turns.is_resting(fragment.index, fragment.ledger.state.version + 1, now)
+        if is_resting and self._schedule(fragment).can_rest:
             return True
         has_room = self._context.has_room_for(fragment.index)
         return not has_room or not fragment.lifecycle.takes_part or self._context.directory.is_confirming_loss()
 
-    def _takes_turns(self, fragment: FragmentAverager, statuses: Mapping[str, Status]) -> bool:
-        """Whether the fragment has to share the memory or the uplinks with the others."""
-        lacks_memory = self._context.retention.max_rounds < len(self._fragments)
-        return (lacks_memory and not self._lockstep) or self._spares_uplinks(fragment, statuses)
-
-    def _spares_uplinks(self, fragment: FragmentAverager, statuses: Mapping[str, Status]) -> bool:
+    def _can_rest(self, fragment: FragmentAverager, statuses: Mapping[str, Status]) -> bool:
         """Whether the next round can wait for a rest. A peer that leaves cannot, nor can a run with few rounds."""
         if not self._context.turns.is_line_limited or self._is_ending(fragment):
             return False
@@ -347,18 +351,18 @@ class RoundScheduler:
 
     def _next_in_turn(self, statuses: Mapping[str, Status], now: float) -> int | None:
         """The fragment that may open its round now, if any."""
-        turns = self._context.turns
         ready = []
         for index, fragment in self._fragments.items():
-            is_resting = turns.is_resting(index, fragment.ledger.state.version + 1, now)
-            if (is_resting and self._spares_uplinks(fragment, statuses)) or self._is_busy(fragment):
+            if self._schedule(fragment).is_opening and now - self._schedule(fragment).opened_at < TICK_S:
+                return None  # its transfer has not been counted yet
+            if self._is_busy(fragment, now) or fragment.applier.is_final():
                 continue
-            if fragment.applier.is_final() or not self._may_open(fragment, statuses, now):
+            if not self._may_open(fragment, statuses, now):
                 continue
             holders, _ = self.holders(fragment, statuses)
             if self._is_due(fragment, holders, now) is not None:
                 ready.append(index)
-        return turns.first(ready, now)
+        return self._context.turns.first(ready, now)
 
     def may_follow_rollback(self, fragment: FragmentAverager) -> bool:
         """Whether this peer's state lacks the owner's newest rollback, and a holder in another history may have it.
@@ -418,7 +422,13 @@ class RoundScheduler:
         if amendment or self._cannot_wait(fragment, holders, now):
             return 0
         members = [self._me, *awaited]
-        if passing := fragment.rounds.member.uplinks.passing(members):
+        uplinks = fragment.rounds.member.uplinks
+        trainers = [
+            peer_id for peer_id, tokens in zip(members, pending, strict=True) if tokens >= run.train.step_tokens
+        ]
+        if self._schedule(fragment).can_rest and any(map(run.trusts, uplinks.arrived(trainers))):
+            return 0  # rounds may be many minutes apart, and a friend who arrives should see its work count
+        if passing := uplinks.passing(members):
             pending = [tokens for peer_id, tokens in zip(members, pending, strict=True) if peer_id not in passing]
         place = {"fragment": fragment.index, "version": state.version, "tokens": state.tokens}
         return 0 if method_of(run).pace.is_round_due(pending, **place) else None

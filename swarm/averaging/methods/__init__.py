@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import functools
 import pkgutil
 
 from swarm.averaging.methods.base import Method
 from swarm.config import RunConfig
 
+_resolve = functools.cache(pkgutil.resolve_name)
+
 
 def method_of(run: RunConfig) -> Method:
     """The method of a run. It depends on the run's length, so pass the run with the owner's changes applied."""
-    method: Method = pkgutil.resolve_name(f"{__name__}.{run.averaging.method.implementation}")(run)
+    method: Method = _resolve(f"{__name__}.{run.averaging.method.implementation}")(run)
     return method

@@ -78,15 +78,22 @@ class RoundUplinks:
         return 2 * self.contribution_bytes * shares.seconds_per_byte(reducers, self.rates(members), members)
 
     def usual_s(self, proposal: RoundProposal) -> float:
-        """The time that the bytes of a round take without the slow members."""
-        slow = self.slow(proposal.members)
-        rates = {peer_id: rate for peer_id, rate in self.rates(proposal.members).items() if peer_id not in slow}
-        return self.contribution_bytes * shares.seconds_per_byte(proposal.reducers, rates, proposal.members)
+        """The time that the bytes of a round take without the slow members. Their results use a part of the rest."""
+        others = set(proposal.members) - self.slow(proposal.members)
+        rates = {peer_id: rate for peer_id, rate in self.rates(proposal.members).items() if peer_id in others}
+        return self.contribution_bytes * shares.seconds_per_byte(proposal.reducers, rates, others)
+
+    def arrived(self, members: Collection[str]) -> set[str]:
+        """Those of `members` that were not invited to the previous round."""
+        commit = self._applier.history.commit(self._applier.ledger.state.version)
+        if commit is None or commit.proposal.crowded or commit.proposal.has_roster:
+            return set()
+        return set(members) - set(commit.proposal.members)
 
     def passing(self, members: Collection[str]) -> set[str]:
         """The members that may pass in the next round. None may if a pass would make work stale or miss the end of
         the run, or if the round needs every member's own text."""
-        slow = self.slow(members)
+        slow = self.slow(members) - self.arrived(members)
         if not slow:
             return slow
         run = self._applier.run

@@ -30,6 +30,8 @@ class FragmentTurns:
         self._queued_at: dict[int, float] = {}
         self._first: int | None = None
         self._first_since = 0.0
+        self._overtaken: set[int] = set()
+        """Fragments that lost their turn to a member who does not hold them, or who has another order"""
         self._versions: dict[int, int] = {}
         self._transfer_s = 0.0
         self._sent_at = -math.inf
@@ -47,17 +49,27 @@ class FragmentTurns:
             return
         self._versions[fragment] = version
         self._sent_at = now + transfer_s
+        self._first_since = now + transfer_s / LINE_SHARE
+        queued_at = self._queued_at.get(fragment, -math.inf)
+        self._overtaken |= {other for other, at in self._queued_at.items() if at < queued_at}
         # Idle time counts as rest for one round of each fragment, so that rounds make up for a slow member's upload.
+        # A rest that another member has cut short is over, or this peer would never get to open a round again.
         turn_s = transfer_s / LINE_SHARE
-        self._rested_at = max(self._rested_at, now - len(self._versions) * turn_s) + turn_s
+        earliest = now - len(self._versions) * turn_s
+        self._rested_at = min(max(self._rested_at, earliest), now) + turn_s
 
     def on_commit(self, fragment: int, *, began_at: float) -> None:
-        self._queued_at[fragment] = began_at
+        # Members join simultaneous rounds in different orders, so these get one time, and then follow their index.
+        close = (at for at in self._queued_at.values() if abs(at - began_at) < self._transfer_s / 2)
+        self._queued_at[fragment] = next(close, began_at)
+        self._overtaken.discard(fragment)
         self._first = None if fragment == self._first else self._first
 
     def is_resting(self, fragment: int, version: int, now: float) -> bool:
         """Whether the round to this version has to wait for the uplinks."""
-        return self._versions.get(fragment) != version and now < max(self._sent_at, self._rested_at)
+        if self._versions.get(fragment) == version:
+            return False
+        return now < self._sent_at or (now < self._rested_at and fragment not in self._overtaken)
 
     def first(self, ready: Collection[int], now: float) -> int | None:
         """The next of the fragments that could open a round now."""

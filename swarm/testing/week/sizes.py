@@ -109,8 +109,20 @@ def scaled(scale: int) -> Iterator[None]:
     def scaled_deadline_s(recent_s: Sequence[float], *, bytes_each: int, **options: float) -> float:
         return deadline_s(recent_s, bytes_each=scale * bytes_each, **options)
 
+    chunk_hashes = vars(global_state.GlobalState)["chunk_hashes"]
+    hash_chunks = chunk_hashes.func
+    hashed: dict[object, bytes] = {}
+
+    def hash_once(state: global_state.GlobalState) -> bytes:
+        """All peers hash the same thousands of tiny chunks."""
+        key = state.control.chunk_hash, *(hash(one.numpy().tobytes()) for one in (state.weights, *state.buffers))
+        if key not in hashed:
+            hashed[key] = hash_chunks(state)
+        return hashed[key]
+
     changes: list[tuple[Any, str, Any]] = [
         *((module, name, max(1, getattr(module, name) // scale)) for module, name in SCALED_CONSTANTS),
+        (chunk_hashes, "func", hash_once),
         (policy, "deadline_s", scaled_deadline_s),
         (compress, "compress_values", _encode),
         (compress, "compress_and_subtract", functools.partial(_encode, subtracts=True)),

@@ -61,6 +61,7 @@ async def wait_until(condition):
 def test_surplus_peers_hand_in_their_work_leave_the_rounds_and_notice_the_end():
     async def scenario(swarm):
         peer = surplus_peers(swarm)[0]
+        await wait_until(lambda: not peer.is_busy())  # the results of its last round may be on their way
         tips = peer.averager.tips()
         assert swarm.peers[0].duty == "training"
         assert peer.averager.pending() == [0]
