@@ -95,6 +95,8 @@ class SubgroupLeader:
                 average = await wait_for(self._attempt(subgroup, join, failed), deadline - loop.time())
                 if average is not None:
                     return average
+            if self._subgroup is not subgroup:
+                break  # the round has ended, and another attempt would abort the subgroup of the next one
             self.give_up()
             others = [peer_id for peer_id in others if peer_id not in failed]
         return None
