@@ -320,7 +320,7 @@ def test_only_the_parts_that_are_asked_for_are_measured(monkeypatch: pytest.Monk
     asked = bench.make_parser().parse_args(["pipeline", "--part", "loss", "--quick"])
     monkeypatch.setattr(pipeline.PARTS["loss"], "measure", lambda options: {"quick": options.quick})
     assert pipeline.measure(asked) == {"loss": {"quick": True}}
-    assert bench.make_parser().parse_args(["pipeline"]).part == ["speed", "churn", "loss"]
+    assert bench.make_parser().parse_args(["pipeline"]).part == ["speed", "churn", "loss", "forecast"]
 
 
 def test_a_machine_without_labs_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
