@@ -69,10 +69,14 @@ def test_an_invitation_says_what_and_how_large_on_one_screen(home, previous, cap
     with contextlib.closing(Journal(home.run_folder(previous.run_id), warn=print)) as journal:
         journal(Check("memory", "the whole model: it fits; needs 3.6 GB\nweights 1 GB", 0.0))
     home.remembered_name("Ada")
+    (home.run_folder(previous.run_id) / "parameters.txt").write_text("124000000")
+    status = {"progress": {"seconds_left": 7 * 86400}}
+    monkeypatch.setattr("swarm.participant.inviting.status_in_run", lambda *_: status)
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
     assert invite.main(["bob", "--home", str(home.path)]) == 0
     text = "".join(capsys.readouterr())
-    assert "(gptj) on text.txt. My peer, Ada, needs 3.6 GB of memory" in " ".join(text.split())
+    expected = "(gptj, 124M parameters) on text.txt. My peer, Ada, needs 3.6 GB of memory. Time left: 7 days."
+    assert expected in " ".join(text.split())
     assert "my-swarm/scripts/install.ps1\n" in text
     assert sum(1 + len(line) // 81 for line in text.splitlines()) < 24
 
