@@ -28,7 +28,7 @@ def values_of(run):
 
 
 def new_run(*words):
-    return run_from_model(start_config(["model", *words, "--no-share-text"]))[0]
+    return run_from_model(start_config([*words, "--no-share-text"]))[0]
 
 
 def changed_keys(run, other):
@@ -39,20 +39,25 @@ def changed_keys(run, other):
 @pytest.mark.parametrize(
     "command",
     [
-        "letters --from-scratch",
-        pytest.param("letters --full", marks=pytest.mark.ci),
-        pytest.param("letters --full --epochs=100", marks=pytest.mark.ci),
-        pytest.param("letters", marks=pytest.mark.ci),
-        pytest.param("chats.jsonl", marks=pytest.mark.ci),
-        pytest.param("pairs.jsonl", marks=pytest.mark.ci),
+        "model letters --from-scratch",
+        pytest.param("model letters --full", marks=pytest.mark.slow),
+        pytest.param("model letters --full --epochs=100", marks=pytest.mark.slow),
+        pytest.param("model letters", marks=pytest.mark.slow),
+        pytest.param("model chats.jsonl", marks=pytest.mark.ci),
+        pytest.param("model chats.jsonl --reward=exact", marks=pytest.mark.slow),
+        pytest.param("new letters --size=200k --set=total_tokens=50000", marks=pytest.mark.slow),
+        pytest.param("model pairs.jsonl", marks=pytest.mark.slow),
     ],
 )
 def test_a_key_that_is_set_to_its_present_value_changes_nothing(asked, tmp_path, command):
     write_rows(tmp_path / "chats.jsonl", [{"prompt": f"{one}?", "completion": "yes"} for one in range(60)])
     write_rows(tmp_path / "pairs.jsonl", [{"prompt": f"{one}?", "chosen": "a", "rejected": "b"} for one in range(60)])
     run = new_run(*command.split())
+    values = values_of(run)
+    if command.startswith("new"):
+        del values["tokenizer"]  # The command has trained it. One that exists already decides the model's shape.
     changes = {}
-    for key, value in values_of(run).items():
+    for key, value in values.items():
         if value is not None:
             other = new_run(*command.split(), f"--set={key}={value if isinstance(value, str) else json.dumps(value)}")
             changes[key] = None if other == run else changed_keys(run, other)
@@ -83,8 +88,8 @@ def test_check_names_the_method(asked):
 
 
 def test_another_optimizer_keeps_the_method(asked):
-    usual = new_run("letters", "--from-scratch")
-    other = new_run("letters", "--from-scratch", "--set=optimizer=adamw")
+    usual = new_run("model", "letters", "--from-scratch")
+    other = new_run("model", "letters", "--from-scratch", "--set=optimizer=adamw")
     assert changed_keys(usual, other) == {"train.optimizer", "train.muon_momentum"}
 
 
