@@ -92,9 +92,9 @@ def with_found_format(source: SourceConfig) -> SourceConfig:
 
 
 def _reading_on_hub(source: SourceConfig) -> _Reading | None:
-    """Only the beginning of the first file is fetched."""
+    """Only beginnings of files are fetched. The reader names another format once several files have given no row."""
     shards = find_shards(replace(source, streaming=True, split=source.split.partition("[")[0]))
-    return _reading_of(shards[0].samples, source) if shards else None
+    return _reading_of(lambda: (sample for shard in shards for sample in shard.samples()), source)
 
 
 def _reading_of_most(paths: list[Path], source: SourceConfig) -> _Reading | None:

@@ -14,6 +14,7 @@ from swarm.config.run import canonical_json
 from swarm.data.sources import hub_files
 from swarm.data.sources.hub import PARQUET
 from swarm.data.sources.shards import find_shards
+from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError, NetworkError
 from swarm.host.home import Home
 from swarm.new_run.chosen_text import choose_data
@@ -82,6 +83,14 @@ def test_a_subset_and_a_split_are_chosen(start, hub, revision):
             run_from_model(start("ada/rows", *options.split()))
     run, size = run_from_model(start("ada/rows", "--subset", "large", "--split", "extra"))
     assert size.documents == 70 and run.sources["data"].format == "chat" and not run.sources["data"].streaming
+
+
+@pytest.mark.parametrize("kind", ["text", "chat"])
+def test_a_new_model_gets_its_tokenizer_from_a_data_set(asked, hub, kind):
+    write_corpus(hub.add("datasets", "ada/rows"), kind, ".jsonl", files=2, rows=3000, chars=400)
+    run, _ = run_from_model(start_config(["new", "ada/rows", "--size", "200k", "--home", asked.home]))
+    vocabulary = load_tokenizer(run).get_vocab()
+    assert run.model.from_scratch and run.has_common_text and len(vocabulary) > 259 and '":' not in vocabulary
 
 
 def test_a_slice_of_preference_pairs_is_recognized(start, hub):
