@@ -219,6 +219,10 @@ class Averager:
         held = {fragment.index: fragment.ledger.pending_tokens for fragment in self._ready()}
         return [held.get(index, 0) for index in range(self.context.run.fragments)] if self.is_serving and held else []
 
+    def round_bytes(self) -> int:
+        """The usual size of one contribution to each fragment that this peer holds."""
+        return sum(fragment.rounds.member.uplinks.contribution_bytes for fragment in self._ready())
+
     def abstains(self) -> list[int]:
         """Fragments of which this peer opposes no new version, since it may have missed some."""
         appliers = [fragment.applier for fragment in self._ready()]
@@ -302,7 +306,7 @@ class Averager:
         too far behind to take part."""
         if self.synchroniser.backlog.text or not self.context.directory.alive():
             return 0.0
-        size = sum(fragment.applier.results.usual_bytes(self.context.run.averaging.bits) for fragment in self._ready())
+        size = self.round_bytes()
         return 2 * size / result_fetcher.SLOW_BYTES_PER_S
 
     def is_last_donor(self) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Protocol
 
@@ -11,6 +12,7 @@ import psutil
 from swarm.averaging.averager import Averager
 from swarm.averaging.methods import method_of
 from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.traffic import DailyTraffic, daily_round_bytes
 from swarm.config import RunConfig
 from swarm.events import Activity, Contributors, Event, Progress, Warning
 from swarm.network.network import Network
@@ -48,6 +50,7 @@ class ProgressReporter:
         self._missing: list[int] = []
         """Fragments that had no holder at the last check"""
         self._data_parallel: DataParallelTraffic | None = None
+        self._traffic = DailyTraffic()
 
     def events(self, peer: ReportedPeer, own: Status, others: Mapping[str, Status]) -> Iterator[Event]:
         """`own` and `others`: the statuses of the peer and of the other live peers."""
@@ -64,6 +67,11 @@ class ProgressReporter:
         if progress := progress_event(peer, others.values(), self._data_parallel):
             progress = dataclasses.replace(progress, stages=stage_texts(own, others.values(), peer.blocks))
             amended = run if averager is None else averager.changes().applied_to(run)
+            daily_bytes = self._traffic.measured(progress.bytes_sent, is_alone=not others, now=time.monotonic())
+            if daily_bytes is None and averager is not None and own.held():
+                speed = own.tokens_per_s * run.fragments / len(own.held())
+                daily_bytes = daily_round_bytes(amended, averager.round_bytes(), tokens_per_s=speed)
+            progress = dataclasses.replace(progress, daily_bytes=daily_bytes or 0)
             is_waiting = averager is not None and (averager.must_pause() or averager.context.lacks_text(()))
             is_stuck = bool(missing) or is_waiting
             believed = believed_statuses(run, averager.states() if averager else [], others)
