@@ -10,13 +10,14 @@ from functools import partial
 
 from swarm.testing.faults.uplink import BYTES_PER_MBIT
 from swarm.testing.week.sizes import SIZES, real_run
-from swarm.testing.week.swarm import HOUR, MINUTE, TICK_S, Friend, HomeSwarm, play
+from swarm.testing.week.swarm import HOUR, MINUTE, Friend, HomeSwarm, play
 
 UPLINKS_MBIT = (5, 10, 10, 20, 20, 20, 40, 40)
 SPEEDS = (1.0, 1.0, 0.7, 0.5, 0.3, 0.2, 0.2, 0.1)
 """Together they are the four GPUs for which the run takes a week"""
 SHORTEST_SLEEP_S = 5 * MINUTE
 GIVE_UP_S = 6 * HOUR
+POLL_S = 4.0
 ROUND_METHODS = ("push", "reduced", "work")
 MAX_DOWNLOADS = 2.0
 MIN_SHARE = 0.95
@@ -30,7 +31,7 @@ class Arrival:
     seconds: float
     """Until new work of this friend was in all of its fragments"""
     download_s: float
-    """The time for its state at the rate that rounds left to the donors meanwhile"""
+    """The time for its state at the rate that rounds left to the donors meanwhile, which latecomers share equally"""
 
 
 @dataclass(frozen=True)
@@ -109,20 +110,24 @@ async def arrival_of(swarm: HomeSwarm, friend: Friend) -> Arrival:
     while swarm.now - began < GIVE_UP_S and not friend.error:
         donors = _donors(swarm, friend)
         sent = _round_bytes(donors)
-        await asyncio.sleep(TICK_S)
-        spare_bytes += TICK_S * BYTES_PER_MBIT * sum(one.uplink.mbit for one in donors)
-        spare_bytes -= _round_bytes(donors) - sent
+        await asyncio.sleep(POLL_S)
+        capacity = POLL_S * BYTES_PER_MBIT * sum(one.uplink.mbit for one in donors)
+        latecomers = 1 + len(_awake_holders(swarm, friend)) - len(donors)
+        spare_bytes += (capacity - (_round_bytes(donors) - sent)) / latecomers
         if all(new > old for new, old in zip(_credit(swarm, friend), before, strict=True)):
             break
     num_vectors = 1 + len(swarm.around.starts[0].buffers)
     state_bytes = 4 * num_vectors * sum(swarm.real.fragment_values[index] for index in friend.holds)
     seconds = swarm.now - began
-    return Arrival(friend.name, seconds, max(TICK_S, seconds) * state_bytes / max(1.0, spare_bytes))
+    return Arrival(friend.name, seconds, max(POLL_S, seconds) * state_bytes / max(1.0, spare_bytes))
+
+
+def _awake_holders(swarm: HomeSwarm, friend: Friend) -> list[Friend]:
+    return [one for one in swarm.friends if one is not friend and one.holds == friend.holds and not one.process.frozen]
 
 
 def _donors(swarm: HomeSwarm, friend: Friend) -> list[Friend]:
-    others = [one for one in swarm.friends if one is not friend and one.holds == friend.holds]
-    return [one for one in others if one.averager.is_serving and not one.process.frozen and one.is_up_to_date()]
+    return [one for one in _awake_holders(swarm, friend) if one.averager.is_serving and one.is_up_to_date()]
 
 
 def _round_bytes(friends: list[Friend]) -> float:
