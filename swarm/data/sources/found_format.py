@@ -5,7 +5,7 @@ It is written into the run config before the run starts, so that all peers agree
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
 from itertools import islice
@@ -19,10 +19,12 @@ from swarm.data.files.local_files import LocalFiles
 from swarm.data.files.named_splits import ABOUT_THE_DATA
 from swarm.data.sources.file_samples import ROW_READERS, is_text_table, read_samples
 from swarm.data.sources.shards import find_paths, find_shards
+from swarm.data.text.cell_values import ignore_note
 from swarm.data.text.row_formats import MissingColumn, OtherFormat
 from swarm.errors import ConfigError, SwarmError
 
 FILES_PROBED, ROWS_PROBED = 32, 20
+HUB_FILES_PROBED = 4
 PROSE = (".txt", ".md", ".markdown", ".rst", ".tex", ".html", ".pdf", ".docx")
 _Reading = tuple[str, str]
 """(format, text_field)"""
@@ -92,9 +94,10 @@ def with_found_format(source: SourceConfig) -> SourceConfig:
 
 
 def _reading_on_hub(source: SourceConfig) -> _Reading | None:
-    """Only beginnings of files are fetched. The reader names another format once several files have given no row."""
+    """Only beginnings of files are fetched."""
     shards = find_shards(replace(source, streaming=True, split=source.split.partition("[")[0]))
-    return _reading_of(lambda: (sample for shard in shards for sample in shard.samples()), source)
+    readers = [partial(shard.read_unfiltered, ignore_note) for shard in shards[:HUB_FILES_PROBED]]
+    return next(filter(None, (_reading_of(read, source) for read in readers)), None)
 
 
 def _reading_of_most(paths: list[Path], source: SourceConfig) -> _Reading | None:
@@ -120,7 +123,7 @@ def _is_text(path: Path, source: SourceConfig) -> bool:
         return b"\0" not in file.read(1024)
 
 
-def _reading_of(read: Callable[[], Iterator[Sample | ConfigError]], source: SourceConfig) -> _Reading | None:
+def _reading_of(read: Callable[[], Iterable[Sample | ConfigError]], source: SourceConfig) -> _Reading | None:
     """The format of the first row that can be read in any format; None if there is none."""
     problems = []
     try:

@@ -40,7 +40,7 @@ from swarm.data.files.text_cache import TextCache, stamp_of
 from swarm.data.files.text_documents import is_long_document
 from swarm.data.sources.block_layout import sample_blocks
 from swarm.data.sources.file_samples import ROW_READERS, has_validation_rows, read_samples
-from swarm.data.sources.file_sections import Divisible, FileSections, Section, content_size
+from swarm.data.sources.file_sections import Divisible, FileSections, ReadAll, Section, content_size
 from swarm.data.sources.left_out import MAX_SHOWN, LeftOut, Weight
 from swarm.data.text.cell_values import Finding, Note
 from swarm.data.text.row_formats import is_scored_task
@@ -79,8 +79,15 @@ class Shard(NamedTuple):
     """See `Divisible.size`; 0 if unknown."""
     sample: Callable[[Sequence[float], int], tuple[list[Sample], float]] | None = None
     """`file.sample` without the bad rows."""
-    findings: Callable[[], list[str]] = list
-    """What the reader detects at the start of the file."""
+    read_unfiltered: ReadAll = lambda note: ()
+    """Also yields the errors of bad rows, and counts nothing."""
+
+    def findings(self) -> list[str]:
+        """What the reader detects at the start of the file."""
+        remarks: list[str] = []
+        with contextlib.suppress(ConfigError):  # reading the samples reports it
+            next(iter(self.read_unfiltered(remarks.append)), None)
+        return [remark for remark in remarks if isinstance(remark, Finding)]
 
 
 class ShardFile(NamedTuple):
@@ -261,7 +268,7 @@ def _as_shards(
             source.rules,
             file.size,
             None if file.file is None else partial(sample, index, file.file),
-            partial(_findings, file),
+            partial(_read_unfiltered, file),
         )
         for index, file in enumerate(found)
     ]
@@ -278,11 +285,8 @@ def _weight_of(file: ShardFile, source: SourceConfig) -> Weight:
     return Weight(file.size, file.size if is_data else int(ending(path) in _ARCHIVES))
 
 
-def _findings(file: ShardFile) -> list[str]:
-    remarks: list[str] = []
-    with contextlib.suppress(ConfigError):  # reading the samples reports it
-        next(file.read(FilePosition(), remarks.append), None)
-    return [remark for remark in remarks if isinstance(remark, Finding)]
+def _read_unfiltered(file: ShardFile, note: Note) -> Iterator[Sample | ConfigError]:
+    return file.read(FilePosition(), note)
 
 
 def cache_settings(source: SourceConfig) -> dict[str, object]:

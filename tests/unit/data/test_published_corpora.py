@@ -25,6 +25,7 @@ from swarm.data.base.seeded_rng import seeded_rng
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.sources import block_layout, interleaved
 from swarm.data.sources.block_layout import BlockLayout
+from swarm.data.sources.found_format import with_found_format
 from swarm.data.sources.hub_files import find_commit
 from swarm.data.sources.shards import find_shards
 from swarm.data.sources.text_size import measure_text, typical_samples
@@ -132,6 +133,16 @@ def test_a_downloaded_archive_is_sliced_by_documents_and_read_during_an_outage(h
     assert texts_of(source) == [*texts[5:15], texts[-1]]
     hub.answers["ada/corpus"] = (503, {})
     assert len(list(SampleSource("a", SourceConfig(hub="ada/corpus")).split())) >= len(texts)
+
+
+@pytest.mark.parametrize(("others", "expected"), [({}, ("text", "question")), ({"answer": "Yes."}, ("chat", "text"))])
+def test_columns_of_several_shards_are_detected_as_in_a_local_copy(hub, others, expected):
+    folder = hub.add("datasets", "ada/corpus")
+    for number in range(3):
+        write(folder / f"{number}.jsonl", documents(number, 60), "question", **others)
+    for source in (SourceConfig(files=[str(folder)]), SourceConfig(hub="ada/corpus")):
+        found = with_found_format(source)
+        assert (found.format, found.text_field) == expected
 
 
 def test_format_6_reads_text_on_the_hub_by_lines(hub):
