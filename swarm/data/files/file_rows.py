@@ -69,6 +69,13 @@ def read_parquet_metadata(file: RangedFile) -> Any:
         raise explain(file.as_path(), error) from None
 
 
+def parquet_columns(metadata: Any) -> list[str]:
+    """`metadata.schema` would form a reference cycle, which keeps megabytes until a full garbage collection."""
+    from pyarrow import parquet
+
+    return list(parquet.ParquetSchema(metadata).to_arrow_schema().names)
+
+
 def read_parquet_range(file: RangedFile, metadata: Any, pick: Pick, span: range) -> Iterator[Row]:
     """The rows with these numbers. Only the selected columns of their row groups are read. Raises as `read_tables`."""
     from pyarrow import ArrowException, parquet

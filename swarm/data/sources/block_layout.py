@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from swarm.data.base.sample import Sample, utf8_size
 from swarm.data.base.seeded_rng import seeded_rng
 from swarm.data.base.thread_map import thread_map
-from swarm.data.sources.file_sections import Divisible, Section
+from swarm.data.sources.file_sections import Divisible, Section, release_memory
 
 if TYPE_CHECKING:
     from swarm.data.sources.shards import Shard
@@ -125,6 +125,8 @@ class BlockReader:
         self._last = None
         if last is None or last.bundle != block.bundle or last.step >= block.step:
             self._open = [self._open_section(member, block) for member in self._layout.bundles[block.bundle]]
+            if self._layout.is_remote and last is not None:
+                release_memory(len(self._layout.shards))
         taken = thread_map(lambda one: list(one.take(block.step)), self._open, is_parallel=self._layout.is_remote)
         self._last = block
         return [sample for samples in taken for sample in samples if sample.text]

@@ -20,7 +20,14 @@ from typing import Any, NamedTuple, Protocol
 from swarm.config import SourceConfig
 from swarm.data.base.sample import Sample
 from swarm.data.files.file_content import PACKED, ending, explain, has_later_suffix, read_prefix
-from swarm.data.files.file_rows import PARQUET_ENDING, Pick, Row, read_parquet_metadata, read_parquet_range
+from swarm.data.files.file_rows import (
+    PARQUET_ENDING,
+    Pick,
+    Row,
+    parquet_columns,
+    read_parquet_metadata,
+    read_parquet_range,
+)
 from swarm.data.files.json_rows import first_line_bytes, read_line_range
 from swarm.data.files.ranged_file import RangedFile
 from swarm.data.files.text_documents import split_text
@@ -28,6 +35,7 @@ from swarm.data.sources.file_samples import BINARY, JSON, JSON_LINES, ROW_READER
 from swarm.data.sources.row_reader import RowReader
 from swarm.data.text.cell_values import Note
 from swarm.errors import ConfigError
+from swarm.host.malloc import trim_heaps
 
 COMPRESSION_RATIOS = {PARQUET_ENDING: 2} | dict.fromkeys(PACKED, 3)
 """Typical ratios for text. They only decide how many blocks a file is cut into"""
@@ -168,7 +176,7 @@ class FileSections:
         with contextlib.suppress(ConfigError, OSError):  # the sequential reader reports it
             if self.kind == PARQUET_ENDING:
                 metadata = _footer(self._file)
-                reader.pick(metadata.schema.to_arrow_schema().names, str(self._file))
+                reader.pick(parquet_columns(metadata), str(self._file))
                 smallest = self.size // max(1, metadata.num_row_groups)
                 first = metadata.row_group(0) if metadata.num_rows else None
                 if first is not None and first.total_byte_size < first.num_rows * LONGEST_MEAN_LINE_BYTES:
@@ -270,6 +278,13 @@ def _in_pieces(samples: Iterator[Sample]) -> Iterator[Sample]:
     for sample in samples:
         texts = [sample.text] if sample.prompt else split_text(sample.text, DOCUMENT_PIECE_CHARS)
         yield from (sample._replace(text=text) for text in texts)
+
+
+def release_memory(num_files: int) -> None:
+    """Call it between two bundles of a source with so many files. Each fetching thread has had a heap of its own."""
+    if num_files > CACHED_FOOTERS:  # the next bundle has other files
+        _footer.cache_clear()
+    trim_heaps()
 
 
 @functools.lru_cache(CACHED_FOOTERS)
