@@ -19,13 +19,17 @@ SMALL_STATE_CHUNKS = 64
 """Up to this size, bytes matter only if the line turns out to be slow"""
 
 
+def is_large(applier: Applier) -> bool:
+    return applier.ledger.state.num_chunks > SMALL_STATE_CHUNKS
+
+
 class Replayer:
     def __init__(self, backlog: Backlog) -> None:
         self._backlog = backlog
 
     def is_costly(self, applier: Applier) -> bool:
         """Whether transfers of this fragment take long enough for their size to matter."""
-        return applier.ledger.state.num_chunks > SMALL_STATE_CHUNKS or self._backlog.is_long(applier.fragment)
+        return is_large(applier) or self._backlog.is_long(applier.fragment)
 
     async def replay(self, applier: Applier, peer_id: str) -> bool:
         """Returns False if a download is needed. It also ends if this peer gains nothing on the other one. Raises

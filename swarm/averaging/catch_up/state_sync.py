@@ -19,7 +19,7 @@ from swarm.averaging.catch_up.partial_state import StateInMemory, StateOnDisk, S
 from swarm.averaging.catch_up.patience import Patience
 from swarm.averaging.catch_up.reconcile import UNANSWERED_RETRY_S, reconcile_with
 from swarm.averaging.catch_up.replay import furthest_holder
-from swarm.averaging.catch_up.replayer import Replayer
+from swarm.averaging.catch_up.replayer import Replayer, is_large
 from swarm.averaging.catch_up.tips import ATTEST_S, MAX_TIP_QUERIES, TIP_RETRY_S, AttestedTip, choose_tip
 from swarm.averaging.catch_up.transfer import SPOOL_POLL_S, Transfer
 from swarm.averaging.commits.apply import Applier
@@ -28,7 +28,7 @@ from swarm.averaging.commits.history import Reconciliation
 from swarm.averaging.state.global_state import GlobalState, Manifest, Ranked, outranks
 from swarm.averaging.state.rules import rules_of
 from swarm.errors import NetworkError, StateError
-from swarm.events import Warning
+from swarm.events import Activity, Warning
 from swarm.network.wire.records import Tip
 
 SWITCHING_S = 5.0
@@ -91,16 +91,23 @@ class Synchroniser:
     async def _join(self, applier: Applier, *, has_holder: bool) -> None:
         if applier.start_is_valid and await self._replay_newest(applier):
             return
-        patience = Patience()
+        patience = Patience(is_large=is_large(applier))
         while True:
             try:
                 return await self.download(applier, on_progress=patience.on_progress)
             except StateError as error:
                 log.info("download of fragment %d: %s", applier.fragment, error)
-                if not has_holder or not await patience.retries():
+                if not has_holder or not await patience.retries(has_donors=bool(self.tips(applier.fragment))):
                     raise
-            # After a long download, a new peer waits for holders that sleep, as it would for the one that invited it.
-            while patience.is_long and self.backlog.is_joining and not self.tips(applier.fragment):
+            if patience.is_long and self.backlog.is_joining:
+                await self._wait_for_sleepers(applier.fragment)
+
+    async def _wait_for_sleepers(self, index: int) -> None:
+        """While no holder is online, wait for those that have fallen silent without leaving."""
+        silent = self._context.directory.silent().values()
+        if not self.tips(index) and any(status.tip(index) and not status.leaving for status in silent):
+            self._context.emit(Activity("waiting", "for a peer with the newest weights to come back; Ctrl+C quits"))
+            while not self.tips(index):
                 await asyncio.sleep(SPOOL_POLL_S)
 
     async def _replay_newest(self, applier: Applier) -> bool:

@@ -88,6 +88,20 @@ def test_one_surplus_peer_catches_up_and_replaces_an_owner_who_is_gone():
     play_run(scenario)
 
 
+def test_surplus_peer_warns_if_the_trainers_vanish_with_newer_weights():
+    async def scenario(swarm):
+        first = min(surplus_peers(swarm), key=lambda peer: peer.id)
+        events = []
+        first.averager.context.emit = events.append
+        await swarm.advance(2)
+        await wait_until(lambda: first.averager.swarm_tokens() > first.averager.states()[0].tokens)
+        swarm.network.cut({peer.id for peer in swarm.honest() if peer.duty == "training"})
+        await wait_until(first.averager.may_train)
+        assert "before this peer had their weights" in str(events)
+
+    play_run(scenario)
+
+
 @pytest.mark.parametrize("apart_s", [5, 100], ids=["during the run", "after its end"])
 def test_trainers_who_were_cut_off_reunite_with_their_replacement(apart_s):
     async def scenario(swarm):

@@ -107,6 +107,19 @@ def test_download_survives_a_sleep(num_donors, sleeper):
     tell(story)
 
 
+def test_join_fails_with_an_error_once_its_only_donor_has_left():
+    async def story(swarm):
+        [owner] = await found(swarm, 1)
+        newcomer = await half_joined(swarm)
+        owner.averager.leaving = True
+        await asyncio.sleep(10)
+        owner.kill()
+        assert await swarm.until(lambda: newcomer.error, MINUTE)
+        assert "no peer holds fragment" in str(newcomer.error)
+
+    tell(story)
+
+
 def test_newcomers_share_a_snapshot_if_there_is_no_room_for_another(monkeypatch):
     async def story(swarm):
         donors = await found(swarm, 1, 1)
