@@ -109,10 +109,10 @@ async def arrival_of(swarm: HomeSwarm, friend: Friend) -> Arrival:
     spare_bytes = 0.0
     while swarm.now - began < GIVE_UP_S and not friend.error:
         donors = _donors(swarm, friend)
+        latecomers = 1 + len(_awake_holders(swarm, friend)) - len(donors)
         sent = _round_bytes(donors)
         await asyncio.sleep(POLL_S)
         capacity = POLL_S * BYTES_PER_MBIT * sum(one.uplink.mbit for one in donors)
-        latecomers = 1 + len(_awake_holders(swarm, friend)) - len(donors)
         spare_bytes += (capacity - (_round_bytes(donors) - sent)) / latecomers
         if all(new > old for new, old in zip(_credit(swarm, friend), before, strict=True)):
             break
