@@ -64,12 +64,14 @@ def pytest_configure(config):
     # A script's background job ignores SIGINT, and so would the commands in which tests press Ctrl+C.
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
-    config.addinivalue_line("markers", "current_share: a slow test or an experiment that CI runs for this commit")
+    config.addinivalue_line("markers", "rotating: a slow test or an experiment that has no fixed case in CI")
+    config.addinivalue_line("markers", "current_share: a rotating case that CI runs for this commit")
     config.addinivalue_line("markers", "other_share: one that CI runs for other commits (tests/rotation.py)")
 
 
 def pytest_report_header():
-    return f"share of the slow tests in CI: {rotation.SHARE_VARIABLE}={rotation.current_share()}"
+    share = rotation.current_share()
+    return f"share of the slow tests in CI: {rotation.SHARE_VARIABLE}={'all' if share is None else share}"
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m deselects

@@ -1,8 +1,13 @@
-"""Divides the slow tests and the experiments into shares, of which CI runs one that changes with the commit."""
+"""Selects the slow tests and experiments that CI runs.
+
+Each test function runs with at least one fixed case, unless it is marked `rotating`. The remaining cases are divided
+into shares, of which CI runs one that changes with the commit.
+"""
 
 import os
 import subprocess
 import zlib
+from collections import defaultdict
 from pathlib import Path
 
 import pytest
@@ -12,11 +17,18 @@ SHARE_VARIABLE = "SLOW_TEST_SHARE"
 TESTS = Path(__file__).parent
 
 
-def current_share() -> int:
-    """Follows from the commit's tree, so that the same files get the same share in any clone. 0 outside a checkout."""
+def current_share() -> int | None:
+    """Follows from the commit's tree, so that the same files get the same share in any clone. 0 outside a checkout.
+
+    None stands for all shares.
+    """
     if chosen := os.environ.get(SHARE_VARIABLE):
+        if chosen == "all":
+            return None
         if chosen not in map(str, range(NUM_SHARES)):
-            raise pytest.UsageError(f"{SHARE_VARIABLE} must be a number from 0 to {NUM_SHARES - 1}, not {chosen!r}")
+            raise pytest.UsageError(
+                f"{SHARE_VARIABLE} must be a number from 0 to {NUM_SHARES - 1} or 'all', not {chosen!r}"
+            )
         return int(chosen)
     try:
         tree = subprocess.check_output(["git", "rev-parse", "HEAD^{tree}"], cwd=TESTS, stderr=subprocess.DEVNULL)
@@ -25,11 +37,26 @@ def current_share() -> int:
     return int(tree, 16) % NUM_SHARES
 
 
-def mark_share(items: list[pytest.Item], share: int) -> None:
-    """A test's share depends only on its id, so adding or selecting tests does not move the others."""
+def mark_share(items: list[pytest.Item], share: int | None) -> None:
+    """A case's share depends only on its id, so adding or selecting tests does not move it to another share."""
+    functions = defaultdict(list)
     for item in items:
-        is_slow = item.get_closest_marker("slow") or item.path.is_relative_to(TESTS / "experiments")
-        if is_slow and not item.get_closest_marker("lab"):
-            item.add_marker(
-                "current_share" if zlib.crc32(item.nodeid.encode()) % NUM_SHARES == share else "other_share"
-            )
+        functions[item.nodeid.partition("[")[0]].append(item)
+    for cases in functions.values():
+        for case in _rotating_cases(cases):
+            is_current = share is None or zlib.crc32(case.nodeid.encode()) % NUM_SHARES == share
+            case.add_marker("current_share" if is_current else "other_share")
+
+
+def _rotating_cases(cases: list[pytest.Item]) -> list[pytest.Item]:
+    """The slow cases of one function. If it has no others, the first one is fixed."""
+    slow = [case for case in cases if _is_slow(case)]
+    if len(slow) == len(cases) and not slow[0].get_closest_marker("rotating"):
+        return slow[1:]
+    return slow
+
+
+def _is_slow(case: pytest.Item) -> bool:
+    if case.get_closest_marker("lab"):
+        return False
+    return bool(case.get_closest_marker("slow")) or case.path.is_relative_to(TESTS / "experiments")

@@ -12,20 +12,12 @@ pytestmark = pytest.mark.skipif(bool(why_unavailable()), reason=why_unavailable(
 
 
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize(
-    "kind, marks",
-    [
-        ("cuda", "not slow"),
-        ("mps", "not slow"),
-        pytest.param("cuda", "slow or not slow", marks=pytest.mark.slow),
-        pytest.param("mps", "slow or not slow", marks=pytest.mark.slow),
-        pytest.param("xpu", "slow or not slow", marks=pytest.mark.slow),
-    ],
-)
+@pytest.mark.parametrize("kind", ["cuda", "mps", "xpu"])
 @pytest.mark.ci
-def test_gpu_tests_pass_on_the_stand_in(kind, marks):
+@pytest.mark.current_share  # the process selects its own part of each share
+def test_gpu_tests_pass_on_the_stand_in(kind):
     done = subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-m", marks, "tests/gpu"],
+        [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-m", "not other_share", "tests/gpu"],
         cwd=Path(__file__).parent.parent,
         env=StandIn(kind).environment(),
         capture_output=True,

@@ -1,4 +1,4 @@
-"""Every test that CI does not always run is in exactly one share."""
+"""CI always runs one case of each test function, and every other case in exactly one share."""
 
 from types import SimpleNamespace
 
@@ -7,18 +7,49 @@ import pytest
 from tests.rotation import NUM_SHARES, SHARE_VARIABLE, TESTS, current_share, mark_share
 
 
-@pytest.mark.parametrize(
-    ("folder", "marker", "rotates"),
-    [("unit", "slow", True), ("experiments", "", True), ("unit", "ci", False), ("experiments", "lab", False)],
-)
-def test_a_slow_test_or_an_experiment_is_in_one_share(folder, marker, rotates):
-    added = []
-    item = SimpleNamespace(
-        nodeid="test_a.py::test_b", path=TESTS / folder, get_closest_marker=marker.__eq__, add_marker=added.append
+ALWAYS = NUM_SHARES
+
+
+def case(nodeid, marks, folder="unit"):
+    marks = marks.split()
+    return SimpleNamespace(
+        nodeid=nodeid, path=TESTS / folder, marks=marks, get_closest_marker=marks.__contains__, add_marker=marks.append
     )
+
+
+def count_shares(cases):
+    """For each case, the number of shares in which CI runs it."""
     for share in range(NUM_SHARES):
-        mark_share([item], share)
-    assert sorted(added) == (["current_share", *["other_share"] * (NUM_SHARES - 1)] if rotates else [])
+        mark_share(cases, share)
+    return [NUM_SHARES - one.marks.count("other_share") for one in cases]
+
+
+@pytest.mark.parametrize(
+    ("folder", "marks_of_cases", "expected"),
+    [
+        ("unit", ["slow", "slow", "slow"], [ALWAYS, 1, 1]),
+        ("unit", ["slow", "", "ci"], [1, ALWAYS, ALWAYS]),
+        ("unit", ["slow rotating", "slow rotating"], [1, 1]),
+        ("experiments", ["", ""], [ALWAYS, 1]),
+        ("experiments", ["rotating"], [1]),
+        ("experiments", ["lab", "lab"], [ALWAYS, ALWAYS]),
+    ],
+)
+def test_only_further_cases_and_marked_functions_rotate(folder, marks_of_cases, expected):
+    cases = [case(f"test_a.py::test_b[{number}]", marks, folder) for number, marks in enumerate(marks_of_cases)]
+    assert count_shares(cases) == expected
+
+
+def test_each_function_has_its_own_fixed_case():
+    nodeids = ["test_a.py::test_b[0]", "test_a.py::test_c", "test_d.py::test_b[0]", "test_a.py::test_b[[1]]"]
+    assert count_shares([case(nodeid, "slow") for nodeid in nodeids]) == [ALWAYS, ALWAYS, ALWAYS, 1]
+
+
+def test_all_shares_can_be_selected(monkeypatch):
+    monkeypatch.setenv(SHARE_VARIABLE, "all")
+    cases = [case(f"test_a.py::test_b[{number}]", "slow rotating") for number in range(10)]
+    mark_share(cases, current_share())
+    assert all("current_share" in one.marks for one in cases)
 
 
 def test_the_variable_selects_the_share(monkeypatch):
