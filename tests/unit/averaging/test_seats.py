@@ -212,7 +212,7 @@ def test_idle_keys_displace_nobody_and_do_not_keep_newcomers_out():
         while swarm.roster() is None:
             await swarm.advance(1)
         voters, tried = set(), set()
-        for _ in range(45):
+        for _ in range(70):  # depending on the lottery, three newcomers need about 35 to 55 rounds
             await swarm.advance(1)
             roster = swarm.roster()
             assert len(roster.committee) == 4 and idle.isdisjoint(roster.committee)
