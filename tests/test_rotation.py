@@ -6,7 +6,6 @@ import pytest
 
 from tests.rotation import NUM_SHARES, SHARE_VARIABLE, TESTS, current_share, mark_share
 
-
 ALWAYS = NUM_SHARES
 
 

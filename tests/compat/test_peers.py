@@ -120,6 +120,7 @@ def test_a_released_peer_and_one_of_today_make_the_same_rounds(who, request):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_two_of_each_train_together_and_the_new_ones_go_on_in_the_new_format(released, tmp_path):
     whole: dict[tuple[int, int], int] = {}
     """(fragment, version) -> peers that say that four have contributed"""
@@ -178,11 +179,13 @@ def test_two_of_each_train_together_and_the_new_ones_go_on_in_the_new_format(rel
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_a_run_has_the_same_id_whichever_program_starts_it(joined, started):
     assert run_id(joined.released_events) == run_id(started.events)
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_json_events_keep_their_keys(started):
     keys = {event["event"]: set(event) for event in started.events}
     released = {event["event"]: set(event) for event in started.released_events}
@@ -192,6 +195,7 @@ def test_json_events_keep_their_keys(started):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_a_released_home_folder_is_resumed(started, tmp_path):
     home = Path(shutil.copytree(started.home, tmp_path / "home"))
     version, digest = started.peer.tips[0]
@@ -219,6 +223,7 @@ def test_a_released_home_folder_is_resumed(started, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_a_released_home_folder_and_a_released_export_are_read(released, joined, tmp_path, capsys):
     old, new = tmp_path / "old", tmp_path / "new"
     arguments = ["--home", str(joined.home), "--json"]

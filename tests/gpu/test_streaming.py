@@ -119,6 +119,7 @@ def test_the_slots_are_freed_with_the_tensors(meter):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_a_peer_trains_validates_is_scored_and_resumes(tmp_path, monkeypatch):
     def only_streaming(selector):
         yield next(one for one in selector._all() if one.memory_mode.recompute).with_mode(streamed_layers=2), 0

@@ -53,6 +53,7 @@ def test_a_run_is_trained_to_its_end_and_used(tmp_path, capsys):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_a_friend_joins_a_private_run_and_a_pause_survives_the_handle(tmp_path):
     options = {"epochs": 1000, "private": True, "share_text": True, "progress": False}
     with start(tmp_path, **options) as peer:

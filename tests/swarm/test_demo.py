@@ -54,6 +54,7 @@ def test_demo_shows_stages_a_kill_and_a_takeover(tmp_path, monkeypatch, capfd):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("limit", [["--until-tokens", "1"], ["--max-seconds", "0"]], ids=["tokens", "seconds"])
+@pytest.mark.rotating
 def test_demo_that_ends_before_the_takeover_exports_all_stages(tmp_path, monkeypatch, capfd, limit):
     monkeypatch.setattr(demo, "LocalSwarm", Swarm)
     assert demo.main(["--home", str(tmp_path / "home"), "--run", str(four_fragments(tmp_path)), *limit]) == 0

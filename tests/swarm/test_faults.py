@@ -78,6 +78,7 @@ def rounds_go_on(swarm: LocalSwarm, watch: Watch, *, by: int = 2) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_the_first_peer_dies_in_mid_round_and_a_newcomer_joins_through_another(tmp_path: Path) -> None:
     watch = Watch()
     with Swarm(tmp_path, on_event=watch) as swarm:
@@ -98,6 +99,7 @@ def test_the_first_peer_dies_in_mid_round_and_a_newcomer_joins_through_another(t
 
 @pytest.mark.timeout(600)
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_five_kills_in_a_row(tmp_path: Path) -> None:
     """One peer after another, while their successors are still starting; two at least are there at any time. Deaths at
     each step of a round are simulated (tests/unit/testing/faults)."""

@@ -33,6 +33,7 @@ def join_after_the_end(swarm, folder, capsys, *, epochs):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_a_complete_run_continues_for_an_invited_friend(tmp_path, capsys):
     with Swarm(tmp_path) as swarm:
         owner, ada = join_after_the_end(swarm, tmp_path, capsys, epochs=0.2)

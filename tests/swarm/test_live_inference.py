@@ -130,6 +130,7 @@ def test_live_swarm_and_export_generate_the_same_text(
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_seed_determines_the_generated_text(exact: list[InProcessPeer], capsys: pytest.CaptureFixture[str]) -> None:
     how = ["--initial-peers", *exact[2].maddrs, "--max-tokens", "12", "--top-k", "20"]
     drawn = [asked(capsys, chat, "--prompt", PROMPT, *how, "--seed", seed)["text"] for seed in ("1", "1", "2")]
@@ -168,6 +169,7 @@ def test_chat_and_evaluate_report_a_fragment_without_holder(
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_eight_bit_inference_during_training_is_close(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with peers_in_process() as make:
         peers = swarm(make, tmp_path, ["0:2", "2:4"], bits=8)

@@ -151,6 +151,7 @@ def test_a_text_is_listed_although_the_owners_disk_is_full(tmp_path, monkeypatch
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_a_pause_is_no_timeout_and_can_change_while_the_peer_is_offline(tmp_path):
     with peers_in_process() as make:
         owner, ada = start_both(make, tmp_path)
@@ -197,6 +198,7 @@ def test_the_owner_can_finish_without_a_friend_whose_new_computer_then_takes_ove
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_a_program_exports_the_model_after_the_error_of_an_absent_friend(tmp_path):
     file, data = write_texts(tmp_path)
     options = {"page": "off", "listen": ["/ip4/127.0.0.1/tcp/0"], "no_validation": True, "progress": False}

@@ -128,6 +128,7 @@ def start_twin(home: Path, *arguments: str) -> subprocess.Popen[str]:
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_peer_life_cycle_from_first_start_to_sigkill(folder: Path) -> None:
     ears = Ears()
     with Swarm(folder, on_event=ears, forked=False) as swarm:
@@ -239,6 +240,7 @@ def test_a_peer_trains_to_its_goal_and_leaves(run_peer: RunPeer, tmp_path: Path)
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_until_tokens_all_leave_with_the_same_weights(folder: Path) -> None:
     with Home.open(folder / "peer-0") as home:
         peer_id = Keypair(home.key_bytes()).peer_id

@@ -160,6 +160,7 @@ def on_two_devices(arguments):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_one_command_starts_pauses_and_ends_a_peer_on_each_device(tmp_path):
     def second_says(text):
         with contextlib.suppress(SwarmError):

@@ -44,6 +44,7 @@ def reward(tmp_path):
 
 
 @pytest.mark.parametrize("has_reward", [False, True])
+@pytest.mark.rotating
 def test_one_peer_improves_on_held_out_rows(run_peer, tmp_path, reward, has_reward, capsys):
     options = {"reward": reward, "learning_rate": 0.01, "epochs": 1} if has_reward else {"epochs": 1}
     home, flags = tmp_path / "first", ["--reward", reward] if has_reward else []
@@ -62,6 +63,7 @@ def test_one_peer_improves_on_held_out_rows(run_peer, tmp_path, reward, has_rewa
     assert "text" in json.loads(capsys.readouterr().out)
 
 
+@pytest.mark.rotating
 def test_two_stages_learn_from_shared_pairs(tmp_path):
     losses = []
     with peers_in_process() as make:
@@ -80,6 +82,7 @@ def test_two_stages_learn_from_shared_pairs(tmp_path):
     assert losses[0] == pytest.approx(0.6931, abs=1e-4)
 
 
+@pytest.mark.rotating
 def test_a_friend_names_the_reward_file_and_loses_nothing_when_it_fails(tmp_path, reward):
     with peers_in_process() as make:
         file = run_file_of(tmp_path, reward=reward, epochs=1000)

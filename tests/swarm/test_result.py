@@ -69,6 +69,7 @@ def test_an_owner_who_stops_the_run_is_told_of_the_newer_model_and_gets_it(tmp_p
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_a_stop_of_an_open_run_does_not_replace_the_further_work_of_an_absent_friend(tmp_path):
     with Swarm(tmp_path) as swarm:
         owner, friend = leave_friend_alone(swarm, tmp_path)
@@ -95,6 +96,7 @@ def test_a_stop_of_an_open_run_does_not_replace_the_further_work_of_an_absent_fr
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_a_waiting_friend_unloads_the_model_and_trains_again_if_the_run_is_extended(tmp_path):
     checks = []
 

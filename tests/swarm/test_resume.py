@@ -100,6 +100,7 @@ def test_a_peer_comes_back_alone_and_to_the_others(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("together", [False, True], ids=["one-after-the-other", "at-the-same-moment"])
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_a_whole_swarm_that_was_switched_off_comes_back(tmp_path: Path, together: bool) -> None:
     with peers_in_process() as make:
         peers = start_swarm(make, tmp_path, 3)
@@ -199,6 +200,7 @@ def test_a_full_disk_is_a_warning_and_training_goes_on(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_a_donor_is_killed_in_the_middle_of_a_download(
     tmp_path: Path, folder: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

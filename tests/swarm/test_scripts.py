@@ -202,6 +202,7 @@ def test_a_large_swarm_has_an_error_bar_and_a_table_of_bounded_length():
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_monitor_counts_records_of_peers_that_it_cannot_reach_but_not_of_dead_ones(nets, capsys):
     [first] = nets.swarm("first")
     join.serve_run(first.endpoint, RUN)
@@ -364,6 +365,7 @@ def test_script_runs_the_packages_command(name):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_the_demo_trains_exports_and_says_what_comes_next(capfd, tmp_path, monkeypatch):
     run = write_run(tmp_path, averaging={"tokens_per_round": 16_000})
     stale = tmp_path / "home" / "peer-0" / "stale"

@@ -89,6 +89,7 @@ def reading_seen_by(peer):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_real_peers_divide_a_pass_and_a_newcomer_goes_on_where_they_are(make, tmp_path, monkeypatch):
     drawn, draw = [], SplitReader.next_row
 
@@ -152,6 +153,7 @@ def test_a_wrong_chunk_is_refused_and_fetched_from_another_peer(make, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_a_restart_fetches_only_what_is_missing_or_damaged(make, tmp_path):
     first = start(make, tmp_path)
     friend = join(make, tmp_path / "friend", first)
@@ -170,6 +172,7 @@ def test_a_restart_fetches_only_what_is_missing_or_damaged(make, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_a_peer_with_little_disk_reads_all_of_the_text_in_turn(make, tmp_path, monkeypatch):
     monkeypatch.setattr(chunk_writer, "PIECE_CHARS", 2_000)
     monkeypatch.setattr(chunk_writer, "TEXT_CHUNK_BYTES", 10_000)
@@ -191,6 +194,7 @@ def test_a_peer_with_little_disk_reads_all_of_the_text_in_turn(make, tmp_path, m
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_only_invited_peers_get_the_text(make, tmp_path, nets, capsys):
     first = start(make, tmp_path, access={"join": "invite"})
     assert said(first, Check, "readers")[0].startswith("everyone that you invite")
@@ -206,6 +210,7 @@ def test_only_invited_peers_get_the_text(make, tmp_path, nets, capsys):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_resumed_run_warns_of_changed_files(make, tmp_path, monkeypatch):
     monkeypatch.setattr(text_watch, "RESCAN_S", 0.0)
     notes = tmp_path / "notes"
@@ -225,6 +230,7 @@ def test_resumed_run_warns_of_changed_files(make, tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_a_friend_adds_text_that_no_other_peer_gets(make, tmp_path):
     first = start(make, tmp_path)
     (tmp_path / "mine").mkdir()
@@ -238,6 +244,7 @@ def test_a_friend_adds_text_that_no_other_peer_gets(make, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_a_later_stage_beside_whole_models_says_that_it_has_no_work(make, tmp_path):
     first = start(make, tmp_path)
     first.participant.start_training()
@@ -256,6 +263,7 @@ def test_a_later_stage_beside_whole_models_says_that_it_has_no_work(make, tmp_pa
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_without_sharing_a_friends_text_is_checked_before_any_download_and_a_tiny_one_is_warned_of(make, tmp_path):
     first = make(tmp_path / "first", new_swarm=True, run=str(write_run(tmp_path)))
     first.join()

@@ -45,6 +45,7 @@ def test_the_owner_exports_a_good_model(faults):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_a_long_split_ruins_the_model_if_stale_work_is_added_again(faults):
     assert "the final weights are worse" in faults(NAMED_STORIES["long-split"], patch=adding_stale_work)
 
@@ -65,6 +66,7 @@ def test_the_owner_exports_the_furthest_model_after_a_command(name, setting, tmp
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
+@pytest.mark.rotating
 def test_a_late_stop_loses_the_finished_model_without_the_safeguards(setting, tmp_path):
     reverted = dataclasses.replace(setting, patch=trusting_stale_copies)
     with pytest.raises(StoryFailed, match="were trained"):

@@ -143,6 +143,7 @@ def test_a_look_up_passes_through_several_peers(start, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_the_monitor_counts_all_of_20_mixed_nodes(start, monkeypatch, folder):
     networks = []
     for number in range(20):

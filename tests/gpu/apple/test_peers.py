@@ -62,6 +62,7 @@ def test_a_stage_draws_the_same_dropout_masks_again():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lora", [False, True])
+@pytest.mark.rotating
 def test_a_peer_trains_validates_and_resumes(folder, meter, lora):
     with meter.measure() as used:
         train_alone(folder, "mps", lora=lora)
@@ -70,6 +71,7 @@ def test_a_peer_trains_validates_and_resumes(folder, meter, lora):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("devices", [("mps", "cpu"), ("cpu", "mps")])
+@pytest.mark.rotating
 def test_a_stage_trains(folder, meter, devices):
     with meter.measure() as used:
         train_in_stages(folder, *devices)
@@ -77,6 +79,7 @@ def test_a_stage_trains(folder, meter, devices):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_a_fragment_is_loaded_while_the_peer_trains(folder, meter):
     """A newcomer with a part of the model starts with one fragment."""
     with peers_in_process() as make, meter.measure() as used:

@@ -114,6 +114,7 @@ def test_a_flipped_bit_stops_nobody_else(eager):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_eight_friends_join_late_and_sleep():
     outcome = play_day("124M", 0, hours=1)
     assert len(outcome.arrivals) == 12
