@@ -140,7 +140,7 @@ def _first_line(check: Check) -> str:
 
 def panel(status: UiState, width: int, *, verbose: bool = False) -> RenderableType:
     """Build the panel, `width` columns wide. It first says when the run is done, whether the model is getting better,
-    and who is helping. Text from other peers goes in as `Text`, never as markup."""
+    and who is online. Text from other peers goes in as `Text`, never as markup."""
     is_held_up = status.activity.state in ("waiting", "paused") and status.complete is None
     style = "bold yellow" if is_held_up else "bold"
     parts: list[RenderableType] = [Text(fold_fields(headline(status), width - FRAME), style)]

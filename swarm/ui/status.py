@@ -159,13 +159,13 @@ def arrival_lines(before: Progress | None, now: Progress) -> list[str]:
 
 
 def answer_rows(status: UiState, *, verbose: bool = False) -> list[tuple[str, str]]:
-    """Whether the model is getting better, who is helping and who holds what, as (label, text). Without `verbose`,
+    """Whether the model is getting better, who is online and who holds what, as (label, text). Without `verbose`,
     the stages are listed only if the model is split."""
     score = "  ".join(score_fields(status.validations, status.complete))
     is_there = status.left is None and status.activity.state not in ("paused", "stopped", "complete")
     helpers = helpers_line(status.progress) if status.progress is not None and is_there else ""
     members = [("member", one.text) for one in status.members[:SHOWN_MEMBERS] if status.complete is None]
-    rows = [("held out", score), *members, ("helping", helpers)]
+    rows = [("held out", score), *members, ("online", helpers)]
     if status.progress is not None and is_there and (verbose or len(status.progress.stages) > 1):
         rows.append(("stages", "  ".join(map(printable, status.progress.stages))))
     return [(label, text) for label, text in rows if text]

@@ -83,7 +83,7 @@ def test_from_a_first_start_to_a_second_experiment(tmp_path):
 
     write_rows(folder / "colors.jsonl", "red")
     screens = list(user.screens(START, answer="y\n"))
-    parts = ("% done", "helping   only you", "swarm invite", "http://127.0.0.1:", "Ctrl+C stops")
+    parts = ("% done", "online    only you", "swarm invite", "http://127.0.0.1:", "Ctrl+C stops")
     screen, scrolled = next(one for one in screens if all(part in one[0] for part in parts))
     assert not scrolled and "Share it with the friends you invite?" in screen, screen
     assert "leaves this machine" in screen

@@ -163,7 +163,7 @@ def test_a_standstill_is_the_first_thing_in_the_panel_of_a_terminal(run, monkeyp
     panel = [line.strip("\u2502 ") for line in screen.display if line.startswith("\u2502")]
     assert panel == [
         "waiting for a peer with layers 3-4  12 % done",
-        "helping   you and 13 more",
+        "online    you and 13 more",
         "warning   no peer holds fragment 1",
         "training  loss 3.412  0 tok/s  peers 14  round 118",
     ]
