@@ -22,7 +22,7 @@ from swarm.peer.local_swarm import (
     run,
     summary,
 )
-from swarm.peer.peer_signals import finish_with_parent
+from swarm.peer.supervision.peer_signals import finish_with_parent
 
 # Earlier releases defined these names here, and programs import them.
 __all__ = [

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from swarm._moved import MovedModuleFinder
 from swarm.host.environment import restart_in_environment
-from swarm.host.torch_companions import hide_mismatched_companions
+from swarm.host.libraries.torch_companions import hide_mismatched_companions
 from swarm.version import VERSION
 
 if TYPE_CHECKING:

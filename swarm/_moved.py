@@ -20,19 +20,23 @@ _MOVED = {  # (old package, new package): modules
         "service status"
     ),
     ("", "config"): "hours",
-    ("", "host"): "hub_answer installation pasted program",
-    ("", "peer"): "every_gpu peer_options peer_signals restart",
+    ("", "host"): "pasted program",
+    ("", "host.hub"): "hub_answer",
+    ("", "host.libraries"): "installation",
+    ("", "peer.options"): "peer_options",
+    ("", "peer.supervision"): "every_gpu peer_signals restart",
     ("averaging.sync", "averaging.catch_up"): (
         "amendment_exchange ask_credit departure download reconcile state_sync tips"
     ),
-    ("control", "peer"): "service_files steering",
+    ("control", "peer"): "steering",
+    ("control", "peer.supervision"): "service_files",
     ("data", "data.base"): "batch sample seeded_rng text_stream",
     ("data", "data.examples"): "chat_examples denoising example_maker few_shot objectives row_packing",
     ("data", "data.files"): (
-        "csv_rows file_content file_rows json_rows local_files saved_datasets stdlib task_files "
-        "text_cache text_documents"
+        "csv_rows file_content file_rows json_rows local_files saved_datasets stdlib task_files text_cache "
+        "text_documents"
     ),
-    ("data", "data.sources"): ("file_samples found_format held_out_split hub left_out shards text_size"),
+    ("data", "data.sources"): "file_samples found_format held_out_split hub left_out shards text_size",
     ("data", "data.stream"): (
         "concatenated_stream held_out_data mixture prefetcher readable_samples row_source sample_reader"
     ),
@@ -44,6 +48,11 @@ _MOVED = {  # (old package, new package): modules
         "task_accuracy"
     ),
     ("evaluation", "evaluation.online"): "shared_validation validator",
+    ("host", "host.hardware"): (
+        "device device_timing disk_use huge_pages malloc memory retention sensors stay_awake write_budget"
+    ),
+    ("host", "host.hub"): "download_progress gated_models hub_answer hub_client",
+    ("host", "host.libraries"): "installation torch_companions",
     ("inference", "cli"): "model_options",
     ("inference", "evaluation"): "held_out_evaluation validation_set",
     ("inference", "evaluation.offline"): (
@@ -62,20 +71,31 @@ _MOVED = {  # (old package, new package): modules
         "throttle watchdog"
     ),
     ("network", "network.wire"): "background_tasks call_rates frames interfaces keys maddr records",
-    ("pipeline", "placement"): "placement placement_snapshot stage_transition throughput",
-    ("session", "peer"): (
-        "every_gpu joining kept_invitation local_swarm mdns_choice option_checks peer_options "
-        "peer_signals process_shell restart run_ending run_settings run_survey service_files shutdown_deadline "
-        "spoken_code steering taking_turns verbs"
+    ("participant", "participant.contacts"): (
+        "access_file address_book invitation inviting join_command nearby own_forwarders"
     ),
+    ("participant", "participant.control"): "amendment_keeper recovery",
+    ("participant", "participant.entry"): "arrive first_part hub_revisions restore run_choice run_folder",
+    ("participant", "participant.reports"): "alone contributor_book late_members layer_exchange report stage_map",
+    ("peer", "peer.ending"): "ending_effects late_texts run_ending",
+    ("peer", "peer.management"): "current_run preparation removal_cost run_survey spoken_code",
+    ("peer", "peer.options"): "kept_invitation mdns_choice option_checks peer_options run_settings stored_role verbs",
+    ("peer", "peer.supervision"): "child_peer every_gpu peer_signals restart service_files shutdown_deadline",
+    ("pipeline", "placement"): "placement placement_snapshot stage_transition throughput",
+    ("session", "peer"): "joining local_swarm process_shell steering taking_turns",
+    ("session", "peer.ending"): "run_ending",
+    ("session", "peer.management"): "run_survey spoken_code",
+    ("session", "peer.options"): "kept_invitation mdns_choice option_checks peer_options run_settings verbs",
+    ("session", "peer.supervision"): "every_gpu peer_signals restart service_files shutdown_deadline",
     ("session.group", "peer.group"): (
         "announcer follower following group_invitation letter_poller owned_group owner_boards"
     ),
     ("testing", "peer"): "local_swarm",
-    ("train.life", "participant"): (
-        "access_file amendment_keeper arrive assemble contributor_book first_part leave mover "
-        "participant peer_text recovery report restore run_choice"
-    ),
+    ("train.life", "participant"): "assemble leave mover participant peer_text",
+    ("train.life", "participant.contacts"): "access_file",
+    ("train.life", "participant.control"): "amendment_keeper recovery",
+    ("train.life", "participant.entry"): "arrive first_part restore run_choice",
+    ("train.life", "participant.reports"): "contributor_book report",
     ("train.life", "participant.text"): "shared_text text_exchange text_found text_origin text_watch",
 }
 _RENAMED = {
@@ -113,7 +133,7 @@ _RENAMED = {
     "evaluation.stored_outcomes": "evaluation.online.stored_model",
     "network.nat.dial_guard": "network.transport.dial_guard",
     "network.places": "network.transport.connection_limits",
-    "participant.join_line": "participant.join_command",
+    "participant.join_line": "participant.contacts.join_command",
     "participant.mailbox.owner_changes": "participant.mailbox.owner_mailbox",
     "participant.node": "participant.base",
     "participant.own_status": "participant.base",
@@ -126,8 +146,8 @@ _RENAMED = {
     "session.rendezvous_session": "peer.rendezvous",
     "testing.faults.books": "testing.faults.invariants",
     "testing.faults.story": "testing.faults.scenario",
-    "train.life.address_book": "participant.address_book",
-    "train.life.join_line": "participant.join_command",
+    "train.life.address_book": "participant.contacts.address_book",
+    "train.life.join_line": "participant.contacts.join_command",
     "train.life.lazy_text": "participant.text.training_text",
     "train.life.own_status": "participant.base",
     "train.life.text": "participant.text.training_text",
@@ -146,12 +166,12 @@ _REMOVED_PACKAGES = (
 )
 _ATTRIBUTES = {  # module: {old name: new name, preceded by its module if that is another one}
     "cli": {
-        "EXAMPLE_PEER": "peer.option_checks.EXAMPLE_PEER",
+        "EXAMPLE_PEER": "peer.options.option_checks.EXAMPLE_PEER",
         "MIN_MEMORY_BYTES": "config.peer.MIN_MEMORY_BYTES",
         "MIN_UPLOAD_BYTES": "config.peer.MIN_UPLOAD_BYTES_PER_S",
         "RUN_ID_PATTERN": "config.peer.RUN_ID_PATTERN",
-        "make_parser": "peer.peer_options.make_parser",
-        "parse": "peer.peer_options.parse_peer_config",
+        "make_parser": "peer.options.peer_options.make_parser",
+        "parse": "peer.options.peer_options.parse_peer_config",
     },
     "cli.chat": {
         "HELP": "CHAT_HELP",
@@ -179,27 +199,27 @@ _ATTRIBUTES = {  # module: {old name: new name, preceded by its module if that i
     "config.hours": {"DAY": "DAY_MINUTES", "spelled": "format_minute", "this_minute": "minute_of_day"},
     "config.reader": {"build": "dataclass_from_dict", "shown": "short_repr"},
     "forecast.report": {"lines": "format_plan"},
-    "host.installation": {"NEED_EXTRAS": "_retired.NEED_EXTRAS"},
+    "host.libraries.installation": {"NEED_EXTRAS": "_retired.NEED_EXTRAS"},
     "peer": {
-        "CalledOff": "peer.peer_signals.CalledOff",
+        "CalledOff": "peer.supervision.peer_signals.CalledOff",
         "ECHO_S": "peer.process.ECHO_S",
         "POLL_S": "peer.process.POLL_S",
-        "Stop": "peer.peer_signals.Stop",
+        "Stop": "peer.supervision.peer_signals.Stop",
         "launch": "peer.process.launch",
         "live": "peer.process.run_and_report",
-        "make_parser": "peer.peer_options.make_parser",
-        "parse_peer_config": "peer.peer_options.parse_peer_config",
+        "make_parser": "peer.options.peer_options.make_parser",
+        "parse_peer_config": "peer.options.peer_options.parse_peer_config",
         "run": "peer.process.run",
         "run_and_report": "peer.process.run_and_report",
         "show_preview": "peer.process.show_preview",
     },
-    "peer.peer_options": {
+    "peer.options.peer_options": {
         "MIN_MEMORY_BYTES": "config.peer.MIN_MEMORY_BYTES",
         "MIN_UPLOAD_BYTES_PER_S": "config.peer.MIN_UPLOAD_BYTES_PER_S",
         "RUN_ID_PATTERN": "config.peer.RUN_ID_PATTERN",
     },
     "peer.process": {"PeerSession": "Peer"},
-    "peer.restart": {
+    "peer.supervision.restart": {
         "ALIVE_S": "SUPERVISOR_POLL_S",
         "LIBRARIES": "PRELOADED_MODULES",
         "Live": "PeerMain",

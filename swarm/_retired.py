@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from swarm.config import PeerConfig
 from swarm.config.hours import format_minute, minute_of_day, parse_hours
-from swarm.peer import restart
+from swarm.peer.supervision import restart
 
 NEED_EXTRAS = (".parquet", ".gz", ".zst", ".xlsx", ".docx", ".pdf")
 """suffixes of the data files that once needed an optional package"""

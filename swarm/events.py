@@ -2,7 +2,7 @@
 
 Training and networking only emit events. `swarm.ui` turns them into lines, JSON and files.
 Users' scripts read the JSON of `Ready`, `Progress`, `Round`, `Warning` and `Left`: fields may be added, never renamed
-(`tests/unit/test_events.py`).
+(`tests/unit/core/test_events.py`).
 """
 
 from __future__ import annotations

@@ -38,9 +38,9 @@ from swarm.network.wire.maddr import peer_id_of
 from swarm.network.wire.records import Status, Tip
 from swarm.network.wire.relay_address import relay_in
 from swarm.network.wire.timeouts import wait_for
-from swarm.participant.access_file import guest_ticket
-from swarm.participant.layer_exchange import ask_blocks
-from swarm.participant.stage_map import Blocks
+from swarm.participant.contacts.access_file import guest_ticket
+from swarm.participant.reports.layer_exchange import ask_blocks
+from swarm.participant.reports.stage_map import Blocks
 
 FORGET_S = 60.0
 """a peer that has been silent for longer is not shown"""

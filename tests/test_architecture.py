@@ -125,7 +125,7 @@ def test_the_modules_of_participant_have_no_import_cycle():
         if part_of(path) == "participant"
     }
     order = list(graphlib.TopologicalSorter(graph).static_order())
-    assert order.index("swarm.participant.report") < order.index("swarm.participant.base")
+    assert order.index("swarm.participant.reports.report") < order.index("swarm.participant.base")
 
 
 def test_methods_use_only_modules_that_do_not_ask_the_method():

@@ -56,7 +56,7 @@ def parser_of(words):
         if name in ("monitor", "export", "quickstart", "local_swarm"):  # ways in to the package's own
             name = {"quickstart": "swarm.demo", "local_swarm": "swarm.peer.local_swarm"}.get(name, f"swarm.{name}")
     if name == "swarm.peer":
-        from swarm.peer.peer_options import make_parser
+        from swarm.peer.options.peer_options import make_parser
 
         return make_parser(), arguments
     module = importlib.import_module(name) if importlib.util.find_spec(name) else None

@@ -25,7 +25,7 @@ from swarm.averaging.state.trainer_count import upload_share
 from swarm.data.stream.shared_stream import ReadingReports, SharedStream, TextRows
 from swarm.events import Round
 from swarm.forecast.needs import costs_of
-from swarm.host.retention import FULL_RETENTION
+from swarm.host.hardware.retention import FULL_RETENTION
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status
 from swarm.testing.faults import loop, peer

@@ -20,8 +20,9 @@ from swarm.testing.forked import Forked
 def without_new_interpreters(main: Callable[[Sequence[str]], int]) -> Iterator[None]:
     """A follower forks its peers, and a peer restarts within its process. Importing torch again would cost more than
     the rest of a story. `main` runs a command of swarm."""
-    from swarm.peer import process, restart
+    from swarm.peer import process
     from swarm.peer.group import follower
+    from swarm.peer.supervision import restart
 
     def fork(command: list[str], *, env: dict[str, str], **_: Any) -> Forked:
         del env[restart.PARENT_VARIABLE]  # its parent is the fork server

@@ -27,7 +27,7 @@ COMMAND_S = 180.0
 ALSO_LOADED = (
     "swarm.cli.start",
     "swarm.cli.export",
-    "swarm.peer.run_survey",
+    "swarm.peer.management.run_survey",
     "swarm.inference.run_export",
     "swarm.new_run.settings",
     "transformers.models.llama.modeling_llama",
@@ -185,7 +185,7 @@ def _swarm(arguments: Sequence[str]) -> int:
 def _slowed_swarm(pace_file: Path, patch: Patch, always_forks: bool, arguments: Sequence[str]) -> int:
     import torch
 
-    from swarm.peer.peer_signals import finish_with_parent
+    from swarm.peer.supervision.peer_signals import finish_with_parent
 
     def slowed(function: Callable[..., Any], share: float) -> Callable[..., Any]:
         def call(*args: Any, **kwargs: Any) -> Any:

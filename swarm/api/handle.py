@@ -17,7 +17,7 @@ from swarm.errors import SwarmError
 from swarm.events import Activity, Complete, Event, Ready
 from swarm.host.control_socket import NotRunning, ask_peer, pause_peer
 from swarm.host.home import Home
-from swarm.host.installation import as_invitation
+from swarm.host.libraries.installation import as_invitation
 from swarm.host.program import print_stderr
 from swarm.host.saved_run import saved_run
 from swarm.ui.stored_run import stored_status
@@ -82,7 +82,7 @@ class PeerHandle:
 
     def invite(self, name: str | None = None, *, uses: int = 1, days: float = 7) -> str:
         """The line for `uses` friends, valid for `days`, like `swarm invite`."""
-        from swarm.participant.invitation import invite_line, with_name
+        from swarm.participant.contacts.invitation import invite_line, with_name
 
         home, until = self._open_home(), time.time() + days * DURATIONS["d"]
         line = invite_line(home, saved_run(home, self.run_id), until=until, uses=uses, name=name or "")

@@ -15,7 +15,7 @@ from typing import Any
 from swarm.config import LoraConfig
 from swarm.config.peer import OPTIONS
 from swarm.errors import ConfigError, did_you_mean
-from swarm.peer.run_settings import RUN_KEYS
+from swarm.peer.options.run_settings import RUN_KEYS
 
 _COMMAND_ONLY = ("check", "ui", "print_config", "help", "version")
 _ALIASES = [one.alias[2:].replace("-", "_") for one in OPTIONS.values() if one.alias.startswith("--")]

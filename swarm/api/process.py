@@ -28,8 +28,8 @@ from swarm.config import PeerConfig
 from swarm.events import Event, Failed, Ready
 from swarm.host.first_command import COMMAND_VARIABLE
 from swarm.host.processes import OWN_GROUP, TERMINATED, ask_to_finish
-from swarm.peer.peer_options import peer_command, without_settings
-from swarm.peer.restart import PARENT_VARIABLE, describe_exit
+from swarm.peer.options.peer_options import peer_command, without_settings
+from swarm.peer.supervision.restart import PARENT_VARIABLE, describe_exit
 
 KEPT_EVENTS = 10_000
 KEPT_STDERR_LINES = 20

@@ -71,7 +71,7 @@ class Averager:
         self.rate_factor = 1.0
         """factor on this peer's learning rate while it recovers from a divergence"""
         self.is_diverged = False
-        """whether training pauses because the loss has exploded (participant/recovery.py)"""
+        """whether training pauses because the loss has exploded (participant/control/recovery.py)"""
         self.take_turn: Callable[[], bool] = lambda: True
         """chooses the text of this peer's next step; False while it must wait for other texts (texts/pacer.py)"""
         self._fragments: dict[int, FragmentAverager] = {}

@@ -25,11 +25,11 @@ from swarm.cli import export, monitor
 from swarm.config import load_run
 from swarm.errors import SwarmError
 from swarm.host.home import Home
-from swarm.host.installation import as_invitation
+from swarm.host.libraries.installation import as_invitation
 from swarm.host.presets import run_file
 from swarm.host.program import CommandParser, default_home, guarded, import_quickly, start, start_words
 from swarm.host.system import refuse_on_windows
-from swarm.participant.stage_map import describe_stages, format_stage
+from swarm.participant.reports.stage_map import describe_stages, format_stage
 from swarm.peer import demo_stages
 from swarm.peer.local_swarm import ALL_FILES, LocalPeer, LocalSwarm, agree, progress_of, summary
 from swarm.ui.peer_summary import format_peer_count

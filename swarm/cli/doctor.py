@@ -18,8 +18,8 @@ from pathlib import Path
 import psutil
 
 from swarm.errors import SwarmError, one_line
-from swarm.host import sensors
 from swarm.host.control_socket import ask_peer
+from swarm.host.hardware import sensors
 from swarm.host.home import Home
 from swarm.host.program import CommandParser, guarded
 from swarm.network.wire.interfaces import usable_addresses
@@ -77,7 +77,7 @@ def _network(home: Path) -> Iterator[tuple[str, str]]:
 
 def _device(*, benchmark: bool) -> Iterator[tuple[str, str]]:
     try:
-        from swarm.host.device import choose_device  # last, because torch takes seconds
+        from swarm.host.hardware.device import choose_device  # last, because torch takes seconds
 
         device, reason = choose_device("auto", 0)
         yield "device", f"{device}: {reason}"

@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from swarm.cli.model_options import add_options, check_options, chosen_checkpoint, positive
-from swarm.host.installation import require
+from swarm.host.libraries.installation import require
 from swarm.host.program import CommandParser, default_home, guarded, print_stderr, start
 
 DEFAULT_SEQUENCES = 256
@@ -118,7 +118,7 @@ def with_held_out_text(asked: OpenedModel, options: argparse.Namespace) -> tuple
 def with_shared_text(asked: OpenedModel, home: Path) -> OpenedModel:
     """Find the text of an exported run that shares its text: a peer that joined has it only in its home folder."""
     from swarm.host.home import Home
-    from swarm.participant.run_folder import noted_files
+    from swarm.participant.entry.run_folder import noted_files
 
     assert asked.run is not None
     if not home.expanduser().is_dir():
@@ -133,7 +133,7 @@ def run_started_from(source: str, options: argparse.Namespace) -> tuple[RunConfi
     from swarm.evaluation.offline.given_text import is_run_text
     from swarm.host.home import Home
     from swarm.host.saved_run import saved_run
-    from swarm.participant.run_folder import noted_files
+    from swarm.participant.entry.run_folder import noted_files
 
     if not options.home.expanduser().is_dir():
         return None

@@ -82,7 +82,7 @@ def run(options: argparse.Namespace) -> int:
     if not options.initial_peers and enclosing_run_folder(options.home) is None:
         home_with_run(options.home, options.run_id)
     import_quickly(["swarm.inference.run_export"])
-    from swarm.host.hub_client import prefer_cache
+    from swarm.host.hub.hub_client import prefer_cache
 
     with prefer_cache():
         return _export(options, targets, dtype)

@@ -168,7 +168,7 @@ def _release_memory() -> None:
     """The other program needs room for the same model."""
     import gc
 
-    from swarm.host.device import release_cached_memory
+    from swarm.host.hardware.device import release_cached_memory
 
     gc.collect()
     release_cached_memory()

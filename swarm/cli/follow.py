@@ -27,8 +27,8 @@ from swarm.host.home import Home
 from swarm.host.program import guarded, runnable
 from swarm.network.transport.without_torch import skip_hivemind_init
 from swarm.network.wire.relay_address import relay_in
-from swarm.peer.peer_options import parse_peer_config
-from swarm.peer.verbs import line_arguments, split_operands, verb_parser
+from swarm.peer.options.peer_options import parse_peer_config
+from swarm.peer.options.verbs import line_arguments, split_operands, verb_parser
 from swarm.units import parse_bytes
 
 if TYPE_CHECKING:

@@ -104,8 +104,8 @@ def _remove(options: argparse.Namespace, home: Home, group: OwnedGroup, keypair:
 def _state_cost_in_running_run(home: Home, member: str) -> None:
     status = status_in_run(home.path, None)
     if any(text["id"] == member for text in status.get("texts", [])):
-        from swarm.peer.removal_cost import state_removal_cost  # imports torch
-        from swarm.peer.run_survey import survey_own_peer
+        from swarm.peer.management.removal_cost import state_removal_cost  # imports torch
+        from swarm.peer.management.run_survey import survey_own_peer
 
         run = saved_run(home, status["run_id"])
         state_removal_cost(home, run, member, survey_own_peer(home, run))

@@ -38,7 +38,7 @@ def export_identity(options: argparse.Namespace) -> int:
     from swarm.host.saved_run import stored_run_ids
     from swarm.host.store.run_store import RunStore
     from swarm.network.wire.keys import Keypair
-    from swarm.participant.access_file import load_access
+    from swarm.participant.contacts.access_file import load_access
 
     home = Home.open(options.home, exclusive=False)
     key = home.key_bytes()
@@ -63,7 +63,7 @@ def export_identity(options: argparse.Namespace) -> int:
 
 def import_identity(options: argparse.Namespace) -> int:
     from swarm.host.home import Home
-    from swarm.participant.access_file import save_ticket
+    from swarm.participant.contacts.access_file import save_ticket
 
     peer_id, key, last_run_id, tickets = read_identity(options.file)
     with Home.open(options.home) as home:

@@ -42,13 +42,13 @@ from swarm.host.program import (
 )
 from swarm.network.nat.relay_choice import relay_notice, store_relay, stored_relay
 from swarm.network.wire.relay_address import PUBLIC_RELAYS
-from swarm.peer.current_run import current_run, wait_for_peer
-from swarm.peer.preparation import arrival_note, check_hub_id
-from swarm.peer.spoken_code import add_wormhole_option, send_by_code
+from swarm.peer.management.current_run import current_run, wait_for_peer
+from swarm.peer.management.preparation import arrival_note, check_hub_id
+from swarm.peer.management.spoken_code import add_wormhole_option, send_by_code
 from swarm.units import DURATIONS, is_peer_name, parse_quantity
 
 if TYPE_CHECKING:
-    from swarm.participant.inviting import FriendMessage
+    from swarm.participant.contacts.inviting import FriendMessage
 
 _RULE = "-" * 79
 MAX_DURATION_S = 3660 * 86400.0
@@ -64,7 +64,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def run(options: argparse.Namespace) -> int:
     from swarm.network.access.invitation_word import shortened  # here, because --help must not wait for hivemind
-    from swarm.participant.invitation import invite_line, with_name
+    from swarm.participant.contacts.invitation import invite_line, with_name
     from swarm.participant.text.text_messages import takeover_note
 
     if options.name is not None and options.uses > 1:
@@ -96,7 +96,7 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _ask_to_prepare(options: argparse.Namespace) -> int:
-    from swarm.participant.inviting import preparation_message
+    from swarm.participant.contacts.inviting import preparation_message
 
     if options.group or options.wormhole or options.run_id or options.relay:
         raise ConfigError(
@@ -169,8 +169,8 @@ def print_line(
 ) -> None:
     """Print the message with this join command. `is_short`: as one word. `folder`: for the file to attach."""
     from swarm.network.access.invitation_word import shortened
-    from swarm.participant.invitation import with_name
-    from swarm.participant.inviting import invitation_notes
+    from swarm.participant.contacts.invitation import with_name
+    from swarm.participant.contacts.inviting import invitation_notes
 
     line = shortened(with_name(join, name)) if is_short else with_name(join, name)
     message = _message(line, shlex.split(join), folder or default_home().expanduser(), config)
@@ -179,7 +179,7 @@ def print_line(
 
 
 def _message(line: str, maddrs: list[str], home: Path, config: RunConfig | None) -> FriendMessage:
-    from swarm.participant.inviting import friend_message
+    from swarm.participant.contacts.inviting import friend_message
 
     return friend_message(line, maddrs, home, config, attachment_folder=_attachment_folder(home))
 

@@ -22,11 +22,11 @@ from swarm.cli.follow import add_follow_options, follow_group, is_for_group
 from swarm.errors import ConfigError
 from swarm.host.pasted import note_altered_line
 from swarm.host.program import confirm, guarded, print_stderr
-from swarm.peer.peer_options import parse_peer_config
-from swarm.peer.preparation import download_model
+from swarm.peer.management.preparation import download_model
+from swarm.peer.management.spoken_code import add_wormhole_option, is_spoken_code, receive_by_code
+from swarm.peer.options.peer_options import parse_peer_config
+from swarm.peer.options.verbs import line_arguments, split_operands, verb_parser
 from swarm.peer.process import launch
-from swarm.peer.spoken_code import add_wormhole_option, is_spoken_code, receive_by_code
-from swarm.peer.verbs import line_arguments, split_operands, verb_parser
 from swarm.units import printable
 
 _SHOWN = ("initial_peers", "ticket", "name", "data", "device", "max_memory", "max_upload", "hours", "home")

@@ -45,7 +45,7 @@ def open_target(options: argparse.Namespace) -> Iterator[OpenedModel]:
     from swarm.inference.model_target import check_target
 
     check_target(options.target)
-    from swarm.host.hub_client import prefer_cache
+    from swarm.host.hub.hub_client import prefer_cache
     from swarm.inference.opened_model import open_model
 
     with (

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any
 from swarm.errors import JoinError
 from swarm.host.program import CommandParser, add_join_timeout, default_home, guarded, start
 from swarm.host.system import clear_screen_code
-from swarm.participant.stage_map import Blocks, HeldStage, describe_stages, format_stage, held_stages
+from swarm.participant.reports.stage_map import Blocks, HeldStage, describe_stages, format_stage, held_stages
 from swarm.ui.count_history import CountHistory
 from swarm.units import format_count, format_time_left, printable
 

@@ -38,7 +38,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
-    from swarm.peer.current_run import current_run
+    from swarm.peer.management.current_run import current_run
 
     home, config = current_run(options.home, options.run_id)
     remove_from_run(home, config, options.peer, timeout_s=options.join_timeout_s, is_check=options.check)
@@ -49,10 +49,10 @@ def remove_from_run(home: Home, config: RunConfig, peer: str, *, timeout_s: floa
     """Remove the peer with this name or id, and print what was done. Raises SwarmError."""
     from swarm.network.access.membership import Membership  # here, because --help must not wait for hivemind
     from swarm.network.wire.keys import Keypair, friendly_name
-    from swarm.participant.access_file import load_access
-    from swarm.participant.contributor_book import read_names
-    from swarm.peer.removal_cost import state_removal_cost
-    from swarm.peer.run_survey import survey_run
+    from swarm.participant.contacts.access_file import load_access
+    from swarm.participant.reports.contributor_book import read_names
+    from swarm.peer.management.removal_cost import state_removal_cost
+    from swarm.peer.management.run_survey import survey_run
 
     keypair = Keypair(home.key_bytes())
     check_owner(config, keypair.peer_id)
@@ -138,7 +138,7 @@ def check_other(key: str, keypair: Keypair) -> None:
 
 def keep(home: Home, config: RunConfig, members: Membership) -> None:
     """Save the notice for the next start of this run."""
-    from swarm.participant.access_file import save_access
+    from swarm.participant.contacts.access_file import save_access
 
     try:
         memory = members.memory.model_copy(update={"ticket": ""})  # the owner needs none

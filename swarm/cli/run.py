@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from swarm.config import RunConfig
     from swarm.data.sources.added_text import NewText
     from swarm.observer import Observer
-    from swarm.peer.run_survey import RunSurvey
+    from swarm.peer.management.run_survey import RunSurvey
     from swarm.train.storage.amendment_file import KeptVersion
 
 MAX_AMENDED_TOKENS = 10**15
@@ -91,8 +91,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 def run(options: argparse.Namespace) -> int:
     from swarm.network.wire.keys import Keypair  # imported here, because --help must not wait for torch
     from swarm.participant.text.text_limits import describe_texts
-    from swarm.peer.current_run import current_run
-    from swarm.peer.run_survey import is_running, survey_own_peer, survey_run
+    from swarm.peer.management.current_run import current_run
+    from swarm.peer.management.run_survey import is_running, survey_own_peer, survey_run
     from swarm.train.storage.amendment_file import load_amendment
 
     home, config = current_run(options.home, options.run_id)
@@ -114,7 +114,7 @@ def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: R
     from swarm.averaging.texts.plan import TextPlan
     from swarm.network.wire.keys import Keypair
     from swarm.participant.text.text_limits import limit_text
-    from swarm.peer.run_length import check_length
+    from swarm.peer.management.run_length import check_length
     from swarm.train.storage.amendment_file import (
         amendment_lock,
         kept_versions,
@@ -197,7 +197,7 @@ def _offer_decay(
 ) -> int | None:
     """The run's new length if the owner wants a short decay, and None for an immediate stop."""
     from swarm.averaging.state.finality import total_tokens
-    from swarm.peer.run_length import decayed_length
+    from swarm.peer.management.run_length import decayed_length
 
     if options.decay is False:
         return None
@@ -227,7 +227,7 @@ def _add_text(
     --check. `tokens`: the run's progress."""
     from swarm.averaging.state.control import AddedText
     from swarm.averaging.texts.plan import TextPlan, with_added_text
-    from swarm.participant.run_folder import resolve_base_folder
+    from swarm.participant.entry.run_folder import resolve_base_folder
     from swarm.participant.text.text_addition import TextAddition
     from swarm.participant.text.text_origin import describe_readers, describe_shared_files
 

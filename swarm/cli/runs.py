@@ -26,7 +26,7 @@ from swarm.config.describe import DERIVED_KEYS, differing_settings, format_setti
 from swarm.errors import ConfigError, HomeError, SwarmError, one_line
 from swarm.events import Validation
 from swarm.host.control_socket import NotRunning, ask_peer
-from swarm.host.disk_use import folder_bytes
+from swarm.host.hardware.disk_use import folder_bytes
 from swarm.host.home import Home
 from swarm.host.program import CommandParser, confirm, guarded, print_stderr, print_wrapped, runnable, start_words
 from swarm.host.saved_run import find_run_id, saved_run, saved_runs, stored_run_ids
@@ -143,7 +143,7 @@ def _withdraw(home: Home, run_id: str, agrees: Callable[[str], bool]) -> bool:
     """Return whether the user `agrees`, given a note about other copies. If so, a run of theirs is withdrawn."""
     from swarm.network.wire.keys import Keypair  # imported here, because a list must not wait for torch
     from swarm.peer.group.owner_boards import withdraw_from_group
-    from swarm.peer.run_survey import survey_run
+    from swarm.peer.management.run_survey import survey_run
     from swarm.train.storage.result_file import load_result
 
     try:

@@ -22,11 +22,11 @@ from swarm.host.home import Home
 from swarm.host.program import CommandParser, guarded, runnable
 from swarm.host.saved_run import saved_run
 from swarm.host.system import refuse_on_windows
-from swarm.peer.mdns_choice import with_mdns_choice
-from swarm.peer.peer_options import parse_peer_config, peer_command
+from swarm.peer.options.mdns_choice import with_mdns_choice
+from swarm.peer.options.peer_options import parse_peer_config, peer_command
 from swarm.peer.rendezvous import is_rendezvous_without_run
-from swarm.peer.restart import resume_config
-from swarm.peer.service_files import service_notes, service_of
+from swarm.peer.supervision.restart import resume_config
+from swarm.peer.supervision.service_files import service_notes, service_of
 from swarm.ui.log_file import LOG_FILE
 
 

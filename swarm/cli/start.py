@@ -34,9 +34,9 @@ from swarm.new_run.label_column import with_label_column
 from swarm.new_run.moved_text import run_of_moved_text
 from swarm.new_run.new_model.request import is_model_folder, is_new_model
 from swarm.new_run.run_files import list_run_files, options_of
-from swarm.peer.peer_options import parse_peer_config
+from swarm.peer.options.peer_options import parse_peer_config
+from swarm.peer.options.verbs import split_operands, verb_parser
 from swarm.peer.process import launch
-from swarm.peer.verbs import split_operands, verb_parser
 
 _RARE = ("encoding", "lora", "chat", "expected_peers", "expected_upload")
 _SHOWN = ("check", *(key for key in MODEL_OPTIONS if key not in _RARE), "share_text", "reward", "name", "home")

@@ -19,7 +19,7 @@ TRACKERS = ("tensorboard", "wandb")
 """Values of `report_to`, which are also the names of their packages."""
 RUN_ID_PATTERN = r"[a-z0-9][a-z0-9-]{0,39}-[0-9a-f]{12}"
 MIN_MEMORY_BYTES = 750_000_000
-"""the size of the program itself; see host/memory.py"""
+"""the size of the program itself; see host/hardware/memory.py"""
 MIN_UPLOAD_BYTES_PER_S = 50_000
 """a newcomer requests four chunks of 256 KiB at a time, each with a timeout of 30 s (averaging/catch_up/download.py)"""
 

@@ -18,7 +18,7 @@ from transformers import AutoModelForCausalLM
 from swarm.config import DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.data.base.batch import Batch
 from swarm.errors import one_line
-from swarm.host.device import has_own_memory, is_out_of_memory, release_cached_memory
+from swarm.host.hardware.device import has_own_memory, is_out_of_memory, release_cached_memory
 from swarm.model.architecture import architecture
 from swarm.model.compute.autocast import fast_half_dtype
 from swarm.train.holding.device_check import check_device, fastest_mode, inner_optimizer_on, measure_precision

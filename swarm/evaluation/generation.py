@@ -12,7 +12,7 @@ from transformers import PreTrainedTokenizerBase
 
 from swarm.data.rewards.rollouts import decode_reply
 from swarm.evaluation.dataset import Example
-from swarm.host.device import is_out_of_memory
+from swarm.host.hardware.device import is_out_of_memory
 from swarm.inference.generation import InferenceModel, PromptFormat, generate_tokens, ids_to_text, make_token_sampler
 from swarm.inference.local_model import LocalModel
 from swarm.model.architecture import max_positions

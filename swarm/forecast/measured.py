@@ -18,7 +18,7 @@ from swarm.forecast.hardware import hardware_spec
 from swarm.forecast.needs import Costs
 from swarm.forecast.outlook import forecast_run
 from swarm.forecast.topology import LineTopology
-from swarm.host.device import release_cached_memory
+from swarm.host.hardware.device import release_cached_memory
 from swarm.model import frozen_matrix
 from swarm.model.base.cpu_panels import add_decoded_panels
 from swarm.model.chunked_loss import has_chunked_loss

@@ -17,7 +17,7 @@ from swarm.averaging.methods import method_of
 from swarm.averaging.state.layout import FragmentLayout, fragment_layout
 from swarm.codec import compress
 from swarm.config import PeerConfig, RunConfig
-from swarm.host.device import GPU_RESERVE
+from swarm.host.hardware.device import GPU_RESERVE
 from swarm.model.fragments import FragmentSpec, cut, find_blocks, fragments_of
 from swarm.model.model_builder import CausalModel
 from swarm.model.objectives.training_loss import loss_of

@@ -24,7 +24,7 @@ from typing import Any, NoReturn, TextIO
 
 from swarm.errors import SwarmError, did_you_mean
 from swarm.host import system
-from swarm.host.huge_pages import use_huge_pages
+from swarm.host.hardware.huge_pages import use_huge_pages
 from swarm.host.pasted import plain_addresses, plain_arguments
 
 PRIVATE = {

@@ -13,8 +13,8 @@ from typing import Any
 import torch
 from transformers import AutoModelForImageTextToText, PreTrainedTokenizerBase
 
-from swarm.host.bitsandbytes_import import import_peft
-from swarm.host.device import choose_device
+from swarm.host.hardware.device import choose_device
+from swarm.host.libraries.bitsandbytes_import import import_peft
 from swarm.inference import global_weights, run_export
 from swarm.inference.global_weights import Which
 from swarm.inference.merged_weights import original_dtype

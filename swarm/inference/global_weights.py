@@ -36,11 +36,11 @@ from swarm.model.skeleton import build_skeleton
 from swarm.model.stage import Stage
 from swarm.network.wire.maddr import peer_id_of
 from swarm.observer import Observer
-from swarm.participant import report
-from swarm.participant.contributor_book import read_names
-from swarm.participant.provenance_exchange import ask_provenance
+from swarm.participant.entry.run_folder import allow_local_copy, check_has_base, noted_files, resolve_base_folder
+from swarm.participant.reports import report
+from swarm.participant.reports.contributor_book import read_names
+from swarm.participant.reports.provenance_exchange import ask_provenance
 from swarm.participant.result.own_result import is_best_the_result
-from swarm.participant.run_folder import allow_local_copy, check_has_base, noted_files, resolve_base_folder
 from swarm.train.holding import held_model
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.held_model import CPU, HeldModel

@@ -16,7 +16,7 @@ import torch
 from transformers import PreTrainedModel
 
 from swarm.data.base.batch import Batch
-from swarm.host.device import is_out_of_memory
+from swarm.host.hardware.device import is_out_of_memory
 from swarm.model.chunked_loss import LARGE_VOCABULARY, has_chunked_loss
 from swarm.model.compute.segment_attention import model_inputs
 from swarm.model.loss import held_out_loss, mean_loss

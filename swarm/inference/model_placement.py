@@ -18,7 +18,7 @@ from transformers import PreTrainedModel
 
 from swarm.config import LoraConfig
 from swarm.errors import ConfigError, SwarmError
-from swarm.host.device import (
+from swarm.host.hardware.device import (
     available_bytes,
     free_device_bytes,
     has_own_memory,

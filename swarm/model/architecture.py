@@ -16,9 +16,9 @@ from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, AutoConfig, PreTrainedConf
 from swarm.config import RunConfig
 from swarm.config.loop import own_loop_error
 from swarm.errors import ConfigError, SwarmError, one_line
-from swarm.host.gated_models import local_copy_or
-from swarm.host.hub_answer import HubAnswer, find_hub_answer
-from swarm.host.hub_client import install_hub_client
+from swarm.host.hub.gated_models import local_copy_or
+from swarm.host.hub.hub_answer import HubAnswer, find_hub_answer
+from swarm.host.hub.hub_client import install_hub_client
 from swarm.units import is_path
 
 INVALID = (

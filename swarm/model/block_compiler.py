@@ -16,7 +16,7 @@ import torch
 from torch import nn
 
 from swarm.errors import one_line
-from swarm.host.device import is_out_of_memory
+from swarm.host.hardware.device import is_out_of_memory
 from swarm.model.compute.packed_mask import without_texts
 from swarm.model.recompute import plain_forward
 

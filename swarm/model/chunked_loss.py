@@ -13,7 +13,7 @@ import torch
 from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 
-from swarm.host.device import copies_async
+from swarm.host.hardware.device import copies_async
 from swarm.model.adapters.token_rows import logit_shift
 from swarm.model.compute.autocast import product_dtype
 from swarm.model.compute.compact_rows import compact_hidden_states

@@ -25,10 +25,10 @@ from huggingface_hub.file_download import are_symlinks_supported, repo_folder_na
 
 from swarm.errors import DiskFull, NetworkError, one_line
 from swarm.host import system
-from swarm.host.download_progress import download_progress
 from swarm.host.files import replace_path
-from swarm.host.hub_answer import HubAnswer, find_hub_answer
-from swarm.host.hub_client import HUB_TIMEOUT_S, hub_state, install_hub_client
+from swarm.host.hub.download_progress import download_progress
+from swarm.host.hub.hub_answer import HubAnswer, find_hub_answer
+from swarm.host.hub.hub_client import HUB_TIMEOUT_S, hub_state, install_hub_client
 from swarm.host.program import print_stderr
 from swarm.units import format_bytes
 

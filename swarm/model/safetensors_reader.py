@@ -27,7 +27,7 @@ from transformers.conversion_mapping import get_model_conversion_mapping
 from transformers.core_model_loading import WeightConverter, WeightRenaming, dot_natural_key, rename_source_key
 
 from swarm.errors import ConfigError, SwarmError, one_line
-from swarm.host.hub_answer import HubAnswer, find_hub_answer
+from swarm.host.hub.hub_answer import HubAnswer, find_hub_answer
 from swarm.host.remote_paths import is_file_name
 from swarm.model.architecture import hub_error, is_folder, weights_mismatch_error
 from swarm.model.hub_download import prefetch_files

@@ -13,7 +13,7 @@ from swarm.data.files.file_content import PACKED
 from swarm.data.files.local_files import LocalFiles, NoFileMatches, split_pattern
 from swarm.data.files.named_splits import TABLES, divide_files
 from swarm.errors import ConfigError, similar_path
-from swarm.host.installation import require
+from swarm.host.libraries.installation import require
 from swarm.host.saved_run import saved_runs
 
 MAX_EVAL_FILES_NAMED = 8

@@ -8,7 +8,7 @@ from pathlib import Path
 from swarm.config import PeerConfig, load_run
 from swarm.data.files.local_files import FilesBelow, LocalFiles, no_such_folder
 from swarm.errors import ConfigError, did_you_mean
-from swarm.host.installation import require
+from swarm.host.libraries.installation import require
 from swarm.host.presets import run_file
 from swarm.network.nat.relay_choice import require_iroh
 from swarm.new_run.chosen_text import choose_data, choose_text

@@ -9,7 +9,7 @@ from dataclasses import replace
 import torch
 
 from swarm.config import PeerConfig, RunConfig
-from swarm.host.device import choose_device
+from swarm.host.hardware.device import choose_device
 from swarm.train.holding.memory_planner import DoesNotFit, planner_of
 from swarm.train.holding.planner import plan_chain, plan_holding
 from swarm.units import format_bytes

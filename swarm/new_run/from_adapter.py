@@ -35,7 +35,7 @@ def adapter_digest(folder: Path) -> str:
 
 def merged_model_folder(source: str, home: Path, say: Callable[[str], object]) -> str | None:
     """The folder with the adapter `source` merged into its base; None if `source` is no adapter. Raises SwarmError."""
-    from swarm.host.device import available_bytes  # not at the top, since they import torch
+    from swarm.host.hardware.device import available_bytes  # not at the top, since they import torch
     from swarm.model.adapters.peft_folder import find_adapter
     from swarm.model.export.hf_folder import MARKER, new_folder
     from swarm.model.export.provenance import CARD_FILE

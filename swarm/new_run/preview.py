@@ -31,7 +31,7 @@ from swarm.events import Check, Warning
 from swarm.forecast.friends import describe_gain, home_line
 from swarm.forecast.measured import SCORING_SHARE, measure_loading_s, measure_tokens_per_s
 from swarm.forecast.needs import Costs, MachineMemory, costs_of, fewest_machines
-from swarm.host.device import choose_device
+from swarm.host.hardware.device import choose_device
 from swarm.host.presets import run_file
 from swarm.host.program import runnable
 from swarm.model.architecture import architecture

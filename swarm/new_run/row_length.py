@@ -9,8 +9,8 @@ import psutil
 
 from swarm.config import RunConfig
 from swarm.forecast.needs import MachineMemory, fewest_machines
-from swarm.host.device import total_gpu_bytes
-from swarm.host.memory import FP32_BYTES
+from swarm.host.hardware.device import total_gpu_bytes
+from swarm.host.hardware.memory import FP32_BYTES
 from swarm.model.architecture import max_positions
 from swarm.model.objectives.sampling import cache_values
 from swarm.train.holding.memory_planner import planner_of

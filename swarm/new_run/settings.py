@@ -36,7 +36,7 @@ from swarm.data.text.tokenizer import load_tokenizer
 from swarm.forecast.friends import LEAST_GAIN, times_sooner
 from swarm.forecast.hardware import similar_gpu
 from swarm.forecast.needs import Costs, costs_of
-from swarm.host.device import total_gpu_bytes
+from swarm.host.hardware.device import total_gpu_bytes
 from swarm.model.architecture import architecture
 from swarm.model.objectives.training_loss import loss_of, prepare_for_loss
 from swarm.model.skeleton import build_skeleton

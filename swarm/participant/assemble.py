@@ -17,12 +17,12 @@ from swarm.model.block_compiler import BlockCompiler
 from swarm.model.received_base import is_received
 from swarm.network.network import Network
 from swarm.network.wire.records import Status
-from swarm.participant.arrive import SwarmEntry
-from swarm.participant.first_part import first_part, plan_part, uncontested_plan
-from swarm.participant.layer_exchange import serve_blocks
+from swarm.participant.entry.arrive import SwarmEntry
+from swarm.participant.entry.first_part import first_part, plan_part, uncontested_plan
+from swarm.participant.entry.run_folder import RunChoice
 from swarm.participant.mover import Mover, MoverContext
-from swarm.participant.report import no_work_warning
-from swarm.participant.run_folder import RunChoice
+from swarm.participant.reports.layer_exchange import serve_blocks
+from swarm.participant.reports.report import no_work_warning
 from swarm.participant.text.long_rows import allows_long_rows, describe_cut, longest_example, plan_long_rows
 from swarm.participant.text.own_text import NOT_READ, has_own_text
 from swarm.participant.text.text_found import check_text_found

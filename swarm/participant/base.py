@@ -29,9 +29,9 @@ from swarm.averaging.state.credit import Credit
 from swarm.config import SPOKEN_FORMATS, PeerConfig
 from swarm.errors import HomeError, NetworkError, SwarmError
 from swarm.events import Activity, Bus, Check, Warning
-from swarm.host.device import available_bytes
+from swarm.host.hardware.device import available_bytes
+from swarm.host.hardware.retention import FULL_RETENTION, Retention
 from swarm.host.home import Home
-from swarm.host.retention import FULL_RETENTION, Retention
 from swarm.host.store.run_store import RunStore
 from swarm.model.specs import FragmentSpec
 from swarm.network.discovery import join
@@ -39,20 +39,20 @@ from swarm.network.network import Network
 from swarm.network.wire.keys import Keypair, friendly_name
 from swarm.network.wire.records import Status
 from swarm.participant import leave
-from swarm.participant.access_file import save_changes
-from swarm.participant.alone import AloneWarning
-from swarm.participant.amendment_keeper import AmendmentKeeper
-from swarm.participant.arrive import enter_swarm
-from swarm.participant.contributor_book import ContributorBook
-from swarm.participant.join_command import JoinCommand
-from swarm.participant.late_members import LateMemberWarning
+from swarm.participant.contacts.access_file import save_changes
+from swarm.participant.contacts.join_command import JoinCommand
+from swarm.participant.control.amendment_keeper import AmendmentKeeper
+from swarm.participant.entry.arrive import enter_swarm
+from swarm.participant.entry.restore import LocalWeights, restore_state
+from swarm.participant.entry.run_folder import RunChoice, noted_folder
 from swarm.participant.phase import PeerPhase
-from swarm.participant.report import ProgressReporter, outdated_model_warning
-from swarm.participant.restore import LocalWeights, restore_state
+from swarm.participant.reports.alone import AloneWarning
+from swarm.participant.reports.contributor_book import ContributorBook
+from swarm.participant.reports.late_members import LateMemberWarning
+from swarm.participant.reports.report import ProgressReporter, outdated_model_warning
 from swarm.participant.result.handover import Handover
 from swarm.participant.result.result_server import ResultServer
 from swarm.participant.result.retirement import Retirement
-from swarm.participant.run_folder import RunChoice, noted_folder
 from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.meter import TrainingMeter
 from swarm.train.storage.amendment_file import save_if_newer

@@ -23,7 +23,7 @@ from swarm.errors import HomeError
 from swarm.events import Warning
 from swarm.host.store.run_store import RunStore
 from swarm.model.specs import FragmentSpec
-from swarm.participant.run_folder import needs_model_from_peers
+from swarm.participant.entry.run_folder import needs_model_from_peers
 from swarm.train.storage import checkpoint
 from swarm.train.storage.autosave import thin_out
 from swarm.train.storage.checkpoint import NOT_HELD, Checkpoint

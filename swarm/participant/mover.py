@@ -27,7 +27,7 @@ from swarm.errors import SwarmError
 from swarm.events import Check, Event, Warning
 from swarm.network.discovery.peer_directory import PeerDirectory
 from swarm.network.wire.records import Span, StageClaim
-from swarm.participant.stage_map import Blocks, format_stage
+from swarm.participant.reports.stage_map import Blocks, format_stage
 from swarm.placement.placement import PlacementAction, PlacementState, decide
 from swarm.placement.placement_snapshot import NO_STAGE, Claim, PlacedPeer, PlacementSnapshot, StageSpan
 from swarm.placement.stage_transition import next_fragment, stage_to_serve

@@ -29,8 +29,8 @@ from swarm.data.rewards.reward import RewardError, RewardSource
 from swarm.data.shared.manifest import file_sources
 from swarm.errors import SwarmError
 from swarm.events import Activity, Bus, Check, Warning
+from swarm.host.hardware.retention import MINIMAL_RETENTION
 from swarm.host.home import Home
-from swarm.host.retention import MINIMAL_RETENTION
 from swarm.host.store.run_store import RunStore
 from swarm.model.fragments import find_blocks, fragments_of
 from swarm.model.skeleton import build_skeleton
@@ -38,10 +38,12 @@ from swarm.participant import post_training
 from swarm.participant.assemble import PartBuilder
 from swarm.participant.base import BaseParticipant
 from swarm.participant.collector import Collector, is_needed_owner
+from swarm.participant.control.recovery import Recovery
+from swarm.participant.entry.restore import LocalWeights
+from swarm.participant.entry.run_choice import choose_run
+from swarm.participant.entry.run_folder import RunChoice
 from swarm.participant.peer_text import PeerText
 from swarm.participant.phase import PeerPhase
-from swarm.participant.recovery import Recovery
-from swarm.participant.restore import LocalWeights
 from swarm.participant.roles import (
     Collecting,
     Connecting,
@@ -56,8 +58,6 @@ from swarm.participant.roles import (
     TrainingStage,
     TrainingWhole,
 )
-from swarm.participant.run_choice import choose_run
-from swarm.participant.run_folder import RunChoice
 from swarm.participant.text.shared_text import SharedText
 from swarm.participant.text.text_balance import TextBalance
 from swarm.participant.text.text_origin import sharing_checks

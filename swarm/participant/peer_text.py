@@ -27,7 +27,7 @@ from swarm.events import Check, Event, Warning
 from swarm.host.store.run_store import RunStore
 from swarm.network.network import Network
 from swarm.network.wire.records import DeclaredText, TextStatus
-from swarm.participant.arrive import SwarmEntry
+from swarm.participant.entry.arrive import SwarmEntry
 from swarm.participant.text.own_rows import OwnRows, RowHashes
 from swarm.participant.text.own_text import has_own_text
 from swarm.participant.text.reading_status import reports_of_others, text_status

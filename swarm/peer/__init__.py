@@ -18,10 +18,10 @@ from swarm.host.pasted import note_altered_line
 from swarm.host.program import guarded, quiet_libraries
 
 if TYPE_CHECKING:
-    from swarm.peer.peer_options import make_parser
-    from swarm.peer.peer_signals import CalledOff, Stop
+    from swarm.peer.options.peer_options import make_parser
     from swarm.peer.process import ECHO_S, POLL_S, run, run_and_report, show_preview
     from swarm.peer.process import run_and_report as live
+    from swarm.peer.supervision.peer_signals import CalledOff, Stop
 
 __all__ = [
     "ECHO_S",
@@ -43,7 +43,7 @@ def main(argv: list[str] | None = None) -> int:
 
 
 def _start(arguments: list[str]) -> int:
-    from swarm.peer.peer_options import parse_peer_config
+    from swarm.peer.options.peer_options import parse_peer_config
     from swarm.peer.process import launch
 
     note_altered_line(arguments)

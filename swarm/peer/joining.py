@@ -16,7 +16,7 @@ from swarm.errors import HomeError, NotAdmitted, SwarmError
 from swarm.events import Bus, Warning
 from swarm.host.home import Home
 from swarm.network.nat.first_contact import warn_if_unreachable
-from swarm.peer.kept_invitation import forget_invitation, keep_invitation
+from swarm.peer.options.kept_invitation import forget_invitation, keep_invitation
 
 if TYPE_CHECKING:
     from swarm.participant.participant import Participant

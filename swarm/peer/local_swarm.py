@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Any
 
 from swarm.host.program import HelpFormatter
-from swarm.peer.peer_signals import finish_with_parent
+from swarm.peer.supervision.peer_signals import finish_with_parent
 from swarm.ui.peer_summary import mean_reported_loss
 
 START_S = 120.0

@@ -11,7 +11,7 @@ if TYPE_CHECKING:  # these import torch
     from swarm.config import RunConfig
     from swarm.network.network import Network
     from swarm.network.wire.records import Status
-    from swarm.participant.arrive import SwarmEntry
+    from swarm.participant.entry.arrive import SwarmEntry
     from swarm.participant.result.handover import Handover
 
 

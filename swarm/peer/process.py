@@ -22,9 +22,9 @@ from swarm.config import PeerConfig
 from swarm.errors import SwarmError
 from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Failed, Left, Warning
 from swarm.host import system
-from swarm.host.download_progress import redirect_download_progress
 from swarm.host.first_command import record_first_command
 from swarm.host.home import Home
+from swarm.host.hub.download_progress import redirect_download_progress
 from swarm.host.processes import STOPS
 from swarm.host.program import print_error, quiet_libraries
 from swarm.host.saved_run import saved_run
@@ -33,21 +33,22 @@ from swarm.network.nat.first_contact import lacks_network
 from swarm.new_run.early_checks import check_early
 from swarm.new_run.from_model import write_run_file
 from swarm.new_run.moved_text import run_of_moved_text
-from swarm.participant.model_size import store_parameters
+from swarm.participant.reports.model_size import store_parameters
 from swarm.participant.result.ending import Action, EndingDriver
-from swarm.peer import child_peer, every_gpu, peer_options, restart
+from swarm.peer.ending.run_ending import RunEnding, save_last_checkpoint, text_timeout_s
 from swarm.peer.joining import join_swarm, watch_first_contact
-from swarm.peer.kept_invitation import with_kept_invitation
-from swarm.peer.mdns_choice import with_mdns_choice
+from swarm.peer.options import peer_options
+from swarm.peer.options.kept_invitation import with_kept_invitation
+from swarm.peer.options.mdns_choice import with_mdns_choice
+from swarm.peer.options.stored_role import store_role
 from swarm.peer.pause_notice import PauseNotice
-from swarm.peer.peer_signals import Interrupted, Stop
 from swarm.peer.process_shell import open_log_and_socket
 from swarm.peer.rendezvous import is_rendezvous_without_run, serve_as_rendezvous
-from swarm.peer.restart import FOLLOWING_VARIABLE, PAUSED, STOPPED_BY_USER, load_libraries
-from swarm.peer.run_ending import RunEnding, save_last_checkpoint, text_timeout_s
-from swarm.peer.shutdown_deadline import run_or_exit
 from swarm.peer.steering import Steering
-from swarm.peer.stored_role import store_role
+from swarm.peer.supervision import child_peer, every_gpu, restart
+from swarm.peer.supervision.peer_signals import Interrupted, Stop
+from swarm.peer.supervision.restart import FOLLOWING_VARIABLE, PAUSED, STOPPED_BY_USER, load_libraries
+from swarm.peer.supervision.shutdown_deadline import run_or_exit
 from swarm.peer.taking_turns import deposit_work, reason_to_rejoin
 from swarm.ui.console import ViewThread, make_ui
 from swarm.ui.dashboard import Dashboard
@@ -60,7 +61,7 @@ if TYPE_CHECKING:
     from swarm.evaluation.online.shared_scorecard import SharedScorecard
     from swarm.evaluation.online.validator import Validator
     from swarm.participant.participant import Participant
-    from swarm.peer.late_texts import LateTexts
+    from swarm.peer.ending.late_texts import LateTexts
 
 POLL_S = 0.25
 ECHO_S = 1.0
@@ -290,7 +291,7 @@ class Peer:
 
     def _serve_descriptions(self, participant: Participant) -> None:
         """What monitors and model cards need, and training does not."""
-        from swarm.participant.provenance_exchange import share_provenance  # these import torch
+        from swarm.participant.reports.provenance_exchange import share_provenance  # these import torch
         from swarm.ui.run_overview import OverviewServer, RunOverview, overview_of
 
         store = RunStore(participant.entry.folder)
@@ -327,8 +328,8 @@ class Peer:
         from swarm.evaluation.online.shared_scorecard import SharedScorecard
         from swarm.evaluation.online.validator import Validator
         from swarm.new_run.start_notes import start_notes
+        from swarm.peer.ending.late_texts import LateTexts
         from swarm.peer.group.owned_group import OwnedGroup
-        from swarm.peer.late_texts import LateTexts
 
         if self._config.new_swarm:
             has_group = OwnedGroup(self._home.path).exists()

@@ -16,9 +16,9 @@ from swarm.config import PeerConfig
 from swarm.errors import ConfigError, HomeError, NetworkError
 from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Event, Left, NewAddress, Ready
 from swarm.host.home import Home
-from swarm.peer.peer_signals import Interrupted, Stop
 from swarm.peer.process_shell import open_log_and_socket
 from swarm.peer.steering import Steering
+from swarm.peer.supervision.peer_signals import Interrupted, Stop
 from swarm.ui.console import make_ui
 from swarm.ui.status import activity_line
 from swarm.units import format_bytes

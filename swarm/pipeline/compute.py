@@ -22,7 +22,7 @@ from torch.func import functional_call
 
 from swarm.data.base.batch import Batch
 from swarm.errors import BadMessage, PeerRefused
-from swarm.host.device import is_out_of_memory
+from swarm.host.hardware.device import is_out_of_memory
 from swarm.model.chunked_loss import has_chunked_loss
 from swarm.model.compute.autocast import hidden_dtype
 from swarm.model.compute.compact_rows import as_tree

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeVar
 
-from swarm.host.device import is_out_of_memory, release_cached_memory
+from swarm.host.hardware.device import is_out_of_memory, release_cached_memory
 
 T = TypeVar("T")
 

@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from multiprocessing import get_context
 from multiprocessing.connection import Connection
 
-from swarm.peer.restart import PRELOADED_MODULES
+from swarm.peer.supervision.restart import PRELOADED_MODULES
 
 _TINY_MODEL_MODULES = ["transformers.models.auto.modeling_auto", "transformers.models.gptj.modeling_gptj"]
 LOADED = ["swarm.peer.process", *PRELOADED_MODULES, *_TINY_MODEL_MODULES]

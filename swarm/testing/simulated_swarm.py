@@ -17,7 +17,7 @@ import torch
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.config import RunConfig
 from swarm.events import Round
-from swarm.host.retention import FULL_RETENTION
+from swarm.host.hardware.retention import FULL_RETENTION
 from swarm.network.wire.keys import Keypair
 from swarm.testing.faults import loop, peer
 from swarm.testing.faults.fragments import starts_of

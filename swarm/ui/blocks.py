@@ -6,7 +6,7 @@ import re
 import textwrap
 
 from swarm.events import Complete, Ready
-from swarm.host.installation import as_invitation
+from swarm.host.libraries.installation import as_invitation
 from swarm.host.program import runnable
 from swarm.units import printable
 

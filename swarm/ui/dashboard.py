@@ -15,10 +15,10 @@ from swarm.config.describe import model_name
 from swarm.errors import SwarmError
 from swarm.events import Event, Progress
 from swarm.host.home import Home
-from swarm.host.installation import ARCHIVE
+from swarm.host.libraries.installation import ARCHIVE
 from swarm.host.program import runnable
 from swarm.host.store.run_store import RunStore
-from swarm.participant.stage_map import format_stage
+from swarm.participant.reports.stage_map import format_stage
 from swarm.train.storage.validation_record import read_validations, shown_curve
 from swarm.ui.blocks import ending_block, friend_line, wrap_words
 from swarm.ui.curve_start import curve_start
@@ -92,7 +92,7 @@ class Dashboard:
 
     def invite(self, name: str) -> dict[str, Any]:
         """A new invitation to the run of the watched peer. Raises SwarmError."""
-        from swarm.participant.inviting import named_invitation  # imports hivemind
+        from swarm.participant.contacts.inviting import named_invitation  # imports hivemind
 
         if self._peer is None:
             raise SwarmError("this peer has not joined its run yet", do="try again when it trains")

@@ -11,7 +11,7 @@ from swarm.config import RunConfig
 from swarm.errors import HomeError
 from swarm.events import Complete
 from swarm.host.home import Home
-from swarm.host.installation import hf_command
+from swarm.host.libraries.installation import hf_command
 from swarm.host.program import default_home, start_words
 from swarm.train.storage.validation_record import ValidationRecord, change_of, read_validations
 from swarm.ui.status import member_line, validation_line

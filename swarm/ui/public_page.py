@@ -25,8 +25,8 @@ from swarm.errors import ConfigError
 from swarm.host.home import atomic_write
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Strict
-from swarm.participant.model_size import describe_model
-from swarm.participant.stage_map import Blocks, HeldStage, format_stage
+from swarm.participant.reports.model_size import describe_model
+from swarm.participant.reports.stage_map import Blocks, HeldStage, format_stage
 from swarm.train.storage.scorecard import Contributor
 from swarm.ui.curve_start import curve_start
 from swarm.ui.peer_summary import format_peer_count

@@ -23,7 +23,7 @@ from swarm.host.store.run_store import RunStore
 from swarm.network.network import Network
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.records import Strict, TokenCount
-from swarm.participant.model_size import stored_parameters
+from swarm.participant.reports.model_size import stored_parameters
 from swarm.train.storage.scorecard import Contributor
 from swarm.train.storage.validation_record import MAX_CURVE_POINTS
 from swarm.ui.dashboard import MAX_ROWS

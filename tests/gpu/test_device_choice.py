@@ -9,7 +9,7 @@ from swarm.cli import doctor
 from swarm.config import PeerConfig
 from swarm.errors import ConfigError
 from swarm.evaluation import device_benchmark
-from swarm.host import device as devices
+from swarm.host.hardware import device as devices
 from swarm.model.base import streaming
 from swarm.model.compute.autocast import fast_half_dtype, set_fast_half_dtype
 from swarm.testing.gpu import kernels

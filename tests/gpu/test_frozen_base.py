@@ -18,7 +18,7 @@ from swarm.model.base import nf4_kernel, tables
 from swarm.model.compute.autocast import set_fast_half_dtype
 from swarm.model.frozen_matrix import Matrix, freeze_matrix
 from swarm.model.lora import frozen_tensors, is_adapted
-from swarm.participant.run_folder import resolve_base_folder
+from swarm.participant.entry.run_folder import resolve_base_folder
 from swarm.train.holding import base_cache, base_loader, device_check
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.held_model import build_held_model

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from swarm.data.base.batch import Batch
-from swarm.host.device import limit_device_memory
+from swarm.host.hardware.device import limit_device_memory
 from swarm.model.chunked_loss import LINEAR_LM_HEADS
 from swarm.model.compute import loss_scale
 from swarm.pipeline.compute import StageCompute

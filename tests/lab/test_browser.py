@@ -13,8 +13,8 @@ from swarm.events import Activity, Complete, Progress, Ready, Round, Validation,
 from swarm.host.home import Home
 from swarm.network.access.invitation_word import decode_invitation
 from swarm.network.access.tickets import decode
+from tests.unit.cli.test_invite import make_home
 from tests.unit.inference.test_result_page import served_result
-from tests.unit.test_invite import make_home
 from tests.unit.ui.test_page import make_page, peer
 from tests.unit.ui.test_public_page import HOSTILE_NAMES, write_page
 

@@ -13,7 +13,7 @@ from swarm.cli import run as run_command
 from swarm.errors import NobodyAnswers, NotAdmitted
 from swarm.network.wire.relay_address import through_relay
 from swarm.peer.local_swarm import environment
-from swarm.peer.verbs import line_arguments
+from swarm.peer.options.verbs import line_arguments
 from swarm.testing.forked import Forked
 from tests.lab import lab_support
 from tests.lab.lab_support import Lab

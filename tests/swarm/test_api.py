@@ -15,7 +15,7 @@ import swarm
 from swarm.errors import NobodyAnswers
 from swarm.events import Left, Round
 from swarm.host.control_socket import NotRunning
-from swarm.peer.peer_options import EXAMPLE_PEER
+from swarm.peer.options.peer_options import EXAMPLE_PEER
 from tests.unit.inference.support import adapted
 
 ROWS = [{"prompt": f"{number}?", "completion": f"It is {number + 1}."} for number in range(400)]

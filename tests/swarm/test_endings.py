@@ -11,7 +11,7 @@ import pytest
 
 from swarm.averaging.spares.keeper import SpareKeeper
 from swarm.inference.global_weights import from_home
-from swarm.peer import shutdown_deadline
+from swarm.peer.supervision import shutdown_deadline
 from swarm.testing import forked
 from swarm.train.loop.trainer import Trainer
 from tests.swarm.support import GPTJ, QUICK, Swarm, write_run

@@ -83,7 +83,7 @@ from swarm.config import load_run
 from swarm.errors import ConfigError
 from swarm.host.home import Home
 from swarm.new_run.from_model import write_run_file
-from swarm.peer.peer_options import make_parser, parse_peer_config, peer_command
+from swarm.peer.options.peer_options import make_parser, parse_peer_config, peer_command
 
 for parser in (make_parser(), start.make_parser()):
     assert "--clip NORM largest norm of a gradient" in " ".join(parser.format_help().split())

@@ -10,7 +10,7 @@ from swarm.config import SPOKEN_FORMATS
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError, PeerRefused
 from swarm.events import Check
-from swarm.host.disk_use import folder_bytes
+from swarm.host.hardware.disk_use import folder_bytes
 from swarm.model.lora import frozen_tensors
 from swarm.train.holding import kept_model, model_sharing
 from swarm.train.holding.held_model import build_held_model

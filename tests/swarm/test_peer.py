@@ -22,8 +22,8 @@ import pytest
 
 from swarm.host.home import Home
 from swarm.network.wire.keys import Keypair
-from swarm.peer import peer_options
 from swarm.peer.local_swarm import LocalPeer, LocalSwarm, finish_with_parent
+from swarm.peer.options import peer_options
 from tests.swarm.support import QUICK, RunPeer, Swarm, own_ports, write_run
 
 START_S = 60.0

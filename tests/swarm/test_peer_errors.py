@@ -23,7 +23,7 @@ from swarm.host.home import Home
 from swarm.network.discovery import join
 from swarm.participant import base
 from swarm.participant.participant import Participant
-from swarm.peer.peer_options import EXAMPLE_PEER
+from swarm.peer.options.peer_options import EXAMPLE_PEER
 from tests.swarm.network_support import DEAD, Nets
 from tests.swarm.support import InProcessPeer, RunPeer, peers_in_process, wait_until, write_run
 

@@ -13,10 +13,10 @@ from swarm.errors import JoinError, NobodyAnswers
 from swarm.events import Bus
 from swarm.host.home import Home
 from swarm.network.discovery import join
-from swarm.participant.invitation import invite_line
+from swarm.participant.contacts.invitation import invite_line
 from swarm.participant.text.text_exchange import TextFetcher
 from swarm.peer import joining
-from swarm.peer.kept_invitation import with_kept_invitation
+from swarm.peer.options.kept_invitation import with_kept_invitation
 from tests.swarm.support import QUICK, own_ports, peers_in_process, wait_until, write_run
 
 WAIT_S = 60.0

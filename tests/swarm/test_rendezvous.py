@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from swarm.cli import finish, limits, pause, resume, status
-from swarm.host.installation import as_invitation
+from swarm.host.libraries.installation import as_invitation
 from swarm.units import format_bytes
 from tests.swarm.support import QUICK, InProcessPeer, Swarm, peers_in_process, wait_until, write_run
 

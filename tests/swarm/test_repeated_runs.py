@@ -15,7 +15,7 @@ from pathlib import Path
 import pyte
 import pytest
 
-from swarm.host.installation import installable_copy
+from swarm.host.libraries.installation import installable_copy
 from tests.unit.inference.support import adapted
 
 ROOT = Path(__file__).parents[2]

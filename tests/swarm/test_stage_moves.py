@@ -12,7 +12,7 @@ import torch
 
 from swarm.config import PeerConfig, load_run
 from swarm.errors import SwarmError
-from swarm.host.memory import PROGRAM_BYTES
+from swarm.host.hardware.memory import PROGRAM_BYTES
 from swarm.model.model_builder import embed_local_config
 from swarm.peer.local_swarm import LocalPeer
 from swarm.train.holding.planner import plan_holding

@@ -8,7 +8,7 @@ from swarm.averaging.state import trainer_count
 from swarm.cli import invite
 from swarm.cli.run import main as swarm_run
 from swarm.participant.result.ending import EndingDriver
-from swarm.peer.ending_effects import PeerEffects
+from swarm.peer.ending.ending_effects import PeerEffects
 from tests.join_support import join_config
 from tests.swarm.support import peers_in_process, wait_until, write_run
 from tests.swarm.test_invited_run import printed

@@ -13,7 +13,7 @@ from swarm.cli import run as run_command
 from swarm.errors import NotAdmitted, PeerRefused
 from swarm.network.mailbox.client import MailboxClient
 from swarm.network.mailbox.store import MailboxStore
-from swarm.participant.invitation import invite_line
+from swarm.participant.contacts.invitation import invite_line
 from swarm.participant.mailbox import base_files, run_mailbox
 from swarm.peer.taking_turns import deposit_work, reason_to_rejoin
 from tests.swarm.network_support import LOOPBACK, Nets

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from swarm.host.installation import install_on_windows, installable_copy
+from swarm.host.libraries.installation import install_on_windows, installable_copy
 
 SHELL = shutil.which("powershell") if sys.platform == "win32" else shutil.which("pwsh")
 STAND_INS = """

@@ -22,7 +22,7 @@ from swarm.config import PeerConfig
 from swarm.data.base.batch import Batch
 from swarm.evaluation.device_benchmark import peer_step, plain_step
 from swarm.model.architecture import architecture
-from swarm.participant.first_part import plan_part
+from swarm.participant.entry.first_part import plan_part
 from swarm.testing.gpu.meter import meter
 from swarm.train.holding.device_check import check_device, inner_optimizer_on
 

@@ -24,13 +24,13 @@ from swarm.config import PeerConfig, RunConfig, load_run
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import SwarmError
 from swarm.events import Bus
+from swarm.host.hardware.memory import CUDA_BYTES
 from swarm.host.home import KEY_BYTES, Home
-from swarm.host.memory import CUDA_BYTES
 from swarm.model.architecture import from_values
 from swarm.model.export.plain_weights import PlainWeights
 from swarm.model.skeleton import build_skeleton, named_tensors, skeleton_from_config
+from swarm.participant.entry.run_choice import complete_run, draft_run
 from swarm.participant.participant import Participant
-from swarm.participant.run_choice import complete_run, draft_run
 from swarm.testing.gpu.meter import meter
 from swarm.train.holding import mode_selector, planner
 from swarm.train.holding.base_cache import BaseCache

@@ -27,7 +27,7 @@ from benches.public_tasks import TASKS, Pair, Task, task_folder
 from benches.tuning.speed_up import MODEL
 from transformers import AutoTokenizer
 
-from swarm.host.malloc import keep_freed_memory
+from swarm.host.hardware.malloc import keep_freed_memory
 
 NAME = "own-data"
 HELP = "three friends who each keep different rows, beside one peer with all of them"

@@ -7,7 +7,7 @@ import runpy
 import sys
 
 from swarm.network.transport import iroh_tunnel
-from swarm.peer import peer_options
+from swarm.peer.options import peer_options
 
 if __name__ == "__main__":
     program = [sys.executable, "-m", __spec__.name, *sys.argv[1:3]]

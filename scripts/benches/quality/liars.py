@@ -25,7 +25,7 @@ from swarm.config.run import SPOKEN_FORMATS
 from swarm.data.base.batch import Batch
 from swarm.data.stream.concatenated_stream import ConcatenatedStream, held_out_windows
 from swarm.data.text.tokenizer import load_tokenizer
-from swarm.host.retention import FULL_RETENTION
+from swarm.host.hardware.retention import FULL_RETENTION
 from swarm.model.loss import held_out_loss
 from swarm.new_run.settings import INNER_RAMP_STEPS, PEER_BETAS
 from swarm.testing.faults.insiders import Insider, wrong_reducers

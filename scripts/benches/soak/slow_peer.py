@@ -9,7 +9,9 @@ import time
 from typing import Any
 
 from swarm import peer
-from swarm.peer import peer_options, process, restart
+from swarm.peer import process
+from swarm.peer.options import peer_options
+from swarm.peer.supervision import restart
 
 MODULE = "benches.soak.slow_peer"
 STEP_VARIABLE = "SOAK_STEP_S"

@@ -16,7 +16,7 @@ from swarm.averaging.state.outer_step import learning_rate
 from swarm.config import RunConfig, load_run
 from swarm.data.stream.concatenated_stream import ConcatenatedStream, held_out_windows
 from swarm.data.text.tokenizer import load_tokenizer
-from swarm.host.malloc import keep_freed_memory
+from swarm.host.hardware.malloc import keep_freed_memory
 from swarm.model.loss import held_out_loss
 from swarm.train.holding.held_model import build_held_model
 from swarm.train.optim.adamw import adamw, ramp

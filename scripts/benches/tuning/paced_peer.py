@@ -15,7 +15,7 @@ from typing import Any
 
 from swarm.__main__ import main
 from swarm.host.program import quiet_libraries
-from swarm.peer.restart import load_libraries
+from swarm.peer.supervision.restart import load_libraries
 
 FORWARD_SHARE = 0.5
 """of the time of a step: with adapters, the backward pass costs about as much as the forward pass"""

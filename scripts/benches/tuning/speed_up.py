@@ -35,7 +35,7 @@ from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.sources.chunk_writer import write_shared_text
 from swarm.data.stream.shared_stream import SharedStream, TextRows
 from swarm.data.text.tokenizer import load_tokenizer
-from swarm.host.malloc import keep_freed_memory
+from swarm.host.hardware.malloc import keep_freed_memory
 from swarm.model.architecture import architecture
 from swarm.model.base.cpu_panels import has_panel_kernel
 from swarm.new_run.chosen_text import choose_text

@@ -30,7 +30,7 @@ from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError
 from swarm.forecast.needs import DDP_VALUE_BYTES
 from swarm.forecast.topology import parse_line
-from swarm.host.malloc import keep_freed_memory
+from swarm.host.hardware.malloc import keep_freed_memory
 from swarm.new_run.from_model import run_from_model
 from swarm.train.holding.held_model import build_held_model
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from benches.tuning.paced_peer import Pace
 from swarm.host.program import quiet_libraries
-from swarm.peer.restart import load_libraries
+from swarm.peer.supervision.restart import load_libraries
 
 
 def wait_before_training(gate: Path, step_s: float) -> None:

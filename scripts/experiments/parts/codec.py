@@ -18,7 +18,7 @@ from benches import table as tables
 
 from swarm.codec import compress, quantise
 from swarm.errors import ConfigError
-from swarm.host.device import choose_device
+from swarm.host.hardware.device import choose_device
 
 BITS = (1, 2, 3, 4, 8, 32)
 ROUNDS = 20

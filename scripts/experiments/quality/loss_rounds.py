@@ -32,7 +32,7 @@ from swarm.averaging.state.layout import FragmentLayout
 from swarm.codec import compress
 from swarm.config import AveragingConfig, RunConfig
 from swarm.errors import ConfigError
-from swarm.host.device import choose_device
+from swarm.host.hardware.device import choose_device
 from swarm.train.holding.held_model import build_held_model
 
 SEQUENCES = 16

@@ -26,7 +26,7 @@ from benches.kept import Kept
 from experiments.quality.yardstick_trial import SIZES, Idea, Pretrained, Size, Yardstick, gap_percent
 from swarm.config.reader import dataclass_from_dict, load_yaml
 from swarm.errors import ConfigError
-from swarm.host.device import choose_device
+from swarm.host.hardware.device import choose_device
 
 QUICK_SIZE, QUICK_STEPS = Size(4, 32, 300, 3e-3), 12
 Starmap = Callable[..., Iterable[object]]

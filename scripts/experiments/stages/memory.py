@@ -28,8 +28,8 @@ from swarm.config import PeerConfig, RunConfig, load_run
 from swarm.errors import ConfigError, SwarmError
 from swarm.forecast.measured import CPU_BREAK_EVEN_WIDTH, GPU_PRODUCT_SHARE
 from swarm.forecast.needs import costs_of
-from swarm.host.device import choose_device
-from swarm.host.device_timing import TIMED_TOKENS, TIMED_WIDTH, product_seconds
+from swarm.host.hardware.device import choose_device
+from swarm.host.hardware.device_timing import TIMED_TOKENS, TIMED_WIDTH, product_seconds
 from swarm.peer.local_swarm import LocalPeer, LocalSwarm
 from swarm.train.holding.planner import plan_holding
 from swarm.units import format_bytes, parse_bytes

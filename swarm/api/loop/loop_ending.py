@@ -9,7 +9,7 @@ from swarm.averaging.state.credit import OTHERS
 from swarm.participant.result.agreement import Agreement
 from swarm.participant.result.ending import Action, EndingView
 from swarm.participant.result.handover import resumable_result
-from swarm.peer.ending_effects import PeerEffects
+from swarm.peer.ending.ending_effects import PeerEffects
 from swarm.peer.participant_views import ResultHolder
 
 

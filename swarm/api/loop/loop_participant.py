@@ -21,13 +21,13 @@ from swarm.averaging.state.result_size import size_limit, size_of
 from swarm.config import PeerConfig, RunConfig
 from swarm.errors import ConfigError
 from swarm.events import Bus, Event, Round, Warning
+from swarm.host.hardware.retention import FULL_RETENTION
 from swarm.host.home import Home
-from swarm.host.retention import FULL_RETENTION
 from swarm.model.specs import FragmentSpec
 from swarm.participant.base import BaseParticipant
+from swarm.participant.entry.restore import LocalWeights
+from swarm.participant.entry.run_folder import RunChoice, resumed_run
 from swarm.participant.leave import FINAL_ROUND_S
-from swarm.participant.restore import LocalWeights
-from swarm.participant.run_folder import RunChoice, resumed_run
 from swarm.train.loop.meter import TrainingMeter
 from swarm.train.optim.adamw import ramp
 

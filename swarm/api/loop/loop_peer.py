@@ -29,16 +29,16 @@ from swarm.api.loop.shared_tensors import SharedTensors
 from swarm.config import PeerConfig, RunConfig
 from swarm.errors import ConfigError, SwarmError, did_you_mean
 from swarm.events import TOLD_TO_STOP, Bus, Left, Warning
+from swarm.host.hardware.stay_awake import stay_awake
 from swarm.host.home import Home
-from swarm.host.stay_awake import stay_awake
 from swarm.network.access.invitation_word import shortened
-from swarm.participant.invitation import invite_line
+from swarm.participant.contacts.invitation import invite_line
 from swarm.participant.result.ending import Action, EndingDriver
-from swarm.peer.mdns_choice import with_mdns_choice
-from swarm.peer.peer_options import parse_peer_config
+from swarm.peer.options.mdns_choice import with_mdns_choice
+from swarm.peer.options.peer_options import parse_peer_config
+from swarm.peer.options.verbs import line_arguments
 from swarm.peer.process_shell import open_log_and_socket
 from swarm.peer.taking_turns import deposit_work
-from swarm.peer.verbs import line_arguments
 from swarm.ui.dashboard import Dashboard
 from swarm.ui.journal import Journal
 from swarm.units import DURATIONS

@@ -8,7 +8,7 @@ from swarm.averaging.averager import Averager
 from swarm.config.loop import HOW_TO_JOIN_LOOP
 from swarm.errors import ConfigError
 from swarm.events import Activity, Check, Event, Ready, Round, Warning
-from swarm.host.installation import as_invitation
+from swarm.host.libraries.installation import as_invitation
 from swarm.host.program import runnable
 from swarm.units import printable
 

@@ -17,7 +17,7 @@ from swarm.averaging.commits.context import Context
 from swarm.averaging.state.global_state import in_chunks
 from swarm.errors import NetworkError
 from swarm.events import Activity
-from swarm.host.download_progress import DOWNLOAD_REPORT_S
+from swarm.host.hub.download_progress import DOWNLOAD_REPORT_S
 from swarm.units import format_bytes, format_time_left
 
 RATE_SAMPLES = 100

@@ -23,7 +23,7 @@ from swarm.averaging.state.turns import FragmentTurns, SlowUploads
 from swarm.averaging.state.unlinked import UnlinkedReducers
 from swarm.config import RunConfig
 from swarm.events import Event
-from swarm.host.retention import FULL_RETENTION, Retention
+from swarm.host.hardware.retention import FULL_RETENTION, Retention
 from swarm.host.spool import MemorySpool, Spool
 from swarm.network.access.reputation import Reputation
 from swarm.network.wire.keys import Keypair

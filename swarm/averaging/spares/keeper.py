@@ -36,8 +36,8 @@ from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
 from swarm.codec import compress
 from swarm.errors import NetworkError, StateError
+from swarm.host.hardware.write_budget import WriteBudget
 from swarm.host.spool import MemorySpool
-from swarm.host.write_budget import WriteBudget
 from swarm.network.wire.records import Status, Tip
 
 SPARES_CHECK_S = 5.0

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import torch
 
 from swarm.codec.transfer import PINNED_BYTES, to_device, to_host
-from swarm.host.device import is_out_of_memory
+from swarm.host.hardware.device import is_out_of_memory
 from swarm.model.compute import split_bf16
 
 BUCKET_VALUES = PINNED_BYTES // 4

@@ -14,7 +14,7 @@ import torch
 
 from swarm.averaging.state.buckets import add_from_flat
 from swarm.averaging.state.layout import FragmentLayout
-from swarm.host.device import is_single_threaded
+from swarm.host.hardware.device import is_single_threaded
 from swarm.model.compute import split_bf16
 
 BeforeWrite = Callable[[], None]

@@ -41,7 +41,7 @@ from swarm.averaging.state.contribution import (
 from swarm.averaging.state.drift import Drift, GradientAccumulator, NoDrift
 from swarm.averaging.state.global_state import GlobalState
 from swarm.codec.quantise import QuantisedVector
-from swarm.host.retention import FULL_RETENTION, Retention
+from swarm.host.hardware.retention import FULL_RETENTION, Retention
 
 P = ParamSpec("P")
 T = TypeVar("T")

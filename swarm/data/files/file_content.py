@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from swarm.errors import ConfigError, one_line
-from swarm.host.installation import require
+from swarm.host.libraries.installation import require
 
 FORMAT_6_PACKED = {".gz": "gzip", ".zst": "zstd"}
 """Before format 7, these extensions decide how a file is decompressed."""

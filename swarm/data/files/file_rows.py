@@ -24,7 +24,7 @@ from swarm.data.files.ranged_file import RangedFile
 from swarm.data.text.cell_values import without_nulls
 from swarm.data.text.row_formats import MissingColumn, OtherFormat
 from swarm.errors import ConfigError
-from swarm.host.installation import require
+from swarm.host.libraries.installation import require
 
 if TYPE_CHECKING:
     import pyarrow

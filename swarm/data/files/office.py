@@ -25,7 +25,7 @@ from swarm.data.files.word_parts import note_texts, parts_left_out, with_breaks_
 from swarm.data.text.cell_values import Note, cell_text, ignore_note
 from swarm.data.text.row_formats import OtherFormat
 from swarm.errors import ConfigError
-from swarm.host.installation import require
+from swarm.host.libraries.installation import require
 
 MAX_DOCX_XML_BYTES = 2**25
 """Enough for thousands of pages. The parser holds the whole document in memory as a tree."""

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from swarm.data.files.file_content import read_whole
 from swarm.errors import ConfigError
-from swarm.host.installation import require
+from swarm.host.libraries.installation import require
 
 SHORTEST_JUDGED_CHARS = 100
 _SPACED_LETTER = r"[A-Za-z\u00c0-\u06ff]"

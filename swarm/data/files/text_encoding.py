@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from swarm.data.files.file_content import BLOCK, open_unpacked
 from swarm.errors import ConfigError
-from swarm.host.installation import require
+from swarm.host.libraries.installation import require
 from swarm.units import printable
 
 SUPERSETS = {"shift_jis": "cp932", "big5": "cp950", "euc-kr": "cp949"}

@@ -35,7 +35,7 @@ from swarm.data.sources.file_samples import BINARY, JSON, JSON_LINES, ROW_READER
 from swarm.data.sources.row_reader import RowReader
 from swarm.data.text.cell_values import Note
 from swarm.errors import ConfigError
-from swarm.host.malloc import trim_heaps
+from swarm.host.hardware.malloc import trim_heaps
 
 COMPRESSION_RATIOS = {PARQUET_ENDING: 2} | dict.fromkeys(PACKED, 3)
 """Typical ratios for text. They only decide how many blocks a file is cut into"""

@@ -33,9 +33,9 @@ from swarm.data.sources.row_reader import RowReader
 from swarm.data.text.cell_values import Note, without_nulls
 from swarm.data.text.row_formats import is_scored_task
 from swarm.errors import ConfigError, NetworkError, one_line
-from swarm.host.hub_answer import LOG_IN, HubAnswer, find_hub_answer
-from swarm.host.hub_client import install_hub_client
-from swarm.host.installation import install_command
+from swarm.host.hub.hub_answer import LOG_IN, HubAnswer, find_hub_answer
+from swarm.host.hub.hub_client import install_hub_client
+from swarm.host.libraries.installation import install_command
 from swarm.host.remote_paths import leaves_folder, may_look_up
 from swarm.units import is_path, printable
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from swarm.config import RunConfig, SourceConfig
-from swarm.host.installation import require
+from swarm.host.libraries.installation import require
 from swarm.units import printable
 
 

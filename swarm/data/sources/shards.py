@@ -45,7 +45,7 @@ from swarm.data.sources.left_out import MAX_SHOWN, LeftOut, Weight
 from swarm.data.text.cell_values import Finding, Note
 from swarm.data.text.row_formats import is_scored_task
 from swarm.errors import ConfigError
-from swarm.host.installation import require
+from swarm.host.libraries.installation import require
 
 FIRST_ROWS, FIRST_PARTS = 4_096, 16
 """A streamed shard is read from a random row below the first limit, so that peers that start with the same shard read

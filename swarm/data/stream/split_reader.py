@@ -28,7 +28,7 @@ from swarm.data.shared.pass_split import PassSplit, ReadingReport, Slots
 from swarm.data.stream.concatenated_stream import tokenise_parts
 from swarm.data.stream.row_source import make_read_settings, pack_rows
 from swarm.data.text.special_tokens import SpecialTokens
-from swarm.host.malloc import trim_heaps
+from swarm.host.hardware.malloc import trim_heaps
 
 CACHED_CHUNKS = 3
 CHUNK_SLOTS = 2**22

@@ -32,9 +32,9 @@ from swarm.data.text.tokenizer_files import (
     tokenizer_folder,
 )
 from swarm.errors import ConfigError, one_line
-from swarm.host.gated_models import local_copy_or
-from swarm.host.hub_answer import HubAnswer, find_hub_answer
-from swarm.host.hub_client import install_hub_client
+from swarm.host.hub.gated_models import local_copy_or
+from swarm.host.hub.hub_answer import HubAnswer, find_hub_answer
+from swarm.host.hub.hub_client import install_hub_client
 from swarm.host.remote_paths import is_local_folder
 from swarm.units import is_path, printable
 

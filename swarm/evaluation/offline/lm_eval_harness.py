@@ -14,7 +14,7 @@ from typing import Any
 import torch
 
 from swarm.errors import ConfigError, one_line
-from swarm.host.installation import install_command
+from swarm.host.libraries.installation import install_command
 
 
 def run_lm_eval(

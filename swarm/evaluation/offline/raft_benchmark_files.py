@@ -24,7 +24,7 @@ from datasets import load_dataset
 from swarm.data.sources.hub import PARQUET, converted_files
 from swarm.errors import ConfigError, one_line
 from swarm.evaluation.offline.raft_benchmark import FIELDS, LABEL, TASKS, UNLABELLED, RaftRow, RaftTask, row_text
-from swarm.host.hub_answer import HubAnswer, find_hub_answer
+from swarm.host.hub.hub_answer import HubAnswer, find_hub_answer
 
 HUB = "ought/raft"
 SETTINGS = ("prompt_construction_settings.jsonl", "prompt_construction_settings.json")

@@ -9,7 +9,7 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
 from swarm.events import Validation, Warning
 from swarm.host.store.run_store import RunStore
-from swarm.participant.loss_watch import is_collapsed
+from swarm.participant.control.loss_watch import is_collapsed
 from swarm.participant.result.own_result import is_best_rolled_back
 from swarm.train.storage.checkpoint import Checkpoint, write_checkpoint
 from swarm.train.storage.validation_record import (

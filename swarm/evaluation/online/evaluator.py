@@ -31,7 +31,7 @@ from swarm.evaluation.online.stored_model import WORD_FOR_WORD, StoredModel
 from swarm.evaluation.online.time_budget import OutOfTime, TimeBudget
 from swarm.evaluation.validation_set import ValidationSet
 from swarm.events import Validation
-from swarm.host.device import available_bytes
+from swarm.host.hardware.device import available_bytes
 from swarm.host.store.run_store import RunStore
 from swarm.inference.local_model import LocalModel
 from swarm.model.fragments import fragments_of

@@ -15,7 +15,7 @@ from swarm.events import Bus
 from swarm.host.home import Home
 from swarm.network.network import Network
 from swarm.network.wire.records import Status
-from swarm.participant.arrive import SwarmEntry
+from swarm.participant.entry.arrive import SwarmEntry
 from swarm.participant.phase import PeerPhase
 from swarm.train.holding.memory_planner import HoldingPlan
 from swarm.train.loop.boundary import Boundary

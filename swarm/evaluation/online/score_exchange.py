@@ -16,7 +16,7 @@ from swarm.network.transport.link import Link
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.frames import parse_json
 from swarm.network.wire.records import parse
-from swarm.participant.arrive import SwarmEntry
+from swarm.participant.entry.arrive import SwarmEntry
 from swarm.participant.text.own_text import has_own_text, own_validation_files
 from swarm.train.storage.member_scores import MemberScores, read_member_scores, write_member_scores
 from swarm.train.storage.validation_record import extend_curve, read_validations

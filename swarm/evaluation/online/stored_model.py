@@ -24,8 +24,8 @@ from swarm.data.base.batch import Batch
 from swarm.evaluation.dataset import Example, Subset
 from swarm.evaluation.generation import Answer
 from swarm.evaluation.measurement import Measurement
-from swarm.host.device import is_out_of_memory
-from swarm.host.malloc import trim_heaps
+from swarm.host.hardware.device import is_out_of_memory
+from swarm.host.hardware.malloc import trim_heaps
 from swarm.inference.generation import ids_to_text
 from swarm.model.base.tables import activation_dtype
 from swarm.model.compute.segment_attention import attention_inputs, targets_of

@@ -36,10 +36,10 @@ from swarm.evaluation.online.stage_validator import StageValidator
 from swarm.evaluation.online.time_budget import skipped_validation
 from swarm.evaluation.validation_set import MILESTONES
 from swarm.events import Check, Event, Round, Validation, Warning
-from swarm.host.malloc import trim_heaps
-from swarm.host.memory import MemoryPlan
+from swarm.host.hardware.malloc import trim_heaps
+from swarm.host.hardware.memory import MemoryPlan
 from swarm.host.store.run_store import RunStore
-from swarm.participant.run_folder import noted_folder
+from swarm.participant.entry.run_folder import noted_folder
 from swarm.participant.text.own_text import has_private_scores
 from swarm.train.loop.stage import StageTrainer
 from swarm.train.loop.trainer import lower_thread_priority

@@ -27,8 +27,8 @@ from transformers import (
 
 from swarm.config import DataConfig, ModelConfig, RunConfig
 from swarm.errors import ConfigError, SwarmError, one_line
-from swarm.host.bitsandbytes_import import import_bitsandbytes, import_peft
-from swarm.host.installation import require
+from swarm.host.libraries.bitsandbytes_import import import_bitsandbytes, import_peft
+from swarm.host.libraries.installation import require
 from swarm.host.store.run_store import RunStore
 from swarm.model.adapters.folder_kind import MODEL_WEIGHTS, is_whole_model
 from swarm.model.architecture import architecture, hub_error

@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from swarm.host.bitsandbytes_import import import_bitsandbytes
+from swarm.host.libraries.bitsandbytes_import import import_bitsandbytes
 
 
 def in_kernel_layout(codes: torch.Tensor) -> torch.Tensor:

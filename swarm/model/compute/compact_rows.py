@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from swarm.host.device import copies_async
+from swarm.host.hardware.device import copies_async
 from swarm.model.base.tables import activation_dtype
 from swarm.model.compute.packed_mask import MASK_KEYS, are_causal_texts, takes_one_call
 from swarm.model.compute.segment_attention import IGNORED, Segments, has_forks, targets_of

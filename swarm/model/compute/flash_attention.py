@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from swarm.host.device import copies_async
+from swarm.host.hardware.device import copies_async
 from swarm.model.compute.autocast import has_fast_bf16, product_dtype
 
 HEAD_SIZES = range(8, 193, 8)

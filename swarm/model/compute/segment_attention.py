@@ -17,7 +17,7 @@ from typing import Any, Protocol
 
 import torch
 
-from swarm.host.device import copies_async
+from swarm.host.hardware.device import copies_async
 from swarm.model.base.tables import activation_dtype
 from swarm.model.compute.packed_mask import packed_mask
 

@@ -21,7 +21,7 @@ from transformers import AutoConfig, AutoTokenizer, PreTrainedConfig, PreTrained
 from transformers.modeling_rope_utils import ROPE_INIT_FUNCTIONS
 
 from swarm.errors import ConfigError, SwarmError
-from swarm.host.installation import require
+from swarm.host.libraries.installation import require
 from swarm.model.export.export_settings import GENERATION_FILE
 from swarm.model.export.gguf_vocabulary import add_vocabulary, pre_tokenizer_name
 

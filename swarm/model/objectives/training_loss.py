@@ -21,7 +21,7 @@ from torch.nn import functional
 
 from swarm.config import RunConfig
 from swarm.errors import ConfigError
-from swarm.host.device import copies_async
+from swarm.host.hardware.device import copies_async
 from swarm.model.chunked_loss import has_chunked_loss, lm_head_log_probs, lm_head_loss, target_log_probs, target_states
 from swarm.model.compute.segment_attention import BatchLike, model_inputs, takes_positions, targets_of
 from swarm.model.lora import adapters_off

@@ -18,7 +18,7 @@ from hivemind.p2p import PeerID
 from hivemind.utils.multiaddr import Multiaddr
 
 from swarm.errors import ConfigError
-from swarm.host.sensors import is_behind_wsl_nat
+from swarm.host.hardware.sensors import is_behind_wsl_nat
 from swarm.network.wire.interfaces import interface_addresses
 from swarm.network.wire.keys import MAX_PEER_ID_CHARACTERS
 from swarm.network.wire.relay_address import is_relayed, relay_in, through_relay

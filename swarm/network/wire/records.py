@@ -241,7 +241,7 @@ class PieceLimits(Strict):
 
 
 class LossRecord(Strict):
-    """How well the model has done on a peer's text (participant/loss_watch.py)."""
+    """How well the model has done on a peer's text (participant/control/loss_watch.py)."""
 
     scope: Annotated[str, Field(max_length=16)] = ""
     """a hash of the text, the phase and the newest rollback; only losses of one scope can be compared"""
@@ -255,7 +255,7 @@ LossVerdict = Literal["none", "normal", "high", "diverged"]
 
 
 class Health(Strict):
-    """A peer's vote on whether the run has collapsed (participant/recovery.py)."""
+    """A peer's vote on whether the run has collapsed (participant/control/recovery.py)."""
 
     record: LossRecord
     verdict: LossVerdict

@@ -12,7 +12,7 @@ from swarm.data.base.batch import Batch
 from swarm.forecast.friends import home_line, times_sooner
 from swarm.forecast.measured import SCORING_SHARE, measure_tokens_per_s
 from swarm.forecast.needs import Costs, costs_of
-from swarm.host.device import choose_device
+from swarm.host.hardware.device import choose_device
 from swarm.model.architecture import architecture
 from swarm.train.holding.device_check import measure_precision
 from swarm.train.holding.memory_planner import DoesNotFit

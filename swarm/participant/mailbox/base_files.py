@@ -10,8 +10,8 @@ from pathlib import Path
 from swarm.config import RunConfig
 from swarm.host.saved_run import base_file
 from swarm.host.store.run_store import RunStore
+from swarm.participant.entry.run_folder import kept_base
 from swarm.participant.mailbox.snapshot import RunSnapshot
-from swarm.participant.run_folder import kept_base
 
 BASE_GROUP = "model/"
 RESERVED_CHECKPOINTS = 3

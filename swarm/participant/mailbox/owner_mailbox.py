@@ -15,10 +15,10 @@ from swarm.host.home import Home, HomeInUse
 from swarm.network.access.tickets import GUEST_S, Ticket, encode
 from swarm.network.network import Network
 from swarm.network.wire.keys import Keypair
-from swarm.participant.access_file import load_access
+from swarm.participant.contacts.access_file import load_access
+from swarm.participant.contacts.own_forwarders import named_rendezvous
 from swarm.participant.mailbox.run_key import can_use_mailbox, invitation_secret, save_run_key
 from swarm.participant.mailbox.run_mailbox import RunMailbox
-from swarm.participant.own_forwarders import named_rendezvous
 
 
 def deputy_of(owner: Keypair) -> Keypair:

@@ -36,7 +36,7 @@ from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire.frames import parse_json
 from swarm.network.wire.records import Strict, parse
-from swarm.participant.access_file import load_access
+from swarm.participant.contacts.access_file import load_access
 from swarm.participant.mailbox import snapshot_files
 from swarm.participant.mailbox.snapshot import SnapshotFileName, StateProgress
 from swarm.train.storage.left_histories import export_command

@@ -12,7 +12,7 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
 from swarm.model.specs import FragmentSpec
 from swarm.network.network import Network
-from swarm.participant.report import missing_fragments
+from swarm.participant.reports.report import missing_fragments
 from swarm.participant.result.handover import Handover, resumable_result
 from swarm.participant.result.own_result import propose_result
 from swarm.participant.result.result_exchange import ResultExchange

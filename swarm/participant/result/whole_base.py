@@ -10,7 +10,7 @@ from swarm.host.home import Home
 from swarm.host.saved_run import base_file
 from swarm.model.received_base import base_layouts, is_received, wire_bytes
 from swarm.network.network import Network
-from swarm.participant.arrive import SwarmEntry
+from swarm.participant.entry.arrive import SwarmEntry
 from swarm.train.holding.model_sharing import ModelReceiver
 from swarm.train.storage.spare_disk import spare_budget_bytes
 

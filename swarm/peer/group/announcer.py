@@ -25,9 +25,9 @@ from swarm.network.transport.endpoint import Endpoint
 from swarm.network.wire.background_tasks import BackgroundTasks
 from swarm.network.wire.maddr import join_command
 from swarm.network.wire.records import PeerIdText, Strict
-from swarm.participant.access_file import save_changes
-from swarm.participant.invitation import invite_line
-from swarm.participant.inviting import needs_own_text
+from swarm.participant.contacts.access_file import save_changes
+from swarm.participant.contacts.invitation import invite_line
+from swarm.participant.contacts.inviting import needs_own_text
 from swarm.participant.result.delivery import DeliveryServer, collect_earlier_runs
 from swarm.peer.group.letter_poller import POLL_S
 from swarm.peer.group.owned_group import OwnedGroup, refusal_of

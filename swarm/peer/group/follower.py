@@ -31,7 +31,6 @@ from swarm.network.nat.relay_choice import chosen_relay, relay_notice, store_rel
 from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.keys import Keypair, friendly_name
 from swarm.network.wire.relay_address import is_relayed, through_relay
-from swarm.peer import restart
 from swarm.peer.group.following import (
     Following,
     describe_consent,
@@ -41,11 +40,12 @@ from swarm.peer.group.following import (
     save_following,
 )
 from swarm.peer.group.letter_poller import LetterPoller
-from swarm.peer.mdns_choice import with_mdns_choice
-from swarm.peer.peer_options import peer_command
-from swarm.peer.peer_signals import Stop
+from swarm.peer.options.mdns_choice import with_mdns_choice
+from swarm.peer.options.peer_options import peer_command
 from swarm.peer.process_shell import open_log_and_socket
 from swarm.peer.steering import Steering
+from swarm.peer.supervision import restart
+from swarm.peer.supervision.peer_signals import Stop
 from swarm.ui.console import make_ui
 from swarm.ui.status import activity_line
 

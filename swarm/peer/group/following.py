@@ -10,13 +10,13 @@ from typing import Any
 
 from swarm.config import PeerConfig
 from swarm.errors import ConfigError
-from swarm.host.disk_use import folder_bytes
+from swarm.host.hardware.disk_use import folder_bytes
 from swarm.host.home import atomic_write
 from swarm.host.store.run_store import RunStore
 from swarm.network.group.letters import Letter
 from swarm.network.wire.records import Maddr, Strict
 from swarm.peer.group.owned_group import read_stored
-from swarm.peer.peer_options import without_settings
+from swarm.peer.options.peer_options import without_settings
 from swarm.units import format_bytes
 
 FOLLOWING_FILE = "following.json"

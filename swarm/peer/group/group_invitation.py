@@ -10,7 +10,7 @@ from swarm.network.group.board_client import board_maddrs
 from swarm.network.group.letters import MAX_MEMBERS
 from swarm.network.wire.keys import Keypair, friendly_name
 from swarm.network.wire.maddr import located_forwarders
-from swarm.participant.invitation import invitation_maddrs
+from swarm.participant.contacts.invitation import invitation_maddrs
 from swarm.peer.group.owned_group import OwnedGroup
 
 

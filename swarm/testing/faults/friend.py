@@ -13,7 +13,7 @@ from pathlib import Path
 from swarm.averaging.texts.pacer import TextPacer
 from swarm.data.base.sample import Sample
 from swarm.events import Warning
-from swarm.host.retention import FULL_RETENTION
+from swarm.host.hardware.retention import FULL_RETENTION
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import SHARED_TEXT, Status
 from swarm.participant.text.own_rows import OwnRows, RowHashes

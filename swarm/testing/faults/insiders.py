@@ -19,7 +19,7 @@ from swarm.averaging.round import reducer
 from swarm.averaging.state.contributor_history import recent_contributors
 from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES
-from swarm.host.retention import FULL_RETENTION
+from swarm.host.hardware.retention import FULL_RETENTION
 from swarm.network.wire.keys import Keypair
 from swarm.testing.faults.harm import Broken
 from swarm.testing.faults.loop import running

@@ -25,7 +25,7 @@ from swarm.averaging.state.layout import FragmentLayout
 from swarm.config import SPOKEN_FORMATS, RunConfig
 from swarm.errors import NetworkError, StateError
 from swarm.events import Event
-from swarm.host.retention import Retention
+from swarm.host.hardware.retention import Retention
 from swarm.host.spool import MemorySpool
 from swarm.host.store.run_store import RunStore
 from swarm.network.discovery.peer_directory import HEARTBEAT_S
@@ -253,7 +253,7 @@ class Peer(Endpoint):
             self.save()
 
     async def _keep_amendments_forever(self) -> None:
-        """As participant/amendment_keeper.py does with real files."""
+        """As participant/control/amendment_keeper.py does with real files."""
         known, disk = self.averager.context.amendments, self.disk
         while True:
             if disk.amendment is not None:

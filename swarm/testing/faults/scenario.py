@@ -26,8 +26,8 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.codec import compress
 from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.events import Warning
-from swarm.host import retention
-from swarm.host.retention import FULL_RETENTION, MINIMAL_RETENTION, Retention
+from swarm.host.hardware import retention
+from swarm.host.hardware.retention import FULL_RETENTION, MINIMAL_RETENTION, Retention
 from swarm.network.wire.keys import Keypair
 from swarm.testing.faults.ending import Ending, play_ending
 from swarm.testing.faults.fragments import layouts_with, starts_of

@@ -10,8 +10,8 @@ from typing import Any
 
 import torch
 
-from swarm.host import device_timing
-from swarm.host.bitsandbytes_import import import_bitsandbytes
+from swarm.host.hardware import device_timing
+from swarm.host.libraries.bitsandbytes_import import import_bitsandbytes
 from swarm.testing.gpu import kernels
 from swarm.testing.gpu.launch import StandIn
 from swarm.testing.gpu.meter import meter

@@ -10,7 +10,7 @@ from typing import Any, Protocol
 
 from swarm.averaging.seats.notices import RosterWatch
 from swarm.errors import NetworkError, PeerGone
-from swarm.host.retention import FULL_RETENTION
+from swarm.host.hardware.retention import FULL_RETENTION
 from swarm.network.discovery.peer_directory import HEARTBEAT_S, heartbeat_interval_s
 from swarm.network.discovery.peer_table import ALIVE_S, MAX_SLOWNESS
 from swarm.network.wire.keys import Keypair

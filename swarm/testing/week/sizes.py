@@ -26,7 +26,7 @@ from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES
 from swarm.config import RunConfig
 from swarm.forecast.needs import MachineMemory, costs_of, fewest_machines
-from swarm.host.retention import Retention
+from swarm.host.hardware.retention import Retention
 from swarm.new_run.from_model import run_from_model
 from swarm.train.holding.memory_planner import planner_of
 

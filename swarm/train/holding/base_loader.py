@@ -16,7 +16,7 @@ from safetensors import SafetensorError, safe_open
 
 from swarm.config import RunConfig
 from swarm.errors import ConfigError, StateError, one_line
-from swarm.host.device import is_single_threaded
+from swarm.host.hardware.device import is_single_threaded
 from swarm.host.saved_run import base_file
 from swarm.model.base.tables import have_equal_values, table_names
 from swarm.model.fragments import FragmentSpec, block_of_each, frozen_counts

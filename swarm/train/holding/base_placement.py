@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from swarm.host.memory import StreamedBytes
+from swarm.host.hardware.memory import StreamedBytes
 from swarm.model.adapters.linear import FrozenLayer, LoraLinear
 from swarm.model.base import cpu_panels, streaming
 from swarm.model.base.tables import compact_weights

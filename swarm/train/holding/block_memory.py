@@ -2,7 +2,7 @@
 
 That takes no memory and a fraction of a second, and works for any family whose control flow does not depend on values.
 The sequence has a prime number of tokens, so the size of a tensor tells whether it grows with the tokens, with their
-square, or not at all. The last kind, such as gradients and copies of weights, is planned separately (host/memory.py).
+square, or not at all. The last kind, such as gradients and copies of weights, is planned separately (host/hardware/memory.py).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from swarm.host.memory import BlockBytes
+from swarm.host.hardware.memory import BlockBytes
 from swarm.model.compute.grouped_attention import repeat_heads
 from swarm.model.compute.segment_attention import takes_positions
 from swarm.model.fragments import find_blocks

@@ -23,9 +23,15 @@ from swarm.config import DataConfig, LoraConfig, ModelConfig, PeerConfig, RunCon
 from swarm.data.base.batch import Batch
 from swarm.errors import ConfigError, one_line
 from swarm.events import Event, Warning
-from swarm.host import sensors
-from swarm.host.device import choose_device, device_name, has_own_memory, rehearse_on_rocm, release_cached_memory
-from swarm.host.device_timing import TIMED_FEATURES, product_seconds
+from swarm.host.hardware import sensors
+from swarm.host.hardware.device import (
+    choose_device,
+    device_name,
+    has_own_memory,
+    rehearse_on_rocm,
+    release_cached_memory,
+)
+from swarm.host.hardware.device_timing import TIMED_FEATURES, product_seconds
 from swarm.host.system import IS_WINDOWS
 from swarm.model.compute.autocast import fast_half_dtype, half_autocast, set_fast_half_dtype
 from swarm.model.compute.flash_attention import VarlenAttention, disable_varlen_attention, has_varlen_attention

@@ -10,7 +10,7 @@ from dataclasses import replace
 import torch
 
 from swarm.config import RunConfig
-from swarm.host.memory import BF16_BYTES, FP32_BYTES, StageSize
+from swarm.host.hardware.memory import BF16_BYTES, FP32_BYTES, StageSize
 from swarm.model.architecture import architecture
 from swarm.model.base.tables import table_names
 from swarm.model.fragments import FragmentSpec, block_of_each, find_blocks, frozen_counts

@@ -15,7 +15,7 @@ import torch
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.config import RunConfig
-from swarm.host.device import is_single_threaded
+from swarm.host.hardware.device import is_single_threaded
 from swarm.model.fragments import FragmentSpec, block_of_each, find_blocks, frozen_counts
 from swarm.model.skeleton import named_tensors
 from swarm.model.stage import Stage

@@ -19,8 +19,8 @@ import torch
 
 from swarm.config import PeerConfig, RunConfig
 from swarm.errors import ConfigError
-from swarm.host.device import has_own_memory
-from swarm.host.retention import FULL_RETENTION, RETENTION_LEVELS, Retention
+from swarm.host.hardware.device import has_own_memory
+from swarm.host.hardware.retention import FULL_RETENTION, RETENTION_LEVELS, Retention
 from swarm.host.system import thread_seconds
 from swarm.model.adapters.block_cast import cast_adapters_by_block
 from swarm.model.chunked_loss import LINEAR_LM_HEADS, set_chunk_targets

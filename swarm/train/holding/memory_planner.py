@@ -14,7 +14,7 @@ from swarm.averaging.state import outer_step
 from swarm.averaging.state.policy import max_bits
 from swarm.config import RunConfig
 from swarm.errors import SwarmError
-from swarm.host.memory import (
+from swarm.host.hardware.memory import (
     BF16_BYTES,
     FP32_BYTES,
     BlockBytes,
@@ -25,7 +25,7 @@ from swarm.host.memory import (
     plan_memory,
     sampling_bytes,
 )
-from swarm.host.retention import MINIMAL_RETENTION
+from swarm.host.hardware.retention import MINIMAL_RETENTION
 from swarm.model.chunked_loss import CHUNK_TARGETS, has_chunked_loss
 from swarm.model.compute.compact_rows import GPU_LENGTH_MULTIPLE, METAL_LENGTH_MULTIPLE, avoids_square_masks
 from swarm.model.compute.packed_mask import MASK_KEYS
@@ -317,7 +317,7 @@ class MemoryPlanner:
     ) -> MemoryPlan:
         sizes, mode = [self.sizes[index] for index in held], self.memory_mode
         is_whole = len(sizes) == len(self.sizes)
-        returns_memory = mode.retention.name == MINIMAL_RETENTION.name  # see participant/first_part.py
+        returns_memory = mode.retention.name == MINIMAL_RETENTION.name  # see participant/entry/first_part.py
         is_sliced = self.device_type == "cpu" and self.work.adapters and not mode.uses_bf16
         work = replace(
             self.work,

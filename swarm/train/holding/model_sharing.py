@@ -28,8 +28,8 @@ from swarm.codec.transfer import current_stream, new_stream, on_stream
 from swarm.config import RunConfig
 from swarm.data.text.tokenizer_files import TOKENIZER_FILES, files_digest, read_tokenizer_files, tokenizer_folder
 from swarm.errors import BadMessage, ConfigError, HomeError, NetworkError, PeerRefused
-from swarm.host.device import is_single_threaded
 from swarm.host.files import replace_path
+from swarm.host.hardware.device import is_single_threaded
 from swarm.host.home import atomic_write
 from swarm.host.saved_run import base_file
 from swarm.host.store.run_store import RunStore

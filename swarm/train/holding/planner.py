@@ -11,8 +11,8 @@ import torch
 
 from swarm.config import PeerConfig, RunConfig
 from swarm.errors import ConfigError
-from swarm.host.device import GPU_RESERVE, available_bytes, free_device_bytes, has_own_memory
-from swarm.host.memory import (
+from swarm.host.hardware.device import GPU_RESERVE, available_bytes, free_device_bytes, has_own_memory
+from swarm.host.hardware.memory import (
     check_fits,
 )
 from swarm.network.wire.records import Status

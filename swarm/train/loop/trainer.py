@@ -16,8 +16,8 @@ from swarm.averaging.averager import Averager
 from swarm.averaging.state.control import NO_CHANGES
 from swarm.config import RunConfig
 from swarm.errors import one_line
-from swarm.host.device import is_out_of_memory
-from swarm.host.stay_awake import stay_awake
+from swarm.host.hardware.device import is_out_of_memory
+from swarm.host.hardware.stay_awake import stay_awake
 from swarm.network.network import Network
 from swarm.network.wire.records import PieceLimits
 from swarm.train.loop.boundary import Boundary

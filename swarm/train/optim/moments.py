@@ -12,8 +12,8 @@ from typing import Any, Protocol
 
 import torch
 
-from swarm.host.bitsandbytes_import import import_bitsandbytes
-from swarm.host.installation import require
+from swarm.host.libraries.bitsandbytes_import import import_bitsandbytes
+from swarm.host.libraries.installation import require
 
 MOMENTS_BLOCK = 256
 MIN_VALUES = 4096

@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager, nullcontext
 import torch
 
 from swarm.config import RunConfig
-from swarm.host.device import release_cached_memory
+from swarm.host.hardware.device import release_cached_memory
 from swarm.model.fragments import FragmentSpec
 from swarm.train.optim.fragment_optimizer import FragmentOptimizer
 

@@ -18,7 +18,7 @@ from typing import Any
 from swarm.averaging.averager import Averager
 from swarm.errors import HomeError
 from swarm.events import Event, Warning
-from swarm.host.write_budget import WriteBudget
+from swarm.host.hardware.write_budget import WriteBudget
 from swarm.train.storage import checkpoint, state_file
 from swarm.train.storage.checkpoint import KEPT_CHECKPOINTS, Checkpoint
 

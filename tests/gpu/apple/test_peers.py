@@ -5,7 +5,7 @@ import os
 import pytest
 import torch
 
-from swarm.host.device import choose_device
+from swarm.host.hardware.device import choose_device
 from swarm.pipeline.graphs import RandomState
 from swarm.testing.gpu import kernels
 from swarm.train.holding.device_check import measure_precision

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from swarm.host.device import choose_device, free_device_bytes
+from swarm.host.hardware.device import choose_device, free_device_bytes
 from swarm.model.compute.autocast import fast_half_dtype
 from tests.gpu.support import train_alone, train_in_stages
 
@@ -19,7 +19,7 @@ def test_an_integrated_gpu_gets_half_of_the_free_main_memory(monkeypatch):
         raise RuntimeError("The device doesn't support querying the available free memory")
 
     monkeypatch.setattr(torch.accelerator, "get_memory_info", get_memory_info)
-    monkeypatch.setattr("swarm.host.device.available_bytes", lambda: 6_000_000_000)
+    monkeypatch.setattr("swarm.host.hardware.device.available_bytes", lambda: 6_000_000_000)
     assert free_device_bytes(XPU, None) == 3_000_000_000
 
 

@@ -8,8 +8,8 @@ import pytest
 import swarm
 from swarm.api.keywords import keyword_arguments
 from swarm.errors import ConfigError
-from swarm.peer.peer_options import EXAMPLE_PEER, parse_peer_config
-from swarm.peer.verbs import line_arguments
+from swarm.peer.options.peer_options import EXAMPLE_PEER, parse_peer_config
+from swarm.peer.options.verbs import line_arguments
 
 ADDRESS = f"/ip4/127.0.0.1/tcp/1{EXAMPLE_PEER}"
 

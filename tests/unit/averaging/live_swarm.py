@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from swarm.config import SPOKEN_FORMATS, AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.events import Warning
-from swarm.host.retention import FULL_RETENTION
+from swarm.host.hardware.retention import FULL_RETENTION
 from swarm.testing.faults.loop import play
 from swarm.testing.faults.network import Network
 from swarm.testing.faults.peer import STEP, Disk, Environment, Peer

@@ -8,7 +8,7 @@ from swarm.averaging.lead import MAX_LEAD_ROUNDS, MIN_LEAD_S, LeadLimit, stalled
 from swarm.averaging.round import stragglers
 from swarm.errors import PeerRefused
 from swarm.network.wire.records import Status, Tip
-from swarm.participant.late_members import LateMemberWarning
+from swarm.participant.reports.late_members import LateMemberWarning
 from swarm.testing.faults.scenario import outcome_of
 from swarm.testing.faults.schedule import draw, with_busy_line
 from swarm.testing.faults.shortcuts import shortcuts

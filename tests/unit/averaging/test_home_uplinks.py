@@ -8,7 +8,7 @@ import torch
 
 from swarm.averaging.round import part_checks
 from swarm.averaging.traffic import DAY_S, daily_round_bytes
-from swarm.host.retention import MINIMAL_RETENTION
+from swarm.host.hardware.retention import MINIMAL_RETENTION
 from swarm.testing.faults.uplink import BYTES_PER_MBIT
 from swarm.testing.week.day import play_day
 from swarm.testing.week.sizes import SIZES, real_run

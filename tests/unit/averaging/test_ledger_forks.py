@@ -13,7 +13,7 @@ from swarm.averaging.state.layout import fragment_layout
 from swarm.averaging.state.ledger import Ledger
 from swarm.codec import quantise
 from swarm.codec.quantise import QuantisedVector
-from swarm.host.retention import MAX_OWN_CONTRIBUTIONS
+from swarm.host.hardware.retention import MAX_OWN_CONTRIBUTIONS
 from swarm.model.fragments import FragmentSpec, TensorSpec
 from tests.unit.averaging.feedback import with_feedback
 

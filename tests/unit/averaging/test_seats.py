@@ -12,7 +12,7 @@ from swarm.averaging.commits.messages import Commit
 from swarm.averaging.seats.view import RosterNotice, view_of_notice
 from swarm.errors import BadMessage
 from swarm.network.wire import records
-from swarm.participant.report import outdated_model_warning, standby_activity
+from swarm.participant.reports.report import outdated_model_warning, standby_activity
 from swarm.testing.faults.harm import BROKEN
 from swarm.testing.faults.loop import play
 from swarm.testing.faults.peer import Disk

@@ -9,7 +9,7 @@ import pytest
 from swarm.averaging.state import trainer_count
 from swarm.averaging.state.control import Changes, RunText, sign_amendment
 from swarm.participant.leave import surplus_needs_us
-from swarm.participant.report import outdated_model_warning, standby_activity
+from swarm.participant.reports.report import outdated_model_warning, standby_activity
 from swarm.testing.faults.harm import BROKEN
 from swarm.testing.faults.loop import play
 from swarm.testing.large.swarm import LargeSwarm

@@ -19,7 +19,7 @@ from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.model.export.model_card import ModelCardFacts, render_model_card
 from swarm.network.wire.keys import Keypair
-from swarm.participant.access_file import load_access
+from swarm.participant.contacts.access_file import load_access
 from swarm.peer.group.owned_group import OwnedGroup
 from swarm.train.storage.amendment_file import load_amendment, next_amendment, save_amendment
 from swarm.train.storage.checkpoint import Checkpoint, write_checkpoint

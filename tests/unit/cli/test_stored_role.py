@@ -5,8 +5,8 @@ import pytest
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.host.store.run_store import RunStore
-from swarm.peer.peer_options import parse_peer_config, peer_command
-from swarm.peer.stored_role import store_role
+from swarm.peer.options.peer_options import parse_peer_config, peer_command
+from swarm.peer.options.stored_role import store_role
 from tests.unit.cli.test_runs_command import FIRST, SECOND
 
 

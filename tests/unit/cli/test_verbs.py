@@ -10,7 +10,7 @@ from swarm.cli.start import start_config
 from swarm.errors import ConfigError
 from swarm.new_run.chosen_text import choose_text
 from swarm.new_run.run_files import add_run_file, options_of
-from swarm.peer.peer_options import EXAMPLE_PEER, parse_peer_config
+from swarm.peer.options.peer_options import EXAMPLE_PEER, parse_peer_config
 from tests.join_support import join_config
 
 ADDRESS = f"/ip4/127.0.0.1/tcp/1{EXAMPLE_PEER}"

@@ -21,5 +21,7 @@ def test_kernels_is_hidden_only_during_the_import(tmp_path, calls):
         "peft": "import bitsandbytes",
     }.items():
         (tmp_path / f"{name}.py").write_text(text)
-    program = f"from swarm.host.bitsandbytes_import import *; {calls}; import kernels; print(kernels.get_kernel)"
+    program = (
+        f"from swarm.host.libraries.bitsandbytes_import import *; {calls}; import kernels; print(kernels.get_kernel)"
+    )
     assert subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path).split() == [b"hidden", b"usable"]

@@ -8,9 +8,9 @@ import pytest
 import torch
 
 from swarm.errors import ConfigError
-from swarm.host import sensors
-from swarm.host.device import available_bytes, choose_device, is_out_of_memory
-from swarm.host.device_timing import product_seconds
+from swarm.host.hardware import sensors
+from swarm.host.hardware.device import available_bytes, choose_device, is_out_of_memory
+from swarm.host.hardware.device_timing import product_seconds
 from tests.systems import posix_only
 
 CPU = torch.device("cpu")

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import torch
 
-from swarm.host.malloc import LARGE_BYTES, keep_freed_memory, return_freed_memory, trim_heaps
+from swarm.host.hardware.malloc import LARGE_BYTES, keep_freed_memory, return_freed_memory, trim_heaps
 
 if sys.platform == "linux":
     from swarm.testing.forked import Forked

@@ -9,7 +9,7 @@ import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from swarm.errors import ConfigError
-from swarm.host.memory import (
+from swarm.host.hardware.memory import (
     CUDA_BYTES,
     EIGHT_BIT_BYTES,
     PROGRAM_BYTES,
@@ -23,7 +23,7 @@ from swarm.host.memory import (
     plan_memory,
     temporaries,
 )
-from swarm.host.retention import FULL_RETENTION, MINIMAL_RETENTION
+from swarm.host.hardware.retention import FULL_RETENTION, MINIMAL_RETENTION
 from swarm.model.compute import split_bf16
 from swarm.model.compute.segment_attention import model_inputs
 

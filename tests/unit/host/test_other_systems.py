@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from swarm.host import stay_awake
+from swarm.host.hardware import stay_awake
 from swarm.network.transport import connection_limits
 from tests.systems import posix_only
 from tests.waiting import wait_until

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from swarm.errors import ConfigError
-from swarm.host.installation import ARCHIVE, installable_copy
+from swarm.host.libraries.installation import ARCHIVE, installable_copy
 from swarm.host.presets import is_preset, preset_path, run_file
 
 ROOT = Path(__file__).parents[3]
@@ -89,7 +89,7 @@ def test_the_wheel_has_the_demo_run_and_finds_it_from_anywhere(tmp_path):
 
     # the installed wheel can be passed on in turn
     shutil.move(next(unpacked.glob("*.data/data/share")), tmp_path)
-    pack = "import pathlib, swarm.host.installation as i; i.installable_copy(pathlib.Path('share'))"
+    pack = "import pathlib, swarm.host.libraries.installation as i; i.installable_copy(pathlib.Path('share'))"
     subprocess.run([sys.executable, "-c", pack], cwd=tmp_path, env=environ, check=True)
     with tarfile.open(tmp_path / ARCHIVE) as first, tarfile.open(tmp_path / "share" / ARCHIVE) as second:
         assert set(first.getnames()) == set(second.getnames())

@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
-from swarm.host.retention import FULL_RETENTION, MAX_OWN_CONTRIBUTIONS, MINIMAL_RETENTION, RETENTION_LEVELS, Retention
+from swarm.host.hardware.retention import (
+    FULL_RETENTION,
+    MAX_OWN_CONTRIBUTIONS,
+    MINIMAL_RETENTION,
+    RETENTION_LEVELS,
+    Retention,
+)
 
 
 def test_each_level_retains_less() -> None:

@@ -24,7 +24,7 @@ from swarm.host.home import LONGEST_INNER_PATH, WINDOWS_PATH_CHARS, Home, HomeIn
 from swarm.host.store.adoption import Parcel, pack
 from swarm.host.store.run_store import RunStore
 from swarm.model.export.hf_folder import new_folder
-from swarm.peer import every_gpu
+from swarm.peer.supervision import every_gpu
 from swarm.train.storage import checkpoint
 from swarm.ui import journal
 from tests.systems import is_private

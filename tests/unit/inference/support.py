@@ -17,7 +17,7 @@ from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.inference.global_weights import GlobalWeights
-from swarm.participant.run_choice import complete_run, draft_run
+from swarm.participant.entry.run_choice import complete_run, draft_run
 from swarm.train.holding import held_model
 from swarm.train.storage import checkpoint
 

@@ -15,7 +15,7 @@ from swarm.inference.generation import PromptFormat
 from swarm.inference.opened_model import OpenedModel, load_export, open_weights
 from swarm.inference.serving.completion import default_sampling
 from swarm.inference.serving.result_page import ResultPage
-from swarm.participant.run_folder import resolve_base_folder
+from swarm.participant.entry.run_folder import resolve_base_folder
 from swarm.train.storage.scorecard import SCORECARD_FILE, ComparedAnswers, ComparedScore, Scorecard, exported_scores
 from tests.unit.cli.test_runs_command import FIRST, store
 from tests.unit.inference.support import adapted, make_home, make_weights

@@ -18,7 +18,7 @@ import torch
 
 from swarm.config import LoraConfig
 from swarm.errors import ConfigError, DiskFull, NetworkError
-from swarm.host import download_progress
+from swarm.host.hub import download_progress
 from swarm.model import hub_tensors
 from swarm.model.hub_tensors import open_large
 from swarm.model.model_builder import build_model

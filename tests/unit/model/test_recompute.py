@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 
-from swarm.host.memory import INPUTS_PER_BLOCK
+from swarm.host.hardware.memory import INPUTS_PER_BLOCK
 from swarm.model.model_builder import build_model
 from swarm.model.recompute import recompute_blocks
 from swarm.model.stage_builder import build_stage

@@ -9,7 +9,7 @@ from swarm.config import PeerConfig
 from swarm.network.discovery import mdns
 from swarm.network.discovery.mdns import local_hosts, peer_secret, read_properties, run_secret, write_properties
 from swarm.network.wire.keys import Keypair, key_of_peer_id
-from swarm.peer import mdns_choice
+from swarm.peer.options import mdns_choice
 
 ME, OTHER = Keypair(b"\1" * 32).peer_id, Keypair(b"\2" * 32).peer_id
 PLACE = ["192.168.1.7"], 4001

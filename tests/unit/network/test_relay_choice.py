@@ -16,7 +16,7 @@ from swarm.network.nat.relay_choice import RELAY_FILE, chosen_relay
 from swarm.network.wire.maddr import forwarders_in, is_forwarded, peer_id_of
 from swarm.network.wire.relay_address import relay_in, through_relay
 from tests.swarm.network_support import RUN
-from tests.unit.test_invite import ADDRESS, make_home
+from tests.unit.cli.test_invite import ADDRESS, make_home
 
 PEER, URL = peer_id_of(ADDRESS), "https://relay.example.org:443"
 
@@ -25,7 +25,7 @@ PEER, URL = peer_id_of(ADDRESS), "https://relay.example.org:443"
 def invited(tmp_path, capsys, monkeypatch):
     """Returns the relay in a new invitation, and the text around its line. With an answer, it runs in a terminal."""
     make_home(tmp_path)
-    monkeypatch.setattr("swarm.host.installation._origin", lambda: "")
+    monkeypatch.setattr("swarm.host.libraries.installation._origin", lambda: "")
 
     def run(*options, answer=None):
         monkeypatch.setattr("sys.stdin", io.StringIO(answer))
@@ -60,7 +60,7 @@ def test_every_invitation_says_how_to_install(invited, tmp_path, monkeypatch, op
     assert "tar xf my-swarm.tar.gz; my-swarm/scripts/install join 1" in invited(*options)[1]
     with tarfile.open(tmp_path / "my-swarm.tar.gz") as archive:
         assert {"my-swarm/scripts/install", "my-swarm/swarm/ui/page.html"} <= set(archive.getnames())
-    monkeypatch.setattr("swarm.host.installation._origin", lambda: "git@git.example:ada/swarm")
+    monkeypatch.setattr("swarm.host.libraries.installation._origin", lambda: "git@git.example:ada/swarm")
     assert "git clone https://git.example/ada/swarm my-swarm; my-swarm/scripts/install join 1" in invited(*options)[1]
 
 

@@ -13,8 +13,8 @@ from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.new_run.early_checks import check_early
 from swarm.new_run.from_model import write_run_file
-from swarm.participant.run_choice import complete_run, draft_run
-from swarm.participant.run_folder import resolve_base_folder
+from swarm.participant.entry.run_choice import complete_run, draft_run
+from swarm.participant.entry.run_folder import resolve_base_folder
 from swarm.train.storage.checkpoint import Checkpoint, write_checkpoint
 from tests.unit.inference.export.chat_models import chat_model
 from tests.unit.inference.test_peft_folders import IDS, peft_adapter

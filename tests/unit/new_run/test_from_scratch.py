@@ -7,7 +7,7 @@ from swarm.cli.start import start_config
 from swarm.errors import ConfigError
 from swarm.host.home import Home
 from swarm.new_run.from_model import write_run_file
-from swarm.participant.run_choice import complete_run, draft_run
+from swarm.participant.entry.run_choice import complete_run, draft_run
 from tests.hub_support import small_hub
 from tests.unit.inference.support import adapted
 

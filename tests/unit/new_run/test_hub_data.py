@@ -19,7 +19,7 @@ from swarm.errors import ConfigError, NetworkError
 from swarm.host.home import Home
 from swarm.new_run.chosen_text import choose_data
 from swarm.new_run.from_model import run_from_model, write_run_file
-from swarm.participant.hub_revisions import remember_hub_revisions, with_hub_revisions
+from swarm.participant.entry.hub_revisions import remember_hub_revisions, with_hub_revisions
 from tests.hub_support import small_hub
 from tests.unit.data.task_sets import write_jsonl
 

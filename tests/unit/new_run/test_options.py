@@ -4,8 +4,8 @@ import pytest
 
 from swarm.config import PeerConfig
 from swarm.errors import ConfigError
-from swarm.peer.peer_options import parse_peer_config, peer_command
-from swarm.peer.restart import resume_config
+from swarm.peer.options.peer_options import parse_peer_config, peer_command
+from swarm.peer.supervision.restart import resume_config
 from swarm.units import format_ratio
 
 NEW = "--new-swarm --model m --data d"

@@ -10,7 +10,7 @@ from swarm.config import load_run
 from swarm.errors import ConfigError
 from swarm.new_run.from_model import run_from_model
 from swarm.new_run.overrides import given_settings
-from swarm.peer.peer_options import parse_peer_config, peer_command
+from swarm.peer.options.peer_options import parse_peer_config, peer_command
 from tests.unit.new_run.test_from_model import edit, start
 
 

@@ -11,12 +11,12 @@ from transformers import AutoModelForCausalLM
 from swarm.cli.start import start_config
 from swarm.config import load_run
 from swarm.errors import ConfigError
-from swarm.host.gated_models import access_note
 from swarm.host.home import Home
+from swarm.host.hub.gated_models import access_note
 from swarm.new_run.from_model import run_from_model, write_run_file
 from swarm.new_run.shared_model import shared_model_folder
-from swarm.participant.run_choice import complete_run, draft_run
-from swarm.participant.run_folder import needs_model_from_peers
+from swarm.participant.entry.run_choice import complete_run, draft_run
+from swarm.participant.entry.run_folder import needs_model_from_peers
 from tests.hub_support import small_hub
 from tests.unit.inference.support import adapted
 

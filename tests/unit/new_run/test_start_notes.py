@@ -23,7 +23,7 @@ from swarm.config import (
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.new_run.start_notes import start_notes
-from swarm.peer.peer_options import parse_peer_config
+from swarm.peer.options.peer_options import parse_peer_config
 from tests.unit.host.store_support import write_weights
 
 FIRST = RunConfig(

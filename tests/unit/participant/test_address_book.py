@@ -10,7 +10,7 @@ import pytest
 from swarm.errors import HomeError
 from swarm.host.home import MAX_ADDRESSES, Home
 from swarm.network.wire.keys import Keypair
-from swarm.participant.address_book import ADDRESSES_PER_PEER, AddressBook
+from swarm.participant.contacts.address_book import ADDRESSES_PER_PEER, AddressBook
 
 PEERS = [Keypair(bytes([number]) * 32).peer_id for number in range(100)]
 

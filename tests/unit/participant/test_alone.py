@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from swarm.averaging.state.control import NO_CHANGES, Amendment, RunText
-from swarm.participant.alone import ALONE, AloneWarning
+from swarm.participant.reports.alone import ALONE, AloneWarning
 
 MINE = RunText(holder="me", name="me", tokens=10, num_bytes=10)
 HERS = RunText(holder="ada", name="ada", tokens=20, num_bytes=20)

@@ -14,8 +14,8 @@ from swarm.network.nat import reachability
 from swarm.network.nat.rendezvous import RendezvousLinks
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status, Tip
-from swarm.participant import arrive
-from swarm.participant.arrive import SwarmConnection, covers
+from swarm.participant.entry import arrive
+from swarm.participant.entry.arrive import SwarmConnection, covers
 from swarm.testing.simulated_swarm import play
 
 PUBLISHING_S = 9.0

@@ -10,7 +10,7 @@ import pytest
 
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Status
-from swarm.participant.contributor_book import MAX_KEPT_NAMES, ContributorBook, learnt_names, read_names
+from swarm.participant.reports.contributor_book import MAX_KEPT_NAMES, ContributorBook, learnt_names, read_names
 
 
 def called(name: str) -> Status:

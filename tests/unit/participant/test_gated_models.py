@@ -9,11 +9,11 @@ import yaml
 from swarm.config import PeerConfig
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError
-from swarm.host import gated_models
 from swarm.host.home import Home
-from swarm.participant.inviting import invitation_notes
-from swarm.participant.run_choice import choose_run
-from swarm.participant.run_folder import resolve_base_folder
+from swarm.host.hub import gated_models
+from swarm.participant.contacts.inviting import invitation_notes
+from swarm.participant.entry.run_choice import choose_run
+from swarm.participant.entry.run_folder import resolve_base_folder
 from swarm.train.holding.held_model import build_held_model
 from tests.hub_support import small_hub
 from tests.unit.inference.support import adapted

@@ -13,7 +13,7 @@ from swarm.errors import ConfigError
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.inference.exported_tokenizer import generation_settings, vocabulary_files
-from swarm.participant import run_choice
+from swarm.participant.entry import run_choice
 from tests import hub_support
 from tests.unit.inference.support import adapted
 

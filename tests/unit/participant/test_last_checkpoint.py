@@ -7,8 +7,8 @@ import pytest
 from swarm.config import PeerConfig
 from swarm.errors import HomeError
 from swarm.events import Bus
-from swarm.peer import run_ending
-from swarm.peer.peer_signals import Stop
+from swarm.peer.ending import run_ending
+from swarm.peer.supervision.peer_signals import Stop
 
 
 @pytest.fixture(autouse=True)

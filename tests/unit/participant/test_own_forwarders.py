@@ -7,8 +7,8 @@ from swarm.config import PeerConfig
 from swarm.host.home import Home
 from swarm.network.nat.rendezvous import RendezvousLinks
 from swarm.network.wire.maddr import through
-from swarm.participant.address_book import AddressBook
-from swarm.participant.own_forwarders import OwnForwarders, named_rendezvous, save_rendezvous
+from swarm.participant.contacts.address_book import AddressBook
+from swarm.participant.contacts.own_forwarders import OwnForwarders, named_rendezvous, save_rendezvous
 from tests.swarm.network_support import RUN, key_of, status
 
 ME, PUBLIC, OTHER = key_of("me"), *(f"/ip4/8.8.8.8/tcp/{port}/p2p/{key_of(port)}" for port in (1, 2))

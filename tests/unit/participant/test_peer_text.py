@@ -9,7 +9,7 @@ from swarm.data.files.local_files import FilesBelow, LocalFiles
 from swarm.data.stream.row_source import SampleSource
 from swarm.errors import ConfigError
 from swarm.events import Check
-from swarm.participant.run_folder import choose_files, join_command_note
+from swarm.participant.entry.run_folder import choose_files, join_command_note
 from swarm.participant.text.text_found import check_text_found, own_shards
 from swarm.participant.text.text_watch import PassCounter, TextWatch
 from tests.unit.data.task_sets import run_over

@@ -7,9 +7,9 @@ import pytest
 import torch
 
 from swarm.network.wire.records import LossRecord
-from swarm.participant.amendment_keeper import LOAD_AGAIN_S, AmendmentKeeper
-from swarm.participant.loss_watch import LossWatch
-from swarm.participant.recovery import ALONE, COLLAPSED, FIRST_PAUSE_S, NO_CHECKPOINT, RECOVERED_STEPS, Recovery
+from swarm.participant.control.amendment_keeper import LOAD_AGAIN_S, AmendmentKeeper
+from swarm.participant.control.loss_watch import LossWatch
+from swarm.participant.control.recovery import ALONE, COLLAPSED, FIRST_PAUSE_S, NO_CHECKPOINT, RECOVERED_STEPS, Recovery
 from swarm.train.storage.amendment_file import kept_versions, load_amendment, next_amendment, save_amendment
 from swarm.train.storage.checkpoint import Checkpoint, write_checkpoint
 from tests.unit.averaging.live_swarm import OWNER, applier_of, play_live, state_of, warnings_of

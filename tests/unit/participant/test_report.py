@@ -12,7 +12,7 @@ from swarm.averaging.methods.fine_tune import FORMAT_3_LIMITS
 from swarm.config import AveragingConfig, TrainConfig
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Status, Tip
-from swarm.participant import report
+from swarm.participant.reports import report
 from swarm.train.loop.meter import TrainingMeter
 
 TIP = Tip(version=2, digest="a" * 64, tokens=7)

@@ -16,9 +16,9 @@ from swarm.host.presets import run_file
 from swarm.host.saved_run import save_run
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.maddr import peer_id_of
-from swarm.participant import hub_revisions, run_choice
-from swarm.participant.run_choice import as_started_here, choose_run, complete_run, draft_run
-from swarm.participant.run_folder import choose_files, trusted_peers
+from swarm.participant.entry import hub_revisions, run_choice
+from swarm.participant.entry.run_choice import as_started_here, choose_run, complete_run, draft_run
+from swarm.participant.entry.run_folder import choose_files, trusted_peers
 
 STARTS, RESUMES = PeerConfig(new_swarm=True), PeerConfig()
 JOINS = PeerConfig(initial_peers=["/ip4/127.0.0.1/tcp/1/p2p/12D3KooWDpJ7As7BWAwRMfu1VU2WCqNjvq387JEYKDBj4kx6nXTN"])

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from swarm.events import Progress
-from swarm.participant.layer_exchange import ask_blocks
-from swarm.participant.stage_map import describe_stages, format_stage, held_stages
+from swarm.participant.reports.layer_exchange import ask_blocks
+from swarm.participant.reports.stage_map import describe_stages, format_stage, held_stages
 from swarm.ui.dashboard import Dashboard
 from swarm.ui.status import answer_rows
 

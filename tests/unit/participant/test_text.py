@@ -18,7 +18,7 @@ from swarm.data.stream.concatenated_stream import ConcatenatedStream
 from swarm.data.stream.mixture import Mixture
 from swarm.data.text.tokenizer import byte_tokenizer, load_tokenizer
 from swarm.errors import ConfigError
-from swarm.participant.run_choice import complete_run, draft_run
+from swarm.participant.entry.run_choice import complete_run, draft_run
 from swarm.participant.text.training_text import open_text
 from swarm.train.holding.held_model import check_model
 

@@ -6,7 +6,8 @@ import sys
 import pytest
 
 from swarm.config import PeerConfig
-from swarm.peer import child_peer, peer_options, restart
+from swarm.peer.options import peer_options
+from swarm.peer.supervision import child_peer, restart
 
 PEER = f"""
 import os, pathlib, sys, time

@@ -7,7 +7,7 @@ import pytest
 
 from swarm.config import PeerConfig
 from swarm.participant.result.ending import Action
-from swarm.peer import run_ending
+from swarm.peer.ending import run_ending
 
 
 @pytest.mark.parametrize(

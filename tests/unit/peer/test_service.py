@@ -13,7 +13,7 @@ from swarm.host.home import Home
 from swarm.host.presets import run_file
 from swarm.host.program import guarded
 from swarm.host.saved_run import save_run
-from swarm.peer.peer_options import parse_peer_config
+from swarm.peer.options.peer_options import parse_peer_config
 from swarm.ui import log_file
 
 
@@ -92,7 +92,7 @@ def test_a_folder_name_cannot_add_a_setting(home, tmp_path, monkeypatch, capsys,
 )
 def test_a_service_gets_the_hubs_folder_but_no_token(home, tmp_path, monkeypatch, capsys, platform, is_wsl, words):
     monkeypatch.setattr(sys, "platform", platform)
-    monkeypatch.setattr("swarm.peer.service_files.is_wsl", lambda: is_wsl)
+    monkeypatch.setattr("swarm.peer.supervision.service_files.is_wsl", lambda: is_wsl)
     monkeypatch.setenv("HF_HOME", "/mnt/my $models")
     monkeypatch.setenv("HF_TOKEN", "hf_secret")
     monkeypatch.setenv("all_proxy", "socks5://127.0.0.1:1080")

@@ -2,7 +2,7 @@
 
 import threading
 
-from swarm.peer import shutdown_deadline
+from swarm.peer.supervision import shutdown_deadline
 
 
 def test_deadline_begins_again_while_the_step_advances(monkeypatch):

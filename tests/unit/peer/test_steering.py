@@ -10,7 +10,7 @@ import pytest
 
 from swarm.config import PeerConfig
 from swarm.errors import ConfigError
-from swarm.host import sensors
+from swarm.host.hardware import sensors
 from swarm.peer import steering
 from swarm.peer.steering import COOL_DOWN_S, STEERING_FILE, Steering
 

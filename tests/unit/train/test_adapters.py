@@ -29,8 +29,8 @@ from swarm.model.lora import frozen_tensors, merge_adapters
 from swarm.model.model_builder import build_model
 from swarm.model.stage_builder import join_stages
 from swarm.network.wire.keys import Keypair
-from swarm.participant.run_choice import complete_run, draft_run
-from swarm.participant.run_folder import resolve_base_folder
+from swarm.participant.entry.run_choice import complete_run, draft_run
+from swarm.participant.entry.run_folder import resolve_base_folder
 from swarm.pipeline.compute import StageCompute
 from swarm.testing.simulated_swarm import Peer, World, play
 from swarm.train.holding import fragment_tensors, held_model

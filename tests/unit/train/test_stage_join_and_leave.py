@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from swarm.network.wire.records import Spare, Status, Tip
-from swarm.participant.arrive import covers
+from swarm.participant.entry.arrive import covers
 from swarm.participant.leave import needs_us, spares_need_us
 
 

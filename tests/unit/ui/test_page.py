@@ -26,7 +26,7 @@ from swarm.ui.contributors import contributor_rows
 from swarm.ui.dashboard import MAX_POINTS, MAX_ROWS, Curve, Dashboard, page_data, times_less
 from swarm.ui.page import FIRST_PORT, HOST, PORTS, Page, page_key
 from swarm.ui.status import UiState, apply_event
-from tests.unit.test_invite import make_home
+from tests.unit.cli.test_invite import make_home
 
 HTML = Path(pages.__file__).with_name("page.html").read_text()
 TIP = Tip(version=3, digest="a" * 64, tokens=5)

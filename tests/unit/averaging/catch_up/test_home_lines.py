@@ -11,7 +11,7 @@ import torch
 
 from swarm.averaging.catch_up import donor
 from swarm.events import Activity
-from swarm.host.retention import MINIMAL_RETENTION
+from swarm.host.hardware.retention import MINIMAL_RETENTION
 from swarm.participant import leave
 from swarm.testing.faults import peer
 from swarm.testing.week.sizes import SIZES, real_run

@@ -21,7 +21,7 @@ from swarm.averaging.state import policy
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.config import SPOKEN_FORMATS, RunConfig
 from swarm.errors import PeerRefused
-from swarm.host.retention import MINIMAL_RETENTION
+from swarm.host.hardware.retention import MINIMAL_RETENTION
 from swarm.network.wire.keys import Keypair
 from swarm.testing.simulated_swarm import Peer, World, play
 from tests.unit.averaging.four_peers import learn, meet, opener_of

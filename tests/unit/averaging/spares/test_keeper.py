@@ -20,7 +20,7 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
 from swarm.errors import PeerRefused
 from swarm.events import Warning
-from swarm.host.write_budget import WriteBudget
+from swarm.host.hardware.write_budget import WriteBudget
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Tip
 from swarm.testing.simulated_swarm import Peer, World, play

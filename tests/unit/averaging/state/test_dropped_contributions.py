@@ -11,7 +11,7 @@ import torch
 from swarm.averaging.state.drift import Drift
 from swarm.averaging.state.global_state import initial_state
 from swarm.averaging.state.ledger import MIN_SET_ASIDE, Ledger
-from swarm.host.retention import MINIMAL_RETENTION
+from swarm.host.hardware.retention import MINIMAL_RETENTION
 from tests.unit.averaging.state.test_ledger import LAYOUT, draw, learn
 
 

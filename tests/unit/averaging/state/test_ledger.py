@@ -22,7 +22,7 @@ from swarm.averaging.state.layout import FragmentLayout, fragment_layout
 from swarm.averaging.state.ledger import Ledger
 from swarm.codec import quantise
 from swarm.codec.quantise import QuantisedVector
-from swarm.host.retention import MAX_OWN_CONTRIBUTIONS, MINIMAL_RETENTION
+from swarm.host.hardware.retention import MAX_OWN_CONTRIBUTIONS, MINIMAL_RETENTION
 from swarm.model.fragments import FragmentSpec, TensorSpec
 from tests.unit.averaging.feedback import with_feedback
 

@@ -8,7 +8,7 @@ import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from swarm.config import SPOKEN_FORMATS
-from swarm.participant.run_folder import STARTED_HERE
+from swarm.participant.entry.run_folder import STARTED_HERE
 from tests.unit.data.chat_support import letter_tokenizer
 from tests.unit.inference.support import make_home, make_weights
 

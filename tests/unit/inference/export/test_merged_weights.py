@@ -18,7 +18,7 @@ from swarm.inference.current_model import load_current_model
 from swarm.inference.merged_weights import plain_weights
 from swarm.inference.opened_model import open_model
 from swarm.model.lora import is_adapted
-from swarm.participant.run_folder import STARTED_HERE, resolve_base_folder
+from swarm.participant.entry.run_folder import STARTED_HERE, resolve_base_folder
 from tests.unit.inference.support import make_home, make_weights
 from tests.unit.model.parts_support import trained
 

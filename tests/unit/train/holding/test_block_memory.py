@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from swarm.config import DataConfig, LoraConfig, ModelConfig, PeerConfig, RunConfig, TrainConfig
-from swarm.host.device import GPU_RESERVE
+from swarm.host.hardware.device import GPU_RESERVE
 from swarm.model.skeleton import build_skeleton
 from swarm.train.holding.block_memory import BlockMeter, BlockSetting
 from swarm.train.holding.held_model import build_held_model

@@ -12,7 +12,7 @@ import yaml
 from swarm.averaging.state.global_state import GlobalState
 from swarm.config import AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.errors import ConfigError
-from swarm.participant.run_choice import complete_run, draft_run
+from swarm.participant.entry.run_choice import complete_run, draft_run
 from swarm.train.holding.held_model import build_held_model, load_states, matches_start
 
 

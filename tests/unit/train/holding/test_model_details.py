@@ -21,7 +21,7 @@ from swarm.host.saved_run import save_run
 from swarm.model.architecture import architecture
 from swarm.model.model_builder import embed_local_config
 from swarm.network.wire.keys import Keypair
-from swarm.participant.run_choice import choose_run, complete_run, draft_run
+from swarm.participant.entry.run_choice import choose_run, complete_run, draft_run
 from swarm.train.holding.held_model import build_held_model
 
 SIZES = {

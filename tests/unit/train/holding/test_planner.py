@@ -19,10 +19,10 @@ from swarm.config import (
     TrainConfig,
 )
 from swarm.errors import ConfigError, SwarmError
-from swarm.host.memory import PROGRAM_BYTES
+from swarm.host.hardware.memory import PROGRAM_BYTES
 from swarm.network.wire.records import Status, Tip
 from swarm.new_run.fitting_base import with_fitting_base
-from swarm.participant.first_part import uncontested_plan
+from swarm.participant.entry.first_part import uncontested_plan
 from swarm.train.holding.memory_modes import MemoryMode, bfloat16_problem, memory_modes
 from swarm.train.holding.memory_planner import HoldingPlan, planner_of
 from swarm.train.holding.microbatches import MAX_IN_FLIGHT
@@ -451,7 +451,7 @@ def test_two_peers_that_cannot_hold_a_model_take_its_halves_in_fp32(monkeypatch)
 
 
 def test_newcomer_plans_again_when_another_has_chosen_the_same_gap(monkeypatch):
-    monkeypatch.setattr("swarm.participant.first_part.MAX_BACKOFF_S", 0)
+    monkeypatch.setattr("swarm.participant.entry.first_part.MAX_BACKOFF_S", 0)
     before, announced = {"starter": holding(0, 2)}, []
 
     def announce(plan):

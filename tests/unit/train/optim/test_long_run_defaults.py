@@ -8,7 +8,7 @@ from swarm.config import PeerConfig, load_run
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.network.wire.keys import Keypair
-from swarm.participant.run_choice import choose_run
+from swarm.participant.entry.run_choice import choose_run
 from swarm.train.optim.long_run_defaults import with_file_defaults, with_long_run_defaults
 from tests.swarm.support import write_run
 

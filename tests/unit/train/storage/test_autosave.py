@@ -17,7 +17,7 @@ import torch
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import DiskFull
 from swarm.events import Event
-from swarm.host.write_budget import WriteBudget
+from swarm.host.hardware.write_budget import WriteBudget
 from swarm.train.storage import autosave, checkpoint
 from swarm.train.storage.autosave import AUTOSAVE_S, Autosave
 from swarm.train.storage.checkpoint import Checkpoint

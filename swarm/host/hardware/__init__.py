@@ -1,0 +1,1 @@
+"""The device, memory, disk and power of this machine."""

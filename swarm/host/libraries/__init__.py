@@ -1,0 +1,1 @@
+"""The installed libraries: how to add one, and how to import it safely."""

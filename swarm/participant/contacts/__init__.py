@@ -1,0 +1,1 @@
+"""How other peers reach this one and are admitted: addresses, tickets and invitations."""

@@ -1,0 +1,181 @@
+"""Who may invite friends, and what to tell them along with an invitation."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import shlex
+import textwrap
+import time
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from swarm.averaging.traffic import MOST_DAILY_BYTES
+from swarm.config import SPOKEN_FORMATS, RunConfig
+from swarm.config.formats import release_of_format
+from swarm.config.loop import HOW_TO_JOIN_LOOP
+from swarm.errors import ConfigError, SwarmError
+from swarm.host.control_socket import status_in_run
+from swarm.host.home import Home
+from swarm.host.hub.gated_models import access_note
+from swarm.host.libraries.installation import (
+    ARCHIVE,
+    install_and_join,
+    install_on_windows,
+    installable_copy,
+    public_url,
+)
+from swarm.host.store.run_store import RunStore
+from swarm.network.access.invitation_word import invitation_in, shortened
+from swarm.network.nat.relay_choice import relay_notice
+from swarm.network.wire.keys import Keypair, friendly_name
+from swarm.network.wire.maddr import who_can_join
+from swarm.network.wire.relay_address import relay_in
+from swarm.participant.contacts.access_file import own_ticket
+from swarm.participant.contacts.invitation import describe_run, invite_line, with_name
+from swarm.participant.reports.model_size import stored_parameters
+from swarm.units import DURATIONS, format_bytes, format_time_left, is_peer_name
+
+
+def may_invite(run: RunConfig, home: Home, peer_id: str) -> bool:
+    """Whether the run is open, or this peer is its owner or a delegate."""
+    with contextlib.suppress(SwarmError):
+        return not run.is_private or "member" not in own_ticket(run, home, peer_id).chain
+    return False
+
+
+def needs_own_text(run: RunConfig) -> bool:
+    return not run.share_text and any(source.files and source.hub is None for source in run.named_sources().values())
+
+
+def invitation_notes(command: str, run: RunConfig) -> list[str]:
+    """What the person who sends this command should know."""
+    maddrs = [word for word in shlex.split(command) if word.startswith("/")]
+    notes = [who_can_join(maddrs), access_note(run)]
+    if relay_in(maddrs) and not run.is_private:
+        notes.append("The relay's operator sees enough to join an open run such as this one.")
+    if run.share_text:
+        notes.append("Everyone who joins receives a copy of the run's text.")
+    elif run.has_common_text:
+        notes.append("Your friend needs no text: each peer reads its part from the Hugging Face hub.")
+    return [note for note in notes if note]
+
+
+class FriendMessage(NamedTuple):
+    """All that a friend needs to join, as paragraphs of text and commands."""
+
+    opening: str
+    line: str
+    details: list[str]
+    sender_notes: list[str]
+    """not part of the message"""
+    attachment: Path | None
+
+
+def friend_message(
+    line: str, maddrs: list[str], folder: Path, run: RunConfig | None, *, attachment_folder: Path | None = None
+) -> FriendMessage:
+    """`line`: the join command, with these addresses. `folder`: the home folder, which by default also gets the file
+    to attach. `run`: None for a group."""
+    request = _request(folder, run)
+    opening = _wrapped(f"{request} Run this in a terminal:")
+    details: list[str] = []
+    join = line
+    if run is not None and run.loop is not None:
+        opening = _wrapped(f"{request} To join, {HOW_TO_JOIN_LOOP}. The invitation:")
+        join = ""
+    elif run is not None and needs_own_text(run):
+        line = join = f"{line} --data FOLDER"
+        details.append("The line needs --data FOLDER: a folder with your own text, or files from me.")
+    steps, attachment = _install_steps(join, attachment_folder or folder, run)
+    details += steps
+    if relay := relay_in(maddrs):
+        details.append(_wrapped(f"{relay_notice(relay)} To refuse this, add --relay off."))
+    return FriendMessage(opening, line, details, _attachment_notes(attachment), attachment)
+
+
+def preparation_message(model: str, attachment_folder: Path) -> FriendMessage:
+    """Asks a friend to install swarm and download a model of the hub, before its run starts."""
+    line = f"swarm join --prepare {model}"
+    opening = _wrapped(f"I will soon invite you to train {model}. To be ready, run this in a terminal:")
+    steps, attachment = _install_steps(line, attachment_folder)
+    return FriendMessage(opening, line, steps, _attachment_notes(attachment), attachment)
+
+
+def _attachment_notes(attachment: Path | None) -> list[str]:
+    return [f"Attach {attachment} if they need swarm."] if attachment else []
+
+
+def _request(folder: Path, run: RunConfig | None) -> str:
+    """Says what is trained, how large it is, and under which name the friend will see the sender."""
+    request = "Help me train my models."
+    if run is not None:
+        parameters = stored_parameters(RunStore.of(folder.expanduser(), run.run_id))
+        request = f"Help me train {describe_run(run, parameters)}."
+    with contextlib.suppress(SwarmError):
+        home = Home.open(folder, exclusive=False)
+        if home.join_maddrs:
+            name = home.remembered_name(None) or friendly_name(Keypair(home.key_bytes()).peer_id)
+            memory = _planned_memory(home.run_folder(run.run_id)) if run else ""
+            request += f" My peer, {name}, needs {memory}." if memory else f" My peer is called {name}."
+        progress = status_in_run(home.path, run.run_id).get("progress") if run else None
+        if progress and (progress["seconds_left"] or 0) > 3600:  # a shorter time is outdated when the friend reads it
+            request += f" Time left: {format_time_left(progress['seconds_left'])}."
+        if progress and progress.get("daily_bytes"):
+            request += f" Upload: about {format_bytes(progress['daily_bytes'])} a day."
+        elif run is not None and run.averaging.method.has_inner_steps:  # the speed is not known yet
+            request += f" Upload: up to {format_bytes(MOST_DAILY_BYTES)} a day at 20 Mbit/s."
+    return request
+
+
+def _planned_memory(folder: Path) -> str:
+    """What the peer needed at its last start in a run, such as `3.6 GB of memory`; empty if it is unknown."""
+    needed = ""
+    with contextlib.suppress(OSError), RunStore(folder).events.path.open(encoding="utf-8", errors="replace") as events:
+        for line in events:
+            if found := re.search(r'"name": "memory".*?[,;] needs ([0-9.]+ [kMGT]B)([\w. ]*)', line):
+                needed = f"{found[1]} of memory{found[2]}"
+    return needed
+
+
+def _install_steps(join: str, folder: Path, run: RunConfig | None = None) -> tuple[list[str], Path | None]:
+    """How to install swarm and run `join`, and the file that this needs. Without `join`, the package is installed for
+    the friend's own script. It names the release that `run` needs, since earlier ones cannot say that."""
+    release = release_of_format(run.lowest_format if run else SPOKEN_FORMATS[1])
+    opening = f"You need swarm {release} or newer. To install or update it"
+    if not join:
+        opening = f"Your script's environment needs swarm {release} or newer. To install or update it"
+    url = public_url()
+    on_windows = [
+        "On Windows, run this in PowerShell, and then the first command in a new window:",
+        install_on_windows(url),
+    ]
+    if url and join:
+        return [f"{opening}:", install_and_join(join), *on_windows], None
+    if url:
+        return [f"{opening}:", f"pip install git+{url}"], None
+    if (file := installable_copy(folder)) is None:
+        return [_wrapped(f"{opening},") + "\nask me for the package that I installed."], None
+    opening = _wrapped(f"{opening}, run this in the folder of the attached file:")
+    if join:
+        return [opening, f"tar xf {ARCHIVE}; my-swarm/{install_and_join(join)}", *on_windows], file
+    return [opening, f"pip install ./{ARCHIVE}"], file
+
+
+def _wrapped(text: str) -> str:
+    return textwrap.fill(text, 79, break_on_hyphens=False, break_long_words=False)
+
+
+def named_invitation(home: Home, run: RunConfig, name: str) -> dict[str, Any]:
+    """An invitation for one person and one week, as the web page shows it. Raises SwarmError."""
+    if name and not is_peer_name(name):
+        raise ConfigError("a name must be at most 40 visible characters")
+    line = invite_line(home, run, until=time.time() + 7 * DURATIONS["d"], name=name.strip())
+    command = with_name(line.command, name.strip() or None)
+    message = friend_message(shortened(command), invitation_in(command).maddrs, home.path, run)
+    return {
+        "line": message.line,
+        "message": "\n\n".join([message.opening, message.line, *message.details]),
+        "notes": [*message.sender_notes, *invitation_notes(command, run)],
+        "attachment": message.attachment.name if message.attachment else "",
+    }

@@ -1,0 +1,100 @@
+"""Which part of the model a peer will hold, and what of it is built before the peer joins."""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+import torch
+
+from swarm.config import PeerConfig, RunConfig
+from swarm.host.hardware.device import limit_device_memory
+from swarm.host.hardware.malloc import keep_freed_memory, return_freed_memory
+from swarm.host.hardware.retention import MINIMAL_RETENTION
+from swarm.host.store.run_store import RunStore
+from swarm.network.wire.records import Status
+from swarm.placement.placement_snapshot import NO_STAGE, PlacedPeer
+from swarm.placement.stage_transition import next_fragment
+from swarm.train.holding import peer_snapshot
+from swarm.train.holding.memory_planner import HoldingPlan
+from swarm.train.holding.planner import plan_holding
+from swarm.train.storage.checkpoint import newest_span
+
+PLAN_ATTEMPTS, MAX_BACKOFF_S = 8, 1.0
+
+
+def plan_part(
+    run: RunConfig,
+    config: PeerConfig,
+    device: torch.device,
+    *,
+    statuses: Mapping[str, Status],
+    peer_id: str,
+    folder: Path | None = None,
+    may_read_text: bool = True,
+    has_own_text: bool = False,
+) -> HoldingPlan:
+    """Plan which fragments this peer holds, and prepare the process for as little or as much memory as that leaves.
+    `statuses`: of the other peers that are alive. `folder`: of the run, if the peer may have taken part in it before.
+    Raises DoesNotFit."""
+    previous = NO_STAGE if folder is None else newest_span(RunStore(folder).checkpoints)
+    plan = plan_holding(
+        run,
+        config,
+        device=device,
+        statuses=statuses,
+        peer_id=peer_id,
+        previous=previous,
+        may_read_text=may_read_text,
+        has_own_text=has_own_text,
+    )
+    limit_device_memory(device, config.max_gpu_memory or config.max_memory)
+    if plan.planner.memory_mode.retention.name == MINIMAL_RETENTION.name:
+        return_freed_memory()
+    elif device.type == "cpu" and 2 * plan.needed.main_bytes <= plan.memory_plan.main_limit_bytes:
+        keep_freed_memory()
+    return plan
+
+
+def uncontested_plan(
+    make_plan: Callable[[Mapping[str, Status]], HoldingPlan],
+    announce: Callable[[HoldingPlan | None], Mapping[str, Status]],
+    statuses: Mapping[str, Status],
+) -> HoldingPlan:
+    """Plan again if another newcomer has chosen the same fragments meanwhile, before either loads them.
+    `announce(plan)` exchanges statuses with all peers and returns theirs, so at least one of two rivals notices."""
+    for _ in range(PLAN_ATTEMPTS):
+        plan = make_plan(statuses)
+        wanted = set(range(*plan.fragment_span)) - _covered(statuses)
+        if plan.fragment_span == (0, len(plan.planner.sizes)) or not wanted & _covered(announce(plan)):
+            break
+        announce(None)
+        time.sleep(random.uniform(0, MAX_BACKOFF_S))
+        statuses = announce(None)
+    return plan
+
+
+def _covered(statuses: Mapping[str, Status]) -> set[int]:
+    return {index for status in statuses.values() for index in range(*(status.target or status.serving or NO_STAGE))}
+
+
+def first_part(
+    run: RunConfig, plan: HoldingPlan, folder: Path, *, statuses: Mapping[str, Status], peer_id: str
+) -> tuple[int, int]:
+    """The fragments [first, end) to build before joining. Where other peers have the state of the run, that is only the
+    one fragment of the plan that the swarm needs most: the peer serves with it while it loads the others. A peer with a
+    checkpoint in the run's `folder` builds all of its plan."""
+    is_whole = plan.fragment_span == (0, run.fragments)
+    if (
+        is_whole
+        or run.averaging.method.is_lockstep
+        or RunStore(folder).checkpoints.exists()
+        or not any(status.held() for status in statuses.values())
+    ):
+        return plan.fragment_span
+    snapshot = peer_snapshot.snapshot_of_peers(run, statuses, plan.planner.fragments())
+    first = next_fragment(snapshot, PlacedPeer(peer_id, NO_STAGE, plan.fragment_span, {}, 1.0), set())
+    assert first is not None
+    return first, first + 1

@@ -1,0 +1,155 @@
+"""The state that a peer begins with: from its own checkpoints and spare copies, from other peers, or the run's
+start."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from swarm.averaging.averager import Averager
+from swarm.averaging.catch_up.donor import SNAPSHOT_PREFIX
+from swarm.averaging.commits.context import Context
+from swarm.averaging.state import outer_step
+from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.state.layout import fragment_layout
+from swarm.events import Warning
+from swarm.host.hardware.stay_awake import stay_awake
+from swarm.host.spool import DiskSpool
+from swarm.host.store.run_store import RunStore
+from swarm.model.compute import split_bf16
+from swarm.model.specs import FragmentSpec
+from swarm.network.network import Network
+from swarm.participant.reports.stage_map import format_stage
+from swarm.train.storage import checkpoint
+from swarm.train.storage.colleague_file import load_colleagues, save_colleagues_forever
+from swarm.train.storage.left_histories import keep_left_history
+from swarm.train.storage.paused import PausedState
+from swarm.train.storage.spare_disk import SpareDisk, spare_budget_bytes
+from swarm.units import format_count
+
+
+@dataclass(frozen=True)
+class LocalWeights:
+    """The weights with which a peer arrives. Mappings with numbers as keys have the fragments that it holds."""
+
+    fragments: Sequence[FragmentSpec]
+    """all of the run"""
+    parameters: Mapping[str, torch.nn.Parameter]
+    states: dict[int, GlobalState]
+    """at version 0. `restore_state` empties it: the averager has the states, and frees each with its first round"""
+    valid_starts: Mapping[int, bool]
+    """whether each of `states` is the run's initial state"""
+    spares_fit: bool = True
+    """whether there is memory to keep spare copies up to date"""
+    blocks_at: Callable[[], str] | None = None
+    """as in `Rebuilder`; None: lost fragments are not rebuilt"""
+
+
+@dataclass(frozen=True)
+class RestoredState:
+    averager: Averager
+    summary: str
+    """how far the model is and where it comes from; on a second line, for `-v`, the versions"""
+    stream_position: dict[str, Any] = field(default_factory=dict)
+    """where this peer was in its text"""
+    paused: PausedState | None = None
+    """None in `sync` runs, which have neither drift nor inner optimizers"""
+
+
+def restore_state(
+    held: LocalWeights, context: Context, network: Network, folder: Path, *, spare_disk: int | None
+) -> RestoredState:
+    """Bring the held fragments to the swarm's newest state. Raises SwarmError where a newer state exists and no peer
+    can give it. `folder`: of the run; `spare_disk`: bytes for spare copies, as in `PeerConfig`."""
+    run, num_buffers = context.run, outer_step.num_buffers(context.run)
+
+    def warn(text: str) -> None:
+        context.emit(Warning(text))
+
+    layouts = {fragment.index: fragment_layout(fragment) for fragment in held.fragments}
+    numels = {index: layout.numel for index, layout in layouts.items()}
+    checkpoint_bytes = sum(state.num_bytes for state in held.states.values())
+    context.spool = DiskSpool(RunStore(folder).catch_up, reserved_bytes=2 * checkpoint_bytes)
+    context.spool.remove(*context.spool.sizes(SNAPSHOT_PREFIX))
+    disk = SpareDisk(
+        RunStore(folder).spares,
+        room_bytes=spare_budget_bytes(spare_disk, folder),
+        numels=numels,
+        num_buffers=num_buffers,
+        warn=warn,
+    )
+    saved = checkpoint.load_newest(
+        RunStore(folder).checkpoints,
+        numels={index: numels[index] for index in held.states},
+        num_fragments=run.fragments,
+        num_buffers=num_buffers,
+        warn=warn,
+    )
+    states = {state.fragment: state for state in saved.states} if saved is not None else {}
+    for state in checkpoint.newest_states(
+        RunStore(folder).checkpoints,
+        numels={i: numel for i, numel in numels.items() if i not in states},
+        num_fragments=run.fragments,
+        num_buffers=num_buffers,
+    ):
+        known = disk.tips().get(state.fragment)
+        if state.fragment in held.states:
+            states[state.fragment] = state
+        elif known is None or known.tokens < state.tokens:
+            disk.write(state)  # a fragment that this peer held before becomes a spare copy
+    if not held.spares_fit:
+        disk.stop_offering_space()
+    held.states.update(states)
+    for state in states.values():
+        for name, values in layouts[state.fragment].views(state.weights):
+            split_bf16.write_all_fp32(held.parameters[name], values)
+
+    paused = PausedState(folder, warn=warn) if run.averaging.method.has_inner_steps else None
+    position = saved.stream if saved is not None else {}
+
+    async def join() -> tuple[Averager, int]:
+        nonlocal position
+        averager = Averager(
+            context,
+            layouts,
+            held.states,
+            held.parameters,
+            commits=saved.commits if saved is not None else {},
+            invalid_starts=[index for index in held.states if not held.valid_starts[index] and index not in states],
+            keep_left_history=partial(keep_left_history, folder, run.fragments),
+            spare_store=disk,
+            specs=held.fragments,
+            blocks_at=held.blocks_at,
+        )
+        context.colleagues.add(load_colleagues(folder))
+        context.spawn(save_colleagues_forever(folder, context.colleagues))
+        if paused is not None:  # before the download, which finds out what became of open contributions
+            resumed = await asyncio.to_thread(paused.resume_ledgers, averager.ledgers())
+            position = resumed or position
+        return averager, await averager.sync_all()
+
+    with stay_awake():
+        averager, downloaded = network.run(join())
+    versions = ", ".join(str(state.version) for state in averager.states())
+    spare = [state.fragment for state in averager.states() if state.digest != held.states[state.fragment].digest]
+    rebuilt = averager.rebuilt
+    if rebuilt:
+        layers = format_stage(rebuilt, [fragment.blocks for fragment in held.fragments])
+        origin = f"the trained weights of {layers} were lost, and have been rebuilt"
+    elif downloaded:
+        origin = f"downloaded {downloaded} fragment{'' if downloaded == 1 else 's'} from others"
+    else:
+        own = "this peer's checkpoint" if states else "a spare copy of this peer's"
+        origin = f"from {own}" if states or spare else "nothing is trained yet"
+    held.states.clear()
+    one = " (no second peer could confirm it)" if averager.synchroniser.attested_by_one else ""
+    tokens = min(state.tokens for state in averager.states())
+    model = f"the model after {format_count(tokens)} tokens" if tokens else "the initial model"
+    summary = f"{model}: {origin}{one}\nversions of the fragments: {versions}"
+    return RestoredState(averager, summary, position, paused)

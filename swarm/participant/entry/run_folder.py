@@ -1,0 +1,216 @@
+"""What this computer has stored of a run: which one to resume, its base model, its text files and trusted peers."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from swarm.config import PeerConfig, RunConfig
+from swarm.data.files.local_files import FROM_NETWORK, FilesBelow, LocalFiles
+from swarm.data.files.member_files import MemberFiles
+from swarm.data.shared.manifest import file_sources
+from swarm.data.shared.shared_files import SharedFiles
+from swarm.errors import ConfigError, SwarmError
+from swarm.host.home import Home
+from swarm.host.hub.gated_models import use_local_copy
+from swarm.host.saved_run import base_file, saved_run
+from swarm.host.store.run_store import RunStore
+from swarm.network.access.membership import run_of_ticket
+from swarm.network.discovery.join import MAX_TRUSTED
+from swarm.network.wire.maddr import peer_id_of
+from swarm.participant.text.text_origin import is_text_origin
+from swarm.units import is_path
+
+if TYPE_CHECKING:  # these import transformers, which a user's own loop does not need
+    from swarm.train.holding.held_model import HeldModel
+    from swarm.train.holding.memory_planner import HoldingPlan
+
+STARTED_HERE = "started here"
+"""Stored in place of `--data` by the peer that has started the run, which may read all files that it names"""
+FROM_PEERS = "swarm"
+"""The value of `--base` that downloads the base from other peers"""
+_KINDS_OF_TEXT = {"text": "text", "chat": "chats", "pairs": "preference pairs", "prompts": "prompts"}
+NOT_KNOWN = "whether you started this run yourself is not known (older home folders do not record it)"
+
+
+@dataclass(frozen=True)
+class RunChoice:
+    run: RunConfig | None
+    """None: the run is found in the swarm"""
+    base_folder: str | None
+    """where this computer has the frozen base model, as far as the command line and the run file say"""
+    plan: HoldingPlan | None = None
+    """which fragments to hold; only for a new run that this peer trains"""
+    held: HeldModel | None = None
+    """those fragments at the start of the run; only for a new run"""
+
+
+def resumed_run(config: PeerConfig, home: Home) -> RunConfig | None:
+    """The stored run that the options name. None: a join command names none that the home folder has."""
+    if not config.initial_peers:
+        return saved_run(home, config.run_id)
+    with contextlib.suppress(SwarmError):
+        if run_id := run_of_ticket((config.ticket or "").strip().lower()) or config.run_id:
+            return saved_run(home, run_id) if config.run_id in (None, run_id) else None
+    return None
+
+
+def run_joined_before(config: PeerConfig, home: Home) -> RunConfig | None:
+    """For a join command that names no run: the last run, if it was joined through one of the same peers. They may be
+    in another run by now, so it is resumed only if none of them answers."""
+    if not config.ticket and not config.run_id:
+        with contextlib.suppress(SwarmError):
+            run = saved_run(home)
+            if set(map(peer_id_of, config.initial_peers)) & set(_saved_trusted(home.run_folder(run.run_id))):
+                return run
+    return None
+
+
+def check_has_base(run: RunConfig, base: str | None) -> None:
+    """Raises ConfigError where a `base` folder is given to a run that has no frozen base model, or is no folder."""
+    if base is not None and run.model.lora is None:
+        raise ConfigError(
+            "--base does not apply to this run", why="it trains all weights, and has no frozen base", do="leave it out"
+        )
+    if base is not None and not Path(base).expanduser().is_dir():
+        raise ConfigError(
+            f"there is no folder {base}",
+            why="--base is where this machine has the run's frozen model",
+            do="check the path",
+        )
+
+
+def resolve_base_folder(run: RunConfig, folder: Path, base: str | None) -> str | None:
+    """The folder with the frozen base model and the tokenizer: the user's copy, or the one for what other peers send.
+    A given `base` is saved in the run's `folder` and found there at the next start. None: the run needs none.
+    Raises ConfigError."""
+    store = RunStore(folder)
+    received = store.received
+    if base == FROM_PEERS:
+        store.base.delete()
+    elif base is not None:
+        check_has_base(run, base)
+        store.base.write(os.fsencode(Path(base).expanduser().resolve()))
+    if copy := store.base.read_path():
+        if (kept := kept_base(run, folder)) and not is_unchanged(copy, folder):
+            return kept  # the user's copy has been replaced or deleted
+        allow_local_copy(run, copy)
+        return copy
+    if needs_model_from_peers(run, base):
+        received.mkdir(exist_ok=True)
+    return str(received) if received.is_dir() else None
+
+
+def kept_base(run: RunConfig, folder: Path) -> str | None:
+    """The copy of the base that the starter has made in the run's `folder`, if it is complete."""
+    store = RunStore(folder)
+    has_all = all(base_file(store.received, index).is_file() for index in range(run.fragments))
+    return str(store.received) if has_all and store.base_stamp.exists() else None
+
+
+def is_unchanged(model: str, folder: Path) -> bool:
+    """Whether the folder `model` has the weights that the run in `folder` has copied."""
+    return RunStore(folder).base_stamp.read(bytes) == folder_stamp(model)
+
+
+def folder_stamp(model: str) -> bytes:
+    """Changes when the weights in a model's folder do."""
+    stats = {file.name: file.stat() for file in Path(model).expanduser().glob("*.safetensors") if file.exists()}
+    return json.dumps({name: [stat.st_size, stat.st_mtime_ns] for name, stat in sorted(stats.items())}).encode()
+
+
+def allow_local_copy(run: RunConfig, base: str) -> None:
+    """Read the config and tokenizer of a hub model from the user's copy in `base`, if the hub does not give them."""
+    from swarm.model.architecture import architecture, is_folder  # imports transformers
+
+    if run.model.source is not None and not is_path(run.model.source) and is_folder(base):
+        try:
+            architecture(run)
+        except SwarmError:
+            use_local_copy(run.model.source, base)
+
+
+def needs_model_from_peers(run: RunConfig, base: str | None) -> bool:
+    """Whether a newcomer with this `--base` depends on other peers for the frozen base, the tokenizer or the extras."""
+    is_from_folder = run.extras_digest or (run.shares_base and run.model.source is None) or run.shares_tokenizer
+    return base == FROM_PEERS or (base is None and bool(is_from_folder))
+
+
+def join_command_note(run: RunConfig) -> str:
+    """A sentence that says what a friend must add to the join command; empty if nothing."""
+    formats = set() if run.share_text else {source.format for source in file_sources(run).values()}
+    kinds = sorted({_KINDS_OF_TEXT.get(name, "tasks") for name in formats})
+    needed = [f"--data FOLDER ({' and '.join(kinds)} of their own; this run shares none)"] if kinds else []
+    if run.model.lora is not None and run.model.source is None and not run.shares_base:
+        needed.append("--base FOLDER (a copy of the model)")
+    for phase in run.phases:
+        if phase.reward_digest:
+            needed.append(f"--reward {phase.reward} (their own copy of that file; code is never sent)")
+    return f"They add {' and '.join(needed)}" if needed else ""
+
+
+def trusted_peers(folder: Path, config: PeerConfig, *, me: str, told: Sequence[str] = ()) -> list[str]:
+    """The peers that this one trusts before it has a history: itself if it has started the run, else the peers in
+    its join command and those that they trusted (`told`). So all who join a young run trust the peer that
+    began it. It is saved in the run's `folder` for the next start."""
+    told = told or _saved_trusted(folder)  # the peers in the join command may be offline this time
+    joined = sorted({peer_id_of(maddr) for maddr in config.initial_peers} - {me})[:MAX_TRUSTED]
+    named = [me] if config.new_swarm else list(dict.fromkeys([*told[: MAX_TRUSTED - len(joined)], *joined]))
+    if named:
+        RunStore(folder).joined_through.write_words(named)
+    return _saved_trusted(folder)
+
+
+def _saved_trusted(folder: Path) -> list[str]:
+    return RunStore(folder).joined_through.read_words()
+
+
+def choose_files(run: RunConfig, folder: Path, config: PeerConfig, *, is_resumed: bool = False) -> LocalFiles:
+    """The files of this machine that the run may read: all that it names, if it was started here, or those below the
+    folder of `config.data`. Which of the two is saved in the run's `folder` for the next start.
+    `is_resumed`: the run is from the home folder, and not from the swarm."""
+    store = RunStore(folder)
+    parts = dict(named.split("=", 1) for named in config.column)
+    named = {
+        "text_field": config.text_field,
+        "prompt_field": config.prompt_field,
+        "columns": parts,
+        "encoding": config.encoding,
+    }
+    if columns := {key: value for key, value in named.items() if value}:
+        store.data_columns.write(json.dumps(columns))
+    elif config.data is not None and config.initial_peers:
+        store.data_columns.delete()
+    if config.data is not None:
+        store.data.write(os.fsencode(os.path.abspath(os.path.expanduser(config.data))))
+    elif config.new_swarm:
+        store.data.write(STARTED_HERE)
+    elif run.text_digest and config.initial_peers and not is_text_origin(folder):
+        store.data.delete()  # a join command without --data takes back this peer's own text
+    return noted_files(run, folder) or FilesBelow(run, None, origin=NOT_KNOWN if is_resumed else FROM_NETWORK)
+
+
+def noted_files(run: RunConfig, folder: Path) -> LocalFiles | None:
+    """The same from the run's `folder` alone; None: nothing is written there, and the run shares no text."""
+    local = None
+    if noted := RunStore(folder).data.read_path():
+        local = LocalFiles() if noted == STARTED_HERE else _files_below(run, folder, Path(noted))
+    return SharedFiles(run, RunStore(folder).shared_text, local=local) if run.text_digest else local
+
+
+def _files_below(run: RunConfig, folder: Path, data: Path) -> FilesBelow:
+    """Runs before format 5 read the same files as before, since their checkpoints hold positions in them."""
+    if columns := RunStore(folder).data_columns.read_dict():
+        return MemberFiles(run, data, columns)
+    return MemberFiles(run, data, {}) if run.format >= 5 else FilesBelow(run, data)
+
+
+def noted_folder(folder: Path) -> str | None:
+    """The `--data` with which another peer of this user reads the same files as the one with this run's `folder`."""
+    noted = RunStore(folder).data.read_path()
+    return "/" if noted == STARTED_HERE else noted

@@ -1,0 +1,1 @@
+"""What a peer tells its user and observers about the run."""

@@ -1,0 +1,297 @@
+"""Reports a peer's view of itself and the swarm to the user: progress, contributors and missing fragments."""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Protocol
+
+import psutil
+
+from swarm.averaging.averager import Averager
+from swarm.averaging.methods import method_of
+from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.traffic import DailyTraffic, daily_round_bytes
+from swarm.config import RunConfig
+from swarm.events import Activity, Contributors, Event, Progress, Warning
+from swarm.network.network import Network
+from swarm.network.wire.keys import friendly_name
+from swarm.network.wire.records import Status
+from swarm.participant.reports.stage_map import Blocks, describe_stages, format_stage, held_stages
+from swarm.train.loop.meter import TrainingMeter
+
+MAX_NAMES, MAX_PROGRESS_NAMES = 1000, 8
+GRADIENT_VALUE_BYTES = 2
+NO_WORK_TOPIC = "no work"
+DOWNLOAD_METHODS = ("state", "chunk", "base", "extras", "tokenizer", "text_manifest", "text_held", "text_chunk")
+"""RPC methods that other peers call to join or catch up"""
+
+
+class ReportedPeer(Protocol):
+    run: RunConfig
+    network: Network
+    averager: Averager | None
+    trainer: TrainingMeter | None
+    blocks: list[tuple[int, int]]
+
+    def swarm_tokens(self) -> int: ...
+
+
+class ProgressReporter:
+    """Creates the events for each second. Each change is reported once."""
+
+    def __init__(self) -> None:
+        self.was_idle = False
+        """Whether the `no_work_warning` is shown"""
+        self._activity: Activity | None = None
+        self._names: set[str] = set()
+        """Contributors that were already reported"""
+        self._missing: list[int] = []
+        """Fragments that had no holder at the last check"""
+        self._data_parallel: DataParallelTraffic | None = None
+        self._traffic = DailyTraffic()
+
+    def events(self, peer: ReportedPeer, own: Status, others: Mapping[str, Status]) -> Iterator[Event]:
+        """`own` and `others`: the statuses of the peer and of the other live peers."""
+        run = peer.run
+        trainer = peer.trainer
+        averager = peer.averager
+        statuses = {peer.network.peer_id: own, **others}
+        if self._data_parallel is None and own.serving == [0, run.fragments] and averager is not None:
+            self._data_parallel = DataParallelTraffic(
+                sum(state.weights.numel() for state in averager.states()),
+                run.train.batch_sequences * run.train.sequence_length,
+            )
+        missing = missing_fragments(run.fragments, averager.held(), others) if averager is not None else []
+        if progress := progress_event(peer, others.values(), self._data_parallel):
+            progress = dataclasses.replace(progress, stages=stage_texts(own, others.values(), peer.blocks))
+            amended = run if averager is None else averager.changes().applied_to(run)
+            daily_bytes = self._traffic.measured(progress.bytes_sent, is_alone=not others, now=time.monotonic())
+            if daily_bytes is None and averager is not None and own.held():
+                speed = own.tokens_per_s * run.fragments / len(own.held())
+                daily_bytes = daily_round_bytes(amended, averager.round_bytes(), tokens_per_s=speed)
+            progress = dataclasses.replace(progress, daily_bytes=daily_bytes or 0)
+            is_waiting = averager is not None and (averager.must_pause() or averager.context.lacks_text(()))
+            is_stuck = bool(missing) or is_waiting
+            believed = believed_statuses(run, averager.states() if averager else [], others)
+            yield with_outlook(progress, [own, *believed], amended, is_stuck=is_stuck)
+        names = new_names(statuses.items(), self._names)
+        if names:
+            self._names |= set(names)
+            yield Contributors(names)
+        if own.leaving:
+            return  # a peer that leaves does not warn: the others may have left before it
+        if missing and trainer is not None and not trainer.tokens:
+            trainer.restart_clock()
+        loading = loading_activity(statuses.values(), missing, peer.blocks)
+        if averager is not None and averager.is_serving and missing != self._missing and not loading:
+            self._missing = missing
+            yield missing_fragments_warning(missing, peer.blocks)
+        if trainer is not None or averager is None or (averager.is_serving and not averager.held()):
+            span = own.serving
+            idle = no_work_warning(span, others.values(), run.fragments) if span and not missing else None
+            if (idle is not None) != self.was_idle:
+                self.was_idle = idle is not None
+                yield idle or Warning("this peer receives work now", NO_WORK_TOPIC, is_over=True)
+            standing_by = standby_activity(averager) if averager is not None else None
+            activity = standing_by or loading or self._activity_of(peer, missing, own, is_idle=idle is not None)
+            if activity != self._activity:
+                self._activity = activity
+                yield activity
+
+    def _activity_of(self, peer: ReportedPeer, missing: list[int], own: Status, *, is_idle: bool) -> Activity:
+        if missing:
+            return Activity("waiting", f"for a peer with {format_stage(missing, peer.blocks)}")
+        if (trainer := peer.trainer) is None:
+            awaited = "the result, while other peers train" if peer.averager else "peers that join through this one"
+            return Activity("waiting", f"for {awaited}")
+        if peer.averager is not None and peer.averager.is_diverged:
+            return Activity("waiting", "because training has diverged")
+        if activity := trainer.waiting or trainer.scoring:
+            return activity
+        backlog = peer.averager.synchroniser.backlog.text if peer.averager is not None else ""
+        if peer.averager is not None and peer.averager.awaits_round():
+            return Activity("waiting", f"for {backlog or 'an overdue round'}")
+        if backlog:
+            return Activity("training", f"and fetching {backlog}")
+        if is_idle:
+            return Activity("waiting", "for a peer that holds only earlier layers: only such peers send work here")
+        if own.serving and own.serving[0] > 0 and not trainer.tokens and not own.speed:
+            return Activity("waiting", "for its first microbatch from a peer with earlier layers")
+        if trainer.tokens and not trainer.tokens_per_s:
+            return Activity("waiting", "for text or for other peers: this peer has not trained recently")
+        return Activity("training")
+
+
+def believed_statuses(run: RunConfig, states: Sequence[GlobalState], others: Mapping[str, Status]) -> list[Status]:
+    """The statuses whose pending tokens and speed count for the time left. In an open run, these are the contributors
+    to this peer's `states`, and the peers of other stages, whose commits it does not see."""
+    held = {state.fragment for state in states}
+    return [
+        status
+        for peer_id, status in others.items()
+        if run.trusts(peer_id)
+        or any(peer_id in state.credit for state in states)
+        or (len(held) < run.fragments and held.isdisjoint(status.held()))
+    ]
+
+
+def with_outlook(progress: Progress, statuses: Sequence[Status], run: RunConfig, *, is_stuck: bool) -> Progress:
+    """Add the remaining time. `statuses` begins with this peer's. If training `is_stuck`, the speeds are stale."""
+    total = run.train.total_tokens
+    pace = method_of(run).pace
+    expected = []
+    for index, tip in statuses[0].held().items():  # the tips of other peers are only claims
+        pending = [tokens for status in statuses for tokens in status.pending[index : index + 1]]
+        coming = round(pace.pending_progress(pending))
+        expected.append(min(total, tip.tokens + coming))
+    trained = max(progress.swarm_tokens, min(expected, default=0))
+    speed = 0.0 if is_stuck else sum(status.tokens_per_s for status in statuses)
+    speeds = [status.tokens_per_s for status in statuses if status.tip(0) is not None]
+    round_s = run.averaging.tokens_per_round / (max(speeds, default=0) or 1.0)
+    progress_per_s = speed * pace.efficiency([one * round_s for one in speeds])
+    return dataclasses.replace(
+        progress,
+        tokens_per_s=0.0 if is_stuck else progress.tokens_per_s,
+        trained_tokens=trained,
+        total_tokens=total,
+        seconds_left=round(max(0, total - trained) / progress_per_s, 1) if speed else None,
+        memory_bytes=psutil.Process().memory_info().rss,
+    )
+
+
+class DataParallelTraffic:
+    """What a peer would have sent by now if all peers averaged their gradients at each inner step: in bf16 by ring
+    all-reduce, which sends the fewest bytes. Only a peer with the whole model has this figure: the microbatches of one
+    with a part travel between peers, however gradients are averaged."""
+
+    def __init__(self, num_values: int, tokens_per_step: int) -> None:
+        """`num_values`: trained parameters; `tokens_per_step`: of one peer's inner step."""
+        self._step_bytes, self._tokens_per_step = 2 * GRADIENT_VALUE_BYTES * num_values, tokens_per_step
+        self._tokens, self._bytes = 0, 0.0
+
+    def bytes_by(self, tokens: int, peers: int) -> int:
+        """`tokens`: trained by this peer so far; `peers`: how many there are now."""
+        steps, self._tokens = (tokens - self._tokens) / self._tokens_per_step, tokens
+        self._bytes += steps * self._step_bytes * (peers - 1) / peers
+        return round(self._bytes)
+
+
+def progress_event(
+    peer: ReportedPeer, others: Collection[Status], data_parallel: DataParallelTraffic | None
+) -> Progress | None:
+    """None until a loss is known. A peer that reads no data reports the mean loss of the others."""
+    trainer = peer.trainer
+    averager = peer.averager
+    endpoint = peer.network.endpoint
+    loss = trainer.loss if trainer else None
+    if loss is None:
+        known = [status.loss for status in others if status.loss is not None]
+        if not known:
+            return None
+        loss = sum(known) / len(known)
+    learning_rate = None
+    if trainer and averager and peer.run.loop is None:
+        learning_rate = averager.learning_rate()
+    return Progress(
+        tokens=trainer.tokens if trainer else 0,
+        swarm_tokens=peer.swarm_tokens(),
+        loss=round(loss, 4),
+        tokens_per_s=round((trainer.tokens_per_s if trainer else 0.0) + sum(s.tokens_per_s for s in others), 1),
+        peers=len(others) + 1,
+        versions=[s.version for s in averager.states()] if averager else [],
+        fragments=averager.held() if averager else [],
+        names=sorted(status.name for status in others)[:MAX_PROGRESS_NAMES],
+        bytes_sent=endpoint.bytes_sent,
+        bytes_received=endpoint.bytes_received,
+        download_bytes_sent=sum(endpoint.answered_bytes[method] for method in DOWNLOAD_METHODS),
+        data_parallel_bytes=data_parallel.bytes_by(trainer.tokens, len(others) + 1) if data_parallel and trainer else 0,
+        learning_rate=learning_rate,
+        **(trainer.more_progress() if trainer else {}),
+    )
+
+
+def stage_texts(own: Status, others: Iterable[Status], blocks: Blocks) -> list[str]:
+    """Who holds what, with this peer first. Empty if this peer does not know the model's layers."""
+    holders = sorted((status.name, list(status.held())) for status in others if not status.is_dormant)
+    return describe_stages(held_stages([("you", own.held()), *holders], len(blocks)), blocks)
+
+
+def new_names(statuses: Iterable[tuple[str, Status]], known: Collection[str]) -> list[str]:
+    """Names, not yet `known`, of peers that have trained. Only names that users chose count, not generated ones. The
+    total is limited to MAX_NAMES, since an untrusted peer could send new names indefinitely."""
+    found = {
+        status.name
+        for peer_id, status in statuses
+        if status.role == "trainer" and status.tokens > 0 and status.name and status.name != friendly_name(peer_id)
+    }
+    return sorted(found - set(known))[: max(0, MAX_NAMES - len(known))]
+
+
+def missing_fragments(num_fragments: int, held: Collection[int], others: Mapping[str, Status]) -> list[int]:
+    """Fragments that neither this peer nor any other one that is alive holds."""
+    found = set(range(num_fragments)) - set(held)
+    return sorted(found - {fragment for status in others.values() for fragment in status.held()})
+
+
+def no_work_warning(span: Sequence[int], others: Iterable[Status], num_fragments: int) -> Warning | None:
+    """A warning for a peer with the fragments [first, end) of `span`, if all peers that read data hold the whole model.
+    Such peers train locally and send no microbatches."""
+    ends = {stage[1] for status in others if (stage := status.target or status.serving) and stage[0] == 0}
+    if span[0] == 0 or ends != {num_fragments}:
+        return None
+    return Warning(
+        "this peer has no work: it holds later layers only, and the peers with text hold the whole model and train by "
+        "themselves. To help, hold the first layers too: leave out --fragments or allow more memory, and bring text "
+        "with --data unless the run shares it",
+        NO_WORK_TOPIC,
+    )
+
+
+def missing_fragments_warning(missing: list[int], blocks: Blocks) -> Warning:
+    if not missing:
+        return Warning("every layer has a holder", "fragments", is_over=True)
+    layers = format_stage(missing, blocks)
+    flag = f"--fragments {missing[0]}:{missing[-1] + 1}"
+    return Warning(f"no peer holds {layers}: training waits for a peer that does ({flag})", "fragments")
+
+
+def loading_activity(
+    statuses: Iterable[Status], missing: Sequence[int], blocks: Sequence[tuple[int, int]]
+) -> Activity | None:
+    """The activity while peers that have already joined load all fragments that have no holder."""
+    loaders = {index: status.name for status in statuses if status.target for index in range(*status.target)}
+    if not missing or not blocks or not loaders.keys() >= set(missing):
+        return None
+    names = ", ".join(sorted({loaders[index] for index in missing}))
+    return Activity("waiting", f"for {names} to load {format_stage(missing, blocks)}")
+
+
+def standby_activity(averager: Averager) -> Activity | None:
+    """The activity that a peer without a seat shows. None if it may train."""
+    if averager.may_train():
+        return None
+    if averager.standby.surplus.is_returning:
+        return Activity("waiting", f"for {averager.synchroniser.backlog.text or 'the newest weights, to train again'}")
+    if averager.standby.surplus.stands_by:
+        why = "on these connections, one more trainer would slow this short run"
+        return Activity("waiting", f"for a trainer to leave, or for the finished model: {why}")
+    doing = {
+        "following": "it follows the rounds, checks them, and measures the model",
+        "applying": "this one was selected, and takes the next free seat",
+        "waiting": "this one is idle until it is selected",
+    }[averager.standby.duty]
+    seats = averager.context.run.averaging.seats
+    return Activity("waiting", f"for a seat: {seats} peers train at a time; {doing}")
+
+
+def outdated_model_warning(averager: Averager) -> Warning | None:
+    """The warning for a peer that leaves without having followed the newest rounds."""
+    own, swarm = min((state.tokens for state in averager.states()), default=0), averager.standby.tokens
+    if own >= swarm or (averager.standby.duty == "surplus" and averager.is_complete()):  # it fetches the result
+        return None
+    return Warning(
+        f"this peer had no seat, so its model is the one after {own:,} of the swarm's {swarm:,} tokens. For the newest"
+        " one, give swarm export the address of a peer that has trained: --initial-peers"
+    )

@@ -1,0 +1,1 @@
+"""What a peer does once its training has ended."""

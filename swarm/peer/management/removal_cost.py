@@ -1,0 +1,54 @@
+"""Tells the owner what the model loses if a member with a text of their own is removed."""
+
+from __future__ import annotations
+
+import contextlib
+import shlex
+import textwrap
+
+from swarm.averaging.state.finality import total_tokens
+from swarm.config import RunConfig
+from swarm.errors import SwarmError
+from swarm.host.control_socket import ask_peer, status_in_run
+from swarm.host.home import Home
+from swarm.host.store.run_store import RunStore
+from swarm.participant.text.text_limits import WIDTH
+from swarm.peer.management.run_survey import RunSurvey
+from swarm.train.storage.amendment_file import kept_versions, load_amendment
+from swarm.train.storage.left_histories import export_command
+from swarm.units import printable
+
+
+def state_removal_cost(home: Home, run: RunConfig, member: str, survey: RunSurvey, *, keeps_model: bool = True) -> None:
+    """Print the cost of removing the peer `member`, if there is one, and keep the model that still knows its text.
+    Nothing here may prevent a removal, so damaged files and a full disk are no errors."""
+    store = RunStore(home.run_folder(run.run_id))
+    with contextlib.suppress(SwarmError, OSError):
+        if cost := _describe_cost(store, run, member, survey):
+            print(textwrap.fill(cost, WIDTH, break_on_hyphens=False), flush=True)
+            if keeps_model:
+                _keep_model(home, store, run)
+
+
+def _describe_cost(store: RunStore, run: RunConfig, member: str, survey: RunSurvey) -> str:
+    amendment = load_amendment(store.folder)
+    if amendment is None or amendment.changes.is_stopped:
+        return ""
+    text = next((text for text in amendment.texts if text.holder == member and text.share), None)
+    left = total_tokens(run, amendment.changes) - survey.furthest_tokens(store.folder, run)
+    if text is None or left <= 0:
+        return ""
+    name = printable(text.name)
+    return (
+        f"The text of {name} leaves the run with this peer, unless another one has the same rows. It misses its last "
+        f"{text.share * left:,.0f} tokens of training, and the model can forget almost all that only this text has "
+        f"taught it. To bring it back from another computer: swarm invite {shlex.quote(name)}"
+    )
+
+
+def _keep_model(home: Home, store: RunStore, run: RunConfig) -> None:
+    if status_in_run(home.path, run.run_id):
+        ask_peer(home.path, "checkpoint")
+    for newest in kept_versions(store.folder, run)[-1:]:
+        path = store.keep_checkpoint(newest.path)
+        print(f"The model after {newest.tokens:,} tokens is kept: {export_command(path)}")

@@ -1,0 +1,1 @@
+"""Starts, restarts and ends the processes of peers."""

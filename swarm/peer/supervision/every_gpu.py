@@ -1,0 +1,114 @@
+"""`swarm peer --device all`: one peer on each GPU of this machine.
+
+The first has the home folder and the screen. The others have the folders gpu-1, gpu-2, ... in it, and join through the
+first. They follow its pauses and limits, share its main memory and upload equally, and finish when it does.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from swarm.config import PeerConfig
+from swarm.errors import ConfigError, SwarmError
+from swarm.host.control_socket import ask_peer
+from swarm.host.hardware.sensors import query_gpus
+from swarm.host.system import refuse_on_windows
+from swarm.peer.options.peer_options import peer_command, without_settings
+from swarm.peer.supervision.peer_signals import finish_with_parent, on_stop_signals
+from swarm.peer.supervision.restart import resume_config
+
+FOLLOW_S = 0.5
+UNLIMITED_BYTES = 10**13
+
+
+def gpu_devices() -> list[str]:
+    """The names of the visible NVIDIA GPUs. Raises ConfigError if there is none."""
+    instead = "start one peer for each GPU, with --device cuda:N and its own --home"
+    refuse_on_windows("--device all", why="it passes signals on to its peers", instead=instead)
+    count, visible = len(query_gpus("index")), _visible_gpus()
+    if visible is not None:
+        count = min(count, len(visible))
+    if not count:
+        raise ConfigError("--device all cannot be used", why="nvidia-smi finds no GPU", do="use --device auto")
+    return [f"cuda:{index}" for index in range(count)]
+
+
+def run_on_each(config: PeerConfig, devices: Sequence[str]) -> int:
+    """Run one peer on each device, and return the first non-zero exit code."""
+    config = dataclasses.replace(
+        config,
+        device=devices[0],
+        max_upload=config.max_upload and config.max_upload // len(devices),
+        max_memory=(config.max_memory or psutil.virtual_memory().available) // len(devices),
+        max_gpu_memory=config.max_gpu_memory or config.max_memory or UNLIMITED_BYTES,  # each GPU has its own
+    )
+    homes = [Path(config.home) / f"gpu-{number}" for number in range(1, len(devices))]
+    first, others = _start(config, sys.stdout), list[subprocess.Popen[bytes]]()
+    on_stop_signals(lambda number, frame: first.send_signal(number))
+    while first.poll() is None:
+        time.sleep(FOLLOW_S)
+        with contextlib.suppress(SwarmError):  # it is starting or ending
+            status = ask_peer(Path(config.home), "status")
+            if status["maddrs"] and not others:
+                configs = [_follower(config, status, *pair) for pair in zip(homes, devices[1:], strict=True)]
+                others = [_start(one, subprocess.DEVNULL) for one in configs]
+            for home in homes:
+                with contextlib.suppress(SwarmError):
+                    _follow(home, status)
+    for other in others:
+        other.terminate()
+    codes = [peer.wait() for peer in (first, *others)]
+    return next((code if code > 0 else 128 - code for code in codes if code), 0)
+
+
+def _visible_gpus() -> list[str] | None:
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+    return None if visible is None else [word for word in visible.split(",") if word]
+
+
+def _follower(config: PeerConfig, status: dict[str, Any], home: Path, device: str) -> PeerConfig:
+    return dataclasses.replace(
+        resume_config(config),
+        home=str(home),
+        device=device,
+        initial_peers=status["maddrs"],
+        run_id=status["run_id"],
+        data=status["data"],
+        listen=[],
+        announce=[],
+        page="off",
+        phone=False,
+        no_validation=True,
+        finish_without_absent=False,
+        name=config.name and f"{config.name[:32]} {home.name}",
+    )
+
+
+def _follow(home: Path, first: dict[str, Any]) -> None:
+    own = ask_peer(home, "status")
+    if own["limits"] != first["limits"]:
+        ask_peer(home, "limits", changes={key: str(value or "off") for key, value in first["limits"].items()})
+    if bool(first["pause"]) != own["pause"].startswith("until swarm resume"):
+        ask_peer(home, "pause" if first["pause"] else "resume")
+
+
+def _start(config: PeerConfig, output: Any) -> subprocess.Popen[bytes]:
+    """Start a peer in a session of its own, so that Ctrl+C reaches it only once, through this process."""
+    environ = without_settings(os.environ) | {"CUDA_DEVICE_ORDER": "PCI_BUS_ID"}  # as nvidia-smi counts them
+    if config.device.startswith("cuda:"):  # a peer that sees only its own GPU takes no memory on the others
+        index, visible = int(config.device.partition(":")[2]), _visible_gpus()
+        environ["CUDA_VISIBLE_DEVICES"] = str(index) if visible is None else visible[index]
+        config = dataclasses.replace(config, device="cuda")
+    return subprocess.Popen(
+        peer_command(config), stdout=output, env=environ, start_new_session=True, preexec_fn=finish_with_parent
+    )

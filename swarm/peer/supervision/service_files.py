@@ -1,0 +1,160 @@
+"""A peer as a service of its user: the file that systemd or launchd reads, and the commands that start and stop it."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import plistlib
+import re
+import subprocess
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from swarm.errors import SwarmError, one_line
+from swarm.host.hardware.sensors import is_wsl
+from swarm.host.libraries.installation import hf_command
+from swarm.host.program import FINAL_EXIT_CODES, LAUNCHD_VARIABLE
+
+SERVICE_STOP_S, SERVICE_RESTART_S = 120, 30
+PASSED_VARIABLES = ("HF_HOME", "HF_HUB_CACHE", "HF_TOKEN_PATH", "HF_ENDPOINT", "XDG_CACHE_HOME", "CUDA_VISIBLE_DEVICES")
+"""a service does not inherit the shell's environment. HF_TOKEN is left out, since a service file is no place for it"""
+NETWORK_VARIABLES = ("HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY", "SSL_CERT_FILE", "SSL_CERT_DIR")
+"""also in lower case"""
+
+
+@dataclass(frozen=True)
+class Service:
+    file: Path
+    render: Callable[[list[str], Path], bytes]
+    start: list[list[str]]
+    stop: list[str]
+
+    def install(self, command: list[str], folder: Path) -> None:
+        """Run `command` in `folder` from now on. Raises SwarmError, and then leaves no file."""
+        for word in (*command, str(folder), *_environment().values()):
+            if re.search(r"[\x00-\x1f\x7f\ud800-\udfff]", word):  # a line break would begin another setting
+                raise SwarmError(
+                    "the service cannot be installed",
+                    why=f"{word!r} has a character that a service file cannot hold",
+                    do="rename it, or install the service from another folder",
+                )
+        self.remove()
+        try:
+            self.file.parent.mkdir(parents=True, exist_ok=True)
+            self.file.touch(mode=0o600)  # the URL of a proxy can contain a password
+            self.file.write_bytes(self.render(command, folder))
+            for step in self.start:
+                _call(step)
+        except (OSError, subprocess.SubprocessError) as error:
+            self.remove()
+            raise SwarmError(
+                "the service cannot be installed",
+                why=str(getattr(error, "stderr", "") or one_line(error)).strip(),
+                do="without a service manager, as in a container: nohup swarm peer --restart &",
+            ) from None
+
+    def remove(self) -> bool:
+        """Stop and delete the service. Returns whether it existed."""
+        if not self.file.exists():
+            return False
+        with contextlib.suppress(OSError, subprocess.SubprocessError):  # it may never have run
+            _call(self.stop)
+        self.file.unlink()
+        return True
+
+
+def service_of(home: Path, platform: str) -> Service:
+    """The service of this home folder."""
+    name = "swarm" if home == Path.home() / ".swarm" else f"swarm-{hashlib.sha256(bytes(home)).hexdigest()[:8]}"
+    if platform == "darwin":
+        file, domain = Path.home() / "Library/LaunchAgents" / f"{name}.plist", f"gui/{os.getuid()}"
+        return Service(
+            file,
+            lambda command, folder: _launch_agent(name, command, folder),
+            [["launchctl", "bootstrap", domain, str(file)]],
+            ["launchctl", "bootout", domain, str(file)],
+        )
+    file = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config") / "systemd/user" / f"{name}.service"
+    systemctl = ["systemctl", "--user"]
+    return Service(
+        file,
+        _systemd_unit,
+        [[*systemctl, "daemon-reload"], [*systemctl, "enable", "--now", file.name]],
+        [*systemctl, "disable", "--now", file.name],
+    )
+
+
+def service_notes(platform: str) -> list[str]:
+    """What the user should know after installing a service on this system."""
+    if platform == "darwin":
+        notes = [
+            "Since macOS 15, a launch agent may be unable to reach your local network. If this peer finds nobody "
+            "there, allow Python under Privacy & Security > Local Network, or run swarm peer in a terminal."
+        ]
+    elif is_wsl():
+        notes = ["A service does not keep WSL running: leave a WSL terminal open."]
+    else:
+        notes = ["To let it run while you are logged out: loginctl enable-linger"]
+    if os.environ.get("HF_TOKEN"):
+        notes.append(
+            f"The service does not get HF_TOKEN. For a gated or private model, run `{hf_command()} auth login`."
+        )
+    return notes
+
+
+def _environment() -> dict[str, str]:
+    return {
+        name: value
+        for name, value in os.environ.items()
+        if name in PASSED_VARIABLES or name.upper() in NETWORK_VARIABLES
+    }
+
+
+def _systemd_unit(command: list[str], folder: Path) -> bytes:
+    escapes = str.maketrans({"\\": "\\\\", '"': '\\"', "%": "%%", "$": "$$"})
+    words = " ".join(f'"{word.translate(escapes)}"' for word in command)
+    literal = {**escapes, ord("$"): "$"}  # systemd expands no variables in Environment=
+    variables = "".join(f'Environment="{name}={value.translate(literal)}"\n' for name, value in _environment().items())
+    # systemd continues a line that ends with a backslash, and strips spaces at its end
+    directory = str(folder).replace("%", "%%") + ("/" if str(folder).endswith(("\\", " ")) else "")
+    return f"""\
+[Unit]
+Description=swarm: trains a language model together with others
+
+[Service]
+ExecStart={words}
+WorkingDirectory=-{directory}
+{variables}StandardOutput=null
+StandardError=journal
+Restart=on-failure
+RestartSec={SERVICE_RESTART_S}
+RestartPreventExitStatus={" ".join(map(str, FINAL_EXIT_CODES))}
+# Only the peer gets the signal: it needs its network process to hand over its work.
+KillMode=mixed
+TimeoutStopSec={SERVICE_STOP_S}
+
+[Install]
+WantedBy=default.target
+""".encode()
+
+
+def _launch_agent(label: str, command: list[str], folder: Path) -> bytes:
+    return plistlib.dumps(
+        {
+            "Label": label,
+            "ProgramArguments": command,
+            "WorkingDirectory": str(folder),
+            "RunAtLoad": True,
+            "KeepAlive": {"SuccessfulExit": False},
+            "ThrottleInterval": SERVICE_RESTART_S,
+            "ExitTimeOut": SERVICE_STOP_S,
+            "ProcessType": "Interactive",  # launchd throttles the processor and the disk of all other types
+            "EnvironmentVariables": {**_environment(), LAUNCHD_VARIABLE: "1"},
+        }
+    )
+
+
+def _call(command: list[str]) -> None:
+    subprocess.run(command, capture_output=True, text=True, timeout=2 * SERVICE_STOP_S, check=True)
