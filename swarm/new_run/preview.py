@@ -248,8 +248,10 @@ def _traffic(run: RunConfig, costs: Costs, *, stages: int, speed: float, upload:
     daily = daily_round_bytes(run, round_bytes // stages, tokens_per_s=speed, upload_bytes_per_s=upload)
     if stages > 1:
         daily = min(daily + round(DAY_S * speed * (costs.forward_bytes + costs.back_bytes)), DAY_S * upload)
-    each_round = f"{format_bytes(round_bytes)} for each round"
-    yield from _item("traffic", f"about {format_bytes(daily)} a day with friends, in both directions; {each_round}")
+    text = f"about {format_bytes(daily)} a day with friends"
+    if run.train.total_tokens < DAY_S * speed:
+        text += f", or {format_bytes(round(daily * run.train.total_tokens / speed / DAY_S))} for this run"
+    yield from _item("traffic", f"{text}, in both directions; {format_bytes(round_bytes)} for each round")
 
 
 def _time(

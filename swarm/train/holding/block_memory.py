@@ -2,7 +2,8 @@
 
 That takes no memory and a fraction of a second, and works for any family whose control flow does not depend on values.
 The sequence has a prime number of tokens, so the size of a tensor tells whether it grows with the tokens, with their
-square, or not at all. The last kind, such as gradients and copies of weights, is planned separately (host/hardware/memory.py).
+square, or not at all. The last kind, such as gradients and copies of weights, is planned separately
+(host/hardware/memory.py).
 """
 
 from __future__ import annotations
