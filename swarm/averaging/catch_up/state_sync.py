@@ -7,12 +7,13 @@ The peer with most tokens is asked for its newest tip, because the one in its st
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import statistics
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 
-from swarm.averaging.catch_up.backlog import Backlog
+from swarm.averaging.catch_up.backlog import Backlog, Lag
 from swarm.averaging.catch_up.departure import Departures, KeepHistory
 from swarm.averaging.catch_up.download import Download, Offer, OnProgress, ask_offer
 from swarm.averaging.catch_up.partial_state import StateInMemory, StateOnDisk, StateShape
@@ -58,6 +59,7 @@ class Synchroniser:
         """fragment -> for each download of a preferred history, the peers that attest it"""
         self._joining: set[int] = set()
         """fragments that `sync_fragment` has yet to bring level"""
+        self._turn = asyncio.Lock()
         self._loading = asyncio.Semaphore(context.retention.max_rounds)
         """limits the downloaded states that are in memory besides those that they replace"""
         self._failed: Counter[str] = Counter()
@@ -134,14 +136,21 @@ class Synchroniser:
         if self.is_downloading_from(applier, attested.peers):
             return  # this peer has heard of the same history from a known peer and from a stranger
         under_way = self._moving[index]
-        compared_digest = applier.ledger.state.digest
+        attesting = set(attested.peers)
         donors = self._donors(index, attested)
-        under_way.append(set(attested.peers))
+        under_way.append(attesting)
         try:
-            with self.backlog.track(applier) as lag:
+            with self.backlog.track(applier) as lag, contextlib.ExitStack() as turn:
+                if await self._wait_for_turn(lag, turn):
+                    offer, attested = await self._choose(StateShape.of(applier.ledger.state), source)
+                    if not await self._is_preferred(applier, offer.manifest, attested.peers):
+                        return
+                    donors = self._donors(index, attested)
+                compared_digest = applier.ledger.state.digest
                 transfer = Transfer(lag, donors, uses_disk=len(under_way) == 1)
                 tip = await transfer.begin(offer)
                 await transfer.fetch(on_progress)
+                turn.close()
                 self._on_downloaded(index, attested)
                 # By now no peer stands at that state, so a second choice would have less to go by than the first.
                 is_chosen = lag.is_long and (tip == offer.manifest.tip or not self._has_strangers)
@@ -159,9 +168,22 @@ class Synchroniser:
             self._failed[donors[0]] += 1
             raise
         finally:
-            under_way.remove(set(attested.peers))
+            under_way.remove(attesting)
         if index not in self._joining:  # a new peer has no checkpoint until all fragments have arrived
             await self._discard_download(applier)
+
+    async def _wait_for_turn(self, lag: Lag, turn: contextlib.ExitStack) -> bool:
+        """Large fragments are downloaded one at a time, until `turn` is closed. Each then uses the donors that are
+        online by that time, and donors who vanish with their snapshots cost only one fragment. An interrupted download
+        does not wait, since its snapshot would expire. Returns whether this call had to wait."""
+        state = lag.applier.ledger.state
+        if not is_large(lag.applier) or StateOnDisk.find(self._context.spool, StateShape.of(state)) is not None:
+            return False
+        lag.state_bytes = state.num_bytes
+        must_wait = self._turn.locked()
+        await self._turn.acquire()
+        turn.callback(self._turn.release)
+        return must_wait
 
     def is_downloading_from(self, applier: Applier, peers: Iterable[str]) -> bool:
         """Whether a costly download of these peers' history is under way. Among invited peers, any download counts."""

@@ -10,6 +10,7 @@ import torch
 
 from swarm.config import SPOKEN_FORMATS, AccessConfig, PeerConfig, RunConfig, load_run, run_from_dict
 from swarm.data.files.local_files import FilesBelow, LocalFiles
+from swarm.data.sources.hub_commits import Pin
 from swarm.errors import ConfigError
 from swarm.host.home import Home
 from swarm.host.presets import run_file
@@ -165,7 +166,7 @@ def test_stored_preset_with_a_hub_model_is_not_pinned_afterwards(tmp_path, monke
         monkeypatch.setattr(run_choice, name, lambda *args, **kwargs: None)
     monkeypatch.setattr(run_choice, "with_found_formats", lambda run: run)
     monkeypatch.setattr(run_choice, "read_tokenizer_files", lambda *args: {"tokenizer.json": b"{}"})
-    monkeypatch.setattr(hub_revisions, "current_commits", lambda run: dict.fromkeys(run.sources, "b" * 40))
+    monkeypatch.setattr(hub_revisions, "current_commits", lambda run: dict.fromkeys(run.sources, Pin("b" * 40, "")))
     monkeypatch.setattr(hub_revisions, "hf_hub_download", lambda repository, name, revision: f"{'a' * 40}/{name}")
     with Home.open(tmp_path) as home:
         assert draft_run("gpt-jt", home=home.path, peer_id=STARTER).run.model.revision == "a" * 40

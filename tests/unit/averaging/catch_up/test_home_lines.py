@@ -107,6 +107,21 @@ def test_download_survives_a_sleep(num_donors, sleeper):
     tell(story)
 
 
+def test_losing_all_snapshots_costs_only_one_fragment():
+    async def story(swarm):
+        first, second = await found(swarm, 1, 1)
+        newcomer = swarm.add(MBIT)
+        assert await swarm.until(lambda: downloads(first, second) > 0.7, 2 * LINE_S)
+        assert sorted(version > 0 for version in newcomer.versions()) == [False, True]
+        for one in first, second:
+            for fragment in one.averager._fragments.values():
+                await fragment.donor.clear()
+        assert await contributes(newcomer, first, 2 * LINE_S)
+        assert downloads(first, second) < 1.4
+
+    tell(story)
+
+
 def test_join_fails_with_an_error_once_its_only_donor_has_left():
     async def story(swarm):
         [owner] = await found(swarm, 1)
