@@ -64,7 +64,9 @@ class ValidationRecord:
     def to_json(self) -> str:
         document = dataclasses.asdict(self)
         results = (document["first"], document["best"], document["newest"], *document["curve"])
-        document["details"] = {one["swarm_tokens"]: {key: one.pop(key) for key in _DETAILS} for one in results}
+        details = {one["swarm_tokens"]: {key: one.pop(key) for key in _DETAILS} for one in results}
+        if any(any(one.values()) for one in details.values()):  # a record of an earlier release keeps its bytes
+            document["details"] = details
         return json.dumps(document)
 
     @property
