@@ -112,9 +112,11 @@ class RoundScheduler:
             self.is_stalled = is_stalled
             tick_s = DORMANT_TICK_S if self._standby.is_dormant() else TICK_S
             ticked_at = loop.time()
+            upload_rate = self._context.upload_meter.bytes_per_s
             await asyncio.sleep(TICK_S / 20 if self._lockstep else tick_s)
             if statuses and loop.time() - ticked_at > ALIVE_S:
                 self._woke_at = loop.time()
+                self._context.upload_meter.on_wake(upload_rate)
 
     def on_status(self, peer_id: str, status: Status) -> None:
         """Handle a status from another peer."""
@@ -306,7 +308,7 @@ class RoundScheduler:
         if schedule.due_since is None:
             schedule.due_since = now
         leaders = self._leaders(holders, statuses)
-        if self._me not in leaders:
+        if self._me not in leaders or self._awaits_invitation(fragment, leaders):
             return
         if now - schedule.due_since < FOLLOW_ROLLBACK_S and self.may_follow_rollback(fragment):
             return
@@ -328,6 +330,16 @@ class RoundScheduler:
             )
             reducers = [p for p in leaders if p == self._me or p in able]
             self._context.spawn(self._open(fragment, [*holders, *others], reducers, at_least))
+
+    def _awaits_invitation(self, fragment: FragmentAverager, leaders: list[str]) -> bool:
+        """Whether this peer has just arrived among others whose rounds take long. It does not know their turns, so its
+        proposals would be refused, and each costs a copy of the drift."""
+        uplinks = fragment.rounds.member.uplinks
+        if self._is_ending(fragment) or not uplinks.rates(leaders):
+            return False
+        arrived = uplinks.arrived(leaders)
+        others = [peer_id for peer_id in leaders if peer_id not in arrived]
+        return self._me in arrived and any(map(self._context.run.trusts, others))
 
     def _is_busy(self, fragment: FragmentAverager, now: float) -> bool:
         """Whether this peer cannot open a round of the fragment now, even if one is due."""

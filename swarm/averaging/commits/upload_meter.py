@@ -56,6 +56,11 @@ class UploadMeter:
             self._sending[receiver] -= 1
             self._update(clock())
 
+    def on_wake(self, bytes_per_s: int) -> None:
+        """Return to the rate from before this computer slept, since the sleep has counted as sending."""
+        self.bytes_per_s = bytes_per_s
+        self._is_valid = not self._sending.total()
+
     def _update(self, now: float) -> None:
         self._busy_s += now - self._counted_until
         self._counted_until = now

@@ -84,11 +84,15 @@ class RoundUplinks:
         return self.contribution_bytes * shares.seconds_per_byte(proposal.reducers, rates, others)
 
     def arrived(self, members: Collection[str]) -> set[str]:
-        """Those of `members` that were not invited to the previous round."""
-        commit = self._applier.history.commit(self._applier.ledger.state.version)
-        if commit is None or commit.proposal.crowded or commit.proposal.has_roster:
+        """Those of `members` that were absent from one of the last two rounds, and have not contributed since. The
+        first invitation may come before a friend's first step."""
+        version = self._applier.ledger.state.version
+        last = self._applier.history.commit(version)
+        if last is None or last.proposal.crowded or last.proposal.has_roster:
             return set()
-        return set(members) - set(commit.proposal.members)
+        before = self._applier.history.commit(version - 1) or last
+        present = set(last.proposal.members) & set(before.proposal.members)
+        return set(members) - present - last.contributions.keys()
 
     def passing(self, members: Collection[str]) -> set[str]:
         """The members that may pass in the next round. None may if a pass would make work stale or miss the end of

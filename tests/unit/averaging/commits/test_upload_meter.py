@@ -50,6 +50,16 @@ def test_a_receiver_that_falls_asleep_does_not_lower_the_rate():
     assert line.meter.bytes_per_s == 1000
 
 
+def test_a_sleep_of_the_sender_does_not_lower_the_rate():
+    line = Line()
+    rate = line.send(2000, 2.0)
+    with line.sending(2000, "b"):
+        line.send(2000, 300.0)
+        line.meter.on_wake(rate)
+    assert line.meter.bytes_per_s == 1000
+    assert line.send(2000, 4.0) == 500
+
+
 def test_daily_traffic_leaves_out_the_time_alone():
     traffic = DailyTraffic()
     assert traffic.measured(0, is_alone=True, now=0) is None
