@@ -172,7 +172,7 @@ class PeerConfig:
     stay: bool = option(False, RUN)
     """when the run is complete, stay until Ctrl+C, so that others can fetch your part of the model"""
     compile: bool = option(False, MACHINE)
-    """use torch.compile, mainly for GPUs; the first step is slow, and needs a C++ compiler"""
+    """use torch.compile for the layers of any run or stage, without timing it; needs a C++ compiler"""
     expected_peers: int | None = option(None, MODEL, count(1, 10_000))
     """has no effect on new runs: training adapts to the number of peers"""
     expected_upload: int | None = option(None, MODEL, _UPLOAD)
@@ -258,6 +258,8 @@ class PeerConfig:
     """with --duration: how many friends will train all that time, on machines like this one (default: 0)"""
     size: int | None = option(None, MODEL, _SIZE)
     """with the model `new`: its parameters, such as 124M (default: chosen for the text and the duration)"""
+    no_compile: bool = option(False, MACHINE)
+    """do not try torch.compile, which a long run otherwise uses where it is faster"""
 
     def without_model(self) -> PeerConfig:
         """Without the options that a new run file is made from."""

@@ -15,6 +15,7 @@ from torch.utils.checkpoint import checkpoint
 
 from swarm.host.hardware.device import copies_async
 from swarm.model.adapters.token_rows import logit_shift
+from swarm.model.compute import compiled
 from swarm.model.compute.autocast import product_dtype
 from swarm.model.compute.compact_rows import compact_hidden_states
 from swarm.model.compute.segment_attention import IGNORED, BatchLike, model_inputs, targets_of
@@ -164,11 +165,11 @@ class _LmHeadLoss(torch.autograd.Function):
             logits = product(hidden[span], lm_head, bias)
             if shift is not None and columns is not None:
                 logits.index_add_(1, columns, shift[span].to(logits.dtype))
-            log_chances = logits.log_softmax(1, dtype=torch.float32)
+            is_static = learns and len(logits) == chunk
+            differentiate = compiled.if_enabled(_loss_and_gradient) if is_static else _loss_and_gradient
+            loss, of_logits = differentiate(logits, ids[span, None])
             del logits
-            right = log_chances.gather(1, ids[span, None])
-            total -= right.sum()
-            of_logits = log_chances.exp_().scatter_(1, ids[span, None], right.expm1()).to(dtype)
+            total += loss
             if of_hidden is not None:
                 of_hidden[span] = input_gradient(of_logits, lm_head)
             if of_weight is not None:
@@ -179,7 +180,7 @@ class _LmHeadLoss(torch.autograd.Function):
                 of_shift[span] = of_logits[:, columns]
             if is_deferred:
                 ctx.deferred = of_logits, hidden.detach()
-            del log_chances, of_logits  # otherwise two chunks would be in memory at once
+            del of_logits  # otherwise two chunks would be in memory at once
         return total
 
     @staticmethod
@@ -190,6 +191,17 @@ class _LmHeadLoss(torch.autograd.Function):
             found[1] = of_logits.T @ (hidden * gradients[0])
         ctx.gradients = ctx.deferred = None
         return *found, None, None, None, None
+
+
+def _loss_and_gradient(logits: torch.Tensor, ids: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """The summed cross-entropy of `ids` [targets, 1], and its gradient, which may overwrite the logits."""
+    log_probs = logits.log_softmax(1, dtype=torch.float32)
+    right = log_probs.gather(1, ids)
+    if torch.compiler.is_compiling():  # a comparison fuses with the other operations, unlike a scatter
+        is_target = torch.arange(logits.shape[1], device=logits.device) == ids
+        return -right.sum(), (log_probs.exp() - is_target.float()).to(logits.dtype)
+    gradient = log_probs.exp_().scatter_(1, ids, right.expm1())
+    return -right.sum(), gradient if gradient.dtype == logits.dtype else logits.copy_(gradient)
 
 
 def _add_product(total: torch.Tensor, left: torch.Tensor, right: torch.Tensor) -> None:

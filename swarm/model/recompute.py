@@ -20,6 +20,7 @@ from torch.func import functional_call
 from torch.utils.checkpoint import checkpoint
 from transformers import PreTrainedModel
 
+from swarm.model.compute import compiled
 from swarm.model.fragments import find_blocks
 
 BlockForward = Callable[..., Any]
@@ -31,6 +32,10 @@ def plain_forward(block: nn.Module, *args: Any, **kwargs: Any) -> Any:
     return type(block).forward(block, *args, **kwargs)
 
 
+def _switched_forward(block: nn.Module, *args: Any, **kwargs: Any) -> Any:
+    return compiled.if_enabled(plain_forward)(block, *args, **kwargs)
+
+
 def recompute_blocks(model: PreTrainedModel, forward: BlockForward = plain_forward) -> None:
     """Use recomputation for all blocks that this model, or a stage's model, holds. A second call changes nothing."""
     train_blocks_with(model, forward, recompute=True)
@@ -38,18 +43,21 @@ def recompute_blocks(model: PreTrainedModel, forward: BlockForward = plain_forwa
 
 def is_compiled(model: nn.Module) -> bool:
     """Whether the blocks train with a compiled forward, which is fast only for inputs of one shape."""
-    return bool(getattr(model, "_has_compiled_blocks", False))
+    return bool(getattr(model, "_has_compiled_blocks", False)) or (model.training and compiled.is_enabled())
 
 
 def train_blocks_with(model: PreTrainedModel, forward: BlockForward, *, recompute: bool = False) -> None:
-    """Compute the blocks with `forward` during training."""
+    """Compute the blocks with `forward` during training. The plain one is compiled within `compiled.enabled()`."""
     vars(model).setdefault("_has_compiled_blocks", forward is not plain_forward)
+    if forward is plain_forward:
+        forward = _switched_forward
     if recompute:
         forward = functools.partial(_checkpointed, forward)
     prefix, _ = find_blocks(model)
     blocks: Any = model.get_submodule(prefix)
     for block in blocks:
-        if "forward" not in vars(block) and any(True for _ in block.parameters()):  # others are placeholders
+        is_placeholder = not any(True for _ in block.parameters())
+        if not is_placeholder and (recompute or "forward" not in vars(block)):
             block.forward = functools.partial(_when_learning, forward, block)
 
 

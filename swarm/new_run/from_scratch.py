@@ -19,7 +19,7 @@ from swarm.new_run.overrides import config_settings
 from swarm.new_run.pretraining_config import fit_for_pretraining, with_context
 
 
-def with_random_weights(run: RunConfig, given: Mapping[str, Any]) -> RunConfig:
+def with_random_weights(run: RunConfig, given: Mapping[str, Any] | None = None) -> RunConfig:
     """Replace `model.source` by its config, so that the weights are drawn from the run's seed. `given`: the user's
     settings, by key. Raises SwarmError."""
     source = str(run.model.source)
@@ -39,7 +39,7 @@ def with_random_weights(run: RunConfig, given: Mapping[str, Any]) -> RunConfig:
             do="add --set tokenizer=bytes, or name a folder or a hub id in place of bytes. To have a tokenizer "
             "trained: swarm start new DATA --duration 8h",
         )
-    config = fit_for_pretraining(read_config(folder), load_tokenizer(run), config_settings(given))
+    config = fit_for_pretraining(read_config(folder), load_tokenizer(run), config_settings(given or {}))
     return replace(run, model=ModelConfig(config=config, from_scratch=rules_of_format(run.format).marks_new_models))
 
 

@@ -14,6 +14,7 @@ from swarm.config import PeerConfig, RunConfig
 from swarm.events import Check, Event, Warning
 from swarm.host.home import Home
 from swarm.model.block_compiler import BlockCompiler
+from swarm.model.compute import compiled
 from swarm.model.received_base import is_received
 from swarm.network.network import Network
 from swarm.network.wire.records import Status
@@ -134,8 +135,8 @@ class PartBuilder:
         text = f"{plan.description}; {plan.memory_summary}\n{plan.memory_plan.table()}"
         self._emit(Check("memory", text, round(time.monotonic() - self._began, 1)))
         if self._config.compile:
-            cache = self._home.path / "cache" / "compiled"
-            plan = plan.computed_by(BlockCompiler(cache=cache, warn=lambda text: self._emit(Warning(text))))
+            compiled.set_cache(self._home.path / compiled.CACHE_IN_HOME)
+            plan = plan.computed_by(BlockCompiler(warn=lambda text: self._emit(Warning(text))))
             self._emit(Check("compile", "blocks are compiled in the first step, which can take minutes", 0.0))
         held.model.to(device)  # type: ignore[arg-type]
         if plan.planner.memory_mode.has_panels and plan.planner.base.panel_bytes > SLOW_PANEL_BYTES:

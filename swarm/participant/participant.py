@@ -32,6 +32,7 @@ from swarm.events import Activity, Bus, Check, Warning
 from swarm.host.hardware.retention import MINIMAL_RETENTION
 from swarm.host.home import Home
 from swarm.host.store.run_store import RunStore
+from swarm.model.compute.compiled import CACHE_IN_HOME
 from swarm.model.fragments import find_blocks, fragments_of
 from swarm.model.skeleton import build_skeleton
 from swarm.participant import post_training
@@ -316,7 +317,15 @@ class Participant(BaseParticipant):
             sampler.longest_row = role.plan.longest_row
         stream = role.stream.open()
         trainer = WholeModelTrainer(
-            role.held, role.plan, stream, averager, self.network, self.boundary, sampler=sampler, on_step=self._stepped
+            role.held,
+            role.plan,
+            stream,
+            averager,
+            self.network,
+            self.boundary,
+            sampler=sampler,
+            compile_cache=None if self.config.no_compile else self.home.path / CACHE_IN_HOME,
+            on_step=self._stepped,
         )
         return trainer, TrainingWhole(role.inputs, role.plan, role.held_tensors, role.stream)
 

@@ -31,11 +31,15 @@ def documents(file: Path) -> list[str]:
     return [text[start : start + DOCUMENT_CHARS] for start in range(0, len(text), DOCUMENT_CHARS)]
 
 
+def write_tokenizer(folder: Path, train: Path, size: int) -> None:
+    pairs = ByteLevelBPETokenizer()
+    pairs.train_from_iterator(documents(train), vocab_size=size, special_tokens=["<|end|>"], show_progress=False)
+    PreTrainedTokenizerFast(tokenizer_object=pairs._tokenizer, eos_token="<|end|>").save_pretrained(folder)
+
+
 def write_architecture(folder: Path, train: Path, *, width: int, layers: int) -> None:
     """Write a model folder without weights."""
-    pairs = ByteLevelBPETokenizer()
-    pairs.train_from_iterator(documents(train), vocab_size=VOCABULARY, special_tokens=["<|end|>"], show_progress=False)
-    PreTrainedTokenizerFast(tokenizer_object=pairs._tokenizer, eos_token="<|end|>").save_pretrained(folder)
+    write_tokenizer(folder, train, VOCABULARY)
     LlamaConfig(
         hidden_size=width,
         intermediate_size=width * 11 // 4,

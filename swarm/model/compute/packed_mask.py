@@ -30,6 +30,7 @@ MASK_KEYS = FEWEST_GROUPS * GROUP_TOKENS
 _METADATA = {
     *(getattr(torch.Tensor, name).__get__ for name in ("shape", "ndim", "dtype", "device", "requires_grad")),
     torch.Tensor.size,
+    torch.Tensor.stride,
     torch.Tensor.dim,
     torch.Tensor.get_device,
 }
@@ -122,6 +123,8 @@ class PackedMask(torch.Tensor):
     attend: Attend
 
     @classmethod
+    # The texts differ in each batch, so only the code around their attention is compiled.
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         options = dict(kwargs or {})
         with torch._C.DisableTorchFunctionSubclass():

@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from swarm.model.compute import compiled
 from swarm.model.compute.segment_attention import takes_positions
 
 
@@ -22,6 +23,8 @@ def use_plain_positions(model: Any) -> None:
 
 
 def _add_positions(body: nn.Module, args: Any, kwargs: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
+    if compiled.is_enabled():  # the compiler cannot trace these position ids
+        return args, kwargs
     given = {name: value for name, value in kwargs.items() if value is not None}
     rows = given.get("input_ids", given.get("inputs_embeds"))
     if rows is None or not body.training or given.keys() & {"attention_mask", "position_ids", "past_key_values"}:

@@ -28,7 +28,6 @@ from swarm.model.compute import split_bf16
 from swarm.model.compute.autocast import fast_half_dtype
 from swarm.model.compute.grouped_attention import fuse_grouped_attention
 from swarm.model.compute.plain_positions import use_plain_positions
-from swarm.model.fragments import find_blocks
 from swarm.model.lora import cast_frozen_parameters, is_adapted, use_kernel_layout
 from swarm.model.model_builder import CausalModel
 from swarm.model.recompute import BlockForward, plain_forward, recompute_blocks, train_blocks_with
@@ -271,8 +270,6 @@ class NextMode:
         model = self._model()
         if not self._mode.recompute and model not in self._recomputed:
             self._recomputed.add(model)
-            for block in model.get_submodule(find_blocks(model)[0]).children():
-                vars(block).pop("forward", None)  # that of compiled blocks, which recompute_blocks would keep
             set_chunk_targets(model, 0)
             recompute_blocks(model, self._mode.block_forward)
             return "activation recomputation"

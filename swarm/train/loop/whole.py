@@ -9,6 +9,7 @@ import contextlib
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from swarm.averaging.averager import Averager
@@ -23,6 +24,8 @@ from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.serving import start_pipeline_service
 from swarm.train.loop.stage_steps import STANDBY_POLL_S, TURN_POLL_S, scale_gradients, target_density
 from swarm.train.loop.trainer import DRAIN_S, Trainer
+from swarm.train.optim.compile_trials import CompileTrials
+from swarm.train.optim.compiling_inner import CompilingOptimizer, may_gain_from_compiling
 from swarm.train.optim.grpo import GrpoOptimizer
 from swarm.train.optim.inner import InnerOptimizer
 from swarm.train.optim.step_size import OwnStep
@@ -41,11 +44,21 @@ class WholeModelTrainer(Trainer):
         boundary: Boundary,
         *,
         sampler: RolloutSampler | None = None,
+        compile_cache: Path | None = None,
         on_step: Callable[[float, int], None] = lambda loss, tokens: None,
     ) -> None:
-        """`held` has the swarm's newest weights. `sampler`: in a run with rewards."""
+        """`held` has the swarm's newest weights. `sampler`: in a run with rewards. Without a `compile_cache`,
+        torch.compile is not tried."""
         run, mode, prompts = averager.context.run, plan.planner.memory_mode, plan.prompts_at_once
-        make = InnerOptimizer if sampler is None else partial(GrpoOptimizer, sampler=sampler, prompts_at_once=prompts)
+        free_bytes = plan.memory_plan.free_bytes(on_gpu=False)
+        make: Callable[..., InnerOptimizer] = InnerOptimizer
+        if sampler is not None:
+            make = partial(GrpoOptimizer, sampler=sampler, prompts_at_once=prompts)
+        elif compile_cache and may_gain_from_compiling(run, held.model, free_bytes=free_bytes):
+            trials = CompileTrials(
+                held.model.device, compile_cache, remaining_tokens=self._remaining_tokens, emit=averager.context.emit
+            )
+            make = partial(CompilingOptimizer, trials=trials)
         self._optimizer: InnerOptimizer = make(
             held.model,
             held.fragments,
@@ -75,6 +88,9 @@ class WholeModelTrainer(Trainer):
     def more_progress(self) -> dict[str, Any]:
         stats = self._optimizer.stats if isinstance(self._optimizer, GrpoOptimizer) else None
         return stats._asdict() if stats is not None else {}
+
+    def _remaining_tokens(self) -> int:
+        return 0 if self._stop.is_set() else self._averager.total_tokens() - self._averager.swarm_tokens()
 
     def _train(self) -> None:
         step = self._local_step if self._run.averaging.method.has_inner_steps else self._sync_step

@@ -13,7 +13,7 @@ the few that have seen it. With `train.embedding_epsilon`, such rows move in pro
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Hashable, Sequence
 from typing import NamedTuple
 
 import torch
@@ -134,6 +134,10 @@ class FragmentOptimizer:
     def set_weight_decay(self, weight_decay: float) -> None:
         for optimizer in self._optimizers():
             optimizer.set_weight_decay(weight_decay)
+
+    def dry_runs(self) -> dict[Hashable, Callable[[], torch.Tensor]]:
+        """See `MatrixOptimizer.dry_runs`. AdamW has a fused kernel, so it needs no compiler."""
+        return next((one.dry_runs() for one in self._optimizers() if isinstance(one, MatrixOptimizer)), {})
 
     def _optimizers(self) -> list[MatrixOptimizer | PlainAdamW | StridedAdamW]:
         return [*self._embeddings.values(), *(group.optimizer for group in self._groups)]

@@ -67,17 +67,20 @@ class InnerOptimizer(OptimizerSet):
         total, count = torch.zeros((), device=self._model.device), self.loss.count(batch)
         for microbatch in batch.split(at_once):
             self._between()
-            share = self.loss.count(microbatch) / max(1, count)
-            if not share:
-                continue
-            scale = self._precision.scale
-            loss = share * with_balancing(
-                self._model, partial(self._loss, microbatch), partial(self._row_weights, microbatch, count)
-            )
-            torch.autograd.backward(loss if scale == 1 else loss * scale)
-            total += loss.detach()
+            if self.loss.count(microbatch):
+                total += self._accumulate(microbatch, count)
         self._precision.unscale(parameter.grad for parameter in self.parameters.values())
         return self.read_loss(total)
+
+    def _accumulate(self, microbatch: Batch, count: int) -> torch.Tensor:
+        """Add the gradient of a microbatch's share of a mean over `count` items, and return that share of the loss."""
+        share = self.loss.count(microbatch) / max(1, count)
+        scale = self._precision.scale
+        loss = share * with_balancing(
+            self._model, partial(self._loss, microbatch), partial(self._row_weights, microbatch, count)
+        )
+        torch.autograd.backward(loss if scale == 1 else loss * scale)
+        return loss.detach()
 
     def _row_weights(self, microbatch: Batch, count: int) -> torch.Tensor:
         return self._precision.scale * row_shares(self.loss, microbatch, count)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pkgutil
-from collections.abc import Sequence
-from typing import Protocol
+from collections.abc import Callable, Hashable, Sequence
+from typing import Protocol, runtime_checkable
 
 import torch
 
@@ -12,6 +12,7 @@ from swarm.config import TrainConfig
 from swarm.config.optimizers import INNER_OPTIMIZERS
 
 
+@runtime_checkable
 class MatrixOptimizer(Protocol):
     def __init__(self, parameters: Sequence[torch.nn.Parameter], train: TrainConfig, *, bits: int) -> None: ...
 
@@ -29,6 +30,10 @@ class MatrixOptimizer(Protocol):
     @staticmethod
     def step_flop(rows: int, columns: int) -> float:
         """Floating-point operations of a step of one matrix, at most."""
+
+    def dry_runs(self) -> dict[Hashable, Callable[[], torch.Tensor]]:
+        """The calls that `step` makes through `compiled.if_enabled`, by their shapes and with random inputs."""
+        return {}
 
 
 def matrix_optimizer(train: TrainConfig) -> type[MatrixOptimizer] | None:

@@ -14,12 +14,13 @@ of many thousand tokens.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from functools import partial
 
 import torch
 
 from swarm.config import TrainConfig
-from swarm.model.compute import split_bf16
+from swarm.model.compute import compiled, split_bf16
 from swarm.model.compute.autocast import fast_half_dtype
 from swarm.train.optim.adamw import EPS
 from swarm.train.optim.matrix_optimizer import MatrixOptimizer
@@ -51,14 +52,18 @@ class Muon(MatrixOptimizer):
     @torch.no_grad()
     def step(self, gradients: Sequence[torch.Tensor | None], learning_rate: float, *, scale: float = 1.0) -> None:
         """One step with these gradients, of any floating type, times `scale`. Parameters without one stay."""
-        by_shape: dict[torch.Size, list[tuple[int, torch.Tensor]]] = {}
-        for index, gradient in enumerate(gradients):
-            if gradient is not None:
-                by_shape.setdefault(gradient.shape, []).append((index, gradient))
-        for shape, alike in by_shape.items():
-            count = _stack_height(shape)
-            for first in range(0, len(alike), count):
-                self._step_stack(dict(alike[first : first + count]), learning_rate, scale)
+        present = {index: gradient for index, gradient in enumerate(gradients) if gradient is not None}
+        for stack in _stacks(present):
+            self._step_stack(stack, learning_rate, scale)
+
+    def dry_runs(self) -> dict[Hashable, Callable[[], torch.Tensor]]:
+        @torch.no_grad()
+        def run(shape: tuple[int, ...]) -> torch.Tensor:
+            return compiled.if_enabled(_direction)(torch.randn(shape, device=self._momenta[0].device))
+
+        stacks = [list(stack.values()) for stack in _stacks(dict(enumerate(self._momenta)))]
+        shapes = [(len(stack), *stack[0].shape) for stack in stacks]
+        return {shape: partial(run, shape) for shape in shapes}
 
     def state(self) -> list[torch.Tensor]:
         """See `FragmentOptimizer.state`."""
@@ -71,9 +76,7 @@ class Muon(MatrixOptimizer):
             momentum = self._momenta[index]
             momentum.lerp_(now.to(momentum.dtype), 1 - self._beta)
             now.lerp_(momentum.to(torch.float32), self._beta)
-        sizes = torch.linalg.matrix_norm(stack, keepdim=True)
-        # no full step for a momentum of nearly zero, as in a matrix whose gradients have stopped
-        changes = orthogonal(stack).mul_(sizes / (sizes + EPS)).flatten(1)
+        changes = compiled.if_enabled(_direction)(stack)
         length = learning_rate * RMS * math.sqrt(max(stack.shape[1:]))
         for index, change in zip(gradients, changes, strict=True):
             parameter = self._parameters[index]
@@ -91,6 +94,23 @@ class Muon(MatrixOptimizer):
         """Each iteration has three products."""
         small, large = sorted((rows, columns))
         return ITERATIONS * (4.0 * small * small * large + 2.0 * small**3)
+
+
+def _stacks(matrices: dict[int, torch.Tensor]) -> Iterator[dict[int, torch.Tensor]]:
+    """Divide numbered matrices into groups that are computed together."""
+    by_shape: dict[torch.Size, list[tuple[int, torch.Tensor]]] = {}
+    for index, matrix in matrices.items():
+        by_shape.setdefault(matrix.shape, []).append((index, matrix))
+    for shape, alike in by_shape.items():
+        count = _stack_height(shape)
+        for first in range(0, len(alike), count):
+            yield dict(alike[first : first + count])
+
+
+def _direction(momenta: torch.Tensor) -> torch.Tensor:
+    """A momentum of nearly zero gets no full step, as in a matrix whose gradients have stopped."""
+    sizes = torch.linalg.matrix_norm(momenta, keepdim=True)
+    return orthogonal(momenta).mul_(sizes / (sizes + EPS)).flatten(1)
 
 
 def _stack_height(shape: Sequence[int]) -> int:

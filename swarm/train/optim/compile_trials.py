@@ -1,0 +1,112 @@
+"""Decides which work of a long run goes through `torch.compile`.
+
+Each kind of work, such as a microbatch of one shape, begins in eager mode. Once it is expected to take long enough to
+repay a compilation, it is computed both ways, and stays compiled if that gives the same result in less time.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
+
+import torch
+
+from swarm.errors import one_line
+from swarm.events import Check
+from swarm.host.hardware.device import release_cached_memory
+from swarm.host.system import thread_seconds
+from swarm.model.compute import compiled
+
+REPAYING_S = 400.0
+"""A compilation takes about 40 seconds, and saves a tenth of the time or more"""
+MAX_TRIALS = 6
+"""The step of a slow peer has ever new sizes"""
+TIMED_PASSES = 3
+TOLERANCE = 0.05
+"""On the relative error. Fused operations round less often, which shows in 16 bits"""
+SAMPLED_VALUES = 1024
+
+Compute = Callable[[], Iterable[torch.Tensor]]
+"""Does the work without a lasting effect, and returns its results"""
+
+
+class CompileTrials:
+    """For the training thread. A kind of work is identified by its description for the user."""
+
+    def __init__(
+        self, device: torch.device, cache: Path, *, remaining_tokens: Callable[[], int], emit: Callable[[Check], None]
+    ) -> None:
+        self._device = device
+        self._cache = cache
+        self._remaining_tokens = remaining_tokens
+        self._emit = emit
+        self._clock = thread_seconds if device.type == "cpu" else time.perf_counter
+        self._seconds = defaultdict[str, float](float)
+        self._tokens = 0
+        self._verdicts: dict[str, bool] = {}
+        self._has_failed = False
+
+    def is_compiled(self, kind: str) -> bool:
+        return self._verdicts.get(kind, False)
+
+    @contextlib.contextmanager
+    def timing(self, kinds: Sequence[str], *, tokens: int = 0) -> Iterator[None]:
+        """Divide the time of the block equally among these pieces of work, which train `tokens`."""
+        began = self._clock()
+        yield
+        seconds = self._clock() - began
+        self._tokens += tokens
+        for kind in kinds:
+            self._seconds[kind] += seconds / len(kinds)
+
+    def try_if_due(self, kind: str, compute: Compute) -> None:
+        if self._has_failed or kind in self._verdicts or len(self._verdicts) >= MAX_TRIALS:
+            return
+        if not self._tokens or self._seconds[kind] / self._tokens * self._remaining_tokens() < REPAYING_S:
+            return
+        if not self._verdicts:
+            compiled.set_cache(self._cache)
+            self._emit(Check("compile", "trying torch.compile, which can take a few minutes the first time", 0.0))
+        began = time.monotonic()
+        try:
+            speedup = self._speedup(compute)
+        except Exception as error:  # a compiler can fail in any way, and eager mode has worked
+            self.give_up(error)
+            return
+        self._verdicts[kind] = speedup > 1
+        verdict = f"compiled, {speedup:.2f} times as fast" if speedup > 1 else "not compiled, since that is no faster"
+        self._emit(Check("compile", f"{kind}: {verdict}", round(time.monotonic() - began, 1)))
+
+    def give_up(self, error: Exception) -> None:
+        """Do all further work in eager mode."""
+        self._has_failed = True
+        self._verdicts.clear()
+        release_cached_memory()
+        why = one_line(getattr(error, "inner_exception", error))[:200]
+        self._emit(Check("compile", f"training without torch.compile: {why}", 0.0))
+
+    def _speedup(self, compute: Compute) -> float:
+        """Raises ArithmeticError if the compiled results are wrong."""
+        _, found = self._timed(compute, is_compiled=True)
+        eager_s = []
+        compiled_s = []
+        for _ in range(TIMED_PASSES):
+            seconds, expected = self._timed(compute, is_compiled=False)
+            if not (found - expected).norm() <= TOLERANCE * expected.norm():
+                raise ArithmeticError("its results differ from those of eager mode")
+            eager_s.append(seconds)
+            compiled_s.append(self._timed(compute, is_compiled=True)[0])
+        return min(eager_s) / max(min(compiled_s), 1e-9)
+
+    def _timed(self, compute: Compute, *, is_compiled: bool) -> tuple[float, torch.Tensor]:
+        """The seconds, and a sample of the results, since there may be no memory for a second gradient."""
+        devices = [] if self._device.type == "cpu" else [self._device]
+        began = self._clock()
+        with torch.random.fork_rng(devices, device_type=self._device.type), compiled.enabled(is_compiled):
+            # An odd stride does not stay in one column of a matrix.
+            samples = [one.flatten()[:: one.numel() // SAMPLED_VALUES | 1].float().clone() for one in compute()]
+            sample = torch.cat(samples).cpu()
+        return self._clock() - began, sample
