@@ -17,6 +17,7 @@ from transformers import AutoModelForCausalLM, AutoModelForImageTextToText
 from swarm.averaging.state.global_state import initial_state
 from swarm.config import LoraConfig, ModelConfig, RunConfig, SourceConfig
 from swarm.data.files.local_files import LocalFiles
+from swarm.host.store.run_store import RunStore
 from swarm.inference.global_weights import GlobalWeights
 from swarm.inference.run_export import export_adapter, export_run
 from swarm.model.architecture import architecture
@@ -115,7 +116,7 @@ class Trials:
         """A peer that has only what other peers send exports the untrained run: it has the logits of its base, and as
         many values."""
         run, held = self.started
-        store_extras(run, str(self.base), self.folder)
+        store_extras(run, str(self.base), RunStore(self.folder))
         received, out = str(self.folder / "received-from-peers"), self.folder / "export"
         joined = build_held_model(run, weights_from=received)
         export_run(GlobalWeights(run, joined, list(held.states.values()), base=received), out)

@@ -210,7 +210,7 @@ class _CommandPlay:
 
     def _have_one_result(self) -> bool:
         run = saved_run(Home.open(self._owner.home, exclusive=False), self._run_id)
-        owners, adas = (load_result(self._run_folder(person), run) for person in (self._owner, self._ada))
+        owners, adas = (load_result(RunStore(self._run_folder(person)), run) for person in (self._owner, self._ada))
         return bool(owners and adas and owners.signature and owners.signature == adas.signature)
 
     def _is_friend_idle(self) -> bool:

@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Any
 from swarm.cli.model_options import add_options, check_options, chosen_checkpoint, positive
 from swarm.host.libraries.installation import require
 from swarm.host.program import CommandParser, default_home, guarded, print_stderr, start
+from swarm.host.store.run_store import RunStore
 
 DEFAULT_SEQUENCES = 256
 EXAMPLES = 100
@@ -124,7 +125,7 @@ def with_shared_text(asked: OpenedModel, home: Path) -> OpenedModel:
     if not home.expanduser().is_dir():
         return asked
     folder = Home.open(home, exclusive=False).run_folder(asked.run.run_id)
-    files = noted_files(asked.run, folder) if folder.is_dir() else None
+    files = noted_files(asked.run, RunStore(folder)) if folder.is_dir() else None
     return asked if files is None else dataclasses.replace(asked, files=files)
 
 
@@ -142,7 +143,7 @@ def run_started_from(source: str, options: argparse.Namespace) -> tuple[RunConfi
         return None
     config = saved_run(home, options.run_id)
     folder = home.run_folder(config.run_id)
-    files = noted_files(config, folder)
+    files = noted_files(config, RunStore(folder))
     if config.model.source != source or files is None:
         return None
     return (config, files) if options.data is None or is_run_text(config, files, options.data) else None

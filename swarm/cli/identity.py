@@ -47,7 +47,7 @@ def export_identity(options: argparse.Namespace) -> int:
     if file.exists() and not options.force:
         raise ConfigError(f"{file} exists", do="choose another name, or replace it with --force")
     stores = [RunStore.of(home.path, run_id) for run_id in stored_run_ids(home.path)]
-    tickets = [load_access(store.folder).ticket for store in stores if store.access.exists()]
+    tickets = [load_access(store).ticket for store in stores if store.access.exists()]
     document = {
         "swarm_identity": IDENTITY_VERSION,
         "peer_id": peer_id,

@@ -90,7 +90,7 @@ def run(options: argparse.Namespace) -> int:
     if line.ticket_id is None:
         print_stderr(f"For {config.run_id}.\nThis run is open: anyone who has the line can join, and pass it on.")
         return 0
-    _print_notes([takeover_note(home.run_folder(config.run_id), options.name)])
+    _print_notes([takeover_note(home.run_store(config.run_id), options.name)])
     _print_terms(options, until, f"The owner of {config.run_id} withdraws it with:\nswarm remove {line.ticket_id}")
     return 0
 

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING
 from swarm.errors import ConfigError, HomeError, SwarmError, did_you_mean
 from swarm.host.home import Home
 from swarm.host.program import CommandParser, add_join_timeout, guarded, runnable, start
+from swarm.host.store.run_store import RunStore
 
 if TYPE_CHECKING:
     from swarm.config import RunConfig
@@ -56,14 +57,14 @@ def remove_from_run(home: Home, config: RunConfig, peer: str, *, timeout_s: floa
 
     keypair = Keypair(home.key_bytes())
     check_owner(config, keypair.peer_id)
-    folder = home.run_folder(config.run_id)
+    store = home.run_store(config.run_id)
     with survey_run(home, config, timeout_s=timeout_s, collects=not is_check) as survey:
-        memory = load_access(folder)
+        memory = load_access(store)
         observer = survey.observer
         if survey.mailbox is not None:  # it knows the invitation of a friend who has only taken turns
             memory = survey.mailbox.network.membership.memory
         # a peer that has chosen no name is shown under one that is made from its id
-        names = {peer_id: friendly_name(peer_id) for peer_id in memory.met} | read_names(folder)
+        names = {peer_id: friendly_name(peer_id) for peer_id in memory.met} | read_names(store)
         key = find_peer(peer, observer.seen() if observer else (), names)
         check_other(key, keypair)
         state_removal_cost(home, config, key, survey, keeps_model=not is_check)
@@ -94,9 +95,12 @@ def _fetch_last_copy(observer: Observer, member: str, home: Home) -> None:
     """Get the model from a member that trains alone, since its work is out of reach once it is removed."""
     from swarm.participant.result.delivery import fetch_further_state
 
-    network, folder = observer.network, home.run_folder(observer.run.run_id)
+    network = observer.network
+    folder = home.run_folder(observer.run.run_id)
     if [peer_id for peer_id, status in network.directory.alive().items() if status.held()] == [member]:
-        fetch = fetch_further_state(network.endpoint, member, observer.run, folder, ticket=network.membership.ticket)
+        fetch = fetch_further_state(
+            network.endpoint, member, observer.run, RunStore(folder), ticket=network.membership.ticket
+        )
         try:
             if model := network.run(fetch):
                 print(runnable(f"Received {model}. To discard that work: swarm run rollback"), file=sys.stderr)
@@ -142,7 +146,7 @@ def keep(home: Home, config: RunConfig, members: Membership) -> None:
 
     try:
         memory = members.memory.model_copy(update={"ticket": ""})  # the owner needs none
-        save_access(home.run_folder(config.run_id), memory)
+        save_access(home.run_store(config.run_id), memory)
     except HomeError as error:
         print(error, file=sys.stderr)
 

@@ -25,7 +25,6 @@ import shlex
 import sys
 import time
 from collections.abc import Callable, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from swarm.errors import ConfigError, NetworkError, did_you_mean
@@ -97,7 +96,7 @@ def run(options: argparse.Namespace) -> int:
 
     home, config = current_run(options.home, options.run_id)
     if options.action == "texts" and options.path is None:
-        amendment = load_amendment(home.run_folder(config.run_id))
+        amendment = load_amendment(home.run_store(config.run_id))
         states = {text["id"]: text["state"] for text in text_states(home.path, config.run_id)}
         print(describe_texts(config, amendment.texts if amendment else [], states))
         return 0
@@ -124,21 +123,23 @@ def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: R
     )
     from swarm.train.storage.left_histories import export_command
 
-    folder, keypair, rollback = home.run_folder(config.run_id), Keypair(home.key_bytes()), None
+    store = home.run_store(config.run_id)
+    keypair = Keypair(home.key_bytes())
+    rollback = None
     if options.action == "rollback":
-        kept = kept_versions(folder, config)
+        kept = kept_versions(store, config)
         _check_may_roll_back(config, kept)
         if options.to is None:
             print(_table(kept), runnable("swarm run rollback --to VERSION returns all peers to one of them"), sep="\n")
             return 0
         rollback = _find_version(kept, options.to)
-    before = load_amendment(folder)
+    before = load_amendment(store)
     changes, added_text, length, texts = before.changes if before else NO_CHANGES, None, options.total_tokens, None
     plan = TextPlan(before.texts if before else [], total_tokens(config, changes))
-    tokens = survey.furthest_tokens(folder, config)
+    tokens = survey.furthest_tokens(store, config)
     is_stopped = False if length or options.action == "add-text" else None
     if options.action == "add-text":
-        if (added := _add_text(options, config, folder, changes, plan, tokens=tokens)) is None:
+        if (added := _add_text(options, config, store, changes, plan, tokens=tokens)) is None:
             print("Nothing was changed; without --check the text is added")
             return 0
         added_text, (texts, length) = added
@@ -167,11 +168,11 @@ def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: R
     if options.check:
         print(f"Nothing was changed; without --check: {planned.describe(changes)}")
         return 0
-    replaced = RunStore(folder).keep_checkpoint(kept[-1].path) if rollback is not None else None
-    with amendment_lock(folder):
-        before = load_amendment(folder)  # the owner's peer may have signed another one meanwhile
+    replaced = store.keep_checkpoint(kept[-1].path) if rollback is not None else None
+    with amendment_lock(store):
+        before = load_amendment(store)  # the owner's peer may have signed another one meanwhile
         amendment = amend(before)
-        save_amendment(folder, amendment)
+        save_amendment(store, amendment)
     print(f"{config.run_id}: {amendment.changes.describe(before.changes if before else NO_CHANGES)}")
     if replaced is not None:
         print(f"The model after {kept[-1].tokens:,} tokens is kept: {runnable(export_command(replaced))}")
@@ -183,7 +184,7 @@ def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: R
     elif rollback is None and survey.observer and (told := _tell_peers(survey.observer, amendment)):
         print(f"Notified {told} peer{'s' * (told != 1)}; the change takes effect with the next round")
         if amendment.changes.is_stopped:
-            RunStore(folder).save_stopped_tokens(survey.live_tokens)
+            store.save_stopped_tokens(survey.live_tokens)
             print(f"They have trained about {survey.live_tokens:,} tokens. To fetch that model, run: {resume}")
     else:
         print(f"It takes effect when you start your peer: {resume}")
@@ -221,7 +222,7 @@ def _offer_decay(
 
 
 def _add_text(
-    options: argparse.Namespace, config: RunConfig, folder: Path, before: Changes, listed: TextPlan, *, tokens: int
+    options: argparse.Namespace, config: RunConfig, store: RunStore, before: Changes, listed: TextPlan, *, tokens: int
 ) -> tuple[AddedText, TextPlan] | None:
     """Read the files of `add-text` and print what will happen. Returns the text and the run's new plan, or None with
     --check. `tokens`: the run's progress."""
@@ -240,12 +241,12 @@ def _add_text(
             do="give a larger --total-tokens, or leave it out",
         )
     added_digest = earlier.digest if earlier else ""
-    with TextAddition(config, folder, source=options.source, added_digest=added_digest) as addition:
+    with TextAddition(config, store, source=options.source, added_digest=added_digest) as addition:
         found = addition.read(options.path, all_files=options.all_files, warn=warn)
         if found.text is None:
             why = _left_out(found) or "it is empty"
             raise ConfigError(f"{options.path} has no text that is new to the run", why=why, do="name other files")
-        base = resolve_base_folder(config, folder, None)
+        base = resolve_base_folder(config, store, None)
         plan = addition.plan(tokens=tokens, total_tokens=listed.total_tokens, shared_share=share, base=base, warn=warn)
         length = options.total_tokens or plan.total_tokens
         lines = {

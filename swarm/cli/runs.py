@@ -149,7 +149,7 @@ def _withdraw(home: Home, run_id: str, agrees: Callable[[str], bool]) -> bool:
     try:
         run, me = saved_run(home, run_id), Keypair(home.key_bytes()).peer_id
         if run.access is None or run.access.owner != me:
-            result = load_result(home.run_folder(run_id), run) if run.access else None
+            result = load_result(home.run_store(run_id), run) if run.access else None
             return agrees(" Its owner may lack this finished model." if result and not result.signature else "")
         with survey_run(home, run, timeout_s=_ASK_PEERS_S, collects=False) as survey:
             if not agrees(" Friends keep their copies; one in a mailbox is deleted."):
@@ -187,7 +187,7 @@ def _describe_run(run: RunConfig, home: Path, status: dict[str, Any]) -> dict[st
     store = RunStore.of(home, run.run_id)
     stored = store.progress(run, is_quick=True)
     ending = stored_ending(run, Home.open(home, exclusive=False), stored)
-    record = read_validations(store.folder)
+    record = read_validations(store)
     state = "complete" if stored.is_complete else "stopped"
     percent = stored.percent
     if status.get("run_id") == run.run_id and not status["complete"]:
@@ -248,7 +248,7 @@ def _verdicts(home: Path, run_ids: Sequence[str]) -> Iterator[str]:
 
 
 def _exported_result(home: Path, run_id: str) -> Validation | None:
-    record = read_validations(home / "runs" / run_id)
+    record = read_validations(RunStore.of(home, run_id))
     if record is None or not record.newest.swarm_tokens:
         return None
     return record.best if record.prefers_best else record.newest

@@ -20,7 +20,7 @@ import secrets
 import threading
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from filelock import BaseFileLock, FileLock, Timeout
 
@@ -28,6 +28,9 @@ from swarm.errors import DiskFull, HomeError
 from swarm.host import system
 from swarm.host.files import create_temporary, others_may_read, remove_file, replace_path, sync_folder
 from swarm.units import is_peer_name
+
+if TYPE_CHECKING:
+    from swarm.host.store.run_store import RunStore
 
 KEY_BYTES = 32
 RUNS_FOLDER = "runs"
@@ -184,6 +187,12 @@ class Home:
             except OSError as error:
                 raise _explained(error, f"cannot create the folder {folder}") from None
         return folder
+
+    def run_store(self, run_id: str, *, make: bool = True) -> RunStore:
+        """The files in `run_folder`."""
+        from swarm.host.store.run_store import RunStore  # it writes them with this module's functions
+
+        return RunStore(self.run_folder(run_id, make=make))
 
     def _read_state(self) -> dict[str, Any]:
         """Read and validate state.json. A peer works without it, so damage is a note, not an error."""

@@ -37,7 +37,7 @@ def saved_run(home: Home, run_id: str | None = None) -> RunConfig:
         )
     if stored_run_ids(home.path, run_id):
         run_id = find_run_id(home.path, run_id)
-    file = RunStore(home.run_folder(run_id, make=False)).config.path
+    file = home.run_store(run_id, make=False).config.path
     try:
         return run_from_json(file.read_bytes(), run_id=run_id)
     except OSError as error:
@@ -51,7 +51,7 @@ def saved_runs(home: Path) -> list[RunConfig]:
     runs = []
     for store in RunStore.all_in(home):
         with contextlib.suppress(OSError, SwarmError):
-            runs.append(run_from_json(store.config.path.read_bytes(), run_id=store.folder.name))
+            runs.append(run_from_json(store.config.path.read_bytes(), run_id=store.run_id))
     return runs
 
 

@@ -147,7 +147,7 @@ def from_folder(
     if (run_folder := enclosing_run_folder(folder)) is not None:
         run = _read_run(RunStore(run_folder).config.path)
         only = folder if (folder / MANIFEST).is_file() else None
-        return _saved(run, run_folder, only or which, base=base, with_base=with_base, say=say)
+        return _saved(run, RunStore(run_folder), only or which, base=base, with_base=with_base, say=say)
     return from_home(path, run_id=run_id, base=base, with_base=with_base, say=say, which=which)
 
 
@@ -167,7 +167,7 @@ def from_home(
     run = saved_run(home, run_id)
     others = [Home.open(other, exclusive=False).run_folder(run.run_id) for other in other_homes]
     folder = home.run_folder(run.run_id)
-    load_stored = partial(_saved, run, folder, which, base=base, with_base=with_base, say=say, others=others)
+    load_stored = partial(_saved, run, RunStore(folder), which, base=base, with_base=with_base, say=say, others=others)
     fetch = partial(_from_own_swarm, home, run, base=base, with_base=with_base, say=say)
     if other_homes or not home.join_maddrs:
         return load_stored()
@@ -189,15 +189,15 @@ def from_home(
 
 
 def _from_own_swarm(home: Home, run: RunConfig, *, base: str | None, with_base: bool, say: Say) -> GlobalWeights:
-    folder = home.run_folder(run.run_id)
-    base = base or resolve_base_folder(run, folder, None)
+    store = home.run_store(run.run_id)
+    base = base or resolve_base_folder(run, store, None)
     if base is not None and is_received(base):  # the running peer writes to that folder
         base = None
     peers = [*home.join_maddrs, *home.address_book]
     found = from_swarm(peers, run_id=run.run_id, base=base, with_base=with_base, say=say, home=home.path)
-    names = {**read_names(folder), **found.chosen_names}
-    provenance = stored_provenance(folder) or found.provenance
-    return replace(found, chosen_names=names, provenance=provenance, files=noted_files(run, folder) or LocalFiles())
+    names = {**read_names(store), **found.chosen_names}
+    provenance = stored_provenance(store) or found.provenance
+    return replace(found, chosen_names=names, provenance=provenance, files=noted_files(run, store) or LocalFiles())
 
 
 def from_swarm(
@@ -248,7 +248,7 @@ def fetch_model(observer: Observer, base: str | None, *, with_base: bool, say: S
     temporary = tempfile.mkdtemp(prefix="swarm-")
     atexit.register(shutil.rmtree, temporary, ignore_errors=True)
     run = observer.run
-    folder = resolve_base_folder(run, Path(temporary), base)
+    folder = resolve_base_folder(run, RunStore(Path(temporary)), base)
     if folder is not None and is_received(folder):
         receiver = ModelReceiver(run, observer.network, Path(folder), say=say)
         observer.network.run(receiver.fetch(range(run.fragments if with_base else 0)))
@@ -296,7 +296,7 @@ def _unloaded(run: RunConfig, base: str | None, *, with_base: bool) -> HeldModel
 
 def _saved(
     run: RunConfig,
-    run_folder: Path,
+    store: RunStore,
     which: Which | Path,
     *,
     base: str | None,
@@ -308,15 +308,14 @@ def _saved(
     check_has_base(run, base)
     if base is not None:
         allow_local_copy(run, base)
-    base = base or resolve_base_folder(run, run_folder, None)
+    base = base or resolve_base_folder(run, store, None)
     held = _unloaded(run, base, with_base=with_base)
     numels = {index: layout.numel for index, layout in held.layouts.items()}
     num_buffers = outer_step.num_buffers(run)
     newest_in = partial(
         checkpoint.load_newest, numels=numels, num_fragments=run.fragments, num_buffers=num_buffers, warn=say
     )
-    store = RunStore(run_folder)
-    is_running = which in ("newest", "auto") and _ask_for_checkpoint(run_folder.parent.parent, run, say)
+    is_running = which in ("newest", "auto") and _ask_for_checkpoint(store.folder.parent.parent, run, say)
     folder = store.best if which == "best" else store.checkpoints
     saved: Checkpoint | None
     if isinstance(which, Path):
@@ -325,7 +324,7 @@ def _saved(
         saved = newest_in(folder)
     if saved is None and which == "best":
         raise StateError(
-            f"there is no best checkpoint in {run_folder}",
+            f"there is no best checkpoint in {store.folder}",
             why="a peer keeps one if it holds the whole model and has measured it on held-out text after a round",
             do="leave out --best to get the newest one",
         )
@@ -337,11 +336,11 @@ def _saved(
         )
     own_digests = {state.digest for state in saved.states}
     if which in ("newest", "auto") and (len(saved.states) < run.fragments or store.result_signature() is None):
-        saved = Checkpoint(with_spares(saved.states, run_folder, numels=numels, num_buffers=num_buffers))
+        saved = Checkpoint(with_spares(saved.states, store, numels=numels, num_buffers=num_buffers))
     for other in others:
         theirs = newest_in(RunStore(other).checkpoints) or Checkpoint([])
         by_age = sorted([*theirs.states, *saved.states], key=lambda state: state.tokens)  # the last one counts
-        saved = Checkpoint(with_spares(by_age, other, numels=numels, num_buffers=num_buffers))
+        saved = Checkpoint(with_spares(by_age, RunStore(other), numels=numels, num_buffers=num_buffers))
     if len(saved.states) < run.fragments:
         raise _PartialModel(
             f"the newest checkpoint in {folder} is not the whole model",
@@ -357,26 +356,26 @@ def _saved(
     newest = saved
     progress = _progress_of(run, store, newest.states)
     if which == "auto":
-        saved = _result_of(run, run_folder, newest, partial(newest_in, store.best), say)
+        saved = _result_of(run, store, newest, partial(newest_in, store.best), say)
         is_best = saved is not newest
     if not isinstance(which, Path) and which != "best":
         advice = ". Start your peer to continue, or to fetch what others have trained"
         _say_if_incomplete(progress, say, ". Your peer is still running" if is_running else advice)
-    card = read_scorecard(run_folder)
+    card = read_scorecard(store)
     return GlobalWeights(
         run,
         held,
         saved.states,
         journal_names(store.events.path),
-        read_names(run_folder),
-        noted_files(run, run_folder) or LocalFiles(),
+        read_names(store),
+        noted_files(run, store) or LocalFiles(),
         base,
         is_best,
-        BaseCache(run_folder.parent.parent, writable=False, say=say),
+        BaseCache(store.folder.parent.parent, writable=False, say=say),
         progress.missing_tokens,
         card if card is not None and card.digests == [state.digest for state in saved.states] else None,
         progress.is_complete,
-        stored_provenance(run_folder) or Provenance(),
+        stored_provenance(store) or Provenance(),
     )
 
 
@@ -406,20 +405,20 @@ def _ask_for_checkpoint(home: Path, run: RunConfig, say: Say) -> bool:
 
 
 def _result_of(
-    run: RunConfig, folder: Path, newest: Checkpoint, load_best: Callable[[], Checkpoint | None], say: Say
+    run: RunConfig, store: RunStore, newest: Checkpoint, load_best: Callable[[], Checkpoint | None], say: Say
 ) -> Checkpoint:
     """The best checkpoint if it is the result of a complete run, and otherwise `newest`."""
-    result, record = load_result(folder, run), read_validations(folder)
+    result, record = load_result(store, run), read_validations(store)
     if result is not None and result.weights[0] == [state.digest for state in newest.states]:
         has_best, scores = bool(result.best), (result.best_score, result.final_score)
     elif record is not None:  # the run is not complete, or an earlier release has completed it
-        result, has_best = None, is_best_the_result(folder, record, newest.states)
+        result, has_best = None, is_best_the_result(store, record, newest.states)
         scores = record.best, record.newest
     else:
         return newest
     if not has_best:
         return newest
-    is_wanted = _progress_of(run, RunStore(folder), newest.states).is_complete and run.format >= BEST_BY_DEFAULT_FORMAT
+    is_wanted = _progress_of(run, store, newest.states).is_complete and run.format >= BEST_BY_DEFAULT_FORMAT
     best = load_best() if is_wanted else None
     if best is not None and result is not None and result.weights[1] != [state.digest for state in best.states]:
         best = None

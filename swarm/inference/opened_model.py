@@ -17,6 +17,7 @@ from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError, SwarmError, one_line
 from swarm.events import Event, Warning
 from swarm.host.program import default_home
+from swarm.host.store.run_store import RunStore
 from swarm.inference import global_weights
 from swarm.inference.generation import InferenceModel, PromptFormat
 from swarm.inference.global_weights import GlobalWeights, Which
@@ -256,7 +257,7 @@ def _opened(
         prompt_format,
         run,
         folder=folder,
-        scorecard=read_scorecard(folder) if folder else None,
+        scorecard=read_scorecard(RunStore(folder)) if folder else None,
         metadata=metadata | ({} if run is None else {"run_id": run.run_id}),
         max_positions=max_positions(model.config),
     )

@@ -81,7 +81,7 @@ class PartBuilder:
                 device,
                 statuses=others,
                 peer_id=network.peer_id,
-                folder=entry.folder,
+                store=entry.store,
                 may_read_text=entry.files.problem() is None,
                 has_own_text=entry.run.trusts(network.peer_id) and has_own_text(entry.run, entry.files),
             )
@@ -117,9 +117,7 @@ class PartBuilder:
         if plan.fragment_span[0] > 0 and has_own_text(entry.run, entry.files):
             self._emit(Warning(NOT_READ))
         if held is None:
-            part = first_part(
-                entry.run, plan, entry.folder, statuses=network.directory.alive(), peer_id=network.peer_id
-            )
+            part = first_part(entry.run, plan, entry.store, statuses=network.directory.alive(), peer_id=network.peer_id)
             network.run(self.fetch_base(range(*part)))
             held = build_held_model(
                 entry.run,

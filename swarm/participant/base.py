@@ -32,7 +32,6 @@ from swarm.events import Activity, Bus, Check, Warning
 from swarm.host.hardware.device import available_bytes
 from swarm.host.hardware.retention import FULL_RETENTION, Retention
 from swarm.host.home import Home
-from swarm.host.store.run_store import RunStore
 from swarm.model.specs import FragmentSpec
 from swarm.network.discovery import join
 from swarm.network.network import Network
@@ -141,9 +140,9 @@ class BaseParticipant(ABC):
         try:
             self._on_run(self.entry.folder)
             self._meet_peers(began)
-            self._contributors = ContributorBook(self.entry.folder, self.network, self.run.fragments)
+            self._contributors = ContributorBook(self.entry.store, self.network, self.run.fragments)
             self._retirement = Retirement(
-                self.run, self.entry.folder, self.network, self._own_fragments(), config.spare_disk
+                self.run, self.entry.store, self.network, self._own_fragments(), config.spare_disk
             )
             self._retirement.listen()
             self._join_command = JoinCommand(self.entry, self.network, self.home, self.bus.emit)
@@ -189,7 +188,7 @@ class BaseParticipant(ABC):
     def restore(self, weights: LocalWeights, *, spare_disk: int | None, retention: Retention) -> dict[str, Any]:
         """Bring `weights` to the swarm's newest state. Returns the saved position in the training data."""
         began, context = time.monotonic(), self.context(retention)
-        restored = restore_state(weights, context, self.network, self.entry.folder, spare_disk=spare_disk)
+        restored = restore_state(weights, context, self.network, self.entry.store, spare_disk=spare_disk)
         self._paused = restored.paused
         self._check("state", restored.summary, began)
         self._install(restored.averager)
@@ -202,7 +201,7 @@ class BaseParticipant(ABC):
     def _install(self, averager: Averager) -> None:
         """Make this the peer's averager, and bring it the owner's newest changes."""
         self.averager = averager
-        self._amendments = AmendmentKeeper(self.entry.folder, averager)
+        self._amendments = AmendmentKeeper(self.entry.store, averager)
         self.network.run(averager.amendment_exchange.ask_some())
         self.network.run(self._amendments.refresh())
 
@@ -304,7 +303,7 @@ class BaseParticipant(ABC):
         skews_s = list(self.network.endpoint.skews_s.values())
         return {
             "reach": self.entry.connection.reachability.reach,
-            "data": noted_folder(self.entry.folder),
+            "data": noted_folder(self.entry.store),
             "clock_skew_s": statistics.median(skews_s) if skews_s else None,
         }
 
@@ -321,7 +320,7 @@ class BaseParticipant(ABC):
                 log.exception("cannot apply the owner's changes or report progress")
             self._contributors.note_names(self.alive_statuses)
             self.network.submit(self._contributors.refresh(self.averager))
-            await asyncio.to_thread(save_changes, self.entry.folder, self.network.membership)
+            await asyncio.to_thread(save_changes, self.entry.store, self.network.membership)
             if self._saving.is_due(self.averager) and self.phase is PeerPhase.ACTIVE:
                 await asyncio.to_thread(self.write_checkpoint)
 
@@ -362,7 +361,7 @@ class BaseParticipant(ABC):
         self._contributors.save(self.averager, self.alive_statuses)
         if self.averager is None or self.phase >= PeerPhase.AGREEING or not self._writes_checkpoints():
             return None
-        folder = RunStore(self.entry.folder).checkpoints
+        folder = self.entry.store.checkpoints
         return self._saving.write(folder, self.averager, self._data_position, num_fragments=self.run.fragments)
 
     def _writes_checkpoints(self) -> bool:
@@ -434,14 +433,14 @@ class BaseParticipant(ABC):
                     self.network.run(averager.stop(), timeout_s=10)
                 if (amendment := averager.context.amendments.newest) is not None:  # it may have just arrived
                     with contextlib.suppress(HomeError, OSError):
-                        save_if_newer(self.entry.folder, amendment)
+                        save_if_newer(self.entry.store, amendment)
                 if self._will_resume() and self._paused and self.trainer:  # no contribution can be sent any more
                     self.write_checkpoint()  # a commit may have arrived since the last one
                     self._paused.save(averager.ledgers(), self.trainer.fragment_optimizers(), self._data_position())
                 self.averager = None
             self.network.stop()
             self._advance(PeerPhase.CLOSED)
-            save_changes(self.entry.folder, self.network.membership)
+            save_changes(self.entry.store, self.network.membership)
 
     def _stop_training(self) -> None:
         """When it returns, no more steps are taken."""

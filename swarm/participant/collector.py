@@ -10,7 +10,6 @@ import contextlib
 import dataclasses
 import threading
 from collections.abc import Sequence
-from pathlib import Path
 
 from swarm.averaging.averager import Averager
 from swarm.averaging.commits.context import Context
@@ -37,14 +36,15 @@ def is_needed_owner(run: RunConfig, peer_id: str) -> bool:
 
 
 class Collector(Averager):
-    def __init__(self, context: Context, fragments: Sequence[FragmentSpec], folder: Path) -> None:
-        """On the network's event loop. `folder`: of the run."""
+    def __init__(self, context: Context, fragments: Sequence[FragmentSpec], store: RunStore) -> None:
+        """On the network's event loop."""
         layouts = {fragment.index: fragment_layout(fragment) for fragment in fragments}
-        self._folder, self._numels = folder, {index: layout.numel for index, layout in layouts.items()}
+        self._store = store
+        self._numels = {index: layout.numel for index, layout in layouts.items()}
         self._num_buffers, self._saving = outer_step.num_buffers(context.run), threading.Lock()
         self._saved = Checkpoint([])
         self._disk = SpareDisk(
-            RunStore(folder).spares,
+            store.spares,
             room_bytes=MAX_ROOM_BYTES,
             numels=self._numels,
             num_buffers=self._num_buffers,
@@ -56,13 +56,13 @@ class Collector(Averager):
         self._spare_keeper.keeps_all = True
 
     @classmethod
-    async def create(cls, context: Context, fragments: Sequence[FragmentSpec], folder: Path) -> Collector:
-        return cls(context, fragments, folder)
+    async def create(cls, context: Context, fragments: Sequence[FragmentSpec], store: RunStore) -> Collector:
+        return cls(context, fragments, store)
 
     def restore(self) -> None:
         """Update the copies from the newest checkpoint, which may have come from the mailbox."""
         self._saved = checkpoint.load_newest(
-            RunStore(self._folder).checkpoints,
+            self._store.checkpoints,
             numels=self._numels,
             num_fragments=len(self._numels),
             num_buffers=self._num_buffers,
@@ -77,7 +77,7 @@ class Collector(Averager):
         """Save the copies as a checkpoint, for the mailbox and `swarm runs`. On a full disk the copies suffice."""
         with self._saving, contextlib.suppress(HomeError, OSError):
             states = self._newest_states()
-            folder = RunStore(self._folder).checkpoints
+            folder = self._store.checkpoints
             if [state.digest for state in states] != [state.digest for state in self._saved.states]:
                 saved = Checkpoint(states, self._saved.stream, notes=NOT_HELD)
                 checkpoint.write_checkpoint(folder, saved, num_fragments=len(self._numels), keep=None)
@@ -85,4 +85,4 @@ class Collector(Averager):
                 thin_out(folder)
 
     def _newest_states(self) -> list[GlobalState]:
-        return with_spares(self._saved.states, self._folder, numels=self._numels, num_buffers=self._num_buffers)
+        return with_spares(self._saved.states, self._store, numels=self._numels, num_buffers=self._num_buffers)

@@ -31,7 +31,6 @@ from swarm.errors import SwarmError
 from swarm.events import Activity, Bus, Check, Warning
 from swarm.host.hardware.retention import MINIMAL_RETENTION
 from swarm.host.home import Home
-from swarm.host.store.run_store import RunStore
 from swarm.model.compute.compiled import CACHE_IN_HOME
 from swarm.model.fragments import find_blocks, fragments_of
 from swarm.model.skeleton import build_skeleton
@@ -129,11 +128,11 @@ class Participant(BaseParticipant):
 
     def _choose_run(self) -> RunChoice:
         last_run = self.home.last_run_id
-        may_be_complete = last_run is not None and RunStore(self.home.run_folder(last_run)).result.exists()
+        may_be_complete = last_run is not None and self.home.run_store(last_run).result.exists()
         device = self._device if self.config.new_swarm or not may_be_complete else CPU  # a GPU stays untouched
         choice = choose_run(self.config, self.home, device, peer_id=self.network.peer_id, emit=self.bus.emit)
         if choice.run is not None:  # before any other peer can connect
-            for check in sharing_checks(choice.run, self.home.run_folder(choice.run.run_id)):
+            for check in sharing_checks(choice.run, self.home.run_store(choice.run.run_id)):
                 self.bus.emit(check)
             if self.config.role == "rendezvous" and is_needed_owner(choice.run, self.network.peer_id):
                 stays = self.config.stay or self.config.until_tokens is None  # as every rendezvous peer does
@@ -147,7 +146,7 @@ class Participant(BaseParticipant):
             self.role = Connecting()
         elif self.run.loop is not None:
             raise own_loop_error(self.run.run_id)
-        elif not RunStore(self.entry.folder).late_text.exists() and self._resume_result() and not self.config.stay:
+        elif not self.entry.store.late_text.exists() and self._resume_result() and not self.config.stay:
             self.role = ServingResult()
         else:  # a complete peer that stays loads the base model and the text, which newcomers need
             self._load_model(choice, self._device)
@@ -163,7 +162,7 @@ class Participant(BaseParticipant):
         config = self.config
         network = self.network
         entry = self.entry
-        reward = post_training.prepare_reward(entry.run, config, entry.folder, device)
+        reward = post_training.prepare_reward(entry.run, config, entry.store, device)
         if objective := post_training.describe_objective(entry.run):
             self.bus.emit(Check("learns", objective, 0.0))
         text = PeerText(
@@ -199,7 +198,7 @@ class Participant(BaseParticipant):
             self.network.endpoint,
             self.tensors,
             base=entry.base_folder,
-            run_folder=entry.folder,
+            store=entry.store,
             cache=builder.base_cache,
         )
         sender.serve()
@@ -216,7 +215,7 @@ class Participant(BaseParticipant):
 
     def _begin_collecting(self) -> None:
         fragments = fragments_of(self.run, build_skeleton(self.run))
-        collector = self.network.run(Collector.create(self.context(MINIMAL_RETENTION), fragments, self.entry.folder))
+        collector = self.network.run(Collector.create(self.context(MINIMAL_RETENTION), fragments, self.entry.store))
         collector.restore()
         self.blocks = [one.blocks for one in fragments]
         self._install(collector)
@@ -287,7 +286,7 @@ class Participant(BaseParticipant):
             averager,
             inputs.text.pacer,
             inputs.text,
-            self.entry.folder,
+            self.entry.store,
             status=self.status,
             is_removed=self.network.membership.is_removed,
             show_wait=self._show_wait,

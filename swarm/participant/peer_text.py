@@ -24,7 +24,6 @@ from swarm.data.sources.text_size import measure_text
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError
 from swarm.events import Check, Event, Warning
-from swarm.host.store.run_store import RunStore
 from swarm.network.network import Network
 from swarm.network.wire.records import DeclaredText, TextStatus
 from swarm.participant.entry.arrive import SwarmEntry
@@ -77,7 +76,7 @@ class PeerText:
         self.shared: SharedText | None = None
         """None in a run without shared text"""
         if isinstance(entry.files, SharedFiles):
-            self.shared = SharedText(entry.run, entry.folder, entry.files, network, config, emit)
+            self.shared = SharedText(entry.run, entry.store, entry.files, network, config, emit)
         self._division = Division(self._reader, lambda: reports_of_others(network)) if divides_text(entry.run) else None
         self._is_reader = False
         self._has_data = config.data is not None
@@ -92,7 +91,7 @@ class PeerText:
         """A string that changes with this peer's own text; empty if it reads only what all peers read."""
         if not self.has_own:
             return ""
-        stamps = RunStore(self._entry.folder).text_files.read_text()
+        stamps = self._entry.store.text_files.read_text()
         return f"{self._reader} {self.declared.key if self.declared else stamps}"
 
     def status(self) -> TextStatus | None:
@@ -141,12 +140,12 @@ class PeerText:
         files = entry.files.local if isinstance(entry.files, SharedFiles) else entry.files
         if files is None or not file_sources(entry.run):
             return stream
-        is_origin = is_text_origin(entry.folder)
+        is_origin = is_text_origin(entry.store)
         readers = "" if is_whole_model else "; peers that hold later parts of the model can read them"
         if (summary := files.summary()) and (self.shared is None or (readers and not is_origin)):
             self._emit(Check("text", f"{summary}{readers}", round(time.monotonic() - began, 1)))
-        watch = TextWatch(entry.run, entry.folder, files, self._emit, is_shared=is_origin)
-        watch.begin(is_complete=RunStore(entry.folder).progress(entry.run, is_quick=True).is_complete)
+        watch = TextWatch(entry.run, entry.store, files, self._emit, is_shared=is_origin)
+        watch.begin(is_complete=entry.store.progress(entry.run, is_quick=True).is_complete)
         self._watch = watch
         return stream
 
@@ -198,7 +197,7 @@ class PeerText:
                 hashes.add(sample)
         else:
             return None
-        rows = OwnRows(hashes, tokens, self._entry.folder)
+        rows = OwnRows(hashes, tokens, self._entry.store)
         rows.save()
         return rows
 

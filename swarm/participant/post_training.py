@@ -6,7 +6,6 @@ import contextlib
 import os
 from collections.abc import Callable
 from dataclasses import replace
-from pathlib import Path
 
 import torch
 
@@ -37,10 +36,10 @@ def find_reward(run: RunConfig, option: str | None) -> RewardSource | None:
     return None
 
 
-def prepare_reward(run: RunConfig, config: PeerConfig, folder: Path, device: torch.device) -> RewardSource | None:
+def prepare_reward(run: RunConfig, config: PeerConfig, store: RunStore, device: torch.device) -> RewardSource | None:
     """`find_reward` for a peer that joins, before it downloads anything. A file that the user names is noted in the
-    run's `folder` for the next start. Raises SwarmError if this peer cannot sample or score answers."""
-    note = RunStore(folder).reward
+    run's `store` for the next start. Raises SwarmError if this peer cannot sample or score answers."""
+    note = store.reward
     source = find_reward(run, config.reward or note.read_path())
     if source is None:
         return None

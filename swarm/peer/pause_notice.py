@@ -29,7 +29,7 @@ class PauseNotice:
 
     def __init__(self, home: Home, run_id: str | None) -> None:
         self._home = home
-        self._run_id = run_id if run_id and _has_several_texts(RunStore(home.run_folder(run_id, make=False))) else ""
+        self._run_id = run_id if run_id and _has_several_texts(home.run_store(run_id, make=False)) else ""
         self._until = 0.0
         self._due_at = math.inf
         self._child: subprocess.Popen[bytes] | None = None
@@ -70,7 +70,7 @@ class PauseNotice:
 
         self._until = until
         peer_id = Keypair(self._home.key_bytes()).peer_id
-        book = PauseBook(self._home.run_folder(self._run_id))
+        book = PauseBook(self._home.run_store(self._run_id))
         before = book.pauses
         book.announce(TextPeer(peer_id, self._home.remembered_name(None) or friendly_name(peer_id)), until)
         return book.pauses != before

@@ -294,7 +294,7 @@ class Peer:
         from swarm.participant.reports.provenance_exchange import share_provenance  # these import torch
         from swarm.ui.run_overview import OverviewServer, RunOverview, overview_of
 
-        store = RunStore(participant.entry.folder)
+        store = participant.entry.store
 
         def overview() -> RunOverview:
             status = self._dashboard.document()
@@ -303,11 +303,11 @@ class Peer:
         if participant.has_model or self._config.new_swarm:
             store_parameters(participant.run, store)
         self._overview = OverviewServer(participant.network, overview)
-        share_provenance(participant.run, participant.network, participant.entry.folder)
+        share_provenance(participant.run, participant.network, participant.entry.store)
 
     def _report_to(self, name: str, participant: Participant) -> None:
         bus = self._bus
-        tracker = open_tracker(name, participant.run, participant.entry.folder, participant.network.peer_id)
+        tracker = open_tracker(name, participant.run, participant.entry.store, participant.network.peer_id)
         view = TrackerView(name, tracker, warn=lambda text: bus.emit(Warning(text)))
         thread = ViewThread(view, sys.stdout, clock=time.monotonic)
         self._stack.callback(thread.close, TRACKER_CLOSE_S)
@@ -315,10 +315,11 @@ class Peer:
         bus.emit(Check(name, tracker.location, 0.0))
 
     def _begin_records(self, folder: Path) -> None:
-        store_role(RunStore(folder), self._config.role)
-        if not RunStore(folder).events.exists():
+        store = RunStore(folder)
+        store_role(store, self._config.role)
+        if not store.events.exists():
             record_first_command(folder)
-        journal = Journal(folder, warn=lambda text: self._bus.emit(Warning(text)))
+        journal = Journal(store, warn=lambda text: self._bus.emit(Warning(text)))
         self._stack.callback(journal.close)
         self._bus.listen(journal)
 

@@ -105,7 +105,7 @@ class Dashboard:
 
     def recall(self, folder: Path) -> None:
         """Restore the last progress from a run's folder, so that a paused peer can show it."""
-        self._run_id, last = folder.name, last_progress(folder)
+        self._run_id, last = folder.name, last_progress(RunStore(folder))
         with contextlib.suppress(OSError, SwarmError):
             self._model = model_name(run_from_json(RunStore(folder).config.path.read_bytes()))
         self.recall_validations(folder)
@@ -117,7 +117,7 @@ class Dashboard:
 
     def recall_validations(self, folder: Path) -> None:
         """Restore the validation curve from a run's folder."""
-        record = read_validations(folder)
+        record = read_validations(RunStore(folder))
         with self._lock:
             self._status = dataclasses.replace(self._status, validations=() if record is None else record.curve)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from swarm.config import RunConfig
@@ -13,6 +12,7 @@ from swarm.events import Complete
 from swarm.host.home import Home
 from swarm.host.libraries.installation import hf_command
 from swarm.host.program import default_home, start_words
+from swarm.host.store.run_store import RunStore
 from swarm.train.storage.validation_record import ValidationRecord, change_of, read_validations
 from swarm.ui.status import member_line, validation_line
 from swarm.ui.time_saved import time_saved_lines
@@ -44,16 +44,16 @@ def ending_of(
     summary, out = [f"The run {run.run_id} is complete: {tokens:,} tokens."], f"{run.name}-model"
     where = home_option(home)
     source = f" --initial-peers {shlex.join(swarm)}" if swarm else where
-    record = read_validations(home.run_folder(run.run_id))
+    record = read_validations(home.run_store(run.run_id))
     if record is not None and not (scorecard and scorecard.scores):
         summary += held_out_summary(record)
     if scorecard is not None:
         summary += scorecard_lines(scorecard)
-        if len(scorecard.contributors) > 1 and not _has_several_texts(home.run_folder(run.run_id)):
-            summary += time_saved_lines(home.run_folder(run.run_id), tokens=tokens, fragments=run.fragments)
-    result = load_result(home.run_folder(run.run_id), run)
+        if len(scorecard.contributors) > 1 and not _has_several_texts(home.run_store(run.run_id)):
+            summary += time_saved_lines(home.run_store(run.run_id), tokens=tokens, fragments=run.fragments)
+    result = load_result(home.run_store(run.run_id), run)
     chosen_tokens = min(tip.tokens for tip in result.best) if result is not None and result.best else tokens
-    summary += _member_summary(home.run_folder(run.run_id), record, chosen_tokens)
+    summary += _member_summary(home.run_store(run.run_id), record, chosen_tokens)
     has_best = bool(result.best) if result is not None else record is not None and record.prefers_best
     if has_best and not swarm:
         summary.append("Later weights did worse, so the command below exports the best checkpoint.")
@@ -74,23 +74,23 @@ def ending_of(
     return Complete(summary, steps, None if scorecard is None else scorecard.model_dump())
 
 
-def _has_several_texts(folder: Path) -> bool:
+def _has_several_texts(store: RunStore) -> bool:
     """No peer could have trained such a run alone, and each was slowed to the pace of the others."""
     from swarm.train.storage.amendment_file import load_amendment  # imports torch
 
     try:
-        return (amendment := load_amendment(folder)) is not None and len(amendment.texts) > 1
+        return (amendment := load_amendment(store)) is not None and len(amendment.texts) > 1
     except HomeError:
         return False
 
 
-def _member_summary(folder: Path, record: ValidationRecord | None, tokens: int) -> list[str]:
+def _member_summary(store: RunStore, record: ValidationRecord | None, tokens: int) -> list[str]:
     """For each other text, the totals that were measured closest to these `tokens`."""
     from swarm.train.storage.member_scores import read_member_scores  # imports torch
 
     lines = [
         f"  {member_line(member.name, min(member.results, key=lambda one: abs(one.swarm_tokens - tokens)))}"
-        for member in read_member_scores(folder).values()
+        for member in read_member_scores(store).values()
         if member.curve and not (record and member.has_text_of(record))
     ]
     return lines and ["On each member's own held-out rows:", *lines]

@@ -13,7 +13,6 @@ import os
 import re
 import time
 from collections.abc import Callable, Sequence
-from pathlib import Path
 from typing import Any
 
 from swarm.errors import HomeError
@@ -30,9 +29,9 @@ _LINE_START = re.compile(rb'\{"time": ([0-9]+(?:\.[0-9]+)?), "event": "(\w+)"')
 class Journal:
     """A listener for `Bus.listen`."""
 
-    def __init__(self, folder: Path, *, warn: Callable[[str], None], clock: Callable[[], float] = time.time) -> None:
+    def __init__(self, store: RunStore, *, warn: Callable[[str], None], clock: Callable[[], float] = time.time) -> None:
         """Appends to an existing file. `warn` is called once if the journal has to stop. `clock` returns Unix time."""
-        self.path = RunStore(folder).events.path
+        self.path = store.events.path
         self._warn, self._clock = warn, clock
         self._descriptor: int | None = None
         try:
@@ -116,9 +115,9 @@ def thinned_lines(lines: Sequence[bytes], max_bytes: int) -> list[bytes]:
     return [lines[index] for index in sorted(kept)]
 
 
-def last_progress(folder: Path) -> Progress | None:
+def last_progress(store: RunStore) -> Progress | None:
     """The newest progress near the end of the journal in a run's folder."""
-    with contextlib.suppress(OSError), RunStore(folder).events.path.open("rb") as file:
+    with contextlib.suppress(OSError), store.events.path.open("rb") as file:
         file.seek(max(0, file.seek(0, os.SEEK_END) - JOURNAL_TAIL_BYTES))
         for line in reversed(file.readlines()):
             with contextlib.suppress(ValueError, TypeError, KeyError):
@@ -128,10 +127,10 @@ def last_progress(folder: Path) -> Progress | None:
     return None
 
 
-def last_ending(folder: Path) -> Complete | None:
+def last_ending(store: RunStore) -> Complete | None:
     """The summary in the journal in a run's folder, unless training went on after it."""
     ending = None
-    with contextlib.suppress(OSError), RunStore(folder).events.path.open("rb") as file:
+    with contextlib.suppress(OSError), store.events.path.open("rb") as file:
         for line in file:
             if b'"event": "activity", "state": "training"' in line:
                 ending = None

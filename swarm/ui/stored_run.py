@@ -24,7 +24,7 @@ def stored_ending(run: RunConfig, home: Home, progress: StoredProgress) -> Compl
     """The summary of a complete run, and None for any other."""
     if not progress.is_complete:
         return None
-    ending = last_ending(home.run_folder(run.run_id, make=False))
+    ending = last_ending(home.run_store(run.run_id, make=False))
     if ending is None:  # the journal is missing, or the peer was not running at the end
         from swarm.ui.ending import home_option  # imports pydantic, which --help should not wait for
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-from pathlib import Path
 
 from swarm.host.store.run_store import RunStore
 from swarm.units import format_time_left
@@ -13,10 +12,10 @@ LONGEST_GAP_S = 600.0
 """A longer time between two reports means that the machine was asleep"""
 
 
-def time_saved_lines(folder: Path, *, tokens: int, fragments: int) -> list[str]:
+def time_saved_lines(store: RunStore, *, tokens: int, fragments: int) -> list[str]:
     """For a run of this size. Empty if this peer has never trained the whole model, so that its speed is unknown."""
     own_tokens, seconds, before, is_training = 0, 0.0, None, False
-    with contextlib.suppress(OSError), RunStore(folder).events.path.open("rb") as lines:
+    with contextlib.suppress(OSError), store.events.path.open("rb") as lines:
         for line in lines:
             with contextlib.suppress(ValueError, TypeError, KeyError):
                 event = json.loads(line)

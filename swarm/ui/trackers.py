@@ -31,11 +31,11 @@ class Tracker(Protocol):
 
 
 class TensorBoardTracker:
-    def __init__(self, run: RunConfig, folder: Path, peer_id: str) -> None:
+    def __init__(self, run: RunConfig, store: RunStore, peer_id: str) -> None:
         from torch.utils.tensorboard import SummaryWriter
 
-        self._writer = SummaryWriter(RunStore(folder).tensorboard, flush_secs=10)  # type: ignore[no-untyped-call]
-        self.location = f"tensorboard --logdir {RunStore(folder).tensorboard}"
+        self._writer = SummaryWriter(store.tensorboard, flush_secs=10)  # type: ignore[no-untyped-call]
+        self.location = f"tensorboard --logdir {store.tensorboard}"
 
     def log(self, metrics: dict[str, float], tokens: int) -> None:
         for name, value in metrics.items():
@@ -48,9 +48,9 @@ class TensorBoardTracker:
 class WandbTracker:
     """One W&B run for each peer, continued after a restart, and grouped by the id of the swarm's run."""
 
-    def __init__(self, run: RunConfig, folder: Path, peer_id: str) -> None:
+    def __init__(self, run: RunConfig, store: RunStore, peer_id: str) -> None:
         for name in ("WANDB_CACHE_DIR", "WANDB_DATA_DIR"):  # a peer writes only to its home folder (I7)
-            os.environ.setdefault(name, str(RunStore(folder).wandb))
+            os.environ.setdefault(name, str(store.wandb))
         os.environ.setdefault("WANDB_ERROR_REPORTING", "false")
         import wandb
 
@@ -60,12 +60,12 @@ class WandbTracker:
             group=run.run_id,
             id=f"{run.run_id}-{peer_id[-8:]}",
             resume="allow",
-            dir=folder,
+            dir=store.folder,
             config=dataclasses.asdict(run.train),
             settings=settings,
         )
         self._run.define_metric("*", step_metric="tokens")
-        self.location = self._run.url or f"offline, in {RunStore(folder).wandb}"
+        self.location = self._run.url or f"offline, in {store.wandb}"
 
     def log(self, metrics: dict[str, float], tokens: int) -> None:
         self._run.log({**metrics, "tokens": tokens})
@@ -74,7 +74,7 @@ class WandbTracker:
         self._run.finish()
 
 
-_TRACKERS: dict[str, Callable[[RunConfig, Path, str], Tracker]] = {
+_TRACKERS: dict[str, Callable[[RunConfig, RunStore, str], Tracker]] = {
     "tensorboard": TensorBoardTracker,
     "wandb": WandbTracker,
 }
@@ -95,10 +95,10 @@ def _is_wandb_set_up() -> bool:
     return os.environ.get("WANDB_MODE", "online") != "online" or logins.is_file()
 
 
-def open_tracker(name: str, run: RunConfig, folder: Path, peer_id: str) -> Tracker:
-    """`folder`: the run's folder. Raises ConfigError."""
+def open_tracker(name: str, run: RunConfig, store: RunStore, peer_id: str) -> Tracker:
+    """Raises ConfigError."""
     try:
-        return _TRACKERS[name](run, folder, peer_id)
+        return _TRACKERS[name](run, store, peer_id)
     except Exception as error:  # the libraries have no common base class
         do = _WANDB_HINT if name == "wandb" else f"install {name} again"
         raise ConfigError(f"--report-to {name} cannot start", why=one_line(error), do=do) from error

@@ -47,15 +47,15 @@ def test_a_home_folder_keeps_its_progress_its_choice_and_its_bytes(fifth_release
     store = RunStore.of(tmp_path, run.run_id)
     progress = store.progress(run)
     assert (progress.tokens, progress.total_tokens, progress.is_final) == (1000, 1000, True)
-    record = read_validations(store.folder)
-    members = read_member_scores(store.folder)
+    record = read_validations(store)
+    members = read_member_scores(store)
     assert len(members) == 2 and is_best_for_all(record, members, members)
 
     copy = RunStore(tmp_path / "copy")
     pack(store, run, store.newest_checkpoint(run), Parcel(copy.delivery), with_scores=True)
     copy.adopt(copy.delivery, run)
-    write_validations(copy.folder, record)
-    write_member_scores(copy.folder, members)
+    write_validations(RunStore(copy.folder), record)
+    write_member_scores(RunStore(copy.folder), members)
     assert copy.progress(run) == progress
     for file in [store.validation.path, store.member_scores.path, *store.folder.glob("*/000001/*")]:
         assert (copy.folder / file.relative_to(store.folder)).read_bytes() == file.read_bytes()

@@ -10,6 +10,7 @@ import torch
 
 from swarm import chat, evaluate
 from swarm.data.base.batch import Batch
+from swarm.host.store.run_store import RunStore
 from swarm.inference import run_export
 from swarm.inference.local_model import LocalModel
 from swarm.inference.opened_model import open_model
@@ -42,7 +43,7 @@ def passed_check(monkeypatch):
 def places(tmp_path_factory):
     folder = tmp_path_factory.mktemp("places")
     found = make_weights(folder / "run", **adapted(folder / "base"))
-    resolve_base_folder(found.run, make_home(folder / "home", found), str(folder / "base"))
+    resolve_base_folder(found.run, RunStore(make_home(folder / "home", found)), str(folder / "base"))
     run_export.export_run(found, folder / "export")
     make_home(folder / "full", make_weights(folder / "full-run"))
     return folder
@@ -164,7 +165,7 @@ def deep(tmp_path_factory):
     folder = tmp_path_factory.mktemp("deep")
     chat_model(folder / "base", num_hidden_layers=24, hidden_size=128, intermediate_size=256, initializer_range=0.02)
     found = make_weights(folder / "run", model={"config": None, "source": str(folder / "base"), "lora": {"rank": 1}})
-    resolve_base_folder(found.run, make_home(folder / "home", found), str(folder / "base"))
+    resolve_base_folder(found.run, RunStore(make_home(folder / "home", found)), str(folder / "base"))
     run_export.export_run(found, folder / "export", dtype=torch.bfloat16)
     return folder
 

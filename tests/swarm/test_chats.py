@@ -14,6 +14,7 @@ from swarm.cli import chat, evaluate, export
 from swarm.config import PeerConfig
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.host.home import Home
+from swarm.host.store.run_store import RunStore
 from swarm.new_run.from_model import write_run_file
 from swarm.train.storage.validation_record import read_validations
 from tests.swarm.support import RunPeer
@@ -67,7 +68,7 @@ def test_a_file_of_chats_becomes_a_model_that_answers(
     assert answer(home, "--plain", "--prompt", "User: Jon, how is Ada?\nAssistant: Mu")["text"] == "h!"
     assert evaluate.main([str(home), "--tasks", "--json"]) == 0
     [score] = json.loads(capsys.readouterr().out)["tasks"]
-    record = read_validations(next((home / "runs").iterdir()))
+    record = read_validations(RunStore(next((home / "runs").iterdir())))
     assert score["quasi_exact_match"] == 1 and record.first.right == 0
     assert record.best.right == record.best.questions == score["questions"] > 0
     assert record.best.samples[0]["text"].strip() == "Muh!"

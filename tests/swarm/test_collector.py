@@ -7,6 +7,7 @@ import pytest
 
 from swarm.cli import export, invite
 from swarm.cli import run as run_command
+from swarm.host.store.run_store import RunStore
 from swarm.train.storage.amendment_file import kept_versions
 from swarm.train.storage.result_file import load_result
 from swarm.train.storage.scorecard import read_scorecard
@@ -53,7 +54,7 @@ def test_an_owner_without_memory_for_a_fragment_gets_the_result_and_its_score(tm
         swarm.wait_for(lambda: all("left" in peer.newest for peer in peers), timeout_s=2 * WAIT_S, what="the end")
         assert not any(peer.process.wait(WAIT_S) for peer in peers)
     assert any("only your friends will train" in text for text in owner.warnings)
-    card, *others = (read_scorecard(next(peer.home.glob("runs/*"))) for peer in peers)
+    card, *others = (read_scorecard(RunStore(next(peer.home.glob("runs/*")))) for peer in peers)
     assert card.scores and card.measured_by == ("ada" if len(parts) == 1 else "owner") and others == [card] * len(parts)
     assert sorted(one.name for one in card.contributors) == ["ada", "bob"][: len(parts)]
     assert exported_digests(owner.home, capsys) == exported_digests(peers[1].home, capsys) == card.digests
@@ -77,7 +78,9 @@ def test_friends_take_turns_through_an_owner_who_does_not_train(tmp_path, capsys
         assert exported_digests(owner.home.path, capsys) == (digests := exported_digests(ada.home.path, capsys))
         owner.participant.leave()
         owner.close()
-        assert not kept_versions(owner.participant.entry.folder, owner.participant.run), "it cannot serve a rollback"
+        assert not kept_versions(RunStore(owner.participant.entry.folder), owner.participant.run), (
+            "it cannot serve a rollback"
+        )
         owner = joined(make, tmp_path / "owner", role="rendezvous")
         monkeypatch.setenv("SWARM_HOME", str(owner.home.path))
         assert exported_digests(tmp_path, capsys, "--initial-peers", *owner.maddrs) == digests
@@ -102,7 +105,7 @@ def test_the_result_of_a_stopped_run_includes_the_spare_copies_of_a_stage_that_l
         handover.fetch()
         assert (
             not handover.agreement().missing_fragments
-            and load_result(peer.entry.folder, peer.run).weights[0] == digests
+            and load_result(RunStore(peer.entry.folder), peer.run).weights[0] == digests
         )
 
 

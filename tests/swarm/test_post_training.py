@@ -12,6 +12,7 @@ from swarm.data.rewards.reward import RewardError
 from swarm.errors import ConfigError
 from swarm.events import Progress
 from swarm.host.home import Home
+from swarm.host.store.run_store import RunStore
 from swarm.new_run.from_model import write_run_file
 from swarm.new_run.start_notes import trained_tokens
 from swarm.train.storage.validation_record import read_validations
@@ -50,7 +51,7 @@ def test_one_peer_improves_on_held_out_rows(run_peer, tmp_path, reward, has_rewa
     home, flags = tmp_path / "first", ["--reward", reward] if has_reward else []
     code, said = run_peer("--new-swarm", "--run", run_file_of(tmp_path, **options), "--home", home, *flags)
     assert code == 0, said
-    record = read_validations(next((home / "runs").iterdir()))
+    record = read_validations(RunStore(next((home / "runs").iterdir())))
     if has_reward:
         assert record.best.reward == max(one.reward for one in record.curve) > record.first.reward + 1
         assert "reward" in record.best.samples[0]

@@ -5,6 +5,7 @@ import random
 import pytest
 
 from swarm.cli.run import main as swarm_run
+from swarm.host.store.run_store import RunStore
 from swarm.inference.global_weights import from_home
 from swarm.train.storage.amendment_file import load_amendment, next_amendment
 from tests.swarm.support import QUICK, Swarm, own_ports, peers_in_process, write_run
@@ -120,7 +121,7 @@ def test_an_amendment_that_arrives_just_before_the_end_is_stored(tmp_path):
         node = peer.participant
         amendment = next_amendment(node.keypair, node.run, None, total_tokens=10**9)
         node.averager.context.amendments.take(amendment)
-    assert load_amendment(node.entry.folder) == amendment
+    assert load_amendment(RunStore(node.entry.folder)) == amendment
 
 
 def test_each_stage_ends_with_the_whole_model(tmp_path):

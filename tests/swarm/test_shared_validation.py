@@ -8,6 +8,7 @@ from swarm.evaluation.online.evaluator import Evaluator
 from swarm.evaluation.online.validator import Validator
 from swarm.evaluation.validation_set import ValidationSet
 from swarm.events import Validation
+from swarm.host.store.run_store import RunStore
 from swarm.train.storage.validation_record import read_validations
 from tests.swarm.support import peers_in_process, wait_until, write_run
 
@@ -48,7 +49,7 @@ def test_a_friend_measures_only_what_the_owner_does_not(tmp_path, monkeypatch, c
         )
         for validator in validators:
             validator.finish()
-        record, tokens = read_validations(friend.participant.entry.folder), friend.participant.swarm_tokens()
+        record, tokens = read_validations(RunStore(friend.participant.entry.folder)), friend.participant.swarm_tokens()
     assert record.newest.swarm_tokens == record.best.swarm_tokens == tokens and record.newest.loss < record.first.loss
     assert (sets[-1] in measurers) == (case != "shared") == bool(record.newest.samples), "the text is not shared"
     if case == "shared":

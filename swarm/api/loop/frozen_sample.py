@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import hashlib
 from collections.abc import Iterator, Mapping
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -51,14 +50,14 @@ class FrozenSample:
             start += len(name) + values.nbytes
 
 
-def check_and_share(own: FrozenSample, digest: str, network: Network, run_folder: Path) -> None:
+def check_and_share(own: FrozenSample, digest: str, network: Network, store: RunStore) -> None:
     """Raises ConfigError unless `own` matches the sample with the run's `digest`, which this peer then serves."""
-    file = RunStore(run_folder).frozen_sample
+    file = store.frozen_sample
     content = next((one for one in _candidates(own, file, network) if _digest(one) == digest), None)
     if content is None or not (own.digest == digest or own.is_close(content)):
         dtype = " and dtype" if content is None else ""
         raise ConfigError(
-            f"the frozen parameters differ from those of the run {run_folder.name}",
+            f"the frozen parameters differ from those of the run {store.run_id}",
             why="they are never sent, so each peer needs the same ones",
             do=f"load the owner's pretrained weights, with the same quantization{dtype}, or use the same seed",
         )

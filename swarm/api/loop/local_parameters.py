@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any
 
 import safetensors.torch
@@ -32,8 +31,8 @@ _HOW_TO_SHARE = "to share layers that train later, freeze them after the optimiz
 class LocalParameters:
     """Use it on the training thread."""
 
-    def __init__(self, tensors: SharedTensors, run_folder: Path, bus: Bus) -> None:
-        self.file = RunStore(run_folder).local_parameters.path
+    def __init__(self, tensors: SharedTensors, store: RunStore, bus: Bus) -> None:
+        self.file = store.local_parameters.path
         self._tensors, self._bus = tensors, bus
         self._changed: dict[str, nn.Parameter] = {}
         self._trained = ""

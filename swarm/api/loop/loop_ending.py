@@ -17,7 +17,7 @@ class LoopEnding(PeerEffects):
     def __init__(self, peer: ResultHolder, messages: Messages) -> None:
         super().__init__(peer)
         self._messages = messages
-        self._stored = resumable_result(peer.run, peer.entry.folder)
+        self._stored = resumable_result(peer.run, peer.entry.store)
         self._is_saved = False
 
     def view(self) -> EndingView:

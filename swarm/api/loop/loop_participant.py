@@ -89,12 +89,12 @@ class LoopParticipant(BaseParticipant):
         tensors, states = self._tensors, self._starts
         check_same_model(self.run, tensors.config)
         assert self.run.loop is not None and self.run.access is not None
-        self.local = LocalParameters(tensors, self.entry.folder, self.bus)
+        self.local = LocalParameters(tensors, self.entry.store, self.bus)
         self.local.serve(self.network)
         check_shared(self.network, self.run.access.owner or "")
         is_restored = self._optimizer.param_groups[0].get(RUN_KEY) == self.run.run_id
         if not (is_restored and self.local.file.exists()):  # else its checkpoint has changed frozen parameters
-            check_and_share(tensors.frozen, self.run.loop.frozen_digest, self.network, self.entry.folder)
+            check_and_share(tensors.frozen, self.run.loop.frozen_digest, self.network, self.entry.store)
         own_rate, rate = self._draft.train.learning_rate, self.run.train.learning_rate
         if not is_restored and not 1 / MAX_RATE_RATIO <= own_rate / rate <= MAX_RATE_RATIO:
             self.bus.emit(Warning(f"the learning rate is {own_rate:g} here and {rate:g} in the run; use the same one"))

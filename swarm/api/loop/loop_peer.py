@@ -31,6 +31,7 @@ from swarm.errors import ConfigError, SwarmError, did_you_mean
 from swarm.events import TOLD_TO_STOP, Bus, Left, Warning
 from swarm.host.hardware.stay_awake import stay_awake
 from swarm.host.home import Home
+from swarm.host.store.run_store import RunStore
 from swarm.network.access.invitation_word import shortened
 from swarm.participant.contacts.invitation import invite_line
 from swarm.participant.result.ending import Action, EndingDriver
@@ -128,7 +129,7 @@ class LoopPeer:
         return self._stack.enter_context(contextlib.closing(participant))
 
     def _keep_journal(self, folder: Path) -> None:
-        journal = Journal(folder, warn=lambda text: self._bus.emit(Warning(text)))
+        journal = Journal(RunStore(folder), warn=lambda text: self._bus.emit(Warning(text)))
         self._bus.listen(self._stack.enter_context(contextlib.closing(journal)))
 
     def _handle_command(self, request: dict[str, Any]) -> dict[str, Any]:

@@ -16,7 +16,6 @@ from swarm.config.loop import LoopConfig
 from swarm.errors import ConfigError
 from swarm.host.home import Home
 from swarm.host.saved_run import saved_runs
-from swarm.host.store.run_store import RunStore
 
 FEWEST_ROUND_STEPS, MOST_ROUND_STEPS, USUAL_ROUNDS = 4, 50, 50
 MAX_DECLARED_RATE = 10.0
@@ -70,7 +69,7 @@ def stored_run(draft: RunConfig, home: Home, restored_id: str | None) -> RunConf
     """The run whose checkpoint the script has restored, or else the newest one with its settings. Initial weights are
     not compared, since a script without a seed draws others at each start."""
     for run in sorted(saved_runs(home.path), key=lambda run: run.run_id != restored_id):
-        if run.loop is None or not RunStore(home.run_folder(run.run_id)).has_checkpoints():
+        if run.loop is None or not home.run_store(run.run_id).has_checkpoints():
             continue
         is_other_seed = run.format >= 5 and run.seed != draft.seed and max(run.seed, draft.seed) < DRAWN_SEED
         has_same_start = (run.train, run.loop) == (draft.train, draft.loop) and not is_other_seed

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from pathlib import Path
 
 from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
@@ -30,7 +29,7 @@ RECOVERED = Warning("the model is no longer worse on held-out text than before",
 
 
 def keep_if_best(
-    folder: Path, result: Validation, states: list[GlobalState] | None, *, run: RunConfig
+    store: RunStore, result: Validation, states: list[GlobalState] | None, *, run: RunConfig
 ) -> ValidationRecord | None:
     """Record a result in a run's folder, and save its `states`, if given, when it is the best so far.
     Returns the new record, or None for a loss that is not finite, and for a result without `states` that would be the
@@ -40,21 +39,21 @@ def keep_if_best(
     Nor does a checkpoint that the owner has rolled back."""
     if not math.isfinite(result.loss):
         return None
-    record = read_validations(folder)
+    record = read_validations(store)
     if record is None or record.held_out != result.held_out:
         best, curve = None, extend_curve((), result)
     else:
         best, curve = record.best, extend_curve(record.curve, result)
-        if states is not None and is_best_rolled_back(folder, states[0]):
+        if states is not None and is_best_rolled_back(store, states[0]):
             best = None
     if best is None and states is None and result.swarm_tokens:
         return None
     if best is None or (states is not None and result.swarm_tokens and not _stays_best(best, result, run)):
         if states is not None and result.swarm_tokens:
-            write_checkpoint(RunStore(folder).best, Checkpoint(states), num_fragments=len(states), keep=1)
+            write_checkpoint(store.best, Checkpoint(states), num_fragments=len(states), keep=1)
         best = result
     record = ValidationRecord(result.held_out, curve[0], best, result, curve)
-    write_validations(folder, record)
+    write_validations(store, record)
     return record
 
 

@@ -32,7 +32,6 @@ from swarm.evaluation.online.time_budget import OutOfTime, TimeBudget
 from swarm.evaluation.validation_set import ValidationSet
 from swarm.events import Validation
 from swarm.host.hardware.device import available_bytes
-from swarm.host.store.run_store import RunStore
 from swarm.inference.local_model import LocalModel
 from swarm.model.fragments import fragments_of
 from swarm.model.lora import adapters_off
@@ -86,7 +85,7 @@ class Evaluator:
 
     @functools.cached_property
     def original(self) -> Measurement:
-        stored = RunStore(self._peer.entry.folder).baseline.read(_Baseline.model_validate_json)
+        stored = self._peer.entry.store.baseline.read(_Baseline.model_validate_json)
         if stored is not None and stored.held_out == self.held_out.digest:
             return Measurement(self.held_out.dataset, stored.log_probs, stored.answers)
         return Measurement(self.held_out.dataset)
@@ -235,7 +234,7 @@ class Evaluator:
         original = self.original
         stored = _Baseline(held_out=self.held_out.digest, log_probs=original.log_probs, answers=original.answers)
         with contextlib.suppress(HomeError):  # a full disk is reported with the weights
-            RunStore(self._peer.entry.folder).baseline.write(stored.model_dump_json())
+            self._peer.entry.store.baseline.write(stored.model_dump_json())
 
     def _free_main_bytes(self) -> float:
         used_bytes: int = psutil.Process().memory_info().rss

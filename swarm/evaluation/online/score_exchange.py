@@ -36,7 +36,7 @@ class ScoreExchange:
 
     def __init__(self, entry: SwarmEntry, network: Network, bus: Bus) -> None:
         self._run = entry.run
-        self._folder = entry.folder
+        self._store = entry.store
         self._files = entry.files
         self._network = network
         self._bus = bus
@@ -51,7 +51,7 @@ class ScoreExchange:
         access = self._run.access
         if access is None or access.owner is None or not self._run.is_private:
             return
-        self._members = read_member_scores(self._folder)
+        self._members = read_member_scores(self._store)
         if access.owner == self._network.peer_id:
             self._start_receiving()
         if reads_text and has_own_text(self._run, self._files):
@@ -60,7 +60,7 @@ class ScoreExchange:
     def wait_for_final_scores(self, final_tokens: int | None) -> None:
         """Call it on the main thread, before the result is chosen. `final_tokens` is None if the run is incomplete."""
         deadline = time.monotonic() + FINAL_SCORES_S
-        record = read_validations(self._folder)
+        record = read_validations(self._store)
         if record is not None and record.prefers_best:
             time.sleep(max(0.0, self._all_heard_at - time.monotonic()))
         if final_tokens is None or not self._lacks_scores(final_tokens):
@@ -78,7 +78,7 @@ class ScoreExchange:
     def _start_sending(self, name: str, owner: str) -> None:
         """A member without held-out rows sends an empty curve, which tells the owner that a text is not measured."""
         if own_validation_files(self._run, self._files) is not None:
-            record = read_validations(self._folder)
+            record = read_validations(self._store)
             self._curve = record.curve if record else ()
             self._bus.listen(self._on_event)
         self._sending = self._network.submit(self._send_forever(name, owner))
@@ -106,7 +106,7 @@ class ScoreExchange:
         while True:
             curve = self._curve  # another thread replaces it
             if curve is not stored:
-                await self._store(network.peer_id, await asyncio.to_thread(MemberScores.of, name, curve))
+                await self._save(network.peer_id, await asyncio.to_thread(MemberScores.of, name, curve))
                 stored = curve
             if curve is not sent and owner in network.directory.alive():
                 try:
@@ -119,15 +119,15 @@ class ScoreExchange:
 
     async def _on_scores(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         scores = parse(MemberScores, parse_json(body))
-        await self._store(link.peer_id, scores)
+        await self._save(link.peer_id, scores)
         self._show(link.peer_id, scores)
         return {}, b""
 
-    async def _store(self, peer_id: str, scores: MemberScores) -> None:
+    async def _save(self, peer_id: str, scores: MemberScores) -> None:
         async with self._writing:
             members = {**self._members, peer_id: scores}
             with contextlib.suppress(HomeError):  # a full disk is reported with the weights
-                await asyncio.to_thread(write_member_scores, self._folder, members)
+                await asyncio.to_thread(write_member_scores, self._store, members)
             self._members = members
 
     def _show(self, peer_id: str, scores: MemberScores) -> None:

@@ -44,7 +44,7 @@ class SharedScorecard:
     """Answers other peers from its creation on. At the end, call `begin` and `finish` on the main thread."""
 
     def __init__(self, peer: ScoringPeer) -> None:
-        self._peer, self.card = peer, read_scorecard(peer.entry.folder)
+        self._peer, self.card = peer, read_scorecard(peer.entry.store)
         self.evaluator = Evaluator(peer)
         self._owner = peer.run.access.owner if peer.run.access is not None else None
         self._will_measure = not peer.config.no_validation and (peer.config.role == "trainer" or peer.collects)
@@ -103,7 +103,7 @@ class SharedScorecard:
     def _measure(self) -> bool:
         peer = self._peer
         try:
-            states = StoredWeights(peer.run, peer.entry.folder).find(self._tips).states
+            states = StoredWeights(peer.run, peer.entry.store).find(self._tips).states
             if len(states) < peer.run.fragments:
                 raise SwarmError("this peer has only a part of it")
             measured = self.evaluator.measurement(states)
@@ -132,7 +132,7 @@ class SharedScorecard:
     def _keep(self, card: Scorecard) -> None:
         self.card = card
         with contextlib.suppress(HomeError):  # a full disk is reported with the weights
-            write_scorecard(self._peer.entry.folder, card)
+            write_scorecard(self._peer.entry.store, card)
 
     def _partners(self) -> list[str]:
         return [
@@ -179,6 +179,6 @@ class SharedScorecard:
             return {"fallback" if self._is_fallback else "pending": is_pending, "own_rows": self._own_rows}, b""
         if len(self._served) < 10_000:
             self._served.add(link.peer_id)
-        is_private = has_private_scores(self._peer.run, self._peer.entry.folder)
+        is_private = has_private_scores(self._peer.run, self._peer.entry.store)
         shown = card.model_copy(update={"samples": []}) if is_private else card  # samples quote this peer's text
         return {"pending": is_pending}, shown.model_dump_json().encode()

@@ -38,7 +38,6 @@ from swarm.evaluation.validation_set import MILESTONES
 from swarm.events import Check, Event, Round, Validation, Warning
 from swarm.host.hardware.malloc import trim_heaps
 from swarm.host.hardware.memory import MemoryPlan
-from swarm.host.store.run_store import RunStore
 from swarm.participant.entry.run_folder import noted_folder
 from swarm.participant.text.own_text import has_private_scores
 from swarm.train.loop.stage import StageTrainer
@@ -137,12 +136,12 @@ class Validator:
             self._say_not_measured("there is no memory for a second copy of the trained weights")
             return
         self._room = self._snapshots_that_fit(plan.memory_plan)
-        self._is_starter = peer.config.new_swarm or noted_folder(peer.entry.folder) == "/"
+        self._is_starter = peer.config.new_swarm or noted_folder(peer.entry.store) == "/"
         self._start = self._snapshot()
         self._milestone = self._milestone_of(self._start)
         self._waiting: deque[_Snapshot | None] = deque(maxlen=max(2, self._room - 1))
         """milestones that are not measured yet. None: the newest weights, if there is no memory to keep older ones"""
-        is_private = has_private_scores(peer.run, peer.entry.folder)
+        is_private = has_private_scores(peer.run, peer.entry.store)
         self._shared = SharedValidation(peer.run, peer.network, is_private=is_private)
         peer.bus.listen(self._on_event)
         self._has_ended.clear()
@@ -239,7 +238,7 @@ class Validator:
 
     def _begin_record(self, snapshot: _Snapshot) -> None:
         """Find the result of the original model: in the record, at another peer, or by measuring it."""
-        evaluator, shared, record = self._evaluator, self._shared, read_validations(self._peer.entry.folder)
+        evaluator, shared, record = self._evaluator, self._shared, read_validations(self._peer.entry.store)
         is_untrained = not any(state.tokens for state in snapshot.states)
         if record is not None and record.held_out.startswith(evaluator.held_out.digest) and not is_untrained:
             shared.first = record.first
@@ -254,7 +253,7 @@ class Validator:
         if curve := curve + self._measure_best_again(snapshot.states):
             record = ValidationRecord(curve[0].held_out, curve[0], curve[-1], curve[-1], tuple(curve))
             with contextlib.suppress(HomeError):  # the next result reports a full disk
-                write_validations(self._peer.entry.folder, record)
+                write_validations(self._peer.entry.store, record)
         for result in curve:
             self._peer.bus.emit(result)
         if self._is_starter and is_untrained:  # so that nobody has to wait for it after the last round
@@ -366,7 +365,7 @@ class Validator:
         """Results on different texts cannot be compared. So a new record begins with the best checkpoint, which stays
         until a later one does better on the new text."""
         saved = load_newest(
-            RunStore(self._peer.entry.folder).best,
+            self._peer.entry.store.best,
             numels={state.fragment: state.weights.numel() for state in states},
             num_fragments=len(states),
             num_buffers=len(states[0].buffers),
@@ -379,7 +378,7 @@ class Validator:
     def _record(self, result: Validation, states: list[GlobalState] | None) -> None:
         emit = self._peer.bus.emit
         try:
-            record = keep_if_best(self._peer.entry.folder, result, states, run=self._peer.run)
+            record = keep_if_best(self._peer.entry.store, result, states, run=self._peer.run)
         except HomeError as error:
             record = None
             emit(Warning(f"the best checkpoint was not written: {error.summary}"))
@@ -390,7 +389,7 @@ class Validator:
             self._written_at = time.monotonic()
         if is_overfitting(record) != self._is_overfitting:
             self._is_overfitting = not self._is_overfitting
-            has_other_texts = read_member_scores(self._peer.entry.folder) and len(self._peer.contributors()[0]) > 1
+            has_other_texts = read_member_scores(self._peer.entry.store) and len(self._peer.contributors()[0]) > 1
             advice = OTHER_TEXTS if has_other_texts else KEPT
             emit(overfitting_warning(record, advice) if self._is_overfitting else RECOVERED)
 

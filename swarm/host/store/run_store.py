@@ -28,7 +28,7 @@ NOT_READ = Recovery.NOT_READ
 
 @dataclass(frozen=True)
 class RunStore:
-    """Each declared `File` is a `StoredFile` in `folder`, and each `Folder` is a path. Creating a store is free."""
+    """Each declared `File` is a `StoredFile` in `store`, and each `Folder` is a path. Creating a store is free."""
 
     folder: Path
 
@@ -118,6 +118,10 @@ class RunStore:
     role = File("role.txt", "The value of `--role`, unless it is `trainer`", IGNORE)
     first_command = File("first-command.txt", "The command that began the run here", IGNORE)
     pinned_for = File("pinned-for.txt", "The id of the run file for which the hub commits were chosen", IGNORE)
+
+    @property
+    def run_id(self) -> str:
+        return self.folder.name
 
     @classmethod
     def entries(cls) -> list[Entry]:

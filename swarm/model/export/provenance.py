@@ -74,13 +74,12 @@ def read_provenance(card: Path) -> Provenance:
     return Provenance(metadata=_metadata(text), history=_history(text))
 
 
-def stored_provenance(run_folder: Path) -> Provenance | None:
-    return RunStore(run_folder).provenance.read(Provenance.model_validate_json)
+def stored_provenance(store: RunStore) -> Provenance | None:
+    return store.provenance.read(Provenance.model_validate_json)
 
 
-def store_provenance(run: RunConfig, model_folder: str | None, run_folder: Path) -> None:
+def store_provenance(run: RunConfig, model_folder: str | None, store: RunStore) -> None:
     """At the peer that starts a run, since an export may have neither the folder nor the hub. Raises HomeError."""
-    store = RunStore(run_folder)
     card = None
     if model_folder is not None:
         card = Path(model_folder, CARD_FILE).expanduser()

@@ -18,37 +18,37 @@ from swarm.network.wire.keys import Keypair
 from swarm.participant.mailbox.run_key import save_run_key
 
 
-def load_access(folder: Path) -> AccessMemory:
-    """`folder`: of the run. Raises HomeError if the file is damaged."""
-    return RunStore(folder).access.read(AccessMemory.model_validate_json) or AccessMemory()
+def load_access(store: RunStore) -> AccessMemory:
+    """Raises HomeError if the file is damaged."""
+    return store.access.read(AccessMemory.model_validate_json) or AccessMemory()
 
 
-def save_access(folder: Path, memory: AccessMemory) -> None:
+def save_access(store: RunStore, memory: AccessMemory) -> None:
     """Raises HomeError."""
-    RunStore(folder).access.write(memory.model_dump_json())
+    store.access.write(memory.model_dump_json())
 
 
-def save_changes(folder: Path, members: Membership) -> None:
+def save_changes(store: RunStore, members: Membership) -> None:
     """Save changes, if the run has an owner. If the disk is full, the next call tries again."""
     if members.has_news and members.owner is not None:
         members.has_news = False
         try:
-            save_access(folder, members.memory)
+            save_access(store, members.memory)
         except HomeError:
             members.has_news = True
 
 
 def save_ticket(home: Home, ticket: Ticket) -> None:
     """Keep this peer's ticket for its run. Raises HomeError."""
-    folder = home.run_folder(ticket.run_id)
-    save_access(folder, load_access(folder).model_copy(update={"ticket": encode(ticket)}))
+    store = home.run_store(ticket.run_id)
+    save_access(store, load_access(store).model_copy(update={"ticket": encode(ticket)}))
 
 
 def own_ticket(run: RunConfig, home: Home, peer_id: str) -> Ticket:
     """The ticket with which this peer takes part in a run that has an owner. Raises NotAdmitted if it has none, or
     does not belong to the run any more."""
     members = Membership()
-    members.enter(run, load_access(home.run_folder(run.run_id, make=False)))
+    members.enter(run, load_access(home.run_store(run.run_id, make=False)))
     if members.owner == peer_id:
         return Ticket(run_id=run.run_id, owner=peer_id)
     if reason := members.admit(peer_id, members.ticket):
@@ -81,18 +81,18 @@ def prepare_membership(
         why = f"it is for {ticket.run_id}, not for {run_id}"
         raise ConfigError("--ticket is for another run", why=why, do="leave it out, or join that run")
     if run is not None:
-        members.enter(run, load_access(home.run_folder(run.run_id, make=False)))
+        members.enter(run, load_access(home.run_store(run.run_id, make=False)))
         if members.owner == keypair.peer_id:
             ticket = Ticket(run_id=run.run_id, owner=keypair.peer_id)
     elif ticket is not None:
         members.expect(ticket)
     elif known := run_id or home.last_run_id:
-        members.ticket = load_access(home.run_folder(known, make=False)).ticket
+        members.ticket = load_access(home.run_store(known, make=False)).ticket
     members.ticket = encode(ticket) if ticket is not None else members.ticket
     if reason := members.admit(keypair.peer_id, members.ticket):
         raise not_admitted(reason)
     if word and ticket is not None and ticket.grants:
-        save_run_key(home.run_folder(ticket.run_id), decode(word.strip().lower())[1])
+        save_run_key(home.run_store(ticket.run_id), decode(word.strip().lower())[1])
     if ticket is not None and run is None:
         save_ticket(home, ticket)  # now, because the invitation may expire before a peer of the run is online
     return ticket.run_id if ticket is not None else run_id
@@ -107,7 +107,7 @@ def accept_ticket(word: str, home: Home, keypair: Keypair, *, now: float) -> Tic
             return Ticket(run_id=ticket.run_id, owner=ticket.owner)
         if not secret and ticket.holder != keypair.peer_id:
             raise BadMessage("it is for another peer", do="ask for an invitation of your own")
-        kept = load_access(home.run_folder(ticket.run_id, make=False)).ticket
+        kept = load_access(home.run_store(ticket.run_id, make=False)).ticket
         own = decode(kept)[0] if run_of_ticket(kept) else None
         is_own = own is not None and own.holder == keypair.peer_id and own.grants[:-1] == ticket.grants
         if own is not None and is_own and own.grants[-1].date <= now + AHEAD_S:  # or the clock was wrong then

@@ -11,7 +11,6 @@ from swarm.config.describe import data_names, model_name
 from swarm.errors import BadMessage, ConfigError
 from swarm.host.home import Home
 from swarm.host.libraries.installation import as_invitation
-from swarm.host.store.run_store import RunStore
 from swarm.network.access.tickets import MAX_RELEASED_USES, GrantKind, encode
 from swarm.network.nat.relay_choice import chosen_relay, stored_relay
 from swarm.network.wire.keys import Keypair
@@ -48,7 +47,7 @@ def invite_line(
             do="make several invitations",
         )
     keypair = Keypair(home.key_bytes())
-    key = invitation_secret(run, home.run_folder(run.run_id, make=False), keypair)
+    key = invitation_secret(run, home.run_store(run.run_id, make=False), keypair)
     invited = Keypair(key).peer_id
     try:
         invitation = own_ticket(run, home, keypair.peer_id).grant(keypair, role, invited, date=until, uses=uses)
@@ -58,7 +57,7 @@ def invite_line(
             f"you cannot invite {role}s to {run.run_id}", why=f"only {who} can", do=f"ask its owner, {run.access.owner}"
         ) from None
     if name is not None and balances_texts(run) and not run.share_text:
-        expect_text(RunStore(home.run_folder(run.run_id)), invited, name, until)
+        expect_text(home.run_store(run.run_id), invited, name, until)
     command = join_command(maddrs, others=home.address_book, ticket=encode(invitation, key))
     return FriendLine(as_invitation(command), invited)
 

@@ -116,7 +116,7 @@ def _request(folder: Path, run: RunConfig | None) -> str:
         home = Home.open(folder, exclusive=False)
         if home.join_maddrs:
             name = home.remembered_name(None) or friendly_name(Keypair(home.key_bytes()).peer_id)
-            memory = _planned_memory(home.run_folder(run.run_id)) if run else ""
+            memory = _planned_memory(home.run_store(run.run_id)) if run else ""
             request += f" My peer, {name}, needs {memory}." if memory else f" My peer is called {name}."
         progress = status_in_run(home.path, run.run_id).get("progress") if run else None
         if progress and (progress["seconds_left"] or 0) > 3600:  # a shorter time is outdated when the friend reads it
@@ -128,10 +128,10 @@ def _request(folder: Path, run: RunConfig | None) -> str:
     return request
 
 
-def _planned_memory(folder: Path) -> str:
+def _planned_memory(store: RunStore) -> str:
     """What the peer needed at its last start in a run, such as `3.6 GB of memory`; empty if it is unknown."""
     needed = ""
-    with contextlib.suppress(OSError), RunStore(folder).events.path.open(encoding="utf-8", errors="replace") as events:
+    with contextlib.suppress(OSError), store.events.path.open(encoding="utf-8", errors="replace") as events:
         for line in events:
             if found := re.search(r'"name": "memory".*?[,;] needs ([0-9.]+ [kMGT]B)([\w. ]*)', line):
                 needed = f"{found[1]} of memory{found[2]}"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence
-from pathlib import Path
 
 from swarm.config import PeerConfig, RunConfig
 from swarm.host.home import Home
@@ -81,9 +80,9 @@ def is_group_rendezvous(home: Home, maddrs: Sequence[str]) -> bool:
     return file.is_file() and not set(maddrs).isdisjoint(file.read_text(encoding="utf-8", errors="replace").split())
 
 
-def save_rendezvous(folder: Path, maddrs: Sequence[str]) -> None:
-    """`folder`: of the run. Raises HomeError."""
+def save_rendezvous(store: RunStore, maddrs: Sequence[str]) -> None:
+    """Raises HomeError."""
     if maddrs:
-        RunStore(folder).rendezvous.write_words(maddrs)
+        store.rendezvous.write_words(maddrs)
     else:
-        RunStore(folder).rendezvous.delete()
+        store.rendezvous.delete()

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import math
-from pathlib import Path
 
 from swarm.averaging.averager import Averager
 from swarm.averaging.state.control import NO_CHANGES, SAME_SCHEDULE, Amendment
 from swarm.errors import SwarmError
 from swarm.events import Check, Warning
+from swarm.host.store.run_store import RunStore
 from swarm.train.storage import checkpoint
 from swarm.train.storage.amendment_file import kept_states, load_amendment, save_if_newer
 
@@ -17,10 +17,12 @@ LOAD_AGAIN_S = 10.0
 
 
 class AmendmentKeeper:
-    """On the network's event loop. `folder`: of the run."""
+    """On the network's event loop."""
 
-    def __init__(self, folder: Path, averager: Averager) -> None:
-        self._folder, self._averager, self._context = folder, averager, averager.context
+    def __init__(self, store: RunStore, averager: Averager) -> None:
+        self._store = store
+        self._averager = averager
+        self._context = averager.context
         self._announced = NO_CHANGES
         self._problem = ""
         self._reported_rollback = 0
@@ -30,7 +32,7 @@ class AmendmentKeeper:
         """Load what `swarm run` has written, and save what other peers have sent. Call it about once a second."""
         known = self._context.amendments
         try:
-            stored = await asyncio.to_thread(load_amendment, self._folder)
+            stored = await asyncio.to_thread(load_amendment, self._store)
             if stored is not None:
                 self._averager.amendment_exchange.take(stored)
             newest = known.newest
@@ -39,7 +41,7 @@ class AmendmentKeeper:
                     self._context.emit(Check("owner", f"changed the run: {change}", 0.0))
                 self._announced, self._load_at = newest.changes, -math.inf
             if newest is not None and (stored is None or stored.changes.number < newest.changes.number):
-                await asyncio.to_thread(save_if_newer, self._folder, newest)
+                await asyncio.to_thread(save_if_newer, self._store, newest)
             if newest is not None:
                 await self._load_earlier_states(newest)
         except SwarmError as error:
@@ -56,7 +58,7 @@ class AmendmentKeeper:
         if not wanted or (now := asyncio.get_running_loop().time()) < self._load_at:
             return
         self._load_at = now + LOAD_AGAIN_S
-        paths = {one.tip.digest: one.path for one in await asyncio.to_thread(kept_states, self._folder)}
+        paths = {one.tip.digest: one.path for one in await asyncio.to_thread(kept_states, self._store)}
         for state in wanted:
             if (path := paths.get(amendment.rollback_digests[state.fragment])) is None:
                 self._report_missing(amendment)

@@ -71,8 +71,9 @@ class Recovery:
         self._averager = averager
         self._context = averager.context
         self._own_text = own_text
-        self._choice = RollbackChoice(averager, folder)
-        self._file = RunStore(folder).best_loss
+        store = RunStore(folder)
+        self._choice = RollbackChoice(averager, store)
+        self._file = store.best_loss
         self._saved = self._file.read(LossRecord.model_validate_json) or LossRecord()
         self._save_at = -math.inf
         self._watch = LossWatch(self._saved)

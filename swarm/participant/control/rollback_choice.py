@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from pathlib import Path
 from typing import Annotated, Any
 
 from pydantic import Field
@@ -15,6 +14,7 @@ from pydantic import Field
 from swarm.averaging.averager import Averager
 from swarm.config import MAX_FRAGMENTS
 from swarm.errors import NetworkError
+from swarm.host.store.run_store import RunStore
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire import records
@@ -39,12 +39,10 @@ class _Offer(Strict):
 
 
 class RollbackChoice:
-    """`folder` is that of the run."""
-
-    def __init__(self, averager: Averager, folder: Path) -> None:
+    def __init__(self, averager: Averager, store: RunStore) -> None:
         self._averager = averager
         self._context = averager.context
-        self._folder = folder
+        self._store = store
         self._context.endpoint.register_handler("good_checkpoint", self._on_request, rate=OFFER_CALLS)
 
     async def choose(self, tokens: int) -> list[Tip] | None:
@@ -76,7 +74,7 @@ class RollbackChoice:
         newest = self._context.amendments.newest
         restored = newest.rollback_digests if newest is not None else []
         number = self._averager.changes().rollback_number
-        kept = await asyncio.to_thread(kept_states, self._folder)
+        kept = await asyncio.to_thread(kept_states, self._store)
         # Tokens continue after a rollback, so they do not tell which states it has discarded.
         suspect = {
             one.path

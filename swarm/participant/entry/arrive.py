@@ -86,6 +86,10 @@ class SwarmEntry:
     mailbox: RunMailbox | None = None
     """None unless the run is private and has a rendezvous peer"""
 
+    @property
+    def store(self) -> RunStore:
+        return RunStore(self.folder)
+
 
 @dataclass(frozen=True)
 class Meeting:
@@ -117,25 +121,25 @@ def enter_swarm(
     is_private = can_use_mailbox(choice.run) if choice.run is not None else not network.membership.is_open
     keeps_weights = collects or config.role == "trainer"
     if run_id and is_private and keeps_weights and (rendezvous or located_forwarders(config.initial_peers)):
-        mailbox = RunMailbox(network, home.run_folder(run_id), emit)
+        mailbox = RunMailbox(network, home.run_store(run_id), emit)
     connection = SwarmConnection(config, home, network, waits=waits, emit=emit, mailbox=mailbox)
     expected = choice.run or run_joined_before(config, home)
     connection.connect(rendezvous, run=expected, run_id=run_id, keeps_weights=keeps_weights)
     run = choice.run or (mailbox and mailbox.run) or (None if connection.named_that_answered() else expected)
     run = run or network.run(connection.find_run(run_id))
-    folder = save_run(run, home)
-    save_rendezvous(folder, network.rendezvous.maddrs)
-    connection.own_relay.save(folder)
-    network.run(network.enter(run, load_access(folder)))
-    save_changes(folder, network.membership)
-    base_folder = resolve_base_folder(run, folder, choice.base_folder)
-    base_folder = kept_base(run, folder) or base_folder  # the user's folder can be replaced at any time
-    files = choose_files(run, folder, config, is_resumed=not config.initial_peers)
+    store = RunStore(save_run(run, home))
+    save_rendezvous(store, network.rendezvous.maddrs)
+    connection.own_relay.save(store.folder)
+    network.run(network.enter(run, load_access(store)))
+    save_changes(store, network.membership)
+    base_folder = resolve_base_folder(run, store, choice.base_folder)
+    base_folder = kept_base(run, store) or base_folder  # the user's folder can be replaced at any time
+    files = choose_files(run, store, config, is_resumed=not config.initial_peers)
     told = network.run(connection.trusted_by_others())
-    trusted = trusted_peers(folder, config, me=network.peer_id, told=told)
+    trusted = trusted_peers(store, config, me=network.peer_id, told=told)
     if mailbox is not None:
-        network.run(connection.use_mailbox(run, folder))
-    return SwarmEntry(run, folder, base_folder, files, trusted, connection, mailbox)
+        network.run(connection.use_mailbox(run, store.folder))
+    return SwarmEntry(run, store.folder, base_folder, files, trusted, connection, mailbox)
 
 
 class SwarmConnection:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Callable, Mapping
-from pathlib import Path
 
 import torch
 
@@ -32,14 +31,14 @@ def plan_part(
     *,
     statuses: Mapping[str, Status],
     peer_id: str,
-    folder: Path | None = None,
+    store: RunStore | None = None,
     may_read_text: bool = True,
     has_own_text: bool = False,
 ) -> HoldingPlan:
     """Plan which fragments this peer holds, and prepare the process for as little or as much memory as that leaves.
-    `statuses`: of the other peers that are alive. `folder`: of the run, if the peer may have taken part in it before.
+    `statuses`: of the other peers that are alive. `store`: of the run, if the peer may have taken part in it before.
     Raises DoesNotFit."""
-    previous = NO_STAGE if folder is None else newest_span(RunStore(folder).checkpoints)
+    previous = NO_STAGE if store is None else newest_span(store.checkpoints)
     plan = plan_holding(
         run,
         config,
@@ -81,16 +80,16 @@ def _covered(statuses: Mapping[str, Status]) -> set[int]:
 
 
 def first_part(
-    run: RunConfig, plan: HoldingPlan, folder: Path, *, statuses: Mapping[str, Status], peer_id: str
+    run: RunConfig, plan: HoldingPlan, store: RunStore, *, statuses: Mapping[str, Status], peer_id: str
 ) -> tuple[int, int]:
     """The fragments [first, end) to build before joining. Where other peers have the state of the run, that is only the
     one fragment of the plan that the swarm needs most: the peer serves with it while it loads the others. A peer with a
-    checkpoint in the run's `folder` builds all of its plan."""
+    checkpoint in the run's `store` builds all of its plan."""
     is_whole = plan.fragment_span == (0, run.fragments)
     if (
         is_whole
         or run.averaging.method.is_lockstep
-        or RunStore(folder).checkpoints.exists()
+        or store.checkpoints.exists()
         or not any(status.held() for status in statuses.values())
     ):
         return plan.fragment_span

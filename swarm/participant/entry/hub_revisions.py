@@ -69,10 +69,10 @@ def _with_model_commits(run: RunConfig, file: Path, home: Path) -> RunConfig:
     return replace(run, model=replace(run.model, revision=revision), tokenizer_revision=tokenizer_revision)
 
 
-def remember_hub_revisions(run: RunConfig, file: Path, run_folder: Path) -> None:
+def remember_hub_revisions(run: RunConfig, file: Path, store: RunStore) -> None:
     """Record that `run` was started from `file`. Raises HomeError."""
     if run.format >= PINNED_FORMAT and (run.model.revision or run.tokenizer_revision or commits_of(run)):
-        RunStore(run_folder).pinned_for.write(load_run(file).run_id)
+        store.pinned_for.write(load_run(file).run_id)
 
 
 def _is_on_hub(name: str | None) -> bool:

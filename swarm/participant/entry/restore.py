@@ -7,7 +7,6 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -63,10 +62,10 @@ class RestoredState:
 
 
 def restore_state(
-    held: LocalWeights, context: Context, network: Network, folder: Path, *, spare_disk: int | None
+    held: LocalWeights, context: Context, network: Network, store: RunStore, *, spare_disk: int | None
 ) -> RestoredState:
     """Bring the held fragments to the swarm's newest state. Raises SwarmError where a newer state exists and no peer
-    can give it. `folder`: of the run; `spare_disk`: bytes for spare copies, as in `PeerConfig`."""
+    can give it. `spare_disk`: bytes for spare copies, as in `PeerConfig`."""
     run, num_buffers = context.run, outer_step.num_buffers(context.run)
 
     def warn(text: str) -> None:
@@ -75,17 +74,17 @@ def restore_state(
     layouts = {fragment.index: fragment_layout(fragment) for fragment in held.fragments}
     numels = {index: layout.numel for index, layout in layouts.items()}
     checkpoint_bytes = sum(state.num_bytes for state in held.states.values())
-    context.spool = DiskSpool(RunStore(folder).catch_up, reserved_bytes=2 * checkpoint_bytes)
+    context.spool = DiskSpool(store.catch_up, reserved_bytes=2 * checkpoint_bytes)
     context.spool.remove(*context.spool.sizes(SNAPSHOT_PREFIX))
     disk = SpareDisk(
-        RunStore(folder).spares,
-        room_bytes=spare_budget_bytes(spare_disk, folder),
+        store.spares,
+        room_bytes=spare_budget_bytes(spare_disk, store.folder),
         numels=numels,
         num_buffers=num_buffers,
         warn=warn,
     )
     saved = checkpoint.load_newest(
-        RunStore(folder).checkpoints,
+        store.checkpoints,
         numels={index: numels[index] for index in held.states},
         num_fragments=run.fragments,
         num_buffers=num_buffers,
@@ -93,7 +92,7 @@ def restore_state(
     )
     states = {state.fragment: state for state in saved.states} if saved is not None else {}
     for state in checkpoint.newest_states(
-        RunStore(folder).checkpoints,
+        store.checkpoints,
         numels={i: numel for i, numel in numels.items() if i not in states},
         num_fragments=run.fragments,
         num_buffers=num_buffers,
@@ -110,7 +109,7 @@ def restore_state(
         for name, values in layouts[state.fragment].views(state.weights):
             split_bf16.write_all_fp32(held.parameters[name], values)
 
-    paused = PausedState(folder, warn=warn) if run.averaging.method.has_inner_steps else None
+    paused = PausedState(store, warn=warn) if run.averaging.method.has_inner_steps else None
     position = saved.stream if saved is not None else {}
 
     async def join() -> tuple[Averager, int]:
@@ -122,13 +121,13 @@ def restore_state(
             held.parameters,
             commits=saved.commits if saved is not None else {},
             invalid_starts=[index for index in held.states if not held.valid_starts[index] and index not in states],
-            keep_left_history=partial(keep_left_history, folder, run.fragments),
+            keep_left_history=partial(keep_left_history, store, run.fragments),
             spare_store=disk,
             specs=held.fragments,
             blocks_at=held.blocks_at,
         )
-        context.colleagues.add(load_colleagues(folder))
-        context.spawn(save_colleagues_forever(folder, context.colleagues))
+        context.colleagues.add(load_colleagues(store))
+        context.spawn(save_colleagues_forever(store, context.colleagues))
         if paused is not None:  # before the download, which finds out what became of open contributions
             resumed = await asyncio.to_thread(paused.resume_ledgers, averager.ledgers())
             position = resumed or position

@@ -119,15 +119,15 @@ def choose_run(
         run = as_started_here(run, home, file=file, peer_id=peer_id)
     files = LocalFiles() if config.data is None else FilesBelow(run, Path(config.data))
     run = prepare_shared_text(run, home, files, emit)
-    folder = home.run_folder(run.run_id)
-    store_extras(run, draft.weights_from, folder)
-    store_provenance(run, draft.weights_from, folder)
-    remember_hub_revisions(run, file, folder)
+    store = home.run_store(run.run_id)
+    store_extras(run, draft.weights_from, store)
+    store_provenance(run, draft.weights_from, store)
+    remember_hub_revisions(run, file, store)
     _keep_model(run, home, draft.base_folder, held, emit)
-    if others and is_needed_owner(run, peer_id) and not RunStore(folder).has_checkpoints():
+    if others and is_needed_owner(run, peer_id) and not store.has_checkpoints():
         states = sorted([*others, *(held.states.values() if held else ())], key=lambda state: state.fragment)
-        write_checkpoint(RunStore(folder).checkpoints, Checkpoint(states, notes=NOT_HELD), num_fragments=run.fragments)
-    if plan is not None and (kept := kept_base(run, folder)):
+        write_checkpoint(store.checkpoints, Checkpoint(states, notes=NOT_HELD), num_fragments=run.fragments)
+    if plan is not None and (kept := kept_base(run, store)):
         plan = dataclasses.replace(plan, planner=plan.planner.with_mode(base=kept))
     return RunChoice(run, draft.base_folder, plan, held)
 
@@ -151,29 +151,29 @@ def _stored_with_same_weights(draft: RunDraft, home: Home, *, file: Path, peer_i
     commit, or of an unchanged folder."""
     is_pinned = draft.weights_from is None and re.fullmatch("[0-9a-f]{40}", draft.run.model.revision or "")
     for stored in saved_runs(home.path):
-        folder = home.run_folder(stored.run_id)
-        is_same = is_pinned or (draft.weights_from is not None and is_unchanged(draft.weights_from, folder))
+        store = home.run_store(stored.run_id)
+        is_same = is_pinned or (draft.weights_from is not None and is_unchanged(draft.weights_from, store))
         if is_same and stored.model == draft.run.model and stored.fragments == draft.run.fragments:
             run = dataclasses.replace(
                 draft.run, initial_digests=stored.initial_digests, base_digests=stored.base_digests
             )
             if as_started_here(run, home, file=file, peer_id=peer_id).run_id == stored.run_id:
-                return stored if RunStore(folder).has_checkpoints() else None
+                return stored if store.has_checkpoints() else None
     return None
 
 
 def _keep_model(
     run: RunConfig, home: Home, base: str | None, held: HeldModel | None, emit: Callable[[Event], None]
 ) -> None:
-    folder = home.run_folder(run.run_id)
-    source = resolve_base_folder(run, folder, base)
-    if kept_base(run, folder):
+    store = home.run_store(run.run_id)
+    source = resolve_base_folder(run, store, base)
+    if kept_base(run, store):
         return
     source = None if is_received(source) else source
     try:
         keep_model(run, home.path, source, held)
         if source is not None:
-            RunStore(folder).base_stamp.write(folder_stamp(source))
+            store.base_stamp.write(folder_stamp(source))
     except SwarmError as error:
         emit(Warning(f"this run needs {source or run.tokenizer} unchanged, since it has no copy: {error.summary}"))
 
@@ -288,7 +288,7 @@ def _stored_run(home: Home, forms: Sequence[RunConfig]) -> RunConfig | None:
     run keeps the one that it has."""
     for store in RunStore.all_in(home.path, f"{forms[0].name}-*"):
         with contextlib.suppress(SwarmError):
-            earlier = saved_run(home, store.folder.name)
+            earlier = saved_run(home, store.run_id)
             settings = dataclasses.replace(earlier, nonce=forms[0].nonce and earlier.nonce, text_digest="")
             if settings.run_id in (one.run_id for one in forms):
                 return earlier

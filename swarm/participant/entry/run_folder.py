@@ -66,7 +66,7 @@ def run_joined_before(config: PeerConfig, home: Home) -> RunConfig | None:
     if not config.ticket and not config.run_id:
         with contextlib.suppress(SwarmError):
             run = saved_run(home)
-            if set(map(peer_id_of, config.initial_peers)) & set(_saved_trusted(home.run_folder(run.run_id))):
+            if set(map(peer_id_of, config.initial_peers)) & set(_saved_trusted(home.run_store(run.run_id))):
                 return run
     return None
 
@@ -85,11 +85,10 @@ def check_has_base(run: RunConfig, base: str | None) -> None:
         )
 
 
-def resolve_base_folder(run: RunConfig, folder: Path, base: str | None) -> str | None:
+def resolve_base_folder(run: RunConfig, store: RunStore, base: str | None) -> str | None:
     """The folder with the frozen base model and the tokenizer: the user's copy, or the one for what other peers send.
-    A given `base` is saved in the run's `folder` and found there at the next start. None: the run needs none.
+    A given `base` is saved in the run's `store` and found there at the next start. None: the run needs none.
     Raises ConfigError."""
-    store = RunStore(folder)
     received = store.received
     if base == FROM_PEERS:
         store.base.delete()
@@ -97,7 +96,7 @@ def resolve_base_folder(run: RunConfig, folder: Path, base: str | None) -> str |
         check_has_base(run, base)
         store.base.write(os.fsencode(Path(base).expanduser().resolve()))
     if copy := store.base.read_path():
-        if (kept := kept_base(run, folder)) and not is_unchanged(copy, folder):
+        if (kept := kept_base(run, store)) and not is_unchanged(copy, store):
             return kept  # the user's copy has been replaced or deleted
         allow_local_copy(run, copy)
         return copy
@@ -106,16 +105,15 @@ def resolve_base_folder(run: RunConfig, folder: Path, base: str | None) -> str |
     return str(received) if received.is_dir() else None
 
 
-def kept_base(run: RunConfig, folder: Path) -> str | None:
-    """The copy of the base that the starter has made in the run's `folder`, if it is complete."""
-    store = RunStore(folder)
+def kept_base(run: RunConfig, store: RunStore) -> str | None:
+    """The copy of the base that the starter has made in the run's `store`, if it is complete."""
     has_all = all(base_file(store.received, index).is_file() for index in range(run.fragments))
     return str(store.received) if has_all and store.base_stamp.exists() else None
 
 
-def is_unchanged(model: str, folder: Path) -> bool:
-    """Whether the folder `model` has the weights that the run in `folder` has copied."""
-    return RunStore(folder).base_stamp.read(bytes) == folder_stamp(model)
+def is_unchanged(model: str, store: RunStore) -> bool:
+    """Whether the folder `model` has the weights that the run in `store` has copied."""
+    return store.base_stamp.read(bytes) == folder_stamp(model)
 
 
 def folder_stamp(model: str) -> bytes:
@@ -154,27 +152,26 @@ def join_command_note(run: RunConfig) -> str:
     return f"They add {' and '.join(needed)}" if needed else ""
 
 
-def trusted_peers(folder: Path, config: PeerConfig, *, me: str, told: Sequence[str] = ()) -> list[str]:
+def trusted_peers(store: RunStore, config: PeerConfig, *, me: str, told: Sequence[str] = ()) -> list[str]:
     """The peers that this one trusts before it has a history: itself if it has started the run, else the peers in
     its join command and those that they trusted (`told`). So all who join a young run trust the peer that
-    began it. It is saved in the run's `folder` for the next start."""
-    told = told or _saved_trusted(folder)  # the peers in the join command may be offline this time
+    began it. It is saved in the run's `store` for the next start."""
+    told = told or _saved_trusted(store)  # the peers in the join command may be offline this time
     joined = sorted({peer_id_of(maddr) for maddr in config.initial_peers} - {me})[:MAX_TRUSTED]
     named = [me] if config.new_swarm else list(dict.fromkeys([*told[: MAX_TRUSTED - len(joined)], *joined]))
     if named:
-        RunStore(folder).joined_through.write_words(named)
-    return _saved_trusted(folder)
+        store.joined_through.write_words(named)
+    return _saved_trusted(store)
 
 
-def _saved_trusted(folder: Path) -> list[str]:
-    return RunStore(folder).joined_through.read_words()
+def _saved_trusted(store: RunStore) -> list[str]:
+    return store.joined_through.read_words()
 
 
-def choose_files(run: RunConfig, folder: Path, config: PeerConfig, *, is_resumed: bool = False) -> LocalFiles:
+def choose_files(run: RunConfig, store: RunStore, config: PeerConfig, *, is_resumed: bool = False) -> LocalFiles:
     """The files of this machine that the run may read: all that it names, if it was started here, or those below the
-    folder of `config.data`. Which of the two is saved in the run's `folder` for the next start.
+    folder of `config.data`. Which of the two is saved in the run's `store` for the next start.
     `is_resumed`: the run is from the home folder, and not from the swarm."""
-    store = RunStore(folder)
     parts = dict(named.split("=", 1) for named in config.column)
     named = {
         "text_field": config.text_field,
@@ -190,27 +187,27 @@ def choose_files(run: RunConfig, folder: Path, config: PeerConfig, *, is_resumed
         store.data.write(os.fsencode(os.path.abspath(os.path.expanduser(config.data))))
     elif config.new_swarm:
         store.data.write(STARTED_HERE)
-    elif run.text_digest and config.initial_peers and not is_text_origin(folder):
+    elif run.text_digest and config.initial_peers and not is_text_origin(store):
         store.data.delete()  # a join command without --data takes back this peer's own text
-    return noted_files(run, folder) or FilesBelow(run, None, origin=NOT_KNOWN if is_resumed else FROM_NETWORK)
+    return noted_files(run, store) or FilesBelow(run, None, origin=NOT_KNOWN if is_resumed else FROM_NETWORK)
 
 
-def noted_files(run: RunConfig, folder: Path) -> LocalFiles | None:
-    """The same from the run's `folder` alone; None: nothing is written there, and the run shares no text."""
+def noted_files(run: RunConfig, store: RunStore) -> LocalFiles | None:
+    """The same from the run's `store` alone; None: nothing is written there, and the run shares no text."""
     local = None
-    if noted := RunStore(folder).data.read_path():
-        local = LocalFiles() if noted == STARTED_HERE else _files_below(run, folder, Path(noted))
-    return SharedFiles(run, RunStore(folder).shared_text, local=local) if run.text_digest else local
+    if noted := store.data.read_path():
+        local = LocalFiles() if noted == STARTED_HERE else _files_below(run, store, Path(noted))
+    return SharedFiles(run, store.shared_text, local=local) if run.text_digest else local
 
 
-def _files_below(run: RunConfig, folder: Path, data: Path) -> FilesBelow:
+def _files_below(run: RunConfig, store: RunStore, data: Path) -> FilesBelow:
     """Runs before format 5 read the same files as before, since their checkpoints hold positions in them."""
-    if columns := RunStore(folder).data_columns.read_dict():
+    if columns := store.data_columns.read_dict():
         return MemberFiles(run, data, columns)
     return MemberFiles(run, data, {}) if run.format >= 5 else FilesBelow(run, data)
 
 
-def noted_folder(folder: Path) -> str | None:
-    """The `--data` with which another peer of this user reads the same files as the one with this run's `folder`."""
-    noted = RunStore(folder).data.read_path()
+def noted_folder(store: RunStore) -> str | None:
+    """The `--data` with which another peer of this user reads the same files as the one with this run's `store`."""
+    noted = store.data.read_path()
     return "/" if noted == STARTED_HERE else noted

@@ -29,12 +29,12 @@ def has_model_files(snapshot: RunSnapshot, run: RunConfig) -> bool:
     return has_base and any(name.startswith(BASE_GROUP) for name in snapshot.files)
 
 
-def missing_uploads(snapshot: RunSnapshot, run: RunConfig, folder: Path) -> list[dict[str, Path]]:
-    """The files in the run's `folder` that the snapshot lacks, grouped by commit."""
-    if _has_folder_base(run) and not kept_base(run, folder):
+def missing_uploads(snapshot: RunSnapshot, run: RunConfig, store: RunStore) -> list[dict[str, Path]]:
+    """The files in the run's `store` that the snapshot lacks, grouped by commit."""
+    if _has_folder_base(run) and not kept_base(run, store):
         return []
-    fragments = [base_file(RunStore(folder).received, index) for index in range(run.fragments)]
-    groups = [[path for path in RunStore(folder).received.glob("[a-z]*") if path not in fragments]]
+    fragments = [base_file(store.received, index) for index in range(run.fragments)]
+    groups = [[path for path in store.received.glob("[a-z]*") if path not in fragments]]
     groups += [[path] for path in fragments if _has_folder_base(run)]
     named = ({snapshot_name(path): path for path in group} for group in groups)
     return [group for group in named if not group.keys() <= snapshot.files.keys()]

@@ -7,11 +7,11 @@ import hashlib
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from pathlib import Path
 
 from swarm.config import PeerConfig, RunConfig
 from swarm.events import Check, Event, Warning
 from swarm.host.home import Home, HomeInUse
+from swarm.host.store.run_store import RunStore
 from swarm.network.access.tickets import GUEST_S, Ticket, encode
 from swarm.network.network import Network
 from swarm.network.wire.keys import Keypair
@@ -46,7 +46,7 @@ class OwnerMailbox:
         if not can_use_mailbox(run) or not (rendezvous := named_rendezvous(PeerConfig(), home, run)):
             yield None
             return
-        folder = home.run_folder(run.run_id)
+        store = home.run_store(run.run_id)
         owner = Keypair(home.key_bytes())
         with contextlib.ExitStack() as stack:
             if _try_lock(home, stack):
@@ -54,17 +54,17 @@ class OwnerMailbox:
                 ticket = Ticket(run_id=run.run_id, owner=owner.peer_id)
             else:  # the owner's peer is using that identity in another run
                 keypair = deputy_of(owner)
-                ticket = _invite_deputy(run, folder, owner)
+                ticket = _invite_deputy(run, store, owner)
             network = Network(keypair)
             stack.callback(network.stop)
             network.membership.ticket = encode(ticket)
-            network.membership.enter(run, load_access(folder))
+            network.membership.enter(run, load_access(store))
             network.run(
                 network.start(
                     folder=home.path, listen=[], announce=[], initial_peers=[], observe=True, rendezvous=rendezvous
                 )
             )
-            mailbox = RunMailbox(network, folder, emit)
+            mailbox = RunMailbox(network, store, emit)
             network.run(mailbox.look())
             yield cls(run, network, mailbox)
 
@@ -97,11 +97,11 @@ def _try_lock(home: Home, stack: contextlib.ExitStack) -> bool:
     return True
 
 
-def _invite_deputy(run: RunConfig, folder: Path, owner: Keypair) -> Ticket:
+def _invite_deputy(run: RunConfig, store: RunStore, owner: Keypair) -> Ticket:
     """A short-lived ticket for the owner's deputy, which enters the run like an invited member."""
     now = time.time()
-    secret = invitation_secret(run, folder, owner)
-    save_run_key(folder, secret)  # unlike the owner, the deputy cannot derive the key of the mailbox
+    secret = invitation_secret(run, store, owner)
+    save_run_key(store, secret)  # unlike the owner, the deputy cannot derive the key of the mailbox
     invitee = Keypair(secret)
     ticket = Ticket(run_id=run.run_id, owner=owner.peer_id)
     invitation = ticket.grant(owner, "member", invitee.peer_id, date=now + GUEST_S, uses=1)

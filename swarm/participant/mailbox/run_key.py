@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import hashlib
 import secrets
-from pathlib import Path
 
 from swarm.config import RunConfig
 from swarm.host.store.run_store import RunStore
@@ -26,22 +25,22 @@ def can_use_mailbox(run: RunConfig) -> bool:
     return run.is_private and run.format >= FIRST_MAILBOX_FORMAT
 
 
-def load_run_key(folder: Path, keypair: Keypair, *, owner: str | None) -> bytes | None:
-    """`folder`: of the run. None if this peer has none."""
+def load_run_key(store: RunStore, keypair: Keypair, *, owner: str | None) -> bytes | None:
+    """None if this peer has none."""
     if keypair.peer_id == owner:  # Ed25519 signatures are deterministic, and this one is never sent
-        return hashlib.sha256(keypair.sign(b"swarm mailbox key\0" + folder.name.encode())).digest()[:RUN_KEY_BYTES]
-    key = RunStore(folder).mailbox_key.read(bytes)
+        return hashlib.sha256(keypair.sign(b"swarm mailbox key\0" + store.run_id.encode())).digest()[:RUN_KEY_BYTES]
+    key = store.mailbox_key.read(bytes)
     return key if key and len(key) == RUN_KEY_BYTES else None
 
 
-def invitation_secret(run: RunConfig, folder: Path, keypair: Keypair) -> bytes:
+def invitation_secret(run: RunConfig, store: RunStore, keypair: Keypair) -> bytes:
     """The private key of a new invitation."""
     if run.access is None or not can_use_mailbox(run):
         return secrets.token_bytes(2 * RUN_KEY_BYTES)
-    return (load_run_key(folder, keypair, owner=run.access.owner) or _NO_KEY) + secrets.token_bytes(RUN_KEY_BYTES)
+    return (load_run_key(store, keypair, owner=run.access.owner) or _NO_KEY) + secrets.token_bytes(RUN_KEY_BYTES)
 
 
-def save_run_key(folder: Path, secret: bytes) -> None:
+def save_run_key(store: RunStore, secret: bytes) -> None:
     """Keep the key in the secret of an invitation. Raises HomeError."""
     if secret and not secret.startswith(_NO_KEY):
-        RunStore(folder).mailbox_key.write(secret[:RUN_KEY_BYTES])
+        store.mailbox_key.write(secret[:RUN_KEY_BYTES])

@@ -47,11 +47,10 @@ log = logging.getLogger(__name__)
 class RunMailbox:
     """Coroutines run on the network's event loop. Failures are warnings, unless a method says otherwise."""
 
-    def __init__(self, network: Network, folder: Path, emit: Callable[[Event], None]) -> None:
-        """`folder`: of the run, whose membership rules `network` must have."""
+    def __init__(self, network: Network, store: RunStore, emit: Callable[[Event], None]) -> None:
+        """`store`: of the run, whose membership rules `network` must have."""
         self._network = network
-        self._folder = folder
-        self._store = RunStore(folder)
+        self._store = store
         self._emit = emit
         self._client: MailboxClient | None = None
         self._box: RunBox | None = None
@@ -77,7 +76,7 @@ class RunMailbox:
     @property
     def run(self) -> RunConfig | None:
         """The run config in the snapshot."""
-        return self.snapshot.run(self._folder.name) if self.snapshot is not None else None
+        return self.snapshot.run(self._store.run_id) if self.snapshot is not None else None
 
     @property
     def online_members(self) -> Mapping[str, str]:
@@ -159,7 +158,7 @@ class RunMailbox:
     async def _read_index(self) -> bool:
         """Returns False if there is no mailbox."""
         network = self._network
-        key = load_run_key(self._folder, network.keypair, owner=network.membership.owner)
+        key = load_run_key(self._store, network.keypair, owner=network.membership.owner)
         client = self._client = self._client or MailboxClient(network.rendezvous, network.membership)
         if not await client.find():
             return False
@@ -168,7 +167,7 @@ class RunMailbox:
             raise SwarmError("this peer has no key for it; start it once with the line that invited you")
         is_first = self._box is None
         box = self._box = self._box or RunBox(
-            client, RunCipher(key, self._folder.name), network.keypair, network.membership
+            client, RunCipher(key, self._store.run_id), network.keypair, network.membership
         )
         generation, notice = box.generation, network.membership.signed_notice
         try:
@@ -223,7 +222,7 @@ class RunMailbox:
 
     def _take_amendment(self, snapshot: RunSnapshot) -> None:
         if snapshot.amendment is not None:
-            save_if_newer(self._folder, snapshot.amendment)
+            save_if_newer(self._store, snapshot.amendment)
 
     async def _collect_text(self, run: RunConfig, files: Mapping[str, SnapshotFile], max_bytes: float) -> None:
         folder = self._store.shared_text
@@ -264,7 +263,7 @@ class RunMailbox:
 
     async def _download(self, files: Mapping[Path, SnapshotFile]) -> None:
         assert self._box is not None
-        if (size := sum(file.size for file in files.values())) > free_bytes(self._folder):
+        if (size := sum(file.size for file in files.values())) > free_bytes(self._store.folder):
             raise DiskFull(f"the disk has no room for {format_bytes(size)}")
         for path, file in files.items():
             await self._box.download(file, path)
@@ -289,7 +288,7 @@ class RunMailbox:
         old = self.snapshot
         if box is None or old is None:
             return False
-        if not (uploads := base_files.missing_uploads(old, run, self._folder)):
+        if not (uploads := base_files.missing_uploads(old, run, self._store)):
             return False
         stored = await asyncio.to_thread(self._store.progress, run)
         if stored.is_stopped or old.progress.tokens >= stored.total_tokens:  # a friend may have completed the run
@@ -348,7 +347,7 @@ class RunMailbox:
         if stored.is_stopped or stored.is_complete:  # the next run may need the room
             files = {name: file for name, file in files.items() if not name.startswith(base_files.BASE_GROUP)}
         known = old.amendment if old is not None else None
-        amendment = await asyncio.to_thread(load_amendment, self._folder)
+        amendment = await asyncio.to_thread(load_amendment, self._store)
         amendment = amendment if amendment is not None and _is_newer(amendment, known) else known
         if progress is None or not (paths or amendment != known):
             return None

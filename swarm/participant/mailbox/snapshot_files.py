@@ -41,10 +41,10 @@ def text_files(store: RunStore) -> dict[str, Path]:
 
 def stage_state(store: RunStore, run: RunConfig, newest: StoredCheckpoint, stage: Path) -> dict[str, Path]:
     """Link the files to upload into the empty folder `stage`, and return them by their names in a snapshot."""
-    shares_scores = bool(run.text_digest) and not has_private_scores(run, store.folder)
+    shares_scores = bool(run.text_digest) and not has_private_scores(run, store)
     return pack(store, run, newest, Parcel(stage), with_scores=shares_scores)
 
 
 def install_state(store: RunStore, run: RunConfig, stage: Path) -> Adopted:
     """Adopt the downloaded files in `stage`. Raises DamagedCheckpoint."""
-    return store.adopt(stage, run, with_scores=not has_private_scores(run, store.folder))
+    return store.adopt(stage, run, with_scores=not has_private_scores(run, store))

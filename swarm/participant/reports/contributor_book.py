@@ -10,7 +10,6 @@ import contextlib
 import json
 import time
 from collections.abc import Collection, Mapping
-from pathlib import Path
 
 from swarm.averaging.averager import Averager
 from swarm.averaging.catch_up.ask_credit import SwarmCredit
@@ -28,10 +27,9 @@ LOOKED_S = 10.0
 
 
 class ContributorBook:
-    def __init__(self, folder: Path, network: Network, num_fragments: int) -> None:
-        """`folder`: of the run."""
-        self._file = RunStore(folder).names
-        self._names = read_names(folder)
+    def __init__(self, store: RunStore, network: Network, num_fragments: int) -> None:
+        self._file = store.names
+        self._names = read_names(store)
         self._saved = self._names
         self._met: dict[str, str] = {}
         """names of recently present peers, including those without credit so far"""
@@ -85,9 +83,9 @@ def learnt_names(
     return dict([*{**known, **present}.items()][-MAX_KEPT_NAMES:])
 
 
-def read_names(folder: Path) -> dict[str, str]:
+def read_names(store: RunStore) -> dict[str, str]:
     """Peer id -> name, as the peer with this run folder has saved them. Empty where the file is missing or damaged."""
-    found = RunStore(folder).names.read_dict() or {}
+    found = store.names.read_dict() or {}
     return {peer_id: name for peer_id, name in found.items() if isinstance(name, str)}
 
 

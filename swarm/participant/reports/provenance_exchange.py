@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Iterable
-from pathlib import Path
 from typing import Any
 
 from swarm.config import RunConfig
@@ -23,15 +22,15 @@ LONGEST_PAUSE_S = 600.0
 MAX_ASKED = 3
 
 
-def share_provenance(run: RunConfig, network: Network, folder: Path) -> None:
-    """Serve the provenance in the run's `folder`, and fetch a missing one in the background."""
+def share_provenance(run: RunConfig, network: Network, store: RunStore) -> None:
+    """Serve the provenance in the run's `store`, and fetch a missing one in the background."""
 
     async def answer(*_: object) -> tuple[dict[str, Any], bytes]:
-        return {}, await asyncio.to_thread(RunStore(folder).provenance.read, bytes) or b""
+        return {}, await asyncio.to_thread(store.provenance.read, bytes) or b""
 
     network.endpoint.register_handler("provenance", answer, rate=CallRate(0.1, burst=4))
-    if stored_provenance(folder) is None:
-        network.submit(_fetch_when_available(run, network, RunStore(folder)))
+    if stored_provenance(store) is None:
+        network.submit(_fetch_when_available(run, network, store))
 
 
 async def ask_provenance(run: RunConfig, network: Network, joined_through: Iterable[str]) -> Provenance | None:

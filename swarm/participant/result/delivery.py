@@ -93,7 +93,7 @@ class DeliveryServer:
             store.delivery.mkdir(mode=0o700)
             paths = snapshot_files.stage_state(store, run, newest, store.delivery)
             sizes = {name: path.stat().st_size for name, path in paths.items()}
-            ticket = load_access(store.folder).ticket
+            ticket = load_access(store).ticket
             state = _StoredState(ticket=ticket, progress=snapshot_files.progress_of(newest), sizes=sizes)
             return state.model_dump_json().encode()
 
@@ -110,13 +110,13 @@ class DeliveryServer:
             ticket.check_dates(time.time())
             run = saved_run(self._home, ticket.run_id)
             if ticket.holder == caller and ticket.chain in ((), ("guest",)) and _is_private_run_of(ticket.owner, run):
-                yield run, RunStore(self._home.run_folder(run.run_id))
+                yield run, self._home.run_store(run.run_id)
                 return
         raise PeerRefused("this peer has no such run of yours")
 
 
-async def fetch_further_state(endpoint: Endpoint, member: str, run: RunConfig, folder: Path, *, ticket: str) -> str:
-    """Install the member's checkpoint in the run's `folder` if it is further. Returns a description of it for the user,
+async def fetch_further_state(endpoint: Endpoint, member: str, run: RunConfig, store: RunStore, *, ticket: str) -> str:
+    """Install the member's checkpoint in the run's `store` if it is further. Returns a description of it for the user,
     which is empty otherwise. Raises SwarmError."""
 
     async def call(method: str, **header: Any) -> bytes:
@@ -124,7 +124,6 @@ async def fetch_further_state(endpoint: Endpoint, member: str, run: RunConfig, f
         header["ticket"] = ticket
         return (await endpoint.call(member, method, header, deadline_s=DELIVERY_CALL_S, max_answer=MAX_INDEX_BYTES))[1]
 
-    store = RunStore(folder)
     if (await asyncio.to_thread(store.progress, run)).is_final:
         return ""
     try:
@@ -132,7 +131,7 @@ async def fetch_further_state(endpoint: Endpoint, member: str, run: RunConfig, f
             return await _fetch_once(call, member, run, store)
         return await _fetch_once(call, member, run, store)  # the member prepares its files anew
     except OSError as error:
-        raise HomeError(f"cannot write to {folder}", why=one_line(error)) from None
+        raise HomeError(f"cannot write to {store.folder}", why=one_line(error)) from None
 
 
 async def _fetch_once(call: _Call, member: str, run: RunConfig, store: RunStore) -> str:
@@ -141,7 +140,7 @@ async def _fetch_once(call: _Call, member: str, run: RunConfig, store: RunStore)
         return ""
     offer = parse(_StoredState, parse_json(answer))
     members = Membership()
-    members.enter(run, load_access(store.folder))
+    members.enter(run, load_access(store))
     refusal = members.admit(member, offer.ticket)
     if refusal or not await asyncio.to_thread(snapshot_files.wants_state, store, run, offer.progress):
         return ""
@@ -181,7 +180,9 @@ async def collect_earlier_runs(
                 folder = home.run_folder(run.run_id, make=False)
                 ticket = encode(Ticket(run_id=run.run_id, owner=network.peer_id))
                 try:
-                    if model := await fetch_further_state(network.endpoint, member, run, folder, ticket=ticket):
+                    if model := await fetch_further_state(
+                        network.endpoint, member, run, RunStore(folder), ticket=ticket
+                    ):
                         emit(Check("result", f"{name} has delivered {model}", 0.0))
                 except PeerRefused as error:  # it was not in that run, or has an earlier release
                     log.debug("%s does not deliver %s: %s", name, run.run_id, error)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Iterator
-from pathlib import Path
 
 from swarm.averaging.catch_up.download import DownloadTarget, download
 from swarm.averaging.commits.context import Context
@@ -26,11 +25,11 @@ from swarm.train.storage.member_scores import read_member_scores
 from swarm.train.storage.result_file import RunResult, load_result, save_result
 
 
-def resumable_result(run: RunConfig, folder: Path) -> RunResult | None:
+def resumable_result(run: RunConfig, store: RunStore) -> RunResult | None:
     """The stored result with which a peer starts instead of training. In a run without an owner, or while this peer is
     known to be behind, only averaging can bring it the final weights."""
-    result = load_result(folder, run) if rules_of(run).is_amendable and run.access is not None else None
-    return result if result is not None and result.tokens >= RunStore(folder).stopped_tokens() else None
+    result = load_result(store, run) if rules_of(run).is_amendable and run.access is not None else None
+    return result if result is not None and result.tokens >= store.stopped_tokens() else None
 
 
 class Handover:
@@ -44,19 +43,19 @@ class Handover:
         context: Context,
         exchange: ResultExchange,
         network: Network,
-        folder: Path,
+        store: RunStore,
         weights: StoredWeights,
         *,
         wants_all: bool,
     ) -> None:
-        """`folder` is that of the run, and `wants_all` is as in `Agreement`."""
+        """`store` is that of the run, and `wants_all` is as in `Agreement`."""
         self.result = result
         self._context = context
         self._run = context.run
         self._emit = context.emit
         self._exchange = exchange
         self._network = network
-        self._folder = folder
+        self._store = store
         self._weights = weights
         self._wants_all = wants_all
         self._served_bytes = 0
@@ -70,7 +69,7 @@ class Handover:
         self._progress_at = self._began
         self._exchange.own = self.result
         with contextlib.suppress(HomeError):  # on a full disk, exports fall back on the checkpoints
-            save_result(self._folder, self.result)
+            save_result(self._store, self.result)
 
     def agreement(self) -> Agreement:
         """What this peer knows now."""
@@ -89,16 +88,16 @@ class Handover:
             idle_s=now - self._progress_at,
             wants_all=self._wants_all,
             is_stopped=changes.is_stopped,
-            stopped_tokens=RunStore(self._folder).stopped_tokens(),
+            stopped_tokens=self._store.stopped_tokens(),
             is_obsolete=changes.number > self.result.amendment,
-            has_several_texts=bool(read_member_scores(self._folder)),
+            has_several_texts=bool(read_member_scores(self._store)),
             owner_has_weights=self._owner_has_weights,
         )
 
     @property
     def can_resume(self) -> bool:
         """Whether a peer that starts now would serve this result without loading its model."""
-        return resumable_result(self._run, self._folder) is not None
+        return resumable_result(self._run, self._store) is not None
 
     def exchange(self) -> None:
         """Exchange amendments, statuses and results with the live peers."""
@@ -147,7 +146,7 @@ class Handover:
         """Store a result with its weights. False if they cannot be downloaded now. Raises HomeError."""
         agreement = self.agreement()
         wanted = agreement.wanted_fragments(result)
-        previous = [] if agreement.missing_fragments else all_checkpoints(RunStore(self._folder).checkpoints)
+        previous = [] if agreement.missing_fragments else all_checkpoints(self._store.checkpoints)
         try:
             self._weights.store(result, wanted, self._download, is_new=result != self.result)
         except StateError:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Sequence
-from pathlib import Path
 
 from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
@@ -20,37 +19,37 @@ RECENT_SHARE = 0.85
 """Peers measure the model after each tenth of a run, so the last measurement before the end is at least this far"""
 
 
-def propose_result(run: RunConfig, folder: Path, states: Sequence[GlobalState], *, amendment: int) -> RunResult:
-    """`states`: the final ones that this peer holds; `folder`: of the run."""
+def propose_result(run: RunConfig, store: RunStore, states: Sequence[GlobalState], *, amendment: int) -> RunResult:
+    """`states`: the final ones that this peer holds."""
     held = {state.fragment: Tip(version=state.version, digest=state.digest, tokens=state.tokens) for state in states}
-    earlier = load_result(folder, run, even_obsolete=True)
+    earlier = load_result(store, run, even_obsolete=True)
     if earlier is not None and held and held.items() <= dict(enumerate(earlier.final)).items():
         # after a late stop, a stage must not combine its finished part with older ones of the owner
         held = {index: tip for index, tip in enumerate(earlier.final) if tip is not None}
     rollback = min((state.control.changes.rollback_number for state in states), default=0)
     result = RunResult(amendment=amendment, rollback=rollback, final=[held.get(i) for i in range(run.fragments)])
-    record = read_validations(folder)
+    record = read_validations(store)
     if record is None or not states:
         return result
     # other peers get only the totals, since they need not have this text
     scores = {"final_score": record.newest.totals()} if record.newest.swarm_tokens == result.tokens else {}
-    best = _best_tips(folder) if is_best_the_result(folder, record, states) else []
+    best = _best_tips(store) if is_best_the_result(store, record, states) else []
     if len(best) != run.fragments or min(tip.tokens for tip in best) != record.best.swarm_tokens:
         return result.model_copy(update=scores)
     return result.model_copy(update={**scores, "best": best, "best_score": record.best.totals()})
 
 
-def is_best_the_result(folder: Path, record: ValidationRecord, newest: Sequence[GlobalState]) -> bool:
+def is_best_the_result(store: RunStore, record: ValidationRecord, newest: Sequence[GlobalState]) -> bool:
     """Whether the best checkpoint in a run's folder is clearly better than the `newest` states, and may replace them.
     An old measurement, as of a peer that was away, says nothing about them."""
     is_recent = record.newest.swarm_tokens >= RECENT_SHARE * min(state.tokens for state in newest)
-    is_better = is_best_for_all(record, read_member_scores(folder), newest[0].credit)
-    return is_better and is_recent and not is_best_rolled_back(folder, newest[0])
+    is_better = is_best_for_all(record, read_member_scores(store), newest[0].credit)
+    return is_better and is_recent and not is_best_rolled_back(store, newest[0])
 
 
-def is_best_rolled_back(folder: Path, current: GlobalState) -> bool:
+def is_best_rolled_back(store: RunStore, current: GlobalState) -> bool:
     """Whether the best checkpoint in a run's folder has training that a rollback before `current` has discarded."""
-    for path in checkpoint.all_checkpoints(RunStore(folder).best)[-1:]:
+    for path in checkpoint.all_checkpoints(store.best)[-1:]:
         with contextlib.suppress(StateError, OSError):
             file = path / "fragment-000.safetensors"
             version, applied = state_file.read_tip(file)[1].version, state_file.read_control(file).changes
@@ -61,8 +60,8 @@ def is_best_rolled_back(folder: Path, current: GlobalState) -> bool:
     return False
 
 
-def _best_tips(folder: Path) -> list[Tip]:
-    for path in checkpoint.all_checkpoints(RunStore(folder).best)[-1:]:
+def _best_tips(store: RunStore) -> list[Tip]:
+    for path in checkpoint.all_checkpoints(store.best)[-1:]:
         with contextlib.suppress(StateError, OSError):
             return [state_file.read_tip(file)[1] for file in sorted(path.glob("fragment-*.safetensors"))]
     return []

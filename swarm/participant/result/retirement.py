@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Sequence
-from pathlib import Path
 
 from swarm.averaging.averager import Averager
 from swarm.averaging.commits.context import Context
 from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
+from swarm.host.store.run_store import RunStore
 from swarm.model.specs import FragmentSpec
 from swarm.network.network import Network
 from swarm.participant.reports.report import missing_fragments
@@ -25,11 +25,16 @@ class Retirement:
     """Creates the `Handover` of a peer, whose server then replaces the peer's averager."""
 
     def __init__(
-        self, run: RunConfig, folder: Path, network: Network, fragments: Sequence[FragmentSpec], spare_disk: int | None
+        self,
+        run: RunConfig,
+        store: RunStore,
+        network: Network,
+        fragments: Sequence[FragmentSpec],
+        spare_disk: int | None,
     ) -> None:
         """`fragments` is as in `StoredWeights`, and `spare_disk` as in `PeerConfig`."""
         self._run = run
-        self._folder = folder
+        self._store = store
         self._network = network
         self._fragments = fragments
         self._spare_disk = spare_disk
@@ -43,7 +48,7 @@ class Retirement:
     def resume(self, context: Context, follow: Callable[[Averager], None]) -> Handover | None:
         """Serve the stored result of a complete run, unless other peers know that its owner has continued it.
         `follow` installs a server, and asks the other peers for amendments."""
-        result = resumable_result(self._run, self._folder)
+        result = resumable_result(self._run, self._store)
         if result is None:
             return None
         handover = self._serve(result, context)
@@ -52,7 +57,7 @@ class Retirement:
             self._exchange.own = None
             return None
         if not result.is_whole and len(states := self._final_states(handover.server)) == len(result.final):
-            handover = self._serve(propose_result(self._run, self._folder, states, amendment=result.amendment), context)
+            handover = self._serve(propose_result(self._run, self._store, states, amendment=result.amendment), context)
             follow(handover.server)
         return handover
 
@@ -65,9 +70,9 @@ class Retirement:
             return None
         self._network.run(averager.stop())
         states = [] if is_dormant else self._final_states(averager)
-        result = propose_result(self._run, self._folder, states, amendment=averager.changes().number)
+        result = propose_result(self._run, self._store, states, amendment=averager.changes().number)
         # A script loads its weights even if the run is complete, and must not lose the owner's signature by that.
-        stored = resumable_result(self._run, self._folder)
+        stored = resumable_result(self._run, self._store)
         if stored is not None and (stored.amendment, stored.weights) == (result.amendment, result.weights):
             result = result.model_copy(update={"signature": stored.signature})
         handover = self._serve(result, averager.context)
@@ -77,7 +82,7 @@ class Retirement:
 
     @functools.cached_property
     def _weights(self) -> StoredWeights:
-        return StoredWeights(self._run, self._folder, self._fragments)
+        return StoredWeights(self._run, self._store, self._fragments)
 
     def _final_states(self, averager: Averager) -> list[GlobalState]:
         """The held states. The owner adds its spare copies of the fragments whose holders have left."""
@@ -98,9 +103,11 @@ class Retirement:
         return sorted([*states, *spares], key=lambda state: state.fragment)
 
     def _serve(self, result: RunResult, context: Context) -> Handover:
-        wants_all = self._is_owner or self._weights.model_bytes <= spare_budget_bytes(self._spare_disk, self._folder)
+        wants_all = self._is_owner or self._weights.model_bytes <= spare_budget_bytes(
+            self._spare_disk, self._store.folder
+        )
         handover = Handover(
-            result, context, self._exchange, self._network, self._folder, self._weights, wants_all=wants_all
+            result, context, self._exchange, self._network, self._store, self._weights, wants_all=wants_all
         )
         handover.start()
         return handover

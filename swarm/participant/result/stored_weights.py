@@ -34,10 +34,10 @@ Download = Callable[[DownloadTarget], GlobalState]
 class StoredWeights:
     """The states that it returns are mapped from their files."""
 
-    def __init__(self, run: RunConfig, folder: Path, fragments: Sequence[FragmentSpec] = ()) -> None:
-        """`folder` is that of the run. A training script passes its `fragments`, which the run does not describe."""
+    def __init__(self, run: RunConfig, store: RunStore, fragments: Sequence[FragmentSpec] = ()) -> None:
+        """A training script passes its `fragments`, which the run does not describe."""
         self._run = run
-        self._store = RunStore(folder)
+        self._store = store
         self._num_buffers = outer_step.num_buffers(run)
         self._numels = {one.index: fragment_layout(one).numel for one in fragments or _model_fragments(run)}
 
@@ -58,7 +58,7 @@ class StoredWeights:
         return Checkpoint([states[index] for index in sorted(states)], commits=commits)
 
     def spares(self) -> list[GlobalState]:
-        return with_spares([], self._store.folder, numels=self._numels, num_buffers=self._num_buffers)
+        return with_spares([], self._store, numels=self._numels, num_buffers=self._num_buffers)
 
     def store(self, result: RunResult, fragments: Sequence[int], download: Download, *, is_new: bool) -> None:
         """Adopt a result together with these fragments of its weights. Unless it `is_new`, nothing is written if they
@@ -116,7 +116,7 @@ class StoredWeights:
 
     def _add_scores(self, parcel: Parcel, result: RunResult) -> None:
         """Keep the validation record in step with the best checkpoint, which may be replaced."""
-        record = read_validations(self._store.folder)
+        record = read_validations(self._store)
         best = result.best_score
         if record is not None and best is not None and best.held_out == record.held_out and best != record.best:
             parcel.notes.mkdir()

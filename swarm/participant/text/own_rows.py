@@ -11,7 +11,6 @@ import hashlib
 from array import array
 from collections.abc import Iterable, Sequence
 from itertools import islice
-from pathlib import Path
 
 from swarm.data.base.sample import Sample
 from swarm.errors import HomeError
@@ -58,11 +57,11 @@ class RowHashes:
 
 
 class OwnRows:
-    """The version of its text that a peer has now. `folder` is the run's."""
+    """The version of its text that a peer has now."""
 
-    def __init__(self, rows: RowHashes, tokens: int, folder: Path) -> None:
+    def __init__(self, rows: RowHashes, tokens: int, store: RunStore) -> None:
         self._sizes = rows.sizes()
-        self._folder = RunStore(folder).row_hashes
+        self._folder = store.row_hashes
         self._new_tokens: dict[str, int] = {}
         self.declared = DeclaredText(
             tokens=tokens,

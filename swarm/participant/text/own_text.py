@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from dataclasses import replace
-from pathlib import Path
 
 from swarm.config import RunConfig
 from swarm.data.files.local_files import LocalFiles
@@ -23,7 +22,7 @@ NOT_READ = (
 
 def has_own_text(run: RunConfig, files: LocalFiles) -> bool:
     if isinstance(files, SharedFiles):
-        return files.local is not None and bool(_added_digest(files.folder.parent))
+        return files.local is not None and bool(_added_digest(RunStore(files.folder.parent)))
     return bool(file_sources(run)) and files.problem() is None
 
 
@@ -33,22 +32,22 @@ def own_validation_files(run: RunConfig, files: LocalFiles) -> LocalFiles | None
         return None
     if not isinstance(files, SharedFiles):
         return files
-    digest = _added_digest(files.folder.parent, with_held_out=True)
+    digest = _added_digest(RunStore(files.folder.parent), with_held_out=True)
     folder = RunStore(files.folder.parent).own_text
     return SharedFiles(replace(run, text_digest=digest), folder, local=files.local) if digest else None
 
 
-def has_private_scores(run: RunConfig, folder: Path) -> bool:
-    """Whether the scores and samples in a run's `folder` may be of rows that other peers do not have."""
-    return bool(_added_digest(folder, with_held_out=True) if run.share_text else file_sources(run))
+def has_private_scores(run: RunConfig, store: RunStore) -> bool:
+    """Whether the scores and samples in a run's `store` may be of rows that other peers do not have."""
+    return bool(_added_digest(store, with_held_out=True) if run.share_text else file_sources(run))
 
 
-def _added_digest(folder: Path, *, with_held_out: bool = False) -> str:
+def _added_digest(run_store: RunStore, *, with_held_out: bool = False) -> str:
     """The digest of what this peer has added to a shared text; empty if nothing."""
     try:
-        digest: str = json.loads((RunStore(folder).own_text / OWN_TEXT_NOTE).read_bytes())["digest"]
+        digest: str = json.loads((run_store.own_text / OWN_TEXT_NOTE).read_bytes())["digest"]
     except (OSError, ValueError, KeyError, TypeError):
         return ""
-    store = ChunkStore.open(RunStore(folder).own_text, digest)
+    store = ChunkStore.open(run_store.own_text, digest)
     sources = store.manifest.sources.values() if store is not None else ()
     return digest if any(source.held_out or not with_held_out for source in sources) else ""

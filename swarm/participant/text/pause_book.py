@@ -11,7 +11,6 @@ import math
 import threading
 import time
 from collections.abc import Mapping
-from pathlib import Path
 
 from swarm.averaging.texts.listing import TextPeer
 from swarm.errors import HomeError
@@ -22,8 +21,8 @@ from swarm.network.wire.records import MAX_PAUSE_END, MAX_PAUSE_NUMBER, MAX_PAUS
 class PauseBook:
     """Thread-safe."""
 
-    def __init__(self, folder: Path) -> None:
-        self._file = RunStore(folder).pauses
+    def __init__(self, store: RunStore) -> None:
+        self._file = store.pauses
         self._lock = threading.RLock()
         self.pauses = (self._file.read(TextPresence.model_validate_json) or TextPresence()).pauses
         """By peer id. The dict is replaced, never changed"""

@@ -51,17 +51,20 @@ class SharedText:
     def __init__(
         self,
         run: RunConfig,
-        folder: Path,
+        store: RunStore,
         files: SharedFiles,
         network: Network,
         config: PeerConfig,
         emit: Callable[[Event], None],
     ) -> None:
-        """`folder`: of the run."""
-        self._run, self._folder, self._files, self._network, self._emit = run, folder, files, network, emit
-        self._config, self._is_origin = config, is_text_origin(folder)
+        self._run = run
+        self._run_store = store
+        self._files = files
+        self._network = network
+        self._emit = emit
+        self._config, self._is_origin = config, is_text_origin(store)
         self._store = ChunkStore.open(files.folder, run.text_digest)
-        budget = text_budget_bytes(config.spare_disk, folder)
+        budget = text_budget_bytes(config.spare_disk, store.folder)
         self._max_bytes = math.inf if self._is_origin else budget
         self._fetcher = TextFetcher(network, warn=self._warn)
         self._fetching: concurrent.futures.Future[None] | None = None
@@ -228,7 +231,7 @@ class SharedText:
 
     def _own_store(self, stamps: dict[str, list[str]], write: Callable[[Path], str]) -> ChunkStore:
         """The chunks of the peer's own text, which are made again only when its files have changed."""
-        folder = RunStore(self._folder).own_text
+        folder = self._run_store.own_text
         try:
             noted = json.loads((folder / OWN_TEXT_NOTE).read_bytes())
             store = ChunkStore.open(folder, noted["digest"]) if noted["stamps"] == stamps else None

@@ -32,29 +32,31 @@ CHECKED_CHUNKS = 2
 class TextAddition:
     """A context manager: `read`, `plan`, `publish`. Until `publish`, the chunks are in a folder that no peer serves."""
 
-    def __init__(self, run: RunConfig, folder: Path, *, source: str | None, added_digest: str) -> None:
-        """`folder`: of the run; `added_digest`: of what was added before. Raises ConfigError."""
+    def __init__(self, run: RunConfig, run_store: RunStore, *, source: str | None, added_digest: str) -> None:
+        """`added_digest`: of what was added before. Raises ConfigError."""
         if not run.text_digest:
             raise ConfigError(
                 f"{run.run_id} does not share its text",
                 why="each peer reads files of its own",
                 do="add the files to your --data folder and start your peer again; friends do the same",
             )
-        self._run, self._folder, self._source = run, folder, _choose_source(run, source)
-        store = ChunkStore.open(RunStore(folder).shared_text, run.text_digest)
+        self._run = run
+        self._run_store = run_store
+        self._source = _choose_source(run, source)
+        store = ChunkStore.open(run_store.shared_text, run.text_digest)
         if store is None or (added_digest and not store.load_additions(added_digest)):
             raise ConfigError(
                 "the list of the run's shared text is not on this machine",
-                why=f"looked in {RunStore(folder).shared_text}",
+                why=f"looked in {run_store.shared_text}",
                 do="start your peer while another one is online, and it fetches the text",
             )
         self._store = store
 
     def __enter__(self) -> TextAddition:
         try:
-            self._temporary = tempfile.TemporaryDirectory(prefix=".adding-", dir=self._folder)
+            self._temporary = tempfile.TemporaryDirectory(prefix=".adding-", dir=self._run_store.folder)
         except OSError as error:
-            raise no_room_for_text(self._folder, error) from None
+            raise no_room_for_text(self._run_store.folder, error) from None
         self._draft = Path(self._temporary.name)
         return self
 
@@ -124,8 +126,8 @@ class TextAddition:
                 replace_path(file, self._store.folder / file.name)
         except OSError as error:
             raise no_room_for_text(self._store.folder, error) from None
-        note_shared_files(self._folder, [shard.name for shard in self._found.files])
-        note_added_stamps(self._folder, [shard.stamp for shard in self._shards])
+        note_shared_files(self._run_store, [shard.name for shard in self._found.files])
+        note_added_stamps(self._run_store, [shard.stamp for shard in self._shards])
         return self._digest
 
 

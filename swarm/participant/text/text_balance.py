@@ -8,7 +8,6 @@ import logging
 import math
 import time
 from collections.abc import Callable, Collection, Mapping
-from pathlib import Path
 from typing import Any, Protocol
 
 from swarm.averaging.averager import Averager
@@ -19,6 +18,7 @@ from swarm.averaging.texts.pacer import TextPacer
 from swarm.averaging.texts.states import TextState, TextView, is_in_force, paced_texts, view_texts
 from swarm.errors import SwarmError
 from swarm.events import Activity, Check, Warning
+from swarm.host.store.run_store import RunStore
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire import records
@@ -61,7 +61,7 @@ class TextBalance:
         averager: Averager,
         pacer: TextPacer,
         own: OwnText,
-        folder: Path,
+        store: RunStore,
         *,
         status: Callable[[], Status],
         is_removed: Callable[[str], bool],
@@ -81,8 +81,8 @@ class TextBalance:
         self._is_personal = rules_of(context.run).has_personal_texts
         self._me = TextPeer(context.keypair.peer_id, "")
         self._owner = context.run.access.owner or ""
-        self._lister = TextLister(averager, folder, is_removed) if self._owner == self._me.peer_id else None
-        self._book = PauseBook(folder)
+        self._lister = TextLister(averager, store, is_removed) if self._owner == self._me.peer_id else None
+        self._book = PauseBook(store)
         self._paused_until = 0.0
         self._new_tokens: dict[str, int] = {}
         self._others: Mapping[str, Status] = {}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Collection, Mapping, Sequence
-from pathlib import Path
 
 from swarm.averaging.averager import Averager
 from swarm.averaging.state.control import NO_CHANGES, RunText, sign_amendment
@@ -13,6 +12,7 @@ from swarm.averaging.texts.listing import list_texts
 from swarm.averaging.texts.plan import TextPlan, default_limit, replan, tokens_per_epoch, with_declarations
 from swarm.averaging.texts.states import TextState, TextView
 from swarm.errors import HomeError
+from swarm.host.store.run_store import RunStore
 from swarm.network.wire.records import Status
 from swarm.train.storage.amendment_file import amendment_lock, load_amendment, next_amendment, save_amendment
 
@@ -20,12 +20,12 @@ from swarm.train.storage.amendment_file import amendment_lock, load_amendment, n
 class TextLister:
     """On the network's event loop."""
 
-    def __init__(self, averager: Averager, folder: Path, is_removed: Callable[[str], bool]) -> None:
+    def __init__(self, averager: Averager, store: RunStore, is_removed: Callable[[str], bool]) -> None:
         self._averager = averager
         self._context = averager.context
         self._run = averager.context.run
         self._owner = averager.context.keypair.peer_id
-        self._folder = folder
+        self._store = store
         self._is_removed = is_removed
         self._owner_tokens = 0
 
@@ -71,8 +71,8 @@ class TextLister:
         before = self._context.amendments.newest
         with contextlib.ExitStack() as stack:
             with contextlib.suppress(OSError):  # the disk has no room for the lock, so `swarm run` cannot write either
-                stack.enter_context(amendment_lock(self._folder))
-            stored = load_amendment(self._folder)
+                stack.enter_context(amendment_lock(self._store))
+            stored = load_amendment(self._store)
             if stored is not None and self._context.amendments.take(stored):
                 return  # `swarm run` was faster
             if before is None and total == self._averager.total_tokens():  # no round needs to contain this one
@@ -81,7 +81,7 @@ class TextLister:
                 amendment = next_amendment(keypair, self._run, before, total_tokens=total, texts=texts)
             self._averager.amendment_exchange.take(amendment)
             with contextlib.suppress(HomeError):  # the amendment keeper tries again, and reports a full disk
-                save_amendment(self._folder, amendment)
+                save_amendment(self._store, amendment)
 
 
 def _amounts(texts: Sequence[RunText]) -> dict[str, tuple[int, float]]:

@@ -7,7 +7,6 @@ import math
 import shlex
 import time
 from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
 
 from swarm.averaging.state.control import MAX_TEXTS, Amendment, RunText
 from swarm.averaging.texts.listing import TextPeer, personal_text
@@ -145,10 +144,10 @@ def list_checks(before: Sequence[RunText], texts: Sequence[RunText], me: TextPee
     return [Check("texts", line, 0.0) for line in lines]
 
 
-def takeover_note(folder: Path, name: str | None) -> str:
-    """A note for an invitation under the name of a person whose text the run in `folder` lists; otherwise empty."""
+def takeover_note(store: RunStore, name: str | None) -> str:
+    """A note for an invitation under the name of a person whose text the run in `store` lists; otherwise empty."""
     with contextlib.suppress(SwarmError):
-        amendment = RunStore(folder).amendment.read(Amendment.model_validate_json)
+        amendment = store.amendment.read(Amendment.model_validate_json)
         texts = amendment.texts if amendment is not None else []
         if name and any(text.fingerprint and text.name.casefold() == name.casefold() for text in texts):
             return (

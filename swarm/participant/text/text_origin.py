@@ -10,7 +10,6 @@ import contextlib
 import dataclasses
 import shutil
 from collections.abc import Callable, Iterator, Sequence
-from pathlib import Path
 
 from swarm.config import RunConfig
 from swarm.data.files.local_files import LocalFiles
@@ -36,7 +35,7 @@ def prepare_shared_text(run: RunConfig, home: Home, files: LocalFiles, emit: Cal
     if not run.share_text or not file_sources(run):
         return run
     if run.text_digest:
-        store = ChunkStore.open(RunStore(home.run_folder(run.run_id)).shared_text, run.text_digest)
+        store = ChunkStore.open(home.run_store(run.run_id).shared_text, run.text_digest)
         if store is not None and store.is_complete:
             return run
     draft = home.path / "cache" / RunStore.shared_text.name
@@ -50,12 +49,12 @@ def prepare_shared_text(run: RunConfig, home: Home, files: LocalFiles, emit: Cal
         if run.text_digest not in ("", digest):
             return run  # the files have changed, so only other peers can give the missing chunks
         run = dataclasses.replace(run, text_digest=digest)
-        folder = home.run_folder(run.run_id)
-        note_shared_files(folder, names)
-        note_stamps(folder, stamps)
-        RunStore(folder).shared_text.mkdir(mode=0o700, exist_ok=True)
+        run_store = home.run_store(run.run_id)
+        note_shared_files(run_store, names)
+        note_stamps(run_store, stamps)
+        run_store.shared_text.mkdir(mode=0o700, exist_ok=True)
         for file in list(draft.iterdir()):  # one by one, because the folder may hold added text
-            shutil.move(file, RunStore(folder).shared_text / file.name)
+            shutil.move(file, run_store.shared_text / file.name)
     except OSError as error:
         raise no_room_for_text(draft, error) from None
     finally:
@@ -63,28 +62,28 @@ def prepare_shared_text(run: RunConfig, home: Home, files: LocalFiles, emit: Cal
     return run
 
 
-def is_text_origin(folder: Path) -> bool:
+def is_text_origin(store: RunStore) -> bool:
     """Whether the shared text of the run with this folder was made on this machine."""
-    return RunStore(folder).shared_files.exists()
+    return store.shared_files.exists()
 
 
-def note_shared_files(folder: Path, names: Sequence[str]) -> None:
+def note_shared_files(store: RunStore, names: Sequence[str]) -> None:
     """Add these to the list of files that have left this machine. Raises HomeError."""
-    file = RunStore(folder).shared_files
+    file = store.shared_files
     listed = (file.read_text() or "").splitlines()
     file.write("".join(f"{name}\n" for name in dict.fromkeys([*listed, *map(printable, names)])).encode())
 
 
-def sharing_checks(run: RunConfig, folder: Path) -> Iterator[Check]:
-    """Which files leave this machine, and who can read them. `folder`: of the run."""
-    store = ChunkStore.open(RunStore(folder).shared_text, run.text_digest) if is_text_origin(folder) else None
+def sharing_checks(run: RunConfig, run_store: RunStore) -> Iterator[Check]:
+    """Which files leave this machine, and who can read them."""
+    store = ChunkStore.open(run_store.shared_text, run.text_digest) if is_text_origin(run_store) else None
     if store is None:
         return
     with contextlib.suppress(SwarmError):  # the running peer warns of a damaged file
-        if (amendment := load_amendment(folder)) and amendment.changes.added_text:
+        if (amendment := load_amendment(run_store)) and amendment.changes.added_text:
             store.load_additions(amendment.changes.added_text.digest)
-    names = (RunStore(folder).shared_files.read_text() or "").splitlines()
-    listed = f", all listed in {RunStore(folder).shared_files.path}" if len(names) > MAX_SHARED_SHOWN else ""
+    names = (run_store.shared_files.read_text() or "").splitlines()
+    listed = f", all listed in {run_store.shared_files.path}" if len(names) > MAX_SHARED_SHOWN else ""
     yield Check("shared", describe_shared_files(names) + listed, 0.0)
     yield Check("readers", describe_readers(run), 0.0)
 

@@ -7,7 +7,6 @@ import json
 import shlex
 import time
 from collections.abc import Callable, Iterable, Mapping
-from pathlib import Path
 
 from swarm.config import RunConfig
 from swarm.data.files.local_files import LocalFiles
@@ -32,10 +31,14 @@ class TextWatch:
     """Compares a run's files with those that are trained on."""
 
     def __init__(
-        self, run: RunConfig, folder: Path, files: LocalFiles, emit: Callable[[Event], None], *, is_shared: bool
+        self, run: RunConfig, store: RunStore, files: LocalFiles, emit: Callable[[Event], None], *, is_shared: bool
     ) -> None:
-        """`folder`: of the run; `is_shared`: the files are those that the run's shared text was made of."""
-        self._run, self._folder, self._files, self._emit, self._is_shared = run, folder, files, emit, is_shared
+        """`is_shared`: the files are those that the run's shared text was made of."""
+        self._run = run
+        self._store = store
+        self._files = files
+        self._emit = emit
+        self._is_shared = is_shared
         self._used: TextStamps | None = None
         self._told = ""
         self._due_at = 0.0
@@ -43,7 +46,7 @@ class TextWatch:
     def begin(self, *, is_complete: bool) -> None:
         """When the peer has opened its text. `is_complete`: the run is, so nothing will be trained."""
         self._due_at = time.monotonic() + RESCAN_S
-        now, before = self._scan(), _noted_stamps(self._folder)
+        now, before = self._scan(), _noted_stamps(self._store)
         self._used = before if self._is_shared or is_complete else now
         if now is None:
             return
@@ -54,7 +57,7 @@ class TextWatch:
         if changes:
             self._emit(Check("text", f"has changed since the last start ({changes}); training uses the new text", 0.0))
         with contextlib.suppress(HomeError):  # a full disk is told with the next checkpoint
-            note_stamps(self._folder, now)
+            note_stamps(self._store, now)
 
     def take_turn(self) -> bool:
         """Whether it is time for `poll`. If so, it is not again until that has been called."""
@@ -71,7 +74,7 @@ class TextWatch:
             self._warn(self._changes(self._used, now), is_complete=False)
 
     def _changes(self, used: TextStamps, now: TextStamps) -> str:
-        added = _added_stamps(self._folder) if self._is_shared else set()
+        added = _added_stamps(self._store) if self._is_shared else set()
         return describe_changes({**used, **{name: stamp for name, stamp in now.items() if stamp in added}}, now)
 
     def _scan(self) -> TextStamps | None:
@@ -87,7 +90,7 @@ class TextWatch:
         if not changes:
             self._emit(Warning("the text is unchanged", "text changed", is_over=True))
             return
-        home = shlex.quote(str(self._folder.parent.parent))
+        home = shlex.quote(str(self._store.folder.parent.parent))
         anew = (
             "To start again on it, repeat the start command with --new-data. To continue from this model, run "
             f"`{start_words('export')} ./my-model --home {home}` and start a new run with --model ./my-model"
@@ -138,18 +141,18 @@ def text_stamps(run: RunConfig, files: LocalFiles) -> dict[str, str]:
     }
 
 
-def note_stamps(folder: Path, stamps: TextStamps) -> None:
+def note_stamps(store: RunStore, stamps: TextStamps) -> None:
     """Raises HomeError."""
-    RunStore(folder).text_files.write(json.dumps(stamps))
+    store.text_files.write(json.dumps(stamps))
 
 
-def note_added_stamps(folder: Path, stamps: Iterable[str]) -> None:
+def note_added_stamps(store: RunStore, stamps: Iterable[str]) -> None:
     """Raises HomeError."""
-    RunStore(folder).added_files.write(json.dumps(sorted({*_added_stamps(folder), *stamps})))
+    store.added_files.write(json.dumps(sorted({*_added_stamps(store), *stamps})))
 
 
-def _added_stamps(folder: Path) -> set[str]:
-    return RunStore(folder).added_files.read(lambda content: set(map(str, json.loads(content)))) or set()
+def _added_stamps(store: RunStore) -> set[str]:
+    return store.added_files.read(lambda content: set(map(str, json.loads(content)))) or set()
 
 
 def describe_changes(before: TextStamps, now: TextStamps) -> str:
@@ -164,5 +167,5 @@ def describe_changes(before: TextStamps, now: TextStamps) -> str:
     return "; ".join(parts)
 
 
-def _noted_stamps(folder: Path) -> TextStamps | None:
-    return RunStore(folder).text_files.read_dict()
+def _noted_stamps(store: RunStore) -> TextStamps | None:
+    return store.text_files.read_dict()

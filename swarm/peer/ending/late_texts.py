@@ -19,7 +19,6 @@ from swarm.errors import HomeError
 from swarm.events import Activity, Bus, Check, Warning
 from swarm.host.home import Home
 from swarm.host.program import start_words
-from swarm.host.store.run_store import RunStore
 from swarm.network.wire.records import Status
 from swarm.participant.text.expected_texts import missing_friends
 from swarm.participant.text.text_lister import TextLister
@@ -46,7 +45,7 @@ class LateTexts:
         self._participant = participant
         self._run = participant.run
         self._network = participant.network
-        self._store = RunStore(participant.entry.folder)
+        self._store = participant.entry.store
         self._owner = self._run.access.owner if self._run.access is not None else None
         self._is_owner = self._owner == self._network.peer_id
         self._reported: set[str] = set()
@@ -135,5 +134,5 @@ class LateTexts:
         return f"The owner can continue it with `{command}`; then start this peer again."
 
     async def _list(self, statuses: Mapping[str, Status]) -> None:
-        TextLister(self._averager, self._store.folder, self._network.membership.is_removed).update(statuses)
+        TextLister(self._averager, self._store, self._network.membership.is_removed).update(statuses)
         await self._averager.amendment_exchange.ask_some()  # before this peer leaves to start again

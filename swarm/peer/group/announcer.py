@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable, Iterable, Iterator
-from pathlib import Path
 
 from swarm.config import PeerConfig, RunConfig
 from swarm.errors import BadMessage, NetworkError, SwarmError
@@ -43,9 +42,9 @@ class _RunTickets(Strict):
     by_member: dict[PeerIdText, str] = {}
 
 
-def invited_members(folder: Path) -> dict[str, str]:
+def invited_members(store: RunStore) -> dict[str, str]:
     """Member -> its invitation to the run with this folder. Raises HomeError."""
-    return (RunStore(folder).group_tickets.read(_RunTickets.model_validate_json) or _RunTickets()).by_member
+    return (store.group_tickets.read(_RunTickets.model_validate_json) or _RunTickets()).by_member
 
 
 @contextlib.contextmanager
@@ -53,7 +52,7 @@ def announcing(peer: StateHolder, home: Home, config: PeerConfig, emit: Callable
     """Announce the peer's run to its group and collect earlier results, or deliver them if another peer owns it."""
     run = peer.run
     network = peer.network
-    marker = RunStore(peer.entry.folder).no_group
+    marker = peer.entry.store.no_group
     if run.access is None or run.access.owner != network.peer_id:
         DeliveryServer(home, peer.write_checkpoint).serve(network.endpoint)
         yield
@@ -89,7 +88,7 @@ class Announcer:
         self._network, self._home, self._run, self._join_maddrs, self._emit = network, home, run, join_maddrs, emit
         self._is_offered, self._group = is_offered, OwnedGroup(home.path)
         self._board = Board(only_owner=network.peer_id)
-        self._folder: Path = home.run_folder(run.run_id)
+        self._store = home.run_store(run.run_id)
         self._ticket = encode(Ticket(run_id=GROUP_ID, owner=network.peer_id))
         self._start = time.time_ns() // 10**6
         self._endpoint: Endpoint | None = None
@@ -149,7 +148,7 @@ class Announcer:
             for key in [member, *invitation]:
                 if not network.membership.is_removed(key):
                     await network.notices.remove(network.keypair, key)
-                    save_changes(self._folder, network.membership)
+                    save_changes(self._store, network.membership)
 
     async def _post(self, peer_id: str, maddrs: list[str]) -> None:
         assert self._endpoint is not None
@@ -205,8 +204,8 @@ class Announcer:
     def _run_tickets(self, members: Iterable[str] = ()) -> dict[str, str]:
         """Member -> its invitation to this run, which is created for those of `members` that have none. They are
         stored, so that a removal can withdraw them."""
-        file = RunStore(self._folder).group_tickets
-        tickets = invited_members(self._folder)
+        file = self._store.group_tickets
+        tickets = invited_members(self._store)
         if new := [member for member in members if member not in tickets]:
             lines = [invite_line(self._home, self._run, until=time.time() + RUN_TICKET_S) for _ in new]
             tickets = tickets | {one: invitation_in(line.command).ticket for one, line in zip(new, lines, strict=True)}

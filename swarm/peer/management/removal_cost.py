@@ -22,7 +22,7 @@ from swarm.units import printable
 def state_removal_cost(home: Home, run: RunConfig, member: str, survey: RunSurvey, *, keeps_model: bool = True) -> None:
     """Print the cost of removing the peer `member`, if there is one, and keep the model that still knows its text.
     Nothing here may prevent a removal, so damaged files and a full disk are no errors."""
-    store = RunStore(home.run_folder(run.run_id))
+    store = home.run_store(run.run_id)
     with contextlib.suppress(SwarmError, OSError):
         if cost := _describe_cost(store, run, member, survey):
             print(textwrap.fill(cost, WIDTH, break_on_hyphens=False), flush=True)
@@ -31,11 +31,11 @@ def state_removal_cost(home: Home, run: RunConfig, member: str, survey: RunSurve
 
 
 def _describe_cost(store: RunStore, run: RunConfig, member: str, survey: RunSurvey) -> str:
-    amendment = load_amendment(store.folder)
+    amendment = load_amendment(store)
     if amendment is None or amendment.changes.is_stopped:
         return ""
     text = next((text for text in amendment.texts if text.holder == member and text.share), None)
-    left = total_tokens(run, amendment.changes) - survey.furthest_tokens(store.folder, run)
+    left = total_tokens(run, amendment.changes) - survey.furthest_tokens(store, run)
     if text is None or left <= 0:
         return ""
     name = printable(text.name)
@@ -49,6 +49,6 @@ def _describe_cost(store: RunStore, run: RunConfig, member: str, survey: RunSurv
 def _keep_model(home: Home, store: RunStore, run: RunConfig) -> None:
     if status_in_run(home.path, run.run_id):
         ask_peer(home.path, "checkpoint")
-    for newest in kept_versions(store.folder, run)[-1:]:
+    for newest in kept_versions(store, run)[-1:]:
         path = store.keep_checkpoint(newest.path)
         print(f"The model after {newest.tokens:,} tokens is kept: {export_command(path)}")

@@ -6,7 +6,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
-from pathlib import Path
 
 from swarm.averaging.catch_up.tips import attested_tokens
 from swarm.config import RunConfig
@@ -43,10 +42,10 @@ class RunSurvey:
     seconds_left: float | None = None
     """Until the planned end, if the owner's peer is training"""
 
-    def furthest_tokens(self, folder: Path, run: RunConfig) -> int:
-        """The tokens of the furthest known copy, including the one in the run's `folder`."""
-        known = [self.live_tokens, self.mailbox_tokens, RunStore(folder).progress(run, is_quick=True).tokens]
-        if (progress := last_progress(folder)) is not None:  # the swarm may have been ahead of the last checkpoint
+    def furthest_tokens(self, store: RunStore, run: RunConfig) -> int:
+        """The tokens of the furthest known copy, including the one in the run's `store`."""
+        known = [self.live_tokens, self.mailbox_tokens, store.progress(run, is_quick=True).tokens]
+        if (progress := last_progress(store)) is not None:  # the swarm may have been ahead of the last checkpoint
             known.append(progress.swarm_tokens)
         return max(known)
 
@@ -70,10 +69,12 @@ def survey_own_peer(home: Home, run: RunConfig) -> RunSurvey:
 
 def absent_members(home: Home, run: RunConfig, present: Collection[str]) -> str:
     """The names of those who may have trained the owner's run and are not `present`, or an empty string."""
-    folder, owner, members = home.run_folder(run.run_id), Keypair(home.key_bytes()), Membership()
-    members.enter(run, load_access(folder))
-    names = {member: card.name for member, card in OwnedGroup(home.path).roster().cards.items()} | read_names(folder)
-    known = {*members.memory.met, *read_names(folder), *invited_members(folder)}
+    store = home.run_store(run.run_id)
+    owner = Keypair(home.key_bytes())
+    members = Membership()
+    members.enter(run, load_access(store))
+    names = {member: card.name for member, card in OwnedGroup(home.path).roster().cards.items()} | read_names(store)
+    known = {*members.memory.met, *read_names(store), *invited_members(store)}
     absent = known - {*present, owner.peer_id, deputy_of(owner).peer_id}
     found = sorted(printable(names.get(one) or friendly_name(one)) for one in absent if not members.is_removed(one))
     more = len(found) - MAX_NAMED_MEMBERS
@@ -84,7 +85,8 @@ def absent_members(home: Home, run: RunConfig, present: Collection[str]) -> str:
 def survey_run(home: Home, run: RunConfig, *, timeout_s: float, collects: bool = True) -> Iterator[RunSurvey]:
     """Connect to the owner's run, and print who is or may be further. `collects`: download a further model from the
     mailbox."""
-    folder, keypair = home.run_folder(run.run_id), Keypair(home.key_bytes())
+    store = home.run_store(run.run_id)
+    keypair = Keypair(home.key_bytes())
     is_current, mailbox, observer = is_running(home, run), None, None
     mailbox_tokens, live_tokens, present = 0, 0, set[str]()
     with contextlib.ExitStack() as stack:
@@ -100,9 +102,9 @@ def survey_run(home: Home, run: RunConfig, *, timeout_s: float, collects: bool =
                 observer.ask_everybody()
                 present.update(alive := observer.network.directory.alive())
                 live_tokens = min(attested_tokens(alive.values()).values(), default=0)
-        own = RunStore(folder).progress(run)
+        own = store.progress(run)
         if not is_current and not own.is_final:
-            newest = RunStore(folder).newest_checkpoint(run)
+            newest = store.newest_checkpoint(run)
             own_rank = progress_of(newest).tokens if newest else 0  # as the mailbox would count this copy
             for place, tokens in (("the mailbox", mailbox_tokens), ("the live swarm", live_tokens)):
                 if tokens > own_rank:

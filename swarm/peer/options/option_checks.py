@@ -88,6 +88,13 @@ def _check_new_run(config: PeerConfig, need: _Requirement) -> None:
         why="adapters need a pretrained model",
         do="leave out one of the two",
     )
+    need(
+        not (config.compile and config.no_compile),
+        "no_compile",
+        "cannot be used together with --compile",
+        why="they ask for opposite things",
+        do="leave out one of the two",
+    )
     given_settings(config)
     for key in SHARING_OPTIONS:
         need(

@@ -30,6 +30,7 @@ from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.texts.plan import TextPlan
 from swarm.config import SPOKEN_FORMATS, AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
+from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import SHARED_TEXT
 from swarm.participant.text import pause_book, text_balance, text_messages
@@ -207,7 +208,7 @@ class Evening:
         heard = set(self._peers) & person.peer.alive().keys()
         await self._leave(person.peer, self._rng.choice([math.inf, self._loop.time() + seconds]))
         heard &= {peer.id for peer in self._alive()}
-        pauses = pause_book.PauseBook(person.peer.computer.folder).pauses
+        pauses = pause_book.PauseBook(RunStore(person.peer.computer.folder)).pauses
         for _ in range(math.ceil(seconds / NOTICE_S)):
             await self._sleep(min(seconds, NOTICE_S))
             for peer in self._alive():
@@ -265,7 +266,7 @@ class Evening:
             before = owner.averager.context.amendments.newest
             signed = amendment_file.next_amendment(owner.key, self._run, before, **plan._asdict())
             owner.disk.amendment = signed
-            amendment_file.save_amendment(owner.computer.folder, signed)
+            amendment_file.save_amendment(RunStore(owner.computer.folder), signed)
 
     # -- what must hold ---------------------------------------------------------------------------------------------
 

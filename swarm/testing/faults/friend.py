@@ -14,6 +14,7 @@ from swarm.averaging.texts.pacer import TextPacer
 from swarm.data.base.sample import Sample
 from swarm.events import Warning
 from swarm.host.hardware.retention import FULL_RETENTION
+from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import SHARED_TEXT, Status
 from swarm.participant.text.own_rows import OwnRows, RowHashes
@@ -45,7 +46,7 @@ class Computer:
             return None
         hashes = RowHashes(run_id)
         hashes.add(Sample("", self.line_end.join(f"{self.topic} {row:04}" for row in range(self.num_rows))))
-        rows = OwnRows(hashes, self.num_rows * ROW_TOKENS, self.folder)
+        rows = OwnRows(hashes, self.num_rows * ROW_TOKENS, RunStore(self.folder))
         rows.save()
         return rows
 
@@ -75,7 +76,7 @@ class Friend(Peer):
             self.averager,
             self._pacer,
             self,
-            computer.folder,
+            RunStore(computer.folder),
             status=self.status,
             is_removed=lambda peer_id: False,
             finish_after_s=finish_after_s,

@@ -90,7 +90,7 @@ class ModelSender:
         tensors: HeldTensors,
         *,
         base: str | None,
-        run_folder: Path,
+        store: RunStore,
         cache: BaseCache | None = None,
     ) -> None:
         """`base`: the folder where this machine has the run's model."""
@@ -103,7 +103,7 @@ class ModelSender:
         self._layouts = base_layouts(run) if run.shares_base else []
         folder = tokenizer_folder(run, base) if run.shares_tokenizer else None
         self._files = {} if folder is None else read_tokenizer_files(str(folder))
-        self._extras_file = RunStore(run_folder).received / EXTRAS_FILE
+        self._extras_file = store.received / EXTRAS_FILE
 
     def serve(self) -> None:
         self._endpoint.register_handler("base", self._on_base, rate=SHARED_CHUNKS)
@@ -335,9 +335,9 @@ def _to_bytes(tensor: torch.Tensor, span: slice, dtype: torch.dtype) -> bytes:
     return in_stored_layout(tensor.detach().reshape(-1)[span].cpu()).to(dtype).view(torch.uint8).numpy().tobytes()
 
 
-def store_extras(run: RunConfig, source: str | None, run_folder: Path) -> None:
+def store_extras(run: RunConfig, source: str | None, store: RunStore) -> None:
     """At the peer that starts a run from the folder `source`. Raises ConfigError and HomeError."""
-    file = RunStore(run_folder).received / EXTRAS_FILE
+    file = store.received / EXTRAS_FILE
     if not run.extras_digest or source is None or file.is_file():
         return
     content = pack_extras(run, source)

@@ -51,9 +51,8 @@ class KeptState:
     written_at: float
 
 
-def kept_states(folder: Path) -> list[KeptState]:
-    """The trained fragments in all checkpoints of a run's `folder`, the best one included."""
-    store = RunStore(folder)
+def kept_states(store: RunStore) -> list[KeptState]:
+    """The trained fragments in all checkpoints of a run's `store`, the best one included."""
     found = []
     for path in checkpoint.all_checkpoints(store.best) + checkpoint.all_checkpoints(store.checkpoints):
         if checkpoint.read_notes(path) == checkpoint.NOT_HELD:
@@ -69,36 +68,36 @@ def _kept_state(file: Path) -> KeptState:
     return KeptState(file.parent, fragment, tip, number, file.parent.stat().st_mtime)
 
 
-def kept_versions(folder: Path, run: RunConfig) -> list[KeptVersion]:
-    """The checkpoints in a run's `folder` that have all fragments, by their tokens."""
+def kept_versions(store: RunStore, run: RunConfig) -> list[KeptVersion]:
+    """The checkpoints in a run's `store` that have all fragments, by their tokens."""
     found = []
-    for path, group in itertools.groupby(kept_states(folder), lambda one: one.path):
+    for path, group in itertools.groupby(kept_states(store), lambda one: one.path):
         states = list(group)
         if len(states) == run.fragments:
             found.append(KeptVersion(path, [one.tip for one in states], states[0].written_at))
     return sorted(found, key=lambda kept: kept.tokens)
 
 
-def load_amendment(folder: Path) -> Amendment | None:
+def load_amendment(store: RunStore) -> Amendment | None:
     """Its signature is not checked. Raises HomeError if the file is damaged."""
-    return RunStore(folder).amendment.read(Amendment.model_validate_json)
+    return store.amendment.read(Amendment.model_validate_json)
 
 
-def save_amendment(folder: Path, amendment: Amendment) -> None:
+def save_amendment(store: RunStore, amendment: Amendment) -> None:
     """Raises HomeError."""
-    RunStore(folder).amendment.write(amendment.model_dump_json().encode())
+    store.amendment.write(amendment.model_dump_json().encode())
 
 
-def amendment_lock(folder: Path) -> FileLock:
+def amendment_lock(store: RunStore) -> FileLock:
     """Held from reading the file to replacing it, since both `swarm run` and the owner's peer sign amendments."""
-    return FileLock(RunStore(folder).amendment_lock.path, mode=0o600)
+    return FileLock(store.amendment_lock.path, mode=0o600)
 
 
-def save_if_newer(folder: Path, amendment: Amendment) -> None:
+def save_if_newer(store: RunStore, amendment: Amendment) -> None:
     """Raises HomeError."""
-    with amendment_lock(folder):
-        if (stored := load_amendment(folder)) is None or stored.changes.number < amendment.changes.number:
-            save_amendment(folder, amendment)
+    with amendment_lock(store):
+        if (stored := load_amendment(store)) is None or stored.changes.number < amendment.changes.number:
+            save_amendment(store, amendment)
 
 
 def next_amendment(

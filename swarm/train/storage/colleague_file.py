@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from pathlib import Path
 
 from swarm.averaging.commits.colleagues import Colleagues
 from swarm.errors import HomeError
@@ -14,16 +13,16 @@ WRITE_PAUSE_S = 10.0
 """in a large swarm every commit has new contributors"""
 
 
-def load_colleagues(folder: Path) -> list[str]:
-    return RunStore(folder).colleagues.read_words()
+def load_colleagues(store: RunStore) -> list[str]:
+    return store.colleagues.read_words()
 
 
-async def save_colleagues_forever(folder: Path, colleagues: Colleagues) -> None:
+async def save_colleagues_forever(store: RunStore, colleagues: Colleagues) -> None:
     has_grown = asyncio.Event()
     colleagues.on_new = has_grown.set
     while True:
         await has_grown.wait()
         has_grown.clear()
         with contextlib.suppress(HomeError):  # a full disk is reported with the next checkpoint
-            await asyncio.to_thread(RunStore(folder).colleagues.write_words, list(colleagues))
+            await asyncio.to_thread(store.colleagues.write_words, list(colleagues))
         await asyncio.sleep(WRITE_PAUSE_S)

@@ -20,10 +20,10 @@ from swarm.train.storage.checkpoint import Checkpoint
 KEPT_HISTORIES = 3
 
 
-def keep_left_history(run_folder: Path, num_fragments: int, states: Sequence[GlobalState], tokens: int) -> Path:
+def keep_left_history(store: RunStore, num_fragments: int, states: Sequence[GlobalState], tokens: int) -> Path:
     """Write `states` as a checkpoint and return its path. `tokens`: how many of theirs the other history lacks. Raises
     HomeError."""
-    folder = RunStore(run_folder).left_histories
+    folder = store.left_histories
     path = checkpoint.add_checkpoint(
         folder, Checkpoint(list(states), notes={"abandoned_tokens": tokens}), num_fragments=num_fragments
     )

@@ -6,7 +6,6 @@ The owner stores the totals of all such members, and a member only its own (eval
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from pathlib import Path
 from typing import Annotated
 
 from pydantic import Field, TypeAdapter
@@ -90,13 +89,13 @@ class MemberScores(Strict):
 _BY_PEER_ID = TypeAdapter(dict[str, MemberScores])
 
 
-def read_member_scores(folder: Path) -> dict[str, MemberScores]:
-    return RunStore(folder).member_scores.read(_BY_PEER_ID.validate_json) or {}
+def read_member_scores(store: RunStore) -> dict[str, MemberScores]:
+    return store.member_scores.read(_BY_PEER_ID.validate_json) or {}
 
 
-def write_member_scores(folder: Path, members: dict[str, MemberScores]) -> None:
+def write_member_scores(store: RunStore, members: dict[str, MemberScores]) -> None:
     """Raises HomeError."""
-    RunStore(folder).member_scores.write(_BY_PEER_ID.dump_json(members))
+    store.member_scores.write(_BY_PEER_ID.dump_json(members))
 
 
 def is_best_for_all(record: ValidationRecord, members: dict[str, MemberScores], contributors: Collection[str]) -> bool:

@@ -53,8 +53,8 @@ class PausedState:
     """The paused state of one run. Call the methods in the order in which they are defined. Read errors are only
     warnings, since a peer can always continue from its checkpoint."""
 
-    def __init__(self, run_folder: Path, *, warn: Callable[[str], None]) -> None:
-        self._folder = RunStore(run_folder).paused
+    def __init__(self, store: RunStore, *, warn: Callable[[str], None]) -> None:
+        self._folder = store.paused
         self._warn = warn
         self._manifest = _Manifest()
 

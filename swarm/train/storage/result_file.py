@@ -8,7 +8,6 @@ trained further, and that work is not given up for an older copy.
 from __future__ import annotations
 
 import json
-from pathlib import Path
 from typing import Annotated
 
 from pydantic import Field
@@ -106,15 +105,14 @@ def _rank(result: RunResult) -> tuple[bool, float, list[str]]:
     return True, -score.loss if score.reward is None else score.reward, result.weights[1]
 
 
-def load_result(folder: Path, run: RunConfig, *, even_obsolete: bool = False) -> RunResult | None:
+def load_result(store: RunStore, run: RunConfig, *, even_obsolete: bool = False) -> RunResult | None:
     """The result in a run's folder. None if there is none, or if the owner has changed the run since."""
-    store = RunStore(folder)
     result = store.result.read(lambda content: parse_result(content, run))
     if result is None or even_obsolete:
         return result
     return result if result.amendment >= store.schedule().number else None
 
 
-def save_result(folder: Path, result: RunResult) -> None:
+def save_result(store: RunStore, result: RunResult) -> None:
     """Raises HomeError."""
-    RunStore(folder).result.write(result.model_dump_json())
+    store.result.write(result.model_dump_json())

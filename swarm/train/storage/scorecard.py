@@ -6,7 +6,6 @@ another peer, so its size is bounded and its texts are not safe to print.
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Annotated
 
 from pydantic import BaseModel, ConfigDict, Field
@@ -90,11 +89,11 @@ def exported_scores(card: Scorecard | None) -> dict[str, bytes]:
     return {SCORECARD_FILE: card.model_dump_json(include=public, indent=1).encode()} if card else {}
 
 
-def read_scorecard(folder: Path) -> Scorecard | None:
+def read_scorecard(store: RunStore) -> Scorecard | None:
     """The scorecard in a run's folder. None if there is none, or if the file is damaged."""
-    return RunStore(folder).scorecard.read(Scorecard.model_validate_json)
+    return store.scorecard.read(Scorecard.model_validate_json)
 
 
-def write_scorecard(folder: Path, card: Scorecard) -> None:
+def write_scorecard(store: RunStore, card: Scorecard) -> None:
     """Raises HomeError."""
-    RunStore(folder).scorecard.write(card.model_dump_json(indent=1).encode())
+    store.scorecard.write(card.model_dump_json(indent=1).encode())

@@ -43,13 +43,13 @@ def text_budget_bytes(asked: int | None, folder: Path) -> int:
 
 
 def with_spares(
-    states: Iterable[GlobalState], run_folder: Path, *, numels: Mapping[int, int], num_buffers: int
+    states: Iterable[GlobalState], store: RunStore, *, numels: Mapping[int, int], num_buffers: int
 ) -> list[GlobalState]:
     """`states`, completed and updated by the spare copies of the fragments in `numels`. Copies that are damaged or
     older than a rollback are skipped. It only reads, so the peer may be running."""
     found = {state.fragment: state for state in states}
     ranks = {index: (state.control.changes.rollback_number, state.tokens) for index, state in found.items()}
-    for spare in newer_spares(RunStore(run_folder), ranks, numels):
+    for spare in newer_spares(store, ranks, numels):
         with contextlib.suppress(StateError, OSError):
             index, tip = state_file.read_tip(spare.path)
             found[index] = state_file.read_state(

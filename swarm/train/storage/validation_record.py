@@ -8,7 +8,6 @@ import json
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 
 from swarm.events import Validation
 from swarm.host.store.run_store import RunStore
@@ -190,15 +189,14 @@ def shown_curve(curve: Sequence[Validation]) -> list[Validation]:
     return points
 
 
-def read_validations(folder: Path) -> ValidationRecord | None:
+def read_validations(store: RunStore) -> ValidationRecord | None:
     """Read the record in a run's folder. None if nothing was measured, or the file is damaged."""
-    store = RunStore(folder)
     return store.validation.read(lambda content: _parse_record(content, store.schedule().has_added_text))
 
 
-def write_validations(folder: Path, record: ValidationRecord) -> None:
+def write_validations(store: RunStore, record: ValidationRecord) -> None:
     """Raises HomeError."""
-    RunStore(folder).validation.write(record.to_json())
+    store.validation.write(record.to_json())
 
 
 def _parse_record(content: bytes, has_added_text: bool) -> ValidationRecord:

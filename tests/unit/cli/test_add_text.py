@@ -27,6 +27,7 @@ from swarm.errors import BadMessage
 from swarm.events import Validation
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
+from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import Keypair
 from swarm.participant.text.text_origin import prepare_shared_text, sharing_checks
 from swarm.participant.text.text_watch import TextWatch
@@ -77,7 +78,7 @@ class Owner:
 
     @property
     def changes(self):
-        amendment = load_amendment(self.folder)
+        amendment = load_amendment(RunStore(self.folder))
         return amendment.changes if amendment else NO_CHANGES
 
     def store(self):
@@ -124,15 +125,21 @@ def test_additions_add_up_outlast_other_changes_and_are_named_at_the_next_start(
     batch = owner.stream(0).next_batch(owner.changes.total_tokens // LENGTH)
     assert len(numbers_in(batch, "%")) == pytest.approx(2 * len(numbers_in(batch, "@")), abs=3) and numbers_in(batch)
     assert not owner.changes.is_stopped
-    assert next(sharing_checks(owner.run, owner.folder)).text.endswith("rows.jsonl, more-64.jsonl, more-37.jsonl")
+    assert next(sharing_checks(owner.run, RunStore(owner.folder))).text.endswith(
+        "rows.jsonl, more-64.jsonl, more-37.jsonl"
+    )
 
 
 def test_an_export_does_not_prefer_a_checkpoint_from_before_the_added_text(tmp_path):
     owner = Owner(tmp_path)
-    write_validations(owner.folder, ValidationRecord("", Validation(0, 5.0), Validation(10, 1.0), Validation(20, 2.0)))
-    assert main(["stop", "--home", str(tmp_path / "home")]) == 0 and read_validations(owner.folder).prefers_best
+    write_validations(
+        RunStore(owner.folder), ValidationRecord("", Validation(0, 5.0), Validation(10, 1.0), Validation(20, 2.0))
+    )
+    assert (
+        main(["stop", "--home", str(tmp_path / "home")]) == 0 and read_validations(RunStore(owner.folder)).prefers_best
+    )
     owner.add_rows(3, "@")
-    assert not read_validations(owner.folder).prefers_best
+    assert not read_validations(RunStore(owner.folder)).prefers_best
 
 
 def test_training_does_not_wait_for_added_text_and_resumes_its_pass(tmp_path):
@@ -153,7 +160,7 @@ def test_training_does_not_wait_for_added_text_and_resumes_its_pass(tmp_path):
 def test_of_a_file_that_has_grown_only_the_new_rows_are_added_and_the_warning_ends(tmp_path, capsys):
     owner, warnings = Owner(tmp_path), []
     write_jsonl(owner.file, [*numbered(ROWS), *numbered(5, "@")])
-    watch = TextWatch(owner.run, owner.folder, LocalFiles(), warnings.append, is_shared=True)
+    watch = TextWatch(owner.run, RunStore(owner.folder), LocalFiles(), warnings.append, is_shared=True)
     watch.begin(is_complete=False)
     assert owner.add(owner.file) == 0 and f"{ROWS} samples that the run has" in capsys.readouterr().out
     assert sorted(sample.text for sample in owner.added_samples()) == [row["text"] for row in numbered(5, "@")]

@@ -17,6 +17,7 @@ from swarm.config import SPOKEN_FORMATS, AccessConfig, AveragingConfig, DataConf
 from swarm.host.control_socket import ControlSocket
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
+from swarm.host.store.run_store import RunStore
 from swarm.model.export.model_card import ModelCardFacts, render_model_card
 from swarm.network.wire.keys import Keypair
 from swarm.participant.contacts.access_file import load_access
@@ -46,8 +47,8 @@ def test_changes_add_up_and_are_listed_in_the_model_card(tmp_path, capsys):
     control = NO_CONTROL
     for version, words in enumerate(("set --learning-rate 1e-4", "stop", "set --total-tokens 2M"), start=1):
         assert main([*words.split(), "--home", str(tmp_path)]) == 0
-        load_amendment(folder).check(run)
-        control = control.with_changes(load_amendment(folder).changes, version=version, tokens=1000 * version)
+        load_amendment(RunStore(folder)).check(run)
+        control = control.with_changes(load_amendment(RunStore(folder)).changes, version=version, tokens=1000 * version)
     train = control.changes.applied_to(run).train
     assert (train.learning_rate, train.total_tokens, control.changes.is_stopped) == (1e-4, 2_000_000, False)
     assert "when you start your peer" in capsys.readouterr().out
@@ -62,9 +63,11 @@ def test_rollback_lists_the_kept_versions_and_names_one_by_its_digest(tmp_path, 
     states = [GlobalState(0, version, 1000 * version, torch.ones(256), ()) for version in (3, 7)]
     for state in states:
         write_checkpoint(folder / "checkpoints", Checkpoint([state]), num_fragments=1)
-    assert main(command) == 0 and "7,000" in capsys.readouterr().out and load_amendment(folder) is None
+    assert main(command) == 0 and "7,000" in capsys.readouterr().out and load_amendment(RunStore(folder)) is None
     assert main([*command, "--to", "5"]) != 0 and "has 3, 7" in capsys.readouterr().err
-    assert main([*command, "--to", "3"]) == 0 and load_amendment(folder).rollback_digests == [states[0].digest]
+    assert main([*command, "--to", "3"]) == 0 and load_amendment(RunStore(folder)).rollback_digests == [
+        states[0].digest
+    ]
     [kept] = folder.glob("left-histories/*")
     assert f"after 7,000 tokens is kept: swarm export FOLDER --home {kept}" in capsys.readouterr().out
     assert states[1].digest in (kept / "manifest.json").read_text()
@@ -82,7 +85,7 @@ def make_home_with_texts(path):
     )
     holders = {"owner": keypair.peer_id, "ada": ADA}
     texts = [RunText(holder=one, name=name, tokens=99, num_bytes=len(name), share=0.5) for name, one in holders.items()]
-    save_amendment(folder, next_amendment(keypair, run, None, total_tokens=10_000, texts=texts))
+    save_amendment(RunStore(folder), next_amendment(keypair, run, None, total_tokens=10_000, texts=texts))
     state = GlobalState(0, 2, 2000, torch.ones(256), ())
     write_checkpoint(folder / "checkpoints", Checkpoint([state]), num_fragments=1)
     return run, folder
@@ -92,11 +95,11 @@ def test_a_removal_first_states_what_the_model_loses_and_keeps_that_model(tmp_pa
     _, folder = make_home_with_texts(tmp_path)
     assert remove.main([ADA, "--check", "--home", str(tmp_path)]) == 0
     assert "4,000" in capsys.readouterr().out
-    assert not load_access(folder).notice and not list(folder.glob("left-histories/*"))
+    assert not load_access(RunStore(folder)).notice and not list(folder.glob("left-histories/*"))
     assert remove.main([ADA, "--home", str(tmp_path)]) == 0
     [kept] = folder.glob("left-histories/*")
     cost = capsys.readouterr().out.partition("is removed")[0]
-    assert "forget" in cost and str(kept) in cost and load_access(folder).notice
+    assert "forget" in cost and str(kept) in cost and load_access(RunStore(folder)).notice
     assert remove.main([Keypair(bytes([1] * 32)).peer_id, "--home", str(tmp_path)]) == 0
     assert "forget" not in capsys.readouterr().out
 
@@ -130,7 +133,7 @@ def test_a_command_names_the_friends_who_may_be_further(tmp_path, capsys):
 def test_only_the_owner_of_a_run_of_format_3_may(tmp_path, capsys, changes, why):
     _, folder = make_home(tmp_path, **changes)
     assert main(["stop", "--home", str(tmp_path)]) != 0
-    assert why in capsys.readouterr().err and load_amendment(folder) is None
+    assert why in capsys.readouterr().err and load_amendment(RunStore(folder)) is None
 
 
 @pytest.mark.parametrize(
@@ -168,7 +171,7 @@ def make_trained_home(path, tokens=1_000_000, **train):
 def test_a_length_that_would_end_the_run_is_refused(tmp_path, capsys, tokens, words):
     _, folder = make_trained_home(tmp_path, tokens)
     assert main([*words.split(), "--home", str(tmp_path)]) == 2
-    assert "would end the run" in capsys.readouterr().err and load_amendment(folder) is None
+    assert "would end the run" in capsys.readouterr().err and load_amendment(RunStore(folder)) is None
 
 
 @pytest.mark.parametrize(
@@ -184,15 +187,15 @@ def test_check_changes_nothing(tmp_path, capsys, words, shown):
     _, folder = make_trained_home(tmp_path)
     assert main([*words.split(), "--check", "--home", str(tmp_path)]) == 0
     assert shown in capsys.readouterr().out
-    assert load_amendment(folder) is None and not list(folder.glob("left-histories/*"))
+    assert load_amendment(RunStore(folder)) is None and not list(folder.glob("left-histories/*"))
 
 
 def test_a_script_stops_at_once_and_can_decay_afterwards(tmp_path, capsys):
     run, folder = make_trained_home(tmp_path)
     assert main(["stop", "--home", str(tmp_path)]) == 0
-    assert load_amendment(folder).changes.is_stopped and "stop --decay" in capsys.readouterr().err
+    assert load_amendment(RunStore(folder)).changes.is_stopped and "stop --decay" in capsys.readouterr().err
     assert main(["stop", "--decay", "--home", str(tmp_path)]) == 0
-    changes = load_amendment(folder).changes
+    changes = load_amendment(RunStore(folder)).changes
     assert changes.total_tokens == 1_100_000 and not changes.is_stopped
     rates = [learning_rate(changes.applied_to(run), tokens) for tokens in (1_000_000, 1_050_000, 1_100_000)]
     assert learning_rate(run, 1_000_000) >= rates[0] > rates[1] > rates[2] == 0
@@ -210,7 +213,7 @@ def test_a_terminal_is_offered_the_decay(tmp_path, monkeypatch, answer, options,
     monkeypatch.setattr("sys.stdin", Terminal(answer))
     monkeypatch.setattr("sys.stderr", Terminal())
     assert main(["stop", *options, "--home", str(tmp_path)]) == 0
-    assert load_amendment(folder).changes.is_stopped == is_stopped
+    assert load_amendment(RunStore(folder)).changes.is_stopped == is_stopped
 
 
 @pytest.mark.parametrize(

@@ -14,6 +14,7 @@ from swarm.events import Activity, Complete, Progress, Validation
 from swarm.host.control_socket import ControlSocket
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
+from swarm.host.store.run_store import RunStore
 from swarm.inference.model_target import model_folder
 from swarm.network.wire.keys import Keypair
 from swarm.train.storage.amendment_file import next_amendment, save_amendment
@@ -37,8 +38,8 @@ def store(home, run, tokens, *events):
     write_weights(folder / "checkpoints", run, tokens)
     (folder / "checkpoints/000001/weights").write_bytes(bytes(2_000_000))
     first, newest = Validation(0, 5.0, 1, 20), Validation(tokens, 0.5, 18, 20)
-    write_validations(folder, ValidationRecord("", first, newest, newest, (first, newest)))
-    with contextlib.closing(Journal(folder, warn=print)) as journal:
+    write_validations(RunStore(folder), ValidationRecord("", first, newest, newest, (first, newest)))
+    with contextlib.closing(Journal(RunStore(folder), warn=print)) as journal:
         for event in (Progress(1, tokens, 1.0, 9.0, 2, trained_tokens=tokens + 100, total_tokens=1000), *events):
             journal(event)
 
@@ -73,7 +74,7 @@ def test_runs_are_listed_with_progress_score_differences_and_size(say, tmp_path)
 )
 def test_a_comparison_gives_a_verdict_on_the_same_rows_only(say, tmp_path, held_out, verdict):
     result = Validation(400, 3.0, 2, 20, held_out=held_out)
-    write_validations(tmp_path / "runs" / SECOND.run_id, ValidationRecord(held_out, result, result, result))
+    write_validations(RunStore(tmp_path / "runs" / SECOND.run_id), ValidationRecord(held_out, result, result, result))
     text = say(runs, "compare", FIRST.run_id, SECOND.run_id)
     assert verdict in text and "delete" not in text
 
@@ -131,6 +132,6 @@ def test_the_start_of_an_id_names_a_run(say, tmp_path, monkeypatch):
 
 def test_a_run_is_listed_with_its_present_length(say, tmp_path):
     amendment = next_amendment(Keypair(bytes(32)), FIRST, None, total_tokens=1700)
-    save_amendment(tmp_path / "runs" / FIRST.run_id, amendment)
+    save_amendment(RunStore(tmp_path / "runs" / FIRST.run_id), amendment)
     lengths = {row["run_id"]: row["settings"]["train.total_tokens"] for row in json.loads(say(runs, "--json"))}
     assert lengths == {FIRST.run_id: 1700, SECOND.run_id: 1000}

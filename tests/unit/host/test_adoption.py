@@ -159,7 +159,7 @@ def test_a_damaged_delivery_is_fetched_again(store, parcel, monkeypatch):
 
     monkeypatch.setattr(delivery.Membership, "admit", lambda *_: "")
     assert store.progress(RUN).tokens == 400
-    asyncio.run(delivery.fetch_further_state(Mock(call=call), "ada", RUN, store.folder, ticket=""))
+    asyncio.run(delivery.fetch_further_state(Mock(call=call), "ada", RUN, store, ticket=""))
     assert not copies and store.progress(RUN).is_final
 
 
@@ -174,7 +174,7 @@ def test_a_damaged_model_in_the_mailbox_is_replaced_and_a_good_one_collected(sto
     files = dict.fromkeys(files_in(parcel), SnapshotFile(size=1, sha256="0" * 64, pieces=[]))
     snapshot = RunSnapshot(ticket="", config="", progress=StateProgress(tokens=1000), files=files)
     store.mailbox_found.write("")
-    mailbox = RunMailbox(Mock(membership=Mock(ticket="")), store.folder, print)
+    mailbox = RunMailbox(Mock(membership=Mock(ticket="")), store, print)
     mailbox._box = Mock(snapshot=snapshot, download=download, upload=AsyncMock(return_value={}))
     flip_bit(parcel / "checkpoint" / FIRST)
     assert not collect() and "damaged" in mailbox.problem

@@ -58,7 +58,7 @@ def save(store, states):
 
 def amend(store, changes):
     if changes:
-        save_amendment(store.folder, Amendment(changes=changes, signature="0" * 128))
+        save_amendment(store, Amendment(changes=changes, signature="0" * 128))
 
 
 @pytest.mark.parametrize(
@@ -89,10 +89,12 @@ def test_damaged_weights_of_a_result_are_downloaded_again(weights, tmp_path):
     store = RunStore(tmp_path)
     final = states_at(weights, [1000, 1000])
     flip_bit(save(store, final) / state_name(1))
-    result = propose_result(weights.run, tmp_path, final, amendment=0)
+    result = propose_result(weights.run, RunStore(tmp_path), final, amendment=0)
     assert not store.progress(weights.run).is_complete
-    StoredWeights(weights.run, tmp_path).store(result, [0, 1], lambda wanted: final[wanted.fragment], is_new=False)
-    assert store.progress(weights.run).is_final and load_result(tmp_path, weights.run) == result
+    StoredWeights(weights.run, RunStore(tmp_path)).store(
+        result, [0, 1], lambda wanted: final[wanted.fragment], is_new=False
+    )
+    assert store.progress(weights.run).is_final and load_result(RunStore(tmp_path), weights.run) == result
 
 
 def fill_randomly(store, weights, rng):
@@ -108,7 +110,7 @@ def fill_randomly(store, weights, rng):
         states = draw_states()
         save(store, states)
         if rng.random() < 0.2:
-            save_result(store.folder, propose_result(weights.run, store.folder, states, amendment=rng.choice([0, 4])))
+            save_result(store, propose_result(weights.run, store, states, amendment=rng.choice([0, 4])))
     store.spares.mkdir()
     for state in draw_states()[rng.randrange(4) :]:
         write_state(store.spares / state_name(state.fragment), state)

@@ -13,6 +13,7 @@ from transformers import AutoModelForCausalLM
 
 from swarm.cli import chat, evaluate, export
 from swarm.errors import ConfigError
+from swarm.host.store.run_store import RunStore
 from swarm.inference import global_weights
 from swarm.inference.global_weights import GlobalWeights
 from swarm.inference.opened_model import open_model
@@ -38,7 +39,7 @@ def weights(base: Path, tmp_path_factory: pytest.TempPathFactory) -> GlobalWeigh
 def home(weights: GlobalWeights, base: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Of a peer that was started with --base."""
     folder = tmp_path_factory.mktemp("home")
-    resolve_base_folder(weights.run, make_home(folder, weights), str(base))
+    resolve_base_folder(weights.run, RunStore(make_home(folder, weights)), str(base))
     return folder
 
 

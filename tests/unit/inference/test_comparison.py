@@ -19,6 +19,7 @@ from swarm.evaluation.dataset import Subset, make_dataset, translate_dataset
 from swarm.evaluation.generation import Answer, generate_answers
 from swarm.evaluation.measurement import Measurement
 from swarm.evaluation.online.stored_model import StoredModel
+from swarm.host.store.run_store import RunStore
 from swarm.inference import run_export
 from swarm.inference.generation import PromptFormat
 from swarm.inference.global_weights import from_folder
@@ -196,7 +197,7 @@ def test_the_card_has_the_scorecard_of_its_weights_and_an_example_that_runs(fold
     sample = ComparedAnswers(prompt="Is `7` odd?", expected="yes", before="Hm", after="yes", is_chat=True)
 
     def card(digests, *, share_text=True):
-        write_scorecard(run_folder, Scorecard(digests=digests, samples=[sample]))
+        write_scorecard(RunStore(run_folder), Scorecard(digests=digests, samples=[sample]))
         found = from_folder(run_folder, say=print)
         run_export.export_run(replace(found, run=replace(found.run, share_text=share_text)), tmp_path / "out")
         return (tmp_path / "out" / "README.md").read_text()

@@ -15,6 +15,7 @@ from swarm.errors import ConfigError, HomeError, JoinError, StateError
 from swarm.events import Contributors, Warning
 from swarm.host.control_socket import ControlSocket
 from swarm.host.home import Home
+from swarm.host.store.run_store import RunStore
 from swarm.inference import global_weights, run_export
 from swarm.inference.global_weights import GlobalWeights, from_folder, from_home
 from swarm.model.export.model_card import FILE
@@ -153,7 +154,7 @@ def test_missing_checkpoint_is_explained(found: GlobalWeights, tmp_path: Path) -
 def test_contributor_names_are_read_from_the_journal(found: GlobalWeights, tmp_path: Path) -> None:
     run_folder = make_home(tmp_path, found)
     assert from_folder(tmp_path, say=print).names == [], "there is no journal"
-    journal = Journal(run_folder, warn=print)
+    journal = Journal(RunStore(run_folder), warn=print)
     for event in (Contributors(["Grace"]), Warning('"contributors" of old'), Contributors(["Ada", "Grace"])):
         journal(event)
     journal.close()

@@ -11,6 +11,7 @@ from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError
 from swarm.events import Complete
 from swarm.host.home import Home
+from swarm.host.store.run_store import RunStore
 from swarm.inference.generation import PromptFormat
 from swarm.inference.opened_model import OpenedModel, load_export, open_weights
 from swarm.inference.serving.completion import default_sampling
@@ -78,7 +79,7 @@ def test_the_original_of_a_folder_model_is_the_base_of_its_run(tmp_path):
     settings = adapted(tmp_path / "base")
     settings["model"]["lora"]["base"] = "fp32"
     weights = replace(make_weights(tmp_path, **settings), base=str(tmp_path / "base"))
-    resolve_base_folder(weights.run, make_home(tmp_path / "home", weights), weights.base)
+    resolve_base_folder(weights.run, RunStore(make_home(tmp_path / "home", weights)), weights.base)
     trained = open_weights(weights, device="cpu", say=print)
     original = ResultPage(trained, tmp_path / "home", device="cpu").open_original()
     wanted = load_export(tmp_path / "base")[0](torch.tensor([[1, 2]])).logits[0, -1]

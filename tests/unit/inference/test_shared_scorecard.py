@@ -21,6 +21,7 @@ from swarm.evaluation.online.time_budget import TimeBudget
 from swarm.evaluation.online.validator import Validator
 from swarm.events import Bus, Validation
 from swarm.host.home import Home
+from swarm.host.store.run_store import RunStore
 from swarm.network.wire.records import Tip
 from swarm.participant.post_training import find_reward
 from swarm.train.holding.memory_planner import planner_of
@@ -89,7 +90,7 @@ def test_the_scores_are_the_same_from_memory_from_disk_and_from_the_owner(tmp_pa
     early.measure(list(weights.held.states.values()), early.original, early.held_out.for_scorecard, 600)
     card = finish(SharedScorecard(owner), weights)
     (loss,) = card.scores
-    assert loss.before != loss.after and len(card.samples) == 3 and read_scorecard(owner.entry.folder) == card
+    assert loss.before != loss.after and len(card.samples) == 3 and read_scorecard(RunStore(owner.entry.folder)) == card
 
     told = finish(SharedScorecard(make_peer(tmp_path / "bo", weights, live, "Bo", fragments=1)), weights)
     assert told == card.model_copy(update={"samples": []}), "this run does not share its text"
@@ -132,7 +133,7 @@ def test_runs_with_preferences_and_rewards_are_measured_against_their_base(tmp_p
 
     with Validator(peer) as validator:
         validator.finish()
-    first, newest = read_validations(peer.entry.folder).curve
+    first, newest = read_validations(RunStore(peer.entry.folder)).curve
     assert newest.verdict == card.verdict and newest.questions == card.scores[0].rows
     if source == "pairs":
         assert (first.loss, first.right) == (0.6931, 0) and newest.loss == pytest.approx(

@@ -12,6 +12,7 @@ from swarm.evaluation.comparison import compare
 from swarm.evaluation.dataset import Dataset, Subset, text_example
 from swarm.evaluation.measurement import Measurement
 from swarm.evaluation.metrics import validation_of
+from swarm.host.store.run_store import RunStore
 from swarm.train.storage.validation_record import ValidationRecord, read_validations, write_validations
 from swarm.ui.trackers import metrics_of
 
@@ -44,6 +45,6 @@ def test_bits_per_byte_and_source_losses_are_reported_and_stored(tmp_path):
     assert result.bits_per_byte == compare(measured, measured, subset).bits_per_byte.after == 2.0
     assert metrics_of(result)[0].items() >= {"eval/novels_loss": 0.6931, "eval/bits_per_byte": 2.0}.items()
     record = ValidationRecord("", result, result, result, (result,))
-    write_validations(tmp_path, record)
-    assert read_validations(tmp_path) == record
+    write_validations(RunStore(tmp_path), record)
+    assert read_validations(RunStore(tmp_path)) == record
     assert "bits_per_byte" not in json.loads(record.to_json())["best"], "release 0.6 would refuse the file"

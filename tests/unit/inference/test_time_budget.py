@@ -19,6 +19,7 @@ from swarm.evaluation.online.stored_model import WORD_FOR_WORD, StoredModel
 from swarm.evaluation.online.time_budget import TimeBudget
 from swarm.evaluation.online.validator import Validator
 from swarm.events import Activity, Check, Progress, Validation
+from swarm.host.store.run_store import RunStore
 from swarm.inference.generation import PromptFormat
 from swarm.inference.local_model import LocalModel
 from swarm.model.fragments import fragments_of
@@ -88,7 +89,7 @@ def test_an_interrupted_scorecard_keeps_its_rows(tmp_path, weights):
     scorecard.evaluator.between = interrupt
     with pytest.raises(KeyboardInterrupt):
         finish(scorecard, weights)
-    card = read_scorecard(peer.entry.folder)
+    card = read_scorecard(RunStore(peer.entry.folder))
     assert card.scores[0].rows >= 8 and "left out" in card.warnings[0] and not card.verdict
 
 
@@ -184,7 +185,7 @@ def test_a_run_has_a_loss_in_each_tenth_and_a_score_in_each_quarter(tmp_path, we
     scored = [one for one in results if one.questions == 20]
     assert [one.swarm_tokens // 10_000 for one in scored] == [0, 1, 3, 5, 8, 10]
     assert evaluator.budget.spent_s < 0.15 * now[0]
-    assert list(read_validations(tmp_path).curve) == scored, "only these compete for the best checkpoint"
+    assert list(read_validations(RunStore(tmp_path)).curve) == scored, "only these compete for the best checkpoint"
     assert sum(isinstance(event, Check) and "skip the answers" in event.text for event in peer.events) == 1
 
 

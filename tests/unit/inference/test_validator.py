@@ -21,6 +21,7 @@ from swarm.evaluation.online.evaluator import Evaluator
 from swarm.evaluation.online.validator import Validator
 from swarm.events import Bus, Check, Round, Validation, Warning
 from swarm.host.home import Home
+from swarm.host.store.run_store import RunStore
 from swarm.inference.local_model import LocalModel
 from swarm.train.holding.memory_planner import planner_of
 from swarm.train.holding.model_sharing import tensors_of
@@ -41,8 +42,10 @@ def result(tokens, loss, right=0, questions=0, targets=400):
 
 def note(folder, weights, *results):
     for one in results:
-        keep_if_best(folder, one, [moved(state, tokens=one.swarm_tokens) for state in weights.states], run=weights.run)
-    return read_validations(folder)
+        keep_if_best(
+            RunStore(folder), one, [moved(state, tokens=one.swarm_tokens) for state in weights.states], run=weights.run
+        )
+    return read_validations(RunStore(folder))
 
 
 @pytest.mark.parametrize(
@@ -82,7 +85,7 @@ def test_a_long_curve_keeps_its_ends_and_few_samples():
 def test_a_record_of_the_released_version_is_read(tmp_path):
     first, best, newest = ({"swarm_tokens": tokens, "loss": loss} for tokens, loss in ((0, 5), (10, 2), (20, 3)))
     (tmp_path / "validation.json").write_text(json.dumps(dict(held_out="a", first=first, best=best, newest=newest)))
-    record = read_validations(tmp_path)
+    record = read_validations(RunStore(tmp_path))
     assert [(one.loss, one.held_out) for one in record.curve] == [(5, "a"), (2, "a"), (3, "a")] and record.prefers_best
 
 
@@ -214,7 +217,7 @@ def test_even_the_quickest_run_is_measured_after_each_tenth_and_overfitting_is_t
     peer = Peer(tmp_path, make_weights(tmp_path), others=3)
     results = peer.train(*((2_500 * step, max(0, step - 16) / 20) for step in range(1, 41)))
     assert [one.swarm_tokens for one in results] == list(range(0, 100_001, 10_000))
-    assert list(read_validations(tmp_path).curve) == results and all(one.weights_time for one in results)
+    assert list(read_validations(RunStore(tmp_path)).curve) == results and all(one.weights_time for one in results)
     [warning] = [event for event in peer.events if isinstance(event, Warning)]
     assert warning.topic == "overfitting" and "at 40k tokens" in warning.text and "--best" in warning.text
 
@@ -243,7 +246,7 @@ def test_the_best_checkpoint_survives_a_restart_and_a_change_of_the_text(tmp_pat
         peer = Peer(tmp_path, weights)
         peer.commit(tokens, 1.0)
         peer.train()
-        record, [manifest] = read_validations(tmp_path), tmp_path.glob("best/*/manifest.json")
+        record, [manifest] = read_validations(RunStore(tmp_path)), tmp_path.glob("best/*/manifest.json")
         assert record.best.swarm_tokens == json.loads(manifest.read_text())["fragments"][0]["tokens"] == 10_000
         return record
 

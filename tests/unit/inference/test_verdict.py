@@ -25,6 +25,7 @@ from swarm.evaluation.online.evaluator import Evaluator
 from swarm.evaluation.online.validator import Validator
 from swarm.evaluation.validation_set import ValidationSet, held_out_examples
 from swarm.events import Validation
+from swarm.host.store.run_store import RunStore
 from swarm.train.storage.scorecard import ComparedAnswers, Contributor, Scorecard
 from swarm.train.storage.validation_record import ValidationRecord, read_validations, write_validations
 from swarm.train.storage.verdict import TOO_FEW_ROWS, UNCLEAR, judge_metric
@@ -52,8 +53,8 @@ def verdicts(folder, dataset, *models):
             one.answers[index] = Answer("a", "a", reward=float(is_right))
     first, last = (validation_of(one, subset) for one in measured)
     best, last = replace(first, swarm_tokens=5), replace(last, swarm_tokens=9)
-    write_validations(folder, ValidationRecord("", first, best, last, (first, best, last)))
-    card, record = compare(*measured, subset), read_validations(folder)
+    write_validations(RunStore(folder), ValidationRecord("", first, best, last, (first, best, last)))
+    card, record = compare(*measured, subset), read_validations(RunStore(folder))
     assert verdict_line(card).endswith(f"{card.verdict})")
     return card.verdict, trend_of(record.curve), record.prefers_best
 
@@ -107,7 +108,7 @@ def test_a_late_peer_its_scorecard_and_evaluate_agree_on_a_real_model(tmp_path, 
     peer = make_peer(tmp_path / "ada", weights, {}, "Ada")
     with Validator(peer) as validator:
         validator.finish()
-    curve, evaluator = read_validations(peer.entry.folder).curve, Evaluator(peer)
+    curve, evaluator = read_validations(RunStore(peer.entry.folder)).curve, Evaluator(peer)
     evaluator.measure_result(weights.states)
     assert evaluate.main([str(tmp_path / "ada"), "--base", str(tmp_path / "base"), "--json", "--compare"]) == 0
     for card in (evaluator.scorecard(weights.states), Scorecard(**json.loads(capsys.readouterr().out)["comparison"])):

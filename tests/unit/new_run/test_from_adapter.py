@@ -11,6 +11,7 @@ from swarm.cli.runs import delete_run
 from swarm.config import load_run
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
+from swarm.host.store.run_store import RunStore
 from swarm.new_run.early_checks import check_early
 from swarm.new_run.from_model import write_run_file
 from swarm.participant.entry.run_choice import complete_run, draft_run
@@ -50,7 +51,7 @@ def test_a_merged_model_is_deleted_with_its_last_run(asked, tmp_path, needed_by)
         folder = save_run(first, home)
         save_run(second, home)
     if needed_by == "an adapter":
-        resolve_base_folder(first, folder, str(model))
+        resolve_base_folder(first, RunStore(folder), str(model))
         write_checkpoint(folder / "checkpoints", Checkpoint([*held.states.values()]), num_fragments=first.fragments)
         assert export.main(["out", "--adapter", "--home", config.home, "--run-id", first.run_id]) == 0
     elif needed_by:

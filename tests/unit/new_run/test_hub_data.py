@@ -17,6 +17,7 @@ from swarm.data.sources.shards import find_shards
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError, NetworkError
 from swarm.host.home import Home
+from swarm.host.store.run_store import RunStore
 from swarm.new_run.chosen_text import choose_data
 from swarm.new_run.from_model import run_from_model, write_run_file
 from swarm.participant.entry.hub_revisions import remember_hub_revisions, with_hub_revisions
@@ -130,7 +131,7 @@ def test_a_run_file_keeps_the_commit_or_the_id_of_its_stored_run(hub, tmp_path, 
         folder = home / "runs" / run.run_id
         folder.mkdir(parents=True)
         (folder / "run.json").write_bytes(canonical_json(run))
-        remember_hub_revisions(run, file, folder)
+        remember_hub_revisions(run, file, RunStore(folder))
 
     hub.add("datasets", "ada/rows")
     file = tmp_path / "run.yaml"

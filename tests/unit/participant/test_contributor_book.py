@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Status
 from swarm.participant.reports.contributor_book import MAX_KEPT_NAMES, ContributorBook, learnt_names, read_names
@@ -19,7 +20,7 @@ def called(name: str) -> Status:
 
 def book(folder: Path) -> ContributorBook:
     network: Any = SimpleNamespace(endpoint=None, directory=None)
-    return ContributorBook(folder, network, num_fragments=2)
+    return ContributorBook(RunStore(folder), network, num_fragments=2)
 
 
 def averager(*tables: dict[str, int]) -> Any:
@@ -43,14 +44,14 @@ def test_a_peer_that_contributes_and_leaves_between_two_checkpoints_keeps_its_na
     names.note_names({"ada": called("Ada"), "eve": called("Eve")})
     names.note_names({})
     names.save(averager({"ada": 300}), {})
-    assert read_names(tmp_path) == {"ada": "Ada", "eve": "Eve"}, "Eve may train while this peer is away"
+    assert read_names(RunStore(tmp_path)) == {"ada": "Ada", "eve": "Eve"}, "Eve may train while this peer is away"
 
 
 @pytest.mark.parametrize("text", ["", "[1]", "{", "[" * 5000, '{"ada": 3}'])
 def test_a_damaged_file_has_no_names(tmp_path: Path, text: str) -> None:
-    assert read_names(tmp_path) == {}
+    assert read_names(RunStore(tmp_path)) == {}
     (tmp_path / "names.json").write_text(text)
-    assert read_names(tmp_path) == {}
+    assert read_names(RunStore(tmp_path)) == {}
 
 
 def test_saved_names_are_bounded(tmp_path: Path) -> None:
@@ -61,4 +62,4 @@ def test_saved_names_are_bounded(tmp_path: Path) -> None:
     nowhere.save(averager({"ada": 1}), {"ada": called("Ada")})
     (tmp_path / "full").mkdir()
     nowhere.save(averager({"ada": 1}), {})
-    assert read_names(tmp_path / "full") == {"ada": "Ada"}
+    assert read_names(RunStore(tmp_path / "full")) == {"ada": "Ada"}

@@ -11,6 +11,7 @@ from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError
 from swarm.host.home import Home
 from swarm.host.hub import gated_models
+from swarm.host.store.run_store import RunStore
 from swarm.participant.contacts.inviting import invitation_notes
 from swarm.participant.entry.run_choice import choose_run
 from swarm.participant.entry.run_folder import resolve_base_folder
@@ -52,7 +53,7 @@ def test_the_invitation_says_so_and_a_friend_without_access_joins_with_a_copy(hu
     with pytest.raises(ConfigError, match="hf auth login"):
         build_held_model(run)
     copy = shutil.copytree(hub.add("models", "ada/tiny"), tmp_path / "copy")
-    base = resolve_base_folder(run, tmp_path, str(copy))
+    base = resolve_base_folder(run, RunStore(tmp_path), str(copy))
     assert list(build_held_model(run, weights_from=base).base_digests.values()) == list(run.base_digests)
     assert load_tokenizer(run, base=base).encode("hello")
 

@@ -9,6 +9,7 @@ from swarm.averaging.state.control import Changes, sign_amendment
 from swarm.config import SPOKEN_FORMATS, AccessConfig, canonical_json
 from swarm.errors import BadMessage
 from swarm.host.store.adoption import continued_position
+from swarm.host.store.run_store import RunStore
 from swarm.network.access.membership import Membership
 from swarm.network.access.tickets import Ticket, encode
 from swarm.participant.mailbox.run_key import invitation_secret, load_run_key, save_run_key
@@ -76,13 +77,17 @@ def test_invitations_carry_the_owners_key_also_through_a_delegate(tmp_path):
     owners, adas, bobs = folders = [tmp_path / name / RUN.run_id for name in ("owner", "ada", "bob")]
     for folder in folders:
         folder.mkdir(parents=True)
-    save_run_key(bobs, invitation_secret(RUN, adas, ADA))
-    assert load_run_key(bobs, EVE, owner=OWNER.peer_id) is None, "a delegate without the key passes on none"
-    save_run_key(adas, invitation_secret(RUN, owners, OWNER))
-    save_run_key(bobs, invitation_secret(RUN, adas, ADA))
-    assert load_run_key(bobs, EVE, owner=OWNER.peer_id) == load_run_key(owners, OWNER, owner=OWNER.peer_id)
-    assert invitation_secret(RUN, owners, OWNER) != invitation_secret(RUN, owners, OWNER)
-    assert load_run_key(tmp_path, OWNER, owner=OWNER.peer_id) != load_run_key(owners, OWNER, owner=OWNER.peer_id)
+    save_run_key(RunStore(bobs), invitation_secret(RUN, RunStore(adas), ADA))
+    assert load_run_key(RunStore(bobs), EVE, owner=OWNER.peer_id) is None, "a delegate without the key passes on none"
+    save_run_key(RunStore(adas), invitation_secret(RUN, RunStore(owners), OWNER))
+    save_run_key(RunStore(bobs), invitation_secret(RUN, RunStore(adas), ADA))
+    assert load_run_key(RunStore(bobs), EVE, owner=OWNER.peer_id) == load_run_key(
+        RunStore(owners), OWNER, owner=OWNER.peer_id
+    )
+    assert invitation_secret(RUN, RunStore(owners), OWNER) != invitation_secret(RUN, RunStore(owners), OWNER)
+    assert load_run_key(RunStore(tmp_path), OWNER, owner=OWNER.peer_id) != load_run_key(
+        RunStore(owners), OWNER, owner=OWNER.peer_id
+    )
 
 
 def test_a_rollback_outranks_a_longer_history_without_it():

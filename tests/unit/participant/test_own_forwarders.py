@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 from swarm.config import PeerConfig
 from swarm.host.home import Home
+from swarm.host.store.run_store import RunStore
 from swarm.network.nat.rendezvous import RendezvousLinks
 from swarm.network.wire.maddr import through
 from swarm.participant.contacts.address_book import AddressBook
@@ -56,11 +57,11 @@ def test_a_status_does_not_locate_the_rendezvous_peer_and_the_user_hears_of_an_o
 
 def test_a_resumed_run_has_its_rendezvous_peers_and_a_new_start_only_those_named(tmp_path):
     with Home.open(tmp_path) as home:
-        save_rendezvous(home.run_folder(RUN.run_id), [PUBLIC, "damaged"])
+        save_rendezvous(RunStore(home.run_folder(RUN.run_id)), [PUBLIC, "damaged"])
         assert named_rendezvous(PeerConfig(rendezvous=[OTHER]), home, RUN) == [OTHER, PUBLIC]
         assert named_rendezvous(PeerConfig(new_swarm=True), home, RUN) == []
         assert named_rendezvous(PeerConfig(), home, None) == []
-        save_rendezvous(home.run_folder(RUN.run_id), [])
+        save_rendezvous(RunStore(home.run_folder(RUN.run_id)), [])
         assert named_rendezvous(PeerConfig(), home, RUN) == []
 
 

@@ -9,6 +9,7 @@ from swarm.averaging.state.control import Changes
 from swarm.config import SPOKEN_FORMATS
 from swarm.evaluation.online.best_checkpoint import keep_if_best
 from swarm.events import Validation
+from swarm.host.store.run_store import RunStore
 from swarm.inference.global_weights import from_folder
 from swarm.participant.result.agreement import Agreement
 from swarm.participant.result.own_result import propose_result
@@ -46,16 +47,18 @@ def test_the_result_is_the_best_checkpoint_of_the_final_history(
 ):
     final = states_at(weights, 1000, rolled_back_to=rolled_back_to)
     folder = make_home(tmp_path, dataclasses.replace(weights, states=final))
-    keep_if_best(folder, Validation(500, 1.0), states_at(weights, 500), run=weights.run)
-    keep_if_best(folder, Validation(last_measured, 2.0), None, run=weights.run)
-    result = propose_result(weights.run, folder, final, amendment=0)
+    keep_if_best(RunStore(folder), Validation(500, 1.0), states_at(weights, 500), run=weights.run)
+    keep_if_best(RunStore(folder), Validation(last_measured, 2.0), None, run=weights.run)
+    result = propose_result(weights.run, RunStore(folder), final, amendment=0)
     assert (result.best or result.final)[0].tokens == expected
     assert from_folder(tmp_path, say=print, which="auto").tokens == expected
 
 
 def test_a_rollback_resets_the_best_checkpoint(weights, tmp_path):
-    keep_if_best(tmp_path, Validation(500, 1.0), states_at(weights, 500), run=weights.run)
-    record = keep_if_best(tmp_path, Validation(900, 2.0), states_at(weights, 900, rolled_back_to=0), run=weights.run)
+    keep_if_best(RunStore(tmp_path), Validation(500, 1.0), states_at(weights, 500), run=weights.run)
+    record = keep_if_best(
+        RunStore(tmp_path), Validation(900, 2.0), states_at(weights, 900, rolled_back_to=0), run=weights.run
+    )
     assert record.best.swarm_tokens == 900
 
 
@@ -81,11 +84,11 @@ def test_the_result_is_chosen_on_the_rows_of_all_members(weights, tmp_path, adas
     final = [dataclasses.replace(state, credit={me: 500, ada: 500}) for state in states_at(weights, 1000)]
     folder = make_home(tmp_path, dataclasses.replace(weights, states=final))
     best, newest = curve([(500, 1.0), (1000, 2.0)], "mine")
-    keep_if_best(folder, best, states_at(weights, 500), run=weights.run)
-    keep_if_best(folder, newest, None, run=weights.run)
+    keep_if_best(RunStore(folder), best, states_at(weights, 500), run=weights.run)
+    keep_if_best(RunStore(folder), newest, None, run=weights.run)
     others = {} if adas_losses is None else {ada: MemberScores.of("Ada", curve(adas_losses.items(), text))}
-    write_member_scores(folder, {me: MemberScores.of("Bo", [best, newest]), **others})
-    result = propose_result(weights.run, folder, final, amendment=0)
+    write_member_scores(RunStore(folder), {me: MemberScores.of("Bo", [best, newest]), **others})
+    result = propose_result(weights.run, RunStore(folder), final, amendment=0)
     assert (result.best or result.final)[0].tokens == expected and "PIN" not in result.model_dump_json()
     assert from_folder(tmp_path, say=print, which="auto").tokens == expected
 
@@ -93,10 +96,10 @@ def test_the_result_is_chosen_on_the_rows_of_all_members(weights, tmp_path, adas
 @pytest.mark.parametrize("has_other_text", [False, True])
 def test_an_owner_takes_a_friends_best_checkpoint_only_if_all_have_the_same_text(weights, tmp_path, has_other_text):
     final = states_at(weights, 1000)
-    own = propose_result(weights.run, tmp_path, final, amendment=0)
-    keep_if_best(tmp_path, Validation(500, 1.0), states_at(weights, 500), run=weights.run)
-    keep_if_best(tmp_path, Validation(1000, 2.0), None, run=weights.run)
-    offers = {"ada": propose_result(weights.run, tmp_path, final, amendment=0)}
+    own = propose_result(weights.run, RunStore(tmp_path), final, amendment=0)
+    keep_if_best(RunStore(tmp_path), Validation(500, 1.0), states_at(weights, 500), run=weights.run)
+    keep_if_best(RunStore(tmp_path), Validation(1000, 2.0), None, run=weights.run)
+    offers = {"ada": propose_result(weights.run, RunStore(tmp_path), final, amendment=0)}
     run = Mock(fragments=2, access=Mock(owner="bo"))
     owner = Agreement(run, "bo", own, [0, 1], {}, offers, {}, total_tokens=1000, has_several_texts=has_other_text)
     assert bool(owner.candidates()[0].best) != has_other_text

@@ -9,6 +9,7 @@ from swarm.data.files.local_files import FilesBelow, LocalFiles
 from swarm.data.stream.row_source import SampleSource
 from swarm.errors import ConfigError
 from swarm.events import Check
+from swarm.host.store.run_store import RunStore
 from swarm.participant.entry.run_folder import choose_files, join_command_note
 from swarm.participant.text.text_found import check_text_found, own_shards
 from swarm.participant.text.text_watch import PassCounter, TextWatch
@@ -55,7 +56,7 @@ def test_changed_files_are_told_while_training_at_a_restart_and_after_the_end(tm
     def start(*, is_complete=False):
         events.clear()
         run = run_over({"notes": {"files": [str(notes)]}})
-        watch = TextWatch(run, tmp_path, LocalFiles(), events.append, is_shared=False)
+        watch = TextWatch(run, RunStore(tmp_path), LocalFiles(), events.append, is_shared=False)
         watch.begin(is_complete=is_complete)
         return watch
 
@@ -90,7 +91,7 @@ def members_rows(folder, patterns, **options):
     source = {"format": "chat", "files": patterns, "prompt_field": "ask", "text_field": "tag", "held_out_percent": 20}
     run = dataclasses.replace(run_over({"chats": source}), format=5)
     source = dataclasses.replace(run.named_sources()["chats"], eval_files=["/srv/checks.jsonl"])
-    files = choose_files(run, folder, PeerConfig(data=str(folder / "data"), **options))
+    files = choose_files(run, RunStore(folder), PeerConfig(data=str(folder / "data"), **options))
     return [(row.sample.text, row.is_held_out) for row in SampleSource("chats", source, files=files).split()]
 
 

@@ -6,6 +6,7 @@ import math
 import pytest
 import torch
 
+from swarm.host.store.run_store import RunStore
 from swarm.network.wire.records import LossRecord
 from swarm.participant.control.amendment_keeper import LOAD_AGAIN_S, AmendmentKeeper
 from swarm.participant.control.loss_watch import LossWatch
@@ -45,7 +46,7 @@ class Watched:
         self.peer.process.context.copy().run(self.recovery.poll, asyncio.get_running_loop().time() + later_s)
 
     async def _run(self):
-        keeper = AmendmentKeeper(self.folder, self.averager)
+        keeper = AmendmentKeeper(RunStore(self.folder), self.averager)
         while True:
             reads = 0 in self.peer.holds and not self.averager.must_pause()
             self.show(self.restored_loss if self.is_rolled_back else self.loss, 10 * reads)
@@ -100,7 +101,7 @@ def test_collapse_is_rolled_back_to_the_last_good_checkpoint(tmp_path, loss, joi
             assert torch.equal(state_of(one.peer).weights, good.weights)
             assert one.averager.learning_rate() == pytest.approx(rate / 4, rel=1e-3)
             assert not one.averager.must_pause()
-        assert load_amendment(owner.folder).changes.rollback_version == good.version
+        assert load_amendment(RunStore(owner.folder)).changes.rollback_version == good.version
 
         for one in (owner, other):
             one.restored_loss = math.nan
@@ -215,8 +216,11 @@ def test_the_owner_loads_the_weights_of_a_rollback_again_if_a_history_still_lack
         known, good = owner.averager.context.amendments, state_of(owner)
         owner.rest()
         write_checkpoint(tmp_path / "checkpoints", Checkpoint([good]), num_fragments=1)
-        save_amendment(tmp_path, next_amendment(OWNER, swarm.run, None, rollback=kept_versions(tmp_path, swarm.run)[0]))
-        keeper = AmendmentKeeper(tmp_path, owner.averager)
+        save_amendment(
+            RunStore(tmp_path),
+            next_amendment(OWNER, swarm.run, None, rollback=kept_versions(RunStore(tmp_path), swarm.run)[0]),
+        )
+        keeper = AmendmentKeeper(RunStore(tmp_path), owner.averager)
         for _ in range(2):
             await keeper.refresh()
             assert known.earlier_states.pop(0).digest == good.digest

@@ -15,6 +15,7 @@ from swarm.errors import ConfigError
 from swarm.host.home import Home
 from swarm.host.presets import run_file
 from swarm.host.saved_run import save_run
+from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.maddr import peer_id_of
 from swarm.participant.entry import hub_revisions, run_choice
@@ -40,7 +41,7 @@ def found(files: LocalFiles, run: RunConfig) -> list[str]:
 
 def test_starter_resumes_with_its_own_files(run: RunConfig, tmp_path: Path) -> None:
     for config in (STARTS, RESUMES, JOINS):
-        files = choose_files(run, tmp_path, config)
+        files = choose_files(run, RunStore(tmp_path), config)
         assert type(files) is LocalFiles and found(files, run) == ["a.txt"]
 
 
@@ -50,16 +51,16 @@ def test_a_folder_that_was_named_once_holds_for_the_next_starts(
     (tmp_path / "notes").mkdir()
     (tmp_path / "notes" / "b.txt").write_text("made up")
     monkeypatch.chdir(tmp_path)
-    assert found(choose_files(run, tmp_path, PeerConfig(data="notes")), run) == ["b.txt"]
+    assert found(choose_files(run, RunStore(tmp_path), PeerConfig(data="notes")), run) == ["b.txt"]
     monkeypatch.chdir("/")
     for config in (RESUMES, JOINS):
-        assert found(choose_files(run, tmp_path, config), run) == ["b.txt"]
-    assert found(choose_files(run, tmp_path, PeerConfig(data=str(tmp_path / "letters"))), run) == ["a.txt"]
-    assert isinstance(choose_files(run, tmp_path, RESUMES), FilesBelow)
+        assert found(choose_files(run, RunStore(tmp_path), config), run) == ["b.txt"]
+    assert found(choose_files(run, RunStore(tmp_path), PeerConfig(data=str(tmp_path / "letters"))), run) == ["a.txt"]
+    assert isinstance(choose_files(run, RunStore(tmp_path), RESUMES), FilesBelow)
 
 
 def test_a_run_from_the_network_may_read_nothing_until_a_folder_is_named(run: RunConfig, tmp_path: Path) -> None:
-    problem = choose_files(run, tmp_path, JOINS).problem()
+    problem = choose_files(run, RunStore(tmp_path), JOINS).problem()
     assert problem is not None and "the run comes from the network" in problem.why and run.data is not None
     assert run.data.files[0] in problem.why and "--data FOLDER" in problem.do
     assert not list(tmp_path.glob("*.txt")), "nothing is remembered"
@@ -67,24 +68,24 @@ def test_a_run_from_the_network_may_read_nothing_until_a_folder_is_named(run: Ru
 
 def test_joiner_trusts_its_initial_peers_and_those_they_trusted(tmp_path: Path) -> None:
     [joined] = [peer_id_of(maddr) for maddr in JOINS.initial_peers]
-    assert trusted_peers(tmp_path, RESUMES, me="me") == []
-    assert trusted_peers(tmp_path, JOINS, me="me", told=["founder", joined]) == ["founder", joined]
-    assert trusted_peers(tmp_path, RESUMES, me="me") == ["founder", joined], "it is written down"
-    many = trusted_peers(tmp_path, JOINS, me="me", told=[f"peer{number}" for number in range(99)])
+    assert trusted_peers(RunStore(tmp_path), RESUMES, me="me") == []
+    assert trusted_peers(RunStore(tmp_path), JOINS, me="me", told=["founder", joined]) == ["founder", joined]
+    assert trusted_peers(RunStore(tmp_path), RESUMES, me="me") == ["founder", joined], "it is written down"
+    many = trusted_peers(RunStore(tmp_path), JOINS, me="me", told=[f"peer{number}" for number in range(99)])
     assert len(many) == 16 and many[0] == "peer0" and many[-1] == joined
-    assert trusted_peers(tmp_path, PeerConfig(new_swarm=True), me="me") == ["me"]
+    assert trusted_peers(RunStore(tmp_path), PeerConfig(new_swarm=True), me="me") == ["me"]
 
 
 def test_a_home_folder_of_the_first_release_does_not_say_who_started_its_run(run: RunConfig, tmp_path: Path) -> None:
-    problem = choose_files(run, tmp_path, RESUMES, is_resumed=True).problem()
+    problem = choose_files(run, RunStore(tmp_path), RESUMES, is_resumed=True).problem()
     assert problem is not None and "whether you started this run yourself is not known" in problem.why
 
 
 def test_a_folder_that_has_gone_is_an_error_only_for_who_reads_text(run: RunConfig, tmp_path: Path) -> None:
     (tmp_path / "notes").mkdir()
-    choose_files(run, tmp_path, PeerConfig(data=str(tmp_path / "notes")))
+    choose_files(run, RunStore(tmp_path), PeerConfig(data=str(tmp_path / "notes")))
     (tmp_path / "notes").rmdir()
-    problem = choose_files(run, tmp_path, RESUMES).problem()
+    problem = choose_files(run, RunStore(tmp_path), RESUMES).problem()
     assert problem is not None and problem.what == f"there is no folder {tmp_path / 'notes'}"
 
 

@@ -10,6 +10,7 @@ from swarm.events import Check
 from swarm.host.control_socket import ControlSocket, NotRunning
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
+from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import Keypair
 from swarm.peer.management import current_run
 from swarm.ui.dashboard import Dashboard
@@ -66,7 +67,7 @@ def test_a_failed_start_does_not_lead_to_the_previous_run(home, monkeypatch, cap
 
 
 def test_an_invitation_says_what_and_how_large_on_one_screen(home, previous, capsys, monkeypatch):
-    with contextlib.closing(Journal(home.run_folder(previous.run_id), warn=print)) as journal:
+    with contextlib.closing(Journal(RunStore(home.run_folder(previous.run_id)), warn=print)) as journal:
         journal(Check("memory", "the whole model: it fits; needs 3.6 GB\nweights 1 GB", 0.0))
     home.remembered_name("Ada")
     (home.run_folder(previous.run_id) / "parameters.txt").write_text("124000000")

@@ -15,6 +15,7 @@ from swarm.data.rewards.reward import Completion, Reward, RewardError, RewardSou
 from swarm.data.rewards.rollouts import RolloutSampler
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError, SwarmError
+from swarm.host.store.run_store import RunStore
 from swarm.participant.entry.run_folder import join_command_note
 from swarm.participant.post_training import prepare_reward
 from tests.unit.post_training.support import run_of, trained_model
@@ -169,7 +170,7 @@ def test_a_file_runs_only_if_the_user_names_it_and_it_is_the_run_s(tmp_path, mon
     assert "--reward mine.py:score" in join_command_note(run)
 
     def prepare(option, of=run, **config):
-        return prepare_reward(of, PeerConfig(reward=option, **config), tmp_path, torch.device("cpu"))
+        return prepare_reward(of, PeerConfig(reward=option, **config), RunStore(tmp_path), torch.device("cpu"))
 
     (tmp_path / "other.py").write_text(code + "# changed")
     for option, message in (

@@ -24,6 +24,7 @@ from swarm.config import (
 )
 from swarm.data.base.batch import Batch
 from swarm.errors import ConfigError
+from swarm.host.store.run_store import RunStore
 from swarm.model.compute import split_bf16
 from swarm.model.lora import frozen_tensors, merge_adapters
 from swarm.model.model_builder import build_model
@@ -261,11 +262,11 @@ def test_a_start_names_base_and_adapters(tmp_path: Path) -> None:
 
 def test_base_folder_is_remembered(tmp_path: Path) -> None:
     run, plain = run_with(), dataclasses.replace(run_with(), model=ModelConfig(config=GPTJ))
-    assert resolve_base_folder(run, tmp_path, None) is None
-    assert resolve_base_folder(run, tmp_path, str(tmp_path)) == str(tmp_path)
-    assert resolve_base_folder(run, tmp_path, None) == str(tmp_path)
+    assert resolve_base_folder(run, RunStore(tmp_path), None) is None
+    assert resolve_base_folder(run, RunStore(tmp_path), str(tmp_path)) == str(tmp_path)
+    assert resolve_base_folder(run, RunStore(tmp_path), None) == str(tmp_path)
     with pytest.raises(ConfigError, match="--base does not apply to this run"):
-        resolve_base_folder(plain, tmp_path, str(tmp_path))
+        resolve_base_folder(plain, RunStore(tmp_path), str(tmp_path))
 
 
 def test_pieces_carry_their_own_part_of_the_base() -> None:

@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from swarm.events import Bus, Warning
+from swarm.host.store.run_store import RunStore
 from swarm.ui import journal as journal_module
 from swarm.ui.journal import Journal, json_line
 from tests.systems import is_private, posix_only
@@ -24,7 +25,7 @@ def warnings():
 
 def test_every_event_is_a_json_line_with_its_time(tmp_path, run, warnings):
     times = iter([100.0, 101.12345])
-    journal = Journal(tmp_path, warn=warnings.append, clock=lambda: next(times))
+    journal = Journal(RunStore(tmp_path), warn=warnings.append, clock=lambda: next(times))
     journal(run.progress())
     journal(run.left())
     assert lines_of(tmp_path / "events.jsonl") == [
@@ -37,7 +38,7 @@ def test_every_event_is_a_json_line_with_its_time(tmp_path, run, warnings):
 
 
 def test_events_are_flushed_at_once(tmp_path, run, warnings):
-    journal = Journal(tmp_path, warn=warnings.append)
+    journal = Journal(RunStore(tmp_path), warn=warnings.append)
     journal(run.committed())
     assert len(lines_of(tmp_path / "events.jsonl")) == 1
     assert is_private(tmp_path / "events.jsonl")
@@ -46,7 +47,7 @@ def test_events_are_flushed_at_once(tmp_path, run, warnings):
 
 def test_the_next_start_goes_on_below_the_events_of_the_last(tmp_path, run, warnings):
     for number, event in enumerate((run.progress(), run.left())):
-        journal = Journal(tmp_path, warn=warnings.append, clock=lambda number=number: 100.0 + number)
+        journal = Journal(RunStore(tmp_path), warn=warnings.append, clock=lambda number=number: 100.0 + number)
         journal(event)
         journal.close()
     assert [(line["time"], line["event"]) for line in lines_of(tmp_path / "events.jsonl")] == [
@@ -58,7 +59,7 @@ def test_the_next_start_goes_on_below_the_events_of_the_last(tmp_path, run, warn
 
 def test_a_restart_goes_on_below_even_after_half_a_line(tmp_path, run, warnings):
     (tmp_path / "events.jsonl").write_text('{"event": "left"}\n{"event": "prog')
-    journal = Journal(tmp_path, warn=warnings.append)
+    journal = Journal(RunStore(tmp_path), warn=warnings.append)
     journal(run.left())
     journal.close()
     text = (tmp_path / "events.jsonl").read_text().splitlines()
@@ -67,7 +68,7 @@ def test_a_restart_goes_on_below_even_after_half_a_line(tmp_path, run, warnings)
 
 
 def test_events_after_the_close_are_let_go(tmp_path, run, warnings):
-    journal = Journal(tmp_path, warn=warnings.append)
+    journal = Journal(RunStore(tmp_path), warn=warnings.append)
     journal.close()
     journal(run.left())
     assert lines_of(tmp_path / "events.jsonl") == []
@@ -77,7 +78,7 @@ def test_events_after_the_close_are_let_go(tmp_path, run, warnings):
 @pytest.mark.skipif(sys.platform != "linux", reason="this system has no /dev/full")
 def test_on_a_full_disk_it_stops_with_one_warning(tmp_path, run, warnings):
     (tmp_path / "events.jsonl").symlink_to("/dev/full")
-    journal = Journal(tmp_path, warn=warnings.append)
+    journal = Journal(RunStore(tmp_path), warn=warnings.append)
     for _ in range(3):
         journal(run.progress())
     assert len(warnings) == 1
@@ -89,7 +90,7 @@ def test_on_a_full_disk_it_stops_with_one_warning(tmp_path, run, warnings):
 def test_write_warning_can_be_emitted_as_an_event(tmp_path, run):
     (tmp_path / "events.jsonl").symlink_to("/dev/full")
     bus, seen = Bus(), []
-    bus.listen(Journal(tmp_path, warn=lambda text: bus.emit(Warning(text))))
+    bus.listen(Journal(RunStore(tmp_path), warn=lambda text: bus.emit(Warning(text))))
     bus.listen(seen.append)
     bus.emit(run.progress())
     bus.emit(run.left())
@@ -103,7 +104,7 @@ def test_a_disk_that_fills_up_keeps_every_whole_line(tmp_path, run, warnings):
     if mounted.returncode != 0:
         pytest.skip("may not mount a small disk here")
     try:
-        journal = Journal(tmp_path, warn=warnings.append)
+        journal = Journal(RunStore(tmp_path), warn=warnings.append)
         for _ in range(1000):
             journal(run.progress())
         assert len(warnings) == 1
@@ -115,7 +116,7 @@ def test_a_disk_that_fills_up_keeps_every_whole_line(tmp_path, run, warnings):
 
 
 def test_a_folder_that_is_gone_is_a_warning_too(tmp_path, run, warnings):
-    journal = Journal(tmp_path / "gone", warn=warnings.append)
+    journal = Journal(RunStore(tmp_path / "gone"), warn=warnings.append)
     journal(run.progress())
     journal.close()
     assert len(warnings) == 1
@@ -133,7 +134,7 @@ def test_a_line_is_valid_json_whatever_the_numbers_and_names(run):
 def test_journal_stays_within_its_limit_and_covers_the_whole_run(tmp_path, run, warnings, monkeypatch):
     monkeypatch.setattr(journal_module, "MAX_JOURNAL_BYTES", 100_000)
     path, seconds = tmp_path / "events.jsonl", itertools.count()
-    journal = Journal(tmp_path, warn=warnings.append, clock=lambda: float(next(seconds)))
+    journal = Journal(RunStore(tmp_path), warn=warnings.append, clock=lambda: float(next(seconds)))
     for number in range(4000):
         journal(Warning(f"number {number}") if number % 500 == 0 else run.progress())
         assert path.stat().st_size <= 100_000
@@ -150,7 +151,7 @@ def test_an_oversized_journal_of_an_earlier_version_is_thinned_out(tmp_path, run
     monkeypatch.setattr(journal_module, "MAX_JOURNAL_BYTES", 20_000)
     path = tmp_path / "events.jsonl"
     path.write_text("".join(json_line(run.progress(), time=float(second)) for second in range(1000)) + '{"time": 1')
-    journal = Journal(tmp_path, warn=warnings.append, clock=lambda: 1000.0)
+    journal = Journal(RunStore(tmp_path), warn=warnings.append, clock=lambda: 1000.0)
     journal(run.left())
     journal.close()
     lines = path.read_text().splitlines()

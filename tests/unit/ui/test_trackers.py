@@ -7,6 +7,7 @@ from swarm.config import load_run
 from swarm.errors import ConfigError
 from swarm.events import Left, Progress, Validation
 from swarm.host.presets import run_file
+from swarm.host.store.run_store import RunStore
 from swarm.ui.trackers import TrackerView, check_trackers, metrics_of, open_tracker
 
 EVENTS = [
@@ -18,7 +19,9 @@ EVENTS = [
 
 
 def report(name, folder):
-    view = TrackerView(name, open_tracker(name, load_run(run_file(None)), folder, "12D3KooWabcdefgh"), pytest.fail)
+    view = TrackerView(
+        name, open_tracker(name, load_run(run_file(None)), RunStore(folder), "12D3KooWabcdefgh"), pytest.fail
+    )
     for event in EVENTS:
         view.show(event, 0.0)
     view.close()

@@ -33,7 +33,7 @@ def rows_of(content, folder, *, end="\n", run_id="run"):
     folder.mkdir(exist_ok=True)
     hashes = RowHashes(run_id)
     hashes.add(Sample(folder.name, end.join(content)))
-    rows = OwnRows(hashes, 100 * len(content), folder)
+    rows = OwnRows(hashes, 100 * len(content), RunStore(folder))
     rows.save()
     return rows
 
@@ -45,7 +45,7 @@ class Group:
         self.folder = folder
         self.online = {}
         self.texts = []
-        self.book = PauseBook(folder)
+        self.book = PauseBook(RunStore(folder))
         self.join(OWNER, "owner", lines("owner"))
         self.join(LAPTOP, "ada", lines("ada"))
 
@@ -173,10 +173,12 @@ def test_the_table_names_the_texts_that_are_not_read(group):
 
 
 def test_a_second_invitation_under_one_name_says_that_it_takes_over(group):
-    assert not takeover_note(group.folder, "ada")
+    assert not takeover_note(RunStore(group.folder), "ada")
     signed = sign_amendment(format_5.OWNER, RUN, NO_CHANGES, [], group.texts)
     RunStore(group.folder).amendment.write(signed.model_dump_json())
-    assert "takes it over" in takeover_note(group.folder, "Ada") and not takeover_note(group.folder, "bo")
+    assert "takes it over" in takeover_note(RunStore(group.folder), "Ada") and not takeover_note(
+        RunStore(group.folder), "bo"
+    )
 
 
 def test_a_pause_is_stored_and_ends_by_itself_or_by_a_newer_announcement(group):
@@ -184,7 +186,7 @@ def test_a_pause_is_stored_and_ends_by_itself_or_by_a_newer_announcement(group):
     del group.online[LAPTOP]
     assert group.views()[1].state is TextState.GONE
     group.book.announce(ada, 2000.0)
-    group.book = PauseBook(group.folder)
+    group.book = PauseBook(RunStore(group.folder))
     assert (group.views()[1].state, group.views()[1].until) == (TextState.PAUSED, 2000)
     assert group.views(now=2001 + RETURN_S)[1].state is TextState.GONE
     group.book.announce(ada, math.inf)
@@ -198,7 +200,7 @@ def test_a_pause_is_stored_and_ends_by_itself_or_by_a_newer_announcement(group):
 def test_the_pauses_fit_into_a_status(group):
     for peer_id in IDS:
         group.book.announce(TextPeer(peer_id, "ada"), 1e30)
-    assert len(PauseBook(group.folder).pauses) == MAX_PAUSES
+    assert len(PauseBook(RunStore(group.folder)).pauses) == MAX_PAUSES
 
 
 def test_peers_skip_an_unreadable_text_and_resume_it_without_the_owner(group):

@@ -13,6 +13,7 @@ from transformers import AutoModelForCausalLM
 from swarm import export
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError
+from swarm.host.store.run_store import RunStore
 from swarm.inference import global_weights, merged_weights, model_placement
 from swarm.inference.current_model import load_current_model
 from swarm.inference.merged_weights import plain_weights
@@ -38,7 +39,7 @@ def logits(folder):
     """Of the model that was trained, whose checkpoint is in the folder's `home`."""
     model = {"config": None, "source": str(folder / "base"), "lora": {"rank": 2}}
     found = make_weights(folder / "run", model=model, fragments=4)
-    resolve_base_folder(found.run, make_home(folder / "home", found), str(folder / "base"))
+    resolve_base_folder(found.run, RunStore(make_home(folder / "home", found)), str(folder / "base"))
     return found.load().model.eval()(input_ids=IDS).logits.detach()
 
 

@@ -6,6 +6,7 @@ import pytest
 from huggingface_hub import ModelCard
 
 from swarm.cli import export
+from swarm.host.store.run_store import RunStore
 from swarm.inference.run_export import export_run
 from swarm.model.export.provenance import Provenance, read_provenance, store_provenance
 from swarm.train.storage.scorecard import ComparedAnswers, ComparedScore, Scorecard
@@ -19,7 +20,7 @@ def found(tmp_path_factory):
 
 def export_fine_tune(base, folder, *options):
     weights = make_weights(folder, name=folder.name)
-    store_provenance(weights.run, str(base), make_home(folder / "home", weights))
+    store_provenance(weights.run, str(base), RunStore(make_home(folder / "home", weights)))
     assert export.main([str(folder / "model"), "--home", str(folder / "home"), *options]) == 0
     return ModelCard.load(folder / "model/README.md")
 

@@ -17,6 +17,7 @@ from swarm.averaging.commits.history import CommitHistory, Reconciliation
 from swarm.averaging.commits.stale_work import DiscardReport
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import DiskFull
+from swarm.host.store.run_store import RunStore
 from swarm.network.wire.records import Tip
 from swarm.testing.simulated_swarm import play
 from swarm.train.storage import checkpoint
@@ -50,7 +51,7 @@ def make_peer(folder: Path, *states: GlobalState) -> tuple[Departures, list[Any]
     context: Any = SimpleNamespace(
         run=SimpleNamespace(fragments=2), emit=events.append, discards=DiscardReport(events.append)
     )
-    departures = Departures(context, lambda: appliers, partial(keep_left_history, folder, 2))
+    departures = Departures(context, lambda: appliers, partial(keep_left_history, RunStore(folder), 2))
     return departures, appliers, events
 
 
@@ -81,7 +82,9 @@ def test_a_peer_that_was_only_behind_leaves_nothing() -> None:
 
 
 def test_small_forks_do_not_push_out_a_large_one(tmp_path: Path) -> None:
-    paths = [keep_left_history(tmp_path, 1, [state(0, 1, ann=1)], tokens) for tokens in (5, 10**6, 7, 9, 8, 1)]
+    paths = [
+        keep_left_history(RunStore(tmp_path), 1, [state(0, 1, ann=1)], tokens) for tokens in (5, 10**6, 7, 9, 8, 1)
+    ]
     assert checkpoint.all_checkpoints(tmp_path / "left-histories") == [paths[1], paths[3], paths[5]]
 
 

@@ -100,8 +100,8 @@ def test_a_forged_or_misshapen_result_is_refused(forged):
 
 def test_a_later_amendment_makes_the_stored_result_obsolete(tmp_path):
     signed = result(best=(40, 1.0)).signed_by(OWNER, RUN)
-    save_result(tmp_path, signed)
+    save_result(RunStore(tmp_path), signed)
     RunStore(tmp_path).save_stopped_tokens(500)
-    assert (load_result(tmp_path, RUN), RunStore(tmp_path).stopped_tokens()) == (signed, 500)
+    assert (load_result(RunStore(tmp_path), RUN), RunStore(tmp_path).stopped_tokens()) == (signed, 500)
     (tmp_path / "amendment.json").write_text(json.dumps({"changes": {"number": 1}}))
-    assert (load_result(tmp_path, RUN), RunStore(tmp_path).stopped_tokens()) == (None, 0)
+    assert (load_result(RunStore(tmp_path), RUN), RunStore(tmp_path).stopped_tokens()) == (None, 0)
