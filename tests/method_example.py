@@ -16,7 +16,7 @@ PAGE = Path(__file__).parents[1] / "docs" / "extending.md"
 def installed_example():
     section = PAGE.read_text().partition("## A training method")[2]
     source, entry = re.findall(r"```python\n(.*?)```", section, re.DOTALL)[:2]
-    module = ModuleType("swarm.averaging.methods.lookahead")
+    module = ModuleType("swarm.averaging.methods.bold")
     exec(source, vars(module))
     sys.modules[module.__name__] = module
     with mock.patch.dict(averaging.AVERAGING_METHODS):

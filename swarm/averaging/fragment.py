@@ -69,7 +69,14 @@ class FragmentAverager:
         self.work = work_type(layout, parameters, lambda: context.before_write(index))
         self.index, self._amendments = index, context.amendments
         method = method_of(context.run)
-        self.ledger = Ledger(state, self.work, context.retention, lambda state: method.merge_base(state, layout))
+        averaging = context.run.averaging
+        self.ledger = Ledger(
+            state,
+            self.work,
+            context.retention,
+            lambda state: method.merge_base(state, layout),
+            has_feedback_in_drift=averaging.method.has_feedback_in_drift and averaging.error_feedback == 1,
+        )
         self.applier = Applier(
             context,
             fragment=index,

@@ -292,7 +292,7 @@ class RoundScheduler:
         schedule = self._schedule(fragment)
         schedule.can_rest = self._can_rest(fragment, statuses)
         lacks_memory = self._context.retention.max_rounds < len(self._fragments) and not self._lockstep
-        takes_turns = schedule.can_rest or lacks_memory
+        takes_turns = schedule.can_rest or lacks_memory or self._waits_for_line(fragment)
         if self._is_busy(fragment, now):
             if takes_turns:  # or all holders would open at once when there is room again
                 schedule.due_since = None
@@ -345,11 +345,19 @@ class RoundScheduler:
         """Whether this peer cannot open a round of the fragment now, even if one is due."""
         if self.is_in_round(fragment) or self._follower.is_switching_history(fragment):
             return True
-        is_resting = self._context.turns.is_resting(fragment.index, fragment.ledger.state.version + 1, now)
-        if is_resting and self._schedule(fragment).can_rest:
+        turns = self._context.turns
+        version = fragment.ledger.state.version + 1
+        if self._schedule(fragment).can_rest and turns.is_resting(fragment.index, version, now):
+            return True
+        if self._waits_for_line(fragment) and turns.is_sending(fragment.index, version, now):
             return True
         has_room = self._context.has_room_for(fragment.index)
         return not has_room or not fragment.lifecycle.takes_part or self._context.directory.is_confirming_loss()
+
+    def _waits_for_line(self, fragment: FragmentAverager) -> bool:
+        """Whether the next round waits for the bytes of other fragments, even if it cannot wait for a rest."""
+        takes_turns = self._context.run.averaging.method.takes_turns
+        return takes_turns and self._context.turns.is_line_limited and not self._is_ending(fragment)
 
     def _can_rest(self, fragment: FragmentAverager, statuses: Mapping[str, Status]) -> bool:
         """Whether the next round can wait for a rest. A peer that leaves cannot, nor can a run with few rounds."""

@@ -29,6 +29,10 @@ class AveragingMethod:
     """each step waits for a round of every fragment, so peers also keep the fragments that they start with"""
     is_long: bool = False
     """it reads far more text than the model can memorize, with a weight decay that suits the run's length"""
+    has_feedback_in_drift: bool = False
+    """with full error feedback, a contribution's quantization error stays in the working weights, not in a buffer"""
+    takes_turns: bool = False
+    """fragments are small, and take turns on a limiting uplink even in a run that is too short for rests (turns.py)"""
     wire_bits: Mapping[int, WireBits] = field(default_factory=lambda: {4: (4, 8), 8: (8, 8), 32: (32, 32)})
     """allowed values of `pipeline.activation_bits` -> bits of (activations, gradients). Gradients never have 4 bits:
     their errors go into the weights, while norms and residuals even out those of activations"""
@@ -53,6 +57,14 @@ ADAPTIVE_PACE = PaceTraits(follows_peers=True, sums_drifts=True, needs_fresh_gra
 DILOCO = AveragingMethod("DiLoCo", "diloco:DiLoCo")
 FINE_TUNE = AveragingMethod("fine-tune", "fine_tune:FineTune", first_format=3)
 LONG_RUN = AveragingMethod("long run", "long_run:LongRun", first_format=6, is_long=True)
+LOOKAHEAD = AveragingMethod(
+    "long run with lookahead",
+    "lookahead:Lookahead",
+    first_format=7,
+    is_long=True,
+    has_feedback_in_drift=True,
+    takes_turns=True,
+)
 AVERAGING_METHODS = {
     "local": DILOCO,
     "sync": AveragingMethod(
@@ -76,7 +88,7 @@ AVERAGING_METHODS = {
         ),
     ),
 }
-"""By `averaging.mode`. With `local`, two further keys select `FINE_TUNE` and `LONG_RUN`"""
+"""By `averaging.mode`. With `local`, further keys select `FINE_TUNE`, `LONG_RUN` and `LOOKAHEAD`"""
 
 
 @dataclass(frozen=True)
@@ -143,11 +155,14 @@ class AveragingConfig:
     min_round_s: float = 10.0
     """Least time between two rounds of a fragment while peers stand by. Rounds then also take at most half of the time,
     so slow connections make them rarer"""
+    lookahead: bool = False
+    """In a long run, peers [train ahead of the global weights](methods.md#lookahead), and rounds have one bit by
+    default. New long runs get `true`. Needs format 7"""
 
     @property
     def method(self) -> AveragingMethod:
         if self.mode == "local" and self.long_run:
-            return LONG_RUN
+            return LOOKAHEAD if self.lookahead else LONG_RUN
         if self.mode == "local" and self.adaptive:
             return FINE_TUNE
         return AVERAGING_METHODS[self.mode]
@@ -176,6 +191,7 @@ LATER_AVERAGING = (
     "long_run",
     "seats",
     "min_round_s",
+    "lookahead",
 )
 """settings of `averaging` that were added after the first runs had begun: see `canonical_json`"""
 CHOSEN_IF_ADAPTIVE = ("outer_learning_rate", "outer_momentum", "whiten", "first_round_tokens")

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from swarm.config.access import MAX_TICKET_BYTES, AccessConfig
-from swarm.config.averaging import LATER_AVERAGING, AveragingConfig, WireBits, check_averaging
+from swarm.config.averaging import LATER_AVERAGING, LOOKAHEAD, AveragingConfig, WireBits, check_averaging
 from swarm.config.data import (
     DataConfig,
     PhaseConfig,
@@ -485,6 +485,7 @@ def _check_run(run: RunConfig) -> None:
         need(model.source is None and whole, "remove model.from_scratch to use model.source or model.lora")
     allows_long = rules_of_format(run.format).scales_long_runs
     need(not averaging.long_run or allows_long, "averaging.long_run needs format 6", why)
+    need(not averaging.lookahead or run.format >= LOOKAHEAD.first_format, "averaging.lookahead needs format 7", why)
     first = averaging.method.first_format
     need(run.format >= first, f"averaging.mode {averaging.mode} needs format {first}", why)
     for key in LONG_RUN_TRAIN:

@@ -62,6 +62,7 @@ COMMENTS = {
     "averaging.warm_steps": "steps until a new peer's work has its full weight",
     "averaging": "rounds, in which the peers combine what they have learnt",
     "averaging.adaptive": "rounds and steps follow the peers that are there",
+    "averaging.lookahead": "peers train where the outer momentum is about to take the weights",
     "averaging.long_run": "outer momentum that follows the peers that are there",
     "averaging.tokens_per_round": "tokens of all peers between two rounds",
     "averaging.max_round_s": "seconds after which a round opens with fewer tokens",

@@ -125,7 +125,7 @@ def run_from_model(
     instead of the home folder. Raises ConfigError."""
     from swarm.new_run.fitting_base import with_exact_base, with_fitting_base  # not at the top, since they import torch
     from swarm.new_run.new_model.design import design_model
-    from swarm.new_run.settings import USUAL_SWARM, choose_settings
+    from swarm.new_run.settings import USUAL_SWARM, choose_settings, with_small_fragments
     from swarm.new_run.shared_model import shared_model_folder
 
     text = choose_data(config)
@@ -163,6 +163,9 @@ def run_from_model(
     if not any(key in ("model.lora", "model.lora.base") for key in given_settings(config)):
         run = with_fitting_base(run, config, say)
         run = with_exact_base(run, config, say) if merged else run
+    # A command that names fragments was written for their usual number.
+    if not ("fragments" in given_settings(config) or config.fragment_span or config.max_fragments):
+        run = with_small_fragments(run)
     access = AccessConfig(join="invite" if config.private else "open")  # an open run needs an owner, too
     return dataclasses.replace(run, access=access, share_text=config.share_text), size
 

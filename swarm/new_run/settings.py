@@ -77,6 +77,9 @@ FP32_BASE_PARAMETERS = 200_000_000
 BASE_MEMORY_SHARE = 0.5
 """A base is quantised to nf4 if in bfloat16 it would take more than this share of the memory"""
 FRAGMENT_PARAMETERS, FEWEST_FRAGMENTS = 200_000_000, 4
+SMALL_FRAGMENT_PARAMETERS = 15_000_000
+"""At 20 Mbit/s, the bytes of a smaller fragment take little longer than the messages around them"""
+MOST_SMALL_FRAGMENTS = 8
 FULL_BITS, LORA_BITS, LONGEST_UPLOAD_S = 2, (4, 2), 60
 """Adapters use the highest of these precisions at which a peer can upload its share within this time, and at
 which rounds keep up with its GPU"""
@@ -234,6 +237,15 @@ def _memory_bytes() -> int:
 
 def choose_fragments(layers: int, parameters: int) -> int:
     return min(layers, max(FEWEST_FRAGMENTS, math.ceil(parameters / FRAGMENT_PARAMETERS)))
+
+
+def with_small_fragments(run: RunConfig) -> RunConfig:
+    """If fragments take turns on the line, a result is late by its own fragment's share of a round."""
+    if not run.averaging.method.takes_turns:
+        return run
+    layers = architecture(run).get_text_config().num_hidden_layers
+    count = min(layers, MOST_SMALL_FRAGMENTS, costs_of(run).parameters // SMALL_FRAGMENT_PARAMETERS)
+    return replace(run, fragments=max(run.fragments, count))
 
 
 def _steps_for(

@@ -30,7 +30,7 @@ def test_one_process_and_a_simulated_swarm_learn_from_random_weights(tmp_path):
     assert result["swarms"]["2 simulated"]["loss"] < math.log(1024) / 2
 
 
-@pytest.mark.parametrize("method", ["fine-tune", "diloco", "sync", "lookahead"])
+@pytest.mark.parametrize("method", ["fine-tune", "diloco", "sync", "long-run", "bold"])
 def test_each_method_learns_in_the_simulation(tmp_path, method):
     text = tmp_path / "text.txt"
     text.write_text("".join(f"Line {number} of a text that is easy to learn. " for number in range(2000)))

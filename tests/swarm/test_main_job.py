@@ -36,8 +36,8 @@ class Friends(LocalSwarm):
     "method, options",
     [
         ("fine-tune", ["--full", "--lr=0.005"]),
-        ("long run", ["--from-scratch"]),
-        pytest.param("lookahead", ["--from-scratch", "--set=mode=lookahead"], marks=pytest.mark.ci),
+        ("long run with lookahead", ["--from-scratch"]),
+        pytest.param("bold", ["--from-scratch", "--set=mode=bold"], marks=pytest.mark.ci),
     ],
 )
 def test_two_peers_train_a_model_that_has_learned_the_text(tmp_path, method, options):

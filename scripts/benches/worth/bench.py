@@ -2,18 +2,23 @@
 
 Its worth is the tokens that one tuned process needs for the same test loss, divided by the tokens of its busiest peer.
 The process is trained to the end of its schedule at several lengths, and its tokens are interpolated between them.
+
+The worth *by the clock* of real peers is the CPU time of that process, divided by the time that the busiest peer would
+take on a core of its own: its CPU time, with rounds and validation, and its waits. Neither includes compilation.
 """
 
 from __future__ import annotations
 
 import argparse
 import itertools
+import statistics
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
+from torch._inductor.runtime.runtime_utils import cache_dir
 
 from benches import options as common
 from benches import table as tables
@@ -28,17 +33,21 @@ from swarm.data.sources.chunk_writer import write_shared_text
 from swarm.data.stream.shared_stream import TextRows
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError
+from swarm.events import Round
 from swarm.forecast.needs import DDP_VALUE_BYTES
 from swarm.forecast.topology import parse_line
 from swarm.host.hardware.malloc import keep_freed_memory
 from swarm.new_run.from_model import run_from_model
-from swarm.train.holding.held_model import build_held_model
+from swarm.train.holding.held_model import CPU, HeldModel, build_held_model
+from swarm.train.optim.compile_trials import CompileTrials
+from swarm.train.optim.compiling_inner import CompilingOptimizer
 
 NAME = "worth"
 HELP = "how many machines a swarm is worth in a long run, from random or trained weights"
 QUICK_TOKENS = 8192
 METHOD_SETTINGS = {
-    "long-run": ["long_run=true"],
+    "lookahead": ["long_run=true"],
+    "long-run": ["long_run=true", "lookahead=false"],
     "fine-tune": ["long_run=false"],
     "diloco": ["long_run=false", "adaptive=false"],
     "sync": ["mode=sync", "averaging.bits=32", "adaptive=false"],
@@ -82,13 +91,23 @@ def simulate(corpus: Corpus, *, peers: int, settings: list[str], line: str | Non
         home = parse_line(line or real.HOME_LINE)
         round_s = step_s * run.averaging.tokens_per_round / run.train.step_tokens
         uplink = Line(home.up_bits_per_s / 8, rtt_s=4 * home.latency_s, upload_s=None if line else round_s)
-        with Simulation(held, rows, [PeerPlan(step_s)] * peers, uplink) as swarm:
+
+        def compiling(own: HeldModel) -> CompilingOptimizer:
+            """One compilation serves all peers, so it pays even for a tiny model."""
+            tokens = peers * run.train.total_tokens
+            trials = CompileTrials(CPU, Path(cache_dir()), remaining_tokens=lambda: tokens, emit=lambda check: None)
+            return CompilingOptimizer(own.model, own.fragments, run, trials=trials)
+
+        with Simulation(held, rows, [PeerPlan(step_s)] * peers, uplink, make_inner=compiling) as swarm:
             swarm.run_until(1.0)
+            rounds = [event for event in swarm.trainers[0].events if isinstance(event, Round)]
             return {
                 "loss": corpus.loss_of(swarm.model()),
                 "tokens": [one.trained_tokens for one in swarm.trainers.values()],
                 "rounds": swarm.states[0].version,
                 "seconds": round(swarm.now_s),
+                "delay_s": round(statistics.mean(one.seconds for one in rounds), 2),
+                "bytes_sent": round(max(sum(one.sent.values()) for one in swarm.around.network.uplinks.values())),
             }
 
 
@@ -112,11 +131,14 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
         print(f"  {name}: {found['value']}", flush=True)
         return found["value"]
 
-    losses: dict[int, float] = {}
+    runs = []
     for alone in options.alone:
         length, rate, step, *decay = alone.split(":")
-        loss = kept(alone, partial(corpus.train_alone, int(length), float(rate), int(step), *map(float, decay)))
-        losses[int(length)] = min(loss, losses.get(int(length), loss))
+        loss, seconds = kept(
+            alone, partial(corpus.train_alone, int(length), float(rate), int(step), *map(float, decay))
+        )
+        runs.append((int(length), loss, seconds))
+    best = [min(alike) for _, alike in itertools.groupby(sorted(runs), key=lambda run: run[0])]
     swarms = {
         f"{peers} simulated": partial(simulate, peers=peers, step_s=options.step_s or 1.0)
         for peers in options.simulated
@@ -139,7 +161,11 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
         name: kept(f"{name} {inputs}", partial(train, corpus, settings=settings, line=options.line))
         for name, train in swarms.items()
     }
-    return {"alone": sorted(losses.items()), "swarms": found}
+    return {
+        "alone": [(length, loss) for length, loss, _ in best],
+        "alone_s": [(seconds, loss) for _, loss, seconds in best],
+        "swarms": found,
+    }
 
 
 def tokens_alone(curve: Sequence[Sequence[float]], loss: float) -> float | None:
@@ -151,15 +177,19 @@ def tokens_alone(curve: Sequence[Sequence[float]], loss: float) -> float | None:
 
 
 def table(result: Mapping[str, Any]) -> str:
-    rows = [["one process", f"{tokens:,}", f"{loss:.3f}", "1", ""] for tokens, loss in result["alone"]]
+    rows = [["one process", f"{tokens:,}", f"{loss:.3f}", "1", "", "1"] for tokens, loss in result["alone"]]
     for name, found in result["swarms"].items():
         peers = len(found["tokens"])
         busiest = max(found["tokens"])
         needed = tokens_alone(result["alone"], found["loss"])
         saving = ""
-        if peers > 1 and "bytes_sent" in found:
+        if peers > 1 and "parameters" in found:
             ring_bytes = 2 * (peers - 1) / peers * found["parameters"] * DDP_VALUE_BYTES
             saving = f"{busiest / found['step_tokens'] * ring_bytes / found['bytes_sent']:.0f}"
         worth = f"{needed / busiest:.1f}" if needed else "out of range"
-        rows.append([name, f"{busiest:,}", f"{found['loss']:.3f}", worth, saving])
-    return tables.markdown(["peers", "tokens of the busiest", "loss", "worth", "times fewer bytes than bf16 DDP"], rows)
+        needed_s = tokens_alone(result.get("alone_s", []), found["loss"])
+        by_clock = f"{needed_s / found['own_s']:.1f}" if needed_s and "own_s" in found else ""
+        rows.append([name, f"{busiest:,}", f"{found['loss']:.3f}", worth, saving, by_clock])
+    return tables.markdown(
+        ["peers", "tokens of the busiest", "loss", "worth", "times fewer bytes than bf16 DDP", "by the clock"], rows
+    )

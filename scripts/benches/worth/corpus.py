@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import json
 import math
+import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,7 @@ DOCUMENT_CHARS = 4000
 ROW_TOKENS = 128
 VOCABULARY = 1024
 TEST_ROWS = 800
+COMPILED_STEPS = 200
 EMBEDDING_RATE = 2.0
 DECAY_PER_RUN = 0.5
 """Learning rate times weight decay times steps"""
@@ -85,8 +87,10 @@ class Corpus:
         model.eval()
         return sum(model(batch, labels=batch).loss.item() * len(batch) for batch in rows.split(16)) / len(rows)
 
-    def train_alone(self, tokens: int, rate: float, step_tokens: int, decay_per_run: float = DECAY_PER_RUN) -> float:
-        """The test loss of one process with Muon, a warm-up of 3 %, and a linear decay over the last 60 %.
+    def train_alone(
+        self, tokens: int, rate: float, step_tokens: int, decay_per_run: float = DECAY_PER_RUN
+    ) -> tuple[float, float]:
+        """The test loss and CPU seconds of one process with Muon, a warm-up of 3 %, and a decay over the last 60 %.
 
         Its settings are independent of swarm's defaults, which have to tolerate late results."""
         torch.manual_seed(0)
@@ -104,8 +108,10 @@ class Corpus:
         norms, embeddings = adamw.param_groups
         rows = self.train_rows
         order = torch.cat([torch.randperm(len(rows)) for _ in range(math.ceil(tokens / rows.numel()))])
+        forward = torch.compile(model, dynamic=False) if steps >= COMPILED_STEPS else model
+        ends = []
         for step, batch in enumerate(order.split(step_tokens // ROW_TOKENS)[:steps]):
-            model(rows[batch], labels=rows[batch]).loss.backward()
+            forward(rows[batch], labels=rows[batch], use_cache=False).loss.backward()
             torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             scheduled = rate * min((step + 1) / (0.03 * steps), 1.0, (1 - step / steps) / 0.6)
             muon.step([one.grad for one in matrices], scheduled)
@@ -113,4 +119,5 @@ class Corpus:
             embeddings["lr"] = scheduled * EMBEDDING_RATE
             adamw.step()
             model.zero_grad()
-        return self.loss_of(model)
+            ends.append(time.process_time())
+        return self.loss_of(model), ends[-1] - ends[0]

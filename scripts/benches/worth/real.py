@@ -133,6 +133,7 @@ def train(
         "loss": corpus.loss_of(model),
         "tokens": [peer.last("progress", "tokens") for peer in homes.peers],
         "bytes_sent": max(peer.last("progress", "bytes_sent") for peer in homes.peers),
+        "own_s": max(peer.last("own_time", "seconds") for peer in homes.peers),
         "owner_wire_bytes": wire_bytes,
         "step_tokens": run.train.batch_sequences * run.train.sequence_length,
         "parameters": model.num_parameters(),

@@ -1,4 +1,4 @@
-"""The method of long runs: Muon inside, and outer Nesterov momentum that follows the speed-up (scaling.py).
+"""Long runs: Muon inside, and outer Nesterov momentum that follows the speed-up (scaling.py).
 
 Together, the inner and the outer step move the weights `speed_up` times as far as one peer would. The inner learning
 rate rises by the fourth root of that factor, and the rest is the *gain* of the outer step: Nesterov momentum m applies
@@ -10,14 +10,14 @@ The schedule lowers only the inner rate, which also reduces the noise in the wei
 Within one round, each peer already reaches the minimum for norms, biases and the logits of frequent tokens, so a gain
 would make them oscillate. Vectors therefore get no momentum, and the LM head only a part of it.
 
-Contributions are not whitened, since Muon has whitened each step already.
+Contributions are not whitened, since Muon has whitened each step already. New runs add lookahead.py.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Collection
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from swarm.averaging.methods.base import Method, NewRun, RoundResult, Stepped, descend
 from swarm.averaging.state.contributor_history import ContributorHistory
@@ -44,16 +44,22 @@ DECAY_PER_RUN = 2.2
 PRETRAINED_DECAY_PER_RUN = 0.14
 """Trained weights have to last, since the run may be too short to learn them again"""
 PLATEAU = 0.4
-SHORTEST_ROUND_STEPS = 13
-"""For the same traffic, longer rounds cost less loss than one bit per value does"""
-LONGEST_ROUND_STEPS = 30
-USUAL_ROUNDS = 4000
-MOST_ROUNDS = 16_000
-"""More rounds would only cost traffic"""
+
+
+class RoundDefaults(NamedTuple):
+    """A run has `usual_count` rounds, if each of them then has between `fewest_steps` and `most_steps`."""
+
+    bits: int
+    fewest_steps: int
+    most_steps: int
+    usual_count: int
+    highest_count: int
+    """More rounds would only cost traffic, so they grow beyond `most_steps`"""
 
 
 class LongRun(Method):
     num_buffers = 1
+    rounds = RoundDefaults(bits=2, fewest_steps=13, most_steps=30, usual_count=4000, highest_count=16_000)
     steps_per_squared_peer = 36
     """The critical batch size grows with the square root of the run's steps"""
     round_share = 0.05
@@ -84,17 +90,18 @@ class LongRun(Method):
         change = self.add_velocity(result.average, velocity, layout)
         return descend(state.weights, change), (velocity,)
 
-    def add_velocity(self, values: Tensor, velocity: Tensor, layout: FragmentLayout) -> Tensor:
+    def add_velocity(self, values: Tensor, velocity: Tensor, layout: FragmentLayout, *, times: float = 1.0) -> Tensor:
         """Add each tensor's share of `velocity` to `values`, in place."""
         for slot in layout.slots:
             span = slice(slot.start, slot.start + slot.numel)
+            factor = times * self.lm_head_share if slot.is_lm_head else times
             if len(slot.shape) >= 2:
-                values[span].add_(velocity[span] * self.lm_head_share if slot.is_lm_head else velocity[span])
+                values[span].add_(velocity[span] if factor == 1 else velocity[span] * factor)
         return values
 
     def with_defaults(self, new: NewRun) -> RunConfig:
         """They describe one peer. `scripts/bench.py worth` measures the result."""
-        return _with_rounds(_with_inner_steps(self.run, new), new)
+        return _with_rounds(_with_inner_steps(self.run, new), new, self.rounds)
 
 
 def _with_inner_steps(run: RunConfig, new: NewRun) -> RunConfig:
@@ -123,13 +130,13 @@ def _with_inner_steps(run: RunConfig, new: NewRun) -> RunConfig:
     return run
 
 
-def _with_rounds(run: RunConfig, new: NewRun) -> RunConfig:
+def _with_rounds(run: RunConfig, new: NewRun, rounds: RoundDefaults) -> RunConfig:
     step = run.train.step_tokens
     steps = run.train.total_tokens // step
-    tokens = step * min(max(steps // USUAL_ROUNDS, SHORTEST_ROUND_STEPS), LONGEST_ROUND_STEPS)
+    tokens = step * min(max(steps // rounds.usual_count, rounds.fewest_steps), rounds.most_steps)
     has_own_rounds = "averaging.tokens_per_round" in new.given
     if rules_of(run).bounds_round_count:
-        tokens = max(tokens, steps // MOST_ROUNDS * step)
+        tokens = max(tokens, steps // rounds.highest_count * step)
         has_own_rounds &= run.averaging.tokens_per_round != tokens
     return new.fill(
         run,
@@ -137,7 +144,7 @@ def _with_rounds(run: RunConfig, new: NewRun) -> RunConfig:
         # An adaptive run would take a round length that was meant for the whole swarm as that of one peer.
         adaptive=run.averaging.adaptive or not has_own_rounds,
         tokens_per_round=tokens,
-        bits=2,
+        bits=rounds.bits,
         last_bits=2,
         error_feedback=1.0,
         fine_embeddings=False,

@@ -388,7 +388,8 @@ class Member:
         return encoded
 
     def _keeps_error(self, proposal: RoundProposal) -> bool:
-        return proposal.bits < 32 and self._context.run.averaging.error_feedback > 0
+        has_buffer = not self._applier.ledger.has_feedback_in_drift
+        return has_buffer and proposal.bits < 32 and self._context.run.averaging.error_feedback > 0
 
     def _decode(self, proposal: RoundProposal, encoded: dict[int, bytes]) -> torch.Tensor:
         return torch.cat(

@@ -33,6 +33,11 @@ class RoundUplinks:
         fine = applier.layout.num_fine_blocks
         coarse = applier.layout.num_blocks - fine
         self.contribution_bytes = compress.usual_bytes(fine, coarse, applier.context.run.averaging.bits)
+        run = applier.context.run
+        # Small fragments fill a line together, although each of them takes little time.
+        self._noticeable_s = (
+            NOTICEABLE_S / max(1, run.fragments / 2) if run.averaging.method.takes_turns else NOTICEABLE_S
+        )
         self.is_last_chance = False
         """Whether this peer has stopped training the fragment, and so has no later round for its work"""
         self.passed_version = 0
@@ -121,4 +126,4 @@ class RoundUplinks:
         return True
 
     def _is_noticeable(self, rates: Collection[float]) -> bool:
-        return any(self.contribution_bytes >= NOTICEABLE_S * rate for rate in rates)
+        return any(self.contribution_bytes >= self._noticeable_s * rate for rate in rates)

@@ -80,9 +80,13 @@ class Ledger:
         work: Drift | GradientAccumulator | NoDrift,
         keep: Retention = FULL_RETENTION,
         merge_base: Callable[[GlobalState], torch.Tensor] = lambda state: state.weights,
+        *,
+        has_feedback_in_drift: bool = False,
     ) -> None:
         """The working weights of `work` begin as those of `state`. `merge_base`: see `Method.merge_base`."""
         self.state = state
+        self.has_feedback_in_drift = has_feedback_in_drift
+        """a commit absorbs only what was sent of a contribution"""
         self.pending_tokens = 0
         """trained here, and in no commit yet"""
         self.num_discards = 0
@@ -188,6 +192,8 @@ class Ledger:
                 feedback=offered.feedback,
             )
             self._remember(offered)
+            if self.has_feedback_in_drift:
+                self.set_aside(proposal_id)
 
     def _remember(self, contribution: Contribution) -> None:
         key = contribution.proposal_id
@@ -221,7 +227,7 @@ class Ledger:
 
     @_alone
     def set_aside(self, proposal_id: str) -> None:
-        """The proposal has failed, as far as this peer knows: keep only what was sent of the contribution."""
+        """Keep only what was sent of the contribution, as when its proposal has failed."""
         contribution = self._contributions.get(proposal_id)
         applied = self._applied.contribution if self._applied is not None else None
         if isinstance(contribution, SentContribution) and contribution is not applied:

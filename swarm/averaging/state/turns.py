@@ -65,6 +65,10 @@ class FragmentTurns:
         self._overtaken.discard(fragment)
         self._first = None if fragment == self._first else self._first
 
+    def is_sending(self, fragment: int, version: int, now: float) -> bool:
+        """Whether the bytes of another round than the one to this version are still under way."""
+        return self._versions.get(fragment) != version and now < self._sent_at
+
     def is_resting(self, fragment: int, version: int, now: float) -> bool:
         """Whether the round to this version has to wait for the uplinks."""
         if self._versions.get(fragment) == version:

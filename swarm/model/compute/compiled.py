@@ -12,7 +12,7 @@ import threading
 import warnings
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 import torch
 
@@ -48,23 +48,23 @@ def if_enabled(function: Callable[P, T]) -> Callable[P, T]:
 
 def set_cache(folder: Path) -> None:
     """Keep all code that this process compiles in a folder. torch's own is temporary, so a reboot may empty it."""
+    from torch._inductor import codecache
+
     os.environ.update(TORCHINDUCTOR_CACHE_DIR=str(folder), TRITON_CACHE_DIR=str(folder / "triton"))
+    # Precompiled headers shorten each compilation. They take 150 MB, and no setting moves them.
+    vars(codecache).update(_HEADER_DIR=str(folder / "headers"), _HEADER_LOCK_DIR=str(folder / "headers" / "locks"))
 
 
 def compile_static(function: Callable[P, T]) -> Callable[P, T]:
     """`torch.compile` for each shape by itself."""
-    from torch._inductor import list_options
-
     warnings.filterwarnings("ignore", "Dynamo detected a call to a `functools.lru_cache`")  # NF4's constant table
     warnings.filterwarnings("ignore", "TensorFloat32 tensor cores")
     torch._dynamo.config.recompile_limit = MAX_SHAPES
-    options: dict[str, str | int | bool] = {
+    options: dict[str, Any] = {
         "compile_threads": 1,  # otherwise torch starts a process per core
-        "cpp_cache_precompile_headers": False,  # 150 MB that torch keeps outside of the cache
         "fallback_random": True,  # dropout draws the numbers of eager mode, so that results can be compared
     }
-    known = {key: value for key, value in options.items() if key in list_options()}
-    return torch.compile(function, dynamic=False, options=dict(known))
+    return torch.compile(function, dynamic=False, options=options)
 
 
 _compile_once = functools.cache(compile_static)

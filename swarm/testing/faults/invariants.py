@@ -408,7 +408,7 @@ class InvariantChecker:
     def _check_weights(self, peer: Peer, fragment: int, step: Step | None) -> None:
         """What was learnt = what commits have said of it + what the next contribution would say."""
         held = peer.averager._fragments[fragment]
-        wanted = held.work.pseudo_gradient(held.ledger.state.weights)
+        wanted = held.work.pseudo_gradient(held.ledger._merge_base(held.ledger.state))
         quantised = torch.zeros_like(wanted)  # what reducers hold back is quantised again in the next round
         if held.ledger._feedback is not None:
             wanted += held.ledger._feedback.read()

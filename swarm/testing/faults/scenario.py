@@ -25,6 +25,7 @@ from swarm.averaging.state import contributor_history, outer_step, policy
 from swarm.averaging.state.global_state import GlobalState
 from swarm.codec import compress
 from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
+from swarm.config.averaging import LOOKAHEAD
 from swarm.events import Warning
 from swarm.host.hardware import retention
 from swarm.host.hardware.retention import FULL_RETENTION, MINIMAL_RETENTION, Retention
@@ -88,6 +89,7 @@ class Scenario:
                 tokens_per_round=int(schedule.round_s / fragments * speed),
                 adaptive=schedule.adaptive,
                 long_run=schedule.long_run,
+                lookahead=schedule.long_run and schedule.format >= LOOKAHEAD.first_format,
             ),
             access=access if schedule.has_owner else None,
         )

@@ -9,6 +9,7 @@ from pathlib import Path
 from swarm.averaging.methods import method_of
 from swarm.averaging.methods.base import NewRun
 from swarm.config import SPOKEN_FORMATS, RunConfig, TrainConfig
+from swarm.config.averaging import LOOKAHEAD
 from swarm.config.formats import rules_of_format
 from swarm.config.reader import load_yaml, need
 from swarm.model.architecture import architecture
@@ -30,6 +31,8 @@ def with_long_run_defaults(run: RunConfig, given: Collection[str], *, is_pretrai
     is_long = not is_pretrained or run.train.total_tokens > max(FEWEST_TOKENS, parameters)
     if is_long and run.averaging.mode == "local" and not run.averaging.diloco_keys:
         run = new.fill(run, "averaging", long_run=True)
+    if run.averaging.long_run and run.format >= LOOKAHEAD.first_format:
+        run = new.fill(run, "averaging", lookahead=True)
     if run.averaging.method.is_long:
         run = new.fill(run, "train", batch_sequences=default_step_rows(run, new.width))
     return _checked(method_of(run).with_defaults(new))
@@ -48,7 +51,8 @@ def with_file_defaults(run: RunConfig, file: Path, number: int = SPOKEN_FORMATS[
 
 
 def _checked(run: RunConfig) -> RunConfig:
-    """The optimizer is known only once the defaults are filled in."""
+    """The method and the optimizer are known only once the defaults are filled in."""
+    need(run.averaging.long_run or not run.averaging.lookahead, "averaging.lookahead needs averaging.long_run")
     has_momentum = run.train.muon_momentum != TrainConfig.muon_momentum
     need(run.train.optimizer == "muon" or not has_momentum, "train.muon_momentum needs train.optimizer muon")
     return run

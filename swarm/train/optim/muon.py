@@ -57,9 +57,13 @@ class Muon(MatrixOptimizer):
             self._step_stack(stack, learning_rate, scale)
 
     def dry_runs(self) -> dict[Hashable, Callable[[], torch.Tensor]]:
+        device = self._momenta[0].device
+        if device.type == "cpu" and not fast_half_dtype(device):
+            return {}  # nearly all of the time is in matrix products
+
         @torch.no_grad()
         def run(shape: tuple[int, ...]) -> torch.Tensor:
-            return compiled.if_enabled(_direction)(torch.randn(shape, device=self._momenta[0].device))
+            return compiled.if_enabled(_direction)(torch.randn(shape, device=device))
 
         stacks = [list(stack.values()) for stack in _stacks(dict(enumerate(self._momenta)))]
         shapes = [(len(stack), *stack[0].shape) for stack in stacks]

@@ -47,10 +47,24 @@ def test_fragments_take_turns_and_leave_half_of_the_uplink(eager, lacks_memory):
         interval_s, rate = await rounds(swarm, 3)
         assert 0.4 < rate / (10 * BYTES_PER_MBIT) < 0.55
         assert owner.versions() == [version + 3 for version in before]
-        assert all(0.05 < event.seconds / interval_s < 0.3 for _, event in owner.rounds[-8:])
+        assert all(0.02 < event.seconds / interval_s < 0.15 for _, event in owner.rounds[-8:])
         assert not owner.paused_s
 
     play(story, replace(eager, retention=MINIMAL_RETENTION) if lacks_memory else eager)
+
+
+@pytest.mark.ci
+def test_fragments_take_turns_in_a_run_that_is_too_short_for_rests(eager):
+    async def story(swarm):
+        owner, _, _ = (swarm.add(5) for _ in range(3))
+        await rounds(swarm, 3)
+        interval_s, rate = await rounds(swarm, 3)
+        assert rate / (5 * BYTES_PER_MBIT) > 0.75
+        assert all(event.seconds / interval_s < 0.3 for _, event in owner.rounds[-8:])
+
+    assert eager.run.fragments == 8
+    train = replace(eager.run.train, total_tokens=100_000_000, warmup_tokens=0)
+    play(story, replace(eager, run=replace(eager.run, train=train)))
 
 
 @pytest.mark.ci
@@ -63,7 +77,7 @@ def test_a_week_stays_within_its_forecast_and_60_gb_a_day(week):
 
     sent = play(story, week)
     assert sent < 60e9
-    assert daily_round_bytes(week.run, 27_300_000, tokens_per_s=30_000) == pytest.approx(sent, rel=0.15)
+    assert daily_round_bytes(week.run, 17_500_000, tokens_per_s=30_000) == pytest.approx(sent, rel=0.15)
 
 
 @pytest.mark.ci

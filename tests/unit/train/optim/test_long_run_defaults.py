@@ -60,7 +60,7 @@ def test_a_stored_run_that_named_its_optimizer_keeps_its_method(tmp_path):
     assert started(tmp_path, format=None, train={"optimizer": "muon"}).run_id == earlier.run_id
 
 
-@pytest.mark.parametrize("number, round_steps", [(6, 30), (7, 100)])
+@pytest.mark.parametrize("number, round_steps", [(6, 30), (7, 64)])
 def test_a_very_long_run_has_a_bounded_number_of_rounds(tmp_path, number, round_steps):
     file = write_run(tmp_path, format=None, averaging=None, train={"total_tokens": 1_600_000 * 128})
     assert with_file_defaults(load_run(file), file, number).averaging.tokens_per_round == round_steps * 128

@@ -1,5 +1,3 @@
-"""The method of docs/extending.md. tests/swarm/test_main_job.py and tests/benches/test_bench_worth.py train with it."""
-
 from functools import partial
 
 import pytest
@@ -10,13 +8,6 @@ from swarm.averaging.state.drift import Drift
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.ledger import Ledger
 from swarm.errors import ConfigError
-from tests.method_example import installed_example
-
-
-@pytest.fixture(autouse=True)
-def example():
-    with installed_example():
-        yield
 
 
 def test_the_ledger_keeps_the_drift_on_top_of_the_merge_base(make_run, layout):
@@ -30,7 +21,7 @@ def test_the_ledger_keeps_the_drift_on_top_of_the_merge_base(make_run, layout):
         return parameters["matrix"].unique().item()
 
     parameters = dict(layout.views(state(1).weights))
-    merge_base = partial(method_of(make_run(mode="lookahead")).merge_base, layout=layout)
+    merge_base = partial(method_of(make_run(long_run=True, lookahead=True)).merge_base, layout=layout)
     ledger = Ledger(state(1), Drift(layout, parameters), merge_base=merge_base)
     assert working() == 9
     parameters["matrix"] += 0.5
@@ -49,5 +40,20 @@ def test_the_ledger_keeps_the_drift_on_top_of_the_merge_base(make_run, layout):
 
 
 def test_a_run_that_admits_older_peers_cannot_have_it(make_run):
-    with pytest.raises(ConfigError, match="mode lookahead needs format 7"):
-        make_run(mode="lookahead", format=6)
+    with pytest.raises(ConfigError, match="lookahead needs format 7"):
+        make_run(long_run=True, lookahead=True, format=6)
+
+
+def test_what_was_not_sent_stays_in_the_working_weights(layout):
+    zeros = torch.zeros(layout.numel)
+    parameters = dict(layout.views(zeros.clone()))
+    ledger = Ledger(GlobalState(0, 0, 0, zeros, ()), Drift(layout, parameters), has_feedback_in_drift=True)
+    parameters["matrix"] += 1.25
+    sent = ledger.contribute("first", 1).values.round()
+    ledger.mark_sent("first", sent.clone, None)
+    ledger.apply(GlobalState(0, 1, 1, -3 * sent, ()), "first", included=True)
+    ledger.write_pending_updates()
+    assert parameters["matrix"].unique().item() == 3.25
+    second = ledger.contribute("second", 2)
+    assert second.feedback is None
+    assert second.values.equal(0.25 * sent)

@@ -1,0 +1,31 @@
+"""The method of new long runs. With the outer step of long_run.py, it gives peers fresher weights for the same bytes.
+
+Rounds have one bit per value, and are more frequent. The larger quantization error stays in the working weights
+(`has_feedback_in_drift`), so a peer does not learn again what it has not sent yet. Fragments are smaller and
+travel one after the other (`takes_turns`), so a result is only a fraction of a round late.
+
+Between two results, the global weights are already bound to move on by the outer momentum. A peer therefore trains
+where they will be on average, half of that step ahead. Moving there with each inner step is no better, and would cost
+a GPU a copy of the momentum. Measurements: docs/benchmarks.md.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from swarm.averaging.methods.long_run import LongRun, RoundDefaults
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+    from swarm.averaging.state.global_state import GlobalState
+    from swarm.averaging.state.layout import FragmentLayout
+
+
+class Lookahead(LongRun):
+    rounds = RoundDefaults(bits=1, fewest_steps=8, most_steps=19, usual_count=6250, highest_count=25_000)
+    """After compression, one bit has 0.64 times the bytes of two"""
+    rounds_ahead = 0.5
+
+    def merge_base(self, state: GlobalState, layout: FragmentLayout) -> Tensor:
+        return self.add_velocity(state.weights.clone(), state.buffers[0], layout, times=-self.rounds_ahead)

@@ -1,0 +1,141 @@
+from unittest import mock
+
+import pytest
+import torch
+from transformers import AttentionInterface
+
+from swarm.config import AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
+from swarm.data.base.batch import Batch
+from swarm.model.compute import compiled
+from swarm.train.holding.held_model import CPU, build_held_model
+from swarm.train.holding.memory_modes import MemoryMode
+from swarm.train.optim import compile_trials, muon
+from swarm.train.optim.compiling_inner import CompilingOptimizer, may_gain_from_compiling
+from swarm.train.optim.inner import InnerOptimizer
+
+LLAMA = {
+    "model_type": "llama",
+    "num_hidden_layers": 1,
+    "hidden_size": 16,
+    "intermediate_size": 16,
+    "num_attention_heads": 2,
+    "num_key_value_heads": 1,
+    "vocab_size": 1024,
+}
+TOKENS = torch.randint(1024, (1, 512), generator=torch.Generator().manual_seed(0))
+PLAIN = [Batch(TOKENS)] * 3
+PACKED = [Batch(TOKENS, (((0, first), (0, 512 - first)),)) for first in (100, 200, 300)]
+
+
+def run_of(config=LLAMA, long_run=True):
+    train = TrainConfig(512, batch_sequences=1, optimizer="muon")
+    averaging = AveragingConfig(long_run=long_run)
+    model = ModelConfig(config)
+    return RunConfig("test", model, DataConfig(stdlib=True), format=7, fragments=1, train=train, averaging=averaging)
+
+
+def losses_of(make, batches=PLAIN, recompute=False, **options):
+    held = build_held_model(run_of())
+    MemoryMode(recompute=recompute).prepare_model(held.model)
+    inner = make(held.model, held.fragments, run_of(), **options)
+    losses = []
+    for batch in batches:
+        losses.append(inner.forward_backward(batch))
+        assert inner.step(0.1)
+    return losses
+
+
+class Machine:
+    """Eager work takes a second, and each compiled call adds `extra_s` to that."""
+
+    def __init__(self, cache):
+        self.cache = cache
+        self.now = 0.0
+        self.extra_s = -0.1
+        self.compiler = lambda function: function
+        self.calls = []
+        self.caches = []
+        self.said = []
+
+    def clock(self):
+        self.now += 1
+        return self.now
+
+    def compile(self, function):
+        def call(*args, **kwargs):
+            self.now += self.extra_s
+            self.calls.append(function.__name__)
+            return self.compiler(function)(*args, **kwargs)
+
+        return call
+
+    def train(self, steps_left=10_000, **options):
+        trials = compile_trials.CompileTrials(
+            CPU, self.cache, remaining_tokens=lambda: 512 * steps_left, emit=lambda check: self.said.append(check.text)
+        )
+        return losses_of(CompilingOptimizer, trials=trials, **options)
+
+
+@pytest.fixture
+def machine(tmp_path, monkeypatch):
+    found = Machine(tmp_path)
+    monkeypatch.setattr(compile_trials, "thread_seconds", found.clock)
+    monkeypatch.setattr(compiled, "_compile_once", found.compile)
+    monkeypatch.setattr(muon, "fast_half_dtype", lambda device: torch.float32)
+    monkeypatch.setattr(compiled, "set_cache", found.caches.append)
+    with mock.patch.dict(AttentionInterface._global_mapping):
+        yield found
+
+
+@pytest.mark.parametrize("extra_s, verdict, steps", [(-0.1, "times as fast", 2), (0.1, "no faster", 0)])
+def test_blocks_loss_and_optimizer_stay_compiled_only_if_that_is_faster(machine, extra_s, verdict, steps):
+    machine.extra_s = extra_s
+    assert machine.train() == losses_of(InnerOptimizer)
+    assert [text.endswith(verdict) for text in machine.said] == [False, True, True]
+    passes = 1 + compile_trials.TIMED_PASSES + steps
+    counts = [machine.calls.count(name) for name in ("plain_forward", "_loss_and_gradient", "_direction")]
+    assert counts == [passes, passes, 2 * passes]
+    assert machine.caches == [machine.cache]
+
+
+def test_a_run_that_ends_soon_is_not_compiled(machine):
+    machine.train(steps_left=100)
+    assert not machine.calls and not machine.said
+
+
+@pytest.mark.parametrize("fault", ["no g++", "results differ", "fails later"])
+def test_after_a_fault_the_peer_trains_as_before_and_says_so_once(machine, fault):
+    def compiler(function):
+        if fault == "no g++" or (fault == "fails later" and len(machine.said) == 3):
+            raise OSError(fault)
+        if fault == "results differ" and function.__name__ == "plain_forward":
+            return lambda *args, **kwargs: function(*args, **kwargs) + 1
+        return function
+
+    machine.compiler = compiler
+    assert machine.train() == losses_of(InnerOptimizer)
+    (complaint,) = [text for text in machine.said if "without torch.compile" in text]
+    assert fault in complaint
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("batches, recompute", [(PLAIN, True), (PACKED, False)], ids=["plain", "packed"])
+def test_traced_steps_learn_the_same_and_other_texts_need_no_new_graph(machine, batches, recompute):
+    def backend(graph, inputs):
+        assert len(machine.said) < 3, "compiled after the trials"
+        return graph
+
+    torch.compiler.reset()
+    machine.compiler = lambda function: torch.compile(function, backend=backend, dynamic=False)
+    losses = machine.train(batches=batches, recompute=recompute)
+    assert machine.said[-1].startswith("optimizer steps: compiled")
+    assert losses == pytest.approx(losses_of(InnerOptimizer, batches), rel=1e-4)
+
+
+@pytest.mark.parametrize(
+    "vocabulary, long_run, free_bytes, expected",
+    [(20_000, True, 2**30, True), (1024, True, 2**30, False), (20_000, False, 2**30, False), (20_000, True, 0, False)],
+)
+def test_tiny_models_short_runs_and_full_machines_do_not_try(vocabulary, long_run, free_bytes, expected):
+    run = run_of(LLAMA | {"vocab_size": vocabulary}, long_run)
+    assert may_gain_from_compiling(run, build_held_model(run).model, free_bytes=free_bytes) == expected
