@@ -35,6 +35,7 @@ def enabled(is_on: bool = True) -> Iterator[None]:
     if not is_on:
         yield
         return
+    torch._dynamo.config.recompile_limit = MAX_SHAPES  # each thread has its own config
     _switch.set()
     try:
         yield
@@ -59,7 +60,6 @@ def compile_static(function: Callable[P, T]) -> Callable[P, T]:
     """`torch.compile` for each shape by itself."""
     warnings.filterwarnings("ignore", "Dynamo detected a call to a `functools.lru_cache`")  # NF4's constant table
     warnings.filterwarnings("ignore", "TensorFloat32 tensor cores")
-    torch._dynamo.config.recompile_limit = MAX_SHAPES
     options: dict[str, Any] = {
         "compile_threads": 1,  # otherwise torch starts a process per core
         "fallback_random": True,  # dropout draws the numbers of eager mode, so that results can be compared

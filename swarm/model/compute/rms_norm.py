@@ -18,7 +18,14 @@ EQUIVALENT_NORMS = frozenset({"LlamaRMSNorm", "MistralRMSNorm", "Qwen2RMSNorm", 
 def use_fast_rms_norm(model: nn.Module) -> None:
     for module in model.modules():
         if type(module).__name__ in EQUIVALENT_NORMS:
-            module.forward = functools.partial(_forward, module)
+            module.__class__ = _fast_class(type(module))
+
+
+@functools.cache
+def _fast_class(plain: type) -> type:
+    """A subclass, since torch.compile would compile each block anew for norms with a `forward` of their own."""
+    members = {"forward": _forward, "plain_forward": vars(plain)["forward"]}
+    return type(f"Fast{plain.__name__}", (plain,), members)
 
 
 def _forward(norm: Any, values: torch.Tensor) -> Any:
@@ -26,7 +33,7 @@ def _forward(norm: Any, values: torch.Tensor) -> Any:
         return _fused(values, norm.weight, norm.variance_epsilon)
     is_cpu_fp32 = values.is_cpu and values.dtype == norm.weight.dtype == torch.float32
     if not (is_cpu_fp32 and values.requires_grad) or norm.weight.requires_grad or torch.compiler.is_compiling():
-        return type(norm).forward(norm, values)
+        return norm.plain_forward(values)
     return _RmsNorm.apply(values, norm.weight, norm.variance_epsilon)  # type: ignore[no-untyped-call]
 
 

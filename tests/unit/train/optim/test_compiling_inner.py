@@ -15,7 +15,7 @@ from swarm.train.optim.inner import InnerOptimizer
 
 LLAMA = {
     "model_type": "llama",
-    "num_hidden_layers": 1,
+    "num_hidden_layers": 2,
     "hidden_size": 16,
     "intermediate_size": 16,
     "num_attention_heads": 2,
@@ -94,7 +94,7 @@ def test_blocks_loss_and_optimizer_stay_compiled_only_if_that_is_faster(machine,
     assert [text.endswith(verdict) for text in machine.said] == [False, True, True]
     passes = 1 + compile_trials.TIMED_PASSES + steps
     counts = [machine.calls.count(name) for name in ("plain_forward", "_loss_and_gradient", "_direction")]
-    assert counts == [passes, passes, 2 * passes]
+    assert counts == [2 * passes, passes, 2 * passes]
     assert machine.caches == [machine.cache]
 
 
@@ -123,12 +123,15 @@ def test_after_a_fault_the_peer_trains_as_before_and_says_so_once(machine, fault
 def test_traced_steps_learn_the_same_and_other_texts_need_no_new_graph(machine, batches, recompute):
     def backend(graph, inputs):
         assert len(machine.said) < 3, "compiled after the trials"
+        graphs.append(graph.code)
         return graph
 
+    graphs = []
     torch.compiler.reset()
     machine.compiler = lambda function: torch.compile(function, backend=backend, dynamic=False)
     losses = machine.train(batches=batches, recompute=recompute)
     assert machine.said[-1].startswith("optimizer steps: compiled")
+    assert sum("silu" in code for code in graphs) == 1, "one for all blocks"
     assert losses == pytest.approx(losses_of(InnerOptimizer, batches), rel=1e-4)
 
 
