@@ -45,6 +45,8 @@ class Line:
     rtt_s: float
     upload_s: float | None = None
     """time to upload one round of all fragments, whatever its size; None: it follows from the rate"""
+    scale: float = 1.0
+    """multiplies the rate and the bytes of tensors, so that signatures weigh as little as beside a large model"""
 
 
 @dataclass(frozen=True)
@@ -159,7 +161,8 @@ class Simulation(contextlib.ExitStack):
         rate = line.upload_bytes_per_s
         if line.upload_s:
             rate = upload_share(max(2, len(plans))) * sum(costs_of(run).round_bytes) / line.upload_s
-        network.uplinks = {key.peer_id: Uplink(clock, rate / BYTES_PER_MBIT) for key in self.keys}
+        mbit = line.scale * rate / BYTES_PER_MBIT
+        network.uplinks = {key.peer_id: Uplink(clock, mbit, scale=line.scale) for key in self.keys}
         fragments = tuple(start.layouts.values()), tuple(start.states.values())
         self.around = peer.Environment(clock, network, self.run, *fragments, rng, lambda one: None)
 

@@ -347,9 +347,10 @@ class RoundScheduler:
             return True
         turns = self._context.turns
         version = fragment.ledger.state.version + 1
-        if self._schedule(fragment).can_rest and turns.is_resting(fragment.index, version, now):
-            return True
-        if self._waits_for_line(fragment) and turns.is_sending(fragment.index, version, now):
+        if self._schedule(fragment).can_rest:
+            if turns.is_resting(fragment.index, version, now):
+                return True
+        elif self._waits_for_line(fragment) and turns.is_sending(fragment.index, version, now):
             return True
         has_room = self._context.has_room_for(fragment.index)
         return not has_room or not fragment.lifecycle.takes_part or self._context.directory.is_confirming_loss()

@@ -17,6 +17,8 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "packed": {**_FP32, "packing": True},
     "wrapped": {**_FP32, "packing": True, "packing_strategy": "wrapped"},  # the examples of a row see each other
     "grouped": {**_FP32, "train_sampling_strategy": "group_by_length"},
+    "compiled": {**_FP32, "train_sampling_strategy": "group_by_length", "torch_compile": True},
+    "bf16-grouped": {"gradient_checkpointing": False, "train_sampling_strategy": "group_by_length"},
     "checkpointed": {"bf16": False, "packing": True},
     "bf16": {"gradient_checkpointing": False, "packing": True},
 }

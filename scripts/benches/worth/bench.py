@@ -13,6 +13,7 @@ import argparse
 import itertools
 import statistics
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -26,7 +27,10 @@ from benches.kept import Kept
 from benches.simulation import Line, PeerPlan, Simulation
 from benches.worth import real
 from benches.worth.corpus import Corpus, write_architecture
+from swarm.averaging.methods.long_run import LongRun
+from swarm.averaging.state.trainer_count import upload_share
 from swarm.cli.start import start_config
+from swarm.config import AveragingConfig, RunConfig
 from swarm.config.averaging import AVERAGING_METHODS
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.sources.chunk_writer import write_shared_text
@@ -34,7 +38,7 @@ from swarm.data.stream.shared_stream import TextRows
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError
 from swarm.events import Round
-from swarm.forecast.needs import DDP_VALUE_BYTES
+from swarm.forecast.needs import DDP_VALUE_BYTES, costs_of
 from swarm.forecast.topology import parse_line
 from swarm.host.hardware.malloc import keep_freed_memory
 from swarm.new_run.from_model import run_from_model
@@ -80,17 +84,32 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
+def _named_line(text: str) -> Line:
+    home = parse_line(text)
+    return Line(home.up_bits_per_s / 8, rtt_s=4 * home.latency_s)
+
+
+def _full_line(run: RunConfig, peers: int, step_s: float) -> Line:
+    """The line that the shortest rounds of format 6 fill, whatever the run's own method is."""
+    rounds = LongRun.rounds
+    reference = replace(run, averaging=AveragingConfig(bits=rounds.bits, fine_embeddings=False))
+    round_bytes = upload_share(max(2, peers)) * sum(costs_of(reference).round_bytes)
+    rate = round_bytes / (rounds.fewest_steps * step_s)
+    home = _named_line(real.HOME_LINE)
+    return Line(rate, home.rtt_s, scale=home.upload_bytes_per_s / rate)
+
+
 def simulate(corpus: Corpus, *, peers: int, settings: list[str], line: str | None, step_s: float) -> dict[str, Any]:
     with common.workspace() as folder:
         words = [str(corpus.model), str(corpus.write_dataset(folder)), "--no-share-text", f"--home={folder / 'home'}"]
+        if line:  # as the real peers, with their spot checks
+            words.append("--open")
         run, _ = run_from_model(start_config([*words, *real.start_options(corpus, settings)]))
         held = build_held_model(run)
         vocabulary = held.model.config.vocab_size
         store = ChunkStore.open(folder / "chunks", write_shared_text(run, folder / "chunks"))
         rows = TextRows(run, store, load_tokenizer(run, rows=vocabulary), vocabulary=vocabulary)
-        home = parse_line(line or real.HOME_LINE)
-        round_s = step_s * run.averaging.tokens_per_round / run.train.step_tokens
-        uplink = Line(home.up_bits_per_s / 8, rtt_s=4 * home.latency_s, upload_s=None if line else round_s)
+        uplink = _named_line(line) if line else _full_line(run, peers, step_s)
 
         def compiling(own: HeldModel) -> CompilingOptimizer:
             """One compilation serves all peers, so it pays even for a tiny model."""
@@ -100,6 +119,7 @@ def simulate(corpus: Corpus, *, peers: int, settings: list[str], line: str | Non
 
         with Simulation(held, rows, [PeerPlan(step_s)] * peers, uplink, make_inner=compiling) as swarm:
             swarm.run_until(1.0)
+            sent = max(sum(one.sent.values()) for one in swarm.around.network.uplinks.values())
             rounds = [event for event in swarm.trainers[0].events if isinstance(event, Round)]
             return {
                 "loss": corpus.loss_of(swarm.model()),
@@ -107,7 +127,7 @@ def simulate(corpus: Corpus, *, peers: int, settings: list[str], line: str | Non
                 "rounds": swarm.states[0].version,
                 "seconds": round(swarm.now_s),
                 "delay_s": round(statistics.mean(one.seconds for one in rounds), 2),
-                "bytes_sent": round(max(sum(one.sent.values()) for one in swarm.around.network.uplinks.values())),
+                "bytes_sent": round(sent / uplink.scale),
             }
 
 
@@ -134,9 +154,8 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
     runs = []
     for alone in options.alone:
         length, rate, step, *decay = alone.split(":")
-        loss, seconds = kept(
-            alone, partial(corpus.train_alone, int(length), float(rate), int(step), *map(float, decay))
-        )
+        train = partial(corpus.train_alone, int(length), float(rate), int(step), *map(float, decay))
+        loss, seconds = kept(alone, partial(train, out=folder / f"alone-{options.train.stem}-{length}"))
         runs.append((int(length), loss, seconds))
     best = [min(alike) for _, alike in itertools.groupby(sorted(runs), key=lambda run: run[0])]
     swarms = {

@@ -88,11 +88,11 @@ class Corpus:
         return sum(model(batch, labels=batch).loss.item() * len(batch) for batch in rows.split(16)) / len(rows)
 
     def train_alone(
-        self, tokens: int, rate: float, step_tokens: int, decay_per_run: float = DECAY_PER_RUN
+        self, tokens: int, rate: float, step_tokens: int, decay_per_run: float = DECAY_PER_RUN, *, out: Path
     ) -> tuple[float, float]:
         """The test loss and CPU seconds of one process with Muon, a warm-up of 3 %, and a decay over the last 60 %.
 
-        Its settings are independent of swarm's defaults, which have to tolerate late results."""
+        Its settings are independent of swarm's defaults, which have to tolerate late results. `out` gets the model."""
         torch.manual_seed(0)
         if self.is_pretrained:
             model = AutoModelForCausalLM.from_pretrained(self.model).float().train()
@@ -120,4 +120,6 @@ class Corpus:
             adamw.step()
             model.zero_grad()
             ends.append(time.process_time())
+        model.save_pretrained(out)
+        AutoTokenizer.from_pretrained(self.model).save_pretrained(out)
         return self.loss_of(model), ends[-1] - ends[0]

@@ -86,7 +86,7 @@ class Homes:
 
 
 def start_options(corpus: Corpus, settings: list[str]) -> list[str]:
-    return ["--full" if corpus.is_pretrained else "--from-scratch", "--open", *(f"--set={one}" for one in settings)]
+    return ["--full" if corpus.is_pretrained else "--from-scratch", *(f"--set={one}" for one in settings)]
 
 
 def train(
@@ -114,7 +114,9 @@ def train(
             popen(lab, "hub", ["iperf3", "--server", "--one-off"], stdout=subprocess.DEVNULL)
         homes = Homes(lab, folder, step_s)
         try:
-            owner = homes.start("swarm", "start", str(corpus.model), DATASET, *start_options(corpus, settings))
+            owner = homes.start(
+                "swarm", "start", str(corpus.model), DATASET, "--open", *start_options(corpus, settings)
+            )
             homes.wait(owner.is_ready)
             for _ in range(peers - 1):
                 homes.start("swarm.peer", "--initial-peers", *owner.last("ready", "maddrs"))

@@ -34,6 +34,7 @@ class FragmentTurns:
         """Fragments that lost their turn to a member who does not hold them, or who has another order"""
         self._versions: dict[int, int] = {}
         self._transfer_s = 0.0
+        self._sending_until: dict[int, float] = {}
         self._sent_at = -math.inf
         self._rested_at = -math.inf
 
@@ -49,6 +50,7 @@ class FragmentTurns:
             return
         self._versions[fragment] = version
         self._sent_at = now + transfer_s
+        self._sending_until[fragment] = now + transfer_s / LINE_SHARE
         self._first_since = now + transfer_s / LINE_SHARE
         queued_at = self._queued_at.get(fragment, -math.inf)
         self._overtaken |= {other for other, at in self._queued_at.items() if at < queued_at}
@@ -63,11 +65,13 @@ class FragmentTurns:
         close = (at for at in self._queued_at.values() if abs(at - began_at) < self._transfer_s / 2)
         self._queued_at[fragment] = next(close, began_at)
         self._overtaken.discard(fragment)
+        self._sending_until.pop(fragment, None)
         self._first = None if fragment == self._first else self._first
 
     def is_sending(self, fragment: int, version: int, now: float) -> bool:
-        """Whether the bytes of another round than the one to this version are still under way."""
-        return self._versions.get(fragment) != version and now < self._sent_at
+        """Whether the bytes of another round than the one to this version are still under way. Estimates would let a
+        queue build up, so that lasts until its commit, unless it takes far longer, as with a slow member."""
+        return self._versions.get(fragment) != version and any(now < until for until in self._sending_until.values())
 
     def is_resting(self, fragment: int, version: int, now: float) -> bool:
         """Whether the round to this version has to wait for the uplinks."""
