@@ -90,3 +90,13 @@ def test_the_peer_finishes_when_its_program_is_killed(tmp_path):
         assert time.monotonic() < deadline
         time.sleep(0.1)
     assert list(tmp_path.glob("runs/*/checkpoints/*")), "it left cleanly"
+
+
+@pytest.mark.ci
+def test_a_new_model_is_made_from_rows(tmp_path):
+    rows = [{"text": f"Line {number} of a text that is easy to learn. " * 5} for number in range(300)]
+    with swarm.start("new", rows, size=150_000, epochs=3, home=tmp_path, progress=False, **LOCAL) as peer:
+        assert peer.wait(WAIT_S)
+    tokens = peer.tokenizer()(rows[0]["text"], return_tensors="pt").input_ids
+    assert tokens.numel() < len(rows[0]["text"]) / 2, "the tokenizer knows the words"
+    assert peer.model()(tokens, labels=tokens).loss < 3
