@@ -14,6 +14,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from swarm.averaging.round import part_checks
 from swarm.codec import quantise
 from swarm.events import Round
 from swarm.train.holding.held_model import build_held_model
@@ -41,7 +42,8 @@ def tcp_bytes(peers: list[InProcessPeer]) -> int:
 @pytest.mark.skipif(sys.platform != "linux", reason="the kernel's count of written bytes is read from /proc")
 @pytest.mark.slow
 @pytest.mark.rotating
-def test_four_peers_agree_and_send_no_more_than_the_codec_says(tmp_path: Path) -> None:
+def test_four_peers_agree_and_send_no_more_than_the_codec_says(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(part_checks, "CHECKED", 0.0)  # a random spot check weighs too much in so few rounds
     run = write_run(
         tmp_path,
         fragments=FRAGMENTS,

@@ -301,8 +301,8 @@ class Synchroniser:
 
     def _usual_tips(self, index: int, tips: dict[str, Tip]) -> dict[str, Tip]:
         """The tips to choose from: those of peers in this one's join command, and of peers that have contributed to
-        what it holds. A newcomer that knows no holder takes a tip that half of them have reached: the largest claim may
-        be false. With a history of its own, or if it began the run, this peer believes no strangers."""
+        what it has held. A newcomer that knows no holder takes a tip that half of them have reached: the largest claim
+        may be false. With a history of its own, or if it began the run, this peer believes no strangers."""
         if not self._has_strangers:
             return tips
         if not self._depends_on_strangers(index, tips):
@@ -316,10 +316,12 @@ class Synchroniser:
 
     def _known_tips(self, tips: dict[str, Tip]) -> dict[str, Tip]:
         appliers = list(self._appliers())
+        # A peer that has moved no longer holds the fragments that name its colleagues.
+        known = {*self._context.trusted, *self._context.colleagues}
         return {
             peer_id: tip
             for peer_id, tip in tips.items()
-            if peer_id in self._context.trusted or any(peer_id in applier.known for applier in appliers)
+            if peer_id in known or any(peer_id in applier.known for applier in appliers)
         }
 
     def _depends_on_strangers(self, index: int, tips: dict[str, Tip]) -> bool:

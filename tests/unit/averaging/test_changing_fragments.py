@@ -302,3 +302,18 @@ def test_a_fragment_skips_nothing_of_its_life_and_never_comes_back(
             assert fragment.lifecycle is before
 
     play(scenario())
+
+
+def test_a_peer_that_has_moved_still_believes_its_earlier_colleagues(make_run, keys):
+    async def scenario():
+        world = make_world(make_run, keys, ((0, 1), (0, 2), (2,)), seed=0)
+        founder, mover, _ = start_all(world)
+        vars(mover.averager.context)["trusted"] = {founder.id}
+        await asyncio.sleep(60)
+        await founder.kill()
+        await remove(mover, 2)
+        await asyncio.sleep(60)
+        assert await add(mover, 2)
+        assert mover.tip_of(2)[0] > 0
+
+    play(scenario())
