@@ -7,6 +7,7 @@ repay a compilation, it is computed both ways, and stays compiled if that gives 
 from __future__ import annotations
 
 import contextlib
+import statistics
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -24,7 +25,7 @@ REPAYING_S = 400.0
 """A compilation takes about 40 seconds, and saves a tenth of the time or more"""
 MAX_TRIALS = 6
 """The step of a slow peer has ever new sizes"""
-TIMED_PASSES = 3
+TIMED_PASSES = 5
 TOLERANCE = 0.05
 """On the relative error. Fused operations round less often, which shows in 16 bits"""
 SAMPLED_VALUES = 1024
@@ -91,15 +92,14 @@ class CompileTrials:
     def _speedup(self, compute: Compute) -> float:
         """Raises ArithmeticError if the compiled results are wrong."""
         _, found = self._timed(compute, is_compiled=True)
-        eager_s = []
-        compiled_s = []
+        ratios = []
         for _ in range(TIMED_PASSES):
-            seconds, expected = self._timed(compute, is_compiled=False)
+            eager_s, expected = self._timed(compute, is_compiled=False)
             if not (found - expected).norm() <= TOLERANCE * expected.norm():
                 raise ArithmeticError("its results differ from those of eager mode")
-            eager_s.append(seconds)
-            compiled_s.append(self._timed(compute, is_compiled=True)[0])
-        return min(eager_s) / max(min(compiled_s), 1e-9)
+            compiled_s, _ = self._timed(compute, is_compiled=True)
+            ratios.append(eager_s / max(compiled_s, 1e-9))
+        return statistics.median(ratios)  # of pairs, since the speed of a machine drifts
 
     def _timed(self, compute: Compute, *, is_compiled: bool) -> tuple[float, torch.Tensor]:
         """The seconds, and a sample of the results, since there may be no memory for a second gradient."""
