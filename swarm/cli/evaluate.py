@@ -29,7 +29,6 @@ from typing import TYPE_CHECKING, Any
 from swarm.cli.model_options import add_options, check_options, chosen_checkpoint, positive
 from swarm.host.libraries.installation import require
 from swarm.host.program import CommandParser, default_home, guarded, print_stderr, start
-from swarm.host.store.run_store import RunStore
 
 DEFAULT_SEQUENCES = 256
 EXAMPLES = 100
@@ -124,8 +123,8 @@ def with_shared_text(asked: OpenedModel, home: Path) -> OpenedModel:
     assert asked.run is not None
     if not home.expanduser().is_dir():
         return asked
-    folder = Home.open(home, exclusive=False).run_folder(asked.run.run_id)
-    files = noted_files(asked.run, RunStore(folder)) if folder.is_dir() else None
+    store = Home.open(home, exclusive=False).run_store(asked.run.run_id)
+    files = noted_files(asked.run, store) if store.folder.is_dir() else None
     return asked if files is None else dataclasses.replace(asked, files=files)
 
 
@@ -142,8 +141,7 @@ def run_started_from(source: str, options: argparse.Namespace) -> tuple[RunConfi
     if options.run_id is None and home.last_run_id is None:
         return None
     config = saved_run(home, options.run_id)
-    folder = home.run_folder(config.run_id)
-    files = noted_files(config, RunStore(folder))
+    files = noted_files(config, home.run_store(config.run_id))
     if config.model.source != source or files is None:
         return None
     return (config, files) if options.data is None or is_run_text(config, files, options.data) else None

@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING
 from swarm.errors import ConfigError, HomeError, SwarmError, did_you_mean
 from swarm.host.home import Home
 from swarm.host.program import CommandParser, add_join_timeout, guarded, runnable, start
-from swarm.host.store.run_store import RunStore
 
 if TYPE_CHECKING:
     from swarm.config import RunConfig
@@ -96,11 +95,9 @@ def _fetch_last_copy(observer: Observer, member: str, home: Home) -> None:
     from swarm.participant.result.delivery import fetch_further_state
 
     network = observer.network
-    folder = home.run_folder(observer.run.run_id)
+    store = home.run_store(observer.run.run_id)
     if [peer_id for peer_id, status in network.directory.alive().items() if status.held()] == [member]:
-        fetch = fetch_further_state(
-            network.endpoint, member, observer.run, RunStore(folder), ticket=network.membership.ticket
-        )
+        fetch = fetch_further_state(network.endpoint, member, observer.run, store, ticket=network.membership.ticket)
         try:
             if model := network.run(fetch):
                 print(runnable(f"Received {model}. To discard that work: swarm run rollback"), file=sys.stderr)

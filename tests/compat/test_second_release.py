@@ -61,7 +61,6 @@ def started(second_release, tmp_path_factory) -> Meeting:
 
 
 @pytest.mark.parametrize("who", ["joined", "started"])
-@pytest.mark.rotating
 def test_both_versions_make_the_same_rounds(who, request):
     meeting = request.getfixturevalue(who)
     released, today = rounds(meeting.released_events), rounds(meeting.events)
@@ -71,7 +70,6 @@ def test_both_versions_make_the_same_rounds(who, request):
     assert run_id(meeting.released_events) == run_id(meeting.events)
 
 
-@pytest.mark.rotating
 def test_json_events_keep_their_keys(joined):
     keys = {event["event"]: set(event) for event in joined.events}
     released = {event["event"]: set(event) for event in joined.released_events}
@@ -79,7 +77,6 @@ def test_json_events_keep_their_keys(joined):
     assert not {kind: old - keys[kind] for kind, old in released.items() if kind in keys and old - keys[kind]}
 
 
-@pytest.mark.rotating
 def test_a_home_folder_goes_to_this_version_and_back(second_release, joined, tmp_path):
     home = Path(shutil.copytree(joined.home, tmp_path / "home"))
     with peers_in_process() as make:
@@ -112,7 +109,6 @@ def test_a_home_folder_goes_to_this_version_and_back(second_release, joined, tmp
     assert any("from this peer's checkpoint" in event["text"] for event in events if event["event"] == "check")
 
 
-@pytest.mark.rotating
 def test_both_versions_export_the_same_weights(second_release, joined, tmp_path):
     old, new = tmp_path / "old", tmp_path / "new"
     run_in(second_release, "-m", "swarm.export", str(old), "--home", str(joined.home))

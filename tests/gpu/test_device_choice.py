@@ -60,7 +60,6 @@ def test_timing_chooses_the_precision(meter, monkeypatch, seconds, hip, half):
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_a_kernel_that_reads_past_its_operands_in_long_sums_is_found(monkeypatch):
     """Like torch 2.13 on M1 and M2: what it reads is whatever the allocator's cache holds."""
     compute, leftover = kernels._compute, [0.0]
@@ -77,7 +76,6 @@ def test_a_kernel_that_reads_past_its_operands_in_long_sums_is_found(monkeypatch
 
 @pytest.mark.slow
 @pytest.mark.parametrize("capability, half", [(8, torch.bfloat16), (7, torch.float16), (6, None)])
-@pytest.mark.rotating
 def test_a_gpu_is_checked_at_the_first_start_only(tmp_path, meter, capability, half):
     meter.capability, launches = capability, []
     for _ in range(2):
@@ -90,7 +88,6 @@ def test_a_gpu_is_checked_at_the_first_start_only(tmp_path, meter, capability, h
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_a_gpu_that_is_wrong_in_16_bits_trains_in_fp32(tmp_path, monkeypatch):
     break_operator(monkeypatch, "silu_backward", [torch.bfloat16])
     said = []
@@ -100,7 +97,6 @@ def test_a_gpu_that_is_wrong_in_16_bits_trains_in_fp32(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_a_gpu_that_is_always_wrong_gives_way_to_the_cpu_unless_it_was_asked_for(tmp_path, monkeypatch):
     break_operator(monkeypatch, "silu_backward", [torch.bfloat16, torch.float32])
     said = []
@@ -111,7 +107,6 @@ def test_a_gpu_that_is_always_wrong_gives_way_to_the_cpu_unless_it_was_asked_for
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_the_doctor_checks_and_times_the_gpu(tmp_path, monkeypatch, capsys):
     monkeypatch.setitem(device_benchmark.BENCHMARK_SHAPES, "gpu", (1, 64, 1024, 2, 16))
     monkeypatch.setattr(device_benchmark, "TIMED_S", 0.0)
@@ -126,7 +121,6 @@ def test_the_doctor_checks_and_times_the_gpu(tmp_path, monkeypatch, capsys):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("queries, words", [(1, "logits in generation"), (600, "gradient differs")])
-@pytest.mark.rotating
 def test_attention_that_is_wrong_only_in_generation_or_in_long_texts_is_found(monkeypatch, queries, words):
     compute = kernels._compute
 
@@ -141,7 +135,6 @@ def test_attention_that_is_wrong_only_in_generation_or_in_long_texts_is_found(mo
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_a_streamed_layer_that_arrives_late_is_found(monkeypatch):
     load = streaming._Streamer._load
     monkeypatch.setattr(streaming._Streamer, "_load", lambda self, block: block == 2 or load(self, block))
@@ -150,7 +143,6 @@ def test_a_streamed_layer_that_arrives_late_is_found(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("module, operator", [(devices, "mm"), (device_check, "silu_backward")])
-@pytest.mark.rotating
 def test_an_amd_card_that_crashes_gives_way_to_the_cpu(tmp_path, monkeypatch, module, operator):
     rehearse, said = devices.rehearse_on_rocm, []
     crash = (

@@ -49,7 +49,6 @@ def places(tmp_path_factory):
     return folder
 
 
-@pytest.mark.rotating
 def test_a_base_reaches_the_device_compact_and_tied_from_source_and_cache(meter, tmp_path, monkeypatch):
     monkeypatch.setattr(tables, "COMPACT_TABLE_VALUES", 0)
     monkeypatch.setattr(base_loader, "MIN_CACHED_WEIGHTS", 0)
@@ -68,7 +67,6 @@ def test_a_base_reaches_the_device_compact_and_tied_from_source_and_cache(meter,
 
 
 @pytest.mark.parametrize("problem", ["", "bitsandbytes is not installed"])
-@pytest.mark.rotating
 def test_nf4_is_decoded_by_one_kernel_or_by_torch(meter, monkeypatch, problem):
     matrix, inputs = freeze_matrix(torch.randn(256, 128), "nf4"), torch.randn(65, 128)
     on_gpu = Matrix(nf4_kernel.in_kernel_layout(matrix.values).to(GPU), matrix.scales.to(GPU), matrix.shape)
@@ -84,7 +82,6 @@ def test_nf4_is_decoded_by_one_kernel_or_by_torch(meter, monkeypatch, problem):
 
 @pytest.mark.parametrize("is_correct", [True, False])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-@pytest.mark.rotating
 def test_a_few_rows_are_multiplied_without_decoding_if_that_kernel_is_correct(meter, monkeypatch, dtype, is_correct):
     unchecked = functools.cache(frozen_matrix.has_fused_product.__wrapped__)
     monkeypatch.setattr(frozen_matrix, "has_fused_product", unchecked)
@@ -101,7 +98,6 @@ def test_a_few_rows_are_multiplied_without_decoding_if_that_kernel_is_correct(me
     assert (used.launches["gemm_4bit"], used.launches["dequantize_4bit"]) == (is_correct, not is_correct)
 
 
-@pytest.mark.rotating
 def test_chunks_for_newcomers_wait_for_training_only_once(monkeypatch):
     waits, values = [], torch.arange(8.0)
     monkeypatch.setattr(torch.cuda.Stream, "wait_stream", lambda self, other: waits.append(other))
@@ -110,7 +106,6 @@ def test_chunks_for_newcomers_wait_for_training_only_once(monkeypatch):
     assert b"".join(chunks) == values.bfloat16().view(torch.uint8).numpy().tobytes() and len(waits) == 1
 
 
-@pytest.mark.rotating
 def test_a_checkpoint_answers_from_its_compact_base(places):
     logits = {}
     for device in ("cuda", "cpu"):
@@ -121,7 +116,6 @@ def test_a_checkpoint_answers_from_its_compact_base(places):
 
 
 @pytest.mark.parametrize("place", ["home", "full", "export"])
-@pytest.mark.rotating
 def test_a_model_that_does_not_fit_runs_on_the_cpu_or_says_why_not(meter, places, place, capsys):
     arguments = [str(places / place), "--prompt", "The", "--max-tokens", "3", "--temperature", "0", "--json"]
     assert chat.main([*arguments, "--device", "cpu"]) == 0
@@ -136,7 +130,6 @@ def test_a_model_that_does_not_fit_runs_on_the_cpu_or_says_why_not(meter, places
     assert said.count("the GPU has run out of memory") == 2 and "--device cpu" in said
 
 
-@pytest.mark.rotating
 def test_a_conversation_survives_an_answer_that_runs_out_of_memory(meter, places, monkeypatch, capsys):
     def lines(is_person):
         with meter.limited(0):
@@ -149,7 +142,6 @@ def test_a_conversation_survives_an_answer_that_runs_out_of_memory(meter, places
     assert "(/new)" in said.err and json.loads(said.out)["prompt"] == "second"
 
 
-@pytest.mark.rotating
 def test_a_loss_is_measured_with_fewer_sequences_at_once(meter):
     model = LocalModel(build_held_model(lora_run()).model.to(GPU))
     batch = Batch(torch.randint(0, 256, (8, 32), generator=torch.Generator().manual_seed(0)))
@@ -178,7 +170,6 @@ def answer(place, device, say=print):
 
 @pytest.mark.parametrize("half", [torch.bfloat16, torch.float16, None])
 @pytest.mark.parametrize("place", ["home", "export"])
-@pytest.mark.rotating
 def test_layers_that_do_not_fit_are_streamed_with_the_same_result(meter, deep, place, half):
     set_fast_half_dtype(GPU, half)
     said = []
@@ -194,7 +185,6 @@ def test_layers_that_do_not_fit_are_streamed_with_the_same_result(meter, deep, p
 
 @pytest.mark.parametrize("place", ["home", "export"])
 @pytest.mark.parametrize("failing, remedy", [("fp32", "using the CPU"), ("auto", "using fp32")])
-@pytest.mark.rotating
 def test_inference_follows_the_device_check(deep, monkeypatch, place, failing, remedy):
     monkeypatch.setattr(device_check, "_problem", lambda device, weights, *_: "wrong" * (weights == failing))
     said = []

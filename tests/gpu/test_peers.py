@@ -15,7 +15,6 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("capability, lora", [(8, True), (7, False)])
-@pytest.mark.rotating
 def test_a_peer_trains_validates_and_resumes(folder, meter, capability, lora):
     meter.capability = capability
     train_alone(folder, "cuda", lora=lora)

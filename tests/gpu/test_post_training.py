@@ -17,7 +17,6 @@ from tests.unit.post_training.test_losses import BATCH
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.rotating
 def test_dpo_has_the_loss_and_gradients_of_the_cpu():
     run, results = run_of("dpo"), []
     for device in ("cpu", "cuda"):
@@ -29,7 +28,6 @@ def test_dpo_has_the_loss_and_gradients_of_the_cpu():
 
 
 @pytest.mark.parametrize("autocast", [False, True])
-@pytest.mark.rotating
 def test_grpo_samples_and_steps(tmp_path, autocast):
     (tmp_path / "mine.py").write_text("def score(completion_ids): return [ids[0] for ids in completion_ids]")
     source = RewardSource.read(f"{tmp_path}/mine.py:score")

@@ -69,7 +69,6 @@ def test_grouped_attention_is_fused_on_each_generation_of_cards(meter, capabilit
 
 @pytest.mark.slow
 @pytest.mark.parametrize("family", sorted(LINEAR_LM_HEADS))
-@pytest.mark.rotating
 def test_each_family_gives_the_gradient_of_the_cpu(meter, family):
     meter.capability = 6
     sizes = {"rotary_dim": 4} if family == "gptj" else {"pad_token_id": 0}
@@ -84,7 +83,6 @@ def test_each_family_gives_the_gradient_of_the_cpu(meter, family):
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_an_overflow_repeats_the_pass_with_a_smaller_scale(meter, monkeypatch):
     meter.capability = 7
     monkeypatch.setattr(loss_scale, "MAX_SCALE", 2.0**30)
@@ -94,7 +92,6 @@ def test_an_overflow_repeats_the_pass_with_a_smaller_scale(meter, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_a_model_that_overflows_in_the_forward_pass_continues_in_fp32(meter):
     meter.capability, said = 7, []
     held, inner, _ = prepared(tiny_run(), "cuda", said.append)
@@ -105,7 +102,6 @@ def test_a_model_that_overflows_in_the_forward_pass_continues_in_fp32(meter):
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_a_gradient_that_is_never_finite_skips_the_step_and_keeps_the_scale(meter):
     meter.capability = 7
     held, inner, _ = prepared(tiny_run(), "cuda")
@@ -116,7 +112,6 @@ def test_a_gradient_that_is_never_finite_skips_the_step_and_keeps_the_scale(mete
 
 @pytest.mark.slow
 @pytest.mark.parametrize("capability, lora, bound", [(7, False, 0.003), (8, True, 0.03)])
-@pytest.mark.rotating
 def test_stages_give_the_gradient_of_the_cpu(meter, monkeypatch, capability, lora, bound):
     meter.capability, run = capability, tiny_run(lora=lora)
     monkeypatch.setattr(loss_scale, "MAX_SCALE", 2.0**24)
@@ -133,7 +128,6 @@ def test_stages_give_the_gradient_of_the_cpu(meter, monkeypatch, capability, lor
 
 @pytest.mark.slow
 @pytest.mark.parametrize("capability, bound", [(7, 0.003), (8, 0.03)])
-@pytest.mark.rotating
 def test_stages_compute_a_packed_row_as_a_tree(meter, capability, bound):
     meter.capability, run = capability, tiny_run(lora=True)
     ids, segments = BATCH.tokens[:1, :16].repeat(1, 2), (((0, 16), (0, 10), (6, 6)),)
@@ -151,7 +145,6 @@ def test_stages_compute_a_packed_row_as_a_tree(meter, capability, bound):
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_evicted_microbatches_take_no_memory_on_the_gpu(meter):
     held, inner, mode = prepared(tiny_run(), "cuda")
     compute = StageCompute(held.stage, dict(enumerate(held.fragments)), inner.parameters, autocast=mode.autocast)
@@ -172,7 +165,6 @@ def test_evicted_microbatches_take_no_memory_on_the_gpu(meter):
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_running_out_of_memory_leads_to_the_next_mode_with_the_same_gradient(meter):
     said, batch = [], Batch(BATCH.tokens.repeat(1, 4))
     held, inner, mode = prepared(tiny_run(lora=True, config={**LLAMA, "num_hidden_layers": 8}), "cuda", said.append)
@@ -191,7 +183,6 @@ def test_running_out_of_memory_leads_to_the_next_mode_with_the_same_gradient(met
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_the_last_mode_has_8_bit_moments(meter):
     said = []
     held, inner, mode = prepared(tiny_run(config={**LLAMA, "hidden_size": 128}), "cuda", said.append)
@@ -199,7 +190,11 @@ def test_the_last_mode_has_8_bit_moments(meter):
     row = BATCH.split(1)[0]
     inner.forward_backward(row)
     inner.step(1e-3)
-    with meter.limited(100_000):
+    inner.zero_grad()
+    with meter.measure() as needed:
+        inner.forward_backward(row)
+    inner.zero_grad()
+    with meter.limited(int(0.9 * (needed.peak_bytes - meter.allocated_bytes))):
         inner.forward_backward(row)
     assert inner.step(1e-3) and said == ["out of memory: continuing with 8-bit moments"]
 

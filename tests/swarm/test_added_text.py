@@ -38,7 +38,6 @@ def write_new_text(folder):
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_added_text_reaches_a_friend_one_that_was_away_and_a_newcomer(tmp_path, readers_of_new_text):
     def reads_it(peer):
         peer_id = peer.participant.keypair.peer_id

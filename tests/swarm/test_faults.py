@@ -78,7 +78,6 @@ def rounds_go_on(swarm: LocalSwarm, watch: Watch, *, by: int = 2) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_the_first_peer_dies_in_mid_round_and_a_newcomer_joins_through_another(tmp_path: Path) -> None:
     watch = Watch()
     with Swarm(tmp_path, on_event=watch) as swarm:

@@ -43,7 +43,6 @@ def trains_along(peer: InProcessPeer) -> bool:
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_three_peers_join_a_swarm_at_the_same_moment(tmp_path: Path) -> None:
     run = write_run(tmp_path, averaging=QUICK)
     with peers_in_process() as make:

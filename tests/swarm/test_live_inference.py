@@ -130,7 +130,6 @@ def test_live_swarm_and_export_generate_the_same_text(
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_seed_determines_the_generated_text(exact: list[InProcessPeer], capsys: pytest.CaptureFixture[str]) -> None:
     how = ["--initial-peers", *exact[2].maddrs, "--max-tokens", "12", "--top-k", "20"]
     drawn = [asked(capsys, chat, "--prompt", PROMPT, *how, "--seed", seed)["text"] for seed in ("1", "1", "2")]

@@ -83,7 +83,6 @@ def test_two_stages_learn_from_shared_pairs(tmp_path):
     assert losses[0] == pytest.approx(0.6931, abs=1e-4)
 
 
-@pytest.mark.rotating
 def test_a_friend_names_the_reward_file_and_loses_nothing_when_it_fails(tmp_path, reward):
     with peers_in_process() as make:
         file = run_file_of(tmp_path, reward=reward, epochs=1000)

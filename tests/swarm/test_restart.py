@@ -22,7 +22,6 @@ def child_of(peer: LocalPeer) -> int:
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_the_killed_peer_is_back_as_itself(tmp_path: Path) -> None:
     with Swarm(tmp_path) as swarm:
         first = swarm.start_peer("--new-swarm", "--run", str(write_run(tmp_path, averaging=QUICK)), "--restart")

@@ -200,7 +200,6 @@ def test_a_full_disk_is_a_warning_and_training_goes_on(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_a_donor_is_killed_in_the_middle_of_a_download(
     tmp_path: Path, folder: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -39,7 +39,6 @@ def summary(output):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("run_peer")
-@pytest.mark.rotating
 def test_a_released_run_is_resumed_and_a_changed_one_can_go_on_from_its_weights(tmp_path, capsys, monkeypatch):
     monkeypatch.chdir(tmp_path)
     adapted(tmp_path / "model")

@@ -202,7 +202,6 @@ def test_a_large_swarm_has_an_error_bar_and_a_table_of_bounded_length():
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_monitor_counts_records_of_peers_that_it_cannot_reach_but_not_of_dead_ones(nets, capsys):
     [first] = nets.swarm("first")
     join.serve_run(first.endpoint, RUN)

@@ -194,7 +194,6 @@ def test_a_peer_with_little_disk_reads_all_of_the_text_in_turn(make, tmp_path, m
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_only_invited_peers_get_the_text(make, tmp_path, nets, capsys):
     first = start(make, tmp_path, access={"join": "invite"})
     assert said(first, Check, "readers")[0].startswith("everyone that you invite")
@@ -210,7 +209,6 @@ def test_only_invited_peers_get_the_text(make, tmp_path, nets, capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_resumed_run_warns_of_changed_files(make, tmp_path, monkeypatch):
     monkeypatch.setattr(text_watch, "RESCAN_S", 0.0)
     notes = tmp_path / "notes"
@@ -230,7 +228,6 @@ def test_resumed_run_warns_of_changed_files(make, tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_a_friend_adds_text_that_no_other_peer_gets(make, tmp_path):
     first = start(make, tmp_path)
     (tmp_path / "mine").mkdir()
@@ -244,7 +241,6 @@ def test_a_friend_adds_text_that_no_other_peer_gets(make, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_a_later_stage_beside_whole_models_says_that_it_has_no_work(make, tmp_path):
     first = start(make, tmp_path)
     first.participant.start_training()
@@ -263,7 +259,6 @@ def test_a_later_stage_beside_whole_models_says_that_it_has_no_work(make, tmp_pa
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_without_sharing_a_friends_text_is_checked_before_any_download_and_a_tiny_one_is_warned_of(make, tmp_path):
     first = make(tmp_path / "first", new_swarm=True, run=str(write_run(tmp_path)))
     first.join()

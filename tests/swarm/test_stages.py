@@ -89,7 +89,6 @@ def test_a_peer_that_fits_the_first_fragment_trains_through_whole_peers(tmp_path
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_missing_holder_is_reported_until_it_returns(tmp_path: Path) -> None:
     said: list[str] = []
 

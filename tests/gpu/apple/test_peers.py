@@ -71,7 +71,6 @@ def test_a_peer_trains_validates_and_resumes(folder, meter, lora):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("devices", [("mps", "cpu"), ("cpu", "mps")])
-@pytest.mark.rotating
 def test_a_stage_trains(folder, meter, devices):
     with meter.measure() as used:
         train_in_stages(folder, *devices)
@@ -79,7 +78,6 @@ def test_a_stage_trains(folder, meter, devices):
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_a_fragment_is_loaded_while_the_peer_trains(folder, meter):
     """A newcomer with a part of the model starts with one fragment."""
     with peers_in_process() as make, meter.measure() as used:

@@ -139,7 +139,6 @@ def test_an_opener_invites_the_peers_whose_votes_count(make_run: MakeRun, monkey
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_400_holders_get_one_commit_after_another(make_run: MakeRun) -> None:
     async def scenario() -> None:
         run = dataclasses.replace(make_run({"total_tokens": 10**12}, tokens_per_round=10**9), format=2)

@@ -172,7 +172,6 @@ STAGES = {
 
 @slow
 @pytest.mark.parametrize("stages", STAGES.values(), ids=STAGES)
-@pytest.mark.rotating
 def test_every_fragment_of_a_pipeline_keeps_trainers_and_commits(stages):
     def trainers(swarm, fragment):
         return [peer for peer in with_duty(swarm, "training") if fragment in peer.holds]
@@ -200,7 +199,6 @@ def test_every_fragment_of_a_pipeline_keeps_trainers_and_commits(stages):
 
 
 @slow
-@pytest.mark.rotating
 def test_idle_keys_displace_nobody_and_do_not_keep_newcomers_out():
     """Eight keys of one network always have a winning ticket, and a hundred more are only counted in the DHT."""
 
@@ -246,7 +244,6 @@ def test_survivors_go_on_after_most_of_the_roster_has_left(surviving_seats):
 
 
 @slow
-@pytest.mark.rotating
 def test_a_peer_gets_a_seat_after_all_whom_it_knew_have_left(monkeypatch):
     """Its state is older than all commits that are kept, and it believes the committee that its neighbours name."""
     monkeypatch.setattr("swarm.averaging.commits.history.KEPT_COMMITS", 4)
