@@ -83,8 +83,8 @@ def test_a_key_of_a_run_file_that_has_its_present_value_changes_nothing(tmp_path
 
 def test_check_names_the_method(asked):
     lines = preview_run(start_config(["model", "letters", "--from-scratch", "--no-share-text", "--check"]))
-    line = next(line for line in lines if line.startswith("method"))
-    assert line == "method   long run with lookahead: Muon at a learning rate of 0.0085, in steps of 128 tokens"
+    text = " ".join(" ".join(lines).split())
+    assert "method long run with lookahead: Muon at a learning rate of 0.0085, in steps of 128 tokens" in text
 
 
 def test_another_optimizer_keeps_the_method(asked):

@@ -117,13 +117,13 @@ def compiler(monkeypatch, backend, warn):
 @pytest.mark.parametrize("step, recompute", [(whole, False), (in_stages, True)])
 def test_blocks_are_compiled(monkeypatch, step, recompute):
     graphs = []
-    forward = compiler(monkeypatch, lambda graph, _: graphs.append(graph) or graph, pytest.fail)
+    forward = compiler(monkeypatch, lambda graph, _, options: graphs.append(graph) or graph, pytest.fail)
     assert error(step(MemoryMode(recompute=recompute, block_forward=forward))) < 1e-5
     assert len(graphs) == 1, "one for all blocks"
 
 
 def test_without_a_compiler_the_peer_says_so_once_and_trains(monkeypatch):
-    def missing(graph, inputs):
+    def missing(graph, inputs, options):
         raise FileNotFoundError("no g++")
 
     said = []
