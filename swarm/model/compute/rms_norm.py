@@ -18,7 +18,8 @@ EQUIVALENT_NORMS = frozenset({"LlamaRMSNorm", "MistralRMSNorm", "Qwen2RMSNorm", 
 def use_fast_rms_norm(model: nn.Module) -> None:
     for module in model.modules():
         if type(module).__name__ in EQUIVALENT_NORMS:
-            module.__class__ = _fast_class(type(module))
+            plain: type = type(module)
+            module.__class__ = _fast_class(plain)
 
 
 @functools.cache

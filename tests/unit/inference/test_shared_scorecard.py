@@ -66,7 +66,7 @@ def make_peer(folder, weights, handlers, name, *, fragments=None, has_model=True
         collects=False,
         is_complete=lambda: True,
         tensors=tensors_of(weights.held) if has_model else lambda index: {},
-        entry=SimpleNamespace(folder=run_folder, files=LocalFiles(), base_folder=base),
+        entry=SimpleNamespace(folder=run_folder, store=RunStore(run_folder), files=LocalFiles(), base_folder=base),
         network=SimpleNamespace(endpoint=endpoint, directory=directory, run=asyncio.run, peer_id=name),
         contributors=lambda: ({"a": 30, "b": 10}, {"a": "Ada", "b": "Bo"}),
     )
@@ -213,6 +213,8 @@ def test_the_owner_accepts_scores_only_in_a_private_run(tmp_path, join):
     peer.run = replace(peer.run, format=5, access=AccessConfig(owner=owner, join=join))
     peer.network.submit = lambda coroutine: coroutine.close()
     peer.network.endpoint.register_handler = lambda method, *_, **__: handlers.append(method)
-    entry = SimpleNamespace(run=peer.run, folder=peer.entry.folder, files=peer.entry.files)
+    entry = SimpleNamespace(
+        run=peer.run, folder=peer.entry.folder, store=RunStore(peer.entry.folder), files=peer.entry.files
+    )
     ScoreExchange(entry, peer.network, peer.bus).start("Ada", reads_text=True)
     assert handlers == (["scores"] if join == "invite" else [])

@@ -173,7 +173,8 @@ class Peer:
         self.config = SimpleNamespace(no_validation=False, new_swarm=new_swarm, max_memory=None)
         self.trainer = None
         self.home = SimpleNamespace(path=tmp_path)
-        self.entry, self.reward = SimpleNamespace(folder=tmp_path, files=LocalFiles(), base_folder=None), None
+        self.entry = SimpleNamespace(folder=tmp_path, store=RunStore(tmp_path), files=LocalFiles(), base_folder=None)
+        self.reward = None
         self.plan = planner_of(self.run, on_gpu=False, main_bytes=10**10, gpu_bytes=0).plan_span((0, 2), "")
         self.tensors, self.alive_statuses = tensors_of(weights.held), dict.fromkeys(range(others + 1))
         self.averager = SimpleNamespace(states=lambda: self._states, total_tokens=lambda: self.run.train.total_tokens)
