@@ -5,8 +5,8 @@ Rounds have one bit per value, and are more frequent. The larger quantization er
 travel one after the other (`takes_turns`), so a result is only a fraction of a round late.
 
 Between two results, the global weights are already bound to move on by the outer momentum. A peer therefore trains
-where they will be on average, half of that step ahead. Moving there with each inner step is no better, and would cost
-a GPU a copy of the momentum. Measurements: docs/benchmarks.md.
+where they will be on average, half of that step ahead. Moving there with each inner step would cost a GPU a copy of
+the momentum, and learned no more in a trial. `scripts/bench.py worth` measures the method.
 """
 
 from __future__ import annotations

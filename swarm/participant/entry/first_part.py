@@ -36,7 +36,7 @@ def plan_part(
     has_own_text: bool = False,
 ) -> HoldingPlan:
     """Plan which fragments this peer holds, and prepare the process for as little or as much memory as that leaves.
-    `statuses`: of the other peers that are alive. `store`: of the run, if the peer may have taken part in it before.
+    `statuses`: of the other peers that are alive. `store` is given if the peer may have taken part in the run before.
     Raises DoesNotFit."""
     previous = NO_STAGE if store is None else newest_span(store.checkpoints)
     plan = plan_holding(

@@ -103,9 +103,8 @@ class Retirement:
         return sorted([*states, *spares], key=lambda state: state.fragment)
 
     def _serve(self, result: RunResult, context: Context) -> Handover:
-        wants_all = self._is_owner or self._weights.model_bytes <= spare_budget_bytes(
-            self._spare_disk, self._store.folder
-        )
+        folder = self._store.folder
+        wants_all = self._is_owner or self._weights.model_bytes <= spare_budget_bytes(self._spare_disk, folder)
         handover = Handover(
             result, context, self._exchange, self._network, self._store, self._weights, wants_all=wants_all
         )
