@@ -43,7 +43,8 @@ def test_a_run_from_elsewhere_reads_only_the_folder_that_its_newcomer_names(
 
     def listen(*arguments: Any, **options: Any) -> Any:
         found = decode(*arguments, **options)
-        received.append(bytes(token for token in found[0].tokens[0].tolist() if token < 256).decode())
+        # A document can end within a sentence, and the next one follows in the same row.
+        received.extend("".join(map(chr, found[0].tokens[0].tolist())).split(chr(256)))
         return found
 
     monkeypatch.setattr(microbatch_codec, "decode_microbatch", listen)
