@@ -26,7 +26,7 @@ from benches import table as tables
 from benches.kept import Kept
 from benches.simulation import Line, PeerPlan, Simulation
 from benches.worth import real
-from benches.worth.corpus import Corpus, write_architecture
+from benches.worth.corpus import VOCABULARY, Corpus, write_architecture
 from swarm.averaging.methods.long_run import LongRun
 from swarm.averaging.state.trainer_count import upload_share
 from swarm.cli.start import start_config
@@ -64,6 +64,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--model", type=Path, help="continue this model, such as the export of an earlier run")
     parser.add_argument("--width", type=int, default=64, help="of the Llama that starts from random weights (64)")
     parser.add_argument("--layers", type=int, default=4, help="of that Llama (4)")
+    parser.add_argument("--vocabulary", type=int, default=VOCABULARY, help=f"of that Llama ({VOCABULARY})")
     parser.add_argument("--tokens", type=int, default=5_000_000, help="length of the run (5000000)")
     parser.add_argument("--real", type=int, nargs="+", default=[], metavar="PEERS", help="swarms in the lab")
     parser.add_argument("--faults", action="store_true", help="saturate one real peer's uplink, and kill another")
@@ -137,9 +138,12 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
     torch.set_num_threads(1)
     keep_freed_memory()
     folder = options.out.with_suffix("").absolute()
-    model = (options.model or folder / f"llama-{options.train.stem}-{options.width}x{options.layers}").absolute()
+    shape = f"{options.width}x{options.layers}x{options.vocabulary}"
+    model = (options.model or folder / f"llama-{options.train.stem}-{shape}").absolute()
     if options.model is None and not model.exists():
-        write_architecture(model, options.train, width=options.width, layers=options.layers)
+        write_architecture(
+            model, options.train, width=options.width, layers=options.layers, vocabulary=options.vocabulary
+        )
     corpus = Corpus(options.train, options.test, model, is_pretrained=options.model is not None)
     tokens = QUICK_TOKENS if options.quick else options.tokens
 

@@ -39,15 +39,15 @@ def write_tokenizer(folder: Path, train: Path, size: int) -> None:
     PreTrainedTokenizerFast(tokenizer_object=pairs._tokenizer, eos_token="<|end|>").save_pretrained(folder)
 
 
-def write_architecture(folder: Path, train: Path, *, width: int, layers: int) -> None:
+def write_architecture(folder: Path, train: Path, *, width: int, layers: int, vocabulary: int = VOCABULARY) -> None:
     """Write a model folder without weights."""
-    write_tokenizer(folder, train, VOCABULARY)
+    write_tokenizer(folder, train, vocabulary)
     LlamaConfig(
         hidden_size=width,
         intermediate_size=width * 11 // 4,
         num_hidden_layers=layers,
         num_attention_heads=width // 32,
-        vocab_size=VOCABULARY,
+        vocab_size=vocabulary,
         max_position_embeddings=ROW_TOKENS,
         bos_token_id=0,
         eos_token_id=0,

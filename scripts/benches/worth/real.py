@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import statistics
 import subprocess
 import sys
 import time
@@ -140,6 +141,7 @@ def train(
         "step_tokens": run.train.batch_sequences * run.train.sequence_length,
         "parameters": model.num_parameters(),
         "rounds": owner.last("round", "version"),
+        "delay_s": round(statistics.mean(event["seconds"] for _, event in owner.of("round")), 2),
         "counted_peers": counts,
     }
 

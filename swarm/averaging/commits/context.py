@@ -134,7 +134,7 @@ class Context:
         return (await self.call(peer_id, method, header, deadline_s=deadline_s))[0]
 
     async def notify(self, peer_id: str, method: str, header: dict[str, Any], body: bytes, deadline_s: float) -> None:
-        """Send to another peer without an answer; returns once the body is on its way. Raises PeerGone."""
+        """Send to another peer without an answer, and measure the uplink with the body. Raises PeerGone."""
         clock = asyncio.get_running_loop().time
         with self.upload_meter.timing(peer_id, len(body), is_linked=self.endpoint.is_responsive, clock=clock):
             await self.endpoint.notify(peer_id, method, header, body, deadline_s=deadline_s)

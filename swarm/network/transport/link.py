@@ -30,6 +30,11 @@ from swarm.network.wire.call_rates import CallRates
 from swarm.network.wire.maddr import is_forwarded
 from swarm.network.wire.timeouts import wait_for
 
+DELIVERY_S = 5.0
+"""The longest wait for a sent body to arrive. The windows of seven links drain in 3 seconds at 5 Mbit/s"""
+MIN_AWAITED_BYTES = 8 * 1024
+"""The time until a smaller body arrives is mostly latency"""
+
 log = logging.getLogger(__name__)
 
 
@@ -146,9 +151,11 @@ class Link:
     async def notify(
         self, method: str, header: dict[str, Any] | None = None, body: bytes = b"", *, deadline_s: float
     ) -> None:
-        """Send a message that gets no answer, which halves the number of messages. Returns once the body is sent; the
-        caller does not learn whether it was handled. Raises PeerGone if the link closes or the deadline passes
-        first."""
+        """Send a message that gets no answer, which halves the number of messages. Raises PeerGone if the link closes
+        or the deadline passes before the body is sent.
+
+        It returns once most of the body has arrived, so that callers can measure the uplink even with bodies that fit
+        into the window. They do not learn whether the message was handled."""
         if self.closed.is_set():
             raise PeerGone(f"{method}: the link to {self.peer_id[-6:]} is closed")
         call = self._new_call()
@@ -166,6 +173,9 @@ class Link:
             self._leaving.remove(leaving)
             if (leaving.cancelled() or not leaving.done()) and not self.closed.is_set():
                 self._cancel(call)
+        if len(body) >= MIN_AWAITED_BYTES:
+            with contextlib.suppress(TimeoutError):
+                await wait_for(self._outbox.wait_for_delivery(), min(deadline_s, DELIVERY_S))
 
     def mark_silent(self) -> None:
         """End all calls that wait for this peer. Whatever it sends later is still read."""
@@ -193,7 +203,7 @@ class Link:
             if not future.done():
                 future.set_exception(PeerGone(f"the link to {self.peer_id[-6:]} ended", why=reason))
         self._inbox.close()
-        self._outbox.clear()
+        self._outbox.close()
         for task in self._tasks:
             if task is not asyncio.current_task():
                 task.cancel()

@@ -11,7 +11,7 @@ from collections import deque
 from dataclasses import dataclass
 
 from swarm.network.transport.bandwidth import BandwidthEstimator
-from swarm.network.transport.pacing import STEADY_BYTES, Pacing
+from swarm.network.transport.pacing import ACK_BYTES, STEADY_BYTES, Pacing
 from swarm.network.transport.throttle import Throttle
 from swarm.network.wire import frames
 from swarm.network.wire.timeouts import wait_for
@@ -48,7 +48,10 @@ class SendQueue:
         self._bodies: deque[_BodyFrame] = deque()
         self._burst_bytes = 0
         """queued bytes of bodies that are not steady"""
-        self._wake, self._room = asyncio.Event(), asyncio.Event()
+        self._wake = asyncio.Event()
+        self._room = asyncio.Event()
+        self._acknowledged = asyncio.Event()
+        self._is_closed = False
 
     def __len__(self) -> int:
         """The number of envelopes that wait."""
@@ -93,6 +96,13 @@ class SendQueue:
             self._room.clear()
             await self._room.wait()
 
+    async def wait_for_delivery(self) -> None:
+        """Wait for the acknowledgements that are due for the bytes sent so far, or until the link closes."""
+        sent = self.pacing.sent
+        while sent - self.pacing.arrived >= ACK_BYTES and not self._is_closed:
+            self._acknowledged.clear()
+            await self._acknowledged.wait()
+
     async def next(self) -> bytes:
         """Return all bytes that may be sent now as one batch, because each write wakes up four processes on its way.
 
@@ -128,8 +138,11 @@ class SendQueue:
         if self.pacing.arrived > before:  # otherwise the total was invalid
             self._line.on_bytes(self, self.pacing.arrived - before, now=self.pacing.left_at)
         self._wake.set()
+        self._acknowledged.set()
 
-    def clear(self) -> None:
+    def close(self) -> None:
+        self._is_closed = True
+        self._acknowledged.set()
         self._control_frames.clear()
         self._bodies.clear()
 

@@ -458,6 +458,29 @@ def test_a_quiet_message_that_is_called_off_takes_its_body_back():
     run(test)
 
 
+@pytest.mark.parametrize("end", ["acknowledged", "closed", "unanswered"])
+def test_a_quiet_message_that_fits_the_window_lasts_until_it_arrives(end, monkeypatch):
+    """A contribution of 124M parameters has 270 kB for each of eight reducers, and its time gives the upload rate."""
+    size = 3 * frames.FRAME_BYTES
+    monkeypatch.setattr(link, "DELIVERY_S", 0.0 if end == "unanswered" else PATIENCE_S)
+
+    async def test():
+        async with one_link() as (ours, _reader, writer):
+            sending = asyncio.create_task(ours.notify("push", {}, bytes(size), deadline_s=10 * PATIENCE_S))
+            await soon(lambda: ours._outbox.pacing.sent == size)
+            writer.write(frames.pack_ack(size // 3, at=0.0, share=0.0))
+            await soon(lambda: ours._outbox.pacing.arrived)
+            if end != "unanswered":
+                assert not sending.done()
+            if end == "acknowledged":
+                writer.write(frames.pack_ack(size, at=0.1, share=0.0))
+            if end == "closed":
+                ours.close()
+            await asyncio.wait_for(sending, PATIENCE_S / 2)
+
+    run(test)
+
+
 def test_a_quiet_message_ends_with_the_link():
     async def test():
         async with one_link() as (ours, _reader, _writer):
