@@ -48,6 +48,7 @@ class CompileTrials:
         self._seconds = defaultdict[str, float](float)
         self._tokens = 0
         self._verdicts: dict[str, bool] = {}
+        self._has_begun = False
         self._has_failed = False
 
     def is_compiled(self, kind: str) -> bool:
@@ -68,14 +69,17 @@ class CompileTrials:
             return
         if not self._tokens or self._seconds[kind] / self._tokens * self._remaining_tokens() < REPAYING_S:
             return
-        if not self._verdicts:
+        if not self._has_begun:
+            self._has_begun = True
             compiled.set_cache(self._cache)
-            self._emit(Check("compile", "trying torch.compile, which can take a few minutes the first time", 0.0))
+            self._emit(Check("compile", "trying torch.compile; it can take a few minutes, and Ctrl+C waits", 0.0))
         began = time.monotonic()
         try:
             speedup = self._speedup(compute)
         except Exception as error:  # a compiler can fail in any way, and eager mode has worked
             self.give_up(error)
+            return
+        if speedup is None:
             return
         self._verdicts[kind] = speedup > 1
         verdict = f"compiled, {speedup:.2f} times as fast" if speedup > 1 else "not compiled, since that is no faster"
@@ -89,12 +93,16 @@ class CompileTrials:
         why = one_line(getattr(error, "inner_exception", error))[:200]
         self._emit(Check("compile", f"training without torch.compile: {why}", 0.0))
 
-    def _speedup(self, compute: Compute) -> float:
-        """Raises ArithmeticError if the compiled results are wrong."""
+    def _speedup(self, compute: Compute) -> float | None:
+        """None if the trial has no verdict. Raises ArithmeticError if the compiled results are wrong."""
         _, found = self._timed(compute, is_compiled=True)
         ratios = []
         for _ in range(TIMED_PASSES):
+            if self._remaining_tokens() <= 0:  # the peer is stopping
+                return None
             eager_s, expected = self._timed(compute, is_compiled=False)
+            if not expected.isfinite().all():  # float16 overflows until the loss scale has adapted
+                return None
             if not (found - expected).norm() <= TOLERANCE * expected.norm():
                 raise ArithmeticError("its results differ from those of eager mode")
             compiled_s, _ = self._timed(compute, is_compiled=True)

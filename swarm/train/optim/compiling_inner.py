@@ -62,7 +62,9 @@ class CompilingOptimizer(InnerOptimizer):
         kinds = []
         for microbatch in batch.split(at_once):
             kinds.append(_kind_of(microbatch))
-            if self.loss.count(microbatch):
+            # The remainder of a step changes its size with the speed of a slow peer.
+            is_remainder = len(microbatch) < min(at_once, len(batch))
+            if self.loss.count(microbatch) and not is_remainder:
                 self._trials.try_if_due(kinds[-1], partial(self._gradients_of, microbatch))
         dry_runs = {key: run for one in self._optimizers.values() for key, run in one.dry_runs().items()}
         if dry_runs:

@@ -118,6 +118,31 @@ def test_after_a_fault_the_peer_trains_as_before_and_says_so_once(machine, fault
     assert fault in complaint
 
 
+def test_remainders_of_steps_are_not_compiled(machine):
+    machine.train(batches=[Batch(TOKENS[:, :8].expand(rows, -1)) for rows in (4, 5, 4, 5)], at_once=3)
+    assert [text.split(":")[0] for text in machine.said[1:]] == ["microbatches of 3 x 8 tokens", "optimizer steps"]
+
+
+def due_trials(machine, remaining):
+    trials = compile_trials.CompileTrials(CPU, machine.cache, remaining_tokens=remaining, emit=machine.said.append)
+    with trials.timing(["work"], tokens=1):
+        return trials
+
+
+def test_an_overflow_postpones_the_trial(machine):
+    trials = due_trials(machine, lambda: 1000)
+    for value, is_compiled in (torch.inf, False), (torch.nan, False), (1.0, True):
+        trials.try_if_due("work", lambda value=value: [compiled.if_enabled(torch.full)((2,), value)])
+        assert trials.is_compiled("work") == is_compiled
+    assert len(machine.said) == 2
+
+
+def test_a_peer_that_is_stopped_during_a_compilation_skips_the_timing(machine):
+    trials = due_trials(machine, lambda: 0 if machine.calls else 1000)
+    trials.try_if_due("work", lambda: [compiled.if_enabled(torch.ones)(2)])
+    assert machine.calls == ["ones"] and not trials.is_compiled("work")
+
+
 @pytest.mark.ci
 @pytest.mark.parametrize("batches, recompute", [(PLAIN, True), (PACKED, False)], ids=["plain", "packed"])
 def test_traced_steps_learn_the_same_and_other_texts_need_no_new_graph(machine, batches, recompute):
