@@ -119,7 +119,7 @@ class ProgressReporter:
             return Activity("waiting", "for a peer that holds only earlier layers: only such peers send work here")
         if own.serving and own.serving[0] > 0 and not trainer.tokens and not own.speed:
             return Activity("waiting", "for its first microbatch from a peer with earlier layers")
-        if trainer.tokens and not trainer.tokens_per_s:
+        if trainer.tokens and not trainer.tokens_per_s and not trainer.is_computing:
             return Activity("waiting", "for text or for other peers: this peer has not trained recently")
         return Activity("training")
 

@@ -26,6 +26,8 @@ class TrainingMeter:
         """the status during a long measurement of the model"""
         self.waiting: Activity | None = None
         """the status while other members' texts hold this peer up"""
+        self.is_computing = False
+        """whether a step is under way; one that has grown or is compiled takes far longer than the last one"""
         self._losses: deque[float] = deque(maxlen=RECENT_LOSSES)
         self._num_losses = 0
         self._totals: deque[tuple[float, float]] = deque([(time.monotonic(), 0.0)])

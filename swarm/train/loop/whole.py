@@ -106,8 +106,11 @@ class WholeModelTrainer(Trainer):
                 self._update_optimizers(self._own_step.scale)
                 batch = self._stream.next_batch(self._own_step.rows)
                 began = time.monotonic()
+                self.is_computing = True
                 loss = self._optimizer.forward_backward(batch)
-                if step(batch):
+                has_stepped = step(batch)
+                self.is_computing = False
+                if has_stepped:
                     self._own_step.record(time.monotonic() - began)
                     self.count(batch.numel(), for_others=self._serving.steps.weighted_tokens)
                     self._stepped(loss, batch.numel())

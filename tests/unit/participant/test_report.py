@@ -165,3 +165,12 @@ def test_status_names_the_peer_that_loads_the_missing_layers() -> None:
     loading, blocks = [SimpleNamespace(name="ada", target=[1, 3])], [(0, 2), (2, 4), (4, 6)]
     assert report.loading_activity(loading, [2], blocks).text == "for ada to load layers 5-6"
     assert report.loading_activity(loading, [0, 2], blocks) is None
+
+
+@pytest.mark.parametrize("is_computing, state", [(True, "training"), (False, "waiting")])
+def test_a_long_step_is_not_reported_as_waiting(is_computing, state):
+    trainer = Trainer()
+    trainer.tokens_per_s = 0.0
+    trainer.is_computing = is_computing
+    peer = SimpleNamespace(trainer=trainer, averager=None)
+    assert report.ProgressReporter()._activity_of(peer, [], holding(0), is_idle=False).state == state
