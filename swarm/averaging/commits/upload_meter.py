@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterator
 
 from swarm.network.wire.records import MAX_UPLOAD_RATE
 
-SAMPLE_S = 1.0
-"""A measurement covers at least this much sending, since the first bytes only fill buffers"""
+SAMPLE_S = 3.0
+"""A measurement covers at least this much sending, since bytes are acknowledged only in units of 64 kB"""
 LONG_SAMPLE_S = 10.0
 """An overloaded uplink is never idle, so after this time the rate is lowered without waiting for that"""
 MIN_CHANGE = 1.4

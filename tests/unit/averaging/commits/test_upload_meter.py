@@ -24,7 +24,13 @@ def test_the_rate_ignores_idle_time_and_small_changes():
     line = Line()
     assert line.send(2000, 2.0) == 1000
     line.now += 100
-    assert [line.send(2000, seconds) for seconds in (2.5, 20.0, 0.25)] == [1000, 100, 8000]
+    assert [line.send(4000, seconds) for seconds in (5.0, 40.0, 0.5)] == [1000, 100, 8000]
+
+
+def test_bodies_that_needed_no_acknowledgement_do_not_raise_the_rate():
+    line = Line()
+    line.send(150_000, 1.0)
+    assert [line.send(160_000, seconds) for seconds in (0.003, 1.5, 1.5)] == [150_000] * 3
 
 
 def test_an_uplink_that_finishes_nothing_gets_a_rate():
