@@ -15,7 +15,6 @@ import torch
 
 from swarm.averaging.methods import method_of
 from swarm.averaging.state.layout import FragmentLayout, fragment_layout
-from swarm.codec import compress
 from swarm.config import PeerConfig, RunConfig
 from swarm.host.hardware.device import GPU_RESERVE
 from swarm.model.fragments import FragmentSpec, cut, find_blocks, fragments_of
@@ -186,10 +185,7 @@ def costs_of(run: RunConfig) -> Costs:
     return Costs(
         run.train.total_tokens,
         math.ceil(run.train.total_tokens / run.averaging.tokens_per_round),
-        tuple(
-            compress.usual_bytes(layout.num_fine_blocks, layout.num_blocks - layout.num_fine_blocks, run.averaging.bits)
-            for layout in layouts
-        ),
+        tuple(layout.usual_bytes(run.averaging.bits) for layout in layouts),
         ((1 + has_reference) * microbatch_codec.values_bytes(shape, bits) + ids) / length,
         microbatch_codec.values_bytes(shape, back_bits) / length,
         sum(layout.num_parameters for layout in layouts),

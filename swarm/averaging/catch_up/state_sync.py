@@ -316,7 +316,7 @@ class Synchroniser:
 
     def _known_tips(self, tips: dict[str, Tip]) -> dict[str, Tip]:
         appliers = list(self._appliers())
-        # A peer that has moved no longer holds the fragments that name its colleagues.
+        # A peer that has moved lacks the fragments that name its earlier colleagues.
         known = {*self._context.trusted, *self._context.colleagues}
         return {
             peer_id: tip

@@ -139,10 +139,9 @@ class ResultFetcher:
 
     def usual_bytes(self, bits: int) -> int:
         """The usual size of all results of a round."""
-        fine = self._layout.num_fine_blocks
         if bits not in compress.USUAL_BITS:  # another peer's commit can name any number
             return self._layout.numel * bits // 8
-        return compress.usual_bytes(fine, self._layout.num_blocks - fine, bits)
+        return self._layout.usual_bytes(bits)
 
     def part_bytes(self, proposal: RoundProposal, part: Part) -> int:
         """The most bytes that a contribution to this part, or its result, may have."""

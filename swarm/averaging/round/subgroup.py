@@ -37,7 +37,6 @@ from swarm.averaging.round.invitations import Invitations
 from swarm.averaging.round.reducer import PartReducer, contributors_of
 from swarm.averaging.round.results import ResultCollector
 from swarm.averaging.state import policy
-from swarm.codec import compress
 from swarm.errors import NetworkError
 from swarm.network.wire.timeouts import wait_for
 
@@ -67,10 +66,8 @@ class SubgroupLeader:
 
     def __init__(self, context: Context, applier: Applier, reducer: PartReducer) -> None:
         self._context, self._fragment, self._me = context, applier.fragment, context.keypair.peer_id
-        layout = applier.layout
-        fine = layout.num_fine_blocks
         bits = policy.round_bits(context.run, 0, crowded=True)
-        deadlines = RoundDeadlines(compress.usual_bytes(fine, layout.num_blocks - fine, bits))
+        deadlines = RoundDeadlines(applier.layout.usual_bytes(bits))
         self.invitations = Invitations(
             context, deadlines, max_tokens=applier.max_claimed_tokens, is_stranger=applier.known.is_stranger
         )

@@ -15,7 +15,6 @@ from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.messages import RoundProposal
 from swarm.averaging.state import policy, shares, staleness
 from swarm.averaging.state.turns import MAX_PASSES
-from swarm.codec import compress
 
 NOTICEABLE_S = 0.5
 """If every member uploads its contribution sooner, a round depends on latency and processors, and rates are ignored"""
@@ -30,10 +29,8 @@ class RoundUplinks:
         self._applier = applier
         self._context = applier.context
         self._me = applier.context.keypair.peer_id
-        fine = applier.layout.num_fine_blocks
-        coarse = applier.layout.num_blocks - fine
-        self.contribution_bytes = compress.usual_bytes(fine, coarse, applier.context.run.averaging.bits)
         run = applier.context.run
+        self.contribution_bytes = applier.layout.usual_bytes(run.averaging.bits)
         # Small fragments fill a line together, although each of them takes little time.
         self._noticeable_s = (
             NOTICEABLE_S / max(1, run.fragments / 2) if run.averaging.method.takes_turns else NOTICEABLE_S

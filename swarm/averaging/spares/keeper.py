@@ -34,7 +34,6 @@ from swarm.averaging.state.drift import NoDrift
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
-from swarm.codec import compress
 from swarm.errors import NetworkError, StateError
 from swarm.host.hardware.write_budget import WriteBudget
 from swarm.host.spool import MemorySpool
@@ -223,6 +222,4 @@ class SpareKeeper:
 
     def _result_bytes(self, index: int) -> int:
         """Usual size of one round's results."""
-        layout = self._layouts[index]
-        fine = layout.num_fine_blocks
-        return compress.usual_bytes(fine, layout.num_blocks - fine, self._context.run.averaging.bits)
+        return self._layouts[index].usual_bytes(self._context.run.averaging.bits)

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 import torch
 
 from swarm.averaging.state.buckets import copy_to_flat
+from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES
 from swarm.codec.transfer import reading_stream
 from swarm.model.compute import split_bf16
@@ -46,6 +47,10 @@ class FragmentLayout:
     @property
     def num_parameters(self) -> int:
         return sum(slot.numel for slot in self.slots)
+
+    def usual_bytes(self, bits: int) -> int:
+        """The approximate compressed size of one contribution, or of all results of a round."""
+        return compress.usual_bytes(self.num_fine_blocks, self.num_blocks - self.num_fine_blocks, bits)
 
     def fine_in(self, start: int, end: int) -> int:
         """Number of fine blocks among the blocks [start, end)."""
