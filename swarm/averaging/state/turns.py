@@ -95,15 +95,20 @@ class SlowUploads:
 
     def __init__(self) -> None:
         self._passes: dict[int, int] = {}
+        self._sent_at = -math.inf
         self._rested_at = -math.inf
 
     def take_turn(self, fragment: int, *, upload_s: float, now: float) -> bool:
         """Whether to contribute to a round that begins now."""
         passes = self._passes.setdefault(fragment, 0)
-        is_turn = now >= self._rested_at and passes >= statistics.mean(self._passes.values())
+        mean_passes = statistics.mean(self._passes.values())
+        # A member that is behind does not rest, or many fragments would be due at once and miss their deadlines.
+        free_at = self._sent_at if mean_passes >= MAX_PASSES / 2 else self._rested_at
+        is_turn = now >= free_at and passes >= mean_passes
         if not is_turn and passes < MAX_PASSES:
             self._passes[fragment] += 1
             return False
         self._passes[fragment] = 0
+        self._sent_at = max(self._sent_at, now) + upload_s
         self._rested_at = now + upload_s / SLOW_LINE_SHARE
         return True

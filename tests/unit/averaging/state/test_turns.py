@@ -1,5 +1,7 @@
 from collections import Counter
 
+import pytest
+
 from swarm.averaging.state.turns import MAX_PASSES, TURN_S, FragmentTurns, SlowUploads
 
 
@@ -28,3 +30,10 @@ def test_a_very_slow_member_contributes_after_a_bounded_number_of_passes():
     uploads = SlowUploads()
     taken = [step for step in range(12) if uploads.take_turn(0, upload_s=1e6, now=step)]
     assert taken == [0, MAX_PASSES + 1]
+
+
+@pytest.mark.parametrize("upload_s", [8.0, 10.0, 12.0])
+def test_a_slow_member_does_not_upload_many_of_eight_fragments_at_once(upload_s):
+    uploads = SlowUploads()
+    starts = [2.5 * turn for turn in range(400) if uploads.take_turn(turn % 8, upload_s=upload_s, now=2.5 * turn)]
+    assert max(sum(start <= other < start + upload_s for other in starts) for start in starts) <= 2
