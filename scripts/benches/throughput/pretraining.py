@@ -1,8 +1,11 @@
-"""Tokens per CPU-second from random weights: one real peer with default options, beside a plain loop with its step.
+"""One real peer with default options beside a plain loop with its step, from random weights and with one thread each.
 
     python -m benches.throughput.pretraining TEXT llama|gpt2 [--plain PRECISION:ATTENTION:eager|compiled ...]
+    python -m benches.throughput.pretraining TEXT llama|gpt2 --loss-on TEST [--tokens N]
 
-The run is planned for 20 tokens per parameter. Both sides have one thread, and their compilation is not timed.
+The first command compares tokens per CPU-second in a run that is planned for 20 tokens per parameter. Compilation is
+not timed. The speed of a core drifts by more than the difference, so both train at the same time; use `taskset` to
+give them the same core. The second command compares the test loss after a short complete run.
 """
 
 from __future__ import annotations
@@ -12,6 +15,8 @@ import json
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -21,9 +26,10 @@ from transformers import AutoModelForCausalLM, GPT2Config, LlamaConfig
 
 from benches import options as common
 from benches.labpeer import DidNotFinish
-from benches.worth.corpus import write_tokenizer
+from benches.worth.corpus import Corpus, split_parameters, write_tokenizer
 from swarm.config import TrainConfig
 from swarm.host.saved_run import saved_runs
+from swarm.train.loop.trainer import lower_thread_priority
 from swarm.train.optim.muon import Muon
 
 SHAPE: dict[str, Any] = {
@@ -35,82 +41,123 @@ SHAPE: dict[str, Any] = {
     "bos_token_id": 0,
     "eos_token_id": 0,
     "use_cache": False,
+    "tie_word_embeddings": False,
 }
 CONFIGS = {
     "llama": LlamaConfig(**SHAPE, intermediate_size=1024),
     "gpt2": GPT2Config(**SHAPE, attn_pdrop=0.0, embd_pdrop=0.0, resid_pdrop=0.0),
 }
-WARM_STEPS = 2
-TIMED_STEPS = 2
+WARM_STEPS = 3
+"""A peer compiles in its second step"""
+TIMED_STEPS = 3
 PLAIN_ROWS = 2
+TEST_ROWS = 64
+SWARM = (sys.executable, "-m", "swarm")
+LOCAL = ("--listen=/ip4/127.0.0.1/tcp/0", "--mdns=off", "--relay=off", "--page=off", "--ui=json", "--threads=1")
 
 
-def peer_speed(model: Path, text: Path, home: Path, tokens: int) -> float:
-    command = [sys.executable, "-m", "swarm", "start", str(model), str(text), "--from-scratch", f"--home={home}"]
-    command += [f"--set=total_tokens={tokens}", "--ui=json", "--threads=1", "--listen=/ip4/127.0.0.1/tcp/0"]
-    seconds_at: dict[int, float] = {}
-    with psutil.Popen(command, stdout=subprocess.PIPE, text=True) as process:
-        try:
-            for event in map(json.loads, process.stdout):
-                if event.get("name") == "compile":
-                    print(f"{event['text']} ({event['seconds']} s)", flush=True)
-                    seconds_at = dict(list(seconds_at.items())[-1:])
-                if event["event"] == "progress" and event["tokens"]:
-                    seconds_at.setdefault(event["tokens"], sum(process.cpu_times()[:2]))
-                if len(seconds_at) >= WARM_STEPS + TIMED_STEPS:
-                    first, *_, last = list(seconds_at)[WARM_STEPS - 1 :]
-                    return (last - first) / (seconds_at[last] - seconds_at[first])
-        finally:
-            for one in [*process.children(recursive=True), process]:
-                one.kill()
+class PlainLoop:
+    """With random tokens, fused AdamW and swarm's Muon."""
+
+    def __init__(self, config: Any, setting: str) -> None:
+        self._precision, attention, mode = setting.split(":")
+        self._model = AutoModelForCausalLM.from_config(config, attn_implementation=attention).train()
+        self._matrices, others = split_parameters(self._model)
+        self._muon = Muon(self._matrices, TrainConfig(), bits=32)
+        self._adamw = torch.optim.AdamW(others, fused=True)
+        self._forward = torch.compile(self._model) if mode == "compiled" else self._model
+        self.step(2 * PLAIN_ROWS)
+
+    def step(self, rows: int) -> int:
+        config = self._model.config
+        batch = torch.randint(config.vocab_size, (rows // PLAIN_ROWS, PLAIN_ROWS, config.max_position_embeddings))
+        for microbatch in batch:
+            with torch.autocast("cpu", enabled=self._precision == "bf16"):
+                loss = self._forward(microbatch, labels=microbatch).loss
+            loss.backward()
+        torch.nn.utils.clip_grad_norm_(self._model.parameters(), 1.0)
+        self._muon.step([one.grad for one in self._matrices], 1e-3)
+        self._adamw.step()
+        self._model.zero_grad()
+        return batch.numel()
+
+    def speed(self, rows: int) -> float:
+        began = time.process_time()
+        tokens = sum(self.step(rows) for _ in range(TIMED_STEPS))
+        return tokens / (time.process_time() - began)
+
+
+def start_command(folder: Path, text: Path, tokens: int) -> list[str]:
+    options = ["--from-scratch", f"--home={folder / 'home'}", f"--set=total_tokens={tokens}"]
+    return [*SWARM, "start", str(folder / "model"), str(text), *options, *LOCAL]
+
+
+def steps_of(peer: psutil.Popen) -> Iterator[tuple[int, float]]:
+    """Its tokens and CPU seconds after each step. Raises DidNotFinish."""
+    tokens = 0
+    for event in map(json.loads, peer.stdout):
+        if event.get("name") == "compile":
+            print(f"{event['text']} ({event['seconds']} s)", flush=True)
+        if event["event"] == "progress" and event["tokens"] > tokens:
+            tokens = event["tokens"]
+            yield tokens, sum(peer.cpu_times()[:2])
     raise DidNotFinish("the peer has ended")
 
 
-def plain_speed(config: Any, train: TrainConfig, precision: str, attention: str, mode: str) -> float:
-    """With random tokens, fused AdamW and swarm's Muon."""
-    torch.set_num_threads(1)
-    model = AutoModelForCausalLM.from_config(config, attn_implementation=attention).train()
-    named = dict(model.named_parameters())
-    matrices = [named.pop(name) for name, one in list(named.items()) if one.ndim == 2 and any(map(str.isdigit, name))]
-    muon = Muon(matrices, train, bits=32)
-    adamw = torch.optim.AdamW(named.values(), fused=True)
-    forward = torch.compile(model) if mode == "compiled" else model
+def peer_speed(steps: Iterator[tuple[int, float]], start: tuple[int, float]) -> float:
+    *_, end = (next(steps) for _ in range(TIMED_STEPS))
+    return (end[0] - start[0]) / (end[1] - start[1])
 
-    def step(microbatches: int) -> int:
-        batch = torch.randint(config.vocab_size, (microbatches, PLAIN_ROWS, train.sequence_length))
-        for rows in batch:
-            with torch.autocast("cpu", enabled=precision == "bf16"):
-                loss = forward(rows, labels=rows).loss
-            loss.backward()
-        torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-        muon.step([one.grad for one in matrices], train.learning_rate)
-        adamw.step()
-        model.zero_grad()
-        return batch.numel()
 
-    step(microbatches=2)
-    began = time.process_time()
-    tokens = sum(step(train.batch_sequences // PLAIN_ROWS) for _ in range(TIMED_STEPS))
-    return tokens / (time.process_time() - began)
+def compare_speed(folder: Path, text: Path, config: Any, setting: str) -> None:
+    loop = PlainLoop(config, setting)
+    command = start_command(folder, text, 20 * AutoModelForCausalLM.from_config(config).num_parameters())
+    with ThreadPoolExecutor() as pool, psutil.Popen(command, stdout=subprocess.PIPE, text=True) as peer:
+        try:
+            steps = steps_of(peer)
+            *_, start = (next(steps) for _ in range(WARM_STEPS))
+            timing = pool.submit(peer_speed, steps, start)
+            (run,) = saved_runs(folder / "home")
+            lower_thread_priority()  # as the peer does, so that each gets half of the core
+            theirs = loop.speed(run.train.batch_sequences)
+            ours = timing.result()
+        finally:
+            for one in [*peer.children(recursive=True), peer]:
+                one.kill()
+    print(f"{run.train.step_tokens:,} tokens a step: a peer trains {ours:.0f} tokens/s")
+    print(f"{setting}: {theirs:.0f} tokens/s; the peer is {ours / theirs:.2f} times as fast")
+
+
+def compare_loss(folder: Path, text: Path, test: Path, tokens: int) -> None:
+    length = SHAPE["max_position_embeddings"]
+    corpus = Corpus(text, test, folder / "model", is_pretrained=False, row_tokens=length, test_rows=TEST_ROWS)
+    start = start_command(folder, corpus.write_dataset(folder), tokens)
+    subprocess.check_output([*start, f"--set=sequence_length={length}"])  # so short a run would get shorter rows
+    subprocess.check_output([*SWARM, "export", str(folder / "export"), f"--home={folder / 'home'}"])
+    ours = corpus.loss_of(AutoModelForCausalLM.from_pretrained(folder / "export").float())
+    (run,) = saved_runs(folder / "home")
+    print(f"{run.train.step_tokens:,} tokens a step: the peer's export has a loss of {ours:.3f}", flush=True)
+    theirs, _ = corpus.train_alone(tokens, run.train.learning_rate, run.train.step_tokens, out=folder / "alone")
+    print(f"the loop has {theirs:.3f}; the peer differs by {ours / theirs - 1:+.1%}")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("text", type=Path)
     parser.add_argument("family", choices=CONFIGS)
-    parser.add_argument("--plain", nargs="*", default=["fp32:sdpa:compiled"])
+    parser.add_argument("--plain", nargs="+", default=["fp32:sdpa:compiled"])
+    parser.add_argument("--loss-on", type=Path, metavar="TEST")
+    parser.add_argument("--tokens", type=int, default=61_440)
     options = parser.parse_args()
+    torch.set_num_threads(1)
     config = CONFIGS[options.family]
-    with common.workspace() as folder:
-        write_tokenizer(folder / "model", options.text, config.vocab_size)
-        config.save_pretrained(folder / "model")
-        parameters = AutoModelForCausalLM.from_config(config).num_parameters()
-        ours = peer_speed(folder / "model", options.text, folder / "home", 20 * parameters)
-        (run,) = saved_runs(folder / "home")
-    print(f"{parameters:,} parameters, {run.train.step_tokens:,} tokens a step: a peer trains {ours:.0f} tokens/s")
     for setting in options.plain:
-        theirs = plain_speed(config, run.train, *setting.split(":"))
-        print(f"{setting}: {theirs:.0f} tokens/s; the peer is {ours / theirs:.2f} times as fast", flush=True)
+        with common.workspace() as folder:
+            write_tokenizer(folder / "model", options.text, config.vocab_size)
+            config.save_pretrained(folder / "model")
+            if options.loss_on:
+                return compare_loss(folder, options.text, options.loss_on, options.tokens)
+            compare_speed(folder, options.text, config, setting)
 
 
 if __name__ == "__main__":

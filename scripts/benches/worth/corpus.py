@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 from tokenizers import ByteLevelBPETokenizer
-from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig, PreTrainedTokenizerFast
+from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer, LlamaConfig, PreTrainedTokenizerFast
 
 from swarm.config import TrainConfig
 from swarm.train.optim.muon import Muon
@@ -54,12 +54,21 @@ def write_architecture(folder: Path, train: Path, *, width: int, layers: int, vo
     ).save_pretrained(folder)
 
 
+def split_parameters(model: torch.nn.Module) -> tuple[list[torch.nn.Parameter], list[torch.nn.Parameter]]:
+    """The matrices of the blocks, which Muon trains, and all other parameters."""
+    named = dict(model.named_parameters())
+    matrices = [named.pop(name) for name, one in list(named.items()) if one.ndim == 2 and any(map(str.isdigit, name))]
+    return matrices, list(named.values())
+
+
 @dataclass(frozen=True)
 class Corpus:
     train: Path
     test: Path
     model: Path
     is_pretrained: bool
+    row_tokens: int = ROW_TOKENS
+    test_rows: int = TEST_ROWS
 
     def write_dataset(self, hub: Path) -> Path:
         """Write the training text as `DATASET` of a mock hub, and return its file."""
@@ -75,7 +84,7 @@ class Corpus:
     def _rows(self, file: Path) -> torch.Tensor:
         tokenizer = AutoTokenizer.from_pretrained(self.model)
         ids = [token for one in tokenizer(documents(file)).input_ids for token in [*one, tokenizer.eos_token_id]]
-        return torch.tensor(ids).unfold(0, ROW_TOKENS, ROW_TOKENS)
+        return torch.tensor(ids).unfold(0, self.row_tokens, self.row_tokens)
 
     @torch.no_grad()
     def loss_of(self, model: Any) -> float:
@@ -83,7 +92,7 @@ class Corpus:
         model has never seen text after a separator."""
         rows = self._rows(self.test)
         rows = rows[(rows != AutoTokenizer.from_pretrained(self.model).eos_token_id).all(dim=1)]
-        rows = rows[torch.randperm(len(rows), generator=torch.Generator().manual_seed(0))[:TEST_ROWS]]
+        rows = rows[torch.randperm(len(rows), generator=torch.Generator().manual_seed(0))[: self.test_rows]]
         model.eval()
         return sum(model(batch, labels=batch).loss.item() * len(batch) for batch in rows.split(16)) / len(rows)
 
@@ -97,20 +106,19 @@ class Corpus:
         if self.is_pretrained:
             model = AutoModelForCausalLM.from_pretrained(self.model).float().train()
         else:
-            model = AutoModelForCausalLM.from_config(LlamaConfig.from_pretrained(self.model))
-        named = dict(model.named_parameters())
-        matrices = [named.pop(name) for name, one in list(named.items()) if one.ndim == 2 and ".layers." in name]
+            model = AutoModelForCausalLM.from_config(AutoConfig.from_pretrained(self.model))
+        matrices, others = split_parameters(model)
         steps = tokens // step_tokens
         weight_decay = min(0.1, decay_per_run / steps / rate)
         muon = Muon(matrices, TrainConfig(weight_decay=weight_decay), bits=32)
-        groups = [{"params": [one for one in named.values() if one.ndim == ndim]} for ndim in (1, 2)]
+        groups = [{"params": [one for one in others if one.ndim == ndim]} for ndim in (1, 2)]
         adamw = torch.optim.AdamW(groups, betas=(0.8, 0.998), weight_decay=0.0, fused=True)
         norms, embeddings = adamw.param_groups
         rows = self.train_rows
         order = torch.cat([torch.randperm(len(rows)) for _ in range(math.ceil(tokens / rows.numel()))])
         forward = torch.compile(model, dynamic=False) if steps >= COMPILED_STEPS else model
         ends = []
-        for step, batch in enumerate(order.split(step_tokens // ROW_TOKENS)[:steps]):
+        for step, batch in enumerate(order.split(step_tokens // self.row_tokens)[:steps]):
             forward(rows[batch], labels=rows[batch], use_cache=False).loss.backward()
             torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             scheduled = rate * min((step + 1) / (0.03 * steps), 1.0, (1 - step / steps) / 0.6)
