@@ -109,6 +109,9 @@ FORMAT_RULES[7] = replace(
     rescales_schedule=True,
     bounds_round_count=True,
 )
+FORMAT_RULES[8] = replace(
+    FORMAT_RULES[7],
+)
 
 
 def check_format_is_known(number: object, *, origin: str) -> None:

@@ -12,7 +12,7 @@ from swarm.network.transport.greeting import common_format
         (None, 1),
         ([1, 1], 1),
         ([1, 2], 2),
-        ([2, 8], 7),
+        ([2, 9], 8),
         ("12", 1),
         ([2], 1),
         ([True, 2], 1),
@@ -24,5 +24,5 @@ def test_both_use_the_newest_format_that_both_speak(theirs, common):
 
 
 def test_peer_without_a_common_format_is_refused():
-    with pytest.raises(PeerRefused, match="formats 8 to 9, this one 1 to 7"):
-        common_format([8, 9])
+    with pytest.raises(PeerRefused, match="formats 9 to 10, this one 1 to 8"):
+        common_format([9, 10])
