@@ -58,6 +58,10 @@ class GlobalState:
     def num_bytes(self) -> int:
         return self.weights.nbytes * (1 + len(self.buffers))
 
+    def read_weights(self, start: int, end: int) -> torch.Tensor:
+        """The weights [start, end) in fp32. The caller must not modify them."""
+        return self.weights[start:end]
+
     def chunk(self, index: int) -> memoryview:
         """Bytes of one chunk. The chunks of the weights come first, then those of each buffer; none has parts of
         two."""
