@@ -12,6 +12,7 @@ import math
 from dataclasses import dataclass, replace
 
 from swarm.errors import ConfigError
+from swarm.host.hardware.reading_memory import loading_bytes, validation_rows
 from swarm.host.hardware.retention import FULL_RETENTION, MAX_OWN_CONTRIBUTIONS, Retention
 from swarm.units import format_bytes, format_count
 
@@ -41,7 +42,6 @@ HEAP_SHARE, HEAP_BYTES_KEPT = 0.45, 60_000_000
 """freed memory that glibc keeps in a CPU peer (malloc.py): a share of the activations, and a fixed amount"""
 DECODING_BYTES = 50_000_000
 """upper bound on the temporary memory for decoding a frozen matrix"""
-LOADER_BYTES = 100_000_000
 ROUND_BYTES = 26
 """bytes per value of a fragment in a round, without outer momentum. This peer's contribution (raw and encoded), the
 others' contributions to the part that it reduces, their sum, the average and the next weights take at most 24 at once.
@@ -184,6 +184,8 @@ class Workload:
     panel_bytes: int = 0
     """of a second copy of the frozen base, with which a CPU computes faster"""
     streamed: StreamedBytes = StreamedBytes()
+    takes_turns: bool = False
+    """as in `MemoryMode`"""
 
     @property
     def cache_bytes(self) -> int:
@@ -266,8 +268,7 @@ def plan_memory(size: StageSize, work: Workload, *, main_limit_bytes: int, gpu_l
     # a base is loaded before anything else is allocated
     loaded = ("program", "frozen base", "frozen base, streamed")
     unused = sum(row.num_bytes for row in rows if not row.on_gpu and row.what not in loaded)
-    loading = size.loading_bytes + LOADER_BYTES if size.loading_bytes else 0
-    rows.append(MemoryItem("extra while loading the base", max(0, loading - unused), False))
+    rows.append(MemoryItem("extra while loading the base", max(0, loading_bytes(size) - unused), False))
     return MemoryPlan(tuple(row for row in rows if row.num_bytes), main_limit_bytes, gpu_limit_bytes)
 
 
@@ -354,17 +355,9 @@ def _averaging(size: StageSize, work: Workload) -> list[MemoryItem]:
 
 
 def _validation(size: StageSize, work: Workload) -> list[MemoryItem]:
-    if not work.validates:
-        return []
-    n = size.num_parameters
-    # fp32 weights on a CPU are views of the global ones
-    copy = n * work.gradient_bytes if work.on_gpu or work.splits_weights else 0
     logits = _logits(size, replace(work, lm_head_slice=0, chunk_targets=0), sequences=1)
     forward = max(work.block_bytes.peak + _decoding(size, work), logits)
-    return [
-        MemoryItem("a version being validated", n * (1 + work.buffers) * FP32_BYTES, False),
-        MemoryItem("validation", copy + (0 if work.on_gpu else forward), work.on_gpu),
-    ]
+    return [MemoryItem(*row) for row in validation_rows(size, work, forward_bytes=forward)]
 
 
 def activations(size: StageSize, work: Workload) -> int:

@@ -77,6 +77,17 @@ class MemoryMode:
     """a CPU keeps a second copy of the frozen base, in the layout of its matrix kernel"""
     streamed_layers: int = 0
     """layers of the frozen base that stay in main memory (base_placement.py). `build_held_model` must know it"""
+    takes_turns: bool = False
+    """the trained layers take turns on the device"""
+
+    @property
+    def splits_weights(self) -> bool:
+        """Whether the trained weights are stored as bfloat16 with 8 further bits."""
+        return self.uses_bf16 and not self.adapters
+
+    def weights_device(self, device: torch.device) -> torch.device:
+        """Where the working weights are stored if the peer computes on `device`."""
+        return device
 
     def prepare_model(self, model: CausalModel) -> None:
         """Convert the weights. The model must be on its device, and its initial state must have been copied."""
