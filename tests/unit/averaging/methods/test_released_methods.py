@@ -1,4 +1,4 @@
-"""Every released method gives the results that release 0.6 (be4fa35f) gave, in every format that has it.
+"""Every released method gives the results that release 0.7 (d487cd53) gave, in every format that has it.
 
 A change that makes one of these tests fail splits running swarms. Do not update `released_methods.json`: give the new
 behavior a new method or a rule of the next format, and add its results when it is released.
@@ -44,6 +44,8 @@ SETTINGS = {
     "fine_tune-lora": {"averaging": ADAPTIVE, "model": {"source": "owner/model", "lora": {}}},
     "long_run": {"averaging": {"long_run": True, **ADAPTIVE}, "train": LONG_RUN},
     "long_run-fixed": {"averaging": {"long_run": True}, "train": LONG_RUN},
+    "lookahead": {"averaging": {"long_run": True, "lookahead": True, "bits": 1, **ADAPTIVE}, "train": LONG_RUN},
+    "lookahead-fixed": {"averaging": {"long_run": True, "lookahead": True, "bits": 1}, "train": LONG_RUN},
 }
 FOUR = dict.fromkeys("abcd", ROUND)
 CONTRIBUTIONS = [
