@@ -85,4 +85,4 @@ averaging:
   # any; warm_steps: 40 and momentum_restart: 0.5 as in demo.yaml
 
 # pipeline:
-#   activation_bits: 8  # 4: half the bytes between peers that hold parts
+#   activation_bits: 8  # the most bits per value between stages; 4 can ruin a pretrained model

@@ -158,7 +158,7 @@ class PipelineConfig:
     """How microbatches travel between peers that hold parts of the model."""
 
     activation_bits: int = 8
-    """Bits per value of the activations that are sent: 8, 4 (for slow links, at a slightly higher loss) or 32
+    """Bits per value of the activations that are sent: 8, 4 (which can ruin a pretrained model) or 32
     (exact). Gradients come back with 8 bits, or with 32 if activations have 32. `mode: sync` always uses 32"""
 
 

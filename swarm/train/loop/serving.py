@@ -106,6 +106,8 @@ async def start_pipeline_service(
     link_calls = transport.LinkTransport(network.endpoint)
     config = held.model.config.get_text_config()
     bits, back_bits = run.wire_bits
+    if bits == 4:
+        warn("pipeline.activation_bits: 4 can ruin a pretrained model in stages; start a new run without this setting")
     steps = make_steps(run, inner, compute, averager, announce=lambda: network.submit(averager.announce()))
     router, reputation = Router(clock=asyncio.get_running_loop().time, rng=random.Random()), averager.context.reputation
     chain = MicrobatchHandler(
