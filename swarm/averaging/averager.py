@@ -37,6 +37,7 @@ from swarm.averaging.state.control import Changes
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
+from swarm.averaging.state.rules import rules_of
 from swarm.model.specs import FragmentSpec
 from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.records import Status, Tip
@@ -79,6 +80,7 @@ class Averager:
         self._trained_tokens = 0
         """committed and pending tokens of all holders of this peer's fragments, as reported at `_refreshed_at`"""
         self._refreshed_at = float("-inf")
+        self._phase_tokens = 0
         self._stalled_stages: set[str] = set()
         self._tick_task: asyncio.Task[None] | None = None
         sync = self.synchroniser = Synchroniser(
@@ -262,7 +264,8 @@ class Averager:
         """Committed and not yet committed tokens of the whole swarm, for the learning-rate schedule. Pending tokens
         that others report count up to one round, which limits how far a false report can move the schedule."""
         certain = self.swarm_tokens() + max(self.pending(), default=0)
-        estimate = max(certain, min(self._trained_tokens, certain + self.context.run.averaging.tokens_per_round))
+        credible = method_of(self.context.run).pace.credible_tokens(self.states())
+        estimate = max(certain, min(self._trained_tokens, certain + credible))
         me = self.context.keypair.peer_id
         expected = (
             method_of(one.applier.run).pace.expected_tokens(one.ledger.state, me, one.ledger.pending_tokens)
@@ -270,10 +273,20 @@ class Averager:
         )
         return max(estimate, min(expected, default=0))
 
+    def phase_tokens(self) -> int:
+        """The progress that selects the phase. Unlike an estimate it never falls, which would reopen old sources."""
+        run = self.context.run
+        if len(run.phases) < 2 or run.averaging.method.is_lockstep or not rules_of(run).follows_pending_work:
+            return self.swarm_tokens()
+        self._phase_tokens = max(self._phase_tokens, self.estimated_tokens())
+        return self._phase_tokens
+
     def learning_rate(self) -> float:
         """The learning rate of this peer's next inner step."""
         first = next((fragment.applier for fragment in self._ready()), None)
         run, history = (first.run, first.ledger.state.contributor_history) if first else (self.context.run, ())
+        if self.total_tokens() < run.train.total_tokens:  # a short decay could be over before a commit has it
+            run = self.changes().applied_to(self.context.run)
         return self.rate_factor * outer_step.inner_rate(run, self.estimated_tokens(), history)
 
     def changes(self) -> Changes:

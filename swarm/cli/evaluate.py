@@ -22,7 +22,7 @@ import contextlib
 import dataclasses
 import json
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -108,7 +108,11 @@ def with_held_out_text(asked: OpenedModel, options: argparse.Namespace) -> tuple
         return asked, options
     config, files = stored
     print_stderr(f"measuring on the text that the run {config.run_id} holds out")
-    prompt_format = prompt_format_of_run(config, asked.tokenizer, asked.vocabulary)
+    prompt_format = dataclasses.replace(  # the original has not learned the run's objective
+        prompt_format_of_run(config, asked.tokenizer, asked.vocabulary),
+        has_bidirectional_prompt=asked.prompt_format.has_bidirectional_prompt,
+        leading_ids=asked.prompt_format.leading_ids,
+    )
     return (
         dataclasses.replace(asked, run=config, files=files, prompt_format=prompt_format),
         argparse.Namespace(**{**vars(options), "data": None}),
@@ -150,13 +154,13 @@ def run_started_from(source: str, options: argparse.Namespace) -> tuple[RunConfi
 def evaluate(asked: OpenedModel, options: argparse.Namespace) -> dict[str, Any]:
     """The results, as --json prints them. Raises SwarmError."""
     from swarm.errors import ConfigError
-    from swarm.evaluation.offline import lm_eval_harness, raft_benchmark, task_accuracy
+    from swarm.evaluation.offline import lm_eval_harness
 
     options, began, report = with_added_options(options), time.monotonic(), progress_printer(options.interval)
     warnings: list[str] = []
     found: dict[str, Any] = dict(asked.metadata)
     has_text = asked.run is not None or options.data is not None or options.eval_data is not None
-    if not has_text and (options.tasks or options.compare is not None):
+    if not has_text and (options.tasks or (options.compare is not None and options.raft is None)):
         raise ConfigError(
             f"{'--tasks' if options.tasks else '--compare'} needs rows to ask",
             why=f"{asked.what} is not from a known run",
@@ -169,17 +173,14 @@ def evaluate(asked: OpenedModel, options: argparse.Namespace) -> dict[str, Any]:
             do="export the model first (swarm export), and give that folder",
         )
     if has_text and (options.tasks or options.compare is not None or not options.no_held_out):
-        found |= measure_text(asked, options, report, warnings.append)
+        try:
+            found |= measure_text(asked, options, report, warnings.append)
+        except ConfigError as error:
+            if options.raft is None or options.tasks or not options.no_held_out:
+                raise
+            warnings.append(f"the models are compared only on RAFT: {error.summary}")
     if options.raft is not None:
-        require("datasets", "--raft")
-        from swarm.evaluation.offline import raft_benchmark_files
-
-        tasks = raft_benchmark_files.read_tasks(options.raft, names=options.raft_tasks, say=warnings.append)
-        scores = task_accuracy.ask_raft(asked, tasks, questions_max=options.questions, on_progress=report)
-        found["raft"] = [dataclasses.asdict(score) for score in scores]
-        found["raft_average"] = task_accuracy.average(scores)
-        warnings += raft_notes(scores, options.questions)
-        warnings.append(raft_benchmark.OVERLAP)
+        found |= measure_raft(asked, options, report, warnings.append)
     if options.lm_eval and asked.folder is not None:
         found["lm_eval"] = lm_eval_harness.run_lm_eval(
             asked.folder, options.lm_eval, limit=options.questions, num_fewshot=options.shots, device=options.device
@@ -191,6 +192,30 @@ def evaluate(asked: OpenedModel, options: argparse.Namespace) -> dict[str, Any]:
     if not has_text and not options.no_held_out and options.raft is None and not options.lm_eval:
         warnings.append("nothing was measured, since the model is from no known run: name a text with --data")
     return found | {"warnings": list(dict.fromkeys(warnings)), "seconds": round(time.monotonic() - began, 2)}
+
+
+def measure_raft(
+    asked: OpenedModel,
+    options: argparse.Namespace,
+    report: Callable[[str, int, int], None],
+    warn: Callable[[str], None],
+) -> dict[str, Any]:
+    """Raises SwarmError."""
+    require("datasets", "--raft")
+    from swarm.evaluation.offline.raft_benchmark import OVERLAP
+    from swarm.evaluation.offline.raft_benchmark_files import read_tasks
+    from swarm.evaluation.offline.raft_report import raft_report
+    from swarm.evaluation.offline.task_accuracy import Score
+
+    tasks = read_tasks(options.raft, names=options.raft_tasks, say=warn)
+    if options.compare is None:
+        found = raft_report(asked, None, tasks, questions_max=options.questions, on_progress=report)
+    else:
+        with open_compared(asked, options) as (other, names):
+            found = names | raft_report(asked, other, tasks, questions_max=options.questions, on_progress=report)
+    for note in (*raft_notes([Score(**score) for score in found["raft"]], options.questions), OVERLAP):
+        warn(note)
+    return found
 
 
 def measure_text(
@@ -300,10 +325,19 @@ def compare_models(
     rows: ChosenRows, options: argparse.Namespace, reward: Reward | None, report: Callable[[str, int, int], None]
 ) -> dict[str, Any]:
     """Raises SwarmError."""
+    with open_compared(rows.model, options) as (other, names):
+        card = rows.compare_with(
+            other, reward, report, is_scored=options.tasks or reward is not None, is_original=not options.compare
+        )
+    return names | {"comparison": card.model_dump(include={"scores", "samples", "warnings", "verdict"})}
+
+
+@contextlib.contextmanager
+def open_compared(asked: OpenedModel, options: argparse.Namespace) -> Iterator[tuple[OpenedModel, dict[str, Any]]]:
+    """The model of --compare, and the fields of the report that name both models. Raises SwarmError."""
     from swarm.errors import ConfigError
     from swarm.inference.opened_model import open_model
 
-    asked = rows.model
     original = asked.metadata.get("base") or options.base or (asked.run.model.source if asked.run else None)
     if not (options.compare or original):
         raise ConfigError(
@@ -315,12 +349,11 @@ def compare_models(
     if options.compare:
         labels = [other.name, options.target.name if options.target else "swarm"]
         labels = labels if len({label[:11] for label in labels} - {""}) == 2 else ["other", "this"]
-    with open_model(other, device=options.device, say=print_stderr) as opened:
-        card = rows.compare_with(
-            opened, reward, report, is_scored=options.tasks or reward is not None, is_original=not options.compare
-        )
-    comparison = card.model_dump(include={"scores", "samples", "warnings", "verdict"})
-    return {"compared_with": opened.what, "labels": labels, "comparison": comparison}
+    revision = None
+    if not options.compare and asked.run is not None and original == asked.run.model.source:
+        revision = asked.run.model.revision
+    with open_model(other, revision=revision, device=options.device, say=print_stderr) as opened:
+        yield opened, {"compared_with": opened.what, "labels": labels}
 
 
 def write_answers(path: Path, answers: Sequence[dict[str, Any]]) -> None:
@@ -437,7 +470,9 @@ def make_parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--answers", type=Path, metavar="FILE", help="write each answer and its reward as JSON lines")
     parser.add_argument(
-        "--raft", metavar="FOLDER", help="run RAFT as in HELM: a folder with its files, or ought/raft for the hub"
+        "--raft",
+        metavar="FOLDER",
+        help="run RAFT as in HELM: a folder with its files; or for the hub, ought/raft or HELM's instructions file",
     )
     parser.add_argument("--raft-tasks", nargs="+", default=[], metavar="TASK", help="run only these RAFT tasks")
     parser.add_argument("--lm-eval", nargs="+", metavar="TASK", help="tasks of lm-evaluation-harness, on an export")

@@ -147,6 +147,7 @@ def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: R
         (texts, length), description = limit_text(config, plan, options.path, options.limit or 0, tokens=tokens)
         print(runnable(description))
     elif options.action == "stop":
+        tokens = max(tokens, survey.trained_tokens)
         length = _offer_decay(options, config, changes, tokens=tokens, seconds_left=survey.seconds_left)
         is_stopped = length is None
     elif length is not None:

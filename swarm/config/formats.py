@@ -68,6 +68,8 @@ class FormatRules:
     """a run may have `model.from_scratch`, and chats use the template that a new model has reserved (tokenizer.py)"""
     bounds_round_count: bool = False
     """the default rounds of a very long run grow, so that their number is bounded (methods/long_run.py)"""
+    follows_pending_work: bool = False
+    """a phase begins at its tokens, including those that are in no commit yet (averager.py)"""
 
 
 FORMAT_RULES = {
@@ -111,6 +113,7 @@ FORMAT_RULES[7] = replace(
 )
 FORMAT_RULES[8] = replace(
     FORMAT_RULES[7],
+    follows_pending_work=True,
 )
 
 

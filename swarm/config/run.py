@@ -307,6 +307,11 @@ class RunConfig:
         """The objective of the last phase. Only supervised runs have more than one phase."""
         return (self.phases or [PhaseConfig()])[-1].spec
 
+    def phase_lengths(self) -> list[int]:
+        """The tokens of each of `all_phases`."""
+        earlier = [phase.tokens or 0 for phase in self.phases[:-1]]
+        return [*earlier, self.train.total_tokens - sum(earlier)]
+
     def phase_at(self, swarm_tokens: int) -> int:
         """Number of the phase that the swarm is in, from 0; after the end of the run, the last."""
         end, last = 0, max(0, len(self.phases) - 1)

@@ -23,23 +23,23 @@ from swarm.model.safetensors_reader import INDEX, ONE, read_index
 _DTYPES = {name: dtype for dtype, name in SAFETENSORS_DTYPES.items()}
 
 
-def load_mapped(source: str) -> PreTrainedModel | None:
+def load_mapped(source: str, revision: str | None = None) -> PreTrainedModel | None:
     """The model of a folder or hub id. Writing to its matrices would crash the process, so this returns None unless the
     family is known not to, and for other formats than plain safetensors. Raises as `from_pretrained` does."""
-    config = AutoConfig.from_pretrained(source, trust_remote_code=False)
+    config = AutoConfig.from_pretrained(source, revision=revision, trust_remote_code=False)
     if config.model_type not in COMPACT_FAMILIES or hasattr(config, "quantization_config"):
         return None
-    tensors = {name: tensor for file in _weight_files(source) for name, tensor in _map_file(file).items()}
+    tensors = {name: tensor for file in _weight_files(source, revision) for name, tensor in _map_file(file).items()}
     family: Any = MODEL_FOR_CAUSAL_LM_MAPPING[type(config)]
     return family.from_pretrained(None, config=config, state_dict=tensors) if tensors else None
 
 
-def _weight_files(source: str) -> list[str]:
-    if single := cached_file(source, ONE, _raise_exceptions_for_missing_entries=False):
+def _weight_files(source: str, revision: str | None) -> list[str]:
+    if single := cached_file(source, ONE, revision=revision, _raise_exceptions_for_missing_entries=False):
         return [single]
-    if not (index := cached_file(source, INDEX, _raise_exceptions_for_missing_entries=False)):
+    if not (index := cached_file(source, INDEX, revision=revision, _raise_exceptions_for_missing_entries=False)):
         return []
-    return [str(cached_file(source, name)) for name in sorted(set(read_index(Path(index)).values()))]
+    return [str(cached_file(source, name, revision=revision)) for name in sorted(set(read_index(Path(index)).values()))]
 
 
 def _map_file(path: str) -> dict[str, torch.Tensor]:

@@ -11,7 +11,7 @@ from typing import Any
 
 from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedModel, PreTrainedTokenizerBase
 
-from swarm.config import DataConfig, ModelConfig, PeerConfig, RunConfig, run_from_json
+from swarm.config import DataConfig, ModelConfig, PeerConfig, RunConfig
 from swarm.data.files.local_files import FilesBelow, LocalFiles
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError, SwarmError, one_line
@@ -38,7 +38,7 @@ from swarm.inference.swarm_model import SwarmModel
 from swarm.inference.trained_template import with_trained_template
 from swarm.model.adapters.peft_folder import PeftAdapter, find_adapter
 from swarm.model.architecture import architecture, hub_error, max_positions
-from swarm.model.export.hf_folder import RUN_FILE
+from swarm.model.export.exported_run import run_of_export, run_of_model
 from swarm.model.export.peft_adapter import CONFIG_FILE
 from swarm.model.fragments import embedding_rows
 from swarm.model.safetensors_reader import download_weights
@@ -124,11 +124,12 @@ def open_model(
     join_timeout_s: float = 20.0,
     say: Callable[[str], None],
     which: Which = "auto",
+    revision: str | None = None,
 ) -> Iterator[OpenedModel]:
     """The model in `path`: an export (or any model folder in Hugging Face layout), a PEFT adapter, a home folder, a
     run's folder, a checkpoint, or OWNER/NAME on the hub. Without `path`, the live swarm of `initial_peers`.
 
-    `device` is for a model on this machine; `base` is the folder of the frozen base, for adapters.
+    `device` is for a local model; `base` is the folder of the frozen base, for adapters; `revision` is for the hub.
     Raises SwarmError, also if the GPU runs out of memory while the model is open."""
     if which == "best" and (path is None or not model_folder(path).is_dir() or _is_model_folder(path.expanduser())):
         raise ConfigError(
@@ -159,7 +160,7 @@ def open_model(
         elif is_checkpoint:
             yield _checkpoint(global_weights.from_folder(folder, run_id=run_id, base=base, say=say, which=which), place)
         else:
-            yield _from_hub(path.as_posix(), place) if is_on_hub else _export(folder, place)
+            yield _from_hub(path.as_posix(), revision, place, say) if is_on_hub else _export(folder, place)
 
 
 def open_weights(found: GlobalWeights, *, device: str, say: Callable[[str], None]) -> OpenedModel:
@@ -263,13 +264,19 @@ def _opened(
     )
 
 
-def _from_hub(name: str, place: Placer) -> OpenedModel:
+def _from_hub(name: str, revision: str | None, place: Placer, say: Callable[[str], None]) -> OpenedModel:
     # refuses what a peer would refuse, such as models that need code from the hub
-    architecture(RunConfig(name="hub", model=ModelConfig(source=name), data=DataConfig(stdlib=True)))
-    download_weights(name, revision=None)
+    architecture(RunConfig(name="hub", model=ModelConfig(source=name, revision=revision), data=DataConfig(stdlib=True)))
+    download_weights(name, revision=revision)
     explain = partial(hub_error, name)
-    model = place(partial(plain_model, partial(_load_model, name, explain, may_map=True)))
-    return _opened(f"the model {name}", model, _load_tokenizer(name, explain), None, None, {"model": name})
+    model = place(partial(plain_model, partial(_load_model, name, explain, may_map=True, revision=revision)))
+    opened = _opened(f"the model {name}", model, _load_tokenizer(name, explain, revision), None, None, {"model": name})
+    run = run_of_model(name, revision, say)
+    if run is None:
+        return opened
+    # Only the format is used, since a stranger's run could name any file on this machine as its text.
+    trained = prompt_format_of_run(run, opened.tokenizer, opened.vocabulary)
+    return replace(opened, prompt_format=replace(trained, sequence_length=opened.prompt_format.sequence_length))
 
 
 def usual_format(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase) -> PromptFormat:
@@ -291,25 +298,25 @@ def _folder_error(folder: Path, error: Exception) -> SwarmError:
     return ConfigError(f"cannot load the model in {folder}", why=one_line(error), do=do)
 
 
-def _load_model(source: str, explain: Callable[[Exception], SwarmError], *, may_map: bool) -> PreTrainedModel:
+def _load_model(
+    source: str, explain: Callable[[Exception], SwarmError], *, may_map: bool, revision: str | None = None
+) -> PreTrainedModel:
     try:
-        mapped = load_mapped(source) if may_map else None
-        return mapped or AutoModelForCausalLM.from_pretrained(source, trust_remote_code=False)
+        mapped = load_mapped(source, revision) if may_map else None
+        return mapped or AutoModelForCausalLM.from_pretrained(source, revision=revision, trust_remote_code=False)
     except LOAD_ERRORS as error:
         raise explain(error) from None
 
 
-def _load_tokenizer(source: str, explain: Callable[[Exception], SwarmError]) -> PreTrainedTokenizerBase:
+def _load_tokenizer(
+    source: str, explain: Callable[[Exception], SwarmError], revision: str | None = None
+) -> PreTrainedTokenizerBase:
     try:
-        tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(source, trust_remote_code=False)
+        tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(
+            source, revision=revision, trust_remote_code=False
+        )
         if len(tokenizer) < 2 or tokenizer.eos_token_id is None:  # transformers returns this without tokenizer files
             raise ValueError("it has no tokenizer with an EOS token")
     except LOAD_ERRORS as error:
         raise explain(error) from None
     return tokenizer
-
-
-def run_of_export(folder: Path) -> RunConfig | None:
-    """The run config beside an exported model; None if there is none. Raises ConfigError."""
-    file = folder / RUN_FILE
-    return run_from_json(file.read_bytes()) if file.is_file() else None

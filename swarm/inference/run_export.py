@@ -151,6 +151,7 @@ def model_card_facts(
         mean_credit([state.credit for state in found.states]), found.chosen_names
     )
     weights = found.parameters().values() if is_adapter else model.parameters()
+    sources = model_card.trained_part(run, found.tokens).named_sources()
     return model_card.ModelCardFacts(
         run,
         parameters=sum(tensor.numel() for tensor in weights),
@@ -161,7 +162,7 @@ def model_card_facts(
         contributors=[(row["name"] if row["peer_id"] else None, row["tokens"]) for row in contributors],
         has_bidirectional_prompt=prompt_format.has_bidirectional_prompt,
         leading_ids=prompt_format.leading_ids,
-        datasets=[source.hub for source in run.named_sources().values() if source.hub is not None],
+        datasets=[source.hub for source in sources.values() if source.hub is not None],
         is_multimodal=is_multimodal(architecture(run)),
         is_adapter=is_adapter,
         limits=limits,

@@ -37,7 +37,7 @@ def merged_model_folder(source: str, home: Path, say: Callable[[str], object]) -
     """The folder with the adapter `source` merged into its base; None if `source` is no adapter. Raises SwarmError."""
     from swarm.host.hardware.device import available_bytes  # not at the top, since they import torch
     from swarm.model.adapters.peft_folder import find_adapter
-    from swarm.model.export.hf_folder import MARKER, new_folder
+    from swarm.model.export.hf_folder import MARKER, RUN_FILE, new_folder
     from swarm.model.export.provenance import CARD_FILE
 
     adapter = find_adapter(source)
@@ -58,6 +58,7 @@ def merged_model_folder(source: str, home: Path, say: Callable[[str], object]) -
             (fresh / DISPOSABLE_MARKER).touch()
             model.save_pretrained(fresh)
             tokenizer.save_pretrained(fresh)
-            if (adapter.folder / CARD_FILE).is_file():
-                shutil.copyfile(adapter.folder / CARD_FILE, fresh / CARD_FILE)
+            for name in (CARD_FILE, RUN_FILE):
+                if (adapter.folder / name).is_file():
+                    shutil.copyfile(adapter.folder / name, fresh / name)
     return with_tilde(str(folder))

@@ -37,10 +37,7 @@ def describe_model(run: RunConfig) -> str:
 def passes_by_source(run: RunConfig, text_tokens: Mapping[str, int]) -> dict[str, float]:
     """How often one peer would read each source whose size is known."""
     trained: dict[str, float] = defaultdict(float)
-    left = run.train.total_tokens
-    for phase in run.all_phases():
-        tokens = phase.tokens or left
-        left -= tokens
+    for phase, tokens in zip(run.all_phases(), run.phase_lengths(), strict=True):
         for name, share in phase.mixture.items():
             trained[name] += share * tokens
     return {name: trained[name] / size for name, size in text_tokens.items() if size}

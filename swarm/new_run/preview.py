@@ -86,6 +86,8 @@ def _preview(config: PeerConfig, scratch: Path) -> Iterator[str]:
     yield from _item("access", describe_access(run))
     if objective := describe_objective(run):
         yield from _item("learns", objective)
+    if len(run.phases) > 1 or run.objective.has_prefix:
+        yield from _phases(run)
     sizes = _source_sizes(run, files, config)
     sample = yield from _text(run, files, config, sizes)
     for note in (*notes, describe_model(run)):
@@ -101,6 +103,12 @@ def _preview(config: PeerConfig, scratch: Path) -> Iterator[str]:
     yield from _needs(run, config, sample)
     for warning in advice:
         yield from _item("warning", runnable(warning))
+
+
+def _phases(run: RunConfig) -> Iterator[str]:
+    for number, (phase, tokens) in enumerate(zip(run.all_phases(), run.phase_lengths(), strict=True), start=1):
+        shares = ", ".join(f"{name} {100 * share:.3g} %" for name, share in phase.mixture.items())
+        yield from _item(f"phase {number}", f"{phase.objective} for {format_count(tokens)} tokens: {shares}")
 
 
 def _describe_method(run: RunConfig) -> str:

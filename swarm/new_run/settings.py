@@ -28,6 +28,7 @@ from swarm.config import (
     SourceConfig,
     TrainConfig,
 )
+from swarm.config.data import CHAT_FORMATS
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.rewards.reward import RewardSource
 from swarm.data.sources.found_format import with_mixed_files
@@ -38,6 +39,7 @@ from swarm.forecast.hardware import similar_gpu
 from swarm.forecast.needs import Costs, costs_of
 from swarm.host.hardware.device import total_gpu_bytes
 from swarm.model.architecture import architecture
+from swarm.model.export.exported_run import run_of_model
 from swarm.model.objectives.training_loss import loss_of, prepare_for_loss
 from swarm.model.skeleton import build_skeleton
 from swarm.new_run.chosen_text import ChosenText, choose_eval_files
@@ -163,6 +165,8 @@ def choose_settings(
     run = with_settings(run, given, without=("train", "averaging", "phases"))
     if "phases.objective" in given:  # the defaults below depend on it
         run = with_settings(run, {"phases.objective": given["phases.objective"]})
+    elif not from_scratch:
+        run = _with_inherited_objective(run)
     if design is not None:
         run, planned = design(run)
         given = {**planned, **given}
@@ -214,6 +218,15 @@ def choose_settings(
     run = with_settings(replace(run, averaging=averaging), given)
     chosen_keys = [*given, "train.learning_rate"] if learning_rate else list(given)
     return with_long_run_defaults(run, chosen_keys, is_pretrained=not from_scratch), size
+
+
+def _with_inherited_objective(run: RunConfig) -> RunConfig:
+    """A model that reads its prompt in both directions keeps its objective, except on chats, which have no prefix."""
+    earlier = run_of_model(str(run.model.source), run.model.revision)
+    has_chats = any(source.format in CHAT_FORMATS for source in run.sources.values())
+    if earlier is None or not earlier.objective.has_prefix or has_chats:
+        return run
+    return replace(run, phases=[PhaseConfig(objective=earlier.phases[-1].objective)])
 
 
 def _with_enough_held_out(run: RunConfig, rows: int) -> RunConfig:

@@ -18,7 +18,7 @@ from swarm.data.text.tokenizer_files import TOKENIZER_FILES
 from swarm.errors import ConfigError
 from swarm.host.saved_run import DISPOSABLE_MARKER
 from swarm.model.architecture import hub_error, is_folder
-from swarm.model.export.hf_folder import MARKER, new_folder
+from swarm.model.export.hf_folder import MARKER, RUN_FILE, new_folder
 from swarm.model.export.provenance import CARD_FILE
 from swarm.model.safetensors_reader import INDEX, ONE, SafetensorsCheckpoint, download_weights
 from swarm.model.support.extras import PROCESSOR_FILES
@@ -45,7 +45,7 @@ def shared_model_folder(
             download_weights(source, revision=commit)
             weights = sorted(set(SafetensorsCheckpoint(source, revision=commit).file_of.values()))
         names = [*TOKENIZER_FILES, *PROCESSOR_FILES, *([] if weights in ([], [ONE]) else [INDEX]), *weights]
-        names.append(CARD_FILE)
+        names += [CARD_FILE, RUN_FILE]
         files = {name: path for name in names if (path := _download(source, name, commit)) is not None}
         if missing := [name for name in weights if name not in files]:
             raise ConfigError(f"cannot load the weights of {source}", why=f"{missing[0]} is in its index, but missing")

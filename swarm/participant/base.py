@@ -294,6 +294,10 @@ class BaseParticipant(ABC):
             return self.averager.swarm_tokens()
         return min(attested_tokens(self.network.directory.alive().values()).values(), default=0)
 
+    def phase_tokens(self) -> int:
+        """The progress that selects the phase of the next batch."""
+        return self.swarm_tokens() if self.averager is None else self.averager.phase_tokens()
+
     def contributors(self) -> tuple[Credit, Mapping[str, str]]:
         """Who has trained how much of the model, and the names that they chose, by peer id. Any thread may call it."""
         return self._contributors.poll(self.averager, self.alive_statuses)

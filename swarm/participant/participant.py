@@ -166,7 +166,7 @@ class Participant(BaseParticipant):
         if objective := post_training.describe_objective(entry.run):
             self.bus.emit(Check("learns", objective, 0.0))
         text = PeerText(
-            entry, network, config, self.bus.emit, cache=self.home.path / "cache", swarm_tokens=self.swarm_tokens
+            entry, network, config, self.bus.emit, cache=self.home.path / "cache", swarm_tokens=self.phase_tokens
         )
         joining = Joining(choice.plan, text)
         self.role = joining

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.averaging.state.policy import target_tokens
+from swarm.averaging.state.rules import rules_of
 from swarm.averaging.state.scaling import Limits, last_contributions, parallelism
 from swarm.config import RunConfig
 
@@ -47,6 +48,13 @@ class Pace:
     def expected_tokens(self, state: GlobalState, peer_id: str, pending: int) -> int:
         """The run's token count, as a peer with `pending` tokens can estimate it without hearing from the others."""
         return state.tokens
+
+    def credible_tokens(self, states: Collection[GlobalState]) -> int:
+        """The most pending tokens that are believed of others: one round, which a slow line can make much longer."""
+        lengths = [self.run.averaging.tokens_per_round]
+        if rules_of(self.run).follows_pending_work:
+            lengths += [sum(last_contributions(state.contributor_history).values()) for state in states]
+        return max(lengths)
 
     def speed_up(self, tokens: Collection[float]) -> float:
         """The speed-up of a commit whose contributions have these token counts."""
@@ -89,6 +97,10 @@ class AdaptivePace(Pace):
             return state.tokens + pending
         per_token = max(last.values()) / last[peer_id] * self.last_speed_up(state.contributor_history)
         return state.tokens + int(pending * per_token)
+
+    def credible_tokens(self, states: Collection[GlobalState]) -> int:
+        """`expected_tokens` covers longer rounds."""
+        return self.run.averaging.tokens_per_round
 
     def speed_up(self, tokens: Collection[float]) -> float:
         """The progress itself grows with the speed-up, which is why the limit has a square root."""

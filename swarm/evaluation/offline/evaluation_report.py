@@ -4,6 +4,7 @@ card."""
 from __future__ import annotations
 
 import math
+import statistics
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -88,6 +89,8 @@ def tables(report: Mapping[str, Any]) -> list[tuple[str, list[str], list[list[st
             ],
         ]
         found.append(("RAFT, 5 examples shown, three trials", _SCORE_COLUMNS, rows))
+    if report.get("raft_commonest_label"):
+        found.append(_raft_comparison(report))
     if report.get("lm_eval"):
         rows = [
             [task, metric, f"{value:.4f}"]
@@ -99,6 +102,19 @@ def tables(report: Mapping[str, Any]) -> list[tuple[str, list[str], list[list[st
 
 
 _SCORE_COLUMNS = ["task", "quasi-exact match, %", "macro-F1, %", "questions"]
+
+
+def _raft_comparison(report: Mapping[str, Any]) -> tuple[str, list[str], list[list[str]]]:
+    commonest = report["raft_commonest_label"]
+    heads = ["task", "commonest label"]
+    columns = [list(commonest.values())]
+    for key, label in zip(("raft_compared", "raft"), report.get("labels", ["", "this model"]), strict=True):
+        if key in report:
+            heads.append(printable(label, max_chars=12))
+            columns.append([score["quasi_exact_match"] for score in report[key]])
+    cells = [[f"{100 * share:.1f}" for share in (*column, statistics.fmean(column))] for column in columns]
+    rows = [list(row) for row in zip([*commonest, "average"], *cells, strict=True)]
+    return f"RAFT beside its baselines, % right, context of {report['raft_context']:,} tokens", heads, rows
 
 
 def _accuracy(score: Mapping[str, Any]) -> list[str]:

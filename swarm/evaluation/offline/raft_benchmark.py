@@ -13,7 +13,7 @@ score is not HELM's.
 from __future__ import annotations
 
 import random
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import cycle
@@ -120,6 +120,12 @@ def questions(task: RaftTask) -> Iterator[RaftQuestion]:
         before = tuple(f"{row.text}\n{LABEL}: {row.label}\n" for row in draw_shown_rows(examples, trial))
         for row in asked:
             yield RaftQuestion(RaftPrompt(preamble(task), before, f"{row.text}\n{LABEL}:"), row.label, trial)
+
+
+def commonest_label_score(task: RaftTask, questions_max: int | None = None) -> float:
+    """The accuracy of the best constant answer to the task's first `questions_max` questions."""
+    labels = [row.label for row in split_shown_and_asked(task)[1][:questions_max]]
+    return max(Counter(labels).values()) / len(labels)
 
 
 def preamble(task: RaftTask) -> str:

@@ -33,7 +33,8 @@ Table = tuple[list[dict[str, Any]], list[str]]
 
 
 def read_tasks(source: str, *, names: Sequence[str] = (), say: Callable[[str], None]) -> list[RaftTask]:
-    """The tasks in a folder, or on the hub if `source` is "ought/raft". `names`: read only these.
+    """The tasks in a folder, or on the hub if `source` is "ought/raft" or the file with the instructions.
+    `names`: read only these.
 
     `say` gets a message if tasks or instructions are missing, so that scores cannot be compared with HELM's.
     Raises ConfigError if there is no such folder or task, or if its files do not have the form above; NetworkError if
@@ -43,7 +44,8 @@ def read_tasks(source: str, *, names: Sequence[str] = (), say: Callable[[str], N
     if unknown:
         raise ConfigError(f"RAFT has no task {unknown[0]!r}", why=f"it has {', '.join(TASKS)}", do="choose from these")
     folder = Path(source).expanduser()
-    if source != HUB and not folder.is_dir():
+    is_on_hub = source == HUB or folder.is_file()
+    if not is_on_hub and not folder.is_dir():
         raise ConfigError(
             f"no folder {folder}",
             why="RAFT is read from a folder or from the hub",
@@ -52,7 +54,7 @@ def read_tasks(source: str, *, names: Sequence[str] = (), say: Callable[[str], N
     fields, instructions = _settings(folder) if source != HUB else ({}, {})
     tasks = []
     for name in names or TASKS:
-        table = _from_hub(name) if source == HUB else _from_folder(folder, name)
+        table = _from_hub(name) if is_on_hub else _from_folder(folder, name)
         if table is not None:
             tasks.append(_task(name, table, fields.get(name, FIELDS[name]), instructions.get(name, "")))
     if not tasks:
@@ -66,9 +68,10 @@ def read_tasks(source: str, *, names: Sequence[str] = (), say: Callable[[str], N
         say(f"not in {folder}: {', '.join(missing)}")
     without = [task.name for task in tasks if not task.instructions]
     if without:
+        where = "give that file to --raft" if is_on_hub else "put it into the folder"
         say(
-            f"prompts of {len(without)} tasks open with their labels only, which is not HELM's protocol: put "
-            f"{SETTINGS[0]} of github.com/oughtinc/raft-baselines into the folder"
+            f"prompts of {len(without)} tasks open with their labels only, which is not HELM's protocol: get "
+            f"{SETTINGS[0]} of github.com/oughtinc/raft-baselines, and {where}"
         )
     return tasks
 
@@ -171,9 +174,9 @@ def _named(rows: list[dict[str, Any]], names: Sequence[str], where: str) -> Tabl
     return rows, [label for label in names if label != UNLABELLED]
 
 
-def _settings(folder: Path) -> tuple[Mapping[str, Sequence[str]], Mapping[str, str]]:
-    """(task -> order of fields, task -> instructions); both empty without the file."""
-    path = next((folder / name for name in SETTINGS if (folder / name).is_file()), None)
+def _settings(place: Path) -> tuple[Mapping[str, Sequence[str]], Mapping[str, str]]:
+    """(task -> order of fields, task -> instructions); from the file or its folder; both empty without it."""
+    path = next(filter(Path.is_file, [place, *(place / name for name in SETTINGS)]), None)
     if path is None:
         return {}, {}
     try:

@@ -10,11 +10,12 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from swarm.config import RunConfig, canonical_json
 from swarm.config.describe import data_names
+from swarm.config.formats import rules_of_format
 from swarm.errors import ConfigError, HomeError
 from swarm.model.export.provenance import CARD_FILE, HISTORY_HEADING, PEOPLE_HEADING, Provenance
 from swarm.units import printable
@@ -38,6 +39,11 @@ ADAPTER_COST = {
 TOKEN_ROWS = (
     "The rows are stored as PEFT's `trainable_token_indices`. For other programs, and instead of `merge_and_unload` on"
     " a base with a tied head, use the merged model that `swarm export` writes."
+)
+VERSION_CHECK = (
+    "from transformers.utils.versions import require_version",
+    "",
+    'require_version("transformers>=5.27")  # earlier versions may ignore is_causal',
 )
 Phases = Sequence[tuple[int | None, str, Mapping[str, float]]]
 """For each phase: (length in swarm tokens or None for the rest of the run, objective, share of each source)."""
@@ -85,7 +91,7 @@ def render_model_card(facts: ModelCardFacts) -> str:
     """The card as Markdown."""
     run = facts.run
     history = facts.provenance.safe_history()
-    names = ", ".join(_harmless(name, max_chars=200) for name in data_names(run))
+    names = ", ".join(_harmless(name, max_chars=200) for name in data_names(trained_part(run, facts.tokens)))
     parts = [
         _front_matter(facts),
         f"# {run.name}",
@@ -154,6 +160,17 @@ def tokens_by_phase(phases: Phases, tokens: int) -> list[tuple[str, int, dict[st
     return found
 
 
+def trained_part(run: RunConfig, tokens: int) -> RunConfig:
+    """The run without the phases that had not begun after `tokens`, and without the sources that only those read.
+    It has another `run_id`, which must not be used."""
+    last = run.phase_at(tokens - 1)
+    if last >= len(run.phases) - 1:
+        return run
+    used = {name for phase in run.all_phases()[: last + 1] for name in phase.mixture}
+    sources = {name: source for name, source in run.sources.items() if name in used}
+    return replace(run, sources=sources, phases=[*run.phases[:last], replace(run.phases[last], tokens=None)])
+
+
 def _what(facts: ModelCardFacts) -> str:
     if not facts.is_adapter:
         return "A language model"
@@ -184,6 +201,7 @@ def _use(facts: ModelCardFacts) -> str:
         *(["import torch"] if facts.leading_ids else []),
         *(["from peft import PeftModel"] if facts.is_adapter else []),
         f"from transformers import {auto}, AutoTokenizer",
+        *(VERSION_CHECK if facts.has_bidirectional_prompt else []),
         "",
         'folder = "."  # or where you downloaded it to',
         "tokenizer = AutoTokenizer.from_pretrained(folder)",
@@ -231,8 +249,18 @@ def _load_adapter(run: RunConfig, auto: str) -> list[str]:
 
 def _sources(facts: ModelCardFacts) -> str:
     rows = ["| phase | objective | source | tokens |", "|-|-|-|-:|"]
-    for number, (objective, _, sources) in enumerate(tokens_by_phase(facts.phases, facts.tokens), start=1):
+    begun = tokens_by_phase(facts.phases, facts.tokens)
+    for number, (objective, _, sources) in enumerate(begun, start=1):
         rows += [f"| {number} | {objective} | {source} | {tokens:,} |" for source, tokens in sources.items()]
+    if len(begun) < len(facts.phases):
+        rows += ["", f"These weights are from before phase {len(begun) + 1} of the run config."]
+    if len(begun) > 1 and not rules_of_format(facts.run.format).follows_pending_work:
+        rows += [
+            "",
+            "These are the planned tokens. Phases changed only between rounds, so later ones had fewer, or none.",
+        ]
+    if any(len(sources) > 1 for _, _, sources in begun):
+        rows += ["", "The tokens of a phase are divided among its sources by their shares of the mixture."]
     return "\n".join(rows)
 
 

@@ -122,7 +122,7 @@ class Recovery:
         run = self._context.run
         changes = self._averager.changes()
         added = changes.added_text.digest if changes.added_text else ""
-        parts = run.phase_at(self._averager.swarm_tokens()), changes.rollback_number, added, self._own_text
+        parts = run.phase_at(self._averager.phase_tokens()), changes.rollback_number, added, self._own_text
         scope = hashlib.sha256(repr(parts).encode()).hexdigest()[:16]
         if scope != self._watch.record.scope:
             if self.health is not None:

@@ -12,7 +12,7 @@ from swarm.errors import ConfigError
 DECAY_SHARE = 0.1
 """Of the tokens that the run has trained"""
 FEWEST_DECAY_ROUNDS = 4
-"""The round in progress and the one that delivers the change still have the old learning rate"""
+"""Peers should average several times while the learning rate falls"""
 
 
 def check_length(run: RunConfig, changes: Changes, length: int, *, tokens: int) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
 from swarm.averaging.catch_up.tips import attested_tokens
+from swarm.averaging.methods import method_of
 from swarm.config import RunConfig
 from swarm.errors import SwarmError
 from swarm.host.control_socket import NotRunning, ask_peer, status_in_run
@@ -16,6 +17,7 @@ from swarm.host.program import print_stderr
 from swarm.host.store.run_store import RunStore
 from swarm.network.access.membership import Membership
 from swarm.network.wire.keys import Keypair, friendly_name
+from swarm.network.wire.records import Status
 from swarm.observer import Observer
 from swarm.participant.contacts.access_file import load_access
 from swarm.participant.mailbox.owner_mailbox import OwnerMailbox, deputy_of
@@ -41,6 +43,8 @@ class RunSurvey:
     live_tokens: int = 0
     seconds_left: float | None = None
     """Until the planned end, if the owner's peer is training"""
+    trained_tokens: int = 0
+    """`live_tokens` and the work that is in no commit yet"""
 
     def furthest_tokens(self, store: RunStore, run: RunConfig) -> int:
         """The tokens of the furthest known copy, including the one in the run's `store`."""
@@ -63,8 +67,21 @@ def survey_own_peer(home: Home, run: RunConfig) -> RunSurvey:
     """Ask the running peer, whose files are out of date if its disk has been full."""
     progress = status_in_run(home.path, run.run_id).get("progress") or {}
     return RunSurvey(
-        is_running=True, live_tokens=progress.get("swarm_tokens", 0), seconds_left=progress.get("seconds_left")
+        is_running=True,
+        live_tokens=progress.get("swarm_tokens", 0),
+        seconds_left=progress.get("seconds_left"),
+        trained_tokens=progress.get("trained_tokens", 0),
     )
+
+
+def _trained_tokens(run: RunConfig, statuses: Collection[Status]) -> int:
+    """Committed and pending tokens of the fragment that has fewest."""
+    pace = method_of(run).pace
+    totals = []
+    for index, committed in attested_tokens(statuses).items():
+        pending = [tokens for status in statuses for tokens in status.pending[index : index + 1]]
+        totals.append(committed + round(pace.pending_progress(pending)))
+    return min(totals, default=0)
 
 
 def absent_members(home: Home, run: RunConfig, present: Collection[str]) -> str:
@@ -89,6 +106,7 @@ def survey_run(home: Home, run: RunConfig, *, timeout_s: float, collects: bool =
     keypair = Keypair(home.key_bytes())
     is_current, mailbox, observer = is_running(home, run), None, None
     mailbox_tokens, live_tokens, present = 0, 0, set[str]()
+    trained_tokens = 0
     with contextlib.ExitStack() as stack:
         if not is_current and (mailbox := stack.enter_context(OwnerMailbox.open(home, run, print_stderr))):
             mailbox_tokens = mailbox.collect(with_files=collects)
@@ -102,6 +120,7 @@ def survey_run(home: Home, run: RunConfig, *, timeout_s: float, collects: bool =
                 observer.ask_everybody()
                 present.update(alive := observer.network.directory.alive())
                 live_tokens = min(attested_tokens(alive.values()).values(), default=0)
+                trained_tokens = _trained_tokens(run, alive.values())
         own = store.progress(run)
         if not is_current and not own.is_final:
             newest = store.newest_checkpoint(run)
@@ -111,4 +130,4 @@ def survey_run(home: Home, run: RunConfig, *, timeout_s: float, collects: bool =
                     print_stderr(f"note: {place} has {tokens:,} tokens, and your copy has {own.tokens:,}")
             if absent := absent_members(home, run, present):
                 print_stderr(f"note: {absent} did not answer, and may be further than your {own.tokens:,} tokens")
-        yield RunSurvey(is_current, mailbox, observer, mailbox_tokens, live_tokens)
+        yield RunSurvey(is_current, mailbox, observer, mailbox_tokens, live_tokens, trained_tokens=trained_tokens)

@@ -38,6 +38,7 @@ from swarm.model.skeleton import skeleton_from_config
 from swarm.model.support.extras import extras_digest, pack_extras
 from swarm.model.support.trial import trial_step
 from swarm.model.support.untrained_rows import untrained_tokens
+from swarm.train.holding.run_warnings import prompt_format_warnings, schedule_warnings
 from swarm.train.optim.long_run_defaults import with_file_defaults
 from swarm.units import printable
 
@@ -79,6 +80,9 @@ def run_to_start(
             notes.append("keys that the file leaves out have the defaults of a long run (docs/tuning.md)")
     for note in notes:
         emit(Check("model", note, 0.0))
+    if not _is_stored(detailed, home):
+        for warning in (*schedule_warnings(detailed), *prompt_format_warnings(detailed, folder)):
+            emit(Warning(warning))
     return detailed
 
 

@@ -13,7 +13,7 @@ from swarm.inference import run_export
 from swarm.inference.global_weights import GlobalWeights
 from swarm.model.export.hf_folder import RUN_FILE
 from swarm.model.export.model_card import BEGIN, END
-from tests.unit.data.raft_support import made_up, write_csv, write_settings
+from tests.unit.data.raft_support import as_dataset, made_up, write_csv, write_settings
 from tests.unit.inference.support import make_home, make_weights
 
 ADE = "ade_corpus_v2"
@@ -142,3 +142,12 @@ def test_help_does_not_wait_for_torch() -> None:
     program = "import sys, swarm.evaluate, swarm.chat; print([m for m in ('torch', 'yaml') if m in sys.modules])"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "[]"
+
+
+def test_raft_of_the_hub_is_compared_with_local_instructions(places, capsys, monkeypatch) -> None:
+    rows = as_dataset(ADE, made_up(ADE))
+    monkeypatch.setattr("swarm.evaluation.offline.raft_benchmark_files.load_dataset", lambda *_, **__: rows)
+    raft = ["--raft", next((places / "raft").glob("prompt_*")), "--raft-tasks", ADE, "--questions", 1]
+    result = found(capsys, places / "export", *raft, "--compare", places / "home", "--no-held-out", "--sequences", 2)
+    assert result["raft_compared"] == result["raft"] and result["labels"] == ["home", "export"]
+    assert "labels only" not in " ".join(result["warnings"])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 import pytest
 import torch
@@ -10,7 +11,9 @@ import torch
 from swarm.data.base.batch import Batch
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.evaluation.dataset import make_dataset
+from swarm.evaluation.offline.evaluation_report import tables
 from swarm.evaluation.offline.raft_benchmark import FIELDS, RaftRow, RaftTask, questions, row_text
+from swarm.evaluation.offline.raft_report import raft_report
 from swarm.evaluation.offline.task_accuracy import Score, ask_questions, ask_raft, average
 from swarm.inference.generation import PromptFormat
 from swarm.inference.opened_model import OpenedModel
@@ -147,3 +150,16 @@ def test_endless_answer_is_cut_off() -> None:
     student = Student(lambda prompt: "a" * 500)
     assert ask_tasks(target(student), {"x": [("q:", "abcd")]})[0].quasi_exact_match == 0.0
     assert len(student.left) == 501 - (2 * 4 + 8)
+
+
+def test_compared_models_see_the_same_examples() -> None:
+    prompt = next(questions(task())).prompt.text(2)
+    room = len(prompt.encode()) + 30
+    students = [Student(lambda prompt, label=label: f"{label}\n") for label in LABELS]
+    short_rows = replace(target(students[0], length=64), max_positions=room)
+    report = raft_report(short_rows, target(students[1]), [task()])
+    assert students[0].prompts == students[1].prompts and students[0].prompts[0] == prompt
+    trained, original = (100 * report[key][0]["quasi_exact_match"] for key in ("raft", "raft_compared"))
+    _, heads, rows = tables(report | {"labels": ["original", "trained"]})[-1]
+    assert heads == ["task", "commonest label", "original", "trained"] and trained != original
+    assert rows[-1] == ["average", *(f"{score:.1f}" for score in (max(trained, original), original, trained))]
