@@ -95,6 +95,20 @@ def read_at(descriptor: int, size: int, offset: int) -> bytes:
             os.lseek(descriptor, position, os.SEEK_SET)
 
 
+def open_deletable(path: Path) -> int:
+    """Open a file for reading, such that Windows too lets it be deleted meanwhile. Raises OSError."""
+    if sys.platform == "win32":
+        import _winapi
+        import msvcrt
+
+        share_all = 0x7  # FILE_SHARE_READ, FILE_SHARE_WRITE and FILE_SHARE_DELETE
+        handle = when_not_in_use(
+            lambda: _winapi.CreateFile(str(path), _winapi.GENERIC_READ, share_all, 0, _winapi.OPEN_EXISTING, 0, 0)
+        )
+        return msvcrt.open_osfhandle(handle, os.O_RDONLY | os.O_NOINHERIT)
+    return os.open(path, os.O_RDONLY)
+
+
 def open_private(path: str | Path, flags: int) -> int:
     """Like `os.open`, in binary mode. A file that it creates can be opened only by this user. Raises OSError."""
     if sys.platform == "win32":

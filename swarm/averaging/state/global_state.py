@@ -5,19 +5,27 @@ which other peers download them.
 
 where the history (contributor_history.py) and the control state (control.py) may be empty. A state never changes: an
 outer step makes a new one. So a peer that serves an old version to others only has to keep a reference to it.
+Its vectors are tensors, or are read from files (state_source.py).
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cached_property
+from pathlib import Path
 from typing import Protocol
 
 import torch
 
+from swarm.averaging.state import vectors
 from swarm.averaging.state.contributor_history import ContributorHistory, canonical_history
 from swarm.averaging.state.control import NO_CONTROL, ControlState
 from swarm.averaging.state.credit import Credit
+from swarm.averaging.state.state_source import StateSource, StateVector
+from swarm.averaging.state.vectors import Vector, bytes_of
+from swarm.errors import HomeError
+from swarm.host.blobs import temporary_blob
 from swarm.host.store.states import STATE_CHUNK_BYTES, chunk_digest, state_digest
 from swarm.network.wire.records import Tip
 
@@ -30,9 +38,9 @@ class GlobalState:
     version: int
     tokens: int
     """that the whole swarm has trained, in all committed rounds of this fragment"""
-    weights: torch.Tensor = field(repr=False)
+    weights: Vector = field(repr=False)
     """fp32 [numel], CPU"""
-    buffers: tuple[torch.Tensor, ...] = field(repr=False)
+    buffers: tuple[Vector, ...] = field(repr=False)
     """fp32 [numel] each, CPU"""
     contributor_history: ContributorHistory = field(default=(), repr=False)
     """recent contributors; empty in `sync` runs, which do not need them"""
@@ -42,7 +50,13 @@ class GlobalState:
 
     @cached_property
     def chunk_hashes(self) -> bytes:
-        return b"".join(hash_chunk(self.chunk(index), self.control) for index in range(self.num_chunks))
+        hashes = [bytearray() for _ in self.vectors]
+        for start, end in vectors.windows(self.weights.numel()):
+            for vector, found in zip(self.vectors, hashes, strict=True):
+                data = bytes_of(vector[start:end])
+                for offset in range(0, len(data), STATE_CHUNK_BYTES):
+                    found += hash_chunk(data[offset : offset + STATE_CHUNK_BYTES], self.control)
+        return b"".join(hashes)
 
     @cached_property
     def digest(self) -> str:
@@ -58,6 +72,22 @@ class GlobalState:
     def num_bytes(self) -> int:
         return self.weights.nbytes * (1 + len(self.buffers))
 
+    @property
+    def vectors(self) -> tuple[Vector, ...]:
+        return self.weights, *self.buffers
+
+    @property
+    def source(self) -> StateSource | None:
+        """None if the state is in memory."""
+        return self.weights.source if isinstance(self.weights, StateVector) else None
+
+    def with_vectors(self, values: Sequence[Vector]) -> GlobalState:
+        return replace(self, weights=values[0], buffers=tuple(values[1:]))
+
+    def window(self, start: int, end: int) -> GlobalState:
+        """This state with only the range [start, end) of each vector, as tensors."""
+        return self.with_vectors([vector[start:end] for vector in self.vectors])
+
     def read_weights(self, start: int, end: int) -> torch.Tensor:
         """The weights [start, end) in fp32. The caller must not modify them."""
         return self.weights[start:end]
@@ -66,9 +96,9 @@ class GlobalState:
         """Bytes of one chunk. The chunks of the weights come first, then those of each buffer; none has parts of
         two."""
         per_tensor = _chunks_of(self.weights.numel())
-        tensor = (self.weights, *self.buffers)[index // per_tensor]
-        start = index % per_tensor * STATE_CHUNK_BYTES
-        return tensor.numpy().data.cast("B")[start : start + STATE_CHUNK_BYTES]
+        length = STATE_CHUNK_BYTES // 4
+        start = index % per_tensor * length
+        return bytes_of(self.vectors[index // per_tensor][start : start + length])
 
 
 class Ranked(Protocol):
@@ -109,6 +139,31 @@ def outranks(tokens: int, digest: str, state: Ranked) -> bool:
 def initial_state(fragment: int, weights: torch.Tensor, num_buffers: int) -> GlobalState:
     """Version 0: before the first round."""
     return GlobalState(fragment, 0, 0, weights, tuple(torch.zeros_like(weights) for _ in range(num_buffers)))
+
+
+def initial_state_from_parts(
+    fragment: int, numel: int, parts: Iterable[tuple[int, torch.Tensor]], num_buffers: int, *, folder: Path | None
+) -> GlobalState:
+    """Version 0 from (offset, values) pairs in any order; the rest is zero. With a `folder`, the weights are in a
+    temporary file there, which lives as long as the state needs it. Raises HomeError."""
+    flat = ((start, values.detach().reshape(-1).to("cpu", torch.float32)) for start, values in parts)
+    if folder is None:
+        weights = torch.zeros(numel)
+        for start, values in flat:
+            weights[start : start + len(values)] = values
+        return initial_state(fragment, weights, num_buffers)
+    try:
+        blob = temporary_blob(folder, 4 * numel, ((4 * start, bytes_of(values)) for start, values in flat))
+    except OSError as error:
+        advice = "free some disk space, or choose another folder: --home DIR"
+        raise HomeError(f"cannot write the model's weights to {folder}", why=str(error), do=advice) from None
+    return state_in_files(fragment, [vectors.stored(blob, 0, numel), *[vectors.zeros(numel)] * num_buffers])
+
+
+def state_in_files(fragment: int, stored: Sequence[Vector]) -> GlobalState:
+    """A state of version 0 that reads its weights and buffers from `stored`."""
+    weights, *buffers = StateSource.of(stored).vectors(stored[0].numel(), len(stored))
+    return GlobalState(fragment, 0, 0, weights, tuple(buffers))
 
 
 def hash_chunk(data: bytes | memoryview, control: ControlState) -> bytes:

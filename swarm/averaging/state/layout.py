@@ -13,6 +13,7 @@ from dataclasses import dataclass
 import torch
 
 from swarm.averaging.state.buckets import copy_to_flat
+from swarm.averaging.state.vectors import Vector
 from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES
 from swarm.codec.transfer import reading_stream
@@ -78,8 +79,10 @@ class FragmentLayout:
                 mask[slot.start : slot.start + slot.numel] = 1.0
         return mask
 
-    def views(self, flat: torch.Tensor) -> Iterable[tuple[str, torch.Tensor]]:
-        """Each tensor's view into a flat vector [numel]."""
+    def views(self, flat: Vector) -> Iterable[tuple[str, torch.Tensor]]:
+        """Each tensor's view into a flat vector [numel]. A lazy vector is read one tensor at a time."""
+        if not isinstance(flat, torch.Tensor):
+            return ((slot.name, flat[slot.start : slot.start + slot.numel].view(slot.shape)) for slot in self.slots)
         return ((slot.name, part.view(slot.shape)) for slot, part in zip(self.slots, self._split(flat), strict=True))
 
     def views_like(self, flat: torch.Tensor, tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:

@@ -12,8 +12,9 @@ import math
 from dataclasses import dataclass, replace
 
 from swarm.errors import ConfigError
+from swarm.host.hardware.averaging_memory import averaging_rows
 from swarm.host.hardware.reading_memory import loading_bytes, validation_rows
-from swarm.host.hardware.retention import FULL_RETENTION, MAX_OWN_CONTRIBUTIONS, Retention
+from swarm.host.hardware.retention import FULL_RETENTION, Retention
 from swarm.units import format_bytes, format_count
 
 PROGRAM_BYTES = 750_000_000
@@ -42,13 +43,6 @@ HEAP_SHARE, HEAP_BYTES_KEPT = 0.45, 60_000_000
 """freed memory that glibc keeps in a CPU peer (malloc.py): a share of the activations, and a fixed amount"""
 DECODING_BYTES = 50_000_000
 """upper bound on the temporary memory for decoding a frozen matrix"""
-ROUND_BYTES = 26
-"""bytes per value of a fragment in a round, without outer momentum. This peer's contribution (raw and encoded), the
-others' contributions to the part that it reduces, their sum, the average and the next weights take at most 24 at once.
-The rest is kept so that others can check the previous round (averaging/round/worksheet.py)"""
-SPARE_BYTES = 9
-"""bytes per value for updating a spare copy, without the states before and after: the round's result (as received and
-decoded) and the average"""
 MUON_BYTES = 24
 """bytes per value of the matrix that Muon updates: gradient, momentum, two iterates and their squares"""
 GPU_STRIDE_VALUES, STRIDE_BYTES = 2**22, 32
@@ -324,34 +318,7 @@ def old_weight_values(size: StageSize, work: Workload) -> int:
 
 
 def _averaging(size: StageSize, work: Workload) -> list[MemoryItem]:
-    n, keep = size.num_parameters, work.retention
-    state = (1 + work.buffers) * FP32_BYTES
-    kept = n * state * keep.keeps_previous
-    if keep.keeps_previous:
-        # with the contribution to that version, and the error feedback before it
-        kept += n * (FP32_BYTES + (2 if work.averaging_bits < 32 else 0))
-    own = min(
-        MAX_OWN_CONTRIBUTIONS * n,
-        max(keep.own_contribution_values * size.num_fragments, keep.min_own_contributions * n),
-    )
-    rounds = size.num_fragments if work.is_sync else min(keep.max_rounds, size.num_fragments)
-    largest = size.largest_fragment
-    return [
-        MemoryItem("global weights and momentum" if work.buffers else "global weights", n * state, False),
-        MemoryItem("older versions", kept, False),
-        # of contributions, and of the results that this peer reduces
-        MemoryItem("error feedback", 2 * n if work.averaging_bits < 32 else 0, False),
-        MemoryItem("gradients waiting for a round", 2 * n * FP32_BYTES if work.is_sync else 0, False),
-        # those in this peer's history, and those that may be in the history of a swarm that was cut off
-        MemoryItem("own contributions", math.ceil(2 * own * work.averaging_bits / 8), False),
-        MemoryItem("round results", keep.results_bytes, False),
-        MemoryItem(f"{rounds} {'round' if rounds == 1 else 'rounds'} in progress",
-            rounds * largest * (ROUND_BYTES + FP32_BYTES * work.buffers), False),
-        MemoryItem("a checkpoint being written", 2 * largest * state, False),
-        MemoryItem(
-            "a spare copy being updated", work.spare_values * (2 * state + SPARE_BYTES), False
-        ),
-    ]  # fmt: skip
+    return [MemoryItem(what, num_bytes, False) for what, num_bytes in averaging_rows(size, work)]
 
 
 def _validation(size: StageSize, work: Workload) -> list[MemoryItem]:

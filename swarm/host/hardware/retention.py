@@ -6,13 +6,19 @@
 
 No round needs any of these. A peer with little memory keeps less, and downloads a state where another peer would roll
 back. In every case each token is in exactly one commit, or still in the drift.
+
+At the last levels, the global state itself is in files (averaging/state/state_source.py).
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 MAX_OWN_CONTRIBUTIONS = 256
+FEWEST_FILE_ROUND_BYTES = 10_000_000
+"""If the results of all fragments are smaller, files would save little memory, and frequent rounds would wear a disk"""
+ROUND_BUFFER_BYTES = 200_000_000
+"""With the state in files, the encoded parts of a round stay in memory up to this size"""
 
 
 @dataclass(frozen=True)
@@ -28,6 +34,15 @@ class Retention:
     """limit on the stored results of recent rounds, over all fragments"""
     max_rounds: int = 8
     """limit on concurrent rounds (of different fragments); each takes seven times the memory of a fragment's weights"""
+    max_whole_values: int = 48_000_000
+    """A larger fragment is averaged part by part, because a round would take over 1.5 GB otherwise"""
+    in_files: bool = False
+    """Whether the global state is in files. That does not apply to `sync` runs, where it changes with every step"""
+    kept_bytes_per_value: float = 0.0
+    """With `in_files`, the memory for own contributions and a reducer's error feedback. The rest goes to files"""
+
+    def works_in_parts(self, numel: int) -> bool:
+        return self.in_files or numel > self.max_whole_values
 
     def max_own_contributions(self, numel: int) -> int:
         """Contributions to keep of a fragment with `numel` values."""
@@ -52,5 +67,7 @@ MINIMAL_RETENTION = Retention(
     max_rounds=1,
     name="little",
 )
-RETENTION_LEVELS = (FULL_RETENTION, REDUCED_RETENTION, MINIMAL_RETENTION)
+FILE_RETENTION = replace(MINIMAL_RETENTION, in_files=True)
+BUFFERED_FILE_RETENTION = replace(FILE_RETENTION, keeps_previous=True, kept_bytes_per_value=0.75)
+RETENTION_LEVELS = (FULL_RETENTION, REDUCED_RETENTION, MINIMAL_RETENTION, BUFFERED_FILE_RETENTION, FILE_RETENTION)
 """in descending order of memory use"""

@@ -1,7 +1,7 @@
 """How often a peer may rewrite large files, so that it does not wear out a disk.
 
 Checkpoints and spare copies together stay under 30 GB a day. Files that are too large for that are written fewer than
-four times a day.
+four times a day. A peer with its state in files may write more, since each round since its checkpoint slows it down.
 """
 
 from __future__ import annotations
@@ -9,6 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 MAX_INTERVAL_S = 6.5 * 3600
+MAX_APPENDED_ROUNDS = 40
+"""A state in files gets a checkpoint after this many rounds, whatever the budget"""
 
 
 @dataclass
@@ -19,8 +21,8 @@ class WriteBudget:
     """extra budget after a start, spent at intervals that double, so that a short run is saved too"""
 
     @classmethod
-    def for_checkpoints(cls, now: float) -> WriteBudget:
-        return cls(now, bytes_per_day=20e9, early_bytes=4e9)
+    def for_checkpoints(cls, now: float, *, in_files: bool = False) -> WriteBudget:
+        return cls(now, bytes_per_day=120e9 if in_files else 20e9, early_bytes=4e9)
 
     @classmethod
     def for_spares(cls, now: float) -> WriteBudget:
@@ -29,8 +31,11 @@ class WriteBudget:
     def interval_s(self, num_bytes: int, now: float, *, all_bytes: int = 0) -> float:
         """Seconds until a file of `num_bytes`, which was just written, may be written again. `all_bytes`: the total
         size of all files that share this budget, if there are several."""
-        interval_s = min(MAX_INTERVAL_S, 86_400 * max(num_bytes, all_bytes) / self.bytes_per_day)
+        interval_s = self.steady_interval_s(max(num_bytes, all_bytes))
         if now - self.started_at < interval_s and num_bytes <= self.early_bytes:
             self.early_bytes -= num_bytes
             return now - self.started_at
         return interval_s
+
+    def steady_interval_s(self, num_bytes: int) -> float:
+        return min(MAX_INTERVAL_S, 86_400 * num_bytes / self.bytes_per_day)

@@ -93,11 +93,11 @@ def state_name(fragment: int) -> str:
     return f"fragment-{fragment:03d}.safetensors"
 
 
-def read_header(path: Path) -> tuple[dict[str, Any], int]:
+def read_header(path: Path, *, max_bytes: int = MAX_HEADER_BYTES) -> tuple[dict[str, Any], int]:
     """The header of a safetensors file, and the position at which its tensors begin."""
     with open(path, "rb") as file:
         length = int.from_bytes(file.read(8), "little")
-        return json.loads(file.read(min(length, MAX_HEADER_BYTES))), 8 + length
+        return json.loads(file.read(min(length, max_bytes))), 8 + length
 
 
 def sha256(path: Path) -> str:

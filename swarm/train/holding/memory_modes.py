@@ -20,7 +20,7 @@ import torch
 from swarm.config import PeerConfig, RunConfig
 from swarm.errors import ConfigError
 from swarm.host.hardware.device import has_own_memory
-from swarm.host.hardware.retention import FULL_RETENTION, RETENTION_LEVELS, Retention
+from swarm.host.hardware.retention import FEWEST_FILE_ROUND_BYTES, FULL_RETENTION, RETENTION_LEVELS, Retention
 from swarm.host.system import thread_seconds
 from swarm.model.adapters.block_cast import cast_adapters_by_block
 from swarm.model.chunked_loss import LINEAR_LM_HEADS, set_chunk_targets
@@ -217,6 +217,10 @@ def _with_forward_sizes(
 
 def _kept(mode: MemoryMode, run: RunConfig, *, round_bytes: int) -> Iterator[MemoryMode]:
     for keep in RETENTION_LEVELS:
+        if keep.in_files:  # the results of a round need no memory there
+            if run.averaging.method.has_inner_steps and run.fragments * round_bytes >= FEWEST_FILE_ROUND_BYTES:
+                yield replace(mode, retention=keep)
+            continue
         rounds = run.fragments if run.averaging.method.is_lockstep else keep.max_rounds
         useful_bytes = min(keep.results_bytes, USEFUL_ROUNDS * run.fragments * round_bytes)
         results_bytes = max(useful_bytes, rounds * round_bytes)

@@ -151,15 +151,16 @@ def load_newest(
     num_fragments: int,
     num_buffers: int,
     warn: Callable[[str], None] = lambda text: None,
+    in_files: bool = False,
 ) -> Checkpoint | None:
     """Load the wanted fragments from the newest checkpoint that is undamaged, belongs to the run and has any of them.
     None where there is none. `warn` gets a sentence for each damaged one.
 
-    `numels`: wanted fragment -> length of its flat vector; `num_fragments`: of the run.
+    `numels`: wanted fragment -> length of its flat vector; `num_fragments`: of the run; `in_files`: see `read_state`.
     """
     for path in reversed(all_checkpoints(folder)):
         try:
-            found = _load(path, numels, num_fragments, num_buffers)
+            found = _load(path, numels, num_fragments, num_buffers, in_files)
         except (StateError, OSError) as error:
             warn(f"checkpoint {path.name} is damaged and was ignored: {error}")
         else:
@@ -168,17 +169,19 @@ def load_newest(
     return None
 
 
-def load(path: Path, *, numels: Mapping[int, int], num_fragments: int, num_buffers: int) -> Checkpoint:
+def load(
+    path: Path, *, numels: Mapping[int, int], num_fragments: int, num_buffers: int, in_files: bool = False
+) -> Checkpoint:
     """Load the checkpoint at `path`. The other arguments are those of `load_newest`. Raises StateError where it is
     damaged or of another run."""
     try:
-        return _load(path, numels, num_fragments, num_buffers)
+        return _load(path, numels, num_fragments, num_buffers, in_files)
     except (StateError, OSError) as error:
         raise StateError(f"the checkpoint {path} cannot be used", why=str(error), do="choose another one") from None
 
 
 def newest_states(
-    folder: Path, *, numels: Mapping[int, int], num_fragments: int, num_buffers: int
+    folder: Path, *, numels: Mapping[int, int], num_fragments: int, num_buffers: int, in_files: bool = False
 ) -> list[GlobalState]:
     """Of each of these fragments the newest state in any checkpoint, where there is one: a peer may have held other
     ones before. Damaged checkpoints are passed over. Arguments as in `load_newest`."""
@@ -186,11 +189,13 @@ def newest_states(
     for path in reversed(all_checkpoints(folder)):
         missing = {index: numel for index, numel in numels.items() if index not in found}
         with contextlib.suppress(StateError, OSError):
-            found |= {state.fragment: state for state in _load(path, missing, num_fragments, num_buffers).states}
+            found |= {
+                state.fragment: state for state in _load(path, missing, num_fragments, num_buffers, in_files).states
+            }
     return [found[index] for index in sorted(found)]
 
 
-def _load(path: Path, numels: Mapping[int, int], num_fragments: int, num_buffers: int) -> Checkpoint:
+def _load(path: Path, numels: Mapping[int, int], num_fragments: int, num_buffers: int, in_files: bool) -> Checkpoint:
     try:
         manifest = read_manifest(path)
         entries = manifest["fragments"]
@@ -211,7 +216,12 @@ def _load(path: Path, numels: Mapping[int, int], num_fragments: int, num_buffers
                 raise StateError(f"{name} does not match its hash")
             states.append(
                 state_file.read_state(
-                    path / name, fragment=index, tip=tip, numel=numels[index], num_buffers=num_buffers
+                    path / name,
+                    fragment=index,
+                    tip=tip,
+                    numel=numels[index],
+                    num_buffers=num_buffers,
+                    in_files=in_files,
                 )
             )
             name = _commits_name(index)

@@ -43,7 +43,12 @@ def text_budget_bytes(asked: int | None, folder: Path) -> int:
 
 
 def with_spares(
-    states: Iterable[GlobalState], store: RunStore, *, numels: Mapping[int, int], num_buffers: int
+    states: Iterable[GlobalState],
+    store: RunStore,
+    *,
+    numels: Mapping[int, int],
+    num_buffers: int,
+    in_files: bool = False,
 ) -> list[GlobalState]:
     """`states`, completed and updated by the spare copies of the fragments in `numels`. Copies that are damaged or
     older than a rollback are skipped. It only reads, so the peer may be running."""
@@ -53,7 +58,7 @@ def with_spares(
         with contextlib.suppress(StateError, OSError):
             index, tip = state_file.read_tip(spare.path)
             found[index] = state_file.read_state(
-                spare.path, fragment=index, tip=tip, numel=numels[index], num_buffers=num_buffers
+                spare.path, fragment=index, tip=tip, numel=numels[index], num_buffers=num_buffers, in_files=in_files
             )
     return [found[index] for index in sorted(found)]
 

@@ -4,8 +4,8 @@
                    "credit": "{...}", "course": "{...}"},
      "weights": ..., "buffer-0": ...}
 
-Writing goes tensor by tensor, so that it needs no memory. Reading maps the file, so that a state takes memory only when
-it changes. The digest is computed from what was read, and compared.
+Writing goes window by window, so that it needs no memory. Reading maps the file, or leaves the vectors in it to be read
+by range. The digest is computed from what was read, and compared.
 """
 
 from __future__ import annotations
@@ -20,13 +20,15 @@ from pathlib import Path
 import torch
 from safetensors import SafetensorError, safe_open
 
-from swarm.averaging.state import contributor_history, credit
+from swarm.averaging.state import contributor_history, credit, vectors
 from swarm.averaging.state.control import ControlState
-from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.state.global_state import GlobalState, state_in_files
+from swarm.averaging.state.vectors import LazyVector, Vector, bytes_of
 from swarm.errors import BadMessage, StateError
+from swarm.host.blobs import open_blob
 from swarm.host.files import TENSOR_BACKEND, remove_file
 from swarm.host.home import atomic_write
-from swarm.host.store.states import MAX_HEADER_BYTES, read_header
+from swarm.host.store.states import MAX_HEADER_BYTES, StoredState, read_header
 from swarm.host.store.states import sha256 as sha256
 from swarm.network.wire import records
 from swarm.network.wire.records import Tip
@@ -62,13 +64,15 @@ def write_state(path: Path, state: GlobalState) -> str:
     return write_tensors(path, tensors, said)
 
 
-def write_tensors(path: Path, tensors: Mapping[str, torch.Tensor], metadata: Mapping[str, str]) -> str:
-    """Write tensors of any device as in `write_state`. Unlike safetensors' own writer, this copies at most one of them
-    to main memory at a time."""
+def write_tensors(
+    path: Path, tensors: Mapping[str, Vector], metadata: Mapping[str, str], *, lazy_dtype: torch.dtype = torch.float32
+) -> str:
+    """Write tensors of any device as in `write_state`, and lazy vectors in `lazy_dtype`. Unlike safetensors' own
+    writer, this copies only a window to main memory at a time."""
     digest = hashlib.sha256()
 
     def hashed() -> Iterator[bytes | memoryview]:
-        for piece in _pieces(tensors, metadata):
+        for piece in _pieces(tensors, metadata, lazy_dtype):
             digest.update(piece)
             yield piece
 
@@ -81,31 +85,39 @@ def open_tensors(path: Path) -> safe_open:
     return safe_open(path, framework="pt", backend=TENSOR_BACKEND)
 
 
-def read_state(path: Path, *, fragment: int, tip: Tip, numel: int, num_buffers: int) -> GlobalState:
-    """Read a state. Raises StateError where it is not the one with this tip or has another shape, and OSError."""
+def open_vectors(path: Path) -> list[LazyVector]:
+    """The weights and buffers in a state's file, which may be deleted while they live. Raises one of `UNREADABLE`."""
+    blob = open_blob(path)
+    return [vectors.stored(blob, span.start, len(span) // 4) for span in StoredState.read(path).spans]
+
+
+def read_state(
+    path: Path, *, fragment: int, tip: Tip, numel: int, num_buffers: int, in_files: bool = False
+) -> GlobalState:
+    """Read a state. With `in_files`, its vectors stay in the file and take no memory. Raises StateError where it is not
+    the one with this tip or has another shape, and OSError."""
     if not path.is_file():
         raise FileNotFoundError(f"there is no {path.name}")
-    with contextlib.suppress(SafetensorError, OverflowError, MemoryError), open_tensors(path) as file:
-        names, found = ["weights", *(f"buffer-{i}" for i in range(num_buffers))], set(file.keys())
-        if found.issuperset(names):
-            weights, *buffers = (file.get_tensor(name) for name in names)
-            if all(str(t.dtype) == "torch.float32" and tuple(t.shape) == (numel,) for t in (weights, *buffers)):
-                said = file.metadata() or {}
-                rest = file.get_tensor(MORE_CREDIT).flatten().view(torch.uint8) if MORE_CREDIT in found else None
-                with contextlib.suppress(ValueError, RecursionError, BadMessage):
-                    listed = contributor_history.from_json(json.loads(said.get("roll", "[]")))
-                    state = GlobalState(
-                        fragment,
-                        tip.version,
-                        tip.tokens,
-                        weights,
-                        tuple(buffers),
-                        listed,
-                        credit.agreed_credit(_credit_tables(said.get("credit"), rest), listed, tip.tokens),
-                        records.parse(ControlState, json.loads(said.get("course", "{}"))),
-                    )
-                    if state.digest == tip.digest:
-                        return state
+    malformed = SafetensorError, OverflowError, MemoryError, ValueError, KeyError, TypeError, RecursionError, BadMessage
+    with (
+        contextlib.suppress(*malformed),
+        safe_open(path, "pt", backend="pread" if in_files else TENSOR_BACKEND) as file,
+    ):
+        names = ["weights", *(f"buffer-{i}" for i in range(num_buffers))]
+        if all(one.get_dtype() == "F32" and one.get_shape() == [numel] for one in map(file.get_slice, names)):
+            if in_files:
+                weights, *buffers = state_in_files(fragment, open_vectors(path)[: len(names)]).vectors
+            else:
+                weights, *buffers = map(file.get_tensor, names)
+            said = file.metadata() or {}
+            found = file.keys()
+            rest = file.get_tensor(MORE_CREDIT).flatten().view(torch.uint8) if MORE_CREDIT in found else None
+            listed = contributor_history.from_json(json.loads(said.get("roll", "[]")))
+            credited = credit.agreed_credit(_credit_tables(said.get("credit"), rest), listed, tip.tokens)
+            control = records.parse(ControlState, json.loads(said.get("course", "{}")))
+            state = GlobalState(fragment, tip.version, tip.tokens, weights, tuple(buffers), listed, credited, control)
+            if state.digest == tip.digest:
+                return state
     raise StateError(f"{path.name} does not contain the expected state")
 
 
@@ -148,20 +160,26 @@ def _metadata(path: Path) -> Iterator[dict[str, str]]:
         raise StateError(f"{path.name} has no valid state metadata") from None
 
 
-def _pieces(tensors: Mapping[str, torch.Tensor], metadata: Mapping[str, str]) -> Iterator[bytes | memoryview]:
+def _pieces(
+    tensors: Mapping[str, Vector], metadata: Mapping[str, str], lazy_dtype: torch.dtype
+) -> Iterator[bytes | memoryview]:
     """The file's content (https://huggingface.co/docs/safetensors: length of the header, header, tensors)."""
-    aligned = sorted(tensors.items(), key=lambda item: -item[1].element_size())
+    dtypes = {name: one.dtype if isinstance(one, torch.Tensor) else lazy_dtype for name, one in tensors.items()}
+    aligned = sorted(tensors.items(), key=lambda item: -dtypes[item[0]].itemsize)
     header: dict[str, object] = {"__metadata__": metadata}
     start = 0
     for name, tensor in aligned:
-        end = start + tensor.nbytes
-        header[name] = {"dtype": _DTYPES[tensor.dtype], "shape": list(tensor.shape), "data_offsets": [start, end]}
+        end = start + tensor.numel() * dtypes[name].itemsize
+        shape = list(tensor.shape) if isinstance(tensor, torch.Tensor) else [tensor.numel()]
+        header[name] = {"dtype": _DTYPES[dtypes[name]], "shape": shape, "data_offsets": [start, end]}
         start = end
     text = json.dumps(header, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)  # so that the tensors are aligned
     yield len(text).to_bytes(8, "little") + text
-    for _, tensor in aligned:
-        yield tensor.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data
+    for name, tensor in aligned:
+        flat = tensor.detach().reshape(-1) if isinstance(tensor, torch.Tensor) else tensor
+        for start, end in vectors.windows(flat.numel()):
+            yield bytes_of(flat[start:end].to("cpu", dtypes[name]))
 
 
 def free_bytes(folder: Path) -> int:

@@ -12,7 +12,7 @@ from swarm.host.hardware.retention import (
 
 
 def test_each_level_retains_less() -> None:
-    levels = list(RETENTION_LEVELS)
+    levels = [level for level in RETENTION_LEVELS if not level.in_files]
     for more, less in zip(levels, levels[1:], strict=False):
         assert more.keeps_previous >= less.keeps_previous
         assert more.results_bytes > less.results_bytes

@@ -295,7 +295,9 @@ def test_a_small_run_does_not_fill_the_memory_with_old_results() -> None:
 
 def test_results_of_a_round_are_kept_until_they_are_applied() -> None:
     ways = list(memory_modes(run_with(), PeerConfig(), CPU, round_bytes=10**9))
-    assert all(way.retention.results_bytes >= way.retention.max_rounds * 10**9 for way in ways)
+    assert all(
+        way.retention.results_bytes >= way.retention.max_rounds * 10**9 for way in ways if not way.retention.in_files
+    )
     assert bfloat16_problem(CPU) == ""
 
 

@@ -1,0 +1,116 @@
+"""The vectors of a state in files: those of an earlier state, and the outer steps that have followed it.
+
+Writing a large state after each round would wear out a disk. So only the encoded result of a round is written, and each
+read repeats the outer steps for its range. They are elementwise, so this always gives the same bits (I1). The next
+checkpoint stores the outcome, and its file replaces the steps (`rebase`).
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
+
+import numpy as np
+from torch import Tensor
+
+from swarm.averaging.state import vectors
+from swarm.averaging.state.vectors import LazyVector, Vector
+
+Window = tuple[Tensor, ...]
+"""The same range of the weights and of each buffer"""
+Step = Callable[[Window, int, int], Window]
+"""Computes the range [start, end) of the next version from that of the previous one"""
+
+_last_read = threading.local()
+"""A thread usually reads the same range of several vectors, or of consecutive versions"""
+
+
+class _Base:
+    """Stored vectors. It notices if a window has changed since it was first read, as on a failing disk."""
+
+    def __init__(self, stored: Sequence[Vector]) -> None:
+        self.has_changed = False
+        self._stored = stored
+        self._checksums: dict[int, list[int]] = {}
+
+    def read(self, start: int, end: int) -> Window:
+        window = tuple(vector[start:end] for vector in self._stored)
+        if start % vectors.WINDOW_VALUES == 0 and end == min(start + vectors.WINDOW_VALUES, self._stored[0].numel()):
+            found = [checksum(values) for values in window]
+            if self._checksums.setdefault(start, found) != found:
+                self.has_changed = True
+        return window
+
+
+class _Derived(NamedTuple):
+    parent: StateSource
+    step: Step
+
+
+class StateSource:
+    """Any thread may call any method."""
+
+    def __init__(self, origin: _Base | _Derived) -> None:
+        self._origin = origin
+        self._key = object()  # stands for this source in `_last_read`, which must not keep its files alive
+
+    @classmethod
+    def of(cls, stored: Sequence[Vector]) -> StateSource:
+        return cls(_Base(stored))
+
+    def after(self, step: Step) -> StateSource:
+        return StateSource(_Derived(self, step))
+
+    def rebase(self, stored: Sequence[Vector]) -> None:
+        """Read from these vectors from now on, which must have the same values. Later versions do so too."""
+        self._origin = _Base(stored)
+
+    @property
+    def num_steps(self) -> int:
+        """The outer steps that each read repeats."""
+        return self._root()[1]
+
+    @property
+    def has_changed(self) -> bool:
+        return self._root()[0].has_changed
+
+    def vectors(self, numel: int, count: int) -> list[StateVector]:
+        return [StateVector(numel, partial(self._read_one, index), self) for index in range(count)]
+
+    def _read_one(self, index: int, start: int, end: int) -> Tensor:
+        key, window = getattr(_last_read, "entry", (None, ()))
+        steps = []
+        source = self
+        while key != (source._key, start, end):
+            origin = source._origin
+            if isinstance(origin, _Base):
+                window = origin.read(start, end)
+                break
+            steps.append(origin.step)
+            source = origin.parent
+        for step in reversed(steps):
+            window = step(window, start, end)
+        _last_read.entry = (self._key, start, end), window
+        values: Tensor = window[index]
+        return values
+
+    def _root(self) -> tuple[_Base, int]:
+        origin = self._origin
+        num_steps = 0
+        while isinstance(origin, _Derived):
+            origin = origin.parent._origin
+            num_steps += 1
+        return origin, num_steps
+
+
+@dataclass(frozen=True, eq=False)
+class StateVector(LazyVector):
+    source: StateSource
+
+
+def checksum(values: Tensor) -> int:
+    """The sum of the values as integers. It is faster than a hash, and detects any change of a single value."""
+    return int(values.numpy().view(np.uint32).sum(dtype=np.uint32))

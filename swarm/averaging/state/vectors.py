@@ -1,0 +1,86 @@
+"""Flat fp32 vectors that are read or computed by range, so that a large one is never in memory as a whole.
+
+A `Vector` is a tensor or a `LazyVector`. For both, `vector[start:end]` is a tensor, which the caller must not modify.
+Files are read rather than mapped, because mapped pages count toward a process's memory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from swarm.codec.quantise import BLOCK_VALUES
+from swarm.host.blobs import Blob
+
+WINDOW_VALUES = 2**19
+"""Values that are processed together. A window consists of whole blocks, and of whole chunks of a state"""
+
+
+@dataclass(frozen=True, eq=False)
+class LazyVector:
+    length: int
+    read: Callable[[int, int], Tensor]
+    """Returns the values [start, end), which are whole blocks within one window. It may raise OSError"""
+
+    def numel(self) -> int:
+        return self.length
+
+    @property
+    def nbytes(self) -> int:
+        return 4 * self.length
+
+    def __getitem__(self, span: slice) -> Tensor:
+        start, end, _ = span.indices(self.length)
+        first = start - start % BLOCK_VALUES
+        last = min(self.length, end + -end % BLOCK_VALUES)
+        spans = list(windows(last, first))
+        if len(spans) == 1:
+            values = self.read(first, last)
+        else:
+            values = torch.empty(last - first)
+            for low, high in spans:
+                values[low - first : high - first] = self.read(low, high)
+        return values[start - first : end - first]
+
+
+Vector = Tensor | LazyVector
+
+
+def windows(end: int, start: int = 0) -> Iterator[tuple[int, int]]:
+    """Divide the range [start, end) at the multiples of `WINDOW_VALUES`."""
+    while start < end:
+        stop = min(end, start - start % WINDOW_VALUES + WINDOW_VALUES)
+        yield start, stop
+        start = stop
+
+
+def lazy(vector: Vector) -> LazyVector:
+    """The same values, such that arithmetic on them is deferred."""
+    return LazyVector(vector.numel(), lambda start, end: vector[start:end])
+
+
+def zeros(numel: int) -> LazyVector:
+    return LazyVector(numel, lambda start, end: torch.zeros(end - start))
+
+
+def scaled(vector: Vector, factor: float) -> Vector:
+    if isinstance(vector, Tensor):
+        return vector * factor
+    return LazyVector(vector.numel(), lambda start, end: vector[start:end] * factor)
+
+
+def stored(blob: Blob, offset: int, numel: int, dtype: torch.dtype = torch.float32) -> LazyVector:
+    """The vector whose values begin `offset` bytes into `blob`."""
+
+    def read(start: int, end: int) -> Tensor:
+        data = blob[offset + start * dtype.itemsize : offset + end * dtype.itemsize]
+        return torch.frombuffer(bytearray(data), dtype=dtype).float()
+
+    return LazyVector(numel, read)
+
+
+def bytes_of(values: Tensor) -> memoryview:
+    return values.contiguous().view(torch.uint8).numpy().data

@@ -1,0 +1,65 @@
+"""Immutable byte strings that need not be in memory. `blob[start:end]` reads a range of one, and `blob[:]` all."""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+import os
+import tempfile
+import weakref
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from pathlib import Path
+
+from swarm.host.files import open_deletable, read_at
+
+
+@dataclass(frozen=True, eq=False)
+class LazyBytes:
+    size: int
+    read: Callable[[int, int], bytes]
+    """Takes a size and an offset. Any thread may call it"""
+    sha256: str = ""
+    """Empty if it is not known"""
+
+    def __len__(self) -> int:
+        return self.size
+
+    def __getitem__(self, span: slice) -> bytes:
+        """Raises OSError."""
+        start, end, _ = span.indices(self.size)
+        data = self.read(end - start, start)
+        if len(data) != end - start:
+            raise OSError(errno.EIO, "a file is truncated")
+        return data
+
+
+Blob = bytes | LazyBytes
+
+
+def sha256_of(blob: Blob) -> str:
+    if isinstance(blob, LazyBytes) and blob.sha256:
+        return blob.sha256
+    return hashlib.sha256(blob[:]).hexdigest()
+
+
+def open_blob(path: Path) -> LazyBytes:
+    """The content of a file, which stays readable if the file is deleted. Raises OSError."""
+    return _from_descriptor(open_deletable(path))
+
+
+def temporary_blob(folder: Path, size: int, parts: Iterable[tuple[int, memoryview]]) -> LazyBytes:
+    """Write (offset, data) pairs to a file of zeros that not even a kill leaves behind. Raises OSError."""
+    with tempfile.TemporaryFile(dir=folder, prefix=".", suffix=".tmp") as file:
+        for offset, data in parts:
+            file.seek(offset)
+            file.write(data)
+        file.truncate(size)
+        file.flush()
+        return _from_descriptor(os.dup(file.fileno()))
+
+
+def _from_descriptor(descriptor: int) -> LazyBytes:
+    blob = LazyBytes(os.fstat(descriptor).st_size, lambda size, offset: read_at(descriptor, size, offset))
+    weakref.finalize(blob, os.close, descriptor)
+    return blob
