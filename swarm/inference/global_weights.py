@@ -30,9 +30,10 @@ from swarm.host.store.run_store import RunStore
 from swarm.host.store.states import Schedule
 from swarm.inference.model_target import enclosing_run_folder, home_with_run
 from swarm.model.export.provenance import Provenance, stored_provenance
-from swarm.model.fragments import fragments_of
+from swarm.model.fragments import find_blocks, fragments_of
+from swarm.model.initial_weights import open_initial_weights
 from swarm.model.received_base import is_received
-from swarm.model.skeleton import build_skeleton
+from swarm.model.skeleton import build_skeleton, set_tensors
 from swarm.model.stage import Stage
 from swarm.network.wire.maddr import peer_id_of
 from swarm.observer import Observer
@@ -73,8 +74,8 @@ class _OutdatedSpares(Exception):
 
 @dataclass(frozen=True)
 class GlobalWeights:
-    """All fragments of a run. `held.model` has the initial weights until `load` is called. In a run with adapters it
-    may be a skeleton: the frozen base is then read only where it is needed."""
+    """All fragments of a run. `held.model` may be a skeleton, whose weights or frozen base are read only where they
+    are needed."""
 
     run: RunConfig
     held: HeldModel
@@ -112,15 +113,20 @@ class GlobalWeights:
     def parameters(self) -> dict[str, torch.Tensor]:
         """The trained tensors by name."""
         return {
-            name: values
+            slot.name: state.read_weights(slot.start, slot.start + slot.numel).view(slot.shape)
             for state in self.states
-            for name, values in self.held.layouts[state.fragment].views(state.weights)
+            for slot in self.held.layouts[state.fragment].slots
         }
 
     def load(self, device: torch.device = CPU) -> HeldModel:
         """The whole model with these weights on `device`. Raises ConfigError if the frozen base is not the run's."""
-        held = self.held if self.is_loaded else self.initial_part((0, self.run.fragments), device)
-        held_model.load_states(held, self.states)
+        if self.is_loaded:
+            held = self.held
+            held_model.load_states(held, self.states)
+        else:
+            held = held_model.build_held_model(
+                self.run, weights_from=self.base, device=device, cache=self.cache, states=self.states
+            )
         held.model.to(device)  # type: ignore[arg-type]
         return held
 
@@ -281,17 +287,21 @@ def _read_run(path: Path) -> RunConfig:
 
 
 def _unloaded(run: RunConfig, base: str | None, *, with_base: bool) -> HeldModel:
-    """The initial model of a run that trains all weights, or the skeleton of one with adapters."""
-    if run.model.lora is None and with_base:
-        return held_model.build_held_model(run, weights_from=base)
-    if run.model.lora is None:
+    """The run's model without its trained weights or frozen base."""
+    if run.model.lora is None and not with_base:
         raise ConfigError(
             f"{run.run_id} has no adapters", why="it trains all weights of its model", do="export the whole model"
         )
-    model = build_skeleton(run)
-    fragments = fragments_of(run, model)
+    if run.model.lora is None:
+        stage = open_initial_weights(run, weights_from=base, readable=False).stage
+        trained = {name: one for name, one in stage.held() if one.requires_grad}
+        set_tensors(stage.model, {name: one.detach().to("meta") for name, one in trained.items()})
+    else:
+        model = build_skeleton(run)
+        stage = Stage(model, 0, find_blocks(model)[1])
+    fragments = fragments_of(run, stage.model)
     layouts = {fragment.index: fragment_layout(fragment) for fragment in fragments}
-    return HeldModel(model, Stage(model, 0, fragments[-1].blocks[1]), fragments, fragments, layouts, {})
+    return HeldModel(stage.model, stage, fragments, fragments, layouts, {})
 
 
 def _saved(

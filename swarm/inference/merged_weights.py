@@ -1,6 +1,7 @@
 """The weights that an export writes, and their dtype.
 
-Adapters are merged into their base a fragment at a time, so an export needs far less memory than the whole model.
+Trained weights are read in slices, and adapters are merged into their base a fragment at a time, so an export needs far
+less memory than the whole model.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from swarm.model.model_builder import CausalModel
 from swarm.model.received_base import is_received
 from swarm.model.skeleton import named_tensors, skeleton_from_config
 from swarm.train.holding.held_model import load_states
+from swarm.train.holding.state_weights import state_reader
 
 MAX_EXACT_PARAMETERS = 1_000_000_000
 """the largest model that is exported in fp32 by default, where it takes 4 GB"""
@@ -31,7 +33,7 @@ def plain_weights(found: GlobalWeights, *, with_adapters: bool = True) -> PlainW
     while the tensors are read, if the frozen base is not the run's."""
     run = found.run
     if run.model.lora is None:
-        return PlainWeights.of(found.load().model)
+        return PlainWeights.in_slices(found.held.model, state_reader(found.held.layouts, found.states))
 
     def build(index: int) -> CausalModel:
         held = found.held if found.is_loaded else found.initial_part((index, index + 1))

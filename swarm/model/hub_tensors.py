@@ -21,6 +21,7 @@ from safetensors.torch import load
 
 from swarm.host.files import replace_path
 from swarm.model.hub_download import Download, download_all, request_range, stream_range, with_retries
+from swarm.model.stored_tensor import StoredTensor, float_tensors
 from swarm.units import format_layers
 
 WHOLE_BYTES = 500_000_000
@@ -65,6 +66,12 @@ class HubFile:
         with safe_open(path, framework="pt", device="cpu", backend="pread") as file:
             tensor: torch.Tensor = file.get_tensor(TENSOR)
         return tensor
+
+    def locate(self, names: Collection[str]) -> dict[str, StoredTensor]:
+        """Download these tensors, and return the floating-point ones. Raises SwarmError and OSError."""
+        self.download(names)
+        paths = {name: self._download_of(name).path for name in self.keys() if name in names}
+        return {name: tensor for name, path in paths.items() for tensor in float_tensors(path).values()}
 
     def is_mostly_cached(self) -> bool:
         size = max((entry["data_offsets"][1] for entry in self._header["tensors"].values()), default=0)

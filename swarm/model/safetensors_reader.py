@@ -32,6 +32,7 @@ from swarm.host.remote_paths import is_file_name
 from swarm.model.architecture import hub_error, is_folder, weights_mismatch_error
 from swarm.model.hub_download import prefetch_files
 from swarm.model.hub_tensors import HubFile, open_large
+from swarm.model.stored_tensor import StoredTensor, float_tensors
 
 ONE, INDEX = "model.safetensors", "model.safetensors.index.json"
 CONVERT = (
@@ -108,6 +109,21 @@ class SafetensorsCheckpoint:
                 do="download the model again",
             )  # fmt: skip
         return stack.enter_context(opened)
+
+    def locate(self, keys: Collection[str]) -> dict[str, StoredTensor]:
+        """Download these tensors if necessary, and find the floating-point ones on disk. Raises SwarmError."""
+        found: dict[str, StoredTensor] = {}
+        for name in sorted({self.file_of[key] for key in keys}):
+            with ExitStack() as stack:
+                file = self.open(name, stack)
+                try:
+                    if isinstance(file, HubFile):
+                        found |= file.locate(keys)
+                    elif path := self._find(name):
+                        found |= {key: one for key, one in float_tensors(path).items() if self.file_of.get(key) == name}
+                except (OSError, ValueError) as error:
+                    raise _broken(self.source, error) from None
+        return found
 
     def download(self) -> None:
         """For a peer that will read all tensors: fetch whole files, which is faster and fills the cache that other
@@ -211,6 +227,21 @@ def read_tensors(
     if wrong:
         raise weights_mismatch_error(checkpoint.source, wrong)
     return found
+
+
+def locate_tensors(
+    checkpoint: SafetensorsCheckpoint, whole: PreTrainedModel, names: Collection[str], *, tied: tuple[str, str] | None
+) -> tuple[dict[str, StoredTensor], list[str]]:
+    """Those of these tensors that are stored as the model has them, and the names of the missing ones. The rest need
+    `read_tensors`, which has the same arguments. Raises SwarmError."""
+    stored: dict[str, torch.Tensor] = whole.state_dict(keep_vars=True)
+    aliases = _aliases(stored, tied)
+    part_of = _parts(checkpoint.file_of, whole, stored)
+    parts = {name: next((part_of[one] for one in [name, *aliases[name]] if one in part_of), None) for name in names}
+    on_disk = checkpoint.locate({key for part in parts.values() if part for key, _ in part.keys})
+    plain = {name: on_disk.get(part.keys[0][0]) for name, part in parts.items() if part and part.converter is None}
+    located = {name: tensor for name, tensor in plain.items() if tensor and tensor.shape == stored[name].shape}
+    return located, [name for name, part in parts.items() if part is None]
 
 
 def stored_names(checkpoint: SafetensorsCheckpoint, whole: PreTrainedModel) -> dict[str, list[str]]:

@@ -65,6 +65,13 @@ def _attention_window(text: PreTrainedConfig, kinds: set[str]) -> int:
 
 
 @cache
+def staged_families() -> frozenset[str]:
+    """The model_type of each family whose blocks are known to load and compute correctly on their own."""
+    failed: dict[str, str] = json.loads(FAMILIES.read_text(encoding="utf-8"))["failed"]
+    return frozenset(name for name, trials in failed.items() if not {"stages", "untried"} & set(trials.split()))
+
+
+@cache
 def packed_families() -> frozenset[str]:
     """The model_type of each family that supports packed texts."""
     support: dict[str, str] = json.loads(FAMILIES.read_text(encoding="utf-8"))["support"]

@@ -115,11 +115,16 @@ def _draw(whole: Skeleton, held: set[str], seed: int) -> None:
         set_tensors(whole.model, {lm_head: values.clone() if embedding in held else values})
 
 
-def _complete(whole: Skeleton, names: set[str], seed: int) -> None:
-    """Allocate and set the tensors that have no values yet: random weights, and tables that are not learnt."""
+def complete_tensors(whole: Skeleton, names: set[str], seed: int) -> list[str]:
+    """Allocate and set those of these tensors that have no values yet: random weights, and tables that are not learnt.
+    Returns the names of those that only the family's constructor sets."""
     new = allocate(whole.model, names)
     init_weights(whole.model, seed)
-    if missing := never_set(whole.model, new):
+    return never_set(whole.model, new)
+
+
+def _complete(whole: Skeleton, names: set[str], seed: int) -> None:
+    if missing := complete_tensors(whole, names, seed):
         raise ConfigError(
             f"a part of a {whole.model.config.model_type} model cannot be built alone",
             why=f"transformers sets {missing[0]} only when it builds the whole model",

@@ -45,7 +45,6 @@ from swarm.new_run.start_notes import describe_access
 from swarm.participant.post_training import describe_objective, find_reward
 from swarm.participant.text.training_text import open_text
 from swarm.train.holding.device_check import measure_precision
-from swarm.train.holding.held_model import build_held_model
 from swarm.train.holding.memory_planner import DoesNotFit, HoldingPlan, planner_of
 from swarm.train.holding.model_details import previewed_run
 from swarm.train.holding.planner import plan_chain, plan_holding
@@ -195,10 +194,8 @@ def _sample(run: RunConfig, config: PeerConfig, sampler: RolloutSampler, batch: 
     plan = plan_holding(run, config, device=device, statuses={}, peer_id="")
     with contextlib.closing(sampler):
         mode = plan.planner.memory_mode
-        model = build_held_model(
-            run, weights_from=config.base, device=device, streamed_layers=mode.streamed_layers
-        ).model
-        torch.nn.Module.to(model, device)
+        model = mode.build_model(run, device, weights_from=config.base).model
+        torch.nn.Module.to(model, mode.weights_device(device))
         mode.prepare_model(model)
         prompts, generator = sampler.read_prompts(batch.records or ()), torch.Generator(device).manual_seed(run.seed)
         return sampler.sample(model, prompts, generator=generator, at_once=plan.prompts_at_once)

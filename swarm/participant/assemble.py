@@ -30,7 +30,7 @@ from swarm.participant.text.text_found import check_text_found
 from swarm.participant.text.training_text import LazyText
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.fragment_tensors import split_fragments
-from swarm.train.holding.held_model import HeldModel, build_held_model, slow_base_note
+from swarm.train.holding.held_model import HeldModel, slow_base_note
 from swarm.train.holding.memory_planner import HoldingPlan
 from swarm.train.holding.model_sharing import ModelReceiver
 from swarm.train.loop.boundary import Boundary
@@ -119,13 +119,8 @@ class PartBuilder:
         if held is None:
             part = first_part(entry.run, plan, entry.store, statuses=network.directory.alive(), peer_id=network.peer_id)
             network.run(self.fetch_base(range(*part)))
-            held = build_held_model(
-                entry.run,
-                part=part,
-                weights_from=entry.base_folder,
-                device=device,
-                cache=self.base_cache,
-                streamed_layers=plan.planner.memory_mode.streamed_layers,
+            held = plan.planner.memory_mode.build_model(
+                entry.run, device, part=part, weights_from=entry.base_folder, cache=self.base_cache
             )
         serve_blocks(network.endpoint, [fragment.blocks for fragment in held.all_fragments])
         if note := slow_base_note(entry.run, device):
@@ -136,7 +131,7 @@ class PartBuilder:
             compiled.set_cache(self._home.path / compiled.CACHE_IN_HOME)
             plan = plan.computed_by(BlockCompiler(warn=lambda text: self._emit(Warning(text))))
             self._emit(Check("compile", "blocks are compiled in the first step, which can take minutes", 0.0))
-        held.model.to(device)  # type: ignore[arg-type]
+        held.model.to(plan.planner.memory_mode.weights_device(device))  # type: ignore[arg-type]
         if plan.planner.memory_mode.has_panels and plan.planner.base.panel_bytes > SLOW_PANEL_BYTES:
             self._say("rearranging the frozen base for faster products on this CPU, which can take a minute")
         plan.planner.memory_mode.prepare_model(held.model)

@@ -1,7 +1,7 @@
 """Streams the weights of a model without adapters, tensor by tensor, into a Hugging Face folder.
 
-Only the tensors of one block are in memory at a time: transformers stores some families in another layout than it
-computes with, and converts the tensors of a block together.
+At most the tensors of one block are in memory at a time: transformers stores some families in another layout than it
+computes with, and converts the tensors of a block together. Trained weights that it stores as they are pass in slices.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from swarm.model.export.shard_writer import ShardWriter
 from swarm.model.fragments import find_blocks
 from swarm.model.skeleton import has_equal_lm_head
 from swarm.model.support.extras import Extras
+from swarm.model.weight_slices import ReadValues, read_slices
 
 NO_EXTRAS = Extras()
 
@@ -36,10 +37,25 @@ class PlainWeights(NamedTuple):
     """its state dict entries on the CPU, with those of a block adjacent; can be iterated only once"""
     is_tied: bool
     """the head equals the embedding, and the family can store one tensor for both"""
+    read: ReadValues | None = None
+    """gives the values of the trained parameters, in place of those in `tensors`"""
 
     @classmethod
     def of(cls, model: PreTrainedModel) -> PlainWeights:
         return cls(model, model.state_dict().items(), has_equal_lm_head(model))
+
+    @classmethod
+    def in_slices(cls, model: PreTrainedModel, read: ReadValues) -> PlainWeights:
+        """`model` needs values only for the tensors that are not trained."""
+        names = table_names(model)
+        is_tied = False
+        if names is not None and model._tied_weights_keys:
+            embedding, lm_head = map(model.get_parameter, names)
+            is_tied = embedding.shape == lm_head.shape and all(
+                torch.equal(values, read(names[1], start, start + len(values)))
+                for start, values in read_slices(read, names[0], embedding.numel())
+            )
+        return cls(model, model.state_dict().items(), is_tied, read)
 
     @property
     def num_parameters(self) -> int:
@@ -56,7 +72,13 @@ class PlainWeights(NamedTuple):
             return {extras.stored_name(name): one for name, one in revert_weight_conversion(model, tensors).items()}
 
         layout, towers = self._layout(dtype), {name: tensor.to("meta") for name, tensor in extras.tensors()}
-        writer = ShardWriter(folder, stored(layout) | towers, max_shard_bytes=max_shard_bytes)
+        in_files = stored(layout)
+        writer = ShardWriter(folder, in_files | towers, max_shard_bytes=max_shard_bytes)
+        unconverted = {like: key for key, like in in_files.items()}
+        for name in self._read_names():
+            if name in layout and layout[name] in unconverted:
+                like = layout.pop(name)
+                writer.write_slices(unconverted[like], self._slices(name, like))
         for block in self._blocks(layout):
             writer.write(stored(block).items())
             block.clear()
@@ -69,6 +91,13 @@ class PlainWeights(NamedTuple):
         (folder / "config.json").write_text(json.dumps(values, indent=2, sort_keys=True) + "\n", encoding="utf-8")
         if model.can_generate():
             model.generation_config.save_pretrained(folder)
+
+    def _read_names(self) -> list[str]:
+        return [name for name, one in self.model.named_parameters() if self.read is not None and one.requires_grad]
+
+    def _slices(self, name: str, like: torch.Tensor) -> Iterator[torch.Tensor]:
+        assert self.read is not None
+        return (_converted(name, values, like.dtype) for _, values in read_slices(self.read, name, like.numel()))
 
     def _tied_lm_head(self) -> str | None:
         names = table_names(self.model)
@@ -94,11 +123,15 @@ class PlainWeights(NamedTuple):
         """The tensors of `layout` in their types: those of a block together, the others one by one."""
         in_block = re.compile(re.escape(find_blocks(self.model)[0]) + r"\.\d+\.")
         waiting = dict(layout)  # several fragments may hold a tensor from outside the blocks
-        converted = (
-            (name, _converted(name, tensor, waiting.pop(name).dtype))
-            for name, tensor in self.tensors
-            if name in waiting
-        )
+        read_names = set(self._read_names())
+
+        def convert(name: str, tensor: torch.Tensor) -> torch.Tensor:
+            like = waiting.pop(name)
+            if name in read_names:
+                return torch.cat([*self._slices(name, like)]).view(like.shape)
+            return _converted(name, tensor, like.dtype)
+
+        converted = ((name, convert(name, tensor)) for name, tensor in self.tensors if name in waiting)
         for _, group in itertools.groupby(converted, lambda pair: (in_block.match(pair[0]) or pair)[0]):
             yield dict(group)
 

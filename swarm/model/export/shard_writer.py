@@ -53,12 +53,19 @@ class ShardWriter:
 
     def write(self, tensors: Iterable[tuple[str, torch.Tensor]]) -> None:
         for name, tensor in tensors:
-            like = self._layout[name]
-            assert (tensor.shape, tensor.dtype) == (like.shape, like.dtype), f"{name} does not match the layout"
-            path, offset = self._unwritten.pop(name)
-            with path.open("r+b") as file:
-                file.seek(offset)
-                file.write(tensor.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data)
+            assert tensor.shape == self._layout[name].shape, f"{name} does not match the layout"
+            self.write_slices(name, [tensor])
+
+    def write_slices(self, name: str, slices: Iterable[torch.Tensor]) -> None:
+        """Write one tensor from consecutive slices of its flattened values."""
+        like = self._layout[name]
+        path, offset = self._unwritten.pop(name)
+        with path.open("r+b") as file:
+            file.seek(offset)
+            for values in slices:
+                assert values.dtype == like.dtype, f"{name} does not match the layout"
+                file.write(values.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data)
+            assert file.tell() == offset + like.nbytes, f"{name} does not match the layout"
 
     def finish(self) -> None:
         assert not self._unwritten, f"{min(self._unwritten)} was not written"

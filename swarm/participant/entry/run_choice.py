@@ -52,6 +52,7 @@ from swarm.participant.text.text_origin import prepare_shared_text
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.held_model import CPU, HeldModel, build_held_model, check_model
 from swarm.train.holding.kept_model import keep_model
+from swarm.train.holding.memory_modes import MemoryMode
 from swarm.train.holding.memory_planner import DoesNotFit, HoldingPlan
 from swarm.train.holding.model_details import run_to_start
 from swarm.train.holding.model_sharing import store_extras
@@ -112,9 +113,9 @@ def choose_run(
         if (plan := _plan_start(draft.run, config, device, peer_id)) is None:
             run = _with_digests(draft.run, _read_digests(draft, range(run.fragments), cache, on_other))
         else:
-            part, streamed = plan.fragment_span, plan.planner.memory_mode.streamed_layers
+            mode = plan.planner.memory_mode
             run, held = complete_run(
-                draft, part=part, device=device, cache=cache, streamed_layers=streamed, on_other=on_other
+                draft, part=plan.fragment_span, device=device, cache=cache, mode=mode, on_other=on_other
             )
         run = as_started_here(run, home, file=file, peer_id=peer_id)
     files = LocalFiles() if config.data is None else FilesBelow(run, Path(config.data))
@@ -222,12 +223,12 @@ def complete_run(
     part: tuple[int, int] | None = None,
     device: torch.device = CPU,
     cache: BaseCache | None = None,
-    streamed_layers: int = 0,
+    mode: MemoryMode | None = None,
     on_other: Callable[[GlobalState], None] = lambda state: None,
 ) -> tuple[RunConfig, HeldModel]:
     """The run config with the digests of its initial weights, ready to be published, and the model that this peer
-    holds: the fragments [first, end) of `part`, or all of them. `on_other` gets the initial states of the rest. The
-    other options are for a frozen base. Raises ConfigError."""
+    holds: the fragments [first, end) of `part`, or all of them. `on_other` gets the initial states of the rest.
+    `cache` is for a frozen base. Raises ConfigError."""
     run, folder = draft.run, draft.weights_from
     if part not in (None, (0, run.fragments)) and folder is not None and run.model.lora is None:
         raise ConfigError(
@@ -237,9 +238,7 @@ def complete_run(
         )
     others = [index for index in range(run.fragments) if part is not None and index not in range(*part)]
     digests = _read_digests(draft, others, cache if folder else None, on_other)  # first, while memory is free
-    held = build_held_model(
-        run, part=part, weights_from=folder, device=device, cache=cache, streamed_layers=streamed_layers
-    )
+    held = (mode or MemoryMode()).build_model(run, device, part=part, weights_from=folder, cache=cache)
     return _with_digests(run, digests | _digests_of(held)), held
 
 

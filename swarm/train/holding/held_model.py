@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 import torch
@@ -16,15 +16,17 @@ from swarm.model.architecture import architecture
 from swarm.model.compute import split_bf16
 from swarm.model.fragments import FragmentSpec, fragments_of
 from swarm.model.frozen_matrix import kernel_problem
-from swarm.model.model_builder import CausalModel, build_model
+from swarm.model.initial_weights import InitialWeights, open_initial_weights
+from swarm.model.model_builder import CausalModel
 from swarm.model.received_base import is_received
 from swarm.model.segment_support import check_objectives
-from swarm.model.skeleton import build_skeleton
+from swarm.model.skeleton import build_skeleton, share_tensors
 from swarm.model.stage import Stage
-from swarm.model.stage_builder import build_stage
 from swarm.model.support.extras import restore_buffers
+from swarm.model.weight_slices import read_into
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.base_loader import BaseLoader
+from swarm.train.holding.state_weights import flat_parts, state_reader
 
 CPU = torch.device("cpu")
 
@@ -42,7 +44,7 @@ class HeldModel:
     """The fragments that this peer holds"""
     layouts: dict[int, FragmentLayout]
     states: dict[int, GlobalState]
-    """at version 0: initial weights, drawn from the run's seed or read from a folder or the hub"""
+    """Those that it was built from: by default version 0, drawn from the run's seed or read from a folder or the hub"""
     base_digests: dict[int, str] = field(default_factory=dict)
     """Digests of the frozen base model; empty if the run has none"""
 
@@ -55,20 +57,24 @@ def build_held_model(
     device: torch.device = CPU,
     cache: BaseCache | None = None,
     streamed_layers: int = 0,
+    splits_weights: bool = False,
+    states: Sequence[GlobalState] = (),
 ) -> HeldModel:
     """Build the fragments [first, end) of `part`, or the whole model without it.
 
-    `weights_from`: folder with the initial weights. A frozen base is loaded straight to `device`, and through `cache`
-    if there is one; trained weights are on the CPU until the caller moves the model. Raises ConfigError if the run has
-    no such fragments, or if this computer has another frozen base model than the run.
+    Weights are loaded straight to `device`, a frozen base through `cache` if there is one. Adapters are on the CPU
+    until the caller moves the model. Raises ConfigError if the run has no such fragments, or if this computer has
+    another frozen base model than the run.
 
-    `streamed_layers`: that of the `MemoryMode`, for the whole model."""
-    part, digests = part or (0, run.fragments), dict[int, str]()
-    folder = None if is_received(weights_from) else weights_from
+    `weights_from`: folder with the initial weights. `streamed_layers` and `splits_weights`: those of the `MemoryMode`.
+    `states`: replace the initial states of their fragments, which are then not read."""
+    part = part or (0, run.fragments)
+    given = {state.fragment: state for state in states}
+    digests: dict[int, str] = {}
+    readable = not given.keys() >= set(range(*part))
     if part == (0, run.fragments) and run.model.lora is None:
-        model = build_model(run, weights_from=folder)
-        fragments = held = fragments_of(run, model)
-        stage = Stage(model, 0, fragments[-1].blocks[1])
+        initial = open_initial_weights(run, weights_from=weights_from, readable=readable)
+        fragments = held = fragments_of(run, initial.stage.model)
     else:
         skeleton = build_skeleton(run)
         fragments = fragments_of(run, skeleton)
@@ -80,19 +86,44 @@ def build_held_model(
                 do=f"choose from 0:{run.fragments}",
             )
         if run.model.lora is None:
-            stage = build_stage(run, (held[0].blocks[0], held[-1].blocks[1]), weights_from=folder)
+            blocks = held[0].blocks[0], held[-1].blocks[1]
+            initial = open_initial_weights(run, blocks, weights_from=weights_from, readable=readable)
         else:
             loader = BaseLoader(
                 run, skeleton, weights_from=weights_from, device=device, cache=cache, streamed_layers=streamed_layers
             )
-            stage, digests = loader.load(held), loader.digests
-    if folder is None:
-        restore_buffers(stage.model, run, weights_from)
+            initial = InitialWeights(loader.load(held))
+            digests = loader.digests
+            if weights_from is None or is_received(weights_from):
+                restore_buffers(initial.stage.model, run, weights_from)
+    stage = initial.stage
     layouts = {fragment.index: fragment_layout(fragment) for fragment in held}
-    parameters = dict(stage.held())
-    num_buffers = outer_step.num_buffers(run)
-    states = {i: initial_state(i, layout.flatten(parameters), num_buffers) for i, layout in layouts.items()}
-    return HeldModel(stage.model, stage, fragments, held, layouts, states, digests)
+    built = HeldModel(stage.model, stage, fragments, held, layouts, {}, digests)
+    unset = {name: _empty_like(one, device, splits_weights) for name, one in stage.held() if one.is_meta}
+    share_tensors(stage.model, unset)
+    for index, layout in layouts.items():
+        parts = flat_parts(layout, initial.read, unset)
+        built.states[index] = given.get(index) or initial_state(index, torch.cat([*parts]), outer_step.num_buffers(run))
+    if run.model.lora is None:
+        _place(stage.model, device, splits_weights)
+    load_states(built, states)
+    return built
+
+
+def _empty_like(parameter: torch.Tensor, device: torch.device, is_split: bool) -> torch.nn.Parameter:
+    dtype = torch.bfloat16 if is_split else torch.float32
+    empty = torch.nn.Parameter(torch.empty(parameter.shape, dtype=dtype, device=device))
+    if is_split:
+        empty.rest = torch.empty(parameter.numel(), dtype=torch.int8, device=device)  # type: ignore[attr-defined]
+    return empty
+
+
+def _place(model: CausalModel, device: torch.device, splits_weights: bool) -> None:
+    """Move the tensors that were not read in slices. Each is split at once, since fp32 may not fit on the device."""
+    for module in model.modules():
+        module._apply(lambda tensor: tensor.to(device), recurse=False)  # type: ignore[no-untyped-call]
+        if splits_weights:
+            split_bf16.split_parameters(one for one in module.parameters(recurse=False) if one.requires_grad)
 
 
 def slow_base_note(run: RunConfig, device: torch.device) -> str:
@@ -105,10 +136,10 @@ def slow_base_note(run: RunConfig, device: torch.device) -> str:
 def load_states(held: HeldModel, states: Iterable[GlobalState]) -> None:
     """Set the working weights of the held fragments to these global states."""
     parameters = dict(held.model.named_parameters())
-    with torch.no_grad():
-        for state in states:
-            for name, values in held.layouts[state.fragment].views(state.weights):
-                split_bf16.write_all_fp32(parameters[name], values)
+    for state in states:
+        read = state_reader(held.layouts, [state])
+        for slot in held.layouts[state.fragment].slots:
+            read_into(parameters[slot.name], read, slot.name)
 
 
 def check_model(run: RunConfig) -> None:

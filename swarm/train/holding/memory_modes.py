@@ -14,6 +14,7 @@ import timeit
 import weakref
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 import torch
 
@@ -32,6 +33,7 @@ from swarm.model.lora import cast_frozen_parameters, is_adapted, use_kernel_layo
 from swarm.model.model_builder import CausalModel
 from swarm.model.recompute import BlockForward, plain_forward, recompute_blocks, train_blocks_with
 from swarm.train.holding.base_placement import add_base_panels
+from swarm.train.holding.held_model import HeldModel, build_held_model
 from swarm.train.holding.microbatches import GPU_FORWARD_TOKENS, forward_sizes, microbatch_sequences
 from swarm.train.optim.moments import eight_bit_problem
 from swarm.train.optim.optimizers import OptimizerSet
@@ -88,6 +90,16 @@ class MemoryMode:
     def weights_device(self, device: torch.device) -> torch.device:
         """Where the working weights are stored if the peer computes on `device`."""
         return device
+
+    def build_model(self, run: RunConfig, device: torch.device, **options: Any) -> HeldModel:
+        """`build_held_model` with the weights stored as this mode needs them to compute on `device`."""
+        return build_held_model(
+            run,
+            device=self.weights_device(device),
+            streamed_layers=self.streamed_layers,
+            splits_weights=self.splits_weights,
+            **options,
+        )
 
     def prepare_model(self, model: CausalModel) -> None:
         """Convert the weights. The model must be on its device, and its initial state must have been copied."""

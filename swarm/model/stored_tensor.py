@@ -1,0 +1,49 @@
+"""Reads ranges of a tensor from a safetensors file.
+
+The library either reads the whole tensor for each slice, or maps the file, whose pages then count as used memory.
+"""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import NamedTuple
+
+import torch
+
+from swarm.errors import ConfigError, one_line
+
+_FLOAT_DTYPES = {"F64": torch.float64, "F32": torch.float32, "BF16": torch.bfloat16, "F16": torch.float16}
+
+
+class StoredTensor(NamedTuple):
+    path: Path
+    offset: int
+    dtype: torch.dtype
+    shape: tuple[int, ...]
+
+    def read(self, start: int, end: int) -> torch.Tensor:
+        """The values [start, end) of the flattened tensor, in fp32. Raises ConfigError."""
+        values = torch.empty(end - start, dtype=self.dtype)
+        try:
+            with self.path.open("rb") as file:
+                file.seek(self.offset + start * self.dtype.itemsize)
+                if file.readinto(values.view(torch.uint8).numpy().data) != values.nbytes:
+                    raise OSError("the file is incomplete")
+        except OSError as error:
+            raise ConfigError(
+                f"cannot load the weights in {self.path}", why=one_line(error), do="check the files"
+            ) from None
+        return values.float()
+
+
+def float_tensors(path: Path) -> dict[str, StoredTensor]:
+    """The floating-point tensors of a file whose header the library has validated. Raises OSError."""
+    with path.open("rb") as file:
+        header = json.loads(file.read(int.from_bytes(file.read(8), "little")))
+        begin = file.tell()
+    return {
+        key: StoredTensor(path, begin + entry["data_offsets"][0], _FLOAT_DTYPES[entry["dtype"]], tuple(entry["shape"]))
+        for key, entry in header.items()
+        if key != "__metadata__" and entry["dtype"] in _FLOAT_DTYPES
+    }
