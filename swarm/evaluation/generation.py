@@ -103,6 +103,20 @@ def certain_answer(
     return _decode(tokenizer, example, SampledAnswer(ids[:length], -sum(log_probs[:length])), stops)
 
 
+def word_for_word_answer(tokenizer: PreTrainedTokenizerBase, example: Example, predicted: Sequence[int]) -> Answer:
+    """The greedy answer up to its first difference from the reference. `predicted`: the likeliest token at each
+    position of the reference."""
+    reference = example.sequences[0].tokens[0, len(example.prompt) :].tolist()
+    if ids_to_text(tokenizer, reference[-1:]).isspace():  # some templates add a newline after the stop token
+        reference.pop()
+    for position, wanted in enumerate(reference):
+        if predicted[position] != wanted:
+            ids = tuple(predicted[: position + 1])
+            text = ids_to_text(tokenizer, ids) + "..."
+            return Answer(text, text, ids, reward=0.0)
+    return Answer(example.reference, example.reference, tuple(reference), reward=1.0)
+
+
 def _stop_ids(prompt_format: PromptFormat) -> set[int]:
     return {prompt_format.end, prompt_format.end_of_turn or prompt_format.end, *prompt_format.stops}
 

@@ -5,8 +5,10 @@ A measurement is filled in place, so an interrupted one keeps its results, and a
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import accumulate
 
 import torch
 
@@ -21,10 +23,13 @@ from swarm.evaluation.generation import (
     certain_answer,
     context_length,
     generate_answers,
+    word_for_word_answer,
 )
 from swarm.inference.generation import InferenceModel, PromptFormat
+from swarm.inference.layerwise_model import LayerwiseModel
 from swarm.inference.local_model import LocalModel
 from swarm.model.chunked_loss import has_chunked_loss
+from swarm.model.compute.segment_attention import IGNORED, targets_of
 from swarm.model.objectives.training_loss import predictions_of
 
 PACKED_TOKENS = 256
@@ -39,6 +44,8 @@ class Measurement:
     log_probs: dict[int, list[list[float]]] = field(default_factory=dict)
     """Of the targets of each sequence"""
     answers: dict[int, Answer] = field(default_factory=dict)
+    word_for_word: dict[int, Answer] = field(default_factory=dict)
+    """A by-product of the losses of a `LayerwiseModel`, in case it has no time to generate answers"""
 
     def covered(self, subset: Subset) -> Subset:
         """The part of `subset` that has been measured."""
@@ -60,10 +67,12 @@ class Measurement:
         reward: Reward | None = None,
         cache_bytes: float = CACHE_BYTES,
         first_batch_rows: int = FIRST_BATCH_ROWS,
+        may_abort: bool = True,
         on_progress: Callable[[int, int], None] = lambda done, total: None,
     ) -> None:
         """Add the missing outcomes of `subset`, in its order. `on_progress` is called before each forward pass, and may
-        raise to abort. Raises SwarmError."""
+        raise to abort. `may_abort`: whether that is expected, so that the first outcomes should come early. Raises
+        SwarmError."""
         examples, total = self.dataset.examples, sum(map(len, subset))
         done = sum(map(len, self.covered(subset)))
 
@@ -72,12 +81,19 @@ class Measurement:
 
         missing = [index for index in subset.losses if index not in self.log_probs]
         rows = [row for index in missing for row in examples[index].sequences]
-        log_probs = _log_probs(model, rows, min(_packed_tokens(model), context_length(model, prompt_format)), between)
+        tokens = min(_packed_tokens(model), context_length(model, prompt_format))
+        tokenizer = self.dataset.tokenizer
+        if isinstance(model, LayerwiseModel):
+            outcomes = _by_layer(model, [*_packs(rows, tokens)], len(tokenizer), between, may_abort=may_abort)
+        else:
+            outcomes = ((values, []) for values in _log_probs(model, rows, tokens, between))
         for index in missing:
-            self.log_probs[index] = [next(log_probs) for _ in examples[index].sequences]
+            found = [next(outcomes) for _ in examples[index].sequences]
+            self.log_probs[index] = [values for values, _ in found]
+            if found and examples[index].is_scored and (predicted := found[0][1][len(examples[index].prompt) :]):
+                self.word_for_word[index] = word_for_word_answer(tokenizer, examples[index], predicted)
             done += 1
         missing = [index for index in subset.answers if index not in self.answers]
-        tokenizer = self.dataset.tokenizer
         certain = {
             index: certain_answer(tokenizer, prompt_format, examples[index], self.log_probs[index][0])
             for index in missing
@@ -109,17 +125,42 @@ def _log_probs(
     model: InferenceModel, rows: list[Batch], tokens: int, between: Callable[[], None]
 ) -> Iterator[list[float]]:
     """A local model gets rows packed up to `tokens`, so that it computes a shared system prompt once."""
-    while rows:
+    for batch in _packs(rows, tokens if isinstance(model, LocalModel) else 0):
         between()
-        batch = [rows.pop(0)]
         if not isinstance(model, LocalModel):
             yield [-model.loss(batch[0])[0]] * batch[0].num_targets
             continue
-        while rows and rows[0].segments and sum(map(Batch.numel, [*batch, rows[0]])) <= tokens:
-            batch.append(rows.pop(0))
         with torch.no_grad():
             log_probs = predictions_of(model.module, packed_batch(batch)).log_probs().cpu()
         yield from (part.tolist() for part in torch.split(log_probs, [row.num_targets for row in batch]))
+
+
+def _packs(rows: list[Batch], tokens: int) -> Iterator[list[Batch]]:
+    while rows:
+        pack = [rows.pop(0)]
+        while rows and rows[0].segments and sum(map(Batch.numel, [*pack, rows[0]])) <= tokens:
+            pack.append(rows.pop(0))
+        yield pack
+
+
+def _by_layer(
+    model: LayerwiseModel, packs: list[list[Batch]], num_tokens: int, between: Callable[[], None], *, may_abort: bool
+) -> Iterator[tuple[list[float], list[int]]]:
+    """For each row, the log-probabilities of its targets, and its tokens with the likeliest one in place of each
+    target. An aborted pass loses all its rows, so with `may_abort` the passes start small and double."""
+    limit = 0 if may_abort else model.max_tokens
+    while packs:
+        totals = [*accumulate(sum(map(Batch.numel, pack)) for pack in packs)]
+        group = packs[: max(1, bisect_right(totals, limit))]
+        packs = packs[len(group) :]
+        limit = min(model.max_tokens, 2 * max(limit, totals[0]))
+        rows = [row for pack in group for row in pack]
+        predicted = model.predict([*map(packed_batch, group)], num_tokens, between)
+        by_row = (torch.split(values, [row.num_targets for row in rows]) for values in predicted)
+        for row, log_probs, greedy_ids in zip(rows, *by_row, strict=True):
+            ids = row.tokens[0].clone()
+            ids[1:][targets_of(row.tokens, row.segments)[0, 1:] != IGNORED] = greedy_ids
+            yield log_probs.tolist(), ids.tolist()
 
 
 def _reward_of(example: Example, answer: Answer, reward: Reward | None) -> float | None:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 import torch
 
@@ -46,6 +46,7 @@ from swarm.train.holding import held_model
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.held_model import CPU, HeldModel
 from swarm.train.holding.model_sharing import ModelReceiver
+from swarm.train.holding.state_weights import stays_in_files
 from swarm.train.storage import checkpoint
 from swarm.train.storage.checkpoint import Checkpoint
 from swarm.train.storage.result_file import load_result
@@ -321,15 +322,17 @@ def _saved(
     base = base or resolve_base_folder(run, store, None)
     held = _unloaded(run, base, with_base=with_base)
     numels = {index: layout.numel for index, layout in held.layouts.items()}
-    num_buffers = outer_step.num_buffers(run)
-    newest_in = partial(
-        checkpoint.load_newest, numels=numels, num_fragments=run.fragments, num_buffers=num_buffers, warn=say
-    )
+    options: dict[str, Any] = {
+        "numels": numels,
+        "num_buffers": outer_step.num_buffers(run),
+        "in_files": stays_in_files(numels),
+    }
+    newest_in = partial(checkpoint.load_newest, num_fragments=run.fragments, warn=say, **options)
     is_running = which in ("newest", "auto") and _ask_for_checkpoint(store.folder.parent.parent, run, say)
     folder = store.best if which == "best" else store.checkpoints
     saved: Checkpoint | None
     if isinstance(which, Path):
-        saved = checkpoint.load(which, numels=numels, num_fragments=run.fragments, num_buffers=num_buffers)
+        saved = checkpoint.load(which, num_fragments=run.fragments, **options)
     else:
         saved = newest_in(folder)
     if saved is None and which == "best":
@@ -346,11 +349,11 @@ def _saved(
         )
     own_digests = {state.digest for state in saved.states}
     if which in ("newest", "auto") and (len(saved.states) < run.fragments or store.result_signature() is None):
-        saved = Checkpoint(with_spares(saved.states, store, numels=numels, num_buffers=num_buffers))
+        saved = Checkpoint(with_spares(saved.states, store, **options))
     for other in others:
         theirs = newest_in(RunStore(other).checkpoints) or Checkpoint([])
         by_age = sorted([*theirs.states, *saved.states], key=lambda state: state.tokens)  # the last one counts
-        saved = Checkpoint(with_spares(by_age, RunStore(other), numels=numels, num_buffers=num_buffers))
+        saved = Checkpoint(with_spares(by_age, RunStore(other), **options))
     if len(saved.states) < run.fragments:
         raise _PartialModel(
             f"the newest checkpoint in {folder} is not the whole model",

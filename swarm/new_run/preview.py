@@ -194,7 +194,7 @@ def _sample(run: RunConfig, config: PeerConfig, sampler: RolloutSampler, batch: 
     plan = plan_holding(run, config, device=device, statuses={}, peer_id="")
     with contextlib.closing(sampler):
         mode = plan.planner.memory_mode
-        model = mode.build_model(run, device, weights_from=config.base).model
+        model = mode.build_model(run, device, weights_from=config.base, with_states=False).model
         torch.nn.Module.to(model, mode.weights_device(device))
         mode.prepare_model(model)
         prompts, generator = sampler.read_prompts(batch.records or ()), torch.Generator(device).manual_seed(run.seed)

@@ -10,12 +10,16 @@ from pathlib import Path
 import torch
 
 from swarm.averaging.averager import Averager
+from swarm.averaging.state import outer_step
+from swarm.averaging.state.layout import fragment_layout
 from swarm.config import PeerConfig, RunConfig
 from swarm.events import Check, Event, Warning
 from swarm.host.home import Home
 from swarm.model.block_compiler import BlockCompiler
 from swarm.model.compute import compiled
+from swarm.model.fragments import fragments_of
 from swarm.model.received_base import is_received
+from swarm.model.skeleton import build_skeleton
 from swarm.network.network import Network
 from swarm.network.wire.records import Status
 from swarm.participant.entry.arrive import SwarmEntry
@@ -37,6 +41,7 @@ from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.serving import start_pipeline_service
 from swarm.train.loop.stage import StageTrainer
 from swarm.train.optim.optimizers import OptimizerSet
+from swarm.train.storage.checkpoint import Checkpoint, load_newest
 
 SLOW_PANEL_BYTES = 10**9
 
@@ -64,6 +69,8 @@ class PartBuilder:
         """the user was warned that no peer sends work to this part"""
         self.cut_tokens = 0
         """As in `TextPace`"""
+        self.saved: Checkpoint | None = None
+        """The checkpoint that the part was built from, until the state is restored"""
 
     def plan(
         self, choice: RunChoice, device: torch.device, publish: Callable[[HoldingPlan | None], None]
@@ -119,8 +126,11 @@ class PartBuilder:
         if held is None:
             part = first_part(entry.run, plan, entry.store, statuses=network.directory.alive(), peer_id=network.peer_id)
             network.run(self.fetch_base(range(*part)))
-            held = plan.planner.memory_mode.build_model(
-                entry.run, device, part=part, weights_from=entry.base_folder, cache=self.base_cache
+            mode = plan.planner.memory_mode
+            self.saved = self._open_checkpoint(part) if mode.retention.in_files else None
+            states = self.saved.states if self.saved else []
+            held = mode.build_model(
+                entry.run, device, part=part, weights_from=entry.base_folder, cache=self.base_cache, states=states
             )
         serve_blocks(network.endpoint, [fragment.blocks for fragment in held.all_fragments])
         if note := slow_base_note(entry.run, device):
@@ -136,6 +146,23 @@ class PartBuilder:
             self._say("rearranging the frozen base for faster products on this CPU, which can take a minute")
         plan.planner.memory_mode.prepare_model(held.model)
         return plan, held
+
+    def _open_checkpoint(self, part: tuple[int, int]) -> Checkpoint | None:
+        """A peer that resumes starts from it, so that it need not write the initial weights to disk again."""
+        run = self._entry.run
+        fragments = fragments_of(run, build_skeleton(run))[slice(*part)]
+        warnings: list[str] = []
+        saved = load_newest(
+            self._entry.store.checkpoints,
+            numels={fragment.index: fragment_layout(fragment).numel for fragment in fragments},
+            num_fragments=run.fragments,
+            num_buffers=outer_step.num_buffers(run),
+            warn=warnings.append,
+            in_files=True,
+        )
+        for text in warnings if saved else ():  # otherwise `restore_state` reports them
+            self._emit(Warning(text))
+        return saved
 
     async def fetch_base(self, fragments: Iterable[int]) -> None:
         if self._receiver is not None:

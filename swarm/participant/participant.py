@@ -102,6 +102,10 @@ class Participant(BaseParticipant):
         return self.role.plan if isinstance(self.role, Holding) else None
 
     @property
+    def device(self) -> torch.device:
+        return self._device
+
+    @property
     def reward(self) -> RewardSource | None:
         return self.role.inputs.reward if isinstance(self.role, Providing) else None
 
@@ -238,7 +242,9 @@ class Participant(BaseParticipant):
             matches_start(run, held),
             spares_fit=plan.spares_fit,
             blocks_at=lambda: find_blocks(build_skeleton(run))[0],
+            saved=builder.saved,
         )
+        builder.saved = None
         disk = self.config.spare_disk if text.shared is None else text.shared.spare_disk()
         position = self.restore(weights, spare_disk=disk, retention=plan.planner.memory_mode.retention)
         if text.shared is not None and self.averager is not None:

@@ -30,8 +30,10 @@ from swarm.evaluation.online.measured_peer import MeasuredPeer
 from swarm.evaluation.online.stored_model import WORD_FOR_WORD, StoredModel
 from swarm.evaluation.online.time_budget import OutOfTime, TimeBudget
 from swarm.evaluation.validation_set import ValidationSet
-from swarm.events import Validation
+from swarm.events import Check, Validation
 from swarm.host.hardware.device import available_bytes
+from swarm.host.hardware.reading_memory import validates_by_layer
+from swarm.inference.layerwise_model import LayerwiseModel
 from swarm.inference.local_model import LocalModel
 from swarm.model.fragments import fragments_of
 from swarm.model.lora import adapters_off
@@ -41,6 +43,8 @@ from swarm.model.skeleton import build_skeleton, share_tensors
 from swarm.participant.phase import PeerPhase
 from swarm.participant.text.own_text import own_validation_files
 from swarm.train.holding.base_cache import BaseCache
+from swarm.train.holding.memory_modes import MemoryMode
+from swarm.train.holding.state_weights import state_reader
 from swarm.train.storage.scorecard import Scorecard
 
 POLL_S = 0.1
@@ -50,6 +54,7 @@ CACHE_SHARE = 0.5
 """Of the free memory, for the keys and values of generated answers"""
 BLOCKING_LOSS_SHARE = 0.5
 """Of the first loss's time limit, if training has to wait for it and for each of its ten repetitions"""
+NOT_GENERATED = "skipped generating answers, since each token would read all weights again; see swarm evaluate"
 
 
 class _Leaving(Exception):
@@ -60,6 +65,7 @@ class _Baseline(BaseModel):
     held_out: str
     log_probs: dict[int, list[list[float]]]
     answers: dict[int, Answer]
+    word_for_word: dict[int, Answer] = {}
 
 
 class Evaluator:
@@ -71,6 +77,16 @@ class Evaluator:
         """Called before each forward pass; may raise to abort"""
         tensors = (tensor for index in range(peer.run.fragments) for tensor in peer.tensors(index).values())
         self._device = next((tensor.device for tensor in tensors if not tensor.is_cpu), torch.device("cpu"))
+        mode = peer.plan.planner.memory_mode if peer.plan else MemoryMode()
+        if mode.takes_turns:
+            self._device = peer.device
+        self._is_by_layer = validates_by_layer(
+            takes_turns=mode.takes_turns, in_files=mode.retention.in_files, adapters=mode.adapters
+        )
+        self._layer_dtype = torch.bfloat16 if mode.uses_bf16 and self._device.type != "cpu" else torch.float32
+        self._read_s = 0.0
+        """The time in which a `LayerwiseModel` has last read all weights"""
+        self._has_skipped_generation = False
         self._trained = functools.lru_cache(KEPT_MEASUREMENTS)(lambda digests: Measurement(self.held_out.dataset))
         self._reward: Reward | None = None
         self._warnings: list[str] = []
@@ -87,7 +103,7 @@ class Evaluator:
     def original(self) -> Measurement:
         stored = self._peer.entry.store.baseline.read(_Baseline.model_validate_json)
         if stored is not None and stored.held_out == self.held_out.digest:
-            return Measurement(self.held_out.dataset, stored.log_probs, stored.answers)
+            return Measurement(self.held_out.dataset, stored.log_probs, stored.answers, stored.word_for_word)
         return Measurement(self.held_out.dataset)
 
     def measurement(self, states: Sequence[GlobalState]) -> Measurement:
@@ -133,7 +149,7 @@ class Evaluator:
         end_s = self.budget.spent_s + seconds
 
         def run(*, blocks_training: bool) -> None:
-            model = model_with_states(peer, states)
+            model = self._held_model(states)
             self._fill(model, into, subset, end_s - self.budget.spent_s, blocks_training=blocks_training)
 
         if peer.trainer is not None and not self._has_spare_cores():
@@ -157,8 +173,8 @@ class Evaluator:
         free_bytes, model = self._free_main_bytes(), None
         with budget.spending("the result, by fragment") as on_progress:
             if peer.plan and peer.plan.planner.validates and all(map(peer.tensors, range(peer.run.fragments))):
-                model = model_with_states(peer, states)
-            elif (model := stored.load(free_bytes)) is None:
+                model = self._held_model(states)
+            elif (model := self._open(stored, free_bytes)) is None:
                 unanswered = Subset(subset.losses, [] if trained.answers else subset.answers)
                 stored.measure_by_fragment(
                     self.original, trained, unanswered, free_bytes, end_s - budget.spent_s, on_progress
@@ -169,22 +185,58 @@ class Evaluator:
             return
         is_known = self.original.covered(subset) == subset
         self._fill(model, trained, subset, (end_s - budget.spent_s) * (1 if is_known else 2 / 3))
+        if isinstance(model, LayerwiseModel):  # opening the original takes another pass over its weights
+            is_late = budget.spent_s > end_s and any(self.original.covered(subset))
+            is_known = is_late or self.original.covered(trained.covered(subset)) == trained.covered(subset)
         if peer.run.model.lora is None and not is_known:
             del model
-            model = stored.load(free_bytes, is_original=True)
+            model = self._open(stored, free_bytes, is_original=True)
         if model is not None and not is_known:
             self._fill(model, self.original, trained.covered(subset), end_s - budget.spent_s)
 
     def scorecard(self, states: Sequence[GlobalState]) -> Scorecard:
         """From whatever has been measured of these weights."""
-        card = compare(self.original, self.measurement(states), self.held_out.for_scorecard, self._peer.run)
-        return card.model_copy(update={"warnings": card.warnings + self._warnings})
+        subset = self.held_out.for_scorecard
+        both = [self.original, self.measurement(states)]
+        warnings = self._warnings
+        if not both[1].answers and both[1].word_for_word.keys() & subset.answers:
+            both = [replace(one, answers=one.word_for_word) for one in both]
+            warnings = [WORD_FOR_WORD]
+        card = compare(both[0], both[1], subset, self._peer.run)
+        return card.model_copy(update={"warnings": card.warnings + warnings})
+
+    def _held_model(self, states: Sequence[GlobalState]) -> LocalModel:
+        peer = self._peer
+        if not self._is_by_layer:
+            return LocalModel(model_with_states(peer, states))
+        layouts = {one.index: fragment_layout(one) for one in fragments_of(peer.run, build_skeleton(peer.run))}
+        tensors = {name: tensor for index in layouts for name, tensor in peer.tensors(index).items()}
+        return LayerwiseModel(peer.run, tensors, state_reader(layouts, states), self._device, self._layer_dtype)
+
+    def _open(self, stored: StoredModel, free_bytes: float, *, is_original: bool = False) -> LocalModel | None:
+        model = None if self._is_by_layer else stored.load(free_bytes, is_original=is_original)
+        if model is not None:
+            return LocalModel(model)
+        return None if stored.run.model.lora else stored.by_layer(self._layer_dtype, is_original=is_original)
+
+    def _may_generate(self, model: LocalModel, indices: Sequence[int], seconds: float) -> bool:
+        """False if reading the weights for one batch of answers would take longer than `seconds`."""
+        if not isinstance(model, LayerwiseModel):
+            return True
+        self._read_s = model.read_s or self._read_s
+        examples = self.held_out.dataset.examples
+        tokens = max((examples[index].max_tokens for index in indices[:FIRST_BATCH_ROWS]), default=0)
+        is_too_slow = tokens * self._read_s > max(0.0, seconds)
+        if is_too_slow and seconds > 0 and not self._has_skipped_generation:
+            self._has_skipped_generation = True
+            self._peer.bus.emit(Check("held out", NOT_GENERATED, 0.0))
+        return not is_too_slow
 
     def _fill(
-        self, model: CausalModel, into: Measurement, subset: Subset, seconds: float, *, blocks_training: bool = False
+        self, model: LocalModel, into: Measurement, subset: Subset, seconds: float, *, blocks_training: bool = False
     ) -> None:
         """Half of the time is reserved for answers. A new measurement completes at least one batch of losses, and
-        one of answers if they are short."""
+        one of answers if they are short and the weights are in memory."""
         peer, budget, began_s = self._peer, self.budget, self.budget.spent_s
         what = "the original" if into is self.original else "the model"
         if self._reward is None and peer.reward is not None:
@@ -194,12 +246,13 @@ class Evaluator:
 
         def run(part: Subset, limit_s: float) -> None:
             needs_answers = bool(part.answers and self.held_out.for_validation.answers)
+            is_optional = bool(part.answers) and isinstance(model, LayerwiseModel)
 
             def check(done: int, total: int) -> None:
                 self.between()
                 on_progress(done, total)
                 has_outcomes = into.answers or (into.log_probs and not needs_answers)
-                if budget.spent_s - began_s > limit_s and has_outcomes:
+                if budget.spent_s - began_s > limit_s and (has_outcomes or is_optional):
                     raise OutOfTime
                 if blocks_training and peer.phase is PeerPhase.LEAVING:
                     raise _Leaving
@@ -207,23 +260,25 @@ class Evaluator:
                     peer.boundary.run_pending()
 
             with contextlib.suppress(OutOfTime):
-                local, form = LocalModel(model), self.held_out.prompt_format
                 into.measure(
-                    local,
-                    form,
+                    model,
+                    self.held_out.prompt_format,
                     part,
                     reward=self._reward,
                     cache_bytes=cache_bytes,
                     first_batch_rows=rows,
+                    may_abort=math.isfinite(limit_s),
                     on_progress=check,
                 )
 
         with budget.spending(what, blocks_training=blocks_training) as on_progress, contextlib.ExitStack() as stack:
             if into is self.original:
-                stack.enter_context(adapters_off(model))
+                stack.enter_context(adapters_off(model.module))
                 stack.callback(self._save_original)
-            run(Subset(subset.losses, []), seconds / 2)
-            run(Subset([], subset.answers), seconds)
+            if subset.answers:
+                run(Subset(subset.losses, []), seconds / 2)
+            if self._may_generate(model, subset.answers, seconds):
+                run(Subset([], subset.answers), seconds)
             run(Subset(subset.losses, []), seconds)
 
     def _has_spare_cores(self) -> bool:
@@ -232,7 +287,12 @@ class Evaluator:
 
     def _save_original(self) -> None:
         original = self.original
-        stored = _Baseline(held_out=self.held_out.digest, log_probs=original.log_probs, answers=original.answers)
+        stored = _Baseline(
+            held_out=self.held_out.digest,
+            log_probs=original.log_probs,
+            answers=original.answers,
+            word_for_word=original.word_for_word,
+        )
         with contextlib.suppress(HomeError):  # a full disk is reported with the weights
             self._peer.entry.store.baseline.write(stored.model_dump_json())
 

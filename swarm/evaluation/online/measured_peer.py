@@ -46,6 +46,10 @@ class MeasuredPeer(TimedPeer, Protocol):
     def plan(self) -> HoldingPlan | None: ...
 
     @property
+    def device(self) -> torch.device:
+        """The one that computes. Asking for it initializes a GPU."""
+
+    @property
     def reward(self) -> RewardSource | None: ...
 
     def tensors(self, fragment: int) -> Mapping[str, torch.Tensor]: ...

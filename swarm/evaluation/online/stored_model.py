@@ -1,8 +1,8 @@
 """Measures a run's original and trained model at a peer that does not hold the whole model in memory.
 
-A model that is too large to train on one machine often fits for inference. One that does not is loaded a fragment at a
-time. It cannot generate then, but the pass that gives a row's loss also shows whether greedy decoding would reproduce
-the row's answer.
+A model that is too large to train on one machine often fits for inference. Otherwise trained weights are read layer by
+layer, and a frozen base is loaded a fragment at a time. That cannot generate, but the pass that gives a row's loss also
+shows whether greedy decoding would reproduce the row's answer.
 """
 
 from __future__ import annotations
@@ -19,21 +19,24 @@ from transformers import PreTrainedTokenizerBase
 
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.state.layout import fragment_layout
 from swarm.config import RunConfig
 from swarm.data.base.batch import Batch
 from swarm.evaluation.dataset import Example, Subset
-from swarm.evaluation.generation import Answer
+from swarm.evaluation.generation import Answer, word_for_word_answer
 from swarm.evaluation.measurement import Measurement
 from swarm.host.hardware.device import is_out_of_memory
 from swarm.host.hardware.malloc import trim_heaps
-from swarm.inference.generation import ids_to_text
+from swarm.inference.layerwise_model import LayerwiseModel
 from swarm.model.base.tables import activation_dtype
 from swarm.model.compute.segment_attention import attention_inputs, targets_of
-from swarm.model.fragments import frozen_counts
+from swarm.model.fragments import fragments_of, frozen_counts
+from swarm.model.initial_weights import is_sliceable, open_initial_weights
 from swarm.model.model_builder import CausalModel
-from swarm.model.skeleton import build_skeleton
+from swarm.model.skeleton import build_skeleton, named_tensors
 from swarm.train.holding.base_cache import BaseCache
-from swarm.train.holding.held_model import HeldModel, build_held_model, load_states, matches_start
+from swarm.train.holding.held_model import HeldModel, build_held_model, is_run_start, load_states, matches_start
+from swarm.train.holding.state_weights import state_reader, unstored_state
 from swarm.train.storage.verdict import FEWEST_ROWS
 
 BASE_BYTES = {"fp32": 4.0, "bf16": 2.0, "nf4": 0.6}
@@ -71,6 +74,21 @@ class StoredModel:
         if not is_original:
             load_states(held, self.states)
         return held.model if has_original or not is_original else None
+
+    def by_layer(self, dtype: torch.dtype, *, is_original: bool = False) -> LayerwiseModel | None:
+        """For a run that trains all weights. None if this machine lacks the original weights, or could only load them
+        whole. Raises SwarmError."""
+        run = self.run
+        if not is_sliceable(build_skeleton(run)):
+            return None
+        initial = open_initial_weights(run, weights_from=self.base, readable=is_original)
+        layouts = {one.index: fragment_layout(one) for one in fragments_of(run, initial.stage.model)}
+        num_buffers = outer_step.num_buffers(run)
+        starts = (unstored_state(index, layout, initial.read, num_buffers) for index, layout in layouts.items())
+        if is_original and not all(is_run_start(run, state) for state in starts):
+            return None
+        read = initial.read if is_original else state_reader(layouts, self.states)
+        return LayerwiseModel(run, dict(named_tensors(initial.stage.model)), read, self.device, dtype)
 
     def _build(self, part: tuple[int, int]) -> tuple[HeldModel, bool]:
         """The fragments at the start of the run, and whether they have its real initial weights."""
@@ -133,16 +151,7 @@ class StoredModel:
         # the logits of a long prompt can take gigabytes
         with model.get_output_embeddings().register_forward_pre_hook(lambda _, args: args[0][:, start - 1 : -1]):
             logits = held.stage.forward(values.to(self.device), **inputs)
-        predicted = logits[0, :, : len(tokenizer)].argmax(1).tolist()
-        reference = row.tokens[0, start:].tolist()
-        if ids_to_text(tokenizer, reference[-1:]).isspace():  # some templates add a newline after the stop token
-            reference.pop()
-        for position, wanted in enumerate(reference):
-            if predicted[position] != wanted:
-                ids = tuple(predicted[: position + 1])
-                text = ids_to_text(tokenizer, ids) + "..."
-                return Answer(text, text, ids, reward=0.0)
-        return Answer(example.reference, example.reference, tuple(reference), reward=1.0)
+        return word_for_word_answer(tokenizer, example, logits[0, :, : len(tokenizer)].argmax(1).tolist())
 
     def _forward(self, held: HeldModel, row: Batch, values: torch.Tensor) -> torch.Tensor:
         inputs = attention_inputs(row.segments, dtype=activation_dtype(held.model), device=self.device)

@@ -45,7 +45,9 @@ from swarm.train.loop.trainer import lower_thread_priority
 from swarm.train.storage.checkpoint import load_newest
 from swarm.train.storage.member_scores import read_member_scores
 from swarm.train.storage.scorecard import MAX_SAMPLES
+from swarm.train.storage.state_file import free_bytes
 from swarm.train.storage.validation_record import ValidationRecord, change_of, read_validations, write_validations
+from swarm.units import format_bytes
 
 EXTRA_TIME_SHARE, SHORTEST_PAUSE_S = 0.02, 20.0
 """for measurements between two milestones"""
@@ -107,6 +109,7 @@ class Validator:
         self._began = self._written_at = time.monotonic()
         self._last_s = self._sampling_s = 0.0
         self._is_overfitting = False
+        self._had_room = True
         self._has_skipped_answers = False
         self._thread = threading.Thread(target=self._run, name="validation", daemon=True)
         self._has_ended = threading.Event()
@@ -133,7 +136,7 @@ class Validator:
                 self._in_stages.start()
             return
         if not plan.planner.validates:
-            self._say_not_measured("there is no memory for a second copy of the trained weights")
+            self._say_not_measured("training leaves no memory for it")
             return
         self._room = self._snapshots_that_fit(plan.memory_plan)
         self._is_starter = peer.config.new_swarm or noted_folder(peer.entry.store) == "/"
@@ -369,6 +372,7 @@ class Validator:
             numels={state.fragment: state.weights.numel() for state in states},
             num_fragments=len(states),
             num_buffers=len(states[0].buffers),
+            in_files=states[0].source is not None,
         )
         if saved is None:
             return []
@@ -377,6 +381,8 @@ class Validator:
 
     def _record(self, result: Validation, states: list[GlobalState] | None) -> None:
         emit = self._peer.bus.emit
+        if states is not None and not self._has_room_for_best(states):
+            states = None
         try:
             record = keep_if_best(self._peer.entry.store, result, states, run=self._peer.run)
         except HomeError as error:
@@ -392,6 +398,16 @@ class Validator:
             has_other_texts = read_member_scores(self._peer.entry.store) and len(self._peer.contributors()[0]) > 1
             advice = OTHER_TEXTS if has_other_texts else KEPT
             emit(overfitting_warning(record, advice) if self._is_overfitting else RECOVERED)
+
+    def _has_room_for_best(self, states: list[GlobalState]) -> bool:
+        """A peer whose state is in files needs room for its next checkpoint more than it needs the best one."""
+        needed = 2 * _state_bytes(states)
+        has_room = states[0].source is None or free_bytes(self._peer.entry.folder) >= needed
+        if self._had_room and not has_room:
+            text = f"the best checkpoint is not updated while less than {format_bytes(needed)} of disk space are free"
+            self._peer.bus.emit(Warning(text))
+        self._had_room = has_room
+        return has_room
 
     def _check_open(self) -> None:
         if self._is_closed or self._should_stop():

@@ -95,6 +95,8 @@ class StageSize:
     """peak main memory for loading one block of a frozen base"""
     tied_bytes: int = 0
     """the part of `base_bytes` for an LM head that shares the embedding's memory if the peer holds the whole model"""
+    block_values: int = 0
+    """parameters of the largest block, without the embedding and the LM head"""
 
     @property
     def largest_fragment(self) -> int:
@@ -107,7 +109,7 @@ class StageSize:
             max(self.largest_fragment, other.largest_fragment), self.base_bytes + other.base_bytes,
             self.base_values + other.base_values, max(self.largest_matrix, other.largest_matrix),
             max(self.largest_tensor, other.largest_tensor), max(self.loading_bytes, other.loading_bytes),
-            self.tied_bytes + other.tied_bytes,
+            self.tied_bytes + other.tied_bytes, max(self.block_values, other.block_values),
         )  # fmt: skip
 
 

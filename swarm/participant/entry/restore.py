@@ -48,6 +48,8 @@ class LocalWeights:
     """whether there is memory to keep spare copies up to date"""
     blocks_at: Callable[[], str] | None = None
     """as in `Rebuilder`; None: lost fragments are not rebuilt"""
+    saved: checkpoint.Checkpoint | None = None
+    """The newest checkpoint, if it has been opened already"""
 
 
 @dataclass(frozen=True)
@@ -83,7 +85,7 @@ def restore_state(
         num_buffers=num_buffers,
         warn=warn,
     )
-    saved = checkpoint.load_newest(
+    saved = held.saved or checkpoint.load_newest(
         store.checkpoints,
         numels={index: numels[index] for index in held.states},
         num_fragments=run.fragments,

@@ -9,14 +9,15 @@ import contextlib
 import dataclasses
 import re
 import secrets
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 import torch
 
-from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.state.global_state import GlobalState, initial_state_from_parts
 from swarm.averaging.state.rules import rules_of
+from swarm.averaging.state.vectors import windows
 from swarm.config import SPOKEN_FORMATS, AccessConfig, PeerConfig, RunConfig, load_run
 from swarm.config.reader import load_yaml
 from swarm.data.files.local_files import FilesBelow, LocalFiles, no_such_folder
@@ -32,9 +33,12 @@ from swarm.host.saved_run import saved_run, saved_runs
 from swarm.host.store.run_store import RunStore
 from swarm.model.architecture import architecture, check_positions, is_folder
 from swarm.model.export.provenance import store_provenance
+from swarm.model.fragments import fragments_of
+from swarm.model.initial_weights import is_sliceable
 from swarm.model.model_builder import embed_local_config
 from swarm.model.received_base import is_received
 from swarm.model.safetensors_reader import check_has_safetensors
+from swarm.model.skeleton import build_skeleton
 from swarm.participant.collector import is_needed_owner
 from swarm.participant.entry.first_part import plan_part
 from swarm.participant.entry.hub_revisions import remember_hub_revisions, with_hub_revisions
@@ -50,14 +54,13 @@ from swarm.participant.entry.run_folder import (
 )
 from swarm.participant.text.text_origin import prepare_shared_text
 from swarm.train.holding.base_cache import BaseCache
-from swarm.train.holding.held_model import CPU, HeldModel, build_held_model, check_model
+from swarm.train.holding.held_model import CPU, HeldModel, build_held_model, check_model, open_initial_state
 from swarm.train.holding.kept_model import keep_model
 from swarm.train.holding.memory_modes import MemoryMode
 from swarm.train.holding.memory_planner import DoesNotFit, HoldingPlan
 from swarm.train.holding.model_details import run_to_start
 from swarm.train.holding.model_sharing import store_extras
 from swarm.train.storage.checkpoint import NOT_HELD, Checkpoint, write_checkpoint
-from swarm.train.storage.state_file import spill_state
 from swarm.units import is_path
 
 _KEYS_AS_WRITTEN = ("name", "data", "phases", "fragments", "seed", "train", "averaging", "pipeline", "share_text")
@@ -104,7 +107,7 @@ def choose_run(
     def on_other(state: GlobalState) -> None:
         emit(Check("model", f"checked part {state.fragment + 1} of {run.fragments}, which others will hold", 0.0))
         if plan is None or (config.rendezvous and run.is_private):  # a mailbox takes only whole checkpoints
-            others.append(spill_state(state, home.path))
+            others.append(_copied_to_file(state, home.path))
 
     if stored := _stored_with_same_weights(draft, home, file=file, peer_id=peer_id):
         run = stored
@@ -112,12 +115,16 @@ def choose_run(
         cache = BaseCache(home.path, say=lambda text: emit(Check("model", text, 0.0)))
         if (plan := _plan_start(draft.run, config, device, peer_id)) is None:
             run = _with_digests(draft.run, _read_digests(draft, range(run.fragments), cache, on_other))
+        elif plan.planner.memory_mode.retention.in_files and (
+            stored := _stored_with_same_digests(draft, home, file=file, peer_id=peer_id)
+        ):
+            run = stored
         else:
             mode = plan.planner.memory_mode
             run, held = complete_run(
                 draft, part=plan.fragment_span, device=device, cache=cache, mode=mode, on_other=on_other
             )
-        run = as_started_here(run, home, file=file, peer_id=peer_id)
+        run = stored or as_started_here(run, home, file=file, peer_id=peer_id)
     files = LocalFiles() if config.data is None else FilesBelow(run, Path(config.data))
     run = prepare_shared_text(run, home, files, emit)
     store = home.run_store(run.run_id)
@@ -151,16 +158,39 @@ def _stored_with_same_weights(draft: RunDraft, home: Home, *, file: Path, peer_i
     """The run that the draft resumes, if that is known without reading the weights: they are those of the same hub
     commit, or of an unchanged folder."""
     is_pinned = draft.weights_from is None and re.fullmatch("[0-9a-f]{40}", draft.run.model.revision or "")
-    for stored in saved_runs(home.path):
+    for stored in _with_same_settings(draft, home, file=file, peer_id=peer_id):
         store = home.run_store(stored.run_id)
-        is_same = is_pinned or (draft.weights_from is not None and is_unchanged(draft.weights_from, store))
-        if is_same and stored.model == draft.run.model and stored.fragments == draft.run.fragments:
+        if is_pinned or (draft.weights_from is not None and is_unchanged(draft.weights_from, store)):
+            return stored if store.has_checkpoints() else None
+    return None
+
+
+def _stored_with_same_digests(draft: RunDraft, home: Home, *, file: Path, peer_id: str) -> RunConfig | None:
+    """The run that the draft resumes. This reads the initial weights, but does not write them to disk again."""
+    candidates = list(_with_same_settings(draft, home, file=file, peer_id=peer_id))
+    if not candidates or draft.run.model.lora is not None or not is_sliceable(build_skeleton(draft.run)):
+        return None
+    run = _with_digests(draft.run, _read_digests(draft, range(draft.run.fragments), None, lambda state: None))
+    same = (stored for stored in candidates if stored.initial_digests == run.initial_digests)
+    return next((stored for stored in same if home.run_store(stored.run_id).has_checkpoints()), None)
+
+
+def _with_same_settings(draft: RunDraft, home: Home, *, file: Path, peer_id: str) -> Iterator[RunConfig]:
+    """The stored runs that the draft would resume if it had their weights."""
+    for stored in saved_runs(home.path):
+        if stored.model == draft.run.model and stored.fragments == draft.run.fragments:
             run = dataclasses.replace(
                 draft.run, initial_digests=stored.initial_digests, base_digests=stored.base_digests
             )
             if as_started_here(run, home, file=file, peer_id=peer_id).run_id == stored.run_id:
-                return stored if store.has_checkpoints() else None
-    return None
+                yield stored
+
+
+def _copied_to_file(state: GlobalState, folder: Path) -> GlobalState:
+    """An initial state that takes no memory. Raises HomeError."""
+    numel = state.weights.numel()
+    parts = ((start, state.read_weights(start, end)) for start, end in windows(numel))
+    return initial_state_from_parts(state.fragment, numel, parts, len(state.buffers), folder=folder)
 
 
 def _keep_model(
@@ -245,13 +275,20 @@ def complete_run(
 def _read_digests(
     draft: RunDraft, fragments: Iterable[int], cache: BaseCache | None, on_state: Callable[[GlobalState], None]
 ) -> _Digests:
-    digests: _Digests = {}
-    for index in fragments:
-        part = build_held_model(draft.run, part=(index, index + 1), weights_from=draft.weights_from, cache=cache)
-        digests |= _digests_of(part)
-        on_state(part.states[index])
-        del part  # two fragments may not fit into memory
-    return digests
+    run = draft.run
+
+    def read(index: int) -> tuple[str, str]:
+        if run.model.lora is None and is_sliceable(skeleton := build_skeleton(run)):
+            state = open_initial_state(run, fragments_of(run, skeleton)[index], draft.weights_from)
+            digests = state.digest, ""
+        else:
+            part = build_held_model(run, part=(index, index + 1), weights_from=draft.weights_from, cache=cache)
+            state = part.states[index]
+            digests = _digests_of(part)[index]
+        on_state(state)
+        return digests
+
+    return {index: read(index) for index in fragments}
 
 
 def _digests_of(held: HeldModel) -> _Digests:

@@ -36,7 +36,6 @@ from swarm.host.system import IS_WINDOWS
 from swarm.model.compute.autocast import fast_half_dtype, half_autocast, set_fast_half_dtype
 from swarm.model.compute.flash_attention import VarlenAttention, disable_varlen_attention, has_varlen_attention
 from swarm.model.compute.segment_attention import segment_mask
-from swarm.train.holding.held_model import build_held_model
 from swarm.train.holding.memory_modes import MemoryMode, memory_modes
 from swarm.train.optim.inner import InnerOptimizer
 from swarm.version import VERSION
@@ -165,7 +164,7 @@ def inner_optimizer_on(run: RunConfig, device: torch.device, mode: MemoryMode) -
 
 
 def _prepared(run: RunConfig, device: torch.device, mode: MemoryMode) -> tuple[torch.nn.Module, InnerOptimizer]:
-    held = build_held_model(run, device=device, streamed_layers=mode.streamed_layers)
+    held = mode.build_model(run, device, with_states=False)
     held.model.to(device)  # type: ignore[arg-type]
     mode.prepare_model(held.model)
     return held.model, InnerOptimizer(

@@ -39,11 +39,21 @@ def fragment_work(run: RunConfig, skeleton: CausalModel, fragments: Sequence[Fra
 
 def fragment_sizes(run: RunConfig, skeleton: CausalModel, fragments: Sequence[FragmentSpec]) -> list[StageSize]:
     sizes = []
+    blocks = skeleton.get_submodule(find_blocks(skeleton)[0]).children()
+    block_values = [sum(one.numel() for one in block.parameters()) for block in blocks]
     for fragment in fragments:
         values = [math.prod(tensor.shape) for tensor in fragment.tensors]
         logits = skeleton.config.get_text_config().vocab_size if fragment is fragments[-1] else 0
         first, end = fragment.blocks
-        sizes.append(StageSize(sum(values), end - first, logits, largest_tensor=max(values, default=0)))
+        sizes.append(
+            StageSize(
+                sum(values),
+                end - first,
+                logits,
+                largest_tensor=max(values, default=0),
+                block_values=max(block_values[first:end]),
+            )
+        )
     return _with_base(run, skeleton, fragments, sizes) if is_adapted(skeleton) else sizes
 
 

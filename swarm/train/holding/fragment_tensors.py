@@ -21,7 +21,7 @@ from swarm.model.skeleton import named_tensors
 from swarm.model.stage import Stage
 from swarm.model.stage_builder import join_stages
 from swarm.train.holding.base_cache import BaseCache
-from swarm.train.holding.held_model import HeldModel, build_held_model, matches_start
+from swarm.train.holding.held_model import CPU, HeldModel, matches_start, move_weights
 from swarm.train.holding.memory_modes import MemoryMode
 
 
@@ -60,10 +60,11 @@ def build_fragment(
 
     `on_training_thread(work)` runs `work` there and waits for it. It is used if no other thread may use the device."""
     cache = None if settings.home is None else BaseCache(Path(settings.home).expanduser())
-    held = build_held_model(run, part=(index, index + 1), weights_from=settings.base, cache=cache)
+    loads_on = CPU if settings.adapters or is_single_threaded(device) else device
+    held = settings.build_model(run, loads_on, part=(index, index + 1), weights_from=settings.base, cache=cache)
 
     def place() -> None:
-        held.model.to(device)  # type: ignore[arg-type]
+        move_weights(held.model, settings.weights_device(device))
         settings.prepare_model(held.model)
 
     if is_single_threaded(device):

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 
 import torch
 
 from swarm.averaging.state import outer_step
-from swarm.averaging.state.global_state import GlobalState, initial_state
+from swarm.averaging.state.global_state import GlobalState, initial_state_from_parts
 from swarm.averaging.state.layout import FragmentLayout, fragment_layout
 from swarm.config import RunConfig
 from swarm.errors import ConfigError
@@ -26,7 +27,7 @@ from swarm.model.support.extras import restore_buffers
 from swarm.model.weight_slices import read_into
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.base_loader import BaseLoader
-from swarm.train.holding.state_weights import flat_parts, state_reader
+from swarm.train.holding.state_weights import flat_parts, state_reader, unstored_state
 
 CPU = torch.device("cpu")
 
@@ -59,6 +60,8 @@ def build_held_model(
     streamed_layers: int = 0,
     splits_weights: bool = False,
     states: Sequence[GlobalState] = (),
+    state_folder: Path | None = None,
+    with_states: bool = True,
 ) -> HeldModel:
     """Build the fragments [first, end) of `part`, or the whole model without it.
 
@@ -67,7 +70,8 @@ def build_held_model(
     another frozen base model than the run.
 
     `weights_from`: folder with the initial weights. `streamed_layers` and `splits_weights`: those of the `MemoryMode`.
-    `states`: replace the initial states of their fragments, which are then not read."""
+    `states`: replace the initial states of their fragments, which are then not read. `state_folder`: where the initial
+    states have temporary files; without it they are in memory. `with_states`: False if the model is not averaged."""
     part = part or (0, run.fragments)
     given = {state.fragment: state for state in states}
     digests: dict[int, str] = {}
@@ -102,12 +106,25 @@ def build_held_model(
     unset = {name: _empty_like(one, device, splits_weights) for name, one in stage.held() if one.is_meta}
     share_tensors(stage.model, unset)
     for index, layout in layouts.items():
-        parts = flat_parts(layout, initial.read, unset)
-        built.states[index] = given.get(index) or initial_state(index, torch.cat([*parts]), outer_step.num_buffers(run))
+        if index in given:
+            built.states[index] = given[index]
+        elif with_states:
+            parts = flat_parts(layout, initial.read, unset)
+            num_buffers = outer_step.num_buffers(run)
+            built.states[index] = initial_state_from_parts(index, layout.numel, parts, num_buffers, folder=state_folder)
+        else:
+            for name in (slot.name for slot in layout.slots if slot.name in unset):
+                read_into(unset[name], initial.read, name)
     if run.model.lora is None:
         _place(stage.model, device, splits_weights)
     load_states(built, states)
     return built
+
+
+def open_initial_state(run: RunConfig, fragment: FragmentSpec, weights_from: str | None) -> GlobalState:
+    """Version 0 of a fragment of a run that trains all weights, without loading it. Only one thread may read it."""
+    initial = open_initial_weights(run, fragment.blocks if run.fragments > 1 else None, weights_from=weights_from)
+    return unstored_state(fragment.index, fragment_layout(fragment), initial.read, outer_step.num_buffers(run))
 
 
 def _empty_like(parameter: torch.Tensor, device: torch.device, is_split: bool) -> torch.nn.Parameter:
@@ -124,6 +141,14 @@ def _place(model: CausalModel, device: torch.device, splits_weights: bool) -> No
         module._apply(lambda tensor: tensor.to(device), recurse=False)  # type: ignore[no-untyped-call]
         if splits_weights:
             split_bf16.split_parameters(one for one in module.parameters(recurse=False) if one.requires_grad)
+
+
+def move_weights(model: CausalModel, device: torch.device) -> None:
+    """`model.to(device)`, including the low bits of split weights."""
+    torch.nn.Module.to(model, device)
+    for parameter in model.parameters():
+        if (rest := split_bf16.low_bits_of(parameter)) is not None:
+            parameter.rest = rest.to(device)  # type: ignore[attr-defined]
 
 
 def slow_base_note(run: RunConfig, device: torch.device) -> str:
@@ -149,8 +174,11 @@ def check_model(run: RunConfig) -> None:
 
 
 def matches_start(run: RunConfig, held: HeldModel) -> dict[int, bool]:
-    """Fragment -> whether this machine's initial weights are those that the run config names. If it names none, only
-    weights that follow from its seed count: others could be from a folder of this machine, and would be sent to peers.
-    """
-    named, is_drawn = run.initial_digests, run.model.source is None
-    return {index: state.digest == named[index] if named else is_drawn for index, state in held.states.items()}
+    """Fragment -> `is_run_start` of its state."""
+    return {index: is_run_start(run, state) for index, state in held.states.items()}
+
+
+def is_run_start(run: RunConfig, state: GlobalState) -> bool:
+    """Whether this machine's initial weights are those that the run config names. If it names none, only weights that
+    follow from its seed count: others could be from a folder of this machine, and would be sent to peers."""
+    return state.digest == run.initial_digests[state.fragment] if run.initial_digests else run.model.source is None

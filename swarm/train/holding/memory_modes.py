@@ -14,6 +14,7 @@ import timeit
 import weakref
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -93,6 +94,8 @@ class MemoryMode:
 
     def build_model(self, run: RunConfig, device: torch.device, **options: Any) -> HeldModel:
         """`build_held_model` with the weights stored as this mode needs them to compute on `device`."""
+        if self.retention.in_files and self.home is not None:
+            options.setdefault("state_folder", Path(self.home).expanduser())
         return build_held_model(
             run,
             device=self.weights_device(device),

@@ -6,9 +6,17 @@ from collections.abc import Iterable, Iterator, Mapping
 
 import torch
 
-from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.state import vectors
+from swarm.averaging.state.global_state import GlobalState, state_in_files
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.model.weight_slices import ReadValues, read_slices, write_slice
+
+LARGEST_LOADED_VALUES = 2**25
+
+
+def stays_in_files(numels: Mapping[int, int]) -> bool:
+    """Whether stored states of these lengths are read by range, outside of training. Smaller ones are mapped."""
+    return sum(numels.values()) > LARGEST_LOADED_VALUES
 
 
 def state_reader(layouts: Mapping[int, FragmentLayout], states: Iterable[GlobalState]) -> ReadValues:
@@ -23,18 +31,28 @@ def state_reader(layouts: Mapping[int, FragmentLayout], states: Iterable[GlobalS
 
 
 def flat_parts(
-    layout: FragmentLayout, read: ReadValues, copies: Mapping[str, torch.Tensor] = {}
-) -> Iterator[torch.Tensor]:
-    """Consecutive parts of a fragment's flat weights, including the padding. The values of the parameters that `copies`
-    names are also written into its tensors, so that they are read only once."""
-    position = 0
+    layout: FragmentLayout, read: ReadValues, copies: Mapping[str, torch.Tensor]
+) -> Iterator[tuple[int, torch.Tensor]]:
+    """(offset, values) of the parts of a fragment's flat weights. The values of the parameters that `copies` names are
+    also written into its tensors, so that they are read only once."""
     for slot in layout.slots:
-        if position < slot.start:
-            yield torch.zeros(slot.start - position)
         for start, values in read_slices(read, slot.name, slot.numel):
             if slot.name in copies:
                 write_slice(copies[slot.name], start, values)
-            yield values
-        position = slot.start + slot.numel
-    if position < layout.numel:
-        yield torch.zeros(layout.numel - position)
+            yield slot.start + start, values
+
+
+def unstored_state(fragment: int, layout: FragmentLayout, read: ReadValues, num_buffers: int) -> GlobalState:
+    """A state of version 0 that calls `read` whenever it needs its weights, for example for its digest."""
+
+    def read_flat(start: int, end: int) -> torch.Tensor:
+        values = torch.zeros(end - start)
+        for slot in layout.slots:
+            first = max(start, slot.start)
+            last = min(end, slot.start + slot.numel)
+            if first < last:
+                values[first - start : last - start] = read(slot.name, first - slot.start, last - slot.start)
+        return values
+
+    weights = vectors.LazyVector(layout.numel, read_flat)
+    return state_in_files(fragment, [weights, *[vectors.zeros(layout.numel)] * num_buffers])

@@ -26,7 +26,7 @@ from swarm.averaging.state.global_state import GlobalState, state_in_files
 from swarm.averaging.state.vectors import LazyVector, Vector, bytes_of
 from swarm.errors import BadMessage, StateError
 from swarm.host.blobs import open_blob
-from swarm.host.files import TENSOR_BACKEND, remove_file
+from swarm.host.files import TENSOR_BACKEND
 from swarm.host.home import atomic_write
 from swarm.host.store.states import MAX_HEADER_BYTES, StoredState, read_header
 from swarm.host.store.states import sha256 as sha256
@@ -119,16 +119,6 @@ def read_state(
             if state.digest == tip.digest:
                 return state
     raise StateError(f"{path.name} does not contain the expected state")
-
-
-def spill_state(state: GlobalState, folder: Path) -> GlobalState:
-    """The same state, mapped from a deleted file in `folder` so that it takes no memory. Raises HomeError."""
-    write_state(path := folder / ".spilled.tmp", state)
-    try:
-        fragment, tip = read_tip(path)
-        return read_state(path, fragment=fragment, tip=tip, numel=state.weights.numel(), num_buffers=len(state.buffers))
-    finally:
-        remove_file(path)
 
 
 def _credit_tables(said: str | None, rest: torch.Tensor | None) -> list[credit.Credit]:

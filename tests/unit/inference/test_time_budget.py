@@ -205,8 +205,9 @@ def test_long_answers_are_cut_short(tmp_path, weights):
 
 
 @pytest.mark.ci
-def test_answers_that_follow_from_the_loss_are_those_that_generation_gives(tmp_path, monkeypatch):
-    """This covers answers that are certain, and those of a model that is loaded a fragment at a time."""
+@pytest.mark.parametrize("is_by_layer", [False, True])
+def test_answers_that_follow_from_the_loss_are_those_that_generation_gives(tmp_path, monkeypatch, is_by_layer):
+    """This covers answers that are certain, and those of a model that is loaded a fragment or a layer at a time."""
     rows = [{"prompt": f"Is {n} fine?", "completion": " yes" if n % 4 else " yet"} for n in range(60)]
     source = {"format": "chat", "files": [str(write_rows(tmp_path / "rows.jsonl", rows))], "held_out_percent": 30}
     weights = make_weights(tmp_path, data=None, train={"sequence_length": 64}, sources={"rows": source})
@@ -237,6 +238,8 @@ def test_answers_that_follow_from_the_loss_are_those_that_generation_gives(tmp_p
         for name, view in fragment_layout(fragment).views(state.weights):
             view.copy_(model.get_parameter(name).detach())
     monkeypatch.setattr(StoredModel, "fits", lambda *_: False)
+    monkeypatch.setattr(Evaluator, "_may_generate", lambda *_: False)
+    monkeypatch.setattr("swarm.evaluation.online.stored_model.is_sliceable", lambda _: is_by_layer)
     evaluator.measure_result(states)
     card = evaluator.scorecard(states)
     score = card.scores[0]

@@ -1,0 +1,128 @@
+"""A model that is read layer by layer has the scores of one in memory."""
+
+import itertools
+import math
+from collections import Counter
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from swarm.averaging.state.global_state import state_in_files
+from swarm.data.base.batch import Batch
+from swarm.evaluation.dataset import Subset
+from swarm.evaluation.online import evaluator as evaluator_module
+from swarm.evaluation.online.evaluator import NOT_GENERATED, Evaluator
+from swarm.evaluation.online.stored_model import WORD_FOR_WORD, StoredModel
+from swarm.events import Check, Warning
+from swarm.host.hardware.retention import FILE_RETENTION
+from swarm.inference import layerwise_model
+from swarm.inference.layerwise_model import LayerwiseModel
+from swarm.inference.local_model import LocalModel
+from swarm.model.objectives.training_loss import predictions_of
+from swarm.model.skeleton import named_tensors
+from swarm.train.holding.held_model import CPU, build_held_model, load_states
+from swarm.train.holding.state_weights import state_reader
+from tests.unit.inference.support import make_weights, moved
+from tests.unit.inference.test_validator import Peer
+from tests.unit.model.test_initial_weights import run_of
+from tests.unit.post_training.support import write_rows
+
+IDS = torch.randint(3, 257, (2, 12), generator=torch.Generator().manual_seed(0))
+BATCHES = [Batch(IDS[:1]), Batch(IDS[1:], (((0, 1), (-2, 4), (0, 7)),))]
+
+
+@pytest.mark.parametrize(
+    ("family", "fragments"), [("llama", 2), ("gptj", 2), ("gpt2", 2), ("opt", 2), ("gemma2", 2), ("mixtral", 1)]
+)
+def test_predictions_equal_those_of_the_whole_model(family, fragments, monkeypatch):
+    monkeypatch.setattr(layerwise_model, "HEAD_SLICE_ROWS", 100)
+    monkeypatch.setattr(layerwise_model, "HEAD_TARGETS", 8)
+    run = replace(run_of(family), fragments=fragments)
+    held = build_held_model(run)
+    states = [moved(state, tokens=1) for state in held.states.values()]
+    counts = Counter()
+
+    def read(name, start, end):
+        counts[name] += end - start
+        return state_reader(held.layouts, states)(name, start, end)
+
+    model = LayerwiseModel(run, dict(named_tensors(held.model)), read, CPU)
+    found = model.predict(BATCHES, 150, lambda: None)
+    passes = {counts[name] / one.numel() for name, one in held.model.named_parameters() if ".1." in name}
+    assert passes == {1 if fragments > 1 else len(BATCHES)}
+    load_states(held, states)
+    whole = LocalModel(held.model)
+    wanted = torch.cat([predictions_of(held.model, batch).log_probs() for batch in BATCHES])
+    torch.testing.assert_close(found.log_probs, wanted)
+    assert found.greedy_ids[:11].equal(held.model(IDS[:1]).logits[0, :-1, :150].argmax(1))
+    for ids in [5, 200], [5, 200, 7]:
+        torch.testing.assert_close(model.next_logits(ids), whole.next_logits(ids))
+
+
+@pytest.fixture
+def weights(tmp_path):
+    rows = write_rows(tmp_path / "rows.jsonl", [{"prompt": f"Is {n} fine?", "completion": " yes"} for n in range(60)])
+    sources = {"rows": {"format": "chat", "files": [str(rows)], "held_out_percent": 30}}
+    return make_weights(tmp_path, data=None, train={"sequence_length": 64}, sources=sources)
+
+
+def peer_with(folder, weights, **mode):
+    folder.mkdir(exist_ok=True)
+    peer = Peer(folder, weights)
+    peer.device = CPU
+    peer.plan = replace(peer.plan, planner=peer.plan.planner.with_mode(**mode))
+    return peer
+
+
+def scorecard_of(peer, weights):
+    evaluator = Evaluator(peer)
+    evaluator.measure_result(weights.states)
+    return evaluator.scorecard(weights.states)
+
+
+@pytest.mark.parametrize("mode", [{"takes_turns": True}, {"retention": FILE_RETENTION}])
+def test_the_scorecard_is_the_same_without_a_second_copy(tmp_path, weights, monkeypatch, mode):
+    wanted = scorecard_of(peer_with(tmp_path / "a", weights), weights)
+    monkeypatch.delattr(evaluator_module, "model_with_states")
+    monkeypatch.delattr(StoredModel, "load")
+    found = scorecard_of(peer_with(tmp_path / "b", weights, **mode), weights)
+    assert found.samples == wanted.samples != []
+    for one, other in zip(found.scores, wanted.scores, strict=True):
+        assert one.model_dump() == pytest.approx(other.model_dump(), abs=2e-4)
+
+
+def test_other_initial_weights_are_not_taken_for_the_original(weights):
+    stored = StoredModel(replace(weights.run, seed=99), weights.states, None, CPU)
+    assert stored.by_layer(torch.float32, is_original=True) is None
+
+
+def test_slow_reading_skips_generation_and_says_so(tmp_path, weights, monkeypatch):
+    monkeypatch.setattr(layerwise_model, "time", SimpleNamespace(monotonic=itertools.count(0, 10).__next__))
+    peer = peer_with(tmp_path, weights, takes_turns=True)
+    card = scorecard_of(peer, weights)
+    assert [event.text for event in peer.events if isinstance(event, Check)] == [NOT_GENERATED]
+    assert card.warnings == [WORD_FOR_WORD] and (card.scores[0].name, card.scores[0].before) == ("answers right", 0)
+
+
+@pytest.mark.parametrize("seconds", [0, math.inf])
+def test_a_pass_has_all_rows_unless_time_may_run_out(tmp_path, weights, monkeypatch, seconds):
+    passes = []
+    predict = LayerwiseModel.predict
+    monkeypatch.setattr(LayerwiseModel, "predict", lambda *args: (predict(*args), passes.append(1))[0])
+    evaluator = Evaluator(peer_with(tmp_path, weights, takes_turns=True))
+    subset = Subset(evaluator.held_out.for_scorecard.losses, [])
+    covered = evaluator.measure(weights.states, evaluator.original, subset, seconds)
+    assert passes == [1] and covered.losses and (covered == subset) == (seconds > 0)
+
+
+@pytest.mark.parametrize("copies", [1.5, 2])
+def test_the_best_checkpoint_leaves_room_for_the_next_one(tmp_path, weights, monkeypatch, copies):
+    free = copies * sum(state.num_bytes for state in weights.states)
+    monkeypatch.setattr("swarm.evaluation.online.validator.free_bytes", lambda _: free)
+    peer = peer_with(tmp_path, weights, retention=FILE_RETENTION)
+    peer.averager.states = lambda: [one.with_vectors(state_in_files(0, one.vectors).vectors) for one in peer._states]
+    assert peer.train((50_000,), (100_000,))[-1].swarm_tokens == 100_000
+    assert peer.entry.store.best.exists() == (copies == 2)
+    assert sum(isinstance(event, Warning) for event in peer.events) == (copies < 2)
