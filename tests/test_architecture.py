@@ -33,7 +33,7 @@ ROOMS = {
     "data": ["base", "text", "examples", "files", "shared", "sources", "stream", "rewards"],
     "network": ["wire", "access", "transport", "nat", "discovery", "mailbox", "group"],
     "participant": ["text"],
-    "train": ["optim", "storage", "holding", "loop"],
+    "train": ["optim", "step", "storage", "holding", "loop"],
 }
 # A method reads the records in state/, whose rules in turn ask the method.
 SHARED_ROOMS = {"methods": "state"}

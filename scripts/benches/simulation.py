@@ -1,6 +1,6 @@
 """Trains a real model on the fault simulator (swarm/testing/faults/).
 
-Each peer has the product's optimizer, text stream, scheduler and averager. Only the clock and the connections are
+Each peer has the product's training step, text stream, scheduler and averager. Only the clock and the connections are
 simulated: a step takes a given time, and bytes take time on each uplink. The processor time of rounds does not count.
 """
 
@@ -33,7 +33,9 @@ from swarm.testing.faults.network import Network
 from swarm.testing.faults.shortcuts import shortcuts
 from swarm.testing.faults.uplink import BYTES_PER_MBIT, Uplink
 from swarm.train.holding.held_model import HeldModel, load_states
-from swarm.train.optim.inner import InnerOptimizer
+from swarm.train.loop.updates import Updates
+from swarm.train.optim.step_size import OwnStep
+from swarm.train.step.training_step import TrainingStep
 
 POLL_S = 0.05
 STALL_S = 7200.0
@@ -64,7 +66,7 @@ def replica_of(held: HeldModel) -> HeldModel:
 
 
 class Trainer(peer.Peer):
-    """A simulated peer with the loop of train/loop/whole.py."""
+    """A simulated peer that takes the steps of a real one."""
 
     def __init__(self, swarm: Simulation, number: int, plan: PeerPlan) -> None:
         super().__init__(
@@ -86,6 +88,9 @@ class Trainer(peer.Peer):
         self.reports: ReadingReports = {}
         self._stream = swarm.open_stream(self)
         self._inner = swarm.make_inner(held)
+        self._updates = Updates(swarm.run, self._inner.fragments, self.averager)
+        self._size = OwnStep(swarm.run, held.model.config.get_text_config().hidden_size)
+        self._stepping = asyncio.Lock()
         self._swarm = swarm
         self._plan = plan
 
@@ -93,8 +98,8 @@ class Trainer(peer.Peer):
         return torch.zeros(0)
 
     async def at_boundary(self, function: Callable[[], Any]) -> Any:
-        """A step has computed its gradient before it waits, so the weights may change at any time."""
-        return function()
+        async with self._stepping:
+            return function()
 
     def status(self) -> Status:
         return super().status().model_copy(update={"duty": self.averager.standby.duty})
@@ -119,19 +124,17 @@ class Trainer(peer.Peer):
 
     async def _inner_step(self) -> None:
         run = self.around.run
-        batch = self._stream.next_batch(run.train.batch_sequences)
+        batch = self._stream.next_batch(self._size.rows)
         self.reports = self._stream.reports()
-        self._inner.forward_backward(batch)
-        await asyncio.sleep(self._plan.step_s)
+        seconds = self._plan.step_s * self._size.rows / run.train.batch_sequences
+        async with self._stepping:
+            await asyncio.sleep(seconds)
+            self._updates.train(self._inner, batch, scale=self._size.scale)
+        self._size.record(seconds)
         self.trained_tokens += batch.numel()
-        if run.averaging.method.has_inner_steps:
-            self._inner.step(self.averager.learning_rate())
-            self.averager.trained(batch.numel())
-            return
-        self._inner.clip()
-        self.averager.trained(batch.numel(), {name: one.grad for name, one in self._inner.parameters.items()})
-        await self.averager.announce()
-        await self.averager.wait_until_committed(deadline_s=run.averaging.max_round_s)
+        if run.averaging.method.is_lockstep:
+            await self.averager.announce()
+            await self.averager.wait_until_committed(deadline_s=run.averaging.max_round_s)
 
 
 class Simulation(contextlib.ExitStack):
@@ -144,14 +147,14 @@ class Simulation(contextlib.ExitStack):
         plans: Sequence[PeerPlan],
         line: Line,
         *,
-        make_inner: Callable[[HeldModel], InnerOptimizer] | None = None,
+        make_inner: Callable[[HeldModel], TrainingStep] | None = None,
     ) -> None:
         super().__init__()
         run = rows.run
         self.start = start
         self.keys = [Keypair(f"{run.seed:16}{number:16}".encode()) for number in range(len(plans))]
         self.run = replace(run, access=run.access and replace(run.access, owner=self.keys[0].peer_id))
-        self.make_inner = make_inner or (lambda held: InnerOptimizer(held.model, held.fragments, run))
+        self.make_inner = make_inner or (lambda held: TrainingStep(held.stage, held.fragments, run))
         self.trainers: dict[int, Trainer] = {}
         self.plans = list(plans)
         self._rows = rows

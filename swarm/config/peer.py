@@ -123,8 +123,8 @@ class PeerConfig:
     """fragments of the model to hold: A to B - 1, counted from 0, or auto"""
     weights: str = option("auto", MACHINE, choice("KIND", "auto", "fp32", "bf16"))
     """precision of the weights: fp32, bf16, or auto for the fastest that fits"""
-    optimizer_bits: str = option("auto", MACHINE, choice("BITS", "auto", "32", "8"))
-    """precision of AdamW's moments: 32, 8, or auto for 32 if that fits"""
+    optimizer_bits: str = option("auto", MACHINE, choice("BITS", "auto", "32", "8", "0"))
+    """precision of AdamW's moments: 32, 8, 0 for Adafactor instead, or auto for the most that fit"""
     max_memory: int | None = option(None, MACHINE, _MEMORY)
     """limit for main memory, and for GPU memory, such as 6GB (default: what is free)"""
     max_upload: int | None = option(None, LIMITS, _UPLOAD)

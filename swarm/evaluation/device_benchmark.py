@@ -21,7 +21,7 @@ from swarm.errors import one_line
 from swarm.host.hardware.device import has_own_memory, is_out_of_memory, release_cached_memory
 from swarm.model.architecture import architecture
 from swarm.model.compute.autocast import fast_half_dtype
-from swarm.train.holding.device_check import check_device, fastest_mode, inner_optimizer_on, measure_precision
+from swarm.train.holding.device_check import check_device, fastest_mode, measure_precision, training_step_on
 from swarm.units import format_bytes, format_count
 
 BENCHMARK_SHAPES = {"cpu": (4, 512, 8192, 1, 256), "gpu": (8, 1024, 16384, 2, 1024)}
@@ -62,7 +62,7 @@ def benchmark_device(device: torch.device) -> Iterator[tuple[str, str]]:
 
 
 def peer_step(run: RunConfig, device: torch.device) -> TrainingStep:
-    inner = inner_optimizer_on(run, device, fastest_mode(run, device))
+    inner = training_step_on(run, device, fastest_mode(run, device))
     return lambda tokens: (inner.forward_backward(Batch(tokens)), inner.step(BENCHMARK_RATE))
 
 

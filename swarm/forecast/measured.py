@@ -29,7 +29,7 @@ from swarm.model.model_builder import CausalModel
 from swarm.model.objectives.training_loss import loss_of
 from swarm.model.skeleton import build_skeleton
 from swarm.pipeline.pieces import cut
-from swarm.train.holding.device_check import inner_optimizer_on
+from swarm.train.holding.device_check import training_step_on
 from swarm.train.holding.memory_planner import HoldingPlan
 
 MEASURE_S = 1.0
@@ -86,12 +86,11 @@ def measure_tokens_per_s(
 def _timed_tokens_per_s(plan: HoldingPlan, sample: Batch, device: torch.device) -> float:
     """Matrix products say little about a small model, which spends most of a step outside them."""
     run = plan.planner.run
-    inner = inner_optimizer_on(run, device, plan.planner.memory_mode)
+    inner = training_step_on(run, device, plan.planner.memory_mode)
     batch = Batch(sample.tokens[:1].repeat(run.train.batch_sequences, 1))
     ends: list[float] = []
     while not ends or ends[-1] - ends[0] < TIMED_STEPS_S:  # the first step loads kernels, and does not count
-        inner.forward_backward(batch)
-        inner.step(0.0)
+        inner.train(batch, 0.0)
         ends.append(time.monotonic())
     del inner
     gc.collect()

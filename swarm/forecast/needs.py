@@ -124,13 +124,18 @@ def fewest_machines(planner: MemoryPlanner, machine: MachineMemory) -> FewestMac
     whole_model = selector.best((0, num_fragments), "alone")
     if whole_model.memory_plan.fits:
         return FewestMachines(machine, (whole_model,))
-    most_compact = selector.most_compact()
-    stages = _even_stages(list(most_compact.fitting()), planner.fragments().work)
+    choices = [_in_stages(selector, compact, machine) for compact in selector.compact_planners()]
+    return min(choices, key=lambda choice: (len(choice.too_large), len(choice.holding_plans)))
+
+
+def _in_stages(selector: MemoryModeSelector, planner: MemoryPlanner, machine: MachineMemory) -> FewestMachines:
+    num_fragments = len(planner.sizes)
+    stages = _even_stages(list(planner.fitting()), planner.fragments().work)
     holding_plans = [selector.best(stage, "an equal share of the work") for stage in stages]
     too_large = [index for index in range(num_fragments) if not any(first <= index < end for first, end in stages)]
     table = ""
     if too_large:
-        plan = most_compact.plan_span((too_large[0], too_large[0] + 1), "", least=planner.least_in_flight)
+        plan = planner.plan_span((too_large[0], too_large[0] + 1), "", least=planner.least_in_flight)
         table = plan.memory_plan.table()
     return FewestMachines(machine, tuple(holding_plans), tuple(too_large), table)
 

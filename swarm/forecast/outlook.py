@@ -4,7 +4,7 @@ The forecast is for K identical chains (pipelines). A chain is a set of machines
 (needs.py), and all machines of chain k have the k-th line. A chain's throughput is the minimum of three bounds:
 
     computing      the time of its slowest stage: `passes` forward passes per token, and those that it repeats.
-                   A GPU takes at least the time in which its host launches the kernels
+                   A GPU takes at least the time in which its host launches the kernels, and copies layers
     the line       hidden states and gradients, in the share of the line's time that rounds leave free
     memory         the microbatches that a stage can keep in flight, divided by the time until their gradients return
 
@@ -31,6 +31,7 @@ from swarm.forecast.topology import Line, LineTopology
 from swarm.pipeline.origin import IDLE
 from swarm.train.holding.memory_planner import HoldingPlan
 from swarm.train.holding.microbatches import own_in_flight
+from swarm.train.holding.speed_forecast import copy_s_per_token, repeated_passes
 
 STREAM_SHARE = 0.75
 """Share of a line's rate that streaming microbatches reach: 0.70 and 0.79 were measured on home-100
@@ -205,20 +206,26 @@ def forecast_stage(
     pieces = plan.planner.concurrency(plan.fragment_span) if plan.planner.work.masked else 1
     whole = max(1, pieces, plan.max_in_flight)
     repeated = 0.0  # the share of forward passes whose graph is not kept; the last stage needs to keep none
-    if on and 0 < settings.forward_sequences < plan.planner.work.microbatch_sequences and not settings.keeps_parts:
+    keeps_graphs = on and not settings.takes_turns
+    is_sliced = 0 < settings.forward_sequences < plan.planner.work.microbatch_sequences
+    if keeps_graphs and is_sliced and not settings.keeps_parts:
         repeated = 1.0
-    elif on and in_flight > whole:
+    elif keeps_graphs and in_flight > whole:
         repeated = 1 - (whole - 1) / in_flight
-    flop = sum(costs.forward_flop[first:end]) * (costs.passes + settings.recompute + repeated)
-    flop += sum(costs.step_flop[first:end]) / costs.step_tokens
+    repeated += repeated_passes(plan)
+    flop = sum(costs.forward_flop[first:end]) * (costs.passes + repeated)
+    step_tokens = settings.step_sequences * plan.planner.run.train.sequence_length or costs.step_tokens
+    if settings.optimizer_bits:
+        flop += sum(costs.step_flop[first:end]) / step_tokens
     pass_tokens = (piece_tokens or costs.microbatch_tokens) if on or back else costs.step_tokens
     if settings.forward_sequences:
         pass_tokens = min(pass_tokens, settings.forward_sequences * plan.planner.run.train.sequence_length)
-    launches = sum(costs.launches[first:end]) * (1 + FORWARD_LAUNCH_SHARE * (settings.recompute + repeated))
+    launches = sum(costs.launches[first:end]) * (1 + FORWARD_LAUNCH_SHARE * repeated)
     halved = settings.uses_bf16 or settings.autocast
+    token_s = 1 / computer.tokens_per_s(flop=flop, launches=launches / pass_tokens, halved=halved)
     return StageForecast(
         plan.fragment_span,
-        computer.tokens_per_s(flop=flop, launches=launches / pass_tokens, halved=halved),
+        1 / max(token_s, copy_s_per_token(plan)),
         TCP_OVER_PAYLOAD * (costs.forward_bytes * on + costs.back_bytes * back),
         TCP_OVER_PAYLOAD * (costs.forward_bytes * back + costs.back_bytes * on),
         max(1, pieces, own_in_flight(plan.planner.run, plan.slots)),
@@ -266,7 +273,7 @@ def describe_peers(
     buffers: int,
 ) -> dict[str, Any]:
     """How many peers a run can use, and what limits their number. `round_bytes`, `round_values`: per fragment."""
-    averaging, step_tokens = run.averaging, run.train.batch_sequences * run.train.sequence_length
+    averaging, step_tokens = run.averaging, run.train.step_tokens
     limits = {"seats": averaging.seats} if has_seats else {}
     if not averaging.pace.follows_peers:  # a round has a fixed number of tokens, and each peer needs a step in it
         limits["tokens_per_round"] = max(1, averaging.tokens_per_round // step_tokens)

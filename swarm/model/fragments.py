@@ -68,6 +68,7 @@ def cut(model: PreTrainedModel, num_fragments: int, *, fine_embeddings: bool = T
                 is_hidden_matrix=parameters[name].ndim == 2 and name.startswith(f"{prefix}."),
                 is_by_token=name in by_token,
                 is_lm_head=name in lm_head,
+                block=block_of[name],
             )
             for name in names
         )

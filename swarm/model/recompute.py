@@ -36,28 +36,29 @@ def _switched_forward(block: nn.Module, *args: Any, **kwargs: Any) -> Any:
     return compiled.if_enabled(plain_forward)(block, *args, **kwargs)
 
 
-def recompute_blocks(model: PreTrainedModel, forward: BlockForward = plain_forward) -> None:
+def recompute_blocks(model: PreTrainedModel) -> None:
     """Use recomputation for all blocks that this model, or a stage's model, holds. A second call changes nothing."""
-    train_blocks_with(model, forward, recompute=True)
+    _train_blocks_with(model, functools.partial(_checkpointed, _switched_forward))
+
+
+def make_blocks_compilable(model: PreTrainedModel) -> None:
+    """From now on, the blocks are compiled when they train within `compiled.enabled()`."""
+    if "_has_switched_blocks" not in vars(model):
+        _train_blocks_with(model, _switched_forward)
 
 
 def is_compiled(model: nn.Module) -> bool:
     """Whether the blocks train with a compiled forward, which is fast only for inputs of one shape."""
-    return bool(getattr(model, "_has_compiled_blocks", False)) or (model.training and compiled.is_enabled())
+    return model.training and compiled.is_enabled()
 
 
-def train_blocks_with(model: PreTrainedModel, forward: BlockForward, *, recompute: bool = False) -> None:
-    """Compute the blocks with `forward` during training. The plain one is compiled within `compiled.enabled()`."""
-    vars(model).setdefault("_has_compiled_blocks", forward is not plain_forward)
-    if forward is plain_forward:
-        forward = _switched_forward
-    if recompute:
-        forward = functools.partial(_checkpointed, forward)
+def _train_blocks_with(model: PreTrainedModel, forward: BlockForward) -> None:
+    vars(model)["_has_switched_blocks"] = True
     prefix, _ = find_blocks(model)
     blocks: Any = model.get_submodule(prefix)
     for block in blocks:
         is_placeholder = not any(True for _ in block.parameters())
-        if not is_placeholder and (recompute or "forward" not in vars(block)):
+        if not is_placeholder:
             block.forward = functools.partial(_when_learning, forward, block)
 
 

@@ -19,6 +19,8 @@ class TensorSpec:
     """Whether it has a row or a value for each token: the embedding, the LM head and its bias."""
     is_lm_head: bool = False
     """Whether it is the weight or the bias of the LM head."""
+    block: int = 0
+    """Its block. Tensors before the blocks belong to the first one, and those after them to the last."""
 
 
 @dataclass(frozen=True)

@@ -50,6 +50,10 @@ class Stage(nn.Module):
         self._takes_positions = takes_positions(model)
         self.model = model
 
+    @classmethod
+    def whole(cls, model: PreTrainedModel) -> Stage:
+        return cls(model, 0, find_blocks(model)[1])
+
     @property
     def is_first(self) -> bool:
         return self.start == 0

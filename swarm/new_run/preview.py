@@ -48,7 +48,7 @@ from swarm.train.holding.device_check import measure_precision
 from swarm.train.holding.memory_planner import DoesNotFit, HoldingPlan, planner_of
 from swarm.train.holding.model_details import previewed_run
 from swarm.train.holding.planner import plan_chain, plan_holding
-from swarm.train.optim.grpo import NO_SIGNAL_WARNING
+from swarm.train.step.grpo import NO_SIGNAL_WARNING
 from swarm.units import format_bytes, format_count, format_ratio, format_time_left, printable
 
 NUM_SAMPLES, MAX_FILES_NAMED = 3, 20

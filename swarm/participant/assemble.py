@@ -1,4 +1,4 @@
-"""Builds a peer's part of the model, and the trainer of a pipeline stage."""
+"""Builds a peer's part of the model, and the mover of a pipeline stage."""
 
 from __future__ import annotations
 
@@ -15,8 +15,6 @@ from swarm.averaging.state.layout import fragment_layout
 from swarm.config import PeerConfig, RunConfig
 from swarm.events import Check, Event, Warning
 from swarm.host.home import Home
-from swarm.model.block_compiler import BlockCompiler
-from swarm.model.compute import compiled
 from swarm.model.fragments import fragments_of
 from swarm.model.received_base import is_received
 from swarm.model.skeleton import build_skeleton
@@ -37,10 +35,7 @@ from swarm.train.holding.fragment_tensors import split_fragments
 from swarm.train.holding.held_model import HeldModel, slow_base_note
 from swarm.train.holding.memory_planner import HoldingPlan
 from swarm.train.holding.model_sharing import ModelReceiver
-from swarm.train.loop.boundary import Boundary
-from swarm.train.loop.serving import start_pipeline_service
-from swarm.train.loop.stage import StageTrainer
-from swarm.train.optim.optimizers import OptimizerSet
+from swarm.train.loop.trainer import Trainer
 from swarm.train.storage.checkpoint import Checkpoint, load_newest
 
 SLOW_PANEL_BYTES = 10**9
@@ -137,14 +132,9 @@ class PartBuilder:
             self._say(note)
         text = f"{plan.description}; {plan.memory_summary}\n{plan.memory_plan.table()}"
         self._emit(Check("memory", text, round(time.monotonic() - self._began, 1)))
-        if self._config.compile:
-            compiled.set_cache(self._home.path / compiled.CACHE_IN_HOME)
-            plan = plan.computed_by(BlockCompiler(warn=lambda text: self._emit(Warning(text))))
-            self._emit(Check("compile", "blocks are compiled in the first step, which can take minutes", 0.0))
-        held.model.to(plan.planner.memory_mode.weights_device(device))  # type: ignore[arg-type]
         if plan.planner.memory_mode.has_panels and plan.planner.base.panel_bytes > SLOW_PANEL_BYTES:
             self._say("rearranging the frozen base for faster products on this CPU, which can take a minute")
-        plan.planner.memory_mode.prepare_model(held.model)
+        plan.planner.memory_mode.prepare_model(held.model, device)
         return plan, held
 
     def _open_checkpoint(self, part: tuple[int, int]) -> Checkpoint | None:
@@ -171,48 +161,30 @@ class PartBuilder:
     def _say(self, text: str) -> None:
         self._emit(Check("model", text, 0.0))
 
-    def set_up_stage(
-        self,
-        averager: Averager,
-        boundary: Boundary,
-        held: HeldModel,
-        plan: HoldingPlan,
-        text: LazyText,
-        on_step: Callable[[float, int], None],
-    ) -> tuple[StageTrainer, Mover]:
-        """`held`: all fragments of the plan, or one of them, with the swarm's newest weights. The caller should not
-        keep it, so that the mover can free fragments. `on_step`: as in `Trainer`."""
+    def build_mover(
+        self, averager: Averager, trainer: Trainer, held: HeldModel, plan: HoldingPlan, text: LazyText
+    ) -> Mover:
+        """`held` has all fragments of the plan, or one of them. The caller should not keep it, so that the mover can
+        free fragments."""
         run = self._entry.run
         network = self._network
-        emit = self._emit
-        optimizers = OptimizerSet(
-            run, warn=lambda text: emit(Warning(text)), bits=plan.planner.memory_mode.optimizer_bits
-        )
-        fragments = split_fragments(held)
-        for fragment in fragments:
-            optimizers.add(fragment.spec, fragment.parameters)
-        serving = network.run(start_pipeline_service(run, held, optimizers, averager, network, boundary, plan=plan))
         span = held.fragments[0].index, held.fragments[-1].index + 1
-        trainer = StageTrainer(
-            run, serving, averager, network, stream=text.open() if span[0] == 0 else None, on_step=on_step
-        )
         context = MoverContext(
             run,
             plan.planner,
             averager,
-            optimizers,
-            serving,
+            trainer.serving,
             trainer,
             network.directory,
             text.open_async,
             self.fetch_base,
-            emit,
+            self._emit,
             [one.blocks for one in held.all_fragments],
         )
-        return trainer, Mover(
+        return Mover(
             network.peer_id,
             context,
-            fragments,
+            split_fragments(held),
             serving=span,
             target=plan.fragment_span,
             may_move=self._config.fragment_span is None and not run.averaging.method.is_lockstep,

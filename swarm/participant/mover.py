@@ -25,6 +25,7 @@ from swarm.config import RunConfig
 from swarm.data.base.text_stream import TextStream
 from swarm.errors import SwarmError
 from swarm.events import Check, Event, Warning
+from swarm.model.stage import Stage
 from swarm.network.discovery.peer_directory import PeerDirectory
 from swarm.network.wire.records import Span, StageClaim
 from swarm.participant.reports.stage_map import Blocks, format_stage
@@ -32,11 +33,11 @@ from swarm.placement.placement import PlacementAction, PlacementState, decide
 from swarm.placement.placement_snapshot import NO_STAGE, Claim, PlacedPeer, PlacementSnapshot, StageSpan
 from swarm.placement.stage_transition import next_fragment, stage_to_serve
 from swarm.train.holding import peer_snapshot
+from swarm.train.holding.base_placement import stream_layers
 from swarm.train.holding.fragment_tensors import FragmentTensors, build_fragment, join_fragments
 from swarm.train.holding.memory_planner import MemoryPlanner
 from swarm.train.loop.serving import PipelineService
-from swarm.train.loop.stage import StageTrainer
-from swarm.train.optim.optimizers import OptimizerSet
+from swarm.train.loop.trainer import Trainer
 
 MOVER_POLL_S = 1.0
 LOAD_RETRY_S = 3.0
@@ -60,9 +61,8 @@ class MoverContext:
     run: RunConfig
     planner: MemoryPlanner
     averager: Averager
-    optimizers: OptimizerSet
     serving: PipelineService
-    trainer: StageTrainer
+    trainer: Trainer
     directory: PeerDirectory
     load_stream: Callable[[], Awaitable[TextStream]]
     """opens the text, when the peer begins to serve the first fragment"""
@@ -267,8 +267,7 @@ class Mover:
 
     def _add(self, fragment: FragmentTensors) -> None:
         """On the training thread, or while that is stopped."""
-        self._context.optimizers.add(fragment.spec, fragment.parameters)
-        self._context.serving.compute.fragments[fragment.spec.index] = fragment.spec
+        self._context.trainer.step.fragments.add(fragment.spec, fragment.tensors)
         self._fragments[fragment.spec.index] = fragment
 
     async def _serve(self, stage: StageSpan) -> None:
@@ -288,11 +287,20 @@ class Mover:
         stream = await context.load_stream() if begins else None  # before serving, since opening it can fail
         fragments = [self._fragments[index] for index in range(*stage)]
         joined = await asyncio.to_thread(join_fragments, context.run, fragments)
-        self._planner.memory_mode.prepare_blocks(joined.model)
-        await context.averager.context.at_boundary(lambda: context.serving.compute.replace_stage(joined))
+        await context.averager.context.at_boundary(lambda: self._replace_stage(joined))
         self._announce_serving(stage)
         if stream is not None:
             await context.trainer.start_origin(stream)
+
+    def _replace_stage(self, stage: Stage) -> None:
+        """On the training thread, or while that is stopped."""
+        mode = self._planner.memory_mode
+        compute = self._context.serving.compute
+        if mode.streamed_layers:  # each fragment was loaded with slots of its own
+            stream_layers(stage.model, mode.streamed_layers, compute.device)
+        mode.prepare_blocks(stage.model, compute.device)
+        compute.replace_stage(stage)
+        self._context.trainer.step.stage = stage
 
     async def _finish_microbatches(self, fragments: set[int]) -> None:
         """Finish the microbatches under way on these fragments, which this peer has stopped serving. After a while
@@ -319,9 +327,8 @@ class Mover:
 
     def _free(self, index: int) -> None:
         """On the training thread, or while that is stopped."""
-        fragment = self._fragments.pop(index)
-        del self._context.serving.compute.fragments[index]
-        self._context.optimizers.remove(fragment.spec)
+        del self._fragments[index]
+        self._context.trainer.step.fragments.remove(index)
 
     def _announce_serving(self, stage: StageSpan) -> None:
         self.serving = stage

@@ -47,6 +47,7 @@ from swarm.participant.phase import PeerPhase
 from swarm.participant.roles import (
     Collecting,
     Connecting,
+    Following,
     Holding,
     Inputs,
     Joining,
@@ -55,8 +56,6 @@ from swarm.participant.roles import (
     Role,
     ServingResult,
     Training,
-    TrainingStage,
-    TrainingWhole,
 )
 from swarm.participant.text.shared_text import SharedText
 from swarm.participant.text.text_balance import TextBalance
@@ -67,7 +66,6 @@ from swarm.train.holding.held_model import CPU, HeldModel, matches_start
 from swarm.train.holding.memory_planner import DoesNotFit, HoldingPlan
 from swarm.train.holding.model_sharing import ModelSender, tensors_of
 from swarm.train.loop.trainer import Trainer
-from swarm.train.loop.whole import WholeModelTrainer
 
 
 class Participant(BaseParticipant):
@@ -269,18 +267,18 @@ class Participant(BaseParticipant):
             if rules_of(self.run).allows_rollback:
                 self._recovery = Recovery(self.averager, self.entry.folder, role.inputs.text.own_key())
         if isinstance(role, Ready):
-            is_whole = len(role.held.fragments) == self.run.fragments
-            trainer, training = self._prepare_whole(role) if is_whole else self._prepare_stage(role)
+            trainer, training = self._prepare_training(role)
             self.role = training
             if self._recovery is not None:
                 trainer.on_skipped_step = functools.partial(self._recovery.on_loss, math.inf)
+                trainer.serving.chain.stage_runner.on_loss = self._recovery.on_pipeline_loss
             self._begin_training(trainer)
             trainer.start()
             if self.shared_text is not None:
                 self.shared_text.start()
             # now, because other peers would learn only from the next heartbeat that this one serves
             self.network.submit(self.network.directory.exchange_all_statuses())
-            if isinstance(training, TrainingStage):
+            if training.mover is not None:
                 self._training_tasks.append(self.network.submit(training.mover.run_forever()))
         self._check("training", f'you are "{self.name}"; stop with Ctrl+C (it finishes the round first)', began)
 
@@ -304,38 +302,35 @@ class Participant(BaseParticipant):
         if self.trainer is not None:
             self.trainer.waiting = activity
 
-    def _prepare_stage(self, role: Ready) -> tuple[Trainer, Training]:
-        assert self.averager is not None
-        trainer, mover = role.builder.set_up_stage(
-            self.averager, self.boundary, role.held, role.plan, role.stream, self._stepped
-        )
-        if role.inputs.balance is not None:
-            mover.text_share = role.inputs.balance.sole_share
-        return trainer, TrainingStage(role.inputs, role.plan, mover.tensors, role.stream, mover)
-
-    def _prepare_whole(self, role: Ready) -> tuple[Trainer, Training]:
+    def _prepare_training(self, role: Ready) -> tuple[Trainer, Training]:
         run = self.run
         averager = self.averager
         assert averager is not None
         sampler = post_training.sampler_of(run, self.reward, self.entry.base_folder, self.bus.emit, self.swarm_tokens)
         if sampler is not None:
             sampler.longest_row = role.plan.longest_row
-        stream = role.stream.open()
-        trainer = WholeModelTrainer(
+        may_compile = self.config.compile or not self.config.no_compile
+        trainer = Trainer(
             role.held,
             role.plan,
-            stream,
             averager,
             self.network,
             self.boundary,
+            device=self._device,
+            stream=role.stream.open() if role.held.fragments[0].index == 0 else None,
             sampler=sampler,
-            compile_cache=None if self.config.no_compile else self.home.path / CACHE_IN_HOME,
+            compile_cache=self.home.path / CACHE_IN_HOME if may_compile else None,
             on_step=self._stepped,
         )
-        return trainer, TrainingWhole(role.inputs, role.plan, role.held_tensors, role.stream)
+        if trainer.is_whole_model:
+            return trainer, Training(role.inputs, role.plan, role.held_tensors, role.stream, None)
+        mover = role.builder.build_mover(averager, trainer, role.held, role.plan, role.stream)
+        if role.inputs.balance is not None:
+            mover.text_share = role.inputs.balance.sole_share
+        return trainer, Training(role.inputs, role.plan, mover.tensors, role.stream, mover)
 
     def _stepped(self, loss: float, tokens: int) -> None:
-        assert isinstance(self.role, Training)
+        assert isinstance(self.role, Following)
         self.role.inputs.text.on_step(tokens)
         if self._recovery is not None:
             self._recovery.on_loss(loss)
@@ -383,14 +378,14 @@ class Participant(BaseParticipant):
         if self._recovery is not None and self.phase is PeerPhase.ACTIVE:
             self._recovery.poll(time.monotonic())
         await super()._tick()
-        if isinstance(self.role, TrainingWhole | TrainingStage):
+        if isinstance(self.role, Training):
             self.role.inputs.text.report_changes()
 
     def _writes_checkpoints(self) -> bool:
-        return isinstance(self.role, Training)
+        return isinstance(self.role, Following)
 
     def _data_position(self) -> dict[str, Any]:
-        return self.role.stream.position() if isinstance(self.role, Training) else {}
+        return self.role.stream.position() if isinstance(self.role, Following) else {}
 
     def leave_reason(self) -> str | None:
         """Also raises SwarmError if training has failed."""
@@ -424,7 +419,7 @@ class Participant(BaseParticipant):
     def _stop_training(self) -> None:
         for work in self._training_tasks:
             work.cancel()
-        if isinstance(self.role, Training):
+        if isinstance(self.role, Following):
             self.role.stream.close()  # the training thread may be waiting for text
         if self.trainer is not None:
             self.trainer.stop()

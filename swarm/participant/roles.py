@@ -3,8 +3,7 @@
     Joining -+-> Connecting                   a rendezvous peer
              +-> ServingResult                it has started with the result of a complete run
              +-> Collecting                   an owner that trains nothing
-             +-> Holding -> Ready -+-> TrainingWhole
-                                   +-> TrainingStage
+             +-> Holding -> Ready -> Training
 
 A peer keeps its role when the run ends, since it still needs its model for scores and for newcomers.
 """
@@ -98,14 +97,14 @@ class Holding(Providing):
 
 
 @dataclass
-class Training(Holding):
+class Following(Holding):
     """The base of the roles whose weights follow the rounds and go into checkpoints."""
 
     stream: LazyText
 
 
 @dataclass
-class Ready(Training):
+class Ready(Following):
     """It has the swarm's newest state. The next role does not keep `held`, so that a stage can free fragments."""
 
     held: HeldModel
@@ -113,16 +112,14 @@ class Ready(Training):
 
 
 @dataclass
-class TrainingWhole(Training):
-    """It trains all fragments."""
-
-
-@dataclass
-class TrainingStage(Training):
-    mover: Mover
+class Training(Following):
+    mover: Mover | None
+    """None if it holds the whole model"""
 
     def span(self) -> list[int] | None:
-        return self.mover.status_serving()
+        return super().span() if self.mover is None else self.mover.status_serving()
 
     def placement(self) -> dict[str, Any]:
+        if self.mover is None:
+            return {}
         return {"target": self.mover.status_target(), "claim": self.mover.status_claim()}

@@ -29,6 +29,7 @@ class _Pending:
     gradients: dict[int, dict[str, torch.Tensor]] = field(repr=False)
     is_separate: bool = True
     """False once the gradients have been added up"""
+    on_confirmed: Callable[[], None] | None = None
 
 
 @dataclass
@@ -79,9 +80,15 @@ class MicrobatchGradients:
         """`gradients`: fragment -> name -> gradient of the microbatch's mean loss over its `targets`."""
         self._pending[key] = _Pending(tokens, targets, gradients)
 
+    def defer(self, key: Hashable, on_confirmed: Callable[[], None]) -> None:
+        """Wait for the verdict of a microbatch whose gradients will be computed later."""
+        self._pending[key] = _Pending(0, 0, {}, on_confirmed=on_confirmed)
+
     def accumulate(self, key: Hashable) -> None:
         """Count the gradients of a microbatch, which is done."""
         pending = self._pending.pop(key)
+        if pending.on_confirmed is not None:
+            pending.on_confirmed()
         if pending.is_separate:
             self._add_up(pending)
         for fragment in pending.gradients.keys() & set(self._held):

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import torch
 
 from swarm.data.base.batch import Batch
 from swarm.model.fragments import FragmentSpec
-from swarm.model.objectives.training_loss import TrainingLoss
 from swarm.model.stage import Stage
+from swarm.pipeline.oom_splitter import sequence_slices
+from swarm.pipeline.span import Graph, Microbatch, Span
 
 
 @dataclass(eq=False)
@@ -27,12 +28,12 @@ class GraphWeights:
 class RandomState:
     """The state of the random number generators before a forward pass, with which dropout draws its masks again."""
 
-    def __init__(self, inputs: torch.Tensor) -> None:
-        self._device_type = inputs.device.type
+    def __init__(self, device: torch.device) -> None:
+        self._device_type = device.type
         self._module = torch.get_device_module(self._device_type)
         self._cpu_state = torch.get_rng_state()
         # The helpers of torch.utils.checkpoint select the device with a context manager, which torch.mps lacks.
-        devices = [] if inputs.is_cpu else [inputs.device]
+        devices = [] if device.type == "cpu" else [device]
         self._device_states = {device: self._module.get_rng_state(device) for device in devices}
 
     @contextmanager
@@ -50,29 +51,41 @@ class MicrobatchGraph:
 
     fragments: dict[int, FragmentSpec]
     """the fragments that are computed, in their order"""
-    inputs: torch.Tensor
-    """token ids at fragment 0, else hidden states, on the stage's device"""
-    reference_inputs: torch.Tensor | None
-    """the same for the reference model, if the loss has one"""
-    targets: torch.Tensor | None
-    """token ids (or IGNORED), where the loss is computed here"""
-    batch: Batch
-    """Its tokens are on the meta device, unless rows are computed as trees"""
-    loss: TrainingLoss
+    microbatch: Microbatch
     weights: GraphWeights
     tokens: int
-    parts: list[tuple[torch.Tensor, torch.Tensor]] = field(default_factory=list)
-    """(inputs, outputs with their autograd graph) of each part; empty: they are computed again"""
-    scale: float = 1.0
-    """the loss scale when the parts were computed, which their balancing loss contains"""
+    has_loss: bool = False
+    parts: list[Graph] = field(default_factory=list)
+    """Empty if the backward pass computes them again"""
     random_state: RandomState | None = None
+    layer_random_states: dict[tuple[int, int], RandomState] = field(default_factory=dict)
+    """Replaces `random_state` if the layers take turns on the device"""
     is_evicted: bool = False
+
+    @property
+    def batch(self) -> Batch:
+        return self.microbatch.batch
+
+    @property
+    def rows(self) -> int:
+        return len(self.batch)
+
+    def span(self) -> Span:
+        specs = list(self.fragments.values())
+        weights = {tensor.name: self.weights.leaves[tensor.name] for spec in specs for tensor in spec.tensors}
+        return Span(self.weights.stage, range(specs[0].blocks[0], specs[-1].blocks[1]), weights, self.has_loss)
+
+    def split(self, at_once: int) -> list[Microbatch]:
+        return [self.microbatch.slice_rows(rows) for rows in sequence_slices(self.rows, at_once)]
+
+    def has_parts_of(self, rows: int, loss_scale: float) -> bool:
+        """The scale matters because the balancing loss of a part contains it."""
+        return bool(self.parts) and len(self.parts[0].inputs) == rows and self.parts[0].loss_scale == loss_scale
 
     def evict(self) -> None:
         """Keep only the inputs, in main memory."""
         self.is_evicted = True
-        self.inputs = self.inputs.cpu()
-        self.reference_inputs = None
+        self.microbatch = replace(self.microbatch, inputs=self.microbatch.inputs.cpu(), reference_inputs=None)
         self.parts = []
         self.weights = GraphWeights(self.weights.stage, {})
 
@@ -87,19 +100,6 @@ class MicrobatchGraph:
                     leaf.grad = None
         return gradients
 
-    @property
-    def begins(self) -> bool:
-        """Whether the inputs are token ids, which have no gradient."""
-        return 0 in self.fragments
-
-    def count(self, span: slice = slice(None)) -> int:
-        """The number of terms in the mean loss of these sequences."""
-        return self.loss.count(self.batch.slice_rows(span))
-
-    def share(self, span: slice) -> float:
-        """The weight of these sequences in the microbatch's mean loss."""
-        return self.count(span) / max(1, self.count())
-
 
 @dataclass
 class BackwardResult:
@@ -107,14 +107,17 @@ class BackwardResult:
 
     loss: float = 0.0
     input_gradients: list[torch.Tensor] = field(default_factory=list, repr=False)
-    """gradients of the inputs, fp32, one tensor for each part"""
+    """gradients of the inputs, one tensor for each part"""
     gradients: dict[int, dict[str, torch.Tensor]] = field(default_factory=dict, repr=False)
 
-    def tensors(self) -> list[torch.Tensor]:
-        return [*self.input_gradients, *(one for own in self.gradients.values() for one in own.values())]
+    def input_gradient(self) -> torch.Tensor | None:
+        return torch.cat(self.input_gradients).to(torch.float32) if self.input_gradients else None
+
+    def weight_gradients(self) -> list[torch.Tensor]:
+        return [one for own in self.gradients.values() for one in own.values()]
 
     def is_finite(self) -> bool:
-        return all_finite(self.tensors())
+        return all_finite([*self.input_gradients, *self.weight_gradients()])
 
 
 def all_finite(tensors: list[torch.Tensor]) -> bool:

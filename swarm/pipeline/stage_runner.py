@@ -6,6 +6,7 @@ Which peers want the result, and whether its gradients count, is decided in micr
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
@@ -67,6 +68,8 @@ class StageRunner:
         self._shape, self._bits, self._back_bits, self._is_ready = shape, bits, back_bits, is_ready
         self.fragment_work: Sequence[float] = [1.0] * shape.num_fragments
         """Relative to the average fragment. Without it, the holder of the LM head would seem to be a slow machine"""
+        self.on_loss: Callable[[float], None] = lambda loss: None
+        """Gets the loss of each microbatch that trains; infinite if any of its values was not finite"""
         self.service_s = 0.0
         """running mean of the computing time of a fragment; 0: not known yet"""
         self._mean_work = 0.0
@@ -92,6 +95,8 @@ class StageRunner:
                 result = await self._run_middle_stage(request, read, end, path)
         except NotFinite:  # an answer: after a refusal, other peers would be asked to compute the same again and again
             result = _StageResult(0.0, b"", service_s=0.0, waited_s=0.0, path=path, finite=False)
+        if request.train:
+            self.on_loss(result.loss if result.finite else math.inf)
         if request.train and result.finite:
             work = (request.counted_tokens or request.tokens) * fmean(self.fragment_work[request.start : end])
             self._update_speed(result.service_s / (end - request.start), work)

@@ -11,6 +11,7 @@ import torch
 from benches.systems import emulated, stage_peer
 from benches.systems.emulated import Emulated, Padded, Times
 
+from swarm.pipeline.span import SpanCompute
 from swarm.testing.simulated_swarm import play
 from tests.unit.pipeline import chains
 from tests.unit.pipeline.chains import Peer, World, finish
@@ -82,13 +83,13 @@ def test_padded_computation_takes_the_requested_time(clock: Clock) -> None:
 
 def test_slow_computation_is_not_padded_further(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
     slow = stage(Padded, 0, 1)
-    run = emulated.StageCompute._run
+    run = SpanCompute._run
 
     def slowly(*args: Any, **options: Any) -> torch.Tensor:
         clock.sleep(5)
         return run(*args, **options)
 
-    monkeypatch.setattr(emulated.StageCompute, "_run", slowly)
+    monkeypatch.setattr(SpanCompute, "_run", slowly)
     (tokens,) = microbatches(1, seed=1)
     slow.forward(1, tokens, start=0, end=1, tokens=tokens.numel())
     assert clock.now_s == 5

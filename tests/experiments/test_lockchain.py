@@ -19,7 +19,7 @@ from swarm.data.stream.concatenated_stream import ConcatenatedStream
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.pipeline import microbatch_codec
 from swarm.train.holding.held_model import build_held_model
-from swarm.train.optim.inner import InnerOptimizer
+from swarm.train.step.training_step import TrainingStep
 from tests.swarm.support import GPTJ, write_run
 
 
@@ -45,7 +45,7 @@ def tokens(run: RunConfig) -> torch.Tensor:
 def one_process(run: RunConfig, tokens: torch.Tensor, *, num_steps: int, num_origins: int) -> dict[int, torch.Tensor]:
     """Plain inner steps of the whole model on the batches of all origins."""
     held = build_held_model(run)
-    inner = InnerOptimizer(held.model, held.fragments, run)
+    inner = TrainingStep(held.stage, held.fragments, run)
     length = run.train.sequence_length
     streams = [
         ConcatenatedStream(tokens, sequence_length=length, seed=run.seed, reader=f"origin-0-{number}")
@@ -102,11 +102,11 @@ def test_holders_of_a_stage_share_the_microbatches_and_agree_after_a_round(
     weights = swarm.weights()
     for stage in swarm.stages:
         for index in range(stage[0].start, stage[0].end):
-            states = [holder.ledgers[index].state for holder in stage]
+            states = [holder.ledgers()[index].state for holder in stage]
             assert len({state.digest for state in states}) == 1
             assert states[0].version >= 4
             assert states[0].tokens == swarm.tokens, "the last round has all of it"
-            assert all(holder.ledgers[index].pending_tokens == 0 for holder in stage)
+            assert all(holder.ledgers()[index].pending_tokens == 0 for holder in stage)
             assert torch.allclose(weights[index], states[0].weights, atol=1e-6)
         assert all(holder.compute.in_flight == 0 for holder in stage)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -15,6 +16,7 @@ from experiments.links import overlap
 from swarm.data.base.batch import Batch
 from swarm.errors import ConfigError
 from swarm.peer.local_swarm import ALL_FILES
+from swarm.train.step.training_step import StepResult
 
 
 def told(*steps: tuple[float, int, int]) -> list[dict[str, Any]]:
@@ -102,18 +104,18 @@ def test_paced_step_computes_one_sequence_and_sleeps_for_the_rest(monkeypatch: p
     """Eight sequences at a tenth of a second each."""
     now, seen = [0.0], []
 
-    def gradients(inner: Any, batch: Batch) -> float:
+    def gradients(inner: Any, batch: Batch, update: Any) -> StepResult:
         seen.append(batch.tokens)
         now[0] += 0.1 * len(batch.tokens)
-        return 1.5
+        return StepResult(1.5)
 
-    monkeypatch.setattr(timed_peer.InnerOptimizer, "forward_backward", gradients)
+    monkeypatch.setattr(timed_peer.TrainingStep, "run", gradients)
     monkeypatch.setattr(timed_peer.time, "monotonic", lambda: now[0])
     monkeypatch.setattr(timed_peer.time, "sleep", lambda seconds: now.append(seconds))
     timed_peer.sleep_most_of_it()
     tokens = torch.arange(8 * 16).reshape(8, 16)
-    inner: Any = None
-    assert timed_peer.InnerOptimizer.forward_backward(inner, Batch(tokens)) == 1.5
+    inner: Any = SimpleNamespace(turns=None, fragments={})
+    assert timed_peer.TrainingStep.run(inner, Batch(tokens), list).loss == 1.5
     assert len(seen) == 1 and torch.equal(seen[0], tokens[:1]) and now[1:] == [pytest.approx(0.7)]
 
 

@@ -12,7 +12,7 @@ from swarm.events import Round, Validation, Warning
 from swarm.model.lora import is_frozen_matrix_name
 from swarm.train.holding.held_model import build_held_model
 from swarm.train.holding.memory_modes import memory_modes
-from swarm.train.optim.inner import InnerOptimizer
+from swarm.train.step.training_step import TrainingStep
 from tests.swarm.support import peers_in_process, wait_until, write_run
 
 LLAMA = {
@@ -41,7 +41,7 @@ def prepared(run, device, warn=lambda text: None):
     held = build_held_model(run)
     held.model.to(device)
     mode.prepare_model(held.model)
-    return held, InnerOptimizer(held.model, held.fragments, run, autocast=mode.autocast, warn=warn), mode
+    return held, TrainingStep(held.stage, held.fragments, run, autocast=mode.autocast, warn=warn), mode
 
 
 def flat(gradients):

@@ -9,8 +9,8 @@ from swarm.data.base.batch import Batch
 from swarm.data.rewards.reward import RewardSource
 from swarm.data.rewards.rollouts import RolloutSampler
 from swarm.data.text.tokenizer import load_tokenizer
-from swarm.train.optim.grpo import GrpoOptimizer
-from swarm.train.optim.inner import InnerOptimizer
+from swarm.train.step.grpo import GrpoStep
+from swarm.train.step.training_step import TrainingStep
 from tests.unit.post_training.support import gradients_of, run_of, trained_model
 from tests.unit.post_training.test_losses import BATCH
 
@@ -22,7 +22,7 @@ def test_dpo_has_the_loss_and_gradients_of_the_cpu():
     for device in ("cpu", "cuda"):
         held = trained_model(run)
         held.model.to(device)
-        loss = InnerOptimizer(held.model, held.fragments, run).forward_backward(BATCH)
+        loss = TrainingStep(held.stage, held.fragments, run).forward_backward(BATCH)
         results.append((loss, {name: gradient.cpu() for name, gradient in gradients_of(held).items()}))
     torch.testing.assert_close(*results, atol=1e-4, rtol=1e-4)
 
@@ -37,7 +37,7 @@ def test_grpo_samples_and_steps(tmp_path, autocast):
     records = tuple(
         json.dumps({"prompt": text, "completion": "", "answer": "", "asked": text, "row": {}}) for text in ("ab", "acd")
     )
-    inner = GrpoOptimizer(held.model, held.fragments, run, sampler, autocast=autocast, at_once=1)
+    inner = GrpoStep(held.stage, held.fragments, run, sampler, autocast=autocast, at_once=1)
     sample, sizes = sampler.sample, []
     sampler.sample = lambda *args, **options: sizes.append(options["at_once"]) or sample(*args, **options)
     try:

@@ -88,7 +88,7 @@ def test_an_overflow_repeats_the_pass_with_a_smaller_scale(meter, monkeypatch):
     monkeypatch.setattr(loss_scale, "MAX_SCALE", 2.0**30)
     _, inner, _ = prepared(tiny_run(), "cuda", pytest.fail)
     assert error(gradient_of(inner), exact_gradient(tiny_run())) < 0.003 and inner.step(1e-3)
-    assert 1 < inner._precision.scale < 2.0**30
+    assert 1 < inner.compute.precision.scale < 2.0**30
 
 
 @pytest.mark.slow
@@ -107,7 +107,11 @@ def test_a_gradient_that_is_never_finite_skips_the_step_and_keeps_the_scale(mete
     held, inner, _ = prepared(tiny_run(), "cuda")
     held.model.model.norm.weight.data.fill_(torch.nan)
     inner.forward_backward(BATCH)
-    assert not inner.step(1e-3) and inner._precision.is_scaled and inner._precision.scale == loss_scale.MAX_SCALE
+    assert (
+        not inner.step(1e-3)
+        and inner.compute.precision.is_scaled
+        and inner.compute.precision.scale == loss_scale.MAX_SCALE
+    )
 
 
 @pytest.mark.slow
@@ -115,8 +119,8 @@ def test_a_gradient_that_is_never_finite_skips_the_step_and_keeps_the_scale(mete
 def test_stages_give_the_gradient_of_the_cpu(meter, monkeypatch, capability, lora, bound):
     meter.capability, run = capability, tiny_run(lora=lora)
     monkeypatch.setattr(loss_scale, "MAX_SCALE", 2.0**24)
-    held, inner, mode = prepared(run, "cuda")
-    compute = StageCompute(held.stage, dict(enumerate(held.fragments)), inner.parameters, autocast=mode.autocast)
+    held, inner, _ = prepared(run, "cuda")
+    compute = StageCompute(held.stage, dict(enumerate(held.fragments)), inner.parameters, spans=inner.compute)
     hidden = compute.forward(0, BATCH.tokens, start=0, end=1, tokens=BATCH.numel())
     compute.backward(0, compute.loss(1, hidden.cpu(), BATCH.tokens, start=1, end=2)[1].cpu())
     found = {}
@@ -131,9 +135,9 @@ def test_stages_give_the_gradient_of_the_cpu(meter, monkeypatch, capability, lor
 def test_stages_compute_a_packed_row_as_a_tree(meter, capability, bound):
     meter.capability, run = capability, tiny_run(lora=True)
     ids, segments = BATCH.tokens[:1, :16].repeat(1, 2), (((0, 16), (0, 10), (6, 6)),)
-    held, inner, mode = prepared(run, "cuda")
+    held, inner, _ = prepared(run, "cuda")
     fragments, found = dict(enumerate(held.fragments)), {}
-    compute = StageCompute(held.stage, fragments, inner.parameters, autocast=mode.autocast, uses_trees=True)
+    compute = StageCompute(held.stage, fragments, inner.parameters, spans=inner.compute, uses_trees=True)
     hidden = compute.forward(0, ids, start=0, end=1, tokens=32, segments=segments, ids=ids).cpu()
     assert not hidden[0, -6:].any()
     compute.backward(0, compute.loss(1, hidden, ids, start=1, end=2, segments=segments)[1].cpu())
@@ -146,8 +150,8 @@ def test_stages_compute_a_packed_row_as_a_tree(meter, capability, bound):
 
 @pytest.mark.slow
 def test_evicted_microbatches_take_no_memory_on_the_gpu(meter):
-    held, inner, mode = prepared(tiny_run(), "cuda")
-    compute = StageCompute(held.stage, dict(enumerate(held.fragments)), inner.parameters, autocast=mode.autocast)
+    held, inner, _ = prepared(tiny_run(), "cuda")
+    compute = StageCompute(held.stage, dict(enumerate(held.fragments)), inner.parameters, spans=inner.compute)
     compute.graphs.budget = GraphBudget(1, BATCH.numel(), 0)
 
     def peak_bytes(in_flight):
@@ -168,7 +172,7 @@ def test_evicted_microbatches_take_no_memory_on_the_gpu(meter):
 def test_running_out_of_memory_leads_to_the_next_mode_with_the_same_gradient(meter):
     said, batch = [], Batch(BATCH.tokens.repeat(1, 4))
     held, inner, mode = prepared(tiny_run(lora=True, config={**LLAMA, "num_hidden_layers": 8}), "cuda", said.append)
-    inner.set_next_mode(NextMode(mode, lambda: held.model, inner))
+    inner.compute.oom_splitter.next_mode = NextMode(mode, lambda: held.model, inner.fragments)
     exact = gradient_of(inner, batch)
     with meter.measure() as one_sequence:
         gradient_of(inner, batch.split(1)[0])
@@ -186,14 +190,16 @@ def test_running_out_of_memory_leads_to_the_next_mode_with_the_same_gradient(met
 def test_the_last_mode_has_8_bit_moments(meter):
     said = []
     held, inner, mode = prepared(tiny_run(config={**LLAMA, "hidden_size": 128}), "cuda", said.append)
-    inner.set_next_mode(NextMode(dataclasses.replace(mode, recompute=True), lambda: held.model, inner))
+    inner.compute.oom_splitter.next_mode = NextMode(
+        dataclasses.replace(mode, recompute=True), lambda: held.model, inner.fragments
+    )
     row = BATCH.split(1)[0]
     inner.forward_backward(row)
     inner.step(1e-3)
-    inner.zero_grad()
+    inner.fragments.zero_grad()
     with meter.measure() as needed:
         inner.forward_backward(row)
-    inner.zero_grad()
+    inner.fragments.zero_grad()
     with meter.limited(int(0.9 * (needed.peak_bytes - meter.allocated_bytes))):
         inner.forward_backward(row)
     assert inner.step(1e-3) and said == ["out of memory: continuing with 8-bit moments"]

@@ -14,7 +14,7 @@ from swarm.model.lora import adapters_off, frozen_tensors
 from swarm.train.holding import mode_selector
 from swarm.train.holding.held_model import build_held_model
 from swarm.train.holding.memory_modes import memory_modes
-from swarm.train.optim.inner import InnerOptimizer
+from swarm.train.step.training_step import TrainingStep
 from tests.gpu.support import BATCH, LLAMA, error, gradient_of, tiny_run, train_alone
 
 GPU = torch.device("cuda")
@@ -31,7 +31,7 @@ def prepared(streamed_layers, *, config=LLAMA, base="nf4", tokens=()):
     held = build_held_model(run, device=GPU, streamed_layers=streamed_layers)
     held.model.to(GPU)
     mode.prepare_model(held.model)
-    return held, InnerOptimizer(held.model, held.fragments, run, autocast=mode.autocast)
+    return held, TrainingStep(held.stage, held.fragments, run, autocast=mode.autocast)
 
 
 @pytest.mark.parametrize(

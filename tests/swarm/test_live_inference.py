@@ -38,7 +38,7 @@ def calm(peers: list[InProcessPeer]) -> None:
 
     def settled() -> bool:
         return all(
-            stage_trainer(peer)._serving.compute.in_flight == 0
+            stage_trainer(peer).serving.compute.in_flight == 0
             and peer.participant.averager is not None
             and not any(peer.participant.averager.pending())
             for peer in peers
@@ -148,7 +148,7 @@ def test_generation_may_exceed_the_training_length(
 
 def test_inference_leaves_no_state_on_peers(exact: list[InProcessPeer]) -> None:
     for peer in exact:
-        serving = stage_trainer(peer)._serving
+        serving = stage_trainer(peer).serving
         wait_until(lambda serving=serving: not serving.chain._entries, timeout_s=10, what="answers")  # type: ignore[misc]
         assert serving.compute.in_flight == 0
         assert peer.participant.averager is not None and not any(peer.participant.averager.pending())

@@ -24,7 +24,7 @@ from swarm.evaluation.device_benchmark import peer_step, plain_step
 from swarm.model.architecture import architecture
 from swarm.participant.entry.first_part import plan_part
 from swarm.testing.gpu.meter import meter
-from swarm.train.holding.device_check import check_device, inner_optimizer_on
+from swarm.train.holding.device_check import check_device, training_step_on
 
 SMALL_VALUES = 64
 """such products are computed, since the planner tries whether bfloat16 works"""
@@ -79,7 +79,7 @@ def measure_memory(case: Case, device: torch.device) -> Iterator[dict[str, Any]]
     rows = itertools.takewhile(lambda row: not row.what.startswith("global weights"), plan.needed.rows)
     before = meter.allocated_bytes if device.type == "cuda" else psutil.Process().memory_info().rss
     with meter.measure() as used:
-        inner = inner_optimizer_on(run, device, plan.planner.memory_mode)
+        inner = training_step_on(run, device, plan.planner.memory_mode)
         gc.collect()
         Path("/proc/self/clear_refs").write_text("5")  # loading has a row of its own in the plan
         # the second step has the optimizer's moments beside its activations; a packed run also has plain rows

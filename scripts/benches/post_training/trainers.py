@@ -14,8 +14,8 @@ from swarm.data.rewards.reward import RewardSource
 from swarm.data.rewards.rollouts import RolloutSampler
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.train.holding.held_model import HeldModel
-from swarm.train.optim.grpo import GrpoOptimizer
-from swarm.train.optim.inner import InnerOptimizer
+from swarm.train.step.grpo import GrpoStep
+from swarm.train.step.training_step import TrainingStep
 
 TRL_PAIRS_PER_STEP = 3
 
@@ -24,29 +24,29 @@ class SwarmTrainers(contextlib.ExitStack):
     def __init__(self, run: RunConfig, *, shuffles: bool) -> None:
         """`shuffles`: the rewards of a step are given to its answers at random."""
         super().__init__()
-        self._run, self._shuffles, self._made = run, shuffles, list[InnerOptimizer]()
+        self._run, self._shuffles, self._made = run, shuffles, list[TrainingStep]()
 
-    def make(self, held: HeldModel) -> InnerOptimizer:
+    def make(self, held: HeldModel) -> TrainingStep:
         run = self._run
         if run.phases[0].objective == "dpo":
-            self._made.append(InnerOptimizer(held.model, held.fragments, run))
+            self._made.append(TrainingStep(held.stage, held.fragments, run))
             return self._made[-1]
         sampler = RolloutSampler(run, load_tokenizer(run), RewardSource(run.phases[0].reward), warn=print)
         if self._shuffles:
             score, rng = sampler.reward.score, random.Random(run.seed)
             sampler.reward.score = lambda answers, **state: rng.sample(score(answers, **state), len(answers))
         self.callback(sampler.close)
-        self._made.append(GrpoOptimizer(held.model, held.fragments, run, sampler))
+        self._made.append(GrpoStep(held.stage, held.fragments, run, sampler))
         return self._made[-1]
 
     @property
     def steps(self) -> int:
         """Of all peers together."""
-        return sum(inner.by_fragment()[0].steps for inner in self._made)
+        return sum(inner.fragments[0].optimizer.steps for inner in self._made)
 
     def stats(self) -> dict[str, Any]:
         first = self._made[0]
-        return first.stats._asdict() if isinstance(first, GrpoOptimizer) and first.stats else {}
+        return first.stats._asdict() if isinstance(first, GrpoStep) and first.stats else {}
 
 
 def train_with_trl(model: Any, run: RunConfig, task: Any, folder: Path, *, steps: int | None) -> tuple[Any, dict]:

@@ -36,7 +36,7 @@ from swarm.testing.faults.scenario import KEYS
 from swarm.testing.faults.schedule import CRUMBS, WRONG_RESULTS, ZEROS
 from swarm.testing.faults.shortcuts import shortcuts
 from swarm.train.holding.held_model import HeldModel, build_held_model, load_states
-from swarm.train.optim.inner import InnerOptimizer
+from swarm.train.step.training_step import TrainingStep
 
 NAME = "liars"
 HELP = "loss and credit when 30 %% of the keys lie, through real rounds on a simulated network"
@@ -81,14 +81,14 @@ class Trainer(Peer):
     workload: Workload
 
     @cached_property
-    def _learner(self) -> tuple[InnerOptimizer, ConcatenatedStream]:
+    def _learner(self) -> tuple[TrainingStep, ConcatenatedStream]:
         run, held = self.workload.run, copy.deepcopy(self.workload.start)
         for name, parameter in held.model.named_parameters():
             parameter.data = self.parameters[name].data
         stream = ConcatenatedStream(
             self.workload.text, sequence_length=run.train.sequence_length, seed=run.seed, reader=self.id
         )
-        return InnerOptimizer(held.model, held.fragments, run), stream
+        return TrainingStep(held.stage, held.fragments, run), stream
 
     def _train(self, fragment: int) -> None:
         if self.averager.is_complete():

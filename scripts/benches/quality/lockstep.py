@@ -9,9 +9,11 @@ from __future__ import annotations
 import copy
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import NamedTuple, Protocol
 
 import torch
+from torch._inductor.runtime.cache_dir_utils import cache_dir
 
 from swarm.averaging.reduce.reduce import reduce_part
 from swarm.averaging.reduce.trust import Trust
@@ -25,10 +27,10 @@ from swarm.codec import compress, quantise
 from swarm.codec.quantise import QuantisedVector
 from swarm.config import RunConfig
 from swarm.data.stream.concatenated_stream import ConcatenatedStream
-from swarm.model.block_compiler import BlockCompiler
-from swarm.model.recompute import train_blocks_with
+from swarm.events import Event, Warning
+from swarm.model.compute.compile_trials import CompileTrials
 from swarm.train.holding.held_model import HeldModel, build_held_model, load_states
-from swarm.train.optim.inner import InnerOptimizer
+from swarm.train.step.training_step import TrainingStep
 
 Weights = Mapping[int, torch.Tensor]
 """fragment -> fp32 [numel]"""
@@ -49,7 +51,7 @@ class Holder(Protocol):
 class Peer:
     name: str
     held: HeldModel
-    inner: InnerOptimizer
+    inner: TrainingStep
     ledgers: list[Ledger]
     feedback: dict[tuple[int, int, int], torch.Tensor]
 
@@ -174,10 +176,16 @@ def started(run: RunConfig, start: Weights | None, before: int, device: torch.de
     return held
 
 
-def inner_optimizer(held: HeldModel, run: RunConfig, *, compiled: bool) -> InnerOptimizer:
-    if compiled:
-        train_blocks_with(held.model, BlockCompiler(warn=print))
-    return InnerOptimizer(held.model, held.fragments, run)
+def inner_optimizer(held: HeldModel, run: RunConfig, *, compiled: bool) -> TrainingStep:
+    trials = (
+        CompileTrials(held.model.device, Path(cache_dir()), emit=_print_warning, is_forced=True) if compiled else None
+    )
+    return TrainingStep(held.stage, held.fragments, run, trials=trials)
+
+
+def _print_warning(event: Event) -> None:
+    if isinstance(event, Warning):
+        print(event.text)
 
 
 def stream_of(run: RunConfig, tokens: torch.Tensor, before: int) -> ConcatenatedStream:

@@ -13,6 +13,7 @@ import signal
 import threading
 import warnings
 from datetime import timedelta
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from benches.systems import process
@@ -99,7 +100,7 @@ def main() -> None:
     from torch.nn.parallel import DistributedDataParallel
 
     from benches.systems.workload import Workload
-    from swarm.train.optim.inner import InnerOptimizer
+    from swarm.train.step.training_step import TrainingStep
 
     rank, num_ranks, timeout = options.number, len(options.ips), timedelta(seconds=TIMEOUT_S)
     os.environ["GLOO_SOCKET_IFNAME"] = process.interface_of(options.ips[rank])  # its address is the one announced
@@ -115,7 +116,7 @@ def main() -> None:
     if options.wire == "bf16":
         # in a lambda, because DDP goes by the hook's name; and it would not take annotations that are strings
         ddp.register_comm_hook(None, lambda group, bucket: bf16_compress_hook(group, bucket))
-    work.inner = InnerOptimizer(Averaged(ddp), work.fragments, work.run)  # type: ignore[arg-type]
+    work.inner = TrainingStep(SimpleNamespace(model=Averaged(ddp)), work.fragments, work.run)  # type: ignore[arg-type]
     swarm_step_tokens = work.step_tokens * num_ranks
     end = AgreedEnd(store, rank=rank, num_ranks=num_ranks, num_steps=math.ceil(work.end_tokens / swarm_step_tokens))
     lines.ready()

@@ -15,13 +15,15 @@ import os
 import sys
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
+from benches.step_hooks import wrap_passes
 from swarm import peer
 from swarm.averaging.state.ledger import Ledger
 from swarm.data.base.batch import Batch
 from swarm.participant import participant
-from swarm.train.optim.inner import InnerOptimizer
+from swarm.train.step.training_step import TrainingStep
 
 SLEEPS = "--sleeps"
 
@@ -97,17 +99,15 @@ def install(steps: Steps) -> None:
 
 def sleep_most_of_it() -> None:
     """Inner steps of this process hardly compute from now on, and last as long as before."""
-    gradients = InnerOptimizer.forward_backward
 
-    def of_one_sequence(inner: InnerOptimizer, batch: Batch) -> float:
+    def of_one_sequence(passes: Any, step: TrainingStep, batch: Batch) -> Any:
         first, *others = batch.split(1)
         began = time.monotonic()
-        loss = gradients(inner, first)
+        result = passes(step, first)
         time.sleep(len(others) * (time.monotonic() - began))
-        return loss
+        return result
 
-    changed: Any = InnerOptimizer
-    changed.forward_backward = of_one_sequence
+    wrap_passes(lambda passes: partial(of_one_sequence, passes))
 
 
 def tell(event: dict[str, Any]) -> None:

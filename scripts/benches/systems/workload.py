@@ -20,7 +20,7 @@ from swarm.host.hardware.malloc import keep_freed_memory
 from swarm.model.loss import held_out_loss
 from swarm.train.holding.held_model import build_held_model
 from swarm.train.optim.adamw import adamw, ramp
-from swarm.train.optim.inner import InnerOptimizer
+from swarm.train.step.training_step import TrainingStep
 
 HELD_OUT_SEQUENCES = 400
 
@@ -34,7 +34,7 @@ class Workload:
         self.run = load_run(run_file)
         held = build_held_model(self.run)
         self.model, self.fragments = held.model, held.fragments
-        self.inner = InnerOptimizer(self.model, self.fragments, self.run)
+        self.inner = TrainingStep(held.stage, self.fragments, self.run)
         train, _ = load_documents(self.run.data, cache=run_file.parent / "cache")
         self._stream = ConcatenatedStream(
             tokenise_documents(train, load_tokenizer(self.run)),
@@ -64,7 +64,7 @@ class Workload:
 
     def take_step(self, learning_rate: float) -> None:
         """Take a step with the existing gradients."""
-        if self.inner.clip():
+        if self.inner.fragments.clip(self.inner.fragments):
             self._steps += 1
             for group in self.adamw.param_groups:
                 group["lr"] = learning_rate * ramp(self._steps)

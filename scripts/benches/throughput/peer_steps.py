@@ -30,7 +30,7 @@ from swarm.new_run.chosen_text import choose_text
 from swarm.new_run.settings import choose_settings
 from swarm.testing import simulated_swarm
 from swarm.train.holding.held_model import build_held_model
-from swarm.train.optim.inner import InnerOptimizer
+from swarm.train.step.training_step import TrainingStep
 
 CPU = torch.device("cpu")
 SETTLE_S, LONGEST_ROUND_S = 3.0, 600
@@ -79,14 +79,7 @@ def take_steps(
     mode = plan_part(run, config, CPU, statuses={}, peer_id="peer").planner.memory_mode
     held, train = build_held_model(run), run.train
     mode.prepare_model(held.model)
-    inner = InnerOptimizer(
-        held.model,
-        held.fragments,
-        run,
-        optimizer_bits=mode.optimizer_bits,
-        at_once=mode.forward_sequences,
-        autocast=mode.autocast,
-    )
+    inner = TrainingStep(held.stage, held.fragments, run, **mode.step_options(CPU))
     step_tokens = train.sequence_length * train.batch_sequences
     with (
         tempfile.TemporaryDirectory() as cache,
@@ -106,10 +99,10 @@ def take_steps(
         )
         while goes_on:
             batch = text.next_batch(train.batch_sequences)
-            cpu_s = product_seconds(partial(inner.forward_backward, batch)) if only_products else None
+            step = partial(inner.train, batch, train.learning_rate)
+            cpu_s = product_seconds(step) if only_products else None
             if not only_products:
-                inner.forward_backward(batch)
-            inner.step(train.learning_rate)
+                step()
             padding = sum(length for row in batch.segments or () for prefix, length in row[-1:] if prefix == length)
             goes_on = turns.done(batch.numel() - padding, cpu_s)
 

@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from benches.step_hooks import wrap_passes
 from swarm.__main__ import main
 from swarm.host.program import quiet_libraries
 from swarm.peer.supervision.restart import load_libraries
@@ -52,7 +53,6 @@ def pace_training(pace: Pace) -> None:
     from transformers.modeling_layers import GradientCheckpointingLayer
 
     from swarm.pipeline.compute import StageCompute
-    from swarm.train.optim.inner import InnerOptimizer
 
     layer_tokens: list[int] = []
     forward_tokens: dict[Any, float] = {}
@@ -78,9 +78,7 @@ def pace_training(pace: Pace) -> None:
         return (1 - FORWARD_SHARE) * forward_tokens.pop(key)
 
     GradientCheckpointingLayer.__call__ = counted_layer
-    InnerOptimizer.forward_backward = pace.slowed(
-        InnerOptimizer.forward_backward, lambda inner, _: computed(inner._model)
-    )
+    wrap_passes(lambda passes: pace.slowed(passes, lambda step, _: computed(step.stage.model)))
     StageCompute.forward = pace.slowed(StageCompute.forward, of_forward)
     StageCompute.backward = pace.slowed(StageCompute.backward, of_backward)
     StageCompute.loss = pace.slowed(StageCompute.loss, lambda compute, *_, **__: computed(compute.stage.model))

@@ -41,10 +41,10 @@ from swarm.events import Round
 from swarm.forecast.needs import DDP_VALUE_BYTES, costs_of
 from swarm.forecast.topology import parse_line
 from swarm.host.hardware.malloc import keep_freed_memory
+from swarm.model.compute.compile_trials import CompileTrials
 from swarm.new_run.from_model import run_from_model
 from swarm.train.holding.held_model import CPU, HeldModel, build_held_model
-from swarm.train.optim.compile_trials import CompileTrials
-from swarm.train.optim.compiling_inner import CompilingOptimizer
+from swarm.train.step.training_step import TrainingStep
 
 NAME = "worth"
 HELP = "how many machines a swarm is worth in a long run, from random or trained weights"
@@ -112,11 +112,11 @@ def simulate(corpus: Corpus, *, peers: int, settings: list[str], line: str | Non
         rows = TextRows(run, store, load_tokenizer(run, rows=vocabulary), vocabulary=vocabulary)
         uplink = _named_line(line) if line else _full_line(run, peers, step_s)
 
-        def compiling(own: HeldModel) -> CompilingOptimizer:
+        def compiling(own: HeldModel) -> TrainingStep:
             """One compilation serves all peers, so it pays even for a tiny model."""
             tokens = peers * run.train.total_tokens
             trials = CompileTrials(CPU, Path(cache_dir()), remaining_tokens=lambda: tokens, emit=lambda check: None)
-            return CompilingOptimizer(own.model, own.fragments, run, trials=trials)
+            return TrainingStep(own.stage, own.fragments, run, trials=trials)
 
         with Simulation(held, rows, [PeerPlan(step_s)] * peers, uplink, make_inner=compiling) as swarm:
             swarm.run_until(1.0)

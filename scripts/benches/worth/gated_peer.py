@@ -18,6 +18,7 @@ from typing import Any
 
 import psutil
 
+from benches.step_hooks import wrap_passes
 from benches.tuning.paced_peer import Pace
 from swarm.host.program import quiet_libraries
 from swarm.peer.supervision.restart import load_libraries
@@ -44,16 +45,15 @@ def cpu_seconds() -> float:
 
 
 def wait_before_training(gate: Path, step_s: float) -> None:
-    from swarm.train.loop.whole import WholeModelTrainer
-    from swarm.train.optim.compile_trials import CompileTrials
+    from swarm.model.compute.compile_trials import CompileTrials
+    from swarm.train.loop.trainer import Trainer
 
-    train = WholeModelTrainer._train
+    train = Trainer._train
 
-    def gated(trainer: WholeModelTrainer) -> None:
+    def gated(trainer: Trainer) -> None:
         while not gate.exists() and not trainer._stop.is_set():
             trainer._idle(0.2)
-        inner = trainer._optimizer
-        inner.forward_backward = Pace(1.0).slowed(inner.forward_backward, lambda batch: step_s)
+        wrap_passes(lambda passes: Pace(1.0).slowed(passes, lambda step, batch: step_s))
         waits = Stopwatch(time.monotonic)
         trainer._idle = waits.timed(trainer._idle)
         compilation = Stopwatch(time.thread_time)
@@ -63,7 +63,7 @@ def wait_before_training(gate: Path, step_s: float) -> None:
         seconds = cpu_seconds() - began + waits.seconds - compilation.seconds
         print(json.dumps({"event": "own_time", "seconds": seconds}), flush=True)
 
-    WholeModelTrainer._train = gated
+    Trainer._train = gated
 
 
 if __name__ == "__main__":

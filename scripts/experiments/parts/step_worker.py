@@ -6,12 +6,14 @@ operations of one step. The package `swarm` may be that of an older commit.
 
 from __future__ import annotations
 
+import importlib.util
 import inspect
 import json
 import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -29,7 +31,6 @@ from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.oom_splitter import OomSplitter
 from swarm.train.holding.held_model import build_held_model
 from swarm.train.holding.memory_modes import memory_modes
-from swarm.train.optim.inner import InnerOptimizer
 
 WAYS = ("peer", "peer-compiled", "plain", "plain-compiled")
 RATE = 1e-4
@@ -82,6 +83,45 @@ CASES = {
 def peer_step(case: Case, batch: Batch, device: torch.device, *, compiled: bool) -> Callable[[], object]:
     run, config = case.run(), PeerConfig(weights="bf16", optimizer_bits="8") if case.sparing else PeerConfig()
     mode = replace(next(memory_modes(run, config, device, round_bytes=0)), recompute=case.stage)
+    make = _single_step if importlib.util.find_spec("swarm.train.step") else _step_before_release_0_8
+    return make(case, batch, device, mode, compiled=compiled)
+
+
+def _single_step(case: Case, batch: Batch, device: torch.device, mode: Any, *, compiled: bool) -> Callable[[], object]:
+    from torch._inductor.runtime.cache_dir_utils import cache_dir
+
+    from swarm.events import Warning
+    from swarm.model.compute.compile_trials import CompileTrials
+    from swarm.train.loop.serving import stage_compute
+    from swarm.train.step.training_step import TrainingStep
+
+    def exit_on_warning(event: Any) -> None:
+        if isinstance(event, Warning):
+            sys.exit(event.text)
+
+    mode = replace(mode, always_compiles=compiled, forward_sequences=int(case.stage))
+    held = build_held_model(case.run(), part=(0, 2) if case.stage else None)
+    mode.prepare_model(held.model, device)
+    trials = CompileTrials(device, Path(cache_dir()), emit=exit_on_warning, is_forced=True) if compiled else None
+    inner = TrainingStep(held.stage, held.fragments, case.run(), trials=trials, **mode.step_options(device))
+    compute = stage_compute(inner, keeps_parts=True)
+
+    def stage_step() -> None:
+        compute.backward(0, compute.forward(0, batch.tokens, start=0, end=2, tokens=batch.numel()))
+        compute.gradients.accumulate(0)
+        for index in compute.fragments:
+            with inner.fragments.with_gradients(index, compute.gradients.take(index)[0]):
+                inner.fragments.step(RATE, [index])
+
+    return stage_step if case.stage else lambda: inner.train(batch, RATE)
+
+
+def _step_before_release_0_8(
+    case: Case, batch: Batch, device: torch.device, mode: Any, *, compiled: bool
+) -> Callable[[], object]:
+    from swarm.train.optim.inner import InnerOptimizer
+
+    run = case.run()
     if compiled:
         from swarm.model.block_compiler import BlockCompiler
 

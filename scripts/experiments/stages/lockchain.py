@@ -15,6 +15,7 @@ import torch
 from benches.quality.lockstep import average
 
 from swarm.averaging.state import outer_step, policy
+from swarm.averaging.state.control import NO_CHANGES, Changes
 from swarm.averaging.state.drift import Drift
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.ledger import Ledger
@@ -26,7 +27,9 @@ from swarm.pipeline.compute import StageCompute
 from swarm.train.holding.held_model import build_held_model
 from swarm.train.holding.microbatches import microbatch_sequences
 from swarm.train.loop.stage_steps import StageSteps
-from swarm.train.optim.inner import InnerOptimizer
+from swarm.train.loop.updates import Updates
+from swarm.train.optim.step_size import OwnStep
+from swarm.train.step.training_step import TrainingStep
 
 FP32 = 32
 Weights = Mapping[int, torch.Tensor]
@@ -46,11 +49,18 @@ class StageHolder:
             for index, state in states.items():
                 for name, values in self.held.layouts[index].views(state.weights):
                     parameters[name].copy_(values)
-        self.ledgers = {i: Ledger(state, Drift(self.held.layouts[i], parameters)) for i, state in states.items()}
+        self._ledgers = {i: Ledger(state, Drift(self.held.layouts[i], parameters)) for i, state in states.items()}
         self.feedback: dict[tuple[int, int, int], torch.Tensor] = {}
-        inner = InnerOptimizer(self.held.model, self.held.fragments, run)
+        inner = TrainingStep(self.held.stage, self.held.fragments, run)
         self.compute = StageCompute(self.held.stage, {f.index: f for f in self.held.fragments}, inner.parameters)
-        self.steps = StageSteps(run, inner, self.compute, self)  # type: ignore[arg-type]
+        updates = Updates(run, inner.fragments, self, before_write=self.compute.before_write)
+        self.steps = StageSteps(run, updates, self.compute, self, OwnStep(run, self.held.model.config.hidden_size))
+
+    def ledgers(self) -> dict[int, Ledger]:
+        return self._ledgers
+
+    def changes(self) -> Changes:
+        return NO_CHANGES
 
     def estimated_tokens(self) -> int:
         return self._swarm.tokens
@@ -59,10 +69,10 @@ class StageHolder:
         return outer_step.learning_rate(self._swarm.run, self.estimated_tokens())
 
     def trained_fragment(self, fragment: int, tokens: int) -> None:
-        self.ledgers[fragment].trained(tokens)
+        self.ledgers()[fragment].trained(tokens)
 
     def weights_lock(self, fragment: int) -> AbstractContextManager[object]:
-        return self.ledgers[fragment].weights_lock
+        return self.ledgers()[fragment].weights_lock
 
     def working(self) -> dict[int, torch.Tensor]:
         parameters = dict(self.held.model.named_parameters())
@@ -149,15 +159,15 @@ class LockChain:
 
     def _round_if_due(self, index: int, *, last: bool) -> None:
         holders = self._holders(index)
-        state = holders[0].ledgers[index].state
+        state = holders[0].ledgers()[index].state
         target = policy.target_tokens(
             self.run, fragment=index, version=state.version, tokens=state.tokens, staggered=True
         )
-        if last or sum(holder.ledgers[index].pending_tokens for holder in holders) >= target:
+        if last or sum(holder.ledgers()[index].pending_tokens for holder in holders) >= target:
             names = {
                 f"peer-{number}": holder
                 for number, holder in enumerate(holders)
-                if holder.ledgers[index].pending_tokens  # others have no say
+                if holder.ledgers()[index].pending_tokens  # others have no say
             }
             proposal, state, *_ = average(self.run, index, list(names.values()), names=list(names))
             self._arriving.append((index, proposal, state))
@@ -165,8 +175,8 @@ class LockChain:
     def _apply(self) -> None:
         for index, proposal, state in self._arriving:
             for holder in self._holders(index):
-                holder.ledgers[index].apply(state, proposal, included=True)
-                holder.ledgers[index].write_pending_updates()
+                holder.ledgers()[index].apply(state, proposal, included=True)
+                holder.ledgers()[index].write_pending_updates()
         self._arriving = []
 
     def weights(self) -> dict[int, torch.Tensor]:

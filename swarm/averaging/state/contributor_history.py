@@ -112,7 +112,7 @@ def warmth(history: ContributorHistory, tokens: Mapping[str, int], run: RunConfi
     """Peer id -> the fraction of its tokens that counts, from `LEAST_WARMTH` to 1. It is the tokens that the peer has
     contributed before, and half of a usual contribution for the present one, over those of `warm_steps` inner steps.
     `tokens`: peer id -> tokens of the contributions to be averaged. Peers that are equally new weigh the same."""
-    warm_tokens = run.averaging.warm_steps * run.train.batch_sequences * run.train.sequence_length
+    warm_tokens = run.averaging.warm_steps * run.train.step_tokens
     if not warm_tokens or not run.averaging.method.has_inner_steps:
         return {}
     trained = {entry.peer_id: entry.trained for entry in history}

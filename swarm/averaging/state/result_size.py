@@ -65,7 +65,7 @@ def size_limit(run: RunConfig, state: GlobalState, tokens: Iterable[int], member
     train = run.train
     rate = train.learning_rate * max(1.0, train.embedding_rate)
     rate *= method_of(run).inner_scale(state.contributor_history)
-    steps = max(1.0, max(tokens) / (train.batch_sequences * train.sequence_length))
+    steps = max(1.0, max(tokens) / train.step_tokens)
     return max(RESULT_GROWTH * state.control.result_size, STEP_REACH * rate * math.sqrt(steps))
 
 

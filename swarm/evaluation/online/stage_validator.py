@@ -26,7 +26,7 @@ from swarm.evaluation.online.time_budget import SHORTEST_LOSS_S, TimeBudget, ski
 from swarm.evaluation.validation_set import MILESTONES, ValidationSet
 from swarm.events import Check, Validation
 from swarm.participant.text.own_text import own_validation_files
-from swarm.train.loop.stage import StageTrainer
+from swarm.train.loop.trainer import Trainer
 from swarm.train.storage.validation_record import ValidationRecord, change_of, extend_curve, is_better
 
 POLL_S, RETRY_S, CLOSE_S = 0.25, 2.0, 30.0
@@ -40,7 +40,7 @@ log = logging.getLogger(__name__)
 class StageValidator:
     """Runs on a thread of its own until `close`. One peer with the first fragment measures, and the others ask it."""
 
-    def __init__(self, peer: ScoringPeer, trainer: StageTrainer, budget: TimeBudget) -> None:
+    def __init__(self, peer: ScoringPeer, trainer: Trainer, budget: TimeBudget) -> None:
         self._peer = peer
         self._trainer = trainer
         self._closed = threading.Event()

@@ -40,8 +40,7 @@ from swarm.host.hardware.malloc import trim_heaps
 from swarm.host.hardware.memory import MemoryPlan
 from swarm.participant.entry.run_folder import noted_folder
 from swarm.participant.text.own_text import has_private_scores
-from swarm.train.loop.stage import StageTrainer
-from swarm.train.loop.trainer import lower_thread_priority
+from swarm.train.loop.trainer import Trainer, lower_thread_priority
 from swarm.train.storage.checkpoint import load_newest
 from swarm.train.storage.member_scores import read_member_scores
 from swarm.train.storage.scorecard import MAX_SAMPLES
@@ -131,7 +130,7 @@ class Validator:
         if peer.config.no_validation or plan is None:
             return
         if plan.fragment_span != (0, peer.run.fragments):
-            if isinstance(peer.trainer, StageTrainer):
+            if isinstance(peer.trainer, Trainer) and not peer.trainer.is_whole_model:
                 self._in_stages = StageValidator(peer, peer.trainer, self._budget)
                 self._in_stages.start()
             return

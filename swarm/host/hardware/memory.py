@@ -9,12 +9,13 @@ an upper bound over the usual families takes its place.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from swarm.errors import ConfigError
 from swarm.host.hardware.averaging_memory import averaging_rows
 from swarm.host.hardware.reading_memory import loading_bytes, validation_rows
 from swarm.host.hardware.retention import FULL_RETENTION, Retention
+from swarm.host.hardware.turn_memory import turn_rows
 from swarm.units import format_bytes, format_count
 
 PROGRAM_BYTES = 750_000_000
@@ -47,6 +48,7 @@ MUON_BYTES = 24
 """bytes per value of the matrix that Muon updates: gradient, momentum, two iterates and their squares"""
 GPU_STRIDE_VALUES, STRIDE_BYTES = 2**22, 32
 """values that AdamW converts at a time on a GPU, and its temporary bytes for each; on a CPU strides are short"""
+OPTIMIZER_LABELS = {32: "AdamW", 8: "AdamW, 8-bit", 0: "Adafactor"}
 FP32_BYTES, BF16_BYTES, EXTRA_BITS_BYTES = 4, 2, 1
 
 
@@ -97,6 +99,15 @@ class StageSize:
     """the part of `base_bytes` for an LM head that shares the embedding's memory if the peer holds the whole model"""
     block_values: int = 0
     """parameters of the largest block, without the embedding and the LM head"""
+    largest_layer: int = 0
+    """trained values of the largest block, with the embedding or the LM head if it is at that end"""
+    optimizer_bytes: int = 0
+    """of the tensors that the inner optimizer allocates in the planned mode"""
+    summands: tuple[StageSize, ...] = field(default=(), repr=False, compare=False)
+
+    @property
+    def fragments(self) -> tuple[StageSize, ...]:
+        return self.summands or (self,)
 
     @property
     def largest_fragment(self) -> int:
@@ -110,6 +121,8 @@ class StageSize:
             self.base_values + other.base_values, max(self.largest_matrix, other.largest_matrix),
             max(self.largest_tensor, other.largest_tensor), max(self.loading_bytes, other.loading_bytes),
             self.tied_bytes + other.tied_bytes, max(self.block_values, other.block_values),
+            max(self.largest_layer, other.largest_layer),
+            self.optimizer_bytes + other.optimizer_bytes, self.fragments + other.fragments,
         )  # fmt: skip
 
 
@@ -139,7 +152,7 @@ class Workload:
     is_sync: bool = False
     """whether gradients are averaged instead of weights, so that there is no inner optimizer"""
     optimizer_bits: int = 32
-    """bits of AdamW's two moments: 32, or 8 with bitsandbytes. Muon needs half of it, but is counted as AdamW"""
+    """bits of the inner optimizer's moments: 32, 8 with bitsandbytes, or 0"""
     muon_values: int = 0
     """size of the largest matrix, or stack of small ones, that Muon works on; 0: there is none"""
     uses_bf16: bool = False
@@ -181,7 +194,13 @@ class Workload:
     """of a second copy of the frozen base, with which a CPU computes faster"""
     streamed: StreamedBytes = StreamedBytes()
     takes_turns: bool = False
-    """as in `MemoryMode`"""
+    """as in `MemoryMode`, like the next two"""
+    widens_weights: bool = False
+    offloads_inputs: bool = False
+    step_sequences: int = 0
+    """in turns: sequences of a step"""
+    copies_turns: bool = False
+    """whether a turn copies its fragment, which a CPU need not"""
 
     @property
     def cache_bytes(self) -> int:
@@ -194,12 +213,32 @@ class Workload:
 
     @property
     def splits_weights(self) -> bool:
-        """Whether trained weights and their gradients are in bfloat16."""
-        return self.uses_bf16 and not self.adapters
+        """Whether trained weights are stored in bfloat16 with 8 further bits."""
+        return self.widens_weights or (self.uses_bf16 and not self.adapters)
+
+    @property
+    def weight_bytes(self) -> int:
+        return BF16_BYTES + EXTRA_BITS_BYTES if self.splits_weights else FP32_BYTES
 
     @property
     def gradient_bytes(self) -> int:
-        return BF16_BYTES if self.splits_weights else FP32_BYTES
+        """Bytes of a value of the gradient of one pass."""
+        return BF16_BYTES if self.uses_bf16 and not self.adapters else FP32_BYTES
+
+    @property
+    def sums_passes(self) -> bool:
+        """Whether a gradient is the sum of several passes."""
+        if self.takes_turns and self.microbatches_in_flight:
+            return True
+        return 0 < self.forward_sequences < (self.batch_sequences or self.microbatch_sequences)
+
+    @property
+    def sum_bytes(self) -> int:
+        return FP32_BYTES if self.sums_passes else self.gradient_bytes
+
+    def state_bytes(self, size: StageSize) -> int:
+        """The sum of `HeldFragment.state()`."""
+        return size.num_parameters * self.weight_bytes + size.optimizer_bytes
 
     @property
     def block_bytes(self) -> BlockBytes:
@@ -260,7 +299,12 @@ def plan_memory(size: StageSize, work: Workload, *, main_limit_bytes: int, gpu_l
 
     Without a GPU everything is in main memory. Averaging always is (I1: fp32 on the CPU). Rows of 0 bytes are left
     out."""
-    rows = [*_training(size, work), *_averaging(size, work), *_validation(size, work)]
+    step = _step_in_turns(size, work) if work.takes_turns else _resident_step(size, work)
+    validation = _validation(size, work)
+    if work.takes_turns:  # a GPU validates between two steps, when no fragment has its turn
+        freed = sum(row.num_bytes for row in step if row.on_gpu)
+        validation = [replace(row, num_bytes=max(0, row.num_bytes - freed * row.on_gpu)) for row in validation]
+    rows = [*_lasting(size, work), *step, *_averaging(size, work), *validation]
     # a base is loaded before anything else is allocated
     loaded = ("program", "frozen base", "frozen base, streamed")
     unused = sum(row.num_bytes for row in rows if not row.on_gpu and row.what not in loaded)
@@ -268,11 +312,51 @@ def plan_memory(size: StageSize, work: Workload, *, main_limit_bytes: int, gpu_l
     return MemoryPlan(tuple(row for row in rows if row.num_bytes), main_limit_bytes, gpu_limit_bytes)
 
 
-def _training(size: StageSize, work: Workload) -> list[MemoryItem]:
-    n, gpu, k, value = size.num_parameters, work.on_gpu, work.microbatches_in_flight, work.gradient_bytes
-    eight = work.optimizer_bits == 8
-    # each moment has a byte for each value, and an fp32 scale for each 256 values
-    moments = 2 * n + 2 * FP32_BYTES * -(-n // 256) if eight else 0 if work.is_sync else 2 * n * FP32_BYTES
+def _lasting(size: StageSize, work: Workload) -> list[MemoryItem]:
+    """The program, and the tensors that the fragments own."""
+    on_gpu = work.on_gpu and not work.takes_turns
+    libraries = (EIGHT_BIT_BYTES if work.optimizer_bits == 8 else 0) + (CUDA_BYTES if work.on_gpu else 0)
+    base_bytes = size.base_bytes - (size.tied_bytes if work.batch_sequences else 0) - work.streamed.moved
+    kind = ", bfloat16 and 8 further bits" if work.splits_weights else ""
+    weights = f"weights ({format_count(size.num_parameters)} parameters{kind})"
+    return [
+        MemoryItem("program", PROGRAM_BYTES + libraries, False),
+        MemoryItem(weights, size.num_parameters * work.weight_bytes, on_gpu),
+        MemoryItem(OPTIMIZER_LABELS[work.optimizer_bits], 0 if work.is_sync else size.optimizer_bytes, on_gpu),
+        MemoryItem("frozen base", base_bytes + size.base_values * work.value_bytes, work.on_gpu),
+        MemoryItem("frozen base, streamed", work.streamed.moved + work.streamed.pinned, False),
+        MemoryItem("two streamed layers", work.streamed.slots, work.on_gpu),
+        MemoryItem("frozen base, arranged for the CPU", work.panel_bytes, False),
+    ]
+
+
+def _step_in_turns(size: StageSize, work: Workload) -> list[MemoryItem]:
+    at_once = _graphs(work)[0]
+    one_graph = replace(work, microbatches_in_flight=0, batch_sequences=at_once)
+    block = work.block_bytes
+
+    def temporary_bytes(fragment: StageSize) -> int:
+        in_loss = at_once * block.kept + _logits(fragment, work, sequences=at_once)
+        new_gradient = _new_gradient(fragment, work) if work.sums_passes or work.autocast else 0
+        return max(max(at_once * block.peak, in_loss) + new_gradient, _optimizer_step(fragment, work))
+
+    # Each microbatch of a pipeline keeps its inputs and a gradient until the step, which weights a copy of the latter.
+    in_flight = work.microbatches_in_flight + work.overflow
+    inputs = work.microbatch_sequences * work.sequence_length * work.hidden_size * work.value_bytes
+    kept = in_flight * (2 * inputs + MESSAGES_IN_FLIGHT * work.message_bytes) + 3 * work.microbatches_per_step * inputs
+    heap = int(HEAP_SHARE * at_once * block.peak) + HEAP_BYTES_KEPT
+    return [
+        *(MemoryItem(*row) for row in turn_rows(size, work, temporary_bytes)),
+        MemoryItem("attention masks", _masks(one_graph), work.on_gpu),
+        MemoryItem("allocator cache", heap if work.keeps_heap else 0, False),
+        MemoryItem(f"{in_flight} microbatches in flight, and those of a step", kept if in_flight else 0, False),
+    ]
+
+
+def _resident_step(size: StageSize, work: Workload) -> list[MemoryItem]:
+    n = size.num_parameters
+    gpu = work.on_gpu
+    k = work.microbatches_in_flight
     # a single microbatch's gradient is its own sum
     sums = n * FP32_BYTES if k and (work.microbatches_per_step > 1 or work.overflow) else 0
     inputs = work.microbatch_sequences * work.sequence_length * work.hidden_size * work.value_bytes
@@ -282,31 +366,19 @@ def _training(size: StageSize, work: Workload) -> list[MemoryItem]:
     casts = -(-sequences // at_once) if work.autocast or (work.adapters and work.uses_bf16) else 0
     if work.adapters and work.uses_bf16 and work.recompute:  # adapters cast themselves, without autocast's cache
         casts = 0
-    program_bytes = PROGRAM_BYTES + (EIGHT_BIT_BYTES if eight else 0) + (CUDA_BYTES if gpu else 0)
     heap = int(HEAP_SHARE * activations(size, work)) + HEAP_BYTES_KEPT
-    base_bytes = size.base_bytes - (size.tied_bytes if work.batch_sequences else 0) - work.streamed.moved
-    kind = ", bfloat16 and 8 further bits" if work.splits_weights else ""
     return [
-        MemoryItem("program", program_bytes, False),
-        MemoryItem(
-            f"weights ({format_count(n)} parameters{kind})",
-            n * (BF16_BYTES + EXTRA_BITS_BYTES if work.splits_weights else FP32_BYTES), gpu),
         MemoryItem("weights in 16 bits", casts * n * BF16_BYTES, gpu),
-        MemoryItem("frozen base", base_bytes + size.base_values * work.value_bytes, gpu),
-        MemoryItem("frozen base, streamed", work.streamed.moved + work.streamed.pinned, False),
-        MemoryItem("two streamed layers", work.streamed.slots, gpu),
-        MemoryItem("frozen base, arranged for the CPU", work.panel_bytes, False),
-        MemoryItem("gradients", n * value if work.batch_sequences else 0, gpu),
-        MemoryItem("AdamW, 8-bit" if eight else "AdamW", moments, gpu),
+        MemoryItem("gradients", n * work.sum_bytes if work.batch_sequences else 0, gpu),
         MemoryItem("activations" + (f" of {many}" if not work.batch_sequences else ""), activations(size, work), gpu),
         # answers are sampled while there are no activations
         MemoryItem("key-value cache beyond that", max(0, work.cache_bytes - activations(size, work)), gpu),
         MemoryItem("temporary tensors", temporaries(size, work), gpu),
         MemoryItem("allocator cache", heap if work.keeps_heap else 0, False),
         MemoryItem("attention masks", _masks(work), gpu),
-        MemoryItem(f"{k} unconfirmed gradients", k * n * value, gpu),
+        MemoryItem(f"{k} unconfirmed gradients", k * n * work.sum_bytes, gpu),
         MemoryItem("accumulated gradients", sums, gpu),
-        MemoryItem("weights of microbatches in flight", old_weight_values(size, work) * value, gpu),
+        MemoryItem("weights of microbatches in flight", old_weight_values(size, work) * work.gradient_bytes, gpu),
         MemoryItem(f"inputs of {work.overflow} more microbatches", overflow, False),
     ]  # fmt: skip
 
@@ -344,11 +416,20 @@ def temporaries(size: StageSize, work: Workload) -> int:
     """Bytes of the largest of the computations that follow each other: a block, the loss, and the optimizer's step."""
     at_once, block = _graphs(work)[0], work.block_bytes
     in_block = at_once * (block.peak if work.recompute else block.peak - block.kept) + _decoding(size, work)
-    # a new gradient exists beside the sum that it is added to, and under autocast first in 16 bits
-    gradient = size.largest_tensor * (work.gradient_bytes + BF16_BYTES * work.autocast)
-    is_strided = work.on_gpu and (work.splits_weights or work.optimizer_bits == 8)
+    in_pass = max(in_block, _logits(size, work, sequences=at_once)) + _new_gradient(size, work)
+    return max(in_pass, _optimizer_step(size, work))
+
+
+def _new_gradient(size: StageSize, work: Workload) -> int:
+    """A new gradient exists beside the sum that it is added to, and in 16 bits as well if it is converted."""
+    is_converted = work.autocast or work.gradient_bytes < work.sum_bytes
+    return size.largest_tensor * (work.sum_bytes + BF16_BYTES * is_converted)
+
+
+def _optimizer_step(size: StageSize, work: Workload) -> int:
+    is_strided = work.on_gpu and (work.splits_weights or work.optimizer_bits < 32)
     stride = STRIDE_BYTES * min(GPU_STRIDE_VALUES, size.largest_fragment) if is_strided else 0
-    return max(max(in_block, _logits(size, work, sequences=at_once)) + gradient, stride + work.muon_values * MUON_BYTES)
+    return stride + (work.muon_values * MUON_BYTES if work.optimizer_bits else 0)
 
 
 def _decoding(size: StageSize, work: Workload) -> int:

@@ -2,7 +2,7 @@
 
 Each row becomes its prefix tree (token_tree.py), so a shared system prompt is computed once and padding not at all. The
 last block's MLP runs only at the chosen positions. Results and gradients are those of the full rows, up to rounding.
-Pipeline stages exchange full rows, and convert them to trees and back (`as_tree`).
+Parts of a model exchange full rows, and convert them to trees and back (`as_trees`).
 """
 
 from __future__ import annotations
@@ -63,43 +63,53 @@ def compact_hidden_states(
     """
     if segments is None or (trees := token_trees(model, tokens, segments, positions)) is None:
         return None
-    if (inputs := _tree_inputs(model, trees, tokens, segments)) is None:
+    if (inputs := _tree_inputs(model, trees, tokens, segments, model.device, activation_dtype(model))) is None:
         return None
-    nodes = [row * inputs["input_ids"].shape[1] + node for row, tree in enumerate(trees) for node in tree.nodes]
+    nodes = _flat_nodes(trees, inputs)
     block = model.get_submodule(find_blocks(model)[0])[-1]
     # a block that is recomputed would run again in the backward pass, without the hooks
     is_trimmed = hasattr(block, "mlp") and "forward" not in vars(block) and model.device.type != "mps"
-    with _only_at(block.mlp, _on_device(model, sorted(set(nodes)))) if is_trimmed else nullcontext():
+    with _only_at(block.mlp, _on_device(model.device, sorted(set(nodes)))) if is_trimmed else nullcontext():
         hidden: torch.Tensor = model.base_model(use_cache=False, **inputs)[0]
-    return hidden.flatten(0, 1).index_select(0, _on_device(model, nodes))
+    return hidden.flatten(0, 1).index_select(0, _on_device(model.device, nodes))
 
 
 @contextmanager
-def as_tree(model: Any, tokens: torch.Tensor, segments: Segments) -> Iterator[None]:
-    """Makes the base model of a stage compute a single row as its tree, if possible. Inputs and outputs keep the shape
-    of the row; outputs that no prediction depends on are zero."""
-    predicting = (targets_of(tokens, segments)[0, 1:] != IGNORED).nonzero()[:, 0]
-    used = with_ancestors(segments[0], predicting.tolist())
-    trees = token_trees(model, tokens, segments, torch.tensor(used)) if len(tokens) == 1 else None
-    if trees is None or (inputs := _tree_inputs(model, trees, tokens, segments)) is None:
+def as_trees(
+    model: Any, tokens: torch.Tensor, segments: Segments | None, device: torch.device, dtype: torch.dtype
+) -> Iterator[None]:
+    """Makes the base model of a stage compute rows as their trees, if possible. Inputs and outputs keep the shape of
+    the rows; outputs that no prediction depends on are zero. `device` and `dtype` are those of the hidden states."""
+    if segments is None or not are_causal_texts(segments):
         yield
         return
-    positions, nodes = _on_device(model, [used, trees[0].nodes])
-    copies = Counter(trees[0].nodes)
-    shares = _on_device(model, [[1 / copies[node]] for node in trees[0].nodes])
+    used: list[int] = []
+    for row, targets in enumerate(targets_of(tokens, segments)):
+        predicting = (targets[1:] != IGNORED).nonzero()[:, 0].tolist()
+        used += [row * len(targets) + token for token in with_ancestors(segments[row], predicting)]
+    trees = token_trees(model, tokens, segments, torch.tensor(used), device)
+    if trees is None or (inputs := _tree_inputs(model, trees, tokens, segments, device, dtype)) is None:
+        yield
+        return
+    flat_nodes = _flat_nodes(trees, inputs)
+    positions, nodes = _on_device(device, [used, flat_nodes])
+    copies = Counter(flat_nodes)
+    shares = _on_device(device, [[1 / copies[node]] for node in flat_nodes])
+    shape = inputs["input_ids"].shape
 
     def gather(_: nn.Module, args: Any, kwargs: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
-        if (row := kwargs.get("inputs_embeds")) is None:
+        if (rows := kwargs.get("inputs_embeds")) is None:
             return args, kwargs | inputs
         # The copies of a node are equal. Their mean gives each of them a gradient, which spot checks compare by token.
-        tree = shares.new_zeros(1, inputs["input_ids"].shape[1], row.shape[2])
-        tree = tree.index_add(1, nodes, row.index_select(1, positions) * shares)
-        return args, kwargs | inputs | {"input_ids": None, "inputs_embeds": tree.to(row.dtype)}
+        hidden = shares.new_zeros(shape.numel(), rows.shape[2])
+        hidden = hidden.index_add(0, nodes, rows.flatten(0, 1).index_select(0, positions) * shares)
+        return args, kwargs | inputs | {"input_ids": None, "inputs_embeds": hidden.to(rows.dtype).view(*shape, -1)}
 
     def scatter(_: nn.Module, __: Any, output: Any) -> None:
-        tree = output[0][0] if isinstance(output[0], tuple) else output[0]  # a skipped block returns a tuple
-        row = tree.new_zeros(*tokens.shape, tree.shape[2])
-        output.last_hidden_state = row.index_copy(1, positions, tree.index_select(1, nodes))
+        hidden = output[0][0] if isinstance(output[0], tuple) else output[0]  # a skipped block returns a tuple
+        rows = hidden.new_zeros(tokens.numel(), hidden.shape[2])
+        rows = rows.index_copy(0, positions, hidden.flatten(0, 1).index_select(0, nodes))
+        output.last_hidden_state = rows.view(*tokens.shape, -1)
 
     base = model.base_model
     with base.register_forward_pre_hook(gather, with_kwargs=True), base.register_forward_hook(scatter):
@@ -107,13 +117,13 @@ def as_tree(model: Any, tokens: torch.Tensor, segments: Segments) -> Iterator[No
 
 
 def token_trees(
-    model: Any, tokens: torch.Tensor, segments: Segments, positions: torch.Tensor
+    model: Any, tokens: torch.Tensor, segments: Segments, positions: torch.Tensor, device: torch.device | None = None
 ) -> list[TokenTree] | None:
     """The tree of each row that has one of the positions, or None if the model must compute the full rows."""
     length = tokens.shape[1]
     if not len(positions) or not are_causal_texts(segments) or not _takes_trees(model, length):
         return None
-    if takes_one_call(segments, model.device) and _target_share(tokens, segments) >= FULL_ROWS_SHARE:
+    if takes_one_call(segments, device or model.device) and _target_share(tokens, segments) >= FULL_ROWS_SHARE:
         return None
     needed: list[list[int]] = [[] for _ in segments]
     for position in positions.tolist():
@@ -126,26 +136,38 @@ def avoids_square_masks(model: Any) -> bool:
     return model.config.model_type in TREE_FAMILIES and model.config._attn_implementation == "sdpa"
 
 
-def _tree_inputs(model: Any, trees: list[TokenTree], tokens: torch.Tensor, segments: Segments) -> dict[str, Any] | None:
+def _flat_nodes(trees: list[TokenTree], inputs: dict[str, Any]) -> list[int]:
+    """The requested nodes of all trees, as indices into the flattened `inputs`."""
+    return [row * inputs["input_ids"].shape[1] + node for row, tree in enumerate(trees) for node in tree.nodes]
+
+
+def _tree_inputs(
+    model: Any,
+    trees: list[TokenTree],
+    tokens: torch.Tensor,
+    segments: Segments,
+    device: torch.device,
+    dtype: torch.dtype,
+) -> dict[str, Any] | None:
     """The arguments of a forward pass over the trees of these rows; None if their mask would be too large."""
     length = tokens.shape[1]
     longest = max(len(tree.ids) for tree in trees)
-    if model.device.type != "cpu":
-        multiple = METAL_LENGTH_MULTIPLE if model.device.type == "mps" else GPU_LENGTH_MULTIPLE
+    if device.type != "cpu":
+        multiple = METAL_LENGTH_MULTIPLE if device.type == "mps" else GPU_LENGTH_MULTIPLE
         longest = min(length, longest + -longest % multiple)
     # the plan has room for square masks of forks. Full rows without them need none, however long they are
     keys = length if has_forks(segments) or not avoids_square_masks(model) else min(length, MASK_KEYS)
     padded = [tree.padded(longest) for tree in trees]
     columns = [[getattr(tree, key) for tree in padded] for key in ("ids", "depths", "ends")]
-    ids, depths, ends = _on_device(model, columns)
+    ids, depths, ends = _on_device(device, columns)
     if all(tree.is_chain for tree in trees):
         return {"input_ids": ids, "attention_mask": None, "position_ids": None}
-    mask = tree_mask(padded, ends, activation_dtype(model), most_values=tokens.numel() * keys)
+    mask = tree_mask(padded, ends, dtype, most_values=tokens.numel() * keys)
     return None if mask is None else {"input_ids": ids, "attention_mask": mask, "position_ids": depths}
 
 
-def _on_device(model: Any, values: list[Any]) -> torch.Tensor:
-    return torch.tensor(values).to(model.device, non_blocking=copies_async(model.device))
+def _on_device(device: torch.device, values: list[Any]) -> torch.Tensor:
+    return torch.tensor(values).to(device, non_blocking=copies_async(device))
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""Functions that run through `torch.compile` while a switch is on. train/optim/compile_trials.py decides when it is.
+"""Functions that run through `torch.compile` while a switch is on. compile_trials.py decides when it is.
 
 The switch belongs to the process and not to a thread, because a GPU recomputes blocks on a thread of autograd.
 """
@@ -32,7 +32,7 @@ def is_enabled() -> bool:
 
 @contextlib.contextmanager
 def enabled(is_on: bool = True) -> Iterator[None]:
-    if not is_on:
+    if not is_on or is_enabled():
         yield
         return
     torch._dynamo.config.recompile_limit = MAX_SHAPES  # each thread has its own config

@@ -36,11 +36,6 @@ class MixedPrecision:
     def autocast(self) -> AbstractContextManager[object]:
         return half_autocast(self._device, self.is_enabled)
 
-    def unscale(self, gradients: Iterable[torch.Tensor | None]) -> None:
-        """Divide these gradients by the scale, in place."""
-        if self.scale != 1 and (found := [one for one in gradients if one is not None]):
-            torch._foreach_mul_(found, 1 / self.scale)
-
     def run(self, compute: Callable[[], T], is_finite: Callable[[T], bool]) -> T:
         """Call `compute`, a forward and backward pass. With float16, repeat it with smaller scales and finally in fp32
         until its result `is_finite`. If that never happens, the last result is returned and no setting changes."""
@@ -59,3 +54,9 @@ class MixedPrecision:
         elif self._passes_at_scale >= GROWTH_INTERVAL:
             self.scale, self._passes_at_scale = min(MAX_SCALE, 2 * self.scale), 0
         return result
+
+
+def unscale(gradients: Iterable[torch.Tensor | None], scale: float) -> None:
+    """Divide these gradients by the scale of their backward pass, in place."""
+    if scale != 1 and (found := [one for one in gradients if one is not None]):
+        torch._foreach_mul_(found, 1 / scale)

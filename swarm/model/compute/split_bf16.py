@@ -86,6 +86,14 @@ def flat_alias(parameter: torch.Tensor, numel: int) -> torch.Tensor:
     return alias
 
 
+def parameter_alias(parameter: torch.Tensor) -> torch.nn.Parameter:
+    """A parameter with the same memory, whose `data` and low bits can be replaced without affecting the original."""
+    alias = torch.nn.Parameter(parameter.data)
+    if (rest := low_bits_of(parameter)) is not None:
+        alias.rest = rest.data  # type: ignore[attr-defined]
+    return alias
+
+
 def write_all_fp32(parameter: torch.Tensor, values: torch.Tensor) -> None:
     """Set all values. `values`: fp32, as many as the parameter has, on any device."""
     if low_bits_of(parameter) is None:
@@ -106,9 +114,21 @@ def add_fp32(parameter: torch.Tensor, change: torch.Tensor, start: int = 0) -> N
 
 def value_ranges(values: torch.Tensor) -> Iterator[tuple[int, int]]:
     """(start, end) of consecutive chunks of the flattened tensor, with a chunk size that suits its device."""
-    numel, stride = values.numel(), VALUES_AT_ONCE if values.is_cpu else GPU_VALUES_AT_ONCE
+    numel = values.numel()
+    stride = values_at_once(values)
     for start in range(0, numel, stride):
         yield start, min(start + stride, numel)
+
+
+def values_at_once(values: torch.Tensor) -> int:
+    return VALUES_AT_ONCE if values.is_cpu else GPU_VALUES_AT_ONCE
+
+
+class RoundingGenerators(dict[torch.device, torch.Generator]):
+    """A generator for each device on which an optimizer steps. The seed is fixed, so that a run can be repeated."""
+
+    def __missing__(self, device: torch.device) -> torch.Generator:
+        return self.setdefault(device, torch.Generator(device).manual_seed(0))
 
 
 def _random_bytes(count: int, generator: torch.Generator) -> torch.Tensor:

@@ -1,7 +1,7 @@
 """Training losses, as functions of the log-probabilities of a batch's targets.
 
-Whole models (train/optim/inner.py) and pipeline stages (pipeline/compute.py) call the same `TrainingLoss`. To add
-one, write a dataclass with its interface and name it in config/objectives.py. Its fields are keys of the phase.
+The span with the last layer calls a `TrainingLoss` (pipeline/span.py). To add one,
+write a dataclass with its interface and name it in config/objectives.py. Its fields are keys of the phase.
 
 Each segment of a row that has targets is an *answer* (data/base/batch.py). Batches are split only between rows, so
 answers that a loss compares with each other are packed into one row.

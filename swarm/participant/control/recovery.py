@@ -1,7 +1,7 @@
 """What peers do when the loss explodes or is not finite (loss_watch.py).
 
 1. A peer discards its drift, and continues from the global weights at a lower rate. This suffices after an accident of
-   its own, and costs the others nothing.
+   its own, and costs the others nothing. A later stage discards its drift too, since the accident may be its own.
 2. If its loss stays high, it has *diverged*: it pauses, and tries again at growing intervals.
 3. If most peers see a high loss too, the run has *collapsed*. All pause until the owner's peer rolls it back.
 
@@ -25,13 +25,15 @@ from swarm.errors import HomeError, SwarmError
 from swarm.events import Warning
 from swarm.host.store.run_store import RunStore
 from swarm.network.wire.records import Health, LossRecord, LossVerdict, Status
-from swarm.participant.control.loss_watch import LossWatch
+from swarm.participant.control.loss_watch import LossWatch, is_collapsed
 from swarm.participant.control.rollback_choice import RollbackChoice
 from swarm.train.storage.amendment_file import next_amendment
 
 RECOVERY_RATE_FACTOR = 0.25
 TRIAL_STEPS = 20
 """Steps with a high loss that a peer takes from the global weights before it pauses"""
+STAGE_MICROBATCHES = 5
+"""A later stage discards its drift after this many high losses in a row. Any origin's normal loss restarts the count"""
 RECOVERED_STEPS = 500
 """After this many steps with a normal loss, a peer returns to the full learning rate"""
 FIRST_PAUSE_S = 300.0
@@ -44,6 +46,7 @@ SAVE_S = 60.0
 DIVERGED_TOPIC = "diverged"
 CAUSE = "the loss has exploded or is not finite"
 TRYING = f"training has diverged: {CAUSE}. Continuing from the swarm's weights with a lower learning rate"
+STAGE_TRYING = f"training has diverged in the pipeline: {CAUSE}. This stage continues from the swarm's weights"
 ALONE = (
     f"training has diverged here, but not at most other peers: {CAUSE}. This peer pauses, and tries again later. "
     "Check its hardware and its text"
@@ -79,6 +82,7 @@ class Recovery:
         self._watch = LossWatch(self._saved)
         self._unseen: deque[tuple[float, int]] = deque()
         self._high_steps = 0
+        self._high_microbatches = 0
         self._normal_steps = 0
         self._pause_s = FIRST_PAUSE_S
         self._retry_at = math.inf
@@ -90,6 +94,17 @@ class Recovery:
     def on_loss(self, loss: float) -> None:
         """Record the loss of an inner step; infinite if the step was skipped."""
         self._unseen.append((loss, self._averager.swarm_tokens()))
+
+    def on_pipeline_loss(self, loss: float) -> None:
+        """Record the loss of a microbatch that passed this stage, on the network's event loop. It does not wait for
+        `poll`, because the stage must have recovered before the origin concludes that the run has collapsed."""
+        if 0 in self._averager.held() or not is_collapsed(loss, self._watch.record.best):
+            self._high_microbatches = 0
+            return
+        self._high_microbatches += 1
+        if self._high_microbatches == STAGE_MICROBATCHES:
+            self._discard_drift()
+            self._show(STAGE_TRYING)
 
     def poll(self, now: float) -> None:
         others = self._believed_statuses()
@@ -108,6 +123,8 @@ class Recovery:
             self._show(ALONE)
             if now >= self._retry_at:
                 self._high_steps = 1
+        elif self._high_microbatches >= STAGE_MICROBATCHES:
+            self._show(STAGE_TRYING)
         elif self._averager.rate_factor == 1:
             self._show("")
         else:

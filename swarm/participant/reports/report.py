@@ -61,7 +61,7 @@ class ProgressReporter:
         if self._data_parallel is None and own.serving == [0, run.fragments] and averager is not None:
             self._data_parallel = DataParallelTraffic(
                 sum(state.weights.numel() for state in averager.states()),
-                run.train.batch_sequences * run.train.sequence_length,
+                run.train.step_tokens,
             )
         missing = missing_fragments(run.fragments, averager.held(), others) if averager is not None else []
         if progress := progress_event(peer, others.values(), self._data_parallel):

@@ -1,10 +1,10 @@
-"""Where a peer with the whole model keeps the matrices of a frozen base: also as panels for a CPU with memory to spare
+"""Where a peer keeps the matrices of a frozen base: also as panels for a CPU with memory to spare
 (model/base/cpu_panels.py), or partly in main memory for a GPU with too little (model/base/streaming.py)."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -50,12 +50,20 @@ class BaseSizes:
         return len(self.blocks) + bool(self.lm_head_bytes)
 
     def streamed(self, layers: int) -> StreamedBytes:
-        """The memory that changes if this many layers are streamed."""
+        """The memory that changes if this many layers of the whole model are streamed."""
         blocks = self.blocks[-layers:] if layers else ()
-        sizes = [size for block in blocks for size in block] + [self.lm_head_bytes] * (layers > len(blocks))
-        slot = max(map(streaming.slot_bytes, blocks), default=0)
-        pinned = streaming.SLOTS * streaming.pinned_bytes(slot) if slot else 0
-        return StreamedBytes(sum(sizes), pinned, streaming.SLOTS * slot)
+        return _streamed_bytes(blocks, self.lm_head_bytes if layers > len(blocks) else 0, streaming.SLOTS)
+
+    def streamed_stage(self, layers: Iterable[int]) -> StreamedBytes:
+        """The same for a stage, which streams all of these layers. While it moves, there are slots for the old stage,
+        the fragment that it loads, and the new stage."""
+        return _streamed_bytes([self.blocks[layer] for layer in layers], 0, 3 * streaming.SLOTS)
+
+
+def _streamed_bytes(blocks: Sequence[Sequence[int]], lm_head_bytes: int, slots: int) -> StreamedBytes:
+    slot = max(map(streaming.slot_bytes, blocks), default=0)
+    pinned = slots * streaming.pinned_bytes(slot) if slot else 0
+    return StreamedBytes(sum(map(sum, blocks)) + lm_head_bytes, pinned, slots * slot)
 
 
 def add_base_panels(model: CausalModel) -> None:
@@ -76,7 +84,8 @@ def streamed_names(skeleton: CausalModel, layers: int) -> set[str]:
 def stream_layers(model: CausalModel, layers: int, device: torch.device) -> None:
     """The tensors of `streamed_names` must be in main memory, except for a head that shares the embedding's memory."""
     blocks, lm_head = _streamed(model, layers)
-    streaming.stream_blocks(blocks, lm_head if lm_head is not None and lm_head.is_cpu else None, device)
+    held = [block for block in blocks if block]
+    streaming.stream_blocks(held, lm_head if lm_head is not None and lm_head.is_cpu else None, device)
 
 
 def _streamed(model: CausalModel, layers: int) -> tuple[list[list[streaming.Stored]], torch.Tensor | None]:

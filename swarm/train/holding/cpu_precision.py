@@ -22,7 +22,7 @@ from swarm.model.base.cpu_panels import has_panel_kernel
 from swarm.model.chunked_loss import LARGE_VOCABULARY
 from swarm.model.compute.autocast import set_fast_half_dtype
 from swarm.model.compute.cpu_attention import set_fp32_attention
-from swarm.train.holding.device_check import HALF_TOLERANCE, MIN_SPEEDUP, fastest_mode, inner_optimizer_on
+from swarm.train.holding.device_check import HALF_TOLERANCE, MIN_SPEEDUP, fastest_mode, training_step_on
 from swarm.train.holding.held_model import CPU
 from swarm.train.holding.memory_modes import cpu_bf16_slowdown
 
@@ -98,7 +98,7 @@ def _try(run: RunConfig, precision: CpuPrecision) -> _Trial:
     mode = fastest_mode(run, CPU)
     if mode.adapters and not mode.uses_bf16:
         mode = replace(mode, has_panels=has_panel_kernel())
-    inner = inner_optimizer_on(run, CPU, mode)
+    inner = training_step_on(run, CPU, mode)
     shape = run.train.batch_sequences, run.train.sequence_length
     batch = Batch(torch.randint(LARGE_VOCABULARY, shape, generator=torch.Generator().manual_seed(0)))
     seconds = timeit.repeat(lambda: inner.forward_backward(batch), timer=thread_seconds, repeat=3, number=1)

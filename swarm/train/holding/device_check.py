@@ -37,7 +37,7 @@ from swarm.model.compute.autocast import fast_half_dtype, half_autocast, set_fas
 from swarm.model.compute.flash_attention import VarlenAttention, disable_varlen_attention, has_varlen_attention
 from swarm.model.compute.segment_attention import segment_mask
 from swarm.train.holding.memory_modes import MemoryMode, memory_modes
-from swarm.train.optim.inner import InnerOptimizer
+from swarm.train.step.training_step import TrainingStep
 from swarm.version import VERSION
 
 CHECK_VOCABULARY = 50_257
@@ -158,23 +158,11 @@ def fastest_mode(run: RunConfig, device: torch.device, *, weights: str = "auto")
     return next(memory_modes(run, PeerConfig(weights=weights), device, round_bytes=0))
 
 
-def inner_optimizer_on(run: RunConfig, device: torch.device, mode: MemoryMode) -> InnerOptimizer:
+def training_step_on(run: RunConfig, device: torch.device, mode: MemoryMode) -> TrainingStep:
     """Builds the run's whole model on the device, as a peer in this mode trains it."""
-    return _prepared(run, device, mode)[1]
-
-
-def _prepared(run: RunConfig, device: torch.device, mode: MemoryMode) -> tuple[torch.nn.Module, InnerOptimizer]:
     held = mode.build_model(run, device, with_states=False)
-    held.model.to(device)  # type: ignore[arg-type]
-    mode.prepare_model(held.model)
-    return held.model, InnerOptimizer(
-        held.model,
-        held.fragments,
-        run,
-        optimizer_bits=mode.optimizer_bits,
-        at_once=mode.forward_sequences,
-        autocast=mode.autocast,
-    )
+    mode.prepare_model(held.model, device)
+    return TrainingStep(held.stage, held.fragments, run, **mode.step_options(device))
 
 
 def _run_of(case: _Case) -> RunConfig:
@@ -192,9 +180,9 @@ def _on_cpu(case: _Case) -> _Outcome:
 def _outcome(case: _Case, device: torch.device, mode: MemoryMode) -> _Outcome:
     tokens = torch.randint(CHECK_VOCABULARY, case.shape, generator=torch.Generator().manual_seed(0))
     batch = Batch(tokens, None if case.texts is None else (case.texts,) * len(tokens))
-    model, inner = _prepared(_run_of(case), device, mode)
+    inner = training_step_on(_run_of(case), device, mode)
     with torch.no_grad(), half_autocast(device, mode.autocast):
-        logits = _decoded_logits(model, tokens[:, :8].to(device))
+        logits = _decoded_logits(inner.stage.model, tokens[:, :8].to(device))
     _dirty_memory(device)
     before = inner.forward_backward(batch)
     gradients = [parameter.grad for parameter in inner.parameters.values()]

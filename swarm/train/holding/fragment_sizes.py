@@ -17,13 +17,14 @@ from swarm.model.fragments import FragmentSpec, block_of_each, find_blocks, froz
 from swarm.model.lora import frozen_tensors, is_adapted, is_frozen_matrix_name, largest_matrix
 from swarm.model.model_builder import CausalModel
 from swarm.train.holding.base_loader import SOURCE_VALUES_AT_ONCE
+from swarm.train.step.held_fragment import HeldFragment
 
 ANSWER_SHARE = 0.5
 """Assumed share of targets among the tokens of chats and tasks. The LM head computes only these"""
 
 
-def fragment_work(run: RunConfig, skeleton: CausalModel, fragments: Sequence[FragmentSpec]) -> tuple[float, ...]:
-    """The multiplications in each fragment, relative to the average one. The last one includes the LM head."""
+def fragment_products(run: RunConfig, skeleton: CausalModel, fragments: Sequence[FragmentSpec]) -> tuple[float, ...]:
+    """The multiplications per token in the forward pass of each fragment. The last one has the LM head."""
     config = skeleton.config.get_text_config()
     prefix, num_blocks = find_blocks(skeleton)
     block_of = block_of_each(skeleton)
@@ -34,7 +35,7 @@ def fragment_work(run: RunConfig, skeleton: CausalModel, fragments: Sequence[Fra
             blocks[block_of[name]] += count
     has_text = any(source.format == "text" for source in run.named_sources().values())
     blocks[-1] += config.vocab_size * config.hidden_size * (1.0 if has_text else ANSWER_SHARE)
-    return tuple(sum(blocks[slice(*fragment.blocks)]) * len(fragments) / sum(blocks) for fragment in fragments)
+    return tuple(sum(blocks[slice(*fragment.blocks)]) for fragment in fragments)
 
 
 def fragment_sizes(run: RunConfig, skeleton: CausalModel, fragments: Sequence[FragmentSpec]) -> list[StageSize]:
@@ -45,16 +46,27 @@ def fragment_sizes(run: RunConfig, skeleton: CausalModel, fragments: Sequence[Fr
         values = [math.prod(tensor.shape) for tensor in fragment.tensors]
         logits = skeleton.config.get_text_config().vocab_size if fragment is fragments[-1] else 0
         first, end = fragment.blocks
+        by_layer = Counter[int]()
+        for tensor, count in zip(fragment.tensors, values, strict=True):
+            by_layer[tensor.block] += count
+        size = StageSize(sum(values), end - first, logits, largest_tensor=max(values, default=0))
         sizes.append(
-            StageSize(
-                sum(values),
-                end - first,
-                logits,
-                largest_tensor=max(values, default=0),
-                block_values=max(block_values[first:end]),
-            )
+            replace(size, block_values=max(block_values[first:end]), largest_layer=max(by_layer.values(), default=0))
         )
     return _with_base(run, skeleton, fragments, sizes) if is_adapted(skeleton) else sizes
+
+
+def optimizer_bytes(run: RunConfig, fragments: Sequence[FragmentSpec], bits: int) -> list[int]:
+    """The size of each fragment's optimizer state. The peer's own code allocates it, on the meta device."""
+    known: dict[object, int] = {}
+    sizes = []
+    for spec in fragments:
+        kind = tuple(replace(tensor, name="", block=0) for tensor in spec.tensors)
+        if kind not in known:
+            weights = {one.name: torch.nn.Parameter(torch.empty(one.shape, device="meta")) for one in spec.tensors}
+            known[kind] = sum(one.nbytes for one in HeldFragment(spec, weights, run.train, bits).optimizer.state())
+        sizes.append(known[kind])
+    return sizes
 
 
 def _with_base(

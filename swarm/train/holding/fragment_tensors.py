@@ -21,8 +21,9 @@ from swarm.model.skeleton import named_tensors
 from swarm.model.stage import Stage
 from swarm.model.stage_builder import join_stages
 from swarm.train.holding.base_cache import BaseCache
-from swarm.train.holding.held_model import CPU, HeldModel, matches_start, move_weights
+from swarm.train.holding.held_model import CPU, HeldModel, matches_start
 from swarm.train.holding.memory_modes import MemoryMode
+from swarm.train.step.held_fragment import trained_parameters
 
 
 @dataclass(frozen=True)
@@ -33,8 +34,7 @@ class FragmentTensors:
 
     @property
     def parameters(self) -> dict[str, torch.nn.Parameter]:
-        found = {spec.name: self.tensors[spec.name] for spec in self.spec.tensors}
-        return {name: tensor for name, tensor in found.items() if isinstance(tensor, torch.nn.Parameter)}
+        return trained_parameters(self.spec, self.tensors)
 
 
 @dataclass(frozen=True)
@@ -60,12 +60,11 @@ def build_fragment(
 
     `on_training_thread(work)` runs `work` there and waits for it. It is used if no other thread may use the device."""
     cache = None if settings.home is None else BaseCache(Path(settings.home).expanduser())
-    loads_on = CPU if settings.adapters or is_single_threaded(device) else device
+    loads_on = CPU if (settings.adapters and not settings.streamed_layers) or is_single_threaded(device) else device
     held = settings.build_model(run, loads_on, part=(index, index + 1), weights_from=settings.base, cache=cache)
 
     def place() -> None:
-        move_weights(held.model, settings.weights_device(device))
-        settings.prepare_model(held.model)
+        settings.prepare_model(held.model, device)
 
     if is_single_threaded(device):
         on_training_thread(place)

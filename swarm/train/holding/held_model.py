@@ -143,12 +143,12 @@ def _place(model: CausalModel, device: torch.device, splits_weights: bool) -> No
             split_bf16.split_parameters(one for one in module.parameters(recurse=False) if one.requires_grad)
 
 
-def move_weights(model: CausalModel, device: torch.device) -> None:
-    """`model.to(device)`, including the low bits of split weights."""
-    torch.nn.Module.to(model, device)
+def move_weights(model: CausalModel, device: torch.device, *, trained_on: torch.device) -> None:
+    """`model.to(device)`, except that the trained weights go to `trained_on`, with their low bits."""
+    model._apply(lambda one: one.to(trained_on if one.requires_grad else device))  # type: ignore[no-untyped-call]
     for parameter in model.parameters():
         if (rest := split_bf16.low_bits_of(parameter)) is not None:
-            parameter.rest = rest.to(device)  # type: ignore[attr-defined]
+            parameter.rest = rest.to(trained_on)  # type: ignore[attr-defined]
 
 
 def slow_base_note(run: RunConfig, device: torch.device) -> str:

@@ -1,9 +1,9 @@
 """How a peer uses its memory: precision of weights and optimizer, how many old states it keeps, how much it recomputes.
 
 Each peer chooses for itself; the others notice only how fast it is. It takes the fastest mode that fits: fewer
-sequences at once cost the least speed, then fewer bits, then recomputation, and last streaming a frozen base from main
-memory (mode_selector.py). Adapters and their moments are small, and stay in fp32. A precision that would be many times
-slower on this device is used only on request.
+sequences at once cost the least speed, then fewer bits, then recomputation, and last keeping the layers in main
+memory (turn_modes.py, or streaming for a frozen base). Adapters and their moments are small, and stay in fp32. A
+precision that would be many times slower on this device is used only on request.
 """
 
 from __future__ import annotations
@@ -32,14 +32,15 @@ from swarm.model.compute.grouped_attention import fuse_grouped_attention
 from swarm.model.compute.plain_positions import use_plain_positions
 from swarm.model.lora import cast_frozen_parameters, is_adapted, use_kernel_layout
 from swarm.model.model_builder import CausalModel
-from swarm.model.recompute import BlockForward, plain_forward, recompute_blocks, train_blocks_with
+from swarm.model.recompute import recompute_blocks
 from swarm.train.holding.base_placement import add_base_panels
-from swarm.train.holding.held_model import HeldModel, build_held_model
+from swarm.train.holding.held_model import HeldModel, build_held_model, move_weights
 from swarm.train.holding.microbatches import GPU_FORWARD_TOKENS, forward_sizes, microbatch_sequences
 from swarm.train.optim.moments import eight_bit_problem
-from swarm.train.optim.optimizers import OptimizerSet
+from swarm.train.step.fragment_set import FragmentSet
+from swarm.train.step.training_step import TurnSettings
 
-RETENTION_WORDS = {"some": ", fewer old versions kept", "little": ", no old versions kept"}
+RETENTION_WORDS = {"some": "fewer old versions kept", "little": "no old versions kept"}
 ROOMY_CHUNK_TARGETS = 2048
 """on a GPU with memory to spare: fewer launches, and fewer passes over the head and its gradient"""
 MAX_BF16_SLOWDOWN = 2.0
@@ -64,8 +65,8 @@ class MemoryMode:
     """fp32 weights are multiplied in 16 bits (swarm/model/compute/autocast.py)"""
     keeps_parts: bool = False
     """with `forward_sequences`: the graphs of all parts of a microbatch are kept, which saves a forward"""
-    block_forward: BlockForward = plain_forward
-    """a `BlockCompiler`, with --compile"""
+    always_compiles: bool = False
+    """--compile was given"""
     home: str | None = field(default=None, compare=False)
     """the peer's home folder, in which the frozen base is cached"""
     chunk_targets: int = 0
@@ -82,15 +83,21 @@ class MemoryMode:
     """layers of the frozen base that stay in main memory (base_placement.py). `build_held_model` must know it"""
     takes_turns: bool = False
     """the trained layers take turns on the device"""
+    widens_weights: bool = False
+    """in turns: weights are stored as with `uses_bf16`, and each layer computes with an fp32 copy"""
+    offloads_inputs: bool = False
+    """in turns: the inputs of the layers wait in main memory"""
+    step_sequences: int = 0
+    """in turns: the most sequences in a step; 0: those of the run"""
 
     @property
     def splits_weights(self) -> bool:
         """Whether the trained weights are stored as bfloat16 with 8 further bits."""
-        return self.uses_bf16 and not self.adapters
+        return self.widens_weights or (self.uses_bf16 and not self.adapters)
 
     def weights_device(self, device: torch.device) -> torch.device:
         """Where the working weights are stored if the peer computes on `device`."""
-        return device
+        return torch.device("cpu") if self.takes_turns else device
 
     def build_model(self, run: RunConfig, device: torch.device, **options: Any) -> HeldModel:
         """`build_held_model` with the weights stored as this mode needs them to compute on `device`."""
@@ -104,49 +111,66 @@ class MemoryMode:
             **options,
         )
 
-    def prepare_model(self, model: CausalModel) -> None:
-        """Convert the weights. The model must be on its device, and its initial state must have been copied."""
+    def step_options(self, device: torch.device) -> dict[str, Any]:
+        """The arguments of a `TrainingStep` in this mode."""
+        dtype = torch.bfloat16 if self.uses_bf16 else torch.float32
+        return {
+            "turns": TurnSettings(device, dtype, self.offloads_inputs) if self.takes_turns else None,
+            "optimizer_bits": self.optimizer_bits,
+            "at_once": self.forward_sequences,
+            "autocast": self.autocast,
+        }
+
+    def prepare_model(self, model: CausalModel, device: torch.device | None = None) -> None:
+        """Move and convert the weights to compute on `device`, by default the model's. Its initial state must have been
+        copied."""
+        device = device or next(model.parameters()).device
+        move_weights(model, device, trained_on=self.weights_device(device))
         if self.uses_bf16 and is_adapted(model):
             cast_frozen_parameters(model, torch.bfloat16)
-        elif self.uses_bf16:
+        elif self.splits_weights:
             split_bf16.split_parameters(parameter for parameter in model.parameters() if parameter.requires_grad)
         if self.has_panels:
             add_base_panels(model)
-        use_kernel_layout(model, next(model.parameters()).device)
-        self.prepare_blocks(model)
+        use_kernel_layout(model, device)
+        self.prepare_blocks(model, device)
 
-    def prepare_blocks(self, model: CausalModel) -> None:
+    def prepare_blocks(self, model: CausalModel, device: torch.device) -> None:
         """Prepare a model that was assembled from prepared parameters, and so needs no conversion."""
-        if self.recompute:
-            recompute_blocks(model, self.block_forward)
-        elif self.block_forward is not plain_forward:
-            train_blocks_with(model, self.block_forward)
-        if self.autocast and self.block_forward is plain_forward:
+        if self.recompute and not self.takes_turns:
+            recompute_blocks(model)
+        if self.autocast and not self.always_compiles:
             cast_adapters_by_block(model)
         set_chunk_targets(model, self.chunk_targets)
-        is_on_gpu = not next(model.parameters()).is_cpu
-        if is_on_gpu:
+        if device.type != "cpu":
             fuse_grouped_attention()
-        if is_on_gpu and self.block_forward is plain_forward and model.config.model_type in LINEAR_LM_HEADS:
-            use_plain_positions(model)
+            if model.config.model_type in LINEAR_LM_HEADS:
+                use_plain_positions(model)
 
     @property
     def description(self) -> str:
-        halved = "fp32 adapters on bfloat16" if self.adapters else "bfloat16 weights with 8 further bits"
-        weights = halved if self.uses_bf16 else "fp32 weights"
-        products = "float16 with loss scaling" if self.uses_fp16 else "bfloat16"
-        how = "".join(
-            [
-                f", products in {products}" if self.autocast and not self.uses_bf16 else "",
-                ", activation recomputation" if self.recompute else "",
-                f", {self.streamed_layers} layers streamed from main memory" if self.streamed_layers else "",
-                f", {self.forward_sequences} sequence{'' if self.forward_sequences == 1 else 's'} at once"
-                if self.forward_sequences
-                else "",
-                RETENTION_WORDS.get(self.retention.name, ""),
-            ]
-        )
-        return f"{weights}, {self.optimizer_bits}-bit moments{how}"
+        words = ["fp32 weights", f"{self.optimizer_bits}-bit moments" if self.optimizer_bits else "Adafactor"]
+        if self.splits_weights:
+            words[0] = "bfloat16 weights with 8 further bits"
+        elif self.uses_bf16:
+            words[0] = "fp32 adapters on bfloat16"
+        if self.autocast and not self.uses_bf16:
+            words.append(f"products in {'float16 with loss scaling' if self.uses_fp16 else 'bfloat16'}")
+        if self.takes_turns:
+            words.append("layers take turns")
+        elif self.recompute:
+            words.append("activation recomputation")
+        if self.streamed_layers:
+            words.append(f"{self.streamed_layers} layers streamed from main memory")
+        if self.step_sequences:
+            words.append(f"steps of {self.step_sequences} sequences")
+        if self.forward_sequences:
+            words.append(f"{self.forward_sequences} sequence{'' if self.forward_sequences == 1 else 's'} at once")
+        if self.retention.in_files:
+            words.append("global weights in files")
+        elif self.retention.name in RETENTION_WORDS:
+            words.append(RETENTION_WORDS[self.retention.name])
+        return ", ".join(words)
 
 
 def memory_modes(
@@ -164,7 +188,7 @@ def memory_modes(
     `round_bytes`: the results of one round of the largest fragment, which must be kept until they are applied.
     `problem(device, halved=, bits=)`: why a device cannot use a precision, or "". By default it is tried, but only when
     the iteration gets there. `fast_bf16`: whether bfloat16 is fast on it; by default this is detected."""
-    sync, problem = run.averaging.method.is_exact, problem or _problem
+    sync, problem = run.averaging.method.is_exact, problem or precision_problem
     exact = sync or (run.model.lora is not None and run.model.lora.base == "fp32")
     if exact and config.weights == "bf16":
         kind = "its averaging is sync, which is exact" if sync else "its frozen base is fp32"
@@ -207,6 +231,7 @@ def memory_modes(
                 autocast=autocast,
                 adapters=adapters,
                 home=config.home,
+                always_compiles=config.compile,
                 uses_fp16=autocast and half == torch.float16,
                 may_use_eight_bits=bits == 32 and any(other == 8 for _, other in precisions),
             )
@@ -221,7 +246,7 @@ def _with_forward_sizes(
     sizes = forward_sizes(run, on_gpu=has_own_memory(device))
     sliced = [size for size in sizes if size < microbatch_sequences(run)]
     for some, keeps_parts in ((sizes, True), (sliced, False)):
-        for kept, size in itertools.product(_kept(mode, run, round_bytes=round_bytes), some):
+        for kept, size in itertools.product(with_each_retention(mode, run, round_bytes=round_bytes), some):
             at_once = size if size < run.train.batch_sequences else 0
             sized = replace(kept, forward_sequences=at_once, keeps_parts=keeps_parts and size in sliced)
             is_large = run.averaging.method.is_long and size * run.train.sequence_length >= GPU_FORWARD_TOKENS
@@ -230,7 +255,7 @@ def _with_forward_sizes(
             yield sized
 
 
-def _kept(mode: MemoryMode, run: RunConfig, *, round_bytes: int) -> Iterator[MemoryMode]:
+def with_each_retention(mode: MemoryMode, run: RunConfig, *, round_bytes: int) -> Iterator[MemoryMode]:
     for keep in RETENTION_LEVELS:
         if keep.in_files:  # the results of a round need no memory there
             if run.averaging.method.has_inner_steps and run.fragments * round_bytes >= FEWEST_FILE_ROUND_BYTES:
@@ -257,7 +282,7 @@ def _precisions(
     return [(which, count) for which in halved for count in bits if count == min(bits) or which == halved[0]]
 
 
-def _problem(device: torch.device, *, halved: bool, bits: int) -> str:
+def precision_problem(device: torch.device, *, halved: bool, bits: int) -> str:
     problem = eight_bit_problem(device) if bits == 8 else ""
     return problem or (bfloat16_problem(device) if halved else "")
 
@@ -289,22 +314,24 @@ class NextMode:
 
     Recomputation comes first here, unlike in a plan, because a switch to 8-bit moments resets the optimizer."""
 
-    def __init__(self, mode: MemoryMode, model: Callable[[], CausalModel], optimizers: OptimizerSet) -> None:
+    def __init__(self, mode: MemoryMode, model: Callable[[], CausalModel], fragments: FragmentSet) -> None:
         """`model` returns the model that computes now; that of a stage is replaced when the peer moves."""
-        self._mode, self._model, self._optimizers = mode, model, optimizers
+        self._mode = mode
+        self._model = model
+        self._fragments = fragments
         self._recomputed = weakref.WeakSet[CausalModel]()
         self._may_use_eight_bits = mode.may_use_eight_bits
 
     def __call__(self) -> str:
         """Switch, on the training thread, and describe the change. Returns "" if no mode is left."""
         model = self._model()
-        if not self._mode.recompute and model not in self._recomputed:
+        if not (self._mode.recompute or self._mode.takes_turns) and model not in self._recomputed:
             self._recomputed.add(model)
             set_chunk_targets(model, 0)
-            recompute_blocks(model, self._mode.block_forward)
+            recompute_blocks(model)
             return "activation recomputation"
         if self._may_use_eight_bits and not eight_bit_problem(model.device):
             self._may_use_eight_bits = False
-            self._optimizers.use_eight_bits()
+            self._fragments.use_eight_bits()
             return "8-bit moments"
         return ""

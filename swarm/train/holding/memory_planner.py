@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import bisect
 import math
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cache, cached_property
 from itertools import accumulate
 from typing import Any
 
@@ -20,6 +20,7 @@ from swarm.host.hardware.memory import (
     BlockBytes,
     MemoryPlan,
     StageSize,
+    StreamedBytes,
     Workload,
     old_weight_values,
     plan_memory,
@@ -34,7 +35,6 @@ from swarm.model.fragments import fragments_of
 from swarm.model.lora import is_adapted
 from swarm.model.objectives.sampling import cache_values
 from swarm.model.objectives.training_loss import loss_of
-from swarm.model.recompute import BlockForward, plain_forward
 from swarm.model.segment_support import longest_packed_row
 from swarm.model.skeleton import build_skeleton
 from swarm.network.transport.body_budget import body_limit
@@ -47,7 +47,7 @@ from swarm.placement.placement_snapshot import (
 )
 from swarm.train.holding.base_placement import BaseSizes
 from swarm.train.holding.block_memory import BlockMeter, BlockSetting
-from swarm.train.holding.fragment_sizes import fragment_sizes, fragment_work
+from swarm.train.holding.fragment_sizes import fragment_products, fragment_sizes, optimizer_bytes
 from swarm.train.holding.memory_modes import MemoryMode
 from swarm.train.holding.microbatches import (
     GPU_FORWARD_TOKENS,
@@ -123,10 +123,6 @@ class HoldingPlan:
     def memory_summary(self) -> str:
         return f"needs {self.needed.summary}"
 
-    def computed_by(self, forward: BlockForward) -> HoldingPlan:
-        mode = replace(self.planner.memory_mode, block_forward=forward)
-        return replace(self, planner=replace(self.planner, memory_mode=mode))
-
 
 @dataclass(frozen=True)
 class MemoryPlanner:
@@ -139,6 +135,8 @@ class MemoryPlanner:
     main_bytes: int
     gpu_bytes: int
     memory_mode: MemoryMode
+    with_optimizer: Callable[[int], Sequence[StageSize]]
+    """`sizes` with the state of an optimizer that has this many bits"""
     spares: bool = True
     """whether this peer may keep spare copies of fragments that it does not hold"""
     least_in_flight: int = 1
@@ -151,6 +149,9 @@ class MemoryPlanner:
     has_flash_attention: bool = False
     block_meter: BlockMeter | None = None
     fragment_work: tuple[float, ...] = ()
+    """The arithmetic of each fragment, relative to the average one"""
+    forward_flop: float = 0.0
+    """Of the whole model, for one token"""
     base: BaseSizes = field(default_factory=BaseSizes)
     max_fragments: float = math.inf
     """The user's limit on the length of a stage"""
@@ -178,7 +179,10 @@ class MemoryPlanner:
         cuts = list(accumulate((size.num_blocks for size in self.sizes), initial=0))
         layers = format_layers(range(cuts[part[0]], cuts[part[1]]))
         which = "the whole model" if is_whole else f"{layers} of {cuts[-1]}"
-        text = f"{which}: {why}; {self.memory_mode.description}"
+        mode = self.memory_mode
+        if mode.streamed_layers and not is_whole:
+            mode = replace(mode, streamed_layers=cuts[part[1]] - cuts[part[0]])
+        text = f"{which}: {why}; {mode.description}"
         holding = HoldingPlan(part, in_flight, plan, text, self, overflow=overflow)
         if is_whole or not self.spares:
             return holding
@@ -240,7 +244,7 @@ class MemoryPlanner:
         would compile its blocks again for each length."""
         mode, work = self.memory_mode, self.work
         is_sliced = 0 < mode.forward_sequences < work.microbatch_sequences and not mode.keeps_parts
-        if not self.run.averaging.pace.needs_fresh_gradients or is_sliced or mode.block_forward is not plain_forward:
+        if not self.run.averaging.pace.needs_fresh_gradients or is_sliced or mode.always_compiles:
             return None
         return PieceLimits(
             count=MAX_IN_FLIGHT if overflow else self._whole_pieces(held, in_flight, 0),
@@ -295,7 +299,7 @@ class MemoryPlanner:
 
     @cached_property
     def _recomputing(self) -> MemoryPlanner:
-        return self.with_mode(recompute=True)
+        return self if self.memory_mode.takes_turns else self.with_mode(recompute=True)
 
     def fragments(self) -> FragmentCosts:
         return FragmentCosts(self.fragment_work)
@@ -315,7 +319,14 @@ class MemoryPlanner:
     def memory_of(
         self, held: Collection[int], in_flight: int, *, overflow: int = 0, spares: bool = False
     ) -> MemoryPlan:
-        sizes, mode = [self.sizes[index] for index in held], self.memory_mode
+        size, work = self.workload_of(held, in_flight, overflow=overflow, spares=spares)
+        return plan_memory(size, work, main_limit_bytes=self.main_bytes, gpu_limit_bytes=self.gpu_bytes)
+
+    def workload_of(
+        self, held: Collection[int], in_flight: int, *, overflow: int = 0, spares: bool = False
+    ) -> tuple[StageSize, Workload]:
+        mode = self.memory_mode
+        sizes = [self.with_optimizer(mode.optimizer_bits)[index] for index in sorted(held)]
         is_whole = len(sizes) == len(self.sizes)
         returns_memory = mode.retention.name == MINIMAL_RETENTION.name  # see participant/entry/first_part.py
         is_sliced = self.device_type == "cpu" and self.work.adapters and not mode.uses_bf16
@@ -339,10 +350,21 @@ class MemoryPlanner:
             lm_head_slice=SLICE_ROWS if is_sliced else 0,
             spare_values=max(size.num_parameters for size in self.sizes) if spares else 0,
             panel_bytes=self.base.panel_bytes if mode.has_panels and is_whole else 0,
-            streamed=self.base.streamed(mode.streamed_layers if is_whole else 0),
+            streamed=self._streamed(held),
+            takes_turns=mode.takes_turns,
+            widens_weights=mode.widens_weights,
+            offloads_inputs=mode.offloads_inputs,
+            step_sequences=mode.step_sequences or self.run.train.batch_sequences,
+            copies_turns=self.device_type != "cpu",
         )
-        size = sum(sizes[1:], start=sizes[0])
-        return plan_memory(size, work, main_limit_bytes=self.main_bytes, gpu_limit_bytes=self.gpu_bytes)
+        return sum(sizes[1:], start=sizes[0]), work
+
+    def _streamed(self, held: Collection[int]) -> StreamedBytes:
+        layers = self.memory_mode.streamed_layers
+        if not layers or len(held) == len(self.sizes):
+            return self.base.streamed(layers)
+        cuts = list(accumulate((size.num_blocks for size in self.sizes), initial=0))
+        return self.base.streamed_stage(layer for index in held for layer in range(cuts[index], cuts[index + 1]))
 
     @cached_property
     def _block(self) -> BlockBytes | None:
@@ -391,6 +413,13 @@ def planner_of(run: RunConfig, *, on_gpu: bool, main_bytes: int, gpu_bytes: int)
     )
     sizes = fragment_sizes(run, whole, fragments)
     base = BaseSizes.of(whole, is_tied=bool(sizes[-1].tied_bytes))
+    products = fragment_products(run, whole, fragments)
+
+    @cache
+    def with_optimizer(bits: int) -> list[StageSize]:
+        state_bytes = optimizer_bytes(run, fragments, bits)
+        return [replace(size, optimizer_bytes=state) for size, state in zip(sizes, state_bytes, strict=True)]
+
     return MemoryPlanner(
         sizes,
         work,
@@ -398,8 +427,10 @@ def planner_of(run: RunConfig, *, on_gpu: bool, main_bytes: int, gpu_bytes: int)
         main_bytes,
         gpu_bytes,
         MemoryMode(),
+        with_optimizer,
         block_meter=BlockMeter(whole),
-        fragment_work=fragment_work(run, whole, fragments),
+        fragment_work=tuple(one * len(products) / sum(products) for one in products),
+        forward_flop=2 * sum(products),
         base=base,
     )
 

@@ -1,15 +1,16 @@
 """Chooses the memory mode (memory_modes.py) for a given part of the model.
 
 A peer with the whole model plans its own training and validation first, and gives what is left to the microbatches of
-other peers. Before it gives up the whole model, it streams as few layers of a frozen base as it must. A stage that is
-too large takes a mode with less memory before it gives up its room for microbatches in flight, without which
-stages would take turns.
+other peers. If the device cannot hold the layers, they are *offloaded* to main memory: trained ones take turns on the
+device, and a frozen base is streamed. A stage takes a mode with less memory before it gives up its room for
+microbatches in flight, without which stages would wait for each other.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import cached_property, partial
 from itertools import count, groupby
 
 import torch
@@ -20,12 +21,13 @@ from swarm.model.compute.flash_attention import has_flash_attention
 from swarm.placement.placement_snapshot import (
     StageSpan,
 )
-from swarm.train.holding.memory_modes import memory_modes
+from swarm.train.holding.memory_modes import memory_modes, precision_problem
 from swarm.train.holding.memory_planner import HoldingPlan, MemoryPlanner, encoded_result_bytes
 from swarm.train.holding.microbatches import (
     STAGE_IN_FLIGHT,
     drains,
 )
+from swarm.train.holding.turn_modes import turn_modes
 
 
 class MemoryModeSelector:
@@ -43,11 +45,19 @@ class MemoryModeSelector:
         """`planner`: its own memory mode does not matter. `problem`, `fast_bf16`: as in `memory_modes`."""
         run = planner.run
         has_flash = has_flash_attention(device) if fast_bf16 is None else fast_bf16
-        work = replace(planner.work, mask_keys=0) if config.compile else planner.work
-        self._planner = replace(planner, work=work, device_type=device.type, has_flash_attention=has_flash)
+        self._planner = replace(planner, device_type=device.type, has_flash_attention=has_flash)
         largest = max(size.num_parameters for size in planner.sizes)
         round_bytes = encoded_result_bytes(run, largest)
         self._modes = memory_modes(run, config, device, round_bytes=round_bytes, problem=problem, fast_bf16=fast_bf16)
+        self._turn_modes = partial(
+            turn_modes,
+            run=run,
+            config=config,
+            device=device,
+            width=planner.work.hidden_size,
+            round_bytes=round_bytes,
+            problem=problem or precision_problem,
+        )
         self._known: list[MemoryPlanner] = []
         # the compiler can trace neither streaming nor panels, and Apple's GPU has no memory of its own to save
         self._may_stream = device.type in ("cuda", "xpu") and bool(planner.base.blocks) and not config.compile
@@ -71,6 +81,23 @@ class MemoryModeSelector:
         best = max(least, key=MemoryPlanner.longest)
         return best if best.longest() else least[-1]
 
+    def compact_planners(self) -> list[MemoryPlanner]:
+        """`most_compact`, followed by a planner that offloads its layers if further stages fit with that."""
+        resident = self.most_compact()
+        offloading = [replace(planner, validates=False) for planner in self._offloading_stages()[-1:]]
+        return [resident, *(planner for planner in offloading if set(planner.fitting()) - set(resident.fitting()))]
+
+    def _offloading_stages(self) -> list[MemoryPlanner]:
+        if not self._may_stream:
+            return self._in_turns
+        layers = len(self._planner.base.blocks)
+        return [planner.with_mode(streamed_layers=layers) for planner in self._all() if planner.memory_mode.recompute]
+
+    @cached_property
+    def _in_turns(self) -> list[MemoryPlanner]:
+        fastest = next(self._all()).memory_mode
+        return [replace(self._planner, memory_mode=mode) for mode in self._turn_modes(fastest)]
+
     def _for_stage(self, stage: StageSpan) -> Iterator[tuple[MemoryPlanner, int]]:
         """(planner, microbatches in flight) in the order of preference."""
         for level in () if drains(self._planner.run) else self._levels():
@@ -78,6 +105,9 @@ class MemoryModeSelector:
                 yield from ((one, one.least_in_flight) for one in level if one.fills_line(range(*stage), whole))
         for wanted in (STAGE_IN_FLIGHT, STAGE_IN_FLIGHT // 2, 0):
             yield from ((one, one.least_in_flight) for one in self._all() if one.concurrency(stage) >= wanted)
+        offloading = self._offloading_stages()
+        for wanted in (STAGE_IN_FLIGHT, 0):
+            yield from ((one, one.least_in_flight) for one in offloading if one.concurrency(stage) >= wanted)
 
     def _for_whole_model(self) -> Iterator[tuple[MemoryPlanner, int]]:
         """The same for the whole model. Room for a microbatch of others is worth a slower mode only if a peer that
@@ -87,15 +117,16 @@ class MemoryModeSelector:
         for level in self._levels():
             yield from ((planner, 1) for planner in level if planner.fills_device())
             yield from ((planner, 0) for planner in level)
-        yield from self._streaming(validates=self._planner.validates)
+        yield from self._offloading(validates=self._planner.validates)
         if self._planner.validates:
             yield from ((replace(planner, validates=False), 0) for planner in self._all())
-            yield from self._streaming(validates=False)
+            yield from self._offloading(validates=False)
 
-    def _streaming(self, *, validates: bool) -> Iterator[tuple[MemoryPlanner, int]]:
-        """Only planners that fit. They use recomputation, which needs no further copies and saves more memory."""
+    def _offloading(self, *, validates: bool) -> Iterator[tuple[MemoryPlanner, int]]:
+        """A base is streamed with recomputation, which needs no further copies and saves more memory."""
         everything = range(len(self._planner.sizes))
         for least in (1, 0) if self._planner.is_needed else (0,):
+            yield from ((replace(planner, validates=validates), least) for planner in self._in_turns)
             for planner in self._all() if self._may_stream else ():
                 if planner.memory_mode.recompute:
                     streaming = replace(planner, validates=validates).with_fewest_streamed(least)

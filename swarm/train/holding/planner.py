@@ -1,14 +1,20 @@
-"""Which fragments a peer holds at its start: those that the user chose, or the whole model if it fits, or a stage where
-the swarm needs it most (placement/placement.py)."""
+"""Which fragments a peer holds at its start: those that the user chose, or the whole model if it fits the device.
+
+Otherwise the choices are the whole model in turns, and a stage where the swarm needs it most (placement/placement.py).
+The peer keeps what it held before. Failing that, it covers the most layers that nobody holds, since no pipeline trains
+without them. Among the remaining choices, it takes the fastest one on its line (speed_forecast.py).
+"""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping
+import functools
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 import torch
 
+from swarm.averaging.traffic import USUAL_UPLOAD_BYTES_PER_S
 from swarm.config import PeerConfig, RunConfig
 from swarm.errors import ConfigError
 from swarm.host.hardware.device import GPU_RESERVE, available_bytes, free_device_bytes, has_own_memory
@@ -28,6 +34,7 @@ from swarm.train.holding import peer_snapshot
 from swarm.train.holding.cpu_precision import fastest_cpu_precision
 from swarm.train.holding.memory_planner import DoesNotFit, HoldingPlan, MemoryPlanner, planner_of
 from swarm.train.holding.mode_selector import MemoryModeSelector
+from swarm.train.holding.speed_forecast import MachineSpeed, added_tokens_per_s
 
 
 def plan_holding(
@@ -60,13 +67,16 @@ def plan_holding(
         check_fits(plan.memory_plan)
         return plan
     plan = modes.best(everything, "it fits")
-    if plan.memory_plan.fits and run.fragments <= base.max_fragments:
+    fits = plan.memory_plan.fits and run.fragments <= base.max_fragments
+    has_pipeline = has_stages or previous not in (NO_STAGE, everything)
+    if fits and not (plan.planner.memory_mode.takes_turns and has_pipeline):
         return plan
     speed = peer_snapshot.median_speed(run, statuses)
     me = PlacedPeer(
         peer_id, NO_STAGE, NO_STAGE, {}, speed, first_allowed=0 if may_read_text else 1, has_own_text=has_own_text
     )
-    return _plan_stage(modes, peer_snapshot.snapshot_of_peers(run, statuses, base.fragments()), me, previous)
+    snapshot = peer_snapshot.snapshot_of_peers(run, statuses, base.fragments())
+    return _choose_plan(modes, snapshot, me, _speed_here(config, device), previous, whole=plan if fits else None)
 
 
 def plan_chain(first: HoldingPlan, config: PeerConfig, device: torch.device) -> list[HoldingPlan]:
@@ -74,12 +84,13 @@ def plan_chain(first: HoldingPlan, config: PeerConfig, device: torch.device) -> 
     model. Empty if a fragment needs a larger machine."""
     modes, plans = MemoryModeSelector(first.planner, config, device=device), [first]
     friend = PlacedPeer("friend", NO_STAGE, NO_STAGE, {}, 1.0)
+    speed = _speed_here(config, device)
     while True:
         peers = [replace(friend, peer_id=str(plan.fragment_span), target=plan.fragment_span) for plan in plans]
         snapshot = PlacementSnapshot(peers, first.planner.fragments())
         if not (gaps := snapshot.gaps(friend)).any():
             return sorted(plans, key=lambda plan: plan.fragment_span)
-        plans.append(_plan_stage(modes, snapshot, friend))
+        plans.append(_choose_plan(modes, snapshot, friend, speed))
         if not gaps[slice(*plans[-1].fragment_span)].any():
             return []
 
@@ -109,16 +120,43 @@ def _planner_here(run: RunConfig, config: PeerConfig, device: torch.device) -> M
     )
 
 
-def _plan_stage(
-    modes: MemoryModeSelector, snapshot: PlacementSnapshot, me: PlacedPeer, previous: StageSpan = NO_STAGE
+def _speed_here(config: PeerConfig, device: torch.device) -> Callable[[], MachineSpeed]:
+    """The device is timed only if the choice depends on it."""
+    upload = config.max_upload or config.expected_upload or USUAL_UPLOAD_BYTES_PER_S
+    return functools.cache(lambda: MachineSpeed.measure(device, upload))
+
+
+def _choose_plan(
+    modes: MemoryModeSelector,
+    snapshot: PlacementSnapshot,
+    me: PlacedPeer,
+    speed: Callable[[], MachineSpeed],
+    previous: StageSpan = NO_STAGE,
+    *,
+    whole: HoldingPlan | None = None,
 ) -> HoldingPlan:
-    compact = modes.most_compact()
-    if not (stages := compact.stage_speeds):
+    """`whole` is the plan for the whole model in turns, if that fits."""
+    planners = modes.compact_planners() if whole is None else [modes.most_compact()]
+    plans = [] if whole is None else [whole]
+    plans += [_plan_stage(modes, planner, snapshot, me, previous) for planner in planners if planner.stage_speeds]
+    if not plans:
         raise DoesNotFit(
             "this model does not fit",
-            why="not even one fragment of it:\n" + compact.plan_span((0, 1), "").memory_plan.table(),
+            why="not even one fragment of it:\n" + modes.best((0, 1), "").memory_plan.table(),
             do="use a machine with more memory, allow more (--max-memory), or cut the model into more fragments",
         )
+
+    def urgency(plan: HoldingPlan) -> tuple[bool, int]:
+        return plan.fragment_span == previous, int(snapshot.gaps(me)[slice(*plan.fragment_span)].sum())
+
+    urgent = [plan for plan in plans if urgency(plan) == max(map(urgency, plans))]
+    return urgent[0] if len(urgent) == 1 else max(urgent, key=lambda plan: added_tokens_per_s(plan, speed()))
+
+
+def _plan_stage(
+    modes: MemoryModeSelector, compact: MemoryPlanner, snapshot: PlacementSnapshot, me: PlacedPeer, previous: StageSpan
+) -> HoldingPlan:
+    stages = compact.stage_speeds
     if compact.work.on_gpu and not snapshot.gaps(me).any():
         busy = {one: speed for one, speed in stages.items() if compact.stays_busy(one)}
         sliced = _sliced(compact)

@@ -1,9 +1,9 @@
 """The boundary between two microbatches: the only moment at which anything but training writes to working weights.
 
 Averaging runs on the network's thread. To change weights it leaves a function here, and the training thread runs it
-before the next microbatch, so that a microbatch's backward uses the same weights as its forward. There is also a
-boundary between the inner steps of two fragments. Without training, functions run at once. Rounds do not wait for a
-boundary (averaging/state/drift.py), except on a device that only one thread may use.
+before the next microbatch, so that a microbatch's backward uses the same weights as its forward. If the layers take
+turns on the device, there is a boundary only between two steps. Without training, functions run at once. Rounds do not
+wait for a boundary (averaging/state/drift.py), except on a device that only one thread may use.
 """
 
 from __future__ import annotations

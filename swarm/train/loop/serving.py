@@ -18,25 +18,24 @@ from swarm.config import RunConfig
 from swarm.data.base.text_stream import TextStream, next_batch_async
 from swarm.events import Warning
 from swarm.model.architecture import max_positions
-from swarm.model.objectives.training_loss import loss_of
 from swarm.network.network import Network
 from swarm.pipeline import transport
 from swarm.pipeline.answer_checks import AnswerChecks
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.downstream import ModelShape
 from swarm.pipeline.microbatch_handler import MicrobatchHandler
-from swarm.pipeline.oom_splitter import OomSplitter
 from swarm.pipeline.origin import Origin
 from swarm.pipeline.routing import Router
 from swarm.pipeline.work_queue import WorkQueue
-from swarm.train.holding.held_model import HeldModel
 from swarm.train.holding.memory_modes import NextMode
 from swarm.train.holding.memory_planner import HoldingPlan, MemoryPlanner
 from swarm.train.holding.microbatches import microbatch_sequences
 from swarm.train.loop.boundary import Boundary
-from swarm.train.loop.stage_steps import StageSteps, make_steps
-from swarm.train.optim.inner import InnerOptimizer
-from swarm.train.optim.optimizers import OptimizerSet
+from swarm.train.loop.stage_steps import StageSteps, steps_class
+from swarm.train.loop.updates import Updates
+from swarm.train.optim.step_size import OwnStep
+from swarm.train.step.stage_in_turns import StageInTurns
+from swarm.train.step.training_step import TrainingStep
 
 FORGET_EVERY_S = 10.0
 NUMBERS_A_MS = 1000
@@ -73,8 +72,7 @@ class PipelineService:
 
 async def start_pipeline_service(
     run: RunConfig,
-    held: HeldModel,
-    inner: OptimizerSet,
+    step: TrainingStep,
     averager: Averager,
     network: Network,
     boundary: Boundary,
@@ -87,28 +85,26 @@ async def start_pipeline_service(
     def warn(text: str) -> None:
         averager.context.emit(Warning(text))
 
-    first, end = held.fragments[0].index, held.fragments[-1].index + 1
+    first = min(step.fragments)
+    end = max(step.fragments) + 1
     work = WorkQueue()
-    compute = StageCompute(
-        held.stage,
-        {f.index: f for f in held.fragments},
-        inner.parameters,
-        oom_splitter=OomSplitter(max_sequences=mode.forward_sequences or None, warn=warn),
-        autocast=mode.autocast,
-        keeps_parts=mode.keeps_parts,
-        training_loss=loss_of(run),
-        uses_trees=run.averaging.pace.needs_fresh_gradients,
-    )
-    compute.oom_splitter.next_mode = NextMode(mode, lambda: compute.stage.model, inner)
-    if isinstance(inner, InnerOptimizer):
-        inner.set_next_mode(compute.oom_splitter.next_mode)
+    compute = stage_compute(step, keeps_parts=mode.keeps_parts, uses_trees=run.averaging.pace.needs_fresh_gradients)
+    step.compute.oom_splitter.next_mode = NextMode(mode, lambda: compute.stage.model, step.fragments)
     averager.context.watch_writes(compute.before_write)
     link_calls = transport.LinkTransport(network.endpoint)
-    config = held.model.config.get_text_config()
+    config = step.stage.model.config.get_text_config()
     bits, back_bits = run.wire_bits
     if bits == 4:
         warn("pipeline.activation_bits: 4 can ruin a pretrained model in stages; start a new run without this setting")
-    steps = make_steps(run, inner, compute, averager, announce=lambda: network.submit(averager.announce()))
+    updates = Updates(
+        run,
+        step.fragments,
+        averager,
+        before_write=compute.before_write,
+        announce=lambda: network.submit(averager.announce()),
+    )
+    size = OwnStep(run, config.hidden_size, most_rows=mode.step_sequences)
+    steps = steps_class(run)(run, updates, compute, averager, size)
     router, reputation = Router(clock=asyncio.get_running_loop().time, rng=random.Random()), averager.context.reputation
     chain = MicrobatchHandler(
         network.peer_id,
@@ -159,6 +155,21 @@ async def start_pipeline_service(
     transport.register_handlers(chain, network.endpoint)
     averager.context.spawn(_forget_forever(chain))  # ends with the averager
     return service
+
+
+def stage_compute(step: TrainingStep, *, keeps_parts: bool = False, uses_trees: bool = False) -> StageCompute:
+    """Computes a pipeline's microbatches with the fragments and the passes of this step."""
+    if step.turns is not None:
+        return StageInTurns(step, uses_trees=uses_trees)
+    return StageCompute(
+        step.stage,
+        step.fragments.specs,
+        step.parameters,
+        spans=step.compute,
+        keeps_parts=keeps_parts,
+        training_loss=step.loss,
+        uses_trees=uses_trees,
+    )
 
 
 async def _forget_forever(chain: MicrobatchHandler) -> None:

@@ -1,4 +1,4 @@
-"""Turns the gradients of a pipeline's microbatches into steps.
+"""Decides when the microbatches of a pipeline make a step, and how a first stage sends its text.
 
 In a `local` run the peer's optimizer takes a step. A fragment of a stage does so when its microbatches have as many
 tokens as the batch of a peer with the whole model, with the gradient of the mean loss over all their targets. In a
@@ -9,9 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Collection, Mapping
-
-import torch
+from collections import defaultdict
+from collections.abc import Callable
 
 from swarm.averaging.averager import Averager
 from swarm.config import RunConfig
@@ -19,9 +18,10 @@ from swarm.data.base.text_stream import TextStream, next_batch_async
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.origin import Origin
 from swarm.train.holding.microbatches import microbatch_sequences
-from swarm.train.optim.optimizers import OptimizerSet
+from swarm.train.loop.updates import Updates
+from swarm.train.optim.step_size import OwnStep
+from swarm.train.step.stage_in_turns import StageInTurns
 
-Gradients = Mapping[str, torch.Tensor]
 OnStep = Callable[[float, int], None]
 STANDBY_POLL_S = 0.25
 """how often a peer without a seat checks whether it has one"""
@@ -31,20 +31,40 @@ ROUND_POLL_S, TURN_POLL_S = 0.01, 0.05
 class StageSteps:
     """The steps of a `local` run. Only `is_ready` and `originate` may be called outside the training thread."""
 
-    def __init__(self, run: RunConfig, inner: OptimizerSet, compute: StageCompute, averager: Averager) -> None:
-        self._run, self.optimizers, self._compute, self._averager = run, inner, compute, averager
-        self._quota = run.train.batch_sequences * run.train.sequence_length
+    def __init__(
+        self, run: RunConfig, updates: Updates, compute: StageCompute, averager: Averager, size: OwnStep
+    ) -> None:
+        self.updates = updates
+        self.size = size
+        self._run = run
+        self._compute = compute
+        self._averager = averager
+        self._stepped_at = defaultdict[int, float](time.monotonic)
         self.weighted_tokens = 0.0
         """tokens trained here, times the share of the run's fragments that this peer computed: over all peers of a
         microbatch this adds up to its tokens"""
 
     def step_due(self) -> None:
         """Take a step for each fragment whose microbatches have enough tokens."""
-        self._take(self._quota)
+        if isinstance(self._compute, StageInTurns):
+            tokens = self._compute.confirmed_tokens
+            if tokens >= self.size.most_tokens or self._is_overdue(0, tokens):
+                self._step_in_turns(self._compute)
+            return
+        for fragment in self._compute.fragments:
+            tokens = self._compute.gradients.tokens(fragment)
+            if self._fills_step(fragment, tokens):
+                self._step(fragment)
+            elif self._is_overdue(fragment, tokens):
+                self._step(fragment, self.size.scale_of(tokens))
 
     def step_rest(self, fragment: int | None = None) -> None:
         """Take a step with the remaining tokens, because this peer leaves or drops `fragment`."""
-        self._take(1, None if fragment is None else [fragment])
+        if isinstance(self._compute, StageInTurns):
+            self._step_in_turns(self._compute)
+        for index in self._compute.fragments if fragment is None else [fragment]:
+            if self._compute.gradients.tokens(index):
+                self._step(index)
 
     def is_ready(self, start: int, end: int, version: int) -> bool:
         """Whether the fragments [start, end) may compute a microbatch that asks for `version`."""
@@ -57,42 +77,47 @@ class StageSteps:
             if not until():
                 await asyncio.sleep(STANDBY_POLL_S)
 
-    def _take(self, quota: int, fragments: Collection[int] | None = None) -> None:
-        for fragment in fragments or self._compute.fragments:
-            if self._compute.gradients.tokens(fragment) < quota:
-                continue
-            terms = self._compute.gradients.targets(fragment)
-            gradients, tokens = self._compute.gradients.take(fragment)
-            if self._step_fragment(fragment, gradients, tokens=tokens, terms=terms):
-                self.weighted_tokens += tokens / self._run.fragments
+    def _fills_step(self, fragment: int, tokens: int) -> bool:
+        return tokens >= self._run.train.step_tokens
 
-    def _step_fragment(self, fragment: int, gradients: Gradients, *, tokens: int, terms: int) -> bool:
-        self._compute.before_write(fragment)
-        rate = self._averager.learning_rate()
-        with self._averager.weights_lock(fragment):
-            # there are no gradients if the previous step has used them before their verdicts
-            if is_finite := not gradients or self.optimizers.step_fragment(fragment, gradients, rate):
-                self._averager.trained_fragment(fragment, tokens)
-        return is_finite
+    def _is_overdue(self, fragment: int, tokens: int) -> bool:
+        return self.size.is_overdue(tokens, time.monotonic() - self._stepped_at[fragment])
+
+    def _step(self, fragment: int, scale: float = 1.0) -> None:
+        targets = self._compute.gradients.targets(fragment)
+        gradients, tokens = self._compute.gradients.take(fragment)
+        if self.updates.apply(fragment, gradients, tokens=tokens, targets=targets, scale=scale):
+            self.weighted_tokens += tokens / self._run.fragments
+        self._stepped_at[fragment] = time.monotonic()
+
+    def _step_in_turns(self, compute: StageInTurns) -> None:
+        for deferred in compute.take_steps(self.size.most_tokens):
+            update = self.updates.optimizer_step(deferred.tokens, scale=self.size.scale_of(deferred.tokens))
+            if compute.step.run_part(deferred.stage, deferred.indices, deferred.inputs, update).is_finite:
+                self.weighted_tokens += deferred.tokens * len(deferred.indices) / self._run.fragments
+        self._stepped_at[0] = time.monotonic()
 
 
 class AdaptiveSteps(StageSteps):
     """The steps of an adaptive run, whose learning rates need gradients of the current weights."""
 
-    def __init__(self, run: RunConfig, inner: OptimizerSet, compute: StageCompute, averager: Averager) -> None:
-        super().__init__(run, inner, compute, averager)
+    def __init__(
+        self, run: RunConfig, updates: Updates, compute: StageCompute, averager: Averager, size: OwnStep
+    ) -> None:
+        super().__init__(run, updates, compute, averager, size)
         self._surplus: dict[int, int] = {}
         """By fragment, tokens beyond the quota in its last step. They count towards the next one, so that waiting for
         the end of an origin's step does not make steps rarer"""
 
     def step_due(self) -> None:
-        if self._compute.gradients.is_mid_step:
-            return
-        for fragment in self._compute.fragments:
-            tokens = self._surplus.get(fragment, 0) + self._compute.gradients.tokens(fragment)
-            if tokens >= self._quota:
-                self._surplus[fragment] = tokens % self._quota
-                self.step_rest(fragment)
+        if not self._compute.gradients.is_mid_step:
+            super().step_due()
+
+    def _fills_step(self, fragment: int, tokens: int) -> bool:
+        steps, surplus = divmod(self._surplus.get(fragment, 0) + tokens, self._run.train.step_tokens)
+        if steps:
+            self._surplus[fragment] = surplus
+        return steps > 0
 
     async def originate(self, origin: Origin, stream: TextStream, on_step: OnStep, until: Callable[[], bool]) -> None:
         while not until():
@@ -102,27 +127,17 @@ class AdaptiveSteps(StageSteps):
             if self._averager.must_pause() or not self._averager.take_turn():
                 await asyncio.sleep(TURN_POLL_S)
                 continue
-            batch = await next_batch_async(stream, self._run.train.batch_sequences)
+            batch = await next_batch_async(stream, self.size.rows)
+            began = time.monotonic()
             microbatches = batch.split(microbatch_sequences(self._run))
             loss, tokens = await origin.step_in_pieces(microbatches, self._compute.training_loss)
             if tokens:
+                self.size.record(time.monotonic() - began)
                 on_step(loss, tokens)
 
 
 class SyncSteps(StageSteps):
     """The steps of a `sync` run."""
-
-    def __init__(
-        self,
-        run: RunConfig,
-        inner: OptimizerSet,
-        compute: StageCompute,
-        averager: Averager,
-        *,
-        announce: Callable[[], object],
-    ) -> None:
-        super().__init__(run, inner, compute, averager)
-        self._quota, self._announce = 1, announce
 
     def is_ready(self, start: int, end: int, version: int) -> bool:
         return all(state.version >= version for state in self._averager.states() if start <= state.fragment < end)
@@ -143,38 +158,11 @@ class SyncSteps(StageSteps):
                     break
                 await asyncio.sleep(ROUND_POLL_S)
 
-    def _step_fragment(self, fragment: int, gradients: Gradients, *, tokens: int, terms: int) -> bool:
-        scale_gradients(gradients, target_density(terms, tokens=tokens, length=self._run.train.sequence_length))
-        self._averager.trained_fragment(fragment, tokens, gradients)
-        self._announce()
-        return True
+    def _fills_step(self, fragment: int, tokens: int) -> bool:
+        return tokens > 0
 
 
-def make_steps(
-    run: RunConfig,
-    inner: OptimizerSet,
-    compute: StageCompute,
-    averager: Averager,
-    *,
-    announce: Callable[[], object] = lambda: None,
-) -> StageSteps:
-    """`announce` notifies other peers that there are gradients to average."""
-    if run.averaging.method.has_inner_steps:
-        return (AdaptiveSteps if run.averaging.pace.needs_fresh_gradients else StageSteps)(
-            run, inner, compute, averager
-        )
-    return SyncSteps(run, inner, compute, averager, announce=announce)
-
-
-def target_density(targets: int, *, tokens: int, length: int) -> float:
-    """Tokens with a loss, as a share of those in rows of plain text: 1 there, less with prefixes or padding. `length`:
-    of a row."""
-    return targets / (tokens // length * (length - 1))
-
-
-def scale_gradients(gradients: Gradients, density: float) -> None:
-    """`sync` runs weight each peer's gradient by its tokens. The average should be that over all targets, so a gradient
-    with few targets for its tokens is made smaller."""
-    if density != 1:
-        for values in gradients.values():
-            values.mul_(density)
+def steps_class(run: RunConfig) -> type[StageSteps]:
+    if not run.averaging.method.has_inner_steps:
+        return SyncSteps
+    return AdaptiveSteps if run.averaging.pace.needs_fresh_gradients else StageSteps

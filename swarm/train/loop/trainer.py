@@ -1,137 +1,269 @@
-"""The training thread, and what the trainers of a whole model and of a stage share: start, stop and errors."""
+"""The training thread of a peer, whether it holds the whole model or a stage.
+
+It draws text and takes steps if it holds the whole model, computes the microbatches that reach it, and lets rounds
+write to the weights in between. It waits for a round only if several are overdue (I3), or in a `sync` run.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import sys
 import threading
 import time
-from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from pathlib import Path
+from typing import Any
 
 import torch
 
 from swarm.averaging.averager import Averager
-from swarm.averaging.state.control import NO_CHANGES
-from swarm.config import RunConfig
-from swarm.errors import one_line
+from swarm.data.base.batch import Batch
+from swarm.data.base.text_stream import TextClosed, TextStream
+from swarm.data.rewards.rollouts import RolloutSampler
+from swarm.errors import PeerRefused, one_line
 from swarm.host.hardware.device import is_out_of_memory
 from swarm.host.hardware.stay_awake import stay_awake
 from swarm.network.network import Network
 from swarm.network.wire.records import PieceLimits
+from swarm.train.holding.held_model import HeldModel
+from swarm.train.holding.memory_planner import HoldingPlan, MemoryPlanner
 from swarm.train.loop.boundary import Boundary
-from swarm.train.loop.meter import TrainingMeter
-from swarm.train.loop.serving import PipelineService
-from swarm.train.loop.stage_steps import STANDBY_POLL_S
+from swarm.train.loop.meter import SPEED_WINDOW_S, TrainingMeter
+from swarm.train.loop.own_microbatches import OwnMicrobatches
+from swarm.train.loop.peer_step import build_step
+from swarm.train.loop.serving import PipelineService, start_pipeline_service
+from swarm.train.loop.stage_steps import STANDBY_POLL_S, TURN_POLL_S, OnStep
 from swarm.train.optim.fragment_optimizer import FragmentOptimizer
+from swarm.train.step.grpo import GrpoStep
 
 WAIT_S = 0.01
 """how long an idle training thread waits for a microbatch; rounds that want to write to the weights wait as long"""
 DRAIN_S = 15.0
 """How long a leaving peer waits for other peers' microbatches that are still in flight here"""
+QUIET_S = 1.5
+"""A leaving stage waits until no microbatch has arrived for this long. Other peers may leave at the same time, and
+still need this one for their microbatches in flight"""
+SYNC_POLL_S = 0.05
 NICENESS = 10
 SWITCH_S = 0.001
 
 
-class Trainer(TrainingMeter, ABC):
+class Trainer(TrainingMeter):
     def __init__(
         self,
-        run: RunConfig,
-        serving: PipelineService,
+        held: HeldModel,
+        plan: HoldingPlan,
         averager: Averager,
         network: Network,
+        boundary: Boundary,
         *,
-        on_step: Callable[[float, int], None] = lambda loss, tokens: None,
+        device: torch.device,
+        stream: TextStream | None,
+        sampler: RolloutSampler | None = None,
+        compile_cache: Path | None = None,
+        on_step: OnStep = lambda loss, tokens: None,
     ) -> None:
-        """`on_step(loss, tokens)` is called after each inner step or microbatch of this peer's own text."""
+        """`held` has the swarm's newest weights. `stream` is given if it has the first fragment, and `on_step` is
+        called after each step or microbatch of that text. `build_step` describes the other arguments."""
         super().__init__()
-        self._run, self._serving, self._averager, self._network = run, serving, averager, network
+        self._run = averager.context.run
+        self._averager = averager
+        self._network = network
+        self._stream = stream
         self._on_step = on_step
         self.on_skipped_step: Callable[[], None] = lambda: None
-        """called instead of `on_step` if the loss or a gradient is not finite"""
-        self._changes = NO_CHANGES
-        self._weight_decay = run.train.weight_decay
+        """Called instead of `on_step` if the loss or a gradient is not finite"""
+        self.is_whole_model = len(held.fragments) == self._run.fragments
+        self.step = build_step(
+            held,
+            plan,
+            averager,
+            device=device,
+            sampler=sampler,
+            compile_cache=compile_cache,
+            remaining_tokens=self._remaining_tokens,
+            between=lambda: self.serving.run_pending_work(),
+        )
+        self.serving: PipelineService = network.run(
+            start_pipeline_service(self._run, self.step, averager, network, boundary, plan=plan)
+        )
+        self.serving.compute.gradients.subscribe(self._step_for_pipeline)
+        self._own_microbatches: OwnMicrobatches | None = None
+        self._inference_numbers = itertools.count(int(time.time()))
+        """Far below those of the microbatches that train"""
         self._worked_at = 0.0
-        self._discards: dict[int, int] = {}
+        self._left_at: float | None = None
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run_thread, name="training", daemon=True)
 
     def start(self) -> None:
         self._thread.start()
+        if self._stream is not None and not self.is_whole_model:
+            self._network.run(self.start_origin(self._stream))
 
     def stop(self) -> None:
-        """Finish what is under way; returns when the training thread has ended. Safe to call twice."""
+        """Finish the step and the microbatches in flight, and wait for the thread. It is safe to call twice."""
+        self._left_at = time.monotonic()
+        self.step.close()
+        if self._thread.is_alive() and self._own_microbatches is not None:
+            with contextlib.suppress(Exception):
+                self._network.run(self.stop_origin(deadline_s=DRAIN_S), timeout_s=2 * DRAIN_S)
         self._stop.set()
         if self._thread.is_alive():
             self._thread.join()
 
     @property
-    @abstractmethod
+    def tokens(self) -> int:
+        """A peer with a part of the model counts that part of each token."""
+        return self._tokens if self.is_whole_model else round(self.serving.steps.weighted_tokens)
+
+    @property
     def speed(self) -> float:
         """Fragments times tokens per second that this peer could compute; 0 if not known yet."""
+        if self.is_whole_model:
+            return self.tokens_per_s * self._run.fragments
+        return self.serving.chain.stage_runner.speed
 
     @property
     def piece_limits(self) -> PieceLimits | None:
-        return self._serving.chain.piece_limits
+        return self.serving.chain.piece_limits
 
     @property
     def boundary(self) -> Boundary:
-        return self._serving.boundary
+        return self.serving.boundary
 
     def fragment_optimizers(self) -> dict[int, FragmentOptimizer]:
-        return self._serving.steps.optimizers.by_fragment()
+        return self.step.fragments.optimizers()
 
-    @abstractmethod
+    def more_progress(self) -> dict[str, Any]:
+        stats = self.step.stats if isinstance(self.step, GrpoStep) else None
+        return stats._asdict() if stats is not None else {}
+
+    # -- on the training thread -------------------------------------------------------------------------------------
+
     def _train(self) -> None:
-        """On the training thread: train until `_stop` is set, then finish what other peers have sent."""
+        with contextlib.suppress(TextClosed):
+            while not self._stop.is_set():
+                if self._stream is None or not self.is_whole_model:
+                    self._work_for_others()
+                elif not self._averager.may_train():  # the run has no seat for this peer
+                    self._idle(STANDBY_POLL_S)
+                elif self._averager.must_pause() or not self._averager.take_turn():
+                    self._idle(TURN_POLL_S)
+                else:
+                    self.serving.run_pending_work()
+                    self._train_on(self._stream.next_batch(self.serving.steps.size.rows))
+        if self.is_whole_model or self._left_at is None:
+            self._drain(deadline=time.monotonic() + DRAIN_S)
+        else:
+            self._drain(deadline=self._left_at + DRAIN_S, quiet_s=QUIET_S)
+
+    def _train_on(self, batch: Batch) -> None:
+        steps = self.serving.steps
+        began = time.monotonic()
+        self.is_computing = True
+        result = steps.updates.train(self.step, batch, scale=steps.size.scale)
+        self.is_computing = False
+        if not result.is_finite:
+            self.on_skipped_step()
+            return
+        steps.size.record(time.monotonic() - began)
+        self.count(batch.numel(), for_others=steps.weighted_tokens)
+        self._stepped(result.loss, batch.numel())
+        if self._run.averaging.method.is_lockstep:
+            self._wait_for_round()
+
+    def _step_for_pipeline(self) -> None:
+        """A microbatch was confirmed. Take the steps that are due at once, while their gradients are fresh."""
+        steps = self.serving.steps
+        before = steps.weighted_tokens
+        steps.step_due()
+        if steps.weighted_tokens > before and not self.is_whole_model:
+            self.record_total(steps.weighted_tokens)
 
     def _stepped(self, loss: float, tokens: int) -> None:
         self.record_loss(loss)
         self._on_step(loss, tokens)
 
-    def _update_optimizers(self, decay_scale: float = 1.0) -> None:
-        """Reset the optimizers of fragments whose drift was discarded, since their moments belong to other weights, and
-        give all of them the weight decay for the run's present length."""
-        for index, ledger in self._averager.ledgers().items():
-            if ledger.num_discards != self._discards.get(index, 0):
-                self._discards[index] = ledger.num_discards
-                self._serving.steps.optimizers.restart(index)
-        if (changes := self._averager.changes()) != self._changes:
-            self._changes = changes
-            self._weight_decay = changes.applied_to(self._run).train.weight_decay
-        for optimizer in self.fragment_optimizers().values():
-            optimizer.set_weight_decay(decay_scale * self._weight_decay)
+    def _remaining_tokens(self) -> int:
+        return self._averager.total_tokens() - self._averager.swarm_tokens() if self._left_at is None else 0
+
+    def _wait_for_round(self) -> None:
+        """In a `sync` run the next step starts from the weights that this one leads to. If the round does not finish
+        within `max_round_s`, training continues, and the gradient goes into a later round."""
+        deadline = time.monotonic() + self._run.averaging.max_round_s
+        while any(self._averager.pending()) and not self._stop.is_set() and time.monotonic() < deadline:
+            self._idle(SYNC_POLL_S)
+
+    def _idle(self, wait_s: float) -> None:
+        """Let rounds write to the weights, and compute the microbatches of other peers."""
+        self.boundary.run_pending(wait_s=wait_s)
+        self.serving.run_pending_work(is_idle=True)
 
     def _work_for_others(self) -> None:
         """Let rounds write to the weights, then do one microbatch, if one comes within `WAIT_S`."""
-        self._serving.boundary.run_pending()
-        if self._serving.work.run_next(wait_s=WAIT_S if self._averager.may_train() else STANDBY_POLL_S):
+        self.serving.boundary.run_pending()
+        if self.serving.work.run_next(wait_s=WAIT_S if self._averager.may_train() else STANDBY_POLL_S):
             self._worked_at = time.monotonic()
+        self.is_computing = time.monotonic() - self._worked_at < SPEED_WINDOW_S
 
     def _drain(self, *, deadline: float, quiet_s: float = 0.0) -> None:
         """Work for others until none of their microbatches is here and none has come for `quiet_s`."""
         while (now := time.monotonic()) < deadline:
-            if not self._serving.compute.in_flight and now - self._worked_at >= quiet_s:
+            if not self.serving.compute.in_flight and now - self._worked_at >= quiet_s:
                 break
             self._work_for_others()
 
     def _run_thread(self) -> None:
-        if self._serving.compute.device.type == "cpu":
+        if self.serving.compute.device.type == "cpu":
             lower_thread_priority()
         else:  # a GPU idles whenever this thread waits for the CPU or the GIL
             sys.setswitchinterval(SWITCH_S)
         try:
-            if (device := self._serving.compute.device).type != "cpu" and device.index:
+            if (device := self.serving.compute.device).type != "cpu" and device.index:
                 torch.accelerator.set_device_index(device.index)  # each thread begins on GPU 0
             with stay_awake():
                 self._train()
-            self._serving.steps.step_rest()
+            self.serving.steps.step_rest()
         except BaseException as error:
             self.error = _explained(error)
         finally:
-            self._serving.work.close()
-            self._serving.boundary.end_training()
+            self.serving.work.close()
+            self.serving.boundary.end_training()
+
+    # -- a stage, on the network's thread ---------------------------------------------------------------------------
+
+    async def start_origin(self, stream: TextStream) -> None:
+        """From now on this peer serves the first fragment, and makes microbatches of its own text."""
+        if self._left_at is None:
+            self._own_microbatches = OwnMicrobatches(
+                self.serving, stream, on_step=self._stepped, on_skipped=self.on_skipped_step, on_error=self._fail
+            )
+
+    async def stop_origin(self, *, deadline_s: float) -> None:
+        if self._own_microbatches is not None:
+            await self._own_microbatches.stop(deadline_s=deadline_s)
+            self._own_microbatches = None
+
+    def limit_in_flight(self, planner: MemoryPlanner, held: Collection[int]) -> None:
+        """From now on, take only the microbatches that fit into memory beside these fragments."""
+        self.serving.limit_in_flight(planner, held, planner.max_in_flight(held))
+        if self._own_microbatches is not None:
+            self._own_microbatches.origin.in_flight_limit.largest = self.serving.chain.max_in_flight
+
+    async def measure_loss(self, batch: Batch) -> float | None:
+        """The pipeline's loss on a batch that is not trained on; None if it is not finite. Raises NetworkError, also
+        while this peer does not serve the first fragment."""
+        if self._left_at is not None:
+            raise PeerRefused("this peer is leaving")
+        answer = await self.serving.chain.infer_own(next(self._inference_numbers), batch)
+        return answer.loss if answer.finite else None
+
+    def _fail(self, error: Exception) -> None:
+        self.error = error
+        self._stop.set()
 
 
 def _explained(error: BaseException) -> BaseException:

@@ -69,14 +69,13 @@ class PlainAdamW:
 
 
 class StridedAdamW:
-    """For parameters in fp32, or in bfloat16 with further bits. Stochastic rounding has a fixed seed, so that a run can
-    be repeated."""
+    """For parameters in fp32, or in bfloat16 with further bits."""
 
     def __init__(self, parameters: Sequence[torch.nn.Parameter], train: TrainConfig, *, bits: int) -> None:
         self._parameters, self._betas, self._bits = list(parameters), train.betas, bits
         self._decay = train.weight_decay
         self._moments: dict[int, Moments] = {}
-        self._random = torch.Generator(self._parameters[0].device).manual_seed(0)
+        self._generators = split_bf16.RoundingGenerators()
         self._steps = torch.zeros((), dtype=torch.int64)
 
     def set_weight_decay(self, weight_decay: float) -> None:
@@ -114,7 +113,7 @@ class StridedAdamW:
                     weight_decay=decay,
                     eps=eps,
                 )
-                split_bf16.write_fp32(parameter, start, weights, random_from=self._random)
+                split_bf16.write_fp32(parameter, start, weights, random_from=self._generators[parameter.device])
                 moments.write(start, first, second)
 
     def state(self) -> list[torch.Tensor]:

@@ -4,6 +4,7 @@ Each fragment has its own, so that a peer can add and drop fragments while it tr
 not depend on how the model is cut into stages (I6).
 
 It is AdamW (adamw.py), or, if the run says so, Muon (muon.py) for the matrices of the blocks and AdamW for the rest.
+A peer without memory for their moments uses adafactor.py for all matrices.
 
 AdamW takes steps of the same length however small a gradient is. The LM head's row for a token that a peer has not seen
 lately has a tiny gradient, which makes that token less likely. For a rare token most peers take that step, and outweigh
@@ -19,13 +20,19 @@ from typing import NamedTuple
 import torch
 
 from swarm.config import TrainConfig
+from swarm.train.optim.adafactor import Adafactor
 from swarm.train.optim.adamw import EPS, PlainAdamW, StridedAdamW, ramp
 from swarm.train.optim.matrix_optimizer import MatrixOptimizer, matrix_optimizer
+
+NO_MOMENTS = 0
+"""The number of optimizer bits that selects Adafactor"""
+
+_Elementwise = PlainAdamW | StridedAdamW | Adafactor
 
 
 class _Group(NamedTuple):
     indices: list[int]
-    optimizer: MatrixOptimizer | PlainAdamW | StridedAdamW
+    optimizer: MatrixOptimizer | _Elementwise
     rate_factor: float = 1.0
 
 
@@ -39,23 +46,27 @@ class FragmentOptimizer:
         hidden: Sequence[bool] = (),
         by_token: Sequence[bool] = (),
     ) -> None:
-        """`bits` of AdamW's two moments: 32 or 8. `hidden` and `by_token`: for each parameter, what `TensorSpec` says
-        of it; empty: false for all."""
+        """`bits` of AdamW's two moments: 32, 8 or `NO_MOMENTS`. `hidden` and `by_token`: for each parameter, what
+        `TensorSpec` says of it; empty: false for all."""
         self._parameters, self._train = list(parameters), train
         self._clip_norm = train.clip_norm or math.inf
         self._exact = bits == 32 and all(p.dtype == torch.float32 for p in self._parameters)
+        is_lean = bits == NO_MOMENTS
 
-        def adamw_of(indices: Sequence[int]) -> PlainAdamW | StridedAdamW:
+        def elementwise_of(indices: Sequence[int]) -> _Elementwise:
             own = [self._parameters[index] for index in indices]
+            if is_lean and own[0].ndim >= 2:
+                return Adafactor(own, train)
             return PlainAdamW(own, train) if self._exact else StridedAdamW(own, train, bits=bits)
 
-        kind = matrix_optimizer(train)
+        kind = None if is_lean else matrix_optimizer(train)
         matrices = [index for index, inside in enumerate(hidden) if inside and kind]
         self._embeddings = {
-            index: adamw_of([index]) for index, own in enumerate(by_token) if own and train.embeddings_differ
+            index: elementwise_of([index]) for index, own in enumerate(by_token) if own and train.embeddings_differ
         }
         others = sorted(set(range(len(self._parameters))) - {*matrices, *self._embeddings})
-        vectors = [index for index in others if train.vector_rate != 1 and self._parameters[index].ndim < 2]
+        separates_vectors = is_lean or train.vector_rate != 1
+        vectors = [index for index in others if separates_vectors and self._parameters[index].ndim < 2]
         others = sorted(set(others) - set(vectors))
         self._groups: list[_Group] = []
         if kind and matrices:
@@ -63,34 +74,33 @@ class FragmentOptimizer:
                 _Group(matrices, kind([self._parameters[index] for index in matrices], train, bits=bits))
             )
         if others:
-            self._groups.append(_Group(others, adamw_of(others)))
+            self._groups.append(_Group(others, elementwise_of(others)))
         if vectors:
-            self._groups.append(_Group(vectors, adamw_of(vectors), train.vector_rate))
-        self._given: list[torch.Tensor | None] | None = None
+            self._groups.append(_Group(vectors, elementwise_of(vectors), train.vector_rate))
         self._scale = 1.0
         self._embedding_norms: dict[int, float] = {}
         """of their clipped gradients, by index of the parameter"""
         self.steps = 0
 
     def zero_grad(self) -> None:
-        self._given = None
         for parameter in self._parameters:
             parameter.grad = None
 
+    def gradients(self) -> list[torch.Tensor | None]:
+        return [parameter.grad for parameter in self._parameters]
+
     def set_gradients(self, gradients: Sequence[torch.Tensor | None]) -> None:
-        """Use these fp32 gradients, one for each parameter, instead of the parameters' own. Those have the parameters'
-        type, which may be too coarse for a sum of many microbatches."""
-        self.zero_grad()
-        if not self._exact:
-            self._given = list(gradients)
-            return
+        """Use these gradients, one for each parameter. Those of bfloat16 parameters may be fp32."""
         for parameter, values in zip(self._parameters, gradients, strict=True):
-            parameter.grad = values
+            parameter.grad = None
+            if values is not None:
+                parameter.grad_dtype = values.dtype
+                parameter.grad = values
 
     def norms(self) -> list[torch.Tensor]:
         """The norm of the whole gradient, then that of each embedding with its own step size. They stay on the device,
         so that the caller can read those of all fragments with one wait."""
-        gradients = self._gradients()
+        gradients = self.gradients()
         present = {index: gradient for index, gradient in enumerate(gradients) if gradient is not None}
         if not present:
             return [torch.zeros((), device=self._parameters[0].device)] * (1 + len(self._embeddings))
@@ -114,7 +124,7 @@ class FragmentOptimizer:
 
     def step(self, learning_rate: float) -> None:
         self.steps += 1
-        gradients, rate = self._gradients(), learning_rate * ramp(self.steps, self._train.ramp_steps)
+        gradients, rate = self.gradients(), learning_rate * ramp(self.steps, self._train.ramp_steps)
         for index, adamw in self._embeddings.items():
             if (gradient := gradients[index]) is not None:
                 norm = self._embedding_norms.pop(index, None)
@@ -139,8 +149,5 @@ class FragmentOptimizer:
         """See `MatrixOptimizer.dry_runs`. AdamW has a fused kernel, so it needs no compiler."""
         return next((one.dry_runs() for one in self._optimizers() if isinstance(one, MatrixOptimizer)), {})
 
-    def _optimizers(self) -> list[MatrixOptimizer | PlainAdamW | StridedAdamW]:
+    def _optimizers(self) -> list[MatrixOptimizer | _Elementwise]:
         return [*self._embeddings.values(), *(group.optimizer for group in self._groups)]
-
-    def _gradients(self) -> list[torch.Tensor | None]:
-        return self._given if self._given is not None else [parameter.grad for parameter in self._parameters]

@@ -21,7 +21,7 @@ class MatrixOptimizer(Protocol):
     def set_weight_decay(self, weight_decay: float) -> None: ...
 
     def state(self) -> list[torch.Tensor]:
-        """The memory plan allows as much for it as for AdamW's moments."""
+        """All tensors that last between steps. The memory plan counts them, and their `data` may change devices."""
 
     @staticmethod
     def working_values(shapes: Sequence[tuple[int, ...]]) -> int:

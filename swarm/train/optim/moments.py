@@ -54,7 +54,6 @@ class Fp32Moments:
 class EightBitMoments:
     def __init__(self, parameter: torch.Tensor) -> None:
         numel, device = parameter.numel(), parameter.device
-        self._maps = _maps(device)
         # with scales of zero all values are zero, whatever their codes
         self._codes = torch.zeros(2, numel, dtype=torch.uint8, device=device)
         self._scales = torch.zeros(2, -(-numel // MOMENTS_BLOCK), device=device)
@@ -64,7 +63,7 @@ class EightBitMoments:
             _bitsandbytes().dequantize_blockwise(
                 self._codes[which, start:end],
                 absmax=self._scales[which, start // MOMENTS_BLOCK : -(-end // MOMENTS_BLOCK)],
-                code=self._maps[which],
+                code=_maps(self._codes.device)[which],
                 blocksize=MOMENTS_BLOCK,
             )
             for which in (0, 1)
@@ -73,7 +72,9 @@ class EightBitMoments:
 
     def write(self, start: int, first: torch.Tensor, second: torch.Tensor) -> None:
         for which, values in enumerate((first, second)):
-            codes, state = _bitsandbytes().quantize_blockwise(values, code=self._maps[which], blocksize=MOMENTS_BLOCK)
+            codes, state = _bitsandbytes().quantize_blockwise(
+                values, code=_maps(self._codes.device)[which], blocksize=MOMENTS_BLOCK
+            )
             self._codes[which, start : start + values.numel()] = codes
             self._scales[which, start // MOMENTS_BLOCK : start // MOMENTS_BLOCK + len(state.absmax)] = state.absmax
 

@@ -44,7 +44,7 @@ class Muon(MatrixOptimizer):
         self._beta = train.muon_momentum
         kind = torch.bfloat16 if bits == 8 else torch.float32
         self._momenta = [torch.zeros(p.shape, dtype=kind, device=p.device) for p in self._parameters]
-        self._random = torch.Generator(self._parameters[0].device).manual_seed(0)
+        self._generators = split_bf16.RoundingGenerators()
 
     def set_weight_decay(self, weight_decay: float) -> None:
         self._decay = weight_decay
@@ -87,7 +87,7 @@ class Muon(MatrixOptimizer):
             for start, end in split_bf16.value_ranges(parameter):
                 weights = split_bf16.read_fp32(parameter, start, end)
                 weights.mul_(1 - learning_rate * self._decay).add_(change[start:end], alpha=-length)
-                split_bf16.write_fp32(parameter, start, weights, random_from=self._random)
+                split_bf16.write_fp32(parameter, start, weights, random_from=self._generators[parameter.device])
 
     @staticmethod
     def working_values(shapes: Sequence[tuple[int, ...]]) -> int:

@@ -32,25 +32,42 @@ def default_step_rows(run: RunConfig, width: int) -> int:
     return max(small_step_rows(run, width), tokens // run.train.sequence_length)
 
 
+def fewest_step_rows(run: RunConfig, width: int) -> int:
+    """The smallest part of a step that a peer may take. A batch size that the owner has chosen is kept."""
+    rows = run.train.batch_sequences
+    if not run.averaging.method.is_long or rows != default_step_rows(run, width):
+        return rows
+    return min(rows, max(small_step_rows(run, width), FEWEST_PARTIAL_TOKENS // run.train.sequence_length))
+
+
 class OwnStep:
     """Lets a slow peer take a part of a grown step, so that its work reaches the rounds and it can stop promptly."""
 
-    def __init__(self, run: RunConfig, width: int) -> None:
-        self._most = run.train.batch_sequences
-        self._fewest = self._most
-        if run.averaging.method.is_long and self._most == default_step_rows(run, width):  # a chosen batch size is kept
-            fewest = max(small_step_rows(run, width), FEWEST_PARTIAL_TOKENS // run.train.sequence_length)
-            self._fewest = min(self._most, fewest)
+    def __init__(self, run: RunConfig, width: int, *, most_rows: int = 0) -> None:
+        """`most_rows` is the number that the peer has memory for, if that is less than a whole step."""
+        self._train = run.train
+        self._most = most_rows or run.train.batch_sequences
+        self._fewest = min(self._most, fewest_step_rows(run, width))
+        self.most_tokens = self._most * run.train.sequence_length
         self.rows = self._fewest
         """Of the next step"""
 
     @property
     def scale(self) -> float:
+        """`scale_of` the next step."""
+        return self.scale_of(self.rows * self._train.sequence_length)
+
+    def scale_of(self, tokens: int) -> float:
         """The factor on the learning rate and on the weight decay. With the square root, both the noise and the decay
         for each token stay those of whole steps."""
-        return math.sqrt(self.rows / self._most)
+        return math.sqrt(min(1.0, tokens / self._train.step_tokens))
 
     def record(self, seconds: float) -> None:
         """After a step of `rows`."""
         fitting = int(self.rows * SLOW_STEP_S / max(seconds, 1e-6))
         self.rows = min(self._most, max(self._fewest, fitting))
+
+    def is_overdue(self, tokens: int, waited_s: float) -> bool:
+        """Whether a stage should step with the part of a step that it has collected. A slow origin sends such a part
+        about every `SLOW_STEP_S`, so the limit is lower."""
+        return tokens >= self._fewest * self._train.sequence_length and waited_s >= SLOW_STEP_S / 2

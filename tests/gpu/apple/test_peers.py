@@ -9,9 +9,10 @@ from swarm.host.hardware.device import choose_device
 from swarm.pipeline.graphs import RandomState
 from swarm.testing.gpu import kernels
 from swarm.train.holding.device_check import measure_precision
-from swarm.train.optim import optimizers
+from swarm.train.step import fragment_set
 from tests.gpu.support import BATCH, error, gradient_of, prepared, run_file, tiny_run, train_alone, train_in_stages
 from tests.swarm.support import peers_in_process, wait_until
+from tests.unit.train.step.support import step_fragment
 
 
 def test_auto_takes_it_and_frees_cached_memory_below_the_hard_limit(monkeypatch):
@@ -32,15 +33,17 @@ def test_training_uses_16_bits_if_that_is_faster(meter, capability, dtype, bound
 
 def test_the_cache_is_emptied_periodically(monkeypatch):
     emptied = []
-    monkeypatch.setattr(optimizers, "METAL_CACHE_STEPS", 2)
+    monkeypatch.setattr(fragment_set, "METAL_CACHE_STEPS", 2)
     monkeypatch.setattr(torch.mps, "empty_cache", lambda: emptied.append(True))
     _, inner, _ = prepared(tiny_run(), "mps")
     for _ in range(5):
         inner.forward_backward(BATCH)
         inner.step(1e-3)
     assert len(emptied) == 2
-    for index in inner._optimizers:
-        inner.step_fragment(index, {name: torch.ones_like(one) for name, one in inner.parameters.items()}, 1e-3)
+    for index in inner.fragments:
+        step_fragment(
+            inner.fragments, index, {name: torch.ones_like(one) for name, one in inner.parameters.items()}, 1e-3
+        )
     assert len(emptied) == 3, "a stage's steps count too"
 
 

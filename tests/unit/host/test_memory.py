@@ -27,7 +27,7 @@ from swarm.host.hardware.retention import FULL_RETENTION, MINIMAL_RETENTION
 from swarm.model.compute import split_bf16
 from swarm.model.compute.segment_attention import model_inputs
 
-MILLION = StageSize(1_000_000, num_blocks=2)
+MILLION = StageSize(1_000_000, num_blocks=2, optimizer_bytes=8_000_000)
 WORK = Workload(hidden_size=100, num_heads=4, sequence_length=10, microbatch_sequences=2, microbatches_in_flight=3)
 ROOM = 10**12
 
@@ -77,10 +77,10 @@ def test_smallest_mode_uses_the_fewest_bytes() -> None:
         "microbatches_per_step": 1,
         "buffers": 0,
     }
-    assert rows(**work) == {
+    assert rows(dataclasses.replace(MILLION, optimizer_bytes=2_000_000), **work) == {
         "program": PROGRAM_BYTES + EIGHT_BIT_BYTES,
         "weights (1M parameters, bfloat16 and 8 further bits)": 3_000_000,
-        "AdamW, 8-bit": 2_000_000 + 8 * 3907,
+        "AdamW, 8-bit": 2_000_000,
         "activations of 1 x 2 x 10 tokens": 2 * (2 * 10) * (50 * 100 * 2 + 3 * 4 * 10 * 4),
         "1 unconfirmed gradients": 2_000_000,
         "weights of microbatches in flight": 4_000_000,
@@ -97,7 +97,6 @@ def test_smallest_mode_uses_the_fewest_bytes() -> None:
 def test_settings_change_their_rows_of_the_plan() -> None:
     assert "error feedback" not in rows(averaging_bits=32)
     assert rows(averaging_bits=32)["own contributions"] == 8 * rows()["own contributions"]
-    assert rows(optimizer_bits=8)["AdamW, 8-bit"] == 2_000_000 + 8 * 3907
     small = activation_bytes(MILLION, dataclasses.replace(WORK, microbatch_sequences=1))
     assert 2 * small == activation_bytes(MILLION, WORK)
     lm_head = dataclasses.replace(MILLION, logits=5000)
@@ -212,7 +211,6 @@ def test_a_spare_copy_takes_its_state_twice_and_a_result_for_a_moment() -> None:
 
 def test_gpt_j_on_a_laptop() -> None:
     """28 blocks of 201 M parameters: what fits in 8 and in 16 GB, with as few bytes as can be."""
-    block = StageSize(201_000_000, 1)
     light = Workload(
         hidden_size=4096,
         num_heads=16,
@@ -224,6 +222,7 @@ def test_gpt_j_on_a_laptop() -> None:
     )
 
     def count_that_fit(work: Workload, limit_bytes: int) -> int:
+        block = StageSize(201_000_000, 1, optimizer_bytes=201_000_000 * work.optimizer_bits // 4)
         counts = range(1, 27)
         sizes = [sum([block] * (count - 1), start=block) for count in counts]
         return sum(plan_memory(size, work, main_limit_bytes=limit_bytes).fits for size in sizes)

@@ -13,7 +13,8 @@ from swarm.data.text.tokenizer import load_tokenizer
 from swarm.model.fragments import cut
 from swarm.model.loss import held_out_loss
 from swarm.model.model_builder import build_model, embed_local_config
-from swarm.train.optim.inner import InnerOptimizer
+from swarm.model.stage import Stage
+from swarm.train.step.training_step import TrainingStep
 
 DEMO = Path(__file__).parents[3] / "peers" / "runs" / "demo.yaml"
 
@@ -39,7 +40,7 @@ def test_demo_learns_within_a_dozen_steps() -> None:
     model = build_model(run)
     assert 5.3 < held_out_loss(model, sequences) < 5.9
 
-    inner = InnerOptimizer(model, cut(model, run.fragments), run)
+    inner = TrainingStep(Stage.whole(model), cut(model, run.fragments), run)
     for _ in range(12):
         inner.forward_backward(stream.next_batch(run.train.batch_sequences))
         assert inner.step(run.train.learning_rate)

@@ -17,8 +17,8 @@ from swarm.participant.text.long_rows import allows_long_rows, longest_example, 
 from swarm.participant.text.training_text import open_shared_stream, open_text
 from swarm.train.holding.held_model import CPU, build_held_model
 from swarm.train.holding.planner import plan_holding
-from swarm.train.optim.grpo import GrpoOptimizer
-from swarm.train.optim.inner import InnerOptimizer
+from swarm.train.step.grpo import GrpoStep
+from swarm.train.step.training_step import TrainingStep
 from tests.swarm.support import GPTJ
 from tests.unit.data.task_sets import write_jsonl
 
@@ -86,7 +86,7 @@ def test_rows_of_different_lengths_have_the_same_loss_in_one_batch(tmp_path, kin
     found = sorted(batches(run, tmp_path, count=12, size=1), key=lambda batch: batch.numel())
     rows = [PackedRow(batch.tokens[0].int().numpy(), batch.segments[0]) for batch in [*found[:3], found[-1]]]
     held = build_held_model(run)
-    inner = InnerOptimizer(held.model, held.fragments, run)
+    inner = TrainingStep(held.stage, held.fragments, run)
     for parameter in inner.parameters.values():
         torch.nn.init.normal_(parameter, std=0.3)
     together = draw_batch(iter(rows).__next__, 6, LENGTH)
@@ -102,7 +102,7 @@ def test_long_prompts_are_answered_and_trained_on(tmp_path, monkeypatch):
     sampler = sampler_of(run, RewardSource.read("exact"), None, print)
     sampler.longest_row = plan_long_rows(plan_of(run), longest_example(run, LocalFiles(), None), plan_of).longest_row
     held = build_held_model(run)
-    inner = GrpoOptimizer(held.model, held.fragments, run, sampler)
+    inner = GrpoStep(held.stage, held.fragments, run, sampler)
     [group] = inner._sample(batch.slice_rows(slice(index, index + 1)))
     monkeypatch.setattr(inner, "_sample", lambda batch: [[group[0]._replace(reward=1.0), *group[1:]]])
     inner.forward_backward(batch)

@@ -38,7 +38,7 @@ def write(stage, parameters):
 @pytest.mark.parametrize("budget", [GraphBudget(3, 99 * TOKENS, 0), GraphBudget(99, 3 * TOKENS, 0)])
 def test_the_newest_graph_is_evicted_and_freed(budget):
     stage, _ = middle_stage(budget, 3)
-    outputs = [weakref.ref(stage.graphs[key].parts[0][1]) for key in range(3)]
+    outputs = [weakref.ref(stage.graphs[key].parts[0].outputs) for key in range(3)]
     forward(stage, 3)
     assert [one() is None for one in outputs] == [False, False, True]
 

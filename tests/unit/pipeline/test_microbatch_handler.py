@@ -86,13 +86,13 @@ def forwards(world: World) -> Counter[int]:
     """fragment -> how often it was computed forward, over all peers. Counts from now on."""
     counts: Counter[int] = Counter()
     for peer in world.peers.values():
-        real = peer.compute._run
+        real = peer.compute.spans._run
 
-        def counting(graph, *args, real=real, **more):  # type: ignore[no-untyped-def]
-            counts.update(graph.fragments.keys())
-            return real(graph, *args, **more)
+        def counting(span, *args, real=real, **more):  # type: ignore[no-untyped-def]
+            counts.update(span.layers)
+            return real(span, *args, **more)
 
-        peer.compute._run = counting  # type: ignore[method-assign]
+        peer.compute.spans._run = counting  # type: ignore[method-assign]
     return counts
 
 

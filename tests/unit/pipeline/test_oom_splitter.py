@@ -12,6 +12,7 @@ import torch
 
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.oom_splitter import OomSplitter, sequence_slices
+from swarm.pipeline.span import SpanCompute
 from swarm.testing.simulated_swarm import play
 from tests.unit.pipeline.chains import Peer, World, finish, largest_error, sums
 from tests.unit.pipeline.toy import Toy, fragments_of, in_one_process, microbatches
@@ -32,7 +33,7 @@ class Small:
             toy,
             fragments,
             self.parameters,
-            oom_splitter=OomSplitter(warn=self.said.append),  # type: ignore[arg-type]
+            spans=SpanCompute(torch.device("cpu"), oom_splitter=OomSplitter(warn=self.said.append)),
         )
         self.first, self.end = first, end
         self.calls = with_room(toy.model.blocks[first], forward=forward, backward=backward)  # type: ignore[index]
@@ -156,7 +157,7 @@ def test_oversized_single_sequence_raises_and_leaves_no_graph() -> None:
         part = Small(0, 3, **room)
         with pytest.raises(torch.OutOfMemoryError):
             part.compute.loss(0, tokens, tokens, start=0, end=3)
-        assert part.compute.in_flight == 0 and part.compute.oom_splitter.max_sequences == 1
+        assert part.compute.in_flight == 0 and part.compute.spans.oom_splitter.max_sequences == 1
         places = {p.data_ptr() for p in part.parameters.values()}
         part.compute.before_write()
         assert {p.data_ptr() for p in part.parameters.values()} == places, "no graph needs the old weights"
@@ -189,7 +190,7 @@ def test_a_chain_with_a_stage_that_runs_out_of_memory_loses_nothing() -> None:
         assert made[0].lost_tokens == 0 and clock() - began < 60
         assert sorted(peers[0].losses) == pytest.approx(sorted(losses), rel=1e-5)
         assert largest_error(sums(world), wanted) < 1e-5
-        assert [peer.compute.oom_splitter.max_sequences for peer in peers] == [None, 1, 1, None]
+        assert [peer.compute.spans.oom_splitter.max_sequences for peer in peers] == [None, 1, 1, None]
 
     play(scenario())
 

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from swarm.config import TrainConfig
+from swarm.config import AveragingConfig, TrainConfig
 from swarm.data.base.batch import Batch
 from swarm.errors import BadMessage
 from swarm.model.compute.segment_attention import attention_inputs, targets_of
@@ -22,10 +22,11 @@ from swarm.pipeline.messages import MicrobatchRequest
 from swarm.pipeline.piece_tuner import PieceTuner
 from swarm.pipeline.pieces import cut, in_pipeline_order
 from swarm.train.loop.stage_steps import AdaptiveSteps
+from swarm.train.optim.step_size import OwnStep
 from tests.unit.pipeline import chains
 from tests.unit.pipeline.test_prefix import Looking, play
 from tests.unit.pipeline.toy import HIDDEN, VOCABULARY
-from tests.unit.train.loop.test_stage_steps import Books
+from tests.unit.train.step.support import Books
 
 LENGTH, STAGES, RATE = 32, 3, 0.3
 CHATS = ((0, 1), (-2, 4), (0, 1), (-1, 3), (-2, 5), (0, 1), (-1, 2), (2, 6), (0, 4), (5, 5))
@@ -89,13 +90,16 @@ class SgdStage(chains.Peer):
         super().__init__(world, name, index, index + 1)
         self.chain.shape, self.chain.piece_limits, self.chain.max_in_flight = SHAPE, limits, 1
         self.books, self.lengths, self.most_at_once, self._verdict_delay_s = Books(), [], 0, verdict_delay_s
-        run = SimpleNamespace(train=TrainConfig(sequence_length=LENGTH, batch_sequences=1), fragments=STAGES)
-        self.compute.gradients.subscribe(AdaptiveSteps(run, self, self.compute, self.books).step_due)
+        run = SimpleNamespace(
+            train=TrainConfig(sequence_length=LENGTH, batch_sequences=1), averaging=AveragingConfig(), fragments=STAGES
+        )
+        self.compute.gradients.subscribe(AdaptiveSteps(run, self, self.compute, self.books, OwnStep(run, 8)).step_due)
 
     def holders(self):
         return [replace(one, pieces=self.world.peers[one.peer_id].chain.piece_limits) for one in super().holders()]
 
-    def step_fragment(self, fragment, gradients, rate) -> bool:
+    def apply(self, fragment, gradients, *, tokens, **_) -> bool:
+        self.books.trained_fragment(fragment, tokens)
         assert not self.compute.in_flight, "their gradients would be stale"
         for name, gradient in gradients.items():
             self.parameters[name].data -= RATE * gradient

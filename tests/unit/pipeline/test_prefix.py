@@ -75,7 +75,7 @@ def test_in_pieces_the_mean_is_by_targets() -> None:
     segments: Segments = (*SEGMENTS, ((16, 16),))
     wanted_loss, wanted = in_one_real_process(tokens, segments)
     stage = part_of_real((0, NUM))
-    stage.oom_splitter.max_sequences = 1
+    stage.spans.oom_splitter.max_sequences = 1
     loss, _ = stage.loss(0, tokens, tokens, start=0, end=NUM, segments=segments)
     assert loss == pytest.approx(wanted_loss, rel=1e-6)
     names = {name: values for found in stage.gradients._pending[0].gradients.values() for name, values in found.items()}

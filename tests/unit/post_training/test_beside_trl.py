@@ -17,8 +17,8 @@ from swarm.data.text.row_formats import find_columns, to_sample
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.model.lora import merge_adapters
 from swarm.train.holding.held_model import build_held_model
-from swarm.train.optim.grpo import GrpoOptimizer, advantage_batch
-from swarm.train.optim.inner import InnerOptimizer
+from swarm.train.step.grpo import GrpoStep, advantage_batch
+from swarm.train.step.training_step import TrainingStep
 from tests.unit.post_training.support import ALPHA, END, RANK, gradients_of, run_of, trained_model
 
 pytestmark = pytest.mark.slow  # importing TRL takes seconds
@@ -104,7 +104,7 @@ def test_dpo_matches_trl(rows, tmp_path):
     held, encoder = trained_model(run), AnswerEncoder(load_tokenizer(run))
     pairs = [encoder.pair(json.loads(record)) for record in records_of("pairs", rows)]
     batch = to_batch(list(pack_groups(pairs, length=100, pad=END)))
-    loss = InnerOptimizer(held.model, held.fragments, run, at_once=1).forward_backward(batch)
+    loss = TrainingStep(held.stage, held.fragments, run, at_once=1).forward_backward(batch)
     trainer = trl_trainer("DPO", run, held, rows, tmp_path, {})
     assert 1 < len(batch) < len(rows)
     assert_equal_to_trl(loss, held, trainer, trainer.data_collator(list(trainer.train_dataset)))
@@ -125,14 +125,14 @@ def test_grpo_matches_trl(tmp_path, monkeypatch):
         return groups
 
     monkeypatch.setattr(sampler, "sample", sample_with_twins)
-    inner = GrpoOptimizer(held.model, held.fragments, run, sampler, at_once=1)
+    inner = GrpoStep(held.stage, held.fragments, run, sampler, at_once=1)
     try:
         inner.forward_backward(Batch(torch.zeros(3, 64), records=tuple(records_of("prompts", rows))))
     finally:
         sampler.close()
     rollouts, gradients = [one for group in groups for one in group], gradients_of(held)
     assert None in {one.reward for one in rollouts} and inner.stats.no_signal == 0.333
-    loss = InnerOptimizer.forward_backward(inner, advantage_batch(groups, max_length=64, pad=END))
+    loss = TrainingStep.run(inner, advantage_batch(groups, max_length=64, pad=END), list).loss
     torch.testing.assert_close(gradients_of(held), gradients)
     exec(REWARD, namespace := {})
     trainer = trl_trainer(

@@ -18,7 +18,7 @@ from swarm.model.objectives.training_loss import loss_of, predictions_of
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.messages import MicrobatchRequest
-from swarm.train.optim.inner import InnerOptimizer
+from swarm.train.step.training_step import TrainingStep
 from tests.unit.post_training.support import END, LLAMA, gradients_of, run_of, trained_model
 
 PROMPTS = [(1, 2, 3, 4, 5), (1, 2, 3, 9), (1, 2, 3, 4, 5, 6, 7), (8,), (8, 1), (1, 7, 7)]
@@ -106,13 +106,13 @@ def test_stages_have_the_dpo_loss_and_gradients_of_the_whole_model(cuts, at_once
     run = run_of("dpo", model=GPTJ, beta=0.3)
     held = trained_model(run)
     held.model.train()
-    wanted = InnerOptimizer(held.model, held.fragments, run, at_once=1).forward_backward(BATCH)
+    wanted = TrainingStep(held.stage, held.fragments, run, at_once=1).forward_backward(BATCH)
     spans = list(itertools.pairwise(cuts))
     stages, losses = [stage_of(run, span) for span in spans], []
     for key, batch in enumerate(BATCH.split(2)):
         values = batch.tokens
         for stage, (start, end) in zip(stages[:-1], spans, strict=False):
-            stage.oom_splitter.max_sequences = at_once
+            stage.spans.oom_splitter.max_sequences = at_once
             sent = stage.forward(key, values, start=start, end=end, tokens=batch.numel(), segments=batch.segments)
             body = microbatch_codec.encode_batch(batch, vocabulary=257) + microbatch_codec.encode_values(sent, 32)
             request = MicrobatchRequest.model_construct(
@@ -121,7 +121,7 @@ def test_stages_have_the_dpo_loss_and_gradients_of_the_whole_model(cuts, at_once
             batch, values = microbatch_codec.decode_microbatch(
                 request, body, vocabulary=257, hidden=16, has_reference=True
             )
-        stages[-1].oom_splitter.max_sequences = at_once
+        stages[-1].spans.oom_splitter.max_sequences = at_once
         loss, gradient = stages[-1].loss(key, values, batch.tokens, start=cuts[-2], end=3, segments=batch.segments)
         for stage in reversed(stages[:-1]):
             gradient = stage.backward(key, gradient)
@@ -148,7 +148,7 @@ def test_a_model_without_positions_is_refused():
     run = run_of("grpo", model=config, reward="exact", max_answer_tokens=4)
     held = trained_model(run)
     with pytest.raises(ConfigError, match="cannot learn from preferences"):
-        InnerOptimizer(held.model, held.fragments, run)
+        TrainingStep(held.stage, held.fragments, run)
 
 
 @pytest.mark.parametrize("config", [LLAMA, GPTJ, *OTHER_KINDS], ids=family)

@@ -37,8 +37,8 @@ from swarm.testing.simulated_swarm import Peer, World, play
 from swarm.train.holding import fragment_tensors, held_model
 from swarm.train.holding.held_model import HeldModel, build_held_model, load_states
 from swarm.train.holding.memory_modes import MemoryMode
-from swarm.train.optim.inner import InnerOptimizer
-from swarm.train.optim.optimizers import OptimizerSet
+from swarm.train.step.fragment_set import FragmentSet
+from swarm.train.step.training_step import TrainingStep
 from tests.seeds import slow
 from tests.unit.averaging.four_peers import meet, open_round
 
@@ -91,7 +91,7 @@ def chain(run: RunConfig, cuts: list[int], settings: MemoryMode) -> tuple[list[S
         held = stirred(build_held_model(run, part=part))
         settings.prepare_model(held.model)
         stages.append(compute_of(held))
-        stages[-1].oom_splitter.max_sequences = settings.forward_sequences or None
+        stages[-1].spans.oom_splitter.max_sequences = settings.forward_sequences or None
     losses = []
     for key, tokens in enumerate(TEXTS):
         values = tokens
@@ -168,7 +168,7 @@ def test_microbatches_add_up_to_the_step_of_the_batch() -> None:
     for settings in (MemoryMode(), MemoryMode(recompute=True, forward_sequences=1)):
         held = build_held_model(run)
         settings.prepare_model(held.model)
-        inner = InnerOptimizer(held.model, held.fragments, run, at_once=settings.forward_sequences)
+        inner = TrainingStep(held.stage, held.fragments, run, at_once=settings.forward_sequences)
         loss = inner.forward_backward(Batch(TEXTS[0]))
         found.append((loss, {n: p.grad.clone() for n, p in held.model.named_parameters() if p.grad is not None}))
     assert found[0][0] == pytest.approx(found[1][0], abs=1e-6)
@@ -211,11 +211,11 @@ def test_a_round_moves_the_adapters_of_both_and_nothing_else(monkeypatch: pytest
             shared = {**frozen, **dict(frozen_tensors(start.model)), **peer.parameters}
             stage = join_stages(run, start.fragments[0].blocks, shared)
             models.append(stage.model)
-            inner = OptimizerSet(run)
+            inner = FragmentSet(run.train, torch.device("cpu"))
             inner.add(start.fragments[0], peer.parameters)
             before = {name: p.detach().clone() for name, p in peer.parameters.items()}
             stage(torch.randn(2, 8, 16, generator=torch.Generator().manual_seed(number))).square().mean().backward()
-            assert inner.step(0.01)
+            assert inner.step(0.01, inner)
             assert all(not torch.equal(p, before[name]) for name, p in peer.parameters.items())
             peer.averager.is_serving = True
             peer.trained += 100

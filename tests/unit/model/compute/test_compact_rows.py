@@ -7,11 +7,11 @@ from hypothesis import strategies as st
 from torch.nn import functional
 from transformers import AutoConfig, AutoModelForCausalLM
 
-from swarm.model.compute import compact_rows, packed_mask, tree_attention
+from swarm.model.compute import compact_rows, compiled, packed_mask, tree_attention
 from swarm.model.compute.compact_rows import TREE_FAMILIES, compact_hidden_states
 from swarm.model.compute.segment_attention import IGNORED, model_inputs, targets_of
 from swarm.model.compute.token_tree import build_token_tree
-from swarm.model.recompute import plain_forward, recompute_blocks, train_blocks_with
+from swarm.model.recompute import recompute_blocks
 
 OWN_SIZES = {
     "gptj": {"rotary_dim": 4},
@@ -171,8 +171,9 @@ def test_compiled_blocks_and_prefixes_that_see_themselves_get_full_rows():
     model, tokens = small("llama"), torch.arange(12)[None]
     for segments in (None, (((3, 6), (0, 6)),), (((3, 3), (-1, 9)),)):
         assert compact_hidden_states(model, tokens, segments, positions_of(tokens, segments)) is None
-    train_blocks_with(model, lambda *args, **kwargs: plain_forward(*args, **kwargs))
-    assert compact_hidden_states(model, *CHATS, positions_of(*CHATS)) is None
+    model.train()
+    with compiled.enabled():
+        assert compact_hidden_states(model, *CHATS, positions_of(*CHATS)) is None
 
 
 @settings(max_examples=100, deadline=None)

@@ -17,7 +17,7 @@ from swarm.model.recompute import recompute_blocks
 from swarm.model.stage import Stage
 from swarm.model.support.balancing import is_balanced, with_balancing
 from swarm.pipeline.compute import StageCompute
-from swarm.train.optim.inner import InnerOptimizer
+from swarm.train.step.training_step import TrainingStep
 from tests.unit.model.parts_support import BLOCKS, family, run_with
 
 IDS = torch.randint(0, 256, (2, 12), generator=torch.Generator().manual_seed(1))
@@ -61,7 +61,7 @@ def test_both_training_loops_have_the_same_gradient_and_report_the_cross_entropy
     batch = Batch(IDS, (((0, 5), (0, 1), (-4, 6)), ((0, 12),)))
     run, whole, other = run_with(family("mixtral")), mixtral(), mixtral()
     fragments = cut(whole, 2)
-    loss = InnerOptimizer(whole, fragments, run, at_once=1).forward_backward(batch)
+    loss = TrainingStep(Stage.whole(whole), fragments, run, at_once=1).forward_backward(batch)
     compute = StageCompute(Stage(other, 0, BLOCKS), dict(enumerate(fragments)), dict(other.named_parameters()))
     hidden = compute.forward("first", IDS, start=0, end=1, tokens=IDS.numel(), segments=batch.segments)
     found, gradient = compute.loss("last", hidden, IDS, start=1, end=2, segments=batch.segments)
@@ -72,6 +72,6 @@ def test_both_training_loops_have_the_same_gradient_and_report_the_cross_entropy
     added = compute.gradients.take(0)[0] | compute.gradients.take(1)[0]
     torch.testing.assert_close(added, gradients(whole))
     plain = mixtral(output_router_logits=False)
-    InnerOptimizer(plain, fragments, run).forward_backward(batch)
+    TrainingStep(Stage.whole(plain), fragments, run).forward_backward(batch)
     router = "model.layers.0.mlp.gate.weight"
     assert not torch.allclose(gradients(plain)[router], added[router], atol=1e-4)

@@ -9,7 +9,7 @@ from swarm.model.compute import packed_mask
 from swarm.model.compute.cpu_attention import has_fp32_attention
 from swarm.train.holding import cpu_precision
 from swarm.train.holding.cpu_precision import BF16, FP32, MIXED, fastest_cpu_precision
-from swarm.train.holding.device_check import CHECK_MODEL, fastest_mode, inner_optimizer_on
+from swarm.train.holding.device_check import CHECK_MODEL, fastest_mode, training_step_on
 from swarm.train.holding.held_model import CPU
 from swarm.train.holding.planner import plan_holding
 
@@ -74,7 +74,7 @@ def test_attention_in_fp32_works_under_every_kind_of_mask(monkeypatch, base, row
     gradients = []
     for precision in (FP32, MIXED):
         precision.apply()
-        inner = inner_optimizer_on(run_of(base), CPU, fastest_mode(run_of(base), CPU))
+        inner = training_step_on(run_of(base), CPU, fastest_mode(run_of(base), CPU))
         inner.forward_backward(batch)
         gradients.append(torch.cat([one.grad.flatten() for one in inner.parameters.values()]))
     assert 0 < (gradients[1] - gradients[0]).norm() < 0.03 * gradients[0].norm()

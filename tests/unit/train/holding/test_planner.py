@@ -81,6 +81,11 @@ def eight_bit(**config: Any) -> dict[str, Any]:
     return {"weights": "bf16", "optimizer_bits": "8", **config}
 
 
+@pytest.fixture
+def without_turns(monkeypatch):
+    monkeypatch.setattr("swarm.train.holding.turn_modes.can_take_turns", lambda run: False)
+
+
 def test_peer_holds_the_whole_model_if_it_fits() -> None:
     chosen = place()
     assert chosen.fragment_span == (0, 6) and "the whole model" in chosen.description and chosen.memory_plan.fits
@@ -123,7 +128,7 @@ def test_fewer_microbatches_come_before_fewer_fragments() -> None:
         ([(0, 6), (0, 2), (4, 6)], 3),
     ],
 )
-def test_peer_takes_the_least_held_fragments(others: list[tuple[int, int]], gap: int) -> None:
+def test_peer_takes_the_least_held_fragments(others: list[tuple[int, int]], gap: int, without_turns) -> None:
     statuses = {f"peer{number}": holding(*stage) for number, stage in enumerate(others)}
     first, end = place(statuses, **with_room(170)).fragment_span
     assert first <= gap < end
@@ -132,7 +137,7 @@ def test_peer_takes_the_least_held_fragments(others: list[tuple[int, int]], gap:
 def test_model_without_a_fitting_fragment_is_refused_with_advice() -> None:
     with pytest.raises(SwarmError, match="this model does not fit") as caught:
         place(**with_room(1))
-    assert "gradients" in caught.value.why and "--max-memory" in caught.value.do
+    assert "gradient" in caught.value.why and "--max-memory" in caught.value.do
 
 
 def test_statuses_that_make_no_sense_do_not_count() -> None:
@@ -249,7 +254,7 @@ def test_fewer_bits_where_only_they_fit(monkeypatch) -> None:
         found[gigabytes] = settings.uses_bf16, settings.optimizer_bits
     kinds = list(found.values())
     assert kinds == sorted(kinds, key=lambda kind: (kind[0], -kind[1]), reverse=True), found
-    assert kinds[0] == (True, 8) and kinds[-1] == (False, 32), found
+    assert (True, 8) in kinds and kinds[-1] == (False, 32), found
 
 
 def test_requested_precision_is_kept() -> None:
@@ -405,7 +410,7 @@ def test_products_are_in_bfloat16_where_it_is_faster_and_nothing_must_be_exact(w
     assert mode.autocast == autocast == ("products in bfloat16" in mode.description)
 
 
-def test_a_gpu_keeps_room_for_many_microbatches_once_others_hold_the_model(monkeypatch):
+def test_a_gpu_keeps_room_for_many_microbatches_once_others_hold_the_model(monkeypatch, without_turns):
     monkeypatch.setattr(torch.accelerator, "get_memory_info", lambda index: (80 * MB, 80 * MB))
     config = PeerConfig(weights="fp32", optimizer_bits="32")
     needed, free = (
@@ -452,7 +457,7 @@ def test_two_peers_that_cannot_hold_a_model_take_its_halves_in_fp32(monkeypatch)
         assert all(plan.memory_plan.fits and not plan.planner.memory_mode.uses_bf16 for plan in plans)
 
 
-def test_newcomer_plans_again_when_another_has_chosen_the_same_gap(monkeypatch):
+def test_newcomer_plans_again_when_another_has_chosen_the_same_gap(monkeypatch, without_turns):
     monkeypatch.setattr("swarm.participant.entry.first_part.MAX_BACKOFF_S", 0)
     before, announced = {"starter": holding(0, 2)}, []
 

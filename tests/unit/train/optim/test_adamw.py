@@ -14,10 +14,10 @@ from swarm.data.base.batch import Batch
 from swarm.model.compute import split_bf16
 from swarm.model.fragments import cut
 from swarm.model.model_builder import build_model
+from swarm.model.stage import Stage
 from swarm.train.optim import moments
 from swarm.train.optim.adamw import StridedAdamW, adamw
 from swarm.train.optim.fragment_optimizer import FragmentOptimizer
-from swarm.train.optim.inner import InnerOptimizer
 from swarm.train.optim.moments import (
     MIN_VALUES,
     MOMENTS_BLOCK,
@@ -26,7 +26,9 @@ from swarm.train.optim.moments import (
     eight_bit_problem,
     moments_of,
 )
+from swarm.train.step.training_step import TrainingStep
 from tests.seeds import slow
+from tests.unit.train.step.support import step_fragment
 
 TRAIN = TrainConfig(learning_rate=0.01, weight_decay=0.1, betas=(0.9, 0.95), clip_norm=1.0)
 
@@ -232,7 +234,7 @@ def train() -> Callable[..., list[float]]:
             model: PreTrainedModel = copy.deepcopy(original)
             if halved:
                 split_bf16.split_parameters(model.parameters())
-            inner = InnerOptimizer(model, cut(model, 2), run, optimizer_bits=bits)
+            inner = TrainingStep(Stage.whole(model), cut(model, 2), run, optimizer_bits=bits)
             found = []
             for number in range(steps):
                 found.append(inner.forward_backward(Batch(text(number))))
@@ -282,10 +284,10 @@ def test_a_fragment_takes_its_step_from_fp32_sums() -> None:
         for name, p in model.named_parameters()
     }
     for one in (model, halved):
-        inner = InnerOptimizer(one, cut(one, 2), run, optimizer_bits=32)
+        inner = TrainingStep(Stage.whole(one), cut(one, 2), run, optimizer_bits=32)
         for fragment in cut(one, 2):
             names = [tensor.name for tensor in fragment.tensors]
-            assert inner.step_fragment(fragment.index, {name: sums[name].clone() for name in names}, 1e-3)
+            assert step_fragment(inner.fragments, fragment.index, {name: sums[name].clone() for name in names}, 1e-3)
         assert all(parameter.grad is None for parameter in one.parameters())
     for parameter, other in zip(model.parameters(), halved.parameters(), strict=True):
         assert torch.allclose(parameter.view(-1), values_of(other), rtol=2**-14, atol=1e-7)

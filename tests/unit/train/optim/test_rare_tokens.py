@@ -10,9 +10,10 @@ from swarm.data.base.batch import Batch
 from swarm.model.compute import split_bf16
 from swarm.model.fragments import cut
 from swarm.model.model_builder import build_model
+from swarm.model.stage import Stage
 from swarm.train.optim.adamw import ramp
 from swarm.train.optim.fragment_optimizer import FragmentOptimizer
-from swarm.train.optim.inner import InnerOptimizer
+from swarm.train.step.training_step import TrainingStep
 
 PLAIN = TrainConfig(betas=(0.5, 0.998))
 DAMPED = replace(PLAIN, embedding_epsilon=1, embedding_rate=4)
@@ -55,7 +56,7 @@ def test_only_the_embedding_and_the_head_of_a_model_take_other_steps():
     def stepped(train):
         run = RunConfig("run", ModelConfig(config), DataConfig(stdlib=True), fragments=2, train=train)
         model = build_model(run)
-        inner = InnerOptimizer(model, cut(model, 2), run)
+        inner = TrainingStep(Stage.whole(model), cut(model, 2), run)
         inner.forward_backward(Batch(torch.arange(32).view(2, 16)))
         assert inner.step(0.01)
         return inner.parameters

@@ -1,22 +1,24 @@
-"""Decides which work of a long run goes through `torch.compile`.
+"""Decides which work goes through `torch.compile`.
 
 Each kind of work, such as a microbatch of one shape, begins in eager mode. Once it is expected to take long enough to
-repay a compilation, it is computed both ways, and stays compiled if that gives the same result in less time.
+repay a compilation, it is computed both ways, and stays compiled if that gives the same result in less time. With
+`--compile`, it is compiled at once, and only its result is checked.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 import statistics
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 import torch
 
 from swarm.errors import one_line
-from swarm.events import Check
+from swarm.events import Check, Event, Warning
 from swarm.host.hardware.device import release_cached_memory
 from swarm.host.system import thread_seconds
 from swarm.model.compute import compiled
@@ -38,8 +40,18 @@ class CompileTrials:
     """For the training thread. A kind of work is identified by its description for the user."""
 
     def __init__(
-        self, device: torch.device, cache: Path, *, remaining_tokens: Callable[[], int], emit: Callable[[Check], None]
+        self,
+        device: torch.device,
+        cache: Path | None = None,
+        *,
+        remaining_tokens: Callable[[], int] = lambda: 0,
+        emit: Callable[[Event], None] = lambda event: None,
+        is_forced: bool = False,
     ) -> None:
+        """Without a folder for its `cache`, nothing is compiled."""
+        self._is_forced = is_forced
+        self._kinds: list[str] = []
+        self._counted_s = 0.0
         self._device = device
         self._cache = cache
         self._remaining_tokens = remaining_tokens
@@ -54,28 +66,48 @@ class CompileTrials:
     def is_compiled(self, kind: str) -> bool:
         return self._verdicts.get(kind, False)
 
+    @property
+    def is_open(self) -> bool:
+        """Whether further trials may take place."""
+        return self._cache is not None and not self._has_failed and len(self._verdicts) < MAX_TRIALS
+
     @contextlib.contextmanager
-    def timing(self, kinds: Sequence[str], *, tokens: int = 0) -> Iterator[None]:
-        """Divide the time of the block equally among these pieces of work, which train `tokens`."""
-        began = self._clock()
-        yield
-        seconds = self._clock() - began
-        self._tokens += tokens
-        for kind in kinds:
-            self._seconds[kind] += seconds / len(kinds)
+    def timing(self, *, tokens: int = 0) -> Iterator[list[str]]:
+        """Yields the list of the work that is `running` in the block, which trains `tokens`. The block's time, without
+        that of nested ones, is divided equally among that work."""
+        outer = self._kinds
+        self._kinds = []
+        began = self._clock() - self._counted_s
+        try:
+            yield self._kinds
+            seconds = self._clock() - self._counted_s - began
+            self._counted_s += seconds
+            self._tokens += tokens
+            for kind in self._kinds:
+                self._seconds[kind] += seconds / len(self._kinds)
+        finally:
+            self._kinds = outer
+
+    def running(self, kind: str) -> contextlib.AbstractContextManager[None]:
+        """The context for one piece of work, which is compiled if its kind has passed the trial."""
+        self._kinds.append(kind)
+        return compiled.enabled(self.is_compiled(kind))
 
     def try_if_due(self, kind: str, compute: Compute) -> None:
-        if self._has_failed or kind in self._verdicts or len(self._verdicts) >= MAX_TRIALS:
+        if not self.is_open or kind in self._verdicts:
             return
-        if not self._tokens or self._seconds[kind] / self._tokens * self._remaining_tokens() < REPAYING_S:
+        expected_s = self._seconds[kind] / self._tokens * self._remaining_tokens() if self._tokens else 0.0
+        if expected_s < REPAYING_S and not self._is_forced:
             return
+        assert self._cache is not None
         if not self._has_begun:
             self._has_begun = True
             compiled.set_cache(self._cache)
             self._emit(Check("compile", "trying torch.compile; it can take a few minutes, and Ctrl+C waits", 0.0))
         began = time.monotonic()
         try:
-            speedup = self._speedup(compute)
+            with self.timing():
+                speedup = self._speedup(compute)
         except Exception as error:  # a compiler can fail in any way, and eager mode has worked
             self.give_up(error)
             return
@@ -83,6 +115,8 @@ class CompileTrials:
             return
         self._verdicts[kind] = speedup > 1
         verdict = f"compiled, {speedup:.2f} times as fast" if speedup > 1 else "not compiled, since that is no faster"
+        if self._is_forced:
+            verdict = "compiled"
         self._emit(Check("compile", f"{kind}: {verdict}", round(time.monotonic() - began, 1)))
 
     def give_up(self, error: Exception) -> None:
@@ -91,20 +125,25 @@ class CompileTrials:
         self._verdicts.clear()
         release_cached_memory()
         why = one_line(getattr(error, "inner_exception", error))[:200]
-        self._emit(Check("compile", f"training without torch.compile: {why}", 0.0))
+        if self._is_forced:
+            self._emit(Warning(f"torch.compile failed, so the model is trained without it: {why}"))
+        else:
+            self._emit(Check("compile", f"training without torch.compile: {why}", 0.0))
 
     def _speedup(self, compute: Compute) -> float | None:
         """None if the trial has no verdict. Raises ArithmeticError if the compiled results are wrong."""
         _, found = self._timed(compute, is_compiled=True)
         ratios = []
         for _ in range(TIMED_PASSES):
-            if self._remaining_tokens() <= 0:  # the peer is stopping
+            if self._remaining_tokens() <= 0 and not self._is_forced:  # the peer is stopping
                 return None
             eager_s, expected = self._timed(compute, is_compiled=False)
             if not expected.isfinite().all():  # float16 overflows until the loss scale has adapted
                 return None
             if not (found - expected).norm() <= TOLERANCE * expected.norm():
                 raise ArithmeticError("its results differ from those of eager mode")
+            if self._is_forced:
+                return math.inf
             compiled_s, _ = self._timed(compute, is_compiled=True)
             ratios.append(eager_s / max(compiled_s, 1e-9))
         return statistics.median(ratios)  # of pairs, since the speed of a machine drifts

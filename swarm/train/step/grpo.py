@@ -19,9 +19,9 @@ from swarm.data.rewards.reward import RewardError
 from swarm.data.rewards.rollouts import Rollout, RolloutSampler, has_signal
 from swarm.errors import ConfigError
 from swarm.model.fragments import FragmentSpec
-from swarm.model.model_builder import CausalModel
+from swarm.model.stage import Stage
 from swarm.pipeline.oom_splitter import OomSplitter
-from swarm.train.optim.inner import InnerOptimizer
+from swarm.train.step.training_step import StepResult, TrainingStep, Update
 
 ADVANTAGE_EPSILON = 1e-4
 RECENT_GROUPS = 64
@@ -50,10 +50,10 @@ class RolloutStats(NamedTuple):
         )
 
 
-class GrpoOptimizer(InnerOptimizer):
+class GrpoStep(TrainingStep):
     def __init__(
         self,
-        model: CausalModel,
+        stage: Stage,
         fragments: Sequence[FragmentSpec],
         run: RunConfig,
         sampler: RolloutSampler,
@@ -61,22 +61,22 @@ class GrpoOptimizer(InnerOptimizer):
         prompts_at_once: int | None = None,
         **options: Any,
     ) -> None:
-        """`prompts_at_once`: most prompts that are answered together; None: all. `options`: as for `InnerOptimizer`.
+        """`prompts_at_once`: most prompts that are answered together; None: all. `options`: as for `TrainingStep`.
         `between` is not called: no round may change the weights between sampling and the gradient."""
-        super().__init__(model, fragments, run, **{**options, "between": self._check_open})
+        super().__init__(stage, fragments, run, **{**options, "between": self._check_open})
+        self._warn = self.compute.oom_splitter.warn
         self._sampler, self._is_closed = sampler, threading.Event()
         # a limit of its own, because a cache takes far less memory than a backward pass
         self._sampling_splitter = OomSplitter(max_sequences=prompts_at_once, warn=self._warn)
-        self._generator = torch.Generator(model.device).manual_seed(run.seed)
+        self._generator = torch.Generator(self.compute.device).manual_seed(run.seed)
         self._recent: deque[list[Rollout]] = deque(maxlen=RECENT_GROUPS)
         self._unusable, self._entropy, self._has_warned = 0, 0.0, False
         self.stats: RolloutStats | None = None
         """of the recent steps; any thread may read it"""
 
-    def forward_backward(self, batch: Batch) -> float:
-        """Leaves the policy gradient for the prompts of `batch` in the parameters. Returns the cross-entropy of the
-        model's own samples, since the value of GRPO's loss says nothing. Raises RewardError, and TextClosed after
-        `close`."""
+    def run(self, batch: Batch, update: Update) -> StepResult:
+        """Train on the prompts of `batch`. The reported loss is the cross-entropy of the model's own samples, since the
+        value of GRPO's loss says nothing. Raises RewardError, and TextClosed after `close`."""
         groups = self._sample(batch)
         rollouts = [rollout for group in groups for rollout in group]
         if rollouts:
@@ -84,12 +84,15 @@ class GrpoOptimizer(InnerOptimizer):
             self._record(groups)
         answers = advantage_batch(groups, max_length=self._sampler.longest_row, pad=self._sampler.end)
         if answers is not None:
-            super().forward_backward(answers)
-        else:  # a model that has diverged gives no signal either, and must not look healthy
-            self.zero_grad()
+            return StepResult(self._entropy, super().run(answers, update).is_finite)
+        is_finite = math.isfinite(self._entropy)  # a model that has diverged gives no signal either
+        self.fragments.report(is_finite)
+        self.fragments.zero_grad()
+        if is_finite:
             for parameter in self.parameters.values():
-                parameter.grad = torch.full_like(parameter, 0.0 if math.isfinite(self._entropy) else math.nan)
-        return self._entropy
+                parameter.grad = torch.zeros_like(parameter, dtype=parameter.grad_dtype)
+            update(self.fragments.keys())
+        return StepResult(self._entropy, is_finite)
 
     def close(self) -> None:
         self._is_closed.set()
@@ -105,11 +108,11 @@ class GrpoOptimizer(InnerOptimizer):
         if self._unusable >= MAX_UNUSABLE_PROMPTS:
             raise ConfigError("none of the prompts can be used", why="see the warnings above", do="check --data")
         try:
-            with self._precision.autocast():
+            with self.compute.precision.autocast():
                 return self._sampling_splitter.run(
                     max(1, len(prompts)),
                     lambda at_once: self._sampler.sample(
-                        self._model, prompts, generator=self._generator, at_once=at_once, between=self._check_open
+                        self.stage.model, prompts, generator=self._generator, at_once=at_once, between=self._check_open
                     ),
                 )
         except RewardError:

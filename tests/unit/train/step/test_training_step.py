@@ -16,8 +16,10 @@ from swarm.data.base.batch import Batch
 from swarm.model.compute.segment_attention import model_inputs
 from swarm.model.fragments import cut
 from swarm.model.model_builder import build_model
+from swarm.model.stage import Stage
 from swarm.train.optim.adamw import RAMP_STEPS
-from swarm.train.optim.inner import InnerOptimizer
+from swarm.train.step.training_step import TrainingStep
+from tests.unit.train.step.support import step_fragment
 
 GPTJ: dict[str, Any] = {
     "model_type": "gptj",
@@ -44,8 +46,8 @@ def run_with(**train: Any) -> RunConfig:
     )
 
 
-def inner_of(model: PreTrainedModel, run: RunConfig, **hooks: Any) -> InnerOptimizer:
-    return InnerOptimizer(model, cut(model, run.fragments), run, **hooks)
+def inner_of(model: PreTrainedModel, run: RunConfig, **hooks: Any) -> TrainingStep:
+    return TrainingStep(Stage.whole(model), cut(model, run.fragments), run, **hooks)
 
 
 @pytest.fixture(scope="module")
@@ -199,7 +201,7 @@ def test_the_gradient_is_clipped_by_fragment(model: PreTrainedModel) -> None:
     groups = [[tensor.name for tensor in fragment.tensors] for fragment in cut(model, 2)]
     assert all(norm_of(model, names) > 0.05 for names in groups)
     before = gradients_of(model)
-    inner.clip()
+    inner.fragments.clip([0, 1])
     for names in groups:
         assert norm_of(model, names) == pytest.approx(0.05, rel=1e-3)
         factors = {round(float(gradients_of(model)[n].norm() / before[n].norm()), 5) for n in names}
@@ -211,7 +213,7 @@ def test_gradient_below_the_clip_norm_is_unchanged(model: PreTrainedModel, clip_
     inner = inner_of(model, run_with(clip_norm=clip_norm))
     inner.forward_backward(BATCH)
     before = gradients_of(model)
-    inner.clip()
+    inner.fragments.clip([0, 1])
     assert all(torch.equal(before[name], values) for name, values in gradients_of(model).items())
 
 
@@ -250,10 +252,10 @@ def test_every_parameter_is_trained(model: PreTrainedModel) -> None:
 
 
 def test_a_step_for_another_peer_keeps_the_gradients_of_the_own_batch(model: PreTrainedModel) -> None:
-    inner = InnerOptimizer(model, cut(model, 1), run_with())
+    inner = TrainingStep(Stage.whole(model), cut(model, 1), run_with())
     for parameter in inner.parameters.values():
         parameter.grad = torch.full_like(parameter, 3.0)
-    assert inner.step_fragment(0, {name: torch.ones_like(p) for name, p in inner.parameters.items()}, 1e-2)
+    assert step_fragment(inner.fragments, 0, {name: torch.ones_like(p) for name, p in inner.parameters.items()}, 1e-2)
     assert all(bool((parameter.grad == 3.0).all()) for parameter in inner.parameters.values())
 
 
@@ -261,18 +263,23 @@ def test_a_fragment_may_come_and_go_between_two_steps(model: PreTrainedModel, or
     """What stays is trained as if nothing had happened; what comes back has lost its moments and starts its ramp."""
     run = run_with(clip_norm=0.0)
     first, second = cut(model, 2)
-    inner, reference = InnerOptimizer(model, [first], run), InnerOptimizer(original, cut(original, 2), run)
+    inner, reference = (
+        TrainingStep(Stage.whole(model), [first], run),
+        TrainingStep(Stage.whole(original), cut(original, 2), run),
+    )
     assert inner.parameters.keys() == {tensor.name for tensor in first.tensors}
     for _ in range(3):
         gradients = {name: torch.ones_like(p) for name, p in inner.parameters.items()}
-        assert inner.step_fragment(0, gradients, 1e-2) and reference.step_fragment(0, gradients, 1e-2)
-        inner.add(second, dict(model.named_parameters()))
+        assert step_fragment(inner.fragments, 0, gradients, 1e-2) and step_fragment(
+            reference.fragments, 0, gradients, 1e-2
+        )
+        inner.fragments.add(second, dict(model.named_parameters()))
         later = {tensor.name: torch.ones_like(inner.parameters[tensor.name]) for tensor in second.tensors}
         before = inner.parameters[second.tensors[0].name].detach().clone()
-        assert inner.step_fragment(1, later, 1e-2)
+        assert step_fragment(inner.fragments, 1, later, 1e-2)
         moved = (inner.parameters[second.tensors[0].name] - before).abs().max()
         assert 0 < float(moved.detach()) < 1.1e-2 / RAMP_STEPS, "each time the first step of the ramp"
-        inner.remove(second)
+        inner.fragments.remove(1)
     ours, theirs = dict(model.named_parameters()), dict(original.named_parameters())
     assert all(torch.equal(ours[tensor.name], theirs[tensor.name]) for tensor in first.tensors)
     assert all(p.grad is None for p in model.parameters()), "gradients are no memory between two steps"

@@ -6,12 +6,14 @@ from transformers import AttentionInterface
 
 from swarm.config import AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.data.base.batch import Batch
-from swarm.model.compute import compiled
+from swarm.model.compute import compile_trials, compiled
 from swarm.train.holding.held_model import CPU, build_held_model
 from swarm.train.holding.memory_modes import MemoryMode
-from swarm.train.optim import compile_trials, muon
-from swarm.train.optim.compiling_inner import CompilingOptimizer, may_gain_from_compiling
-from swarm.train.optim.inner import InnerOptimizer
+from swarm.train.holding.memory_planner import planner_of
+from swarm.train.loop.peer_step import may_gain_from_compiling
+from swarm.train.optim import muon
+from swarm.train.step.training_step import TrainingStep
+from tests.unit.train.step import cases, support
 
 LLAMA = {
     "model_type": "llama",
@@ -34,10 +36,10 @@ def run_of(config=LLAMA, long_run=True):
     return RunConfig("test", model, DataConfig(stdlib=True), format=7, fragments=1, train=train, averaging=averaging)
 
 
-def losses_of(make, batches=PLAIN, recompute=False, **options):
+def losses_of(batches=PLAIN, recompute=False, **options):
     held = build_held_model(run_of())
     MemoryMode(recompute=recompute).prepare_model(held.model)
-    inner = make(held.model, held.fragments, run_of(), **options)
+    inner = TrainingStep(held.stage, held.fragments, run_of(), **options)
     losses = []
     for batch in batches:
         losses.append(inner.forward_backward(batch))
@@ -73,7 +75,7 @@ class Machine:
         trials = compile_trials.CompileTrials(
             CPU, self.cache, remaining_tokens=lambda: 512 * steps_left, emit=lambda check: self.said.append(check.text)
         )
-        return losses_of(CompilingOptimizer, trials=trials, **options)
+        return losses_of(trials=trials, **options)
 
 
 @pytest.fixture
@@ -90,7 +92,7 @@ def machine(tmp_path, monkeypatch):
 @pytest.mark.parametrize("extra_s, verdict, steps", [(-0.1, "times as fast", 2), (0.1, "no faster", 0)])
 def test_blocks_loss_and_optimizer_stay_compiled_only_if_that_is_faster(machine, extra_s, verdict, steps):
     machine.extra_s = extra_s
-    assert machine.train() == losses_of(InnerOptimizer)
+    assert machine.train() == losses_of()
     assert [text.endswith(verdict) for text in machine.said] == [False, True, True]
     passes = 1 + compile_trials.TIMED_PASSES + steps
     counts = [machine.calls.count(name) for name in ("plain_forward", "_loss_and_gradient", "_direction")]
@@ -106,14 +108,16 @@ def test_a_run_that_ends_soon_is_not_compiled(machine):
 @pytest.mark.parametrize("fault", ["no g++", "results differ", "fails later"])
 def test_after_a_fault_the_peer_trains_as_before_and_says_so_once(machine, fault):
     def compiler(function):
-        if fault == "no g++" or (fault == "fails later" and len(machine.said) == 3):
+        if fault == "no g++" or (
+            fault == "fails later" and len(machine.said) == 3 and function.__name__ != "_direction"
+        ):
             raise OSError(fault)
         if fault == "results differ" and function.__name__ == "plain_forward":
             return lambda *args, **kwargs: function(*args, **kwargs) + 1
         return function
 
     machine.compiler = compiler
-    assert machine.train() == losses_of(InnerOptimizer)
+    assert machine.train() == losses_of()
     (complaint,) = [text for text in machine.said if "without torch.compile" in text]
     assert fault in complaint
 
@@ -125,7 +129,7 @@ def test_remainders_of_steps_are_not_compiled(machine):
 
 def due_trials(machine, remaining):
     trials = compile_trials.CompileTrials(CPU, machine.cache, remaining_tokens=remaining, emit=machine.said.append)
-    with trials.timing(["work"], tokens=1):
+    with trials.timing(tokens=1), trials.running("work"):
         return trials
 
 
@@ -157,7 +161,7 @@ def test_traced_steps_learn_the_same_and_other_texts_need_no_new_graph(machine, 
     losses = machine.train(batches=batches, recompute=recompute)
     assert machine.said[-1].startswith("optimizer steps: compiled")
     assert sum("silu" in code for code in graphs) == 1, "one for all blocks"
-    assert losses == pytest.approx(losses_of(InnerOptimizer, batches), rel=1e-4)
+    assert losses == pytest.approx(losses_of(batches), rel=1e-4)
 
 
 @pytest.mark.parametrize(
@@ -166,4 +170,16 @@ def test_traced_steps_learn_the_same_and_other_texts_need_no_new_graph(machine, 
 )
 def test_tiny_models_short_runs_and_full_machines_do_not_try(vocabulary, long_run, free_bytes, expected):
     run = run_of(LLAMA | {"vocab_size": vocabulary}, long_run)
-    assert may_gain_from_compiling(run, build_held_model(run).model, free_bytes=free_bytes) == expected
+    plan = planner_of(run, on_gpu=False, main_bytes=2**30 + free_bytes, gpu_bytes=0).plan_span((0, 1), "")
+    assert may_gain_from_compiling(plan, build_held_model(run)) == expected
+
+
+@pytest.mark.parametrize("way", support.WAYS)
+def test_every_way_of_training_compiles_by_trial(machine, way):
+    trials = compile_trials.CompileTrials(CPU, machine.cache, remaining_tokens=lambda: 10**9)
+    trained = support.WAYS[way](cases.run_of(), 4, trials=trials)
+    losses = support.losses_of(trained, cases.CHATS, 3)
+    assert losses == pytest.approx(support.losses_of(support.Whole(cases.run_of(), 4), cases.CHATS, 3), rel=1e-4)
+    machine.calls.clear()
+    trained.train(cases.CHATS)
+    assert machine.calls == ["plain_forward"] * cases.LLAMA["num_hidden_layers"]

@@ -1,0 +1,114 @@
+"""What a peer does with complete gradients, whether they come from its own text or from a pipeline.
+
+It takes an optimizer step at the swarm's learning rate, and tells the averager. In a `sync` run, it hands the gradients
+to the next round instead, which takes the step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
+
+import torch
+
+from swarm.averaging.averager import Averager
+from swarm.averaging.state.control import NO_CHANGES
+from swarm.config import RunConfig
+from swarm.data.base.batch import Batch
+from swarm.train.step.fragment_set import FragmentSet
+from swarm.train.step.training_step import StepResult, TrainingStep
+
+
+class Updates:
+    """For the training thread."""
+
+    def __init__(
+        self,
+        run: RunConfig,
+        fragments: FragmentSet,
+        averager: Averager,
+        *,
+        before_write: Callable[[int], None] = lambda index: None,
+        announce: Callable[[], object] = lambda: None,
+    ) -> None:
+        """`announce` notifies the other peers of a `sync` run that there are gradients to average."""
+        self.fragments = fragments
+        self._run = run
+        self._averager = averager
+        self._before_write = before_write
+        self._announce = announce
+        self._changes = NO_CHANGES
+        self._weight_decay = run.train.weight_decay
+        self._discards: dict[int, int] = {}
+
+    def train(self, step: TrainingStep, batch: Batch, *, scale: float = 1.0) -> StepResult:
+        """Train the whole model on a batch of this peer's own text."""
+        if self._run.averaging.method.has_inner_steps:
+            return step.run(batch, self.optimizer_step(batch.numel(), scale=scale))
+
+        def clip_and_hand_over(indices: Collection[int]) -> None:
+            self.fragments.clip(indices)
+            self._hand_over(indices, tokens=batch.numel(), targets=step.loss.count(batch))
+
+        return step.run(batch, clip_and_hand_over)
+
+    def apply(
+        self, index: int, gradients: Mapping[str, torch.Tensor], *, tokens: int, targets: int, scale: float
+    ) -> bool:
+        """Use the mean gradients of a pipeline's microbatches. Returns False if they are not finite.
+
+        They are empty if the previous step has used them before their verdicts, and only the tokens count now."""
+        with self.fragments.with_gradients(index, gradients):
+            if not self._run.averaging.method.has_inner_steps:
+                self._hand_over([index], tokens=tokens, targets=targets)
+            elif gradients:
+                return self.optimizer_step(tokens, scale=scale)([index])
+            else:
+                with self._averager.weights_lock(index):
+                    self._averager.trained_fragment(index, tokens)
+        return True
+
+    def optimizer_step(self, tokens: int, *, scale: float = 1.0) -> Callable[[Collection[int]], bool]:
+        """The `Update` of a step that is about to begin. `scale` multiplies its learning rate and weight decay."""
+        self._follow_run()
+        learning_rate = scale * self._averager.learning_rate()
+
+        @contextmanager
+        def within(index: int) -> Iterator[None]:
+            with self._averager.weights_lock(index):
+                yield
+                self._averager.trained_fragment(index, tokens)
+
+        def update(indices: Collection[int]) -> bool:
+            for index in indices:
+                self._before_write(index)
+                self.fragments[index].optimizer.set_weight_decay(scale * self._weight_decay)
+            return self.fragments.step(learning_rate, indices, within=within)
+
+        return update
+
+    def _hand_over(self, indices: Collection[int], *, tokens: int, targets: int) -> None:
+        """Give the gradients of these fragments to the next round of a `sync` run."""
+        # A round weights each gradient by its tokens, but the average should be that over all targets.
+        density = target_density(targets, tokens=tokens, length=self._run.train.sequence_length)
+        for index in indices:
+            weights = self.fragments[index].weights
+            gradients = {name: one.grad.mul_(density) for name, one in weights.items() if one.grad is not None}
+            self._averager.trained_fragment(index, tokens, gradients)
+        self._announce()
+
+    def _follow_run(self) -> None:
+        """Reset the optimizers of fragments whose drift was discarded, since their moments belong to other weights, and
+        look up the weight decay for the run's present length."""
+        for index, ledger in self._averager.ledgers().items():
+            if index in self.fragments and ledger.num_discards != self._discards.get(index, 0):
+                self._discards[index] = ledger.num_discards
+                self.fragments.reset_optimizer(index)
+        if (changes := self._averager.changes()) != self._changes:
+            self._changes = changes
+            self._weight_decay = changes.applied_to(self._run).train.weight_decay
+
+
+def target_density(targets: int, *, tokens: int, length: int) -> float:
+    """The tokens with a loss, as a share of those in rows of plain text. Prefixes and padding make it less than 1."""
+    return targets / (tokens // length * (length - 1))

@@ -1,0 +1,79 @@
+"""The optimizer of the leanest memory mode, whose state is negligible beside the weights.
+
+As in Adafactor (https://arxiv.org/abs/1804.04235), a matrix has no momentum, and its second moment is the product of
+one value per row and one per column. Unlike torch's, it takes steps of AdamW's size, so that it can share a run's
+learning rate, and it makes no fp32 copy of a whole parameter. Vectors are small, and keep AdamW.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import torch
+
+from swarm.config import TrainConfig
+from swarm.model.compute import split_bf16
+from swarm.train.optim.adamw import EPS
+
+TINY = 1e-30
+
+
+class Adafactor:
+    """For parameters with at least two dimensions, in fp32 or in bfloat16 with further bits."""
+
+    def __init__(self, parameters: Sequence[torch.nn.Parameter], train: TrainConfig) -> None:
+        self._parameters = list(parameters)
+        self._beta = train.betas[1]
+        self._decay = train.weight_decay
+        self._row_squares = [torch.zeros(one.shape[:-1].numel(), device=one.device) for one in parameters]
+        self._column_squares = [torch.zeros(one.shape[-1], device=one.device) for one in parameters]
+        self._steps = torch.zeros((), dtype=torch.int64)
+        self._generators = split_bf16.RoundingGenerators()
+
+    def set_weight_decay(self, weight_decay: float) -> None:
+        self._decay = weight_decay
+
+    def state(self) -> list[torch.Tensor]:
+        """See `FragmentOptimizer.state`."""
+        return [self._steps, *self._row_squares, *self._column_squares]
+
+    @torch.no_grad()
+    def step(
+        self, gradients: Sequence[torch.Tensor | None], learning_rate: float, *, scale: float = 1.0, eps: float = EPS
+    ) -> None:
+        """One step with these gradients, of any floating type, times `scale`. Parameters without one stay."""
+        self._steps += 1
+        newest_share = (1 - self._beta) / (1 - self._beta ** int(self._steps))  # includes Adam's bias correction
+        for index, gradient in enumerate(gradients):
+            if gradient is None:
+                continue
+            matrix = gradient.flatten(0, -2)
+            rows, columns = _mean_squares(matrix)
+            rows = self._row_squares[index].lerp_(rows * scale**2, newest_share)
+            columns = self._column_squares[index].lerp_(columns * scale**2, newest_share)
+            row_sizes = rows.sqrt()
+            column_sizes = (columns / columns.mean().clamp(min=TINY)).sqrt()
+            parameter = self._parameters[index]
+            for part in _row_slices(matrix):
+                start = part.start * len(columns)
+                sizes = torch.outer(row_sizes[part], column_sizes).add_(eps).view(-1)
+                weights = split_bf16.read_fp32(parameter, start, start + len(sizes))
+                weights.mul_(1 - learning_rate * self._decay)
+                weights.addcdiv_(matrix[part].reshape(-1), sizes, value=-learning_rate * scale)
+                split_bf16.write_fp32(parameter, start, weights, random_from=self._generators[parameter.device])
+
+
+def _mean_squares(matrix: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """The mean square of each row and of each column, in fp32."""
+    rows = []
+    columns = torch.zeros(matrix.shape[1], device=matrix.device)
+    for part in _row_slices(matrix):
+        squares = matrix[part].float().square()
+        rows.append(squares.mean(1))
+        columns += squares.sum(0)
+    return torch.cat(rows), columns / len(matrix)
+
+
+def _row_slices(matrix: torch.Tensor) -> Iterator[slice]:
+    count = max(1, split_bf16.values_at_once(matrix) // matrix.shape[1])
+    return (slice(first, first + count) for first in range(0, len(matrix), count))

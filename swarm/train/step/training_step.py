@@ -1,0 +1,191 @@
+"""The training step. `TrainingStep._attempt` is the whole algorithm.
+
+A step visits spans of layers. All microbatches pass one span before the next, and each fragment is updated as soon as
+its gradient is complete. That is exact, because each fragment is clipped by its own norm. A model that fits the device
+is a single span, which makes this the usual step with gradient accumulation. In a larger model each layer is a span
+(turns.py), so only one fragment has a gradient, and the weights cross to the device twice per step however many
+microbatches it has. The order is that of GreedySnake (https://arxiv.org/abs/2512.17570).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from functools import partial
+
+import torch
+
+from swarm.config import RunConfig
+from swarm.data.base.batch import Batch
+from swarm.model.chunked_loss import has_chunked_loss
+from swarm.model.compute.autocast import hidden_dtype
+from swarm.model.compute.compile_trials import CompileTrials
+from swarm.model.compute.loss_scale import unscale
+from swarm.model.fragments import FragmentSpec
+from swarm.model.objectives.training_loss import loss_of, prepare_for_loss
+from swarm.model.stage import Stage
+from swarm.pipeline.graphs import all_finite
+from swarm.pipeline.oom_splitter import OomSplitter
+from swarm.pipeline.span import Microbatch, Span, SpanCompute, sum_gradients_in_fp32
+from swarm.train.step.copier import Copier
+from swarm.train.step.fragment_set import FragmentSet
+from swarm.train.step.step_input import StepInput
+from swarm.train.step.turns import LayerInputs, OneSpan, Spans, Turns
+
+Update = Callable[[Collection[int]], object]
+"""Uses the complete and finite gradients of these fragments, usually for an optimizer step"""
+
+
+@dataclass(frozen=True)
+class TurnSettings:
+    device: torch.device
+    dtype: torch.dtype = torch.float32
+    """Of the hidden states"""
+    offloads_inputs: bool = False
+    """Whether the inputs of the layers wait in main memory for the backward pass"""
+
+
+@dataclass(frozen=True)
+class StepResult:
+    loss: float
+    is_finite: bool = True
+    """False if the step ended at a gradient that is not finite"""
+    input_gradients: Sequence[torch.Tensor | None] = ()
+
+
+class TrainingStep:
+    def __init__(
+        self,
+        stage: Stage,
+        fragments: Sequence[FragmentSpec],
+        run: RunConfig,
+        *,
+        turns: TurnSettings | None = None,
+        optimizer_bits: int = 32,
+        at_once: int = 0,
+        autocast: bool = False,
+        trials: CompileTrials | None = None,
+        between: Callable[[], None] = lambda: None,
+        warn: Callable[[str], None] = lambda text: None,
+    ) -> None:
+        """Without `turns`, the weights must be on the device. `at_once` limits the rows of a microbatch, `between` is
+        called before each microbatch of a single span, and `warn` receives messages for the user."""
+        self.stage = stage
+        self.loss = loss_of(run)
+        self.turns = turns
+        self.between = between
+        prepare_for_loss(stage.model, self.loss)
+        parameters = dict(stage.model.named_parameters())
+        device = turns.device if turns else parameters[fragments[0].tensors[0].name].device
+        dtype = turns.dtype if turns else hidden_dtype(stage.model)
+        splitter = OomSplitter(max_sequences=at_once or run.train.batch_sequences, warn=warn)
+        self.compute = SpanCompute(device, dtype, autocast=autocast, oom_splitter=splitter, trials=trials)
+        self.fragments = FragmentSet(run.train, device, bits=optimizer_bits, trials=trials, warn=warn)
+        for fragment in fragments:
+            self.fragments.add(fragment, parameters)
+        self.parameters = self.fragments.parameters
+        self._input_copier = Copier(device) if turns and turns.offloads_inputs else None
+
+    def run(self, batch: Batch, update: Update) -> StepResult:
+        """Train the whole model on a batch. Raises the device's error if not even one row fits into memory."""
+        reference = batch.tokens if self.loss.has_reference else None
+        microbatch = Microbatch(batch, self.loss, batch.tokens, reference, has_chunked_loss(self.stage.model))
+        return self.run_part(self.stage, sorted(self.fragments), [StepInput(microbatch)], update)
+
+    def run_part(
+        self, stage: Stage, indices: Sequence[int], inputs: Sequence[StepInput], update: Update | None
+    ) -> StepResult:
+        """Train consecutive fragments. Without `update`, only the gradients of the inputs are computed."""
+        updated: set[int] = set()
+
+        def update_once(complete: Collection[int]) -> None:
+            """A repeated attempt must not update the fragments that the first one has reached."""
+            if update is not None and updated.isdisjoint(complete):
+                updated.update(complete)
+                update(complete)
+
+        def attempt(at_once: int) -> StepResult:
+            parts = [part for one in inputs for part in one.split(at_once)]
+            if update is not None:
+                parts = [part for part in parts if part.microbatch.count]
+            spans = self.spans(stage, indices, has_loss=inputs[0].gradient is None, will_step=update is not None)
+            with closing(spans):
+                return self._attempt(spans, parts, update_once)
+
+        batches = [one.microbatch.batch for one in inputs]
+        tokens = sum(batch.numel() for batch in batches)
+        result = self.compute.retrying(attempt, lambda one: one.is_finite, rows=max(map(len, batches)), tokens=tokens)
+        self.fragments.report(result.is_finite)
+        return result
+
+    def _attempt(self, spans: Spans, parts: list[StepInput], update: Update) -> StepResult:
+        compute = self.compute
+        total_count = sum(part.microbatch.count for part in parts)
+        loss_scale = compute.precision.scale
+        self.fragments.zero_grad()
+
+        # Forward: keep only the inputs of each span.
+        kept = LayerInputs(self._input_copier)
+        inputs = [part.microbatch.inputs for part in parts]
+        for span in spans.all_but_last():
+            kept.push(inputs)
+            inputs = [part.pass_through(span, values, compute) for part, values in zip(parts, inputs, strict=True)]
+
+        # Backward: compute each span with a graph, and update each fragment whose gradient is complete.
+        loss = torch.zeros((), device=compute.device)
+        loss_value = None
+        gradients = [part.weighted_gradient(total_count) for part in parts]
+        for (span, complete), span_inputs in zip(spans.in_reverse(), kept.in_reverse(inputs), strict=True):
+            self._prepare_span(span, parts, span_inputs)
+            for number, part in enumerate(parts):
+                if span.is_whole_model:  # with several spans, the weights must stay those of the forward pass
+                    self.between()
+                with part.same_dropout(span, compute.device):
+                    microbatch = part.with_inputs(span_inputs[number])
+                    graph = compute.forward(span, microbatch, total_count=total_count, loss_scale=loss_scale)
+                gradients[number] = compute.backward(graph, gradients[number])
+                if span.has_loss:
+                    loss += graph.outputs.detach()
+                del graph  # it refers to the span's weights
+            if complete:
+                unscale((one for index in complete for one in self.fragments[index].optimizer.gradients()), loss_scale)
+                [loss_value] = self.fragments.read_norms(complete, loss)
+                if not self.fragments.are_finite(complete):
+                    return StepResult(loss_value, is_finite=False)
+                update(complete)
+        if loss_value is None:
+            return StepResult(float(loss), all_finite([one for one in gradients if one is not None]), gradients)
+        return StepResult(loss_value)
+
+    def _prepare_span(self, span: Span, parts: Sequence[StepInput], inputs: Sequence[torch.Tensor]) -> None:
+        if len(parts) > 1:
+            sum_gradients_in_fp32(span.weights)
+        for part, values in zip(parts, inputs, strict=True):
+            # The remainder of a step changes its size with the speed of a slow peer.
+            if len(values) == len(inputs[0]):
+                self.compute.try_compiling(span, part.with_inputs(values))
+
+    def spans(self, stage: Stage, indices: Sequence[int], *, has_loss: bool, will_step: bool) -> Spans:
+        fragments = [self.fragments[index] for index in indices]
+        if self.turns is None:
+            return OneSpan(stage, fragments)
+        return Turns(stage, fragments, self.turns.dtype, has_loss=has_loss, will_step=will_step)
+
+    def close(self) -> None:
+        """Abort work that may take long. Any thread may call it."""
+
+    # -- outside a swarm --------------------------------------------------------------------------------------------
+
+    def train(self, batch: Batch, learning_rate: float) -> float:
+        """Take a step, and return the loss before it."""
+        return self.run(batch, partial(self.fragments.step, learning_rate)).loss
+
+    def forward_backward(self, batch: Batch) -> float:
+        """The first half of `train`, which leaves the gradients in the parameters. It needs a single span."""
+        assert self.turns is None
+        return self.run(batch, lambda complete: None).loss
+
+    def step(self, learning_rate: float) -> bool:
+        """The second half of `train`. Returns False, and changes nothing, if a gradient is not finite."""
+        return self.fragments.step(learning_rate, self.fragments.keys())

@@ -1,0 +1,152 @@
+"""Divides the fragments of a step into spans, and has each span on the device when the step reaches it."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator, Sequence
+from concurrent.futures import Future
+from typing import Protocol
+
+import torch
+
+from swarm.model.stage import Stage
+from swarm.pipeline.span import Span
+from swarm.train.step.copier import Copier
+from swarm.train.step.held_fragment import HeldFragment
+
+
+class Spans(Protocol):
+    """The spans of one step. Each is valid until the next one is requested."""
+
+    def all_but_last(self) -> Iterator[Span]: ...
+
+    def in_reverse(self) -> Iterator[tuple[Span, list[int]]]:
+        """Each span, with the fragments whose gradients are complete after its backward pass."""
+
+    def close(self) -> None: ...
+
+
+class OneSpan:
+    """The whole model, if it fits the device."""
+
+    def __init__(self, stage: Stage, fragments: Sequence[HeldFragment]) -> None:
+        weights = {name: weight for fragment in fragments for name, weight in fragment.weights.items()}
+        self._span = Span(stage, range(fragments[-1].spec.blocks[1]), weights, has_loss=True, is_whole_model=True)
+        self._indices = [fragment.spec.index for fragment in fragments]
+
+    def all_but_last(self) -> Iterator[Span]:
+        return iter(())
+
+    def in_reverse(self) -> Iterator[tuple[Span, list[int]]]:
+        yield self._span, self._indices
+
+    def close(self) -> None:
+        pass
+
+
+class Turns:
+    """One span for each layer. The device holds at most two fragments: one that computes, and one that is copied."""
+
+    def __init__(
+        self, stage: Stage, fragments: Sequence[HeldFragment], dtype: torch.dtype, *, has_loss: bool, will_step: bool
+    ) -> None:
+        """`dtype` is that of the hidden states. Without `will_step`, the weights get no gradients."""
+        self._stage = stage
+        self._fragments = fragments
+        self._dtype = dtype
+        self._last_layer = fragments[-1].spec.blocks[1] - 1
+        self._has_loss = has_loss
+        self._will_step = will_step
+        self._schedule = deque((fragment, False) for fragment in fragments[:-1])
+        self._schedule.extend((fragment, will_step) for fragment in reversed(fragments))
+        self._current: HeldFragment | None = None
+
+    def all_but_last(self) -> Iterator[Span]:
+        for fragment in self._fragments:
+            self._begin_turn(fragment)
+            for layer in range(*fragment.spec.blocks):
+                if layer != self._last_layer:
+                    yield from self._span(fragment, layer)
+
+    def in_reverse(self) -> Iterator[tuple[Span, list[int]]]:
+        for fragment in reversed(self._fragments):
+            self._begin_turn(fragment)
+            layers = range(*fragment.spec.blocks)
+            for layer in reversed(layers):
+                is_complete = self._will_step and layer == layers[0]
+                for span in self._span(fragment, layer):
+                    yield span, [fragment.spec.index] if is_complete else []
+
+    def close(self) -> None:
+        for fragment in self._fragments:
+            fragment.end_turn()
+        for fragment in self._fragments:
+            fragment.finish_copies()
+
+    def _begin_turn(self, fragment: HeldFragment) -> None:
+        if self._current is fragment:
+            return
+        if self._current is None:
+            self._prefetch_next()
+        else:
+            self._current.end_turn()
+        self._current = fragment
+        fragment.begin_turn()
+        self._prefetch_next()
+
+    def _prefetch_next(self) -> None:
+        if self._schedule:
+            fragment, will_step = self._schedule.popleft()
+            fragment.prefetch(will_step=will_step)
+
+    def _span(self, fragment: HeldFragment, layer: int) -> Iterator[Span]:
+        """Yields one span, and frees its converted weights before those of the next one are allocated."""
+        names = [tensor.name for tensor in fragment.spec.tensors if tensor.block == layer]
+        weights = {name: self._for_passes(fragment.weights[name]) for name in names}
+        yield Span(self._stage, range(layer, layer + 1), weights, self._has_loss and layer == self._last_layer)
+        weights.clear()
+
+    def _for_passes(self, weight: torch.Tensor) -> torch.Tensor:
+        """A device without fast bfloat16 computes with an fp32 copy of such a weight."""
+        dtype = torch.promote_types(weight.dtype, self._dtype)
+        if not self._will_step:
+            return weight.detach().to(dtype)
+        if dtype == weight.dtype:
+            return weight
+        weight.grad_dtype = dtype
+        copy = weight.detach().to(dtype).requires_grad_()
+        copy.register_post_accumulate_grad_hook(lambda leaf: setattr(weight, "grad", leaf.grad))  # type: ignore[no-untyped-call]
+        return copy
+
+
+class LayerInputs:
+    """The inputs of each span, from its forward pass until its backward pass. With a copier, they wait in main
+    memory."""
+
+    def __init__(self, copier: Copier | None) -> None:
+        self._copier = copier
+        self._stack: list[list[torch.Tensor]] = []
+        self._store: Future[None] | None = None
+
+    def push(self, inputs: list[torch.Tensor]) -> None:
+        if self._copier is None:
+            self._stack.append(inputs)
+            return
+        self._wait_for_store()  # otherwise inputs could pile up on the device
+        self._stack.append([torch.empty(one.shape, dtype=one.dtype, device="cpu") for one in inputs])
+        self._store = self._copier.to_host(inputs, self._stack[-1])
+
+    def in_reverse(self, inputs: list[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
+        """Yields `inputs`, which are those of the last span, and then those that were pushed."""
+        self._wait_for_store()
+        while self._stack:
+            earlier = self._stack.pop()
+            fetch = None if self._copier is None else self._copier.to_device(earlier)
+            yield inputs
+            inputs.clear()
+            inputs = earlier if fetch is None else fetch.result()
+        yield inputs
+
+    def _wait_for_store(self) -> None:
+        if self._store is not None:
+            self._store.result()

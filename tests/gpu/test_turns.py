@@ -1,0 +1,99 @@
+"""Layers that take turns on a GPU, and stages that stream their base."""
+
+import threading
+from contextlib import contextmanager
+from dataclasses import replace
+
+import pytest
+import torch
+
+from swarm.codec import transfer
+from swarm.model.compute import loss_scale
+from swarm.model.lora import frozen_tensors, is_frozen_matrix_name
+from tests.seeds import slow
+from tests.unit.train.step.cases import CASES, LLAMA, PLAIN, run_of
+from tests.unit.train.step.support import WAYS, Holder, losses_of
+from tests.unit.train.step.test_ways import RELEASED
+
+GPU = torch.device("cuda")
+WIDE = LLAMA | {"hidden_size": 128, "intermediate_size": 256}
+
+
+@pytest.mark.parametrize(
+    "way, case, capability, mode, tolerance",
+    [
+        ("in turns", "adamw", 6, {"offloads_inputs": True}, 1e-4),
+        slow("in turns", "dropout", 6, {}, 1e-2),
+        slow("in turns", "lora", 6, {}, 1e-4),
+        slow("in turns", "muon", 8, {"uses_bf16": True, "optimizer_bits": 8}, 1e-2),
+        slow("in turns", "prefix", 7, {"widens_weights": True, "autocast": True}, 2e-3),
+        slow("stages in turns", "prefix", 8, {"uses_bf16": True, "offloads_inputs": True}, 1e-2),
+        slow("stages in turns", "muon", 7, {"autocast": True}, 2e-3),
+    ],
+)
+def test_offloaded_fragments_have_the_released_losses(meter, way, case, capability, mode, tolerance):
+    meter.capability = capability
+    run, batch, rows = CASES[case]
+    trained = WAYS[way](run, rows, device=GPU, **mode)
+    assert losses_of(trained, batch, 3) == pytest.approx(RELEASED[case]["whole"][:3], rel=tolerance)
+    for holder in trained.holders:
+        assert all(tensor.is_cpu for fragment in holder.step.fragments.values() for tensor in fragment.state())
+        assert not holder.warnings
+
+
+def test_copies_run_beside_the_step_and_write_only_under_the_lock(monkeypatch):
+    holder = Holder(run_of(), device=GPU, takes_turns=True, uses_bf16=True, optimizer_bits=0)
+    versions = [holder.weights()]
+    buffers = []
+    allocate = transfer.staging_buffer
+
+    def staging_buffer(length, dtype):
+        buffers.append((threading.current_thread(), length * dtype.itemsize))
+        return allocate(length, dtype)
+
+    @contextmanager
+    def weights_lock(index):
+        assert torch.equal(holder.weights(), versions[-1])
+        yield
+        versions.append(holder.weights())
+
+    monkeypatch.setattr(transfer, "staging_buffer", staging_buffer)
+    monkeypatch.setattr(transfer, "PINNED_BYTES", 2**14)
+    holder.books.weights_lock = weights_lock
+    holder.updates.train(holder.step, PLAIN)
+    assert len(torch.stack(versions).unique(dim=0)) == 4 and torch.equal(holder.weights(), versions[-1])
+    threads, sizes = zip(*buffers, strict=True)
+    assert threading.current_thread() not in threads and max(sizes) == 2**14
+
+
+def test_the_peak_on_the_gpu_does_not_grow_with_the_layers(meter):
+    peaks = []
+    for layers in (4, 8):
+        run = replace(run_of(WIDE | {"num_hidden_layers": layers}), fragments=layers)
+        holder = Holder(run, device=GPU, takes_turns=True, uses_bf16=True, offloads_inputs=True)
+        before = meter.allocated_bytes
+        with meter.measure() as used:
+            holder.step.train(PLAIN, 0.01)
+        peaks.append(used.peak_bytes - before)
+    # The next fragment may or may not have arrived at the moment of the peak.
+    assert abs(peaks[1] - peaks[0]) < 1.1 * sum(one.nbytes for one in holder.step.fragments[1].state())
+
+
+def test_stages_stream_their_base(meter):
+    meter.capability = 6
+    run, batch, rows = CASES["lora"]
+    stages = WAYS["stages"](run, rows, device=GPU, streamed_layers=4, recompute=True)
+    assert losses_of(stages, batch, 2) == pytest.approx(RELEASED["lora"]["whole"][:2], rel=1e-4)
+    for holder in stages.holders:
+        frozen = frozen_tensors(holder.step.stage.model)
+        assert {tensor.device.type for name, tensor in frozen if is_frozen_matrix_name(name)} == {"cpu"}
+
+
+@pytest.mark.slow
+def test_an_overflow_in_the_middle_of_a_step_counts_each_fragment_once(meter, monkeypatch):
+    meter.capability = 7
+    monkeypatch.setattr(loss_scale, "MAX_SCALE", 2.0**24)
+    run, batch, _ = CASES["prefix"]
+    holder = Holder(run, device=GPU, takes_turns=True, autocast=True)
+    assert holder.updates.train(holder.step, batch).is_finite and holder.step.compute.precision.scale < 2.0**24
+    assert [told[0] for told in holder.books.told] == [2, 1, 0] and holder.weights().isfinite().all()
