@@ -1,0 +1,140 @@
+"""Plans for models that exceed the device, and the choice between the whole model in turns and a stage."""
+
+from dataclasses import replace
+
+import pytest
+import torch
+
+from swarm.config import AveragingConfig, DataConfig, LoraConfig, ModelConfig, PeerConfig, RunConfig, TrainConfig
+from swarm.forecast.needs import MachineMemory, fewest_machines
+from swarm.train.holding.memory_planner import planner_of
+from swarm.train.holding.planner import plan_holding
+from swarm.train.holding.speed_forecast import MachineSpeed
+from swarm.train.optim.long_run_defaults import with_long_run_defaults
+from tests.seeds import slow
+from tests.unit.train.holding.test_planner import CPU, holding, place, run_with, with_room
+from tests.unit.train.step.cases import LLAMA, PLAIN, run_of
+from tests.unit.train.step.support import Holder
+
+GB = 10**9
+SHAPES = {
+    "SmolLM2-1.7B": LLAMA
+    | {
+        "hidden_size": 2048,
+        "intermediate_size": 8192,
+        "num_hidden_layers": 24,
+        "num_attention_heads": 32,
+        "vocab_size": 49152,
+    },
+    "GPT-J": {"model_type": "gptj", "num_hidden_layers": 28},
+    "Llama-3-8B": LLAMA
+    | {
+        "hidden_size": 4096,
+        "intermediate_size": 14336,
+        "num_hidden_layers": 32,
+        "num_attention_heads": 32,
+        "num_key_value_heads": 8,
+        "vocab_size": 128256,
+    },
+}
+ROOM = with_room(190)
+"""Enough for the tiny model only if it takes turns"""
+
+
+def plans_for(name, gpu_gb, main_gb, *, is_long=False, lora=None):
+    model = ModelConfig(SHAPES[name], lora=lora)
+    train = TrainConfig(sequence_length=2048, batch_sequences=16, total_tokens=10**10)
+    run = RunConfig(
+        "test", model, DataConfig(stdlib=True), format=8, fragments=SHAPES[name]["num_hidden_layers"], train=train
+    )
+    if is_long:
+        run = with_long_run_defaults(run, (), is_pretrained=True)
+    planner = planner_of(run, on_gpu=True, main_bytes=0, gpu_bytes=0)
+    found = fewest_machines(planner, MachineMemory("home", main_gb * GB, gpu_gb * GB))
+    assert not found.too_large and all(plan.memory_plan.fits for plan in found.holding_plans)
+    return found.holding_plans
+
+
+@pytest.mark.parametrize("is_long", [False, True])
+@pytest.mark.parametrize(
+    "name, gpu_gb, main_gb, bits", [("GPT-J", 12, 32, 0), slow("SmolLM2-1.7B", 8, 12, 8), slow("Llama-3-8B", 24, 64, 8)]
+)
+def test_one_home_machine_holds_a_large_model(name, gpu_gb, main_gb, bits, is_long):
+    (plan,) = plans_for(name, gpu_gb, main_gb, is_long=is_long)
+    mode = plan.planner.memory_mode
+    assert mode.takes_turns and plan.planner.validates and mode.optimizer_bits == bits
+    assert bool(mode.step_sequences) == is_long, "the inputs of a grown step would not fit"
+
+
+@pytest.mark.slow
+def test_four_laptops_hold_gpt_j():
+    assert 1 < len(plans_for("GPT-J", 8, 12)) <= 4
+
+
+@pytest.mark.slow
+def test_stages_stream_their_base_if_that_takes_fewer_machines():
+    plans = plans_for("Llama-3-8B", 6, 14, lora=LoraConfig(base="bf16"))
+    assert len(plans) <= 3 and all("layers streamed" in plan.description for plan in plans)
+
+
+@pytest.mark.parametrize("optimizer", ["adamw", "muon"])
+@pytest.mark.parametrize("bits, widens_weights", [(32, False), (8, True), (0, True)])
+def test_the_plan_is_the_sum_of_the_live_tensors(optimizer, bits, widens_weights):
+    run = run_of(LLAMA | {"hidden_size": 128}, optimizer=optimizer)
+    mode = {"takes_turns": True, "optimizer_bits": bits, "widens_weights": widens_weights}
+    step = Holder(run, **mode).step
+    gradient_bytes = []
+
+    def update(complete):
+        gradient_bytes.append(sum(one.grad.nbytes for one in step.parameters.values() if one.grad is not None))
+        step.fragments.step(0.01, complete)
+
+    step.run(PLAIN, update)
+    plan = planner_of(run, on_gpu=False, main_bytes=GB, gpu_bytes=0).with_mode(**mode).memory_of(range(3), 0)
+    rows = {row.what: row.num_bytes for row in plan.rows}
+    live = sum(storages_of(step.fragments).values())
+    assert live == sum(size for what, size in rows.items() if what.startswith(("weights", "Ada")))
+    assert rows["gradient of one fragment"] == max(gradient_bytes)
+    if not bits:
+        assert live < 3.1 * sum(one.numel() for one in step.parameters.values())
+
+
+def storages_of(value):
+    """The sizes of all tensors that can be reached from `value`, whether or not their owners declare them."""
+    found = {}
+    if isinstance(value, torch.Tensor):
+        found[value.untyped_storage().data_ptr()] = value.untyped_storage().nbytes()
+    if isinstance(value, dict | list | tuple):
+        children = value.values() if isinstance(value, dict) else value
+    else:
+        children = getattr(value, "__dict__", {}).values()
+    for child in children:
+        found |= storages_of(child)
+    return found
+
+
+@pytest.fixture
+def timed(monkeypatch):
+    monkeypatch.setattr(MachineSpeed, "measure", lambda device, upload: MachineSpeed(1e11, upload))
+
+
+@pytest.mark.parametrize("others", [{}, {"whole": holding(0, 6)}], ids=["alone", "beside a whole peer"])
+def test_a_peer_takes_turns_if_there_is_no_pipeline(timed, others):
+    plan = place(others, max_upload=GB, **ROOM)
+    assert plan.fragment_span == (0, 6) and "layers take turns" in plan.description
+
+
+@pytest.mark.parametrize("upload, takes_turns", [(10**5, True), (GB, False)])
+def test_beside_a_pipeline_the_line_decides(timed, upload, takes_turns):
+    plan = place({"first": holding(0, 3), "second": holding(3, 6)}, max_upload=upload, **ROOM)
+    assert plan.planner.memory_mode.takes_turns == takes_turns == (plan.fragment_span == (0, 6))
+
+
+def test_a_stored_stage_resumes_as_that_stage(timed):
+    plan = plan_holding(run_with(), PeerConfig(**ROOM), device=CPU, statuses={}, peer_id="me", previous=(3, 6))
+    assert plan.fragment_span == (3, 6)
+
+
+def test_a_sync_run_never_takes_turns():
+    run = replace(run_with(), averaging=AveragingConfig(mode="sync", bits=32))
+    assert not any(place(run=run, **with_room(room)).planner.memory_mode.takes_turns for room in (200, 300, 400))
