@@ -26,6 +26,7 @@ from swarm.data.stream.shared_stream import ReadingReports, SharedStream, TextRo
 from swarm.events import Round
 from swarm.forecast.needs import costs_of
 from swarm.host.hardware.retention import FULL_RETENTION
+from swarm.model.skeleton import share_tensors
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status
 from swarm.testing.faults import loop, peer
@@ -82,7 +83,9 @@ class Trainer(peer.Peer):
         )
         held = replica_of(swarm.start)
         for name, parameter in self.parameters.items():
-            held.model.get_parameter(name).data = parameter.data.view_as(held.model.get_parameter(name))
+            parameter.data = parameter.data.view_as(held.model.get_parameter(name))
+            parameter.requires_grad_()
+        share_tensors(held.model, self.parameters)
         self.life = self.process.tasks[-1]
         self.trained_tokens = 0
         self.reports: ReadingReports = {}

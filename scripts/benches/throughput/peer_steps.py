@@ -14,6 +14,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import torch
 from swarm.data.local_files import LocalFiles
@@ -30,7 +31,6 @@ from swarm.new_run.chosen_text import choose_text
 from swarm.new_run.settings import choose_settings
 from swarm.testing import simulated_swarm
 from swarm.train.holding.held_model import build_held_model
-from swarm.train.step.training_step import TrainingStep
 
 CPU = torch.device("cpu")
 SETTLE_S, LONGEST_ROUND_S = 3.0, 600
@@ -62,6 +62,24 @@ def round_tokens(run: RunConfig, peers: int) -> int:
     return max(run.averaging.tokens_per_round, run.train.total_tokens // LONE_ROUNDS if peers == 1 else 0)
 
 
+def build_step(run: RunConfig, mode: Any) -> tuple[Any, Callable[[Any, float], object]]:
+    """The model, and a function that trains it on a batch at a learning rate. `swarm` may be an older commit's."""
+    if hasattr(mode, "step_options"):
+        from swarm.train.step.training_step import TrainingStep
+
+        print(mode.description)
+        held = mode.build_model(run, CPU, with_states=not mode.retention.in_files)
+        mode.prepare_model(held.model)
+        return held, TrainingStep(held.stage, held.fragments, run, **mode.step_options(CPU)).train
+    from swarm.train.optim.inner import InnerOptimizer
+
+    held = build_held_model(run)
+    mode.prepare_model(held.model)
+    options = {"optimizer_bits": mode.optimizer_bits, "at_once": mode.forward_sequences, "autocast": mode.autocast}
+    inner = InnerOptimizer(held.model, held.fragments, run, **options)
+    return held, lambda batch, rate: (inner.forward_backward(batch), inner.step(rate))
+
+
 def take_steps(
     turns: Turns,
     *,
@@ -77,9 +95,8 @@ def take_steps(
         run = replace(run, model=replace(run.model, lora=replace(run.model.lora, base=base)))
     config = PeerConfig(max_memory=max_memory, fragments=f"0:{run.fragments}")
     mode = plan_part(run, config, CPU, statuses={}, peer_id="peer").planner.memory_mode
-    held, train = build_held_model(run), run.train
-    mode.prepare_model(held.model)
-    inner = TrainingStep(held.stage, held.fragments, run, **mode.step_options(CPU))
+    held, take_step = build_step(run, mode)
+    train = run.train
     step_tokens = train.sequence_length * train.batch_sequences
     with (
         tempfile.TemporaryDirectory() as cache,
@@ -99,7 +116,7 @@ def take_steps(
         )
         while goes_on:
             batch = text.next_batch(train.batch_sequences)
-            step = partial(inner.train, batch, train.learning_rate)
+            step = partial(take_step, batch, train.learning_rate)
             cpu_s = product_seconds(step) if only_products else None
             if not only_products:
                 step()

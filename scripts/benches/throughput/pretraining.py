@@ -1,16 +1,18 @@
 """One real peer with default options beside a plain loop with its step, from random weights and with one thread each.
 
-    python -m benches.throughput.pretraining TEXT llama|gpt2 [--plain PRECISION:ATTENTION:eager|compiled ...]
-    python -m benches.throughput.pretraining TEXT llama|gpt2 --loss-on TEST [--tokens N]
+    python -m benches.throughput.pretraining TEXT MODEL [--plain PRECISION:ATTENTION:eager|compiled ...]
+    python -m benches.throughput.pretraining TEXT MODEL --against COMMIT
+    python -m benches.throughput.pretraining TEXT MODEL --loss-on TEST [--tokens N]
 
 The first command compares tokens per CPU-second in a run that is planned for 20 tokens per parameter. Compilation is
 not timed. The speed of a core drifts by more than the difference, so both train at the same time; use `taskset` to
-give them the same core. The second command compares the test loss after a short complete run.
+give them the same core. The second adds an older commit's peer, and the third compares the test loss after a short run.
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import subprocess
 import sys
@@ -25,6 +27,7 @@ import torch
 from transformers import AutoModelForCausalLM, GPT2Config, LlamaConfig
 
 from benches import options as common
+from benches.commands import ROOT, unpacked
 from benches.labpeer import DidNotFinish
 from benches.worth.corpus import Corpus, split_parameters, write_tokenizer
 from swarm.config import TrainConfig
@@ -43,14 +46,16 @@ SHAPE: dict[str, Any] = {
     "use_cache": False,
     "tie_word_embeddings": False,
 }
+NARROW = {"hidden_size": 256, "num_hidden_layers": 8, "num_attention_heads": 4, "max_position_embeddings": 256}
 CONFIGS = {
     "llama": LlamaConfig(**SHAPE, intermediate_size=1024),
+    "narrow-llama": LlamaConfig(**SHAPE | NARROW, intermediate_size=704),
     "gpt2": GPT2Config(**SHAPE, attn_pdrop=0.0, embd_pdrop=0.0, resid_pdrop=0.0),
 }
 WARM_STEPS = 3
 """A peer compiles in its second step"""
-TIMED_STEPS = 3
-PLAIN_ROWS = 2
+TIMED_STEPS = 6
+PLAIN_TOKENS = 1024
 TEST_ROWS = 64
 SWARM = (sys.executable, "-m", "swarm")
 LOCAL = ("--listen=/ip4/127.0.0.1/tcp/0", "--mdns=off", "--relay=off", "--page=off", "--ui=json", "--threads=1")
@@ -66,11 +71,12 @@ class PlainLoop:
         self._muon = Muon(self._matrices, TrainConfig(), bits=32)
         self._adamw = torch.optim.AdamW(others, fused=True)
         self._forward = torch.compile(self._model) if mode == "compiled" else self._model
-        self.step(2 * PLAIN_ROWS)
+        self._at_once = PLAIN_TOKENS // config.max_position_embeddings
+        self.step(2 * self._at_once)
 
     def step(self, rows: int) -> int:
         config = self._model.config
-        batch = torch.randint(config.vocab_size, (rows // PLAIN_ROWS, PLAIN_ROWS, config.max_position_embeddings))
+        batch = torch.randint(config.vocab_size, (rows // self._at_once, self._at_once, config.max_position_embeddings))
         for microbatch in batch:
             with torch.autocast("cpu", enabled=self._precision == "bf16"):
                 loss = self._forward(microbatch, labels=microbatch).loss
@@ -87,8 +93,8 @@ class PlainLoop:
         return tokens / (time.process_time() - began)
 
 
-def start_command(folder: Path, text: Path, tokens: int) -> list[str]:
-    options = ["--from-scratch", f"--home={folder / 'home'}", f"--set=total_tokens={tokens}"]
+def start_command(folder: Path, text: Path, tokens: int, home: str = "home") -> list[str]:
+    options = ["--from-scratch", f"--home={folder / home}", f"--set=total_tokens={tokens}"]
     return [*SWARM, "start", str(folder / "model"), str(text), *options, *LOCAL]
 
 
@@ -109,23 +115,41 @@ def peer_speed(steps: Iterator[tuple[int, float]], start: tuple[int, float]) -> 
     return (end[0] - start[0]) / (end[1] - start[1])
 
 
-def compare_speed(folder: Path, text: Path, config: Any, setting: str) -> None:
-    loop = PlainLoop(config, setting)
-    command = start_command(folder, text, 20 * AutoModelForCausalLM.from_config(config).num_parameters())
-    with ThreadPoolExecutor() as pool, psutil.Popen(command, stdout=subprocess.PIPE, text=True) as peer:
+@contextlib.contextmanager
+def started(command: list[str], root: Path) -> Iterator[psutil.Popen]:
+    with psutil.Popen(command, cwd=root, stdout=subprocess.PIPE, text=True) as peer:
         try:
-            steps = steps_of(peer)
-            *_, start = (next(steps) for _ in range(WARM_STEPS))
-            timing = pool.submit(peer_speed, steps, start)
-            (run,) = saved_runs(folder / "home")
-            lower_thread_priority()  # as the peer does, so that each gets half of the core
-            theirs = loop.speed(run.train.batch_sequences)
-            ours = timing.result()
+            yield peer
         finally:
             for one in [*peer.children(recursive=True), peer]:
                 one.kill()
+
+
+def compare_speed(folder: Path, text: Path, config: Any, setting: str, against: str | None) -> None:
+    loop = PlainLoop(config, setting)
+    tokens = 20 * AutoModelForCausalLM.from_config(config).num_parameters()
+    roots = {"home": ROOT}
+    if against:
+        (folder / "commit").mkdir()
+        roots[against] = unpacked(against, folder / "commit")
+    with ThreadPoolExecutor() as pool, contextlib.ExitStack() as stack:
+        peers = {}
+        for name, root in roots.items():
+            peer = stack.enter_context(started(start_command(folder, text.absolute(), tokens, name), root))
+            steps = steps_of(peer)
+            *_, start = (next(steps) for _ in range(WARM_STEPS))
+            peer.suspend()
+            peers[name] = peer, pool.submit(peer_speed, steps, start)
+        (run,) = saved_runs(folder / "home")
+        for peer, _ in peers.values():
+            peer.resume()
+        lower_thread_priority()  # as a peer does, so that each gets the same share of the core
+        speeds = {setting: loop.speed(run.train.batch_sequences)}
+        speeds |= {name: timing.result() for name, (_, timing) in peers.items()}
+    ours = speeds.pop("home")
     print(f"{run.train.step_tokens:,} tokens a step: a peer trains {ours:.0f} tokens/s")
-    print(f"{setting}: {theirs:.0f} tokens/s; the peer is {ours / theirs:.2f} times as fast")
+    for name, theirs in speeds.items():
+        print(f"{name}: {theirs:.0f} tokens/s; the peer is {ours / theirs:.2f} times as fast")
 
 
 def compare_loss(folder: Path, text: Path, test: Path, tokens: int) -> None:
@@ -146,6 +170,7 @@ def main() -> None:
     parser.add_argument("text", type=Path)
     parser.add_argument("family", choices=CONFIGS)
     parser.add_argument("--plain", nargs="+", default=["fp32:sdpa:compiled"])
+    parser.add_argument("--against", metavar="COMMIT")
     parser.add_argument("--loss-on", type=Path, metavar="TEST")
     parser.add_argument("--tokens", type=int, default=61_440)
     options = parser.parse_args()
@@ -157,7 +182,7 @@ def main() -> None:
             config.save_pretrained(folder / "model")
             if options.loss_on:
                 return compare_loss(folder, options.text, options.loss_on, options.tokens)
-            compare_speed(folder, options.text, config, setting)
+            compare_speed(folder, options.text, config, setting, options.against)
 
 
 if __name__ == "__main__":

@@ -20,6 +20,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "compiled": {**_FP32, "train_sampling_strategy": "group_by_length", "torch_compile": True},
     "bf16-grouped": {"gradient_checkpointing": False, "train_sampling_strategy": "group_by_length"},
     "checkpointed": {"bf16": False, "packing": True},
+    "eight-bit": {"bf16": False, "train_sampling_strategy": "group_by_length", "optim": "adamw_bnb_8bit"},
     "bf16": {"gradient_checkpointing": False, "packing": True},
 }
 """TRL's defaults are bf16 and gradient checkpointing. Its two losses, nll and dft, compute the same products"""
@@ -62,13 +63,12 @@ def take_steps(turns: Turns, *, model: str, file: str, lora: bool, length: int, 
             per_device_train_batch_size=sequences,
             num_train_epochs=1000,
             use_cpu=True,
-            optim="adamw_torch_fused",
             save_strategy="no",
             logging_strategy="no",
             report_to="none",
             disable_tqdm=True,
             model_init_kwargs={"dtype": torch.float32},
-            **SETTINGS[settings],
+            **{"optim": "adamw_torch_fused"} | SETTINGS[settings],
         )
         data = datasets.Dataset.from_list(rows)
         trainer = Trainer(model, config, train_dataset=data, peft_config=adapters, callbacks=[TakesTurns()])

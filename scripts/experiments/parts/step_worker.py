@@ -6,7 +6,6 @@ operations of one step. The package `swarm` may be that of an older commit.
 
 from __future__ import annotations
 
-import importlib.util
 import inspect
 import json
 import sys
@@ -83,7 +82,7 @@ CASES = {
 def peer_step(case: Case, batch: Batch, device: torch.device, *, compiled: bool) -> Callable[[], object]:
     run, config = case.run(), PeerConfig(weights="bf16", optimizer_bits="8") if case.sparing else PeerConfig()
     mode = replace(next(memory_modes(run, config, device, round_bytes=0)), recompute=case.stage)
-    make = _single_step if importlib.util.find_spec("swarm.train.step") else _step_before_release_0_8
+    make = _single_step if hasattr(mode, "step_options") else _step_before_release_0_8
     return make(case, batch, device, mode, compiled=compiled)
 
 

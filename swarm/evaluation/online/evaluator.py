@@ -78,6 +78,7 @@ class Evaluator:
         tensors = (tensor for index in range(peer.run.fragments) for tensor in peer.tensors(index).values())
         self._device = next((tensor.device for tensor in tensors if not tensor.is_cpu), torch.device("cpu"))
         mode = peer.plan.planner.memory_mode if peer.plan else MemoryMode()
+        self._takes_turns = mode.takes_turns
         if mode.takes_turns:
             self._device = peer.device
         self._is_by_layer = validates_by_layer(
@@ -282,6 +283,8 @@ class Evaluator:
             run(Subset(subset.losses, []), seconds)
 
     def _has_spare_cores(self) -> bool:
+        if self._takes_turns:  # the plan has no memory for a validation beside a turn
+            return False
         cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
         return self._device.type == "cpu" and 2 * torch.get_num_threads() <= cores
 

@@ -300,11 +300,7 @@ def plan_memory(size: StageSize, work: Workload, *, main_limit_bytes: int, gpu_l
     Without a GPU everything is in main memory. Averaging always is (I1: fp32 on the CPU). Rows of 0 bytes are left
     out."""
     step = _step_in_turns(size, work) if work.takes_turns else _resident_step(size, work)
-    validation = _validation(size, work)
-    if work.takes_turns:  # a GPU validates between two steps, when no fragment has its turn
-        freed = sum(row.num_bytes for row in step if row.on_gpu)
-        validation = [replace(row, num_bytes=max(0, row.num_bytes - freed * row.on_gpu)) for row in validation]
-    rows = [*_lasting(size, work), *step, *_averaging(size, work), *validation]
+    rows = [*_lasting(size, work), *step, *_averaging(size, work), *_validation(size, work)]
     # a base is loaded before anything else is allocated
     loaded = ("program", "frozen base", "frozen base, streamed")
     unused = sum(row.num_bytes for row in rows if not row.on_gpu and row.what not in loaded)
@@ -330,7 +326,7 @@ def _lasting(size: StageSize, work: Workload) -> list[MemoryItem]:
     ]
 
 
-def _step_in_turns(size: StageSize, work: Workload) -> list[MemoryItem]:
+def _one_turn(size: StageSize, work: Workload) -> list[MemoryItem]:
     at_once = _graphs(work)[0]
     one_graph = replace(work, microbatches_in_flight=0, batch_sequences=at_once)
     block = work.block_bytes
@@ -340,14 +336,18 @@ def _step_in_turns(size: StageSize, work: Workload) -> list[MemoryItem]:
         new_gradient = _new_gradient(fragment, work) if work.sums_passes or work.autocast else 0
         return max(max(at_once * block.peak, in_loss) + new_gradient, _optimizer_step(fragment, work))
 
+    rows = [MemoryItem(*row) for row in turn_rows(size, work, temporary_bytes)]
+    return [*rows, MemoryItem("attention masks", _masks(one_graph), work.on_gpu)]
+
+
+def _step_in_turns(size: StageSize, work: Workload) -> list[MemoryItem]:
     # Each microbatch of a pipeline keeps its inputs and a gradient until the step, which weights a copy of the latter.
     in_flight = work.microbatches_in_flight + work.overflow
     inputs = work.microbatch_sequences * work.sequence_length * work.hidden_size * work.value_bytes
     kept = in_flight * (2 * inputs + MESSAGES_IN_FLIGHT * work.message_bytes) + 3 * work.microbatches_per_step * inputs
-    heap = int(HEAP_SHARE * at_once * block.peak) + HEAP_BYTES_KEPT
+    heap = int(HEAP_SHARE * _graphs(work)[0] * work.block_bytes.peak) + HEAP_BYTES_KEPT
     return [
-        *(MemoryItem(*row) for row in turn_rows(size, work, temporary_bytes)),
-        MemoryItem("attention masks", _masks(one_graph), work.on_gpu),
+        *_one_turn(size, work),
         MemoryItem("allocator cache", heap if work.keeps_heap else 0, False),
         MemoryItem(f"{in_flight} microbatches in flight, and those of a step", kept if in_flight else 0, False),
     ]
@@ -398,7 +398,10 @@ def _averaging(size: StageSize, work: Workload) -> list[MemoryItem]:
 def _validation(size: StageSize, work: Workload) -> list[MemoryItem]:
     logits = _logits(size, replace(work, lm_head_slice=0, chunk_targets=0), sequences=1)
     forward = max(work.block_bytes.peak + _decoding(size, work), logits)
-    return [MemoryItem(*row) for row in validation_rows(size, work, forward_bytes=forward)]
+    # In turns, it runs between two steps, and so in the memory of a turn.
+    turn = _one_turn(size, work) if work.takes_turns else []
+    freed = sum(row.num_bytes for row in turn if row.on_gpu == work.on_gpu)
+    return [MemoryItem(*row) for row in validation_rows(size, work, forward_bytes=forward, freed_bytes=freed)]
 
 
 def activations(size: StageSize, work: Workload) -> int:

@@ -31,9 +31,11 @@ def validates_by_layer(*, takes_turns: bool, in_files: bool, adapters: bool) -> 
     return (takes_turns or in_files) and not adapters
 
 
-def validation_rows(size: StageSize, work: Workload, *, forward_bytes: int) -> list[tuple[str, int, bool]]:
+def validation_rows(
+    size: StageSize, work: Workload, *, forward_bytes: int, freed_bytes: int = 0
+) -> list[tuple[str, int, bool]]:
     """The fields of each `MemoryItem` of validation. `forward_bytes`: the peak of a forward pass of one sequence, which
-    on a GPU uses the memory of the training's activations."""
+    on a GPU uses the memory of the training's activations. `freed_bytes`: what else training frees for it."""
     if not work.validates:
         return []
     in_files = work.retention.in_files
@@ -51,5 +53,5 @@ def validation_rows(size: StageSize, work: Workload, *, forward_bytes: int) -> l
         working = 0 if is_view and not work.splits_weights else size.num_parameters * work.gradient_bytes
     return [
         ("a version being validated", version, False),
-        ("validation", working + (0 if work.on_gpu else forward_bytes), work.on_gpu),
+        ("validation", max(0, working + (0 if work.on_gpu else forward_bytes) - freed_bytes), work.on_gpu),
     ]

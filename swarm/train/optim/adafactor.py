@@ -1,8 +1,8 @@
 """The optimizer of the leanest memory mode, whose state is negligible beside the weights.
 
-As in Adafactor (https://arxiv.org/abs/1804.04235), a matrix has no momentum, and its second moment is the product of
-one value per row and one per column. Unlike torch's, it takes steps of AdamW's size, so that it can share a run's
-learning rate, and it makes no fp32 copy of a whole parameter. Vectors are small, and keep AdamW.
+As in Adafactor (https://arxiv.org/abs/1804.04235), a matrix has no momentum, its second moment is the product of one
+value per row and one per column, and its update is clipped. Unlike torch's, it takes steps of AdamW's size, so that it
+can share a run's learning rate, and it makes no fp32 copy of a whole parameter. Vectors are small, and keep AdamW.
 """
 
 from __future__ import annotations
@@ -51,16 +51,24 @@ class Adafactor:
             rows, columns = _mean_squares(matrix)
             rows = self._row_squares[index].lerp_(rows * scale**2, newest_share)
             columns = self._column_squares[index].lerp_(columns * scale**2, newest_share)
-            row_sizes = rows.sqrt()
-            column_sizes = (columns / columns.mean().clamp(min=TINY)).sqrt()
+            row_factors = scale / (rows.sqrt() + eps)
+            column_factors = ((columns.mean() + TINY) / (columns + TINY)).sqrt()
+            # Without momentum, a gradient that grows suddenly would make the loss oscillate.
+            row_factors /= _update_rms(matrix, row_factors, column_factors).clamp(min=1)
             parameter = self._parameters[index]
             for part in _row_slices(matrix):
+                update = (matrix[part] * column_factors).mul_(row_factors[part, None]).reshape(-1)
                 start = part.start * len(columns)
-                sizes = torch.outer(row_sizes[part], column_sizes).add_(eps).view(-1)
-                weights = split_bf16.read_fp32(parameter, start, start + len(sizes))
-                weights.mul_(1 - learning_rate * self._decay)
-                weights.addcdiv_(matrix[part].reshape(-1), sizes, value=-learning_rate * scale)
+                weights = split_bf16.read_fp32(parameter, start, start + len(update))
+                weights.mul_(1 - learning_rate * self._decay).add_(update, alpha=-learning_rate)
                 split_bf16.write_fp32(parameter, start, weights, random_from=self._generators[parameter.device])
+
+
+def _update_rms(matrix: torch.Tensor, row_factors: torch.Tensor, column_factors: torch.Tensor) -> torch.Tensor:
+    row_norms = torch.cat(
+        [torch.linalg.vector_norm(matrix[part] * column_factors, dim=1) for part in _row_slices(matrix)]
+    )
+    return (row_norms * row_factors).square().sum().div(matrix.numel()).sqrt()
 
 
 def _mean_squares(matrix: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:

@@ -1,0 +1,1 @@
+"""Benchmarks of peers whose layers take turns on the device."""
