@@ -32,6 +32,7 @@ from swarm.host.first_command import began_with_peer
 from swarm.host.home import Home
 from swarm.host.program import (
     CommandParser,
+    can_ask,
     confirm,
     default_home,
     guarded,
@@ -156,7 +157,7 @@ def _choose_relay(home: Home, choice: str | None) -> None:
     from swarm.network.wire.maddr import maddr_scope, who_can_join
 
     is_local = who_can_join(home.join_maddrs) and any(map(maddr_scope, home.join_maddrs))
-    is_watched = sys.stdin.isatty() and sys.stdout.isatty() and sys.stderr.isatty()
+    is_watched = can_ask()
     if choice is None and is_local and is_watched and not stored_relay(home.path):
         problem = "Friends outside your network cannot reach this machine, unless you allow a relay."
         _print_notes([f"{problem} {relay_notice(PUBLIC_RELAYS)} Your answer is remembered; --relay changes it."])

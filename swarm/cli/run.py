@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Any
 from swarm.errors import ConfigError, NetworkError, did_you_mean
 from swarm.host.control_socket import text_states
 from swarm.host.home import Home
-from swarm.host.program import CommandParser, add_join_timeout, confirm, guarded, print_wrapped, runnable
+from swarm.host.program import CommandParser, add_join_timeout, can_ask, confirm, guarded, print_wrapped, runnable
 from swarm.host.store.run_store import RunStore
 from swarm.units import format_count, format_time_left, parse_count, parse_number
 
@@ -113,7 +113,6 @@ def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: R
     from swarm.averaging.texts.plan import TextPlan
     from swarm.network.wire.keys import Keypair
     from swarm.participant.text.text_limits import limit_text
-    from swarm.peer.management.run_length import check_length
     from swarm.train.storage.amendment_file import (
         amendment_lock,
         kept_versions,
@@ -151,7 +150,7 @@ def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: R
         length = _offer_decay(options, config, changes, tokens=tokens, seconds_left=survey.seconds_left)
         is_stopped = length is None
     elif length is not None:
-        check_length(config, changes, length, tokens=tokens)
+        _confirm_length(options, config, changes, length, tokens=tokens)
         print(f"The run has trained {tokens:,} tokens, which is {100 * tokens // length} % of this length")
     amend = functools.partial(
         next_amendment,
@@ -194,6 +193,20 @@ def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: R
     return 0
 
 
+def _confirm_length(
+    options: argparse.Namespace, config: RunConfig, changes: Changes, length: int, *, tokens: int
+) -> None:
+    """Warn about a length that ends the run at once. Raises ConfigError if the user is asked and declines."""
+    from swarm.peer.management.run_length import check_length
+
+    try:
+        check_length(config, changes, length, tokens=tokens)
+    except ConfigError as error:
+        print_wrapped(f"warning: {error.summary}. A larger --total-tokens, such as 50M, continues it")
+        if can_ask() and not options.check and not confirm("End the run?"):
+            raise ConfigError("the length was not changed", do=error.do) from None
+
+
 def _offer_decay(
     options: argparse.Namespace, config: RunConfig, changes: Changes, *, tokens: int, seconds_left: float | None
 ) -> int | None:
@@ -216,7 +229,7 @@ def _offer_decay(
     print_wrapped(f"A short decay of the learning rate usually improves the model. It takes {cost}.")
     if options.decay:
         return length
-    if sys.stdin.isatty() and sys.stderr.isatty() and not options.check:
+    if can_ask() and not options.check:
         return length if confirm("Decay before stopping?") else None
     print_wrapped("To get it, also after a stop, use: swarm run stop --decay")
     return None

@@ -177,6 +177,16 @@ class ConcatenatedSource(SourceConfig):
     """The `data` of a run without phases. Its documents are joined in the order of their names, over all patterns."""
 
 
+class Format7Source(SourceConfig):
+    """A source of a run of format 7."""
+
+    rules = FORMAT_RULES[7]
+
+
+class Format7ConcatenatedSource(ConcatenatedSource, Format7Source):
+    pass
+
+
 class Format6Source(SourceConfig):
     """A source of a run of format 6."""
 
@@ -225,6 +235,7 @@ def source_to_read(source: DataConfig | SourceConfig, *, run_format: int, is_con
         4: (Format4Source, Format4ConcatenatedSource),
         5: (Format5Source, Format5ConcatenatedSource),
         6: (Format6Source, Format6ConcatenatedSource),
+        7: (Format7Source, Format7ConcatenatedSource),
     }
     return kinds.get(max(3, run_format), (SourceConfig, ConcatenatedSource))[is_concatenated](**vars(source))
 

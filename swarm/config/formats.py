@@ -70,6 +70,10 @@ class FormatRules:
     """the default rounds of a very long run grow, so that their number is bounded (methods/long_run.py)"""
     follows_pending_work: bool = False
     """a phase begins at its tokens, including those that are in no commit yet (averager.py)"""
+    reads_all_streams: bool = False
+    """compressed files are read past padding and with any window, and damage is an error (compressed_streams.py)"""
+    reads_more_layouts: bool = False
+    """folders and extensions name splits, <doc> tags end documents, and JSON holds bare chats or documents by name"""
 
 
 FORMAT_RULES = {
@@ -113,6 +117,8 @@ FORMAT_RULES[7] = replace(
 )
 FORMAT_RULES[8] = replace(
     FORMAT_RULES[7],
+    reads_all_streams=True,
+    reads_more_layouts=True,
     follows_pending_work=True,
 )
 

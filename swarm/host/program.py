@@ -107,6 +107,11 @@ def _columns(text: str) -> int:
     return len(visible) + sum(unicodedata.east_asian_width(character) in ("W", "F") for character in visible)
 
 
+def can_ask() -> bool:
+    """Whether a person can answer a question. A script inherits its terminal, so any redirected stream means no."""
+    return sys.stdin.isatty() and sys.stdout.isatty() and sys.stderr.isatty()
+
+
 def confirm(question: str, *, default: bool = False) -> bool:
     """Ask a question on the terminal until the answer is yes or no. No answer means `default`."""
     while True:

@@ -98,7 +98,7 @@ class BaseParticipant(ABC):
         self._paused: PausedState | None = None
         self._saving = Autosave(bus.emit)
         self._alone = AloneWarning(bus.emit)
-        self._reporter = ProgressReporter()
+        self._reporter = ProgressReporter(config.fragment_span)
         self._late_members = LateMemberWarning()
         self._closing = threading.Lock()
 

@@ -12,6 +12,7 @@ FIRST_RELEASE, SECOND_RELEASE, THIRD_RELEASE = "025c8e6", "866728e", "39046dd"
 FOURTH_RELEASE = "f63b8fa"
 FIFTH_RELEASE = "c1c89aa7"
 SIXTH_RELEASE = "be4fa35f"
+SEVENTH_RELEASE = "d487cd53"
 
 
 @pytest.fixture(scope="session")
@@ -48,6 +49,12 @@ def fifth_release(tmp_path_factory):
 def sixth_release(tmp_path_factory):
     """The same for the sixth release, which has format 6 and long runs."""
     return checkout(SIXTH_RELEASE, tmp_path_factory.mktemp("sixth-release"))
+
+
+@pytest.fixture(scope="session")
+def seventh_release(tmp_path_factory):
+    """The same for the seventh release, which has format 7, lookahead and new models."""
+    return checkout(SEVENTH_RELEASE, tmp_path_factory.mktemp("seventh-release"))
 
 
 def checkout(commit, folder):

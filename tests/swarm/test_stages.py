@@ -94,12 +94,13 @@ def test_missing_holder_is_reported_until_it_returns(tmp_path: Path) -> None:
 
     def listen(peer: LocalPeer, event: dict[str, object]) -> None:
         if event["event"] == "warning" and peer.number == 0:
-            said.append(str(event["text"]))
+            said.append(str(event["text"]).partition(". ")[0])
 
     with Swarm(tmp_path, on_event=listen) as swarm:
         start(swarm, four_fragments(tmp_path, tokens_per_round=500), ["0:2"])
         swarm.wait_for(lambda: bool(said), timeout_s=30, what="a word")
         assert said == ["no peer holds layers 3-4: training waits for a peer that does (--fragments 2:4)"]
+        assert "this peer with --fragments 0:4" in swarm.peers[0].last("warning", "text")
         swarm.start_peer("--initial-peers", *swarm.peers[0].last("ready", "maddrs"), "--fragments", "2:4")
         over = "every layer has a holder"
         swarm.wait_for(lambda: over in said, timeout_s=60, what="the other one")

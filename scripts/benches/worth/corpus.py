@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import json
 import math
+import sys
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,6 +16,7 @@ from tokenizers import ByteLevelBPETokenizer
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer, LlamaConfig, PreTrainedTokenizerFast
 
 from swarm.config import TrainConfig
+from swarm.errors import one_line
 from swarm.train.optim.muon import Muon
 
 DATASET = "bench/corpus"
@@ -26,6 +28,17 @@ COMPILED_STEPS = 200
 EMBEDDING_RATE = 2.0
 DECAY_PER_RUN = 0.5
 """Learning rate times weight decay times steps"""
+
+
+@functools.cache
+def can_compile() -> bool:
+    """Whether `torch.compile` works here. It needs a C++ compiler and Python's headers."""
+    try:
+        torch.compile(lambda values: values + 1)(torch.ones(2))
+    except RuntimeError as error:
+        print(f"warning: the single process runs without torch.compile: {one_line(error)}", file=sys.stderr)
+        return False
+    return True
 
 
 def documents(file: Path) -> list[str]:
@@ -116,7 +129,7 @@ class Corpus:
         norms, embeddings = adamw.param_groups
         rows = self.train_rows
         order = torch.cat([torch.randperm(len(rows)) for _ in range(math.ceil(tokens / rows.numel()))])
-        forward = torch.compile(model, dynamic=False) if steps >= COMPILED_STEPS else model
+        forward = torch.compile(model, dynamic=False) if steps >= COMPILED_STEPS and can_compile() else model
         ends = []
         for step, batch in enumerate(order.split(step_tokens // self.row_tokens)[:steps]):
             forward(rows[batch], labels=rows[batch], use_cache=False).loss.backward()

@@ -8,10 +8,11 @@ from collections.abc import Iterator
 from itertools import chain
 from pathlib import Path
 
+from swarm.config.formats import FormatRules
 from swarm.data.base.sample import Sample
-from swarm.data.files.document_ends import text_boundary
+from swarm.data.files.document_ends import DOC_TAGS, Boundary, text_boundary
 from swarm.data.files.file_content import ending, not_utf8, open_utf8
-from swarm.data.files.named_splits import TEXTS
+from swarm.data.files.named_splits import SPLIT_ENDINGS, TEXTS
 from swarm.data.files.text_documents import LONGEST_PART, check_is_plain, has_zeros, split_text
 from swarm.data.text.cell_values import Finding, Note
 from swarm.errors import ConfigError
@@ -25,7 +26,7 @@ _LINE = re.compile(r"[^\r\n]{0,10000}(?:\r\n?|\n)?")
 _OPEN_TOKEN = re.compile(r"<[\w|/]{0,16}\Z")
 
 
-def read_text(path: Path, name: str, encoding: str, note: Note) -> Iterator[Sample | ConfigError]:
+def read_text(path: Path, name: str, encoding: str, note: Note, rules: FormatRules) -> Iterator[Sample | ConfigError]:
     """The documents of a file, or what is wrong with one. A single one has the file's name; several are numbered.
     The parts of a long one have the same name. Line ends stay as they are, so that all systems see the same text.
 
@@ -35,7 +36,7 @@ def read_text(path: Path, name: str, encoding: str, note: Note) -> Iterator[Samp
         if stream.peek().count(0) > 1 + MOST_ZEROS_SHARE * len(stream.peek()):
             raise has_zeros(str(path))
         text = io.TextIOWrapper(stream, "utf-8", "surrogateescape", newline="")
-        for suffix, document in _documents(_blocks(text), ending(path) in TEXTS, note):
+        for suffix, document in _documents(_blocks(text), ending(path), note, rules):
             yield _without_bad_lines(Sample(name + suffix, document), path, note)
 
 
@@ -50,10 +51,19 @@ def _blocks(text: io.TextIOWrapper) -> Iterator[str]:
     yield rest
 
 
-def _documents(blocks: Iterator[str], may_have_several: bool, note: Note) -> Iterator[tuple[str, str]]:
+def _boundary(start: str, kind: str, rules: FormatRules) -> Boundary | None:
+    """None if a file with this start and extension is one document."""
+    if rules.reads_more_layouts and DOC_TAGS.pattern.match(start.lstrip()):
+        return DOC_TAGS
+    if kind in TEXTS or (rules.reads_more_layouts and kind in SPLIT_ENDINGS):
+        return text_boundary(start, is_complete=len(start) < CHARS_AT_ONCE)
+    return None
+
+
+def _documents(blocks: Iterator[str], kind: str, note: Note, rules: FormatRules) -> Iterator[tuple[str, str]]:
     """(suffix of the name, text) of each document or part."""
     start = next(blocks)
-    boundary = text_boundary(start, is_complete=len(start) < CHARS_AT_ONCE) if may_have_several else None
+    boundary = _boundary(start, kind, rules)
     number = 0
     held = ""
     for block in chain([start], blocks):

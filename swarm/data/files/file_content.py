@@ -6,10 +6,11 @@ import codecs
 import contextlib
 import io
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from swarm.data.files.compressed_streams import decompress_streams
 from swarm.errors import ConfigError, one_line
 from swarm.host.libraries.installation import require
 
@@ -31,6 +32,21 @@ MAX_WHOLE_BYTES = 2**28
 """Limit on a file that can only be parsed as a whole: a notebook, a PDF, a task file or compressed parquet."""
 MAX_UNPACKED_BYTES, MAX_UNPACKED_RATIO = 2**30, 200
 """A compressed file may expand to this size, or to this multiple of its own size if that is larger."""
+
+
+class Format7Path:
+    """Stands for the path of a compressed file in a run before format 8. All its peers must find the same samples at
+    the same offsets, so the file is read with the decompressors of those releases, which may end early."""
+
+    def __init__(self, path: Path, on_early_end: Callable[[], None]) -> None:
+        self._path = path
+        self.on_early_end = on_early_end
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._path, name)
+
+    def __str__(self) -> str:
+        return str(self._path)
 
 
 def ending(path: Path) -> str:
@@ -89,6 +105,8 @@ def _open_raw(path: Path, file: Any, block_bytes: int) -> Any:
 def _decompressor(file: Any, codec: str, path: Path) -> tuple[Any, type[Exception]]:
     """A stream, and the error that it raises for damage. Python can be built without lzma and bz2."""
     try:
+        if codec != "gzip" and not isinstance(path, Format7Path):
+            return io.BufferedReader(_Streams(file, codec), SMALL_BLOCK), EOFError
         if codec == "xz":
             import lzma
 
@@ -133,6 +151,15 @@ class _SmallReads(_Blocks):
         return bytes(self._source.read(SMALL_BLOCK))
 
 
+class _Streams(_Blocks):
+    def __init__(self, file: Any, codec: str) -> None:
+        super().__init__(file)
+        self._blocks: Iterator[bytes] = decompress_streams(file, codec)
+
+    def _next_block(self) -> bytes:
+        return next(self._blocks, b"")
+
+
 class _Unpacked(_Blocks):
     def __init__(self, file: Any, codec: str, path: Path, block_bytes: int) -> None:
         super().__init__(file)
@@ -147,6 +174,8 @@ class _Unpacked(_Blocks):
             block: bytes = self._content.read(self._block_bytes)
         except (EOFError, self._damage) as error:
             raise OSError(one_line(error)) from None
+        if not block and isinstance(self._path, Format7Path) and self._source.tell() < self._path.stat().st_size:
+            self._path.on_early_end()
         self._size += len(block)
         if self._size > self._limit:
             raise too_large(f"the unpacked content of {self._path}", self._limit, do="if that is intended, unpack it")

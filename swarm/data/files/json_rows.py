@@ -7,6 +7,7 @@ import codecs
 import io
 import json
 import re
+import statistics
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import chain, islice
@@ -18,12 +19,17 @@ from swarm.data.files.file_offsets import FilePosition
 from swarm.data.files.file_rows import Pick, Row
 from swarm.data.files.named_splits import split_named
 from swarm.data.files.ranged_file import RangedFile
+from swarm.data.text.chat_rows import MAX_MESSAGES
+from swarm.data.text.messages import is_message
 from swarm.data.text.row_formats import OtherFormat
 from swarm.errors import ConfigError
 
 DO = "a file has one JSON object per line, or one list of objects"
 CHARS_AT_ONCE = 2**20
 LINE_BUFFER_BYTES = 2**12
+FEWEST_DOCUMENTS = 5
+DOCUMENT_CHARS = 100
+"""An object is a set of documents if it has so many strings, and their median has this length."""
 _GAP = re.compile(r"[\s,]*(```\w*[\s,]*)?")
 _NO_ROW = re.compile(rb"\s*(\Z|#|//|```)")
 """Matches an empty line, a comment, or the code fence around rows that were copied from Markdown."""
@@ -40,6 +46,8 @@ def read_json(
     is_before_format_5: bool = False,
     encoding: str = "",
     allows_cr: bool = True,
+    reads_more_layouts: bool = True,
+    has_named_columns: bool = False,
 ) -> Iterator[Row]:
     """Empty lines count for the row numbers but are skipped. Raises ConfigError if a list is damaged after some rows,
     and the errors of `open_utf8`."""
@@ -48,7 +56,16 @@ def read_json(
     open_text = open_lines if allows_cr else open_utf8
     with open_text(path, encoding) as lines:
         start = lines.peek().lstrip()
-        values = _read_list(path, lines) if _SPREAD.match(start) else _read_lines(path, lines, position)
+        is_spread = bool(_SPREAD.match(start))
+        if reads_more_layouts and start.startswith(b"["):
+            with open_text(path, encoding) as probe:
+                is_spread = not _has_array_rows(probe)
+        if is_spread:
+            values = _read_list(path, lines, allows_several=reads_more_layouts)
+        else:
+            values = _read_lines(path, lines, position)
+        if reads_more_layouts and not has_named_columns:
+            values = _with_chats(values if position.row else _unwrap_file(values, path, pick, position))
         for where, number, value in values if position.row else _unwrap(values, path, rows_inside, position):
             yield where, number, _as_row(value if is_before_format_5 else _with_keys(value), pick, where)
 
@@ -102,6 +119,48 @@ def _as_row(value: Any, pick: Pick, where: str) -> Any:
     except ConfigError as error:
         return error
     return value
+
+
+def _has_array_rows(lines: io.BufferedReader) -> bool:
+    """Whether a file that begins with a bracket is JSON Lines, and each array a row rather than a list of rows."""
+    filled = (line for line in iter(partial(lines.readline, CHARS_AT_ONCE), b"") if not _NO_ROW.match(line))
+    first = _parse_line(next(filled), "")
+    if not isinstance(first, list) or not next(filled, b""):
+        return False
+    return _is_chat(first) or not all(isinstance(item, dict) for item in first)
+
+
+def _is_chat(value: Any) -> bool:
+    return isinstance(value, list) and any(map(is_message, value))
+
+
+def _with_chats(values: _Values) -> _Values:
+    for where, number, value in values:
+        yield where, number, {"messages": value} if _is_chat(value) else value
+
+
+def _unwrap_file(values: _Values, path: Path, pick: Pick, position: FilePosition) -> _Values:
+    """The values, unless all of them are the messages of one chat, or the only one maps names to documents."""
+    head = list(islice(values, 1))
+    first = head[0][2] if head else None
+    # A further key could tell several chats apart.
+    if isinstance(first, dict) and len(first) == 2 and is_message(first) and not _is_row(first, pick):
+        messages = [value for _, _, value in islice(chain(head, values), MAX_MESSAGES + 1)]
+        position.reset()
+        yield str(path), 0, next((one for one in messages if isinstance(one, ConfigError)), messages)
+        return
+    if isinstance(first, dict) and _are_documents(list(first.values())) and not _is_row(first, pick):
+        head += islice(values, 1)
+        if len(head) == 1:
+            position.reset()
+            head = [(f"{path}, row {number}", number, {"text": text}) for number, text in enumerate(first.values())]
+    yield from chain(head, values)
+
+
+def _are_documents(cells: list[Any]) -> bool:
+    if len(cells) < FEWEST_DOCUMENTS or not all(isinstance(cell, str) for cell in cells):
+        return False
+    return statistics.median(map(len, cells)) >= DOCUMENT_CHARS
 
 
 def _unwrap(values: _Values, path: Path, rows_inside: Callable[[Any], Any], position: FilePosition) -> _Values:
@@ -210,16 +269,18 @@ def _parse_line(line: bytes, where: str) -> Any:
         return ConfigError(f"{where} is not JSON", why=str(error), do=DO)
 
 
-def _read_list(path: Path, stream: io.BufferedReader) -> _Values:
+def _read_list(path: Path, stream: io.BufferedReader, *, allows_several: bool) -> _Values:
     """Read a list of objects, or consecutive objects that span several lines. Rows before any damage are yielded."""
-    text, number = _JsonText(stream), 0
-    has_brackets = text.take("[")
-    while text.next_character() not in ("", "]"):
-        where = f"{path}, row {number}"
-        yield where, number, text.next_value(where)
-        number += 1
-    if has_brackets != text.take("]") or text.next_character():
-        raise ConfigError(f"{path} is not one complete JSON list", why=f"it is damaged after row {number}", do=DO)
+    text = _JsonText(stream)
+    number = 0
+    while text.next_character():
+        has_brackets = text.take("[")
+        while text.next_character() not in ("", "]"):
+            where = f"{path}, row {number}"
+            yield where, number, text.next_value(where)
+            number += 1
+        if has_brackets != text.take("]") or text.next_character() not in (("", "[") if allows_several else ("",)):
+            raise ConfigError(f"{path} is not one complete JSON list", why=f"it is damaged after row {number}", do=DO)
 
 
 class _JsonText:

@@ -16,9 +16,15 @@ from swarm.data.files.saved_datasets import keep_data_files, splits_of
 VALIDATION_NAMES = ("validation", "valid", "val", "validate", "eval", "evaluation", "dev")
 TABLES = (".jsonl", ".ndjson", ".json", ".csv", ".tsv", ".parquet", ".arrow", ".xlsx")
 TEXTS = (".txt", ".raw", ".tokens")
+PROSE = (".txt", ".md", ".markdown", ".rst", ".tex", ".html", ".pdf", ".docx")
+SPLIT_ENDINGS = tuple(f".{name}" for name in ("train", "test", *VALIDATION_NAMES))
+_DATA_ENDINGS = ("", *TABLES, *TEXTS, *PROSE, *SPLIT_ENDINGS)
+"""Source code is not among them, since its folders train/ and test/ are no splits."""
 _SPLIT = f"(train|training|test|testing|{'|'.join(VALIDATION_NAMES)})"
 _WORD = re.compile(rf"(?<![a-z]){_SPLIT}(?![a-z])")
 _COMPONENT = re.compile(rf"(?:^|[/.]){_SPLIT}(?=[/.])")
+_PLACE = re.compile(rf"(?:(?<![^/])(?=[a-z]+(?:[-_]?[0-9][^/]*)?/)|\.(?=[^/]*\Z)){_SPLIT}(?![a-z])")
+"""Matches a folder such as dev/ or train_10M/, and an extension such as .dev."""
 _WHOLE_NAME = re.compile(rf"{_SPLIT}[-_0-9of]*\.[^/]*")
 _JOINED = re.compile(rf"(?<=[a-z])(?=Train|Test|Dev|Val)|(?i:{_SPLIT}(?:data|set|split)+)")
 """Matches where such a word is joined to another, as in devset.csv and drugsComTest.tsv."""
@@ -51,6 +57,8 @@ def divide_files(found: Sequence[NamedPath], split: str = "train", source: Sourc
     names = [name if source.is_before_format_5 else _separate_words(name) for name, _ in rows]
     if source.rules.reads_corpora:
         marks = _weighed_marks(names, [path for _, path in rows])
+        if source.rules.reads_more_layouts:
+            marks = _with_places(marks, names, [path for _, path in rows])
     else:
         names = ["" if has_later_suffix(Path(name)) else name for name in names]
         marks = [_split_of(name) for name in names]
@@ -66,9 +74,28 @@ def divide_files(found: Sequence[NamedPath], split: str = "train", source: Sourc
 
 
 def doubtful_files(names: Sequence[str]) -> list[str]:
-    """Those among the training files that are named like a validation or test split beside a training split."""
-    marks = {name: split_named(name) for name in names if ending(Path(name)) in TABLES + TEXTS}
-    return [name for name, mark in marks.items() if mark not in ("", "train")] if "train" in marks.values() else []
+    """Those among the training files that are named like a validation or test split, beside another split."""
+    places = {name: _split_of_place(name) for name in names}
+    marks = places | {name: split_named(name) for name in names if ending(Path(name)) in TABLES + TEXTS}
+    has_splits = "train" in marks.values() or {"validation", "test"} <= {*places.values()}
+    return [name for name, mark in marks.items() if mark not in ("", "train")] if has_splits else []
+
+
+def _with_places(marks: list[str], names: list[str], paths: list[Path]) -> list[str]:
+    """Add the splits that folders and extensions name, if there is a training split and all splits hold most bytes."""
+    wider = [mark or _split_of_place(name) for mark, name in zip(marks, names, strict=True)]
+    if "train" not in wider or wider == marks:
+        return marks
+    sizes = _data_sizes(paths)
+    return wider if 2 * sum(compress(sizes, wider)) > sum(sizes) else marks
+
+
+def _split_of_place(name: str) -> str:
+    return _last_split(_PLACE, name) if ending(Path(name)) in _DATA_ENDINGS else ""
+
+
+def _data_sizes(paths: list[Path]) -> list[int]:
+    return [os.path.getsize(one) if one.is_file() and not ABOUT_THE_DATA.fullmatch(one.name) else 0 for one in paths]
 
 
 def _weighed_marks(names: list[str], paths: list[Path]) -> list[str]:
@@ -78,7 +105,7 @@ def _weighed_marks(names: list[str], paths: list[Path]) -> list[str]:
     words = [_last_split(_WORD, name) if ending(Path(name)) in TEXTS else "" for name in names]
     if "train" not in marks + words:
         return marks
-    sizes = [os.path.getsize(one) if one.is_file() and not ABOUT_THE_DATA.fullmatch(one.name) else 0 for one in paths]
+    sizes = _data_sizes(paths)
     stems = [re.sub("[0-9]+", "", _WORD.sub("*", name.lower())) for name in names]
     trained = {stem for stem, word in zip(stems, words, strict=True) if word == "train"}
     wider = [word if stem in trained else mark for mark, word, stem in zip(marks, words, stems, strict=True)]

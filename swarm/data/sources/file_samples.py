@@ -7,8 +7,9 @@ import csv
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
+from typing import cast
 
 from swarm.config import SourceConfig
 from swarm.data.base.sample import Sample
@@ -17,6 +18,7 @@ from swarm.data.files.csv_rows import read_csv
 from swarm.data.files.file_content import (
     BLOCK,
     FORMAT_6_PACKED,
+    Format7Path,
     begins_with,
     compression_of,
     ending,
@@ -55,7 +57,7 @@ def read_samples(
     Raises ConfigError if the file cannot be read to its end."""
     position = position or FilePosition()
     try:
-        _check_compression(path, source)
+        path = _path_to_read(path, source, note)
         kind = ending(path)
         if not kind and begins_with(path, b'{"'):
             kind = JSON_LINES
@@ -69,7 +71,7 @@ def read_samples(
             text = extract_text(path, note, is_legacy=source.is_legacy, rules=source.rules)
             yield Sample(name, text)
         elif source.format == "text" and source.rules.reads_corpora:
-            yield from read_text(path, name, encoding_of(path, source, note), note)
+            yield from read_text(path, name, encoding_of(path, source, note), note, source.rules)
         elif source.format == "text":
             encoding = encoding_of(path, source, note)
             yield from read_documents(path, name, position, is_streamed=source.streaming, encoding=encoding)
@@ -83,6 +85,15 @@ def read_samples(
         raise
     except (OSError, UnicodeError, csv.Error) as error:
         raise explain(path, error) from None
+
+
+def _path_to_read(path: Path, source: SourceConfig, note: Note) -> Path:
+    """The path, which for an older run selects the decompressor of its release."""
+    _check_compression(path, source)
+    if source.rules.reads_all_streams or compression_of(path) in (None, "gzip"):
+        return path
+    remark = f"the rest of {path.name} is left out, after padding or damage; test the file, and compress it again"
+    return cast(Path, Format7Path(path, cache(lambda: note(remark))))
 
 
 def _check_compression(path: Path, source: SourceConfig) -> None:
@@ -128,7 +139,7 @@ def is_text_table(path: Path, source: SourceConfig) -> bool:
 def has_validation_rows(path: Path, source: SourceConfig) -> bool:
     """Whether a table has a validation split beside the split of `source`."""
     with contextlib.suppress(OSError, UnicodeError, csv.Error, ConfigError):  # reading the samples reports it
-        _check_compression(path, source)
+        path = _path_to_read(path, source, ignore_note)
         read = _with_options(ROW_READERS[ending(path)], path, source, ignore_note)
         reader = RowReader(source, lambda pick: read(path, pick, FilePosition()))
         return "validation" in reader.splits
@@ -168,14 +179,16 @@ def _with_options(read: ReadRows, path: Path, source: SourceConfig, note: Note) 
     if read is read_tables:
         return read
     encoding = encoding_of(path, source, note)
+    named = {source.text_field, source.prompt_field or "", *source.columns.values()} - {"", "text"}
     if read is read_json:
         return partial(
             read_json,
             is_before_format_5=source.is_before_format_5,
             encoding=encoding,
             allows_cr=source.rules.reads_corpora,
+            reads_more_layouts=source.rules.reads_more_layouts,
+            has_named_columns=bool(named),
         )
-    named = {source.text_field, source.prompt_field or "", *source.columns.values()} - {"", "text"}
     is_numbered = source.rules.detects_layouts and bool(named) and all(map(_COLUMN_NUMBER.fullmatch, named))
     if is_numbered:
         note("columns are named by number, so the table is read without a header")

@@ -16,7 +16,7 @@ from swarm.data.base.sample import Sample
 from swarm.data.base.spread_sample import spread_sample
 from swarm.data.files.file_content import PACKED, ending
 from swarm.data.files.local_files import LocalFiles
-from swarm.data.files.named_splits import ABOUT_THE_DATA
+from swarm.data.files.named_splits import ABOUT_THE_DATA, PROSE
 from swarm.data.sources.file_samples import ROW_READERS, is_text_table, read_samples
 from swarm.data.sources.shards import find_paths, find_shards
 from swarm.data.text.cell_values import ignore_note
@@ -25,7 +25,6 @@ from swarm.errors import ConfigError, SwarmError
 
 FILES_PROBED, ROWS_PROBED = 32, 20
 HUB_FILES_PROBED = 4
-PROSE = (".txt", ".md", ".markdown", ".rst", ".tex", ".html", ".pdf", ".docx")
 _Reading = tuple[str, str]
 """(format, text_field)"""
 

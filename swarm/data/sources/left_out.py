@@ -25,10 +25,7 @@ MAX_SHOWN = 3
 MAX_REMARKS = 10
 """Limit on the distinct remarks about the rows of one source."""
 NEGLIGIBLE_BYTES = 2**14
-"""Unreadable data files that are smaller together never stop a run that has other text."""
-FILES_TRIED = 16
-"""A streamed source is judged after this many files of it have failed, before all are read."""
-LEAST_STREAMED_SHARE = 0.01
+"""Unreadable files that are smaller together are never called most of the data."""
 
 
 class Weight(NamedTuple):
@@ -71,7 +68,7 @@ class LeftOut:
     ) -> None:
         """`names`: of all files. `warn` is called once after all are read; for a streamed source, at the first problem
         and rarely afterwards. `max_tried`: give up if this many files are bad and none is good. `weights`: of all
-        files, if a source whose bulk is left out is to be refused."""
+        files, to report when most or all of the data is left out."""
         self._names, self._is_streamed, self._warn = names, is_streamed, warn
         self._max_tried = len(names) if max_tried is None else min(max_tried, len(names))
         self._lock = threading.Lock()
@@ -173,7 +170,7 @@ class LeftOut:
                 what = f"none of {len(self._failed)} files can be read"
                 raise ConfigError(what, why=f"the first: {error.summary}", do=error.do)
             if self._weights and (self._has_read_all() or (self._is_streamed and file in self._failed)):
-                self._check_bulk()
+                self._check_has_data()
             if self._is_streamed or not self._has_read_all():
                 return
             bad, rows = self._count_rows()
@@ -191,21 +188,22 @@ class LeftOut:
 
     # -- with the lock held -----------------------------------------------------------------------------------------
 
-    def _check_bulk(self) -> None:
+    def _check_has_data(self) -> None:
+        """Raises ConfigError if every data file has failed, so that only files such as a README remain."""
         lost = {file: size for file in self._failed if (size := self._weights[file].if_left_out)}
-        if not lost:
-            return
-        lost_bytes = sum(lost.values())
-        other_bytes = sum(weight.if_read for file, weight in enumerate(self._weights) if file not in self._failed)
-        read_bytes = sum(self._weights[file].if_read for file in self._good.copy())
-        is_most = not other_bytes or lost_bytes > max(other_bytes, NEGLIGIBLE_BYTES)
-        is_all_so_far = len(lost) >= FILES_TRIED and read_bytes < LEAST_STREAMED_SHARE * lost_bytes
-        if (is_most or is_all_so_far) and (error := self._tallies[max(lost, key=lost.__getitem__)].error):
+        if lost and not self._remaining_bytes() and (error := self._tallies[max(lost, key=lost.__getitem__)].error):
             raise ConfigError(
-                f"most of the data cannot be read: {len(lost):,} of {len(self._names):,} files have failed",
+                f"the data cannot be read: {len(lost):,} of {len(self._names):,} files have failed",
                 why=error.summary,
                 do=f"{error.do or 'check that file'}. To train on the other files, name only those",
             )
+
+    def _remaining_bytes(self) -> int:
+        return sum(weight.if_read for file, weight in enumerate(self._weights) if file not in self._failed)
+
+    def _is_most_left_out(self) -> bool:
+        lost_bytes = sum(weight.if_left_out for file, weight in enumerate(self._weights) if file in self._failed)
+        return lost_bytes > max(self._remaining_bytes(), NEGLIGIBLE_BYTES)
 
     def _has_read_all(self) -> bool:
         return len(self._ended) == len(self._names)
@@ -224,7 +222,8 @@ class LeftOut:
         left = [self._names[file] for file, tally in self._tallies.items() if tally.is_left_out]
         if left:
             shown = ", ".join(left[:MAX_SHOWN]) + (", ..." if len(left) > MAX_SHOWN else "")
-            parts.append(f"{len(left):,} of {len(self._names):,} files ({shown})")
+            share = ", which hold most of the data" if self._is_most_left_out() else ""
+            parts.append(f"{len(left):,} of {len(self._names):,} files ({shown}){share}")
         num_cut = sum(1 for tally in self._tallies.values() if tally.is_cut and tally.good)
         if num_cut:
             parts.append(f"the rest of {num_cut:,} damaged file{'' if num_cut == 1 else 's'}")

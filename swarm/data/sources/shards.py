@@ -297,7 +297,7 @@ def cache_settings(source: SourceConfig) -> dict[str, object]:
     if source.is_before_format_5:
         return settings
     if source.rules.reads_corpora:
-        return settings | {"run_format": 7}
+        return settings | {"run_format": 8 if source.rules.reads_more_layouts else 7}
     return settings | {"run_format": 6 if source.rules.holds_out_by_size else 5}
 
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import unicodedata
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
@@ -25,8 +27,13 @@ CHAT_TEMPLATE = (
     "{% endfor %}"
     "{% if add_generation_prompt %}{{ '<|im_start|>assistant\\n' }}{% endif %}"
 )
-WORD_PATTERN = next(steps[0] for steps, name in PRE_TOKENIZERS.items() if name == "qwen2")
-"""llama.cpp knows only some patterns. This one keeps digits apart, so no number of the text enters the vocabulary"""
+_PATTERNS = {name: steps[0] for steps, name in PRE_TOKENIZERS.items()}
+WORD_PATTERN = _PATTERNS["qwen35"]
+"""llama.cpp knows only some patterns. This one keeps combining marks, such as the vowels of Hindi, within words. It
+keeps digits apart, so no number of the text enters the vocabulary"""
+UNMARKED_WORD_PATTERN = _PATTERNS["qwen2"]
+"""Splits text without combining marks in the same way, and older versions of llama.cpp and Ollama know it too"""
+NEGLIGIBLE_MARK_SHARE = 1e-4
 SAMPLE_BYTES = 20_000_000
 SAMPLE_BYTES_PER_TOKEN = 1000
 LONGEST_TOKEN_BYTES = 24
@@ -57,8 +64,10 @@ def sample_corpus(run: RunConfig) -> CorpusSample:
 
 def train_tokenizer(excerpts: Sequence[str], vocabulary: int) -> dict[str, bytes]:
     """The files of a tokenizer with at most `vocabulary` tokens, by name."""
+    excerpts = spread_sample(excerpts, SAMPLE_BYTES_PER_TOKEN * vocabulary, size=utf8_size)
+    pattern = WORD_PATTERN if _has_marks(excerpts) else UNMARKED_WORD_PATTERN
     core = Tokenizer(models.BPE())
-    words = pre_tokenizers.Split(Regex(WORD_PATTERN), behavior="isolated")
+    words = pre_tokenizers.Split(Regex(pattern), behavior="isolated")
     core.pre_tokenizer = pre_tokenizers.Sequence(
         [words, pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)]
     )
@@ -71,7 +80,7 @@ def train_tokenizer(excerpts: Sequence[str], vocabulary: int) -> dict[str, bytes
         max_token_length=LONGEST_TOKEN_BYTES,
         show_progress=False,
     )
-    core.train_from_iterator(spread_sample(excerpts, SAMPLE_BYTES_PER_TOKEN * vocabulary, size=utf8_size), trainer)
+    core.train_from_iterator(excerpts, trainer)
     settings = {
         "tokenizer_class": "PreTrainedTokenizerFast",
         "eos_token": END_OF_TEXT,
@@ -79,6 +88,12 @@ def train_tokenizer(excerpts: Sequence[str], vocabulary: int) -> dict[str, bytes
         UNTRAINED_TEMPLATE: CHAT_TEMPLATE,
     }
     return {"tokenizer.json": core.to_str().encode(), "tokenizer_config.json": json.dumps(settings, indent=2).encode()}
+
+
+def _has_marks(excerpts: Sequence[str]) -> bool:
+    counts = Counter("".join(excerpts))
+    marks = sum(count for character, count in counts.items() if unicodedata.category(character).startswith("M"))
+    return marks > NEGLIGIBLE_MARK_SHARE * counts.total()
 
 
 def _plain_text(sample: Sample) -> str:

@@ -41,7 +41,9 @@ class ReportedPeer(Protocol):
 class ProgressReporter:
     """Creates the events for each second. Each change is reported once."""
 
-    def __init__(self) -> None:
+    def __init__(self, chosen_span: tuple[int, int] | None = None) -> None:
+        """`chosen_span`: the value of --fragments, which keeps a peer from moving to missing layers."""
+        self._chosen_span = chosen_span
         self.was_idle = False
         """Whether the `no_work_warning` is shown"""
         self._activity: Activity | None = None
@@ -87,7 +89,7 @@ class ProgressReporter:
         loading = loading_activity(statuses.values(), missing, peer.blocks)
         if averager is not None and averager.is_serving and missing != self._missing and not loading:
             self._missing = missing
-            yield missing_fragments_warning(missing, peer.blocks)
+            yield missing_fragments_warning(missing, peer.blocks, self._chosen_span)
         if trainer is not None or averager is None or (averager.is_serving and not averager.held()):
             span = own.serving
             idle = no_work_warning(span, others.values(), run.fragments) if span and not missing else None
@@ -249,12 +251,24 @@ def no_work_warning(span: Sequence[int], others: Iterable[Status], num_fragments
     )
 
 
-def missing_fragments_warning(missing: list[int], blocks: Blocks) -> Warning:
+def missing_fragments_warning(
+    missing: list[int], blocks: Blocks, chosen_span: tuple[int, int] | None = None
+) -> Warning:
     if not missing:
         return Warning("every layer has a holder", "fragments", is_over=True)
     layers = format_stage(missing, blocks)
     flag = f"--fragments {missing[0]}:{missing[-1] + 1}"
-    return Warning(f"no peer holds {layers}: training waits for a peer that does ({flag})", "fragments")
+    text = f"no peer holds {layers}: training waits for a peer that does ({flag})"
+    if chosen_span is not None:
+        first, end = chosen_span
+        while first - 1 in missing:
+            first -= 1
+        while end in missing:
+            end += 1
+        wider = "" if (first, end) == chosen_span else f"this peer with --fragments {first}:{end}, or "
+        text += f". The run has {len(blocks)} fragments. If nobody else is coming, restart {wider}"
+        text += "all peers with --fragments auto"
+    return Warning(text, "fragments")
 
 
 def loading_activity(

@@ -19,13 +19,13 @@ from typing import Any, NoReturn
 import configargparse
 
 from swarm.config import PeerConfig
-from swarm.config.peer import LIMITS, OPTIONS
+from swarm.config.peer import LIMITS, OPTIONS, RECENT_OPTIONS
 from swarm.config.reader import BoundedYaml, load_yaml
 from swarm.errors import ConfigError, did_you_mean
 from swarm.host.pasted import plain_addresses, plain_arguments, plain_word
-from swarm.host.program import command_name, typos
+from swarm.host.program import command_name, print_stderr, typos
 from swarm.peer.options.option_checks import EXAMPLE_PEER as EXAMPLE_PEER
-from swarm.peer.options.option_checks import PEER_LISTS, check_peer_options
+from swarm.peer.options.option_checks import PEER_LISTS, check_peer_options, check_variable_applies
 from swarm.peer.options.run_settings import RUN_KEYS, decided_by_the_swarm, refuse_run_settings
 from swarm.version import VERSION
 
@@ -40,23 +40,57 @@ def parse_peer_config(argv: Sequence[str], environ: Mapping[str, str], *, comman
     refuse_run_settings(arguments)
     parser = make_parser()
     parser.prog = command_name(command)
-    given = parser.parse_args(arguments, env_vars=_settings_in(environ))
-    sources = _sources(parser, arguments)
+    variables, warnings = _usable_variables(parser, arguments, environ)
+    config, sources, prints_config = _parse(parser, arguments, variables)
+    if prints_config:  # before the check, so that a wrong value can be traced to its source
+        for key in OPTIONS:
+            print(f"{key.replace('_', '-')}: {json.dumps(getattr(config, key))}  # {sources[key]}")
+    check_peer_options(config, sources)
+    for warning in warnings:
+        print_stderr(f"warning: {warning}")
+    if prints_config:
+        sys.exit(0)
+    if sources["role"] == "default" and command != "follow":  # a follower's options are for runs to come
+        return dataclasses.replace(config, role=_default_role(config))
+    return config
+
+
+def _parse(
+    parser: configargparse.ArgumentParser, arguments: list[str], variables: dict[str, str]
+) -> tuple[PeerConfig, dict[str, str], bool]:
+    """The unchecked config, the source of each value, and whether --print-config is given."""
+    given = parser.parse_args(arguments, env_vars=variables)
     values = {key: getattr(given, key) for key in OPTIONS}
     for key in filter(_is_list, OPTIONS.keys() - {"set"}):  # the value of a setting may have commas
         values[key] = [part.strip() for item in values[key] for part in item.split(",") if part.strip()]
     for key in PEER_LISTS:
         values[key] = plain_addresses(values[key])
     values["ticket"] = values["ticket"] and plain_word(values["ticket"])
-    config = PeerConfig(**values)
-    if given.print_config:  # before the check, so that a wrong value can be traced to its source
-        print("\n".join(f"{key.replace('_', '-')}: {json.dumps(values[key])}  # {sources[key]}" for key in values))
-    check_peer_options(config, sources)
-    if given.print_config:
-        sys.exit(0)
-    if sources["role"] == "default" and command != "follow":  # a follower's options are for runs to come
-        return dataclasses.replace(config, role=_default_role(config))
-    return config
+    return PeerConfig(**values), _sources(parser, arguments), given.print_config
+
+
+def _usable_variables(
+    parser: configargparse.ArgumentParser, arguments: list[str], environ: Mapping[str, str]
+) -> tuple[dict[str, str], list[str]]:
+    """The variables to apply, and a warning for each of `RECENT_OPTIONS` whose variable does not suit this command."""
+    variables = _settings_in(environ)
+    recent = {key: variables.pop(_variable(key)) for key in RECENT_OPTIONS if _variable(key) in variables}
+    warnings = []
+    for key, value in recent.items():
+        extended = variables | {_variable(key): value}
+        try:
+            config, sources, _ = _parse(parser, arguments, extended)
+            check_variable_applies(key, config)
+            check_peer_options(config, sources)
+        except ConfigError as error:
+            warnings.append(f"{_variable(key)} is ignored: {error.what}")
+        else:
+            variables = extended
+    return variables, warnings
+
+
+def _variable(key: str) -> str:
+    return f"SWARM_{key.upper()}"
 
 
 def peer_command(config: PeerConfig) -> list[str]:
@@ -113,7 +147,8 @@ def add_option(group: Any, key: str, metavar: str = "", text: str = "", *, is_sh
     default = f" (default: {field.default})" if type(field.default) in (str, int, float) else ""
     text = (text or field.help) + default if is_shown else argparse.SUPPRESS
     names = sorted([f"--{key.replace('_', '-')}", *field.alias.split()], key=lambda name: name.startswith("--"))
-    variable, metavar = f"SWARM_{key.upper()}", metavar or field.value.metavar
+    variable = _variable(key)
+    metavar = metavar or field.value.metavar
     if field.default is False:
         group.add_argument(*names, env_var=variable, action="store_true", help=text)
     elif _is_list(key):
@@ -214,7 +249,7 @@ def dashed(argument: str) -> str:
 
 def _settings_in(environ: Mapping[str, str]) -> dict[str, str]:
     """The SWARM_* variables that are options. Lists get the brackets that ConfigArgParse expects."""
-    found = {f"SWARM_{key.upper()}": key for key in OPTIONS}
+    found = {_variable(key): key for key in OPTIONS}
     return {
         variable: f"[{value}]" if _is_list(key) else value
         for variable, key in found.items()

@@ -39,7 +39,7 @@ from swarm.model.support.extras import extras_digest, pack_extras
 from swarm.model.support.trial import trial_step
 from swarm.model.support.untrained_rows import untrained_tokens
 from swarm.train.holding.run_warnings import prompt_format_warnings, schedule_warnings
-from swarm.train.optim.long_run_defaults import with_file_defaults
+from swarm.train.optim.long_run_defaults import describe_filled, with_file_defaults
 from swarm.units import printable
 
 DETAILS_FORMAT = 3
@@ -77,7 +77,7 @@ def run_to_start(
         as_written = detailed
         detailed = _with_stored_defaults(as_written, file, home)
         if detailed != as_written:
-            notes.append("keys that the file leaves out have the defaults of a long run (docs/tuning.md)")
+            notes.extend(describe_filled(as_written, detailed))
     for note in notes:
         emit(Check("model", note, 0.0))
     if not _is_stored(detailed, home):

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import json
+from collections.abc import Collection, Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -48,6 +49,17 @@ def with_file_defaults(run: RunConfig, file: Path, number: int = SPOKEN_FORMATS[
     numbered = replace(run, format=number)
     filled = with_long_run_defaults(numbered, given, is_pretrained=bool(document["model"].get("source")))
     return run if filled == numbered else filled
+
+
+def describe_filled(as_written: RunConfig, filled: RunConfig) -> Iterator[str]:
+    """Notes with the settings that `with_file_defaults` has filled in, and the way to prevent that."""
+    yield "keys that the file leaves out have the defaults of a long run (docs/tuning.md)"
+    for section in ("train", "averaging"):
+        before = vars(getattr(as_written, section))
+        after = vars(getattr(filled, section))
+        if settings := [f"{key}={json.dumps(value)}" for key, value in after.items() if value != before[key]]:
+            yield f"filled in under {section}: {', '.join(settings)}"
+    yield f"for a new run with the file as written, add the line `format: {SPOKEN_FORMATS[1]}` to it"
 
 
 def _checked(run: RunConfig) -> RunConfig:

@@ -42,6 +42,12 @@ def make_home(path, **changes):
         return run, home.run_folder(run.run_id)
 
 
+def use_terminal(monkeypatch, answer, redirected=None):
+    monkeypatch.setattr("sys.stdin", io.StringIO(answer))
+    for stream in {"stdin", "stdout", "stderr"} - {redirected}:
+        monkeypatch.setattr(f"sys.{stream}.isatty", lambda: True)
+
+
 def test_changes_add_up_and_are_listed_in_the_model_card(tmp_path, capsys):
     run, folder = make_home(tmp_path)
     control = NO_CONTROL
@@ -168,10 +174,15 @@ def make_trained_home(path, tokens=1_000_000, **train):
     ("tokens", "words"),
     [(10**6, "set --total-tokens 50"), (0, "set --total-tokens 50"), (10**6, "rollback --to 2 --total-tokens 1M")],
 )
-def test_a_length_that_would_end_the_run_is_refused(tmp_path, capsys, tokens, words):
+@pytest.mark.parametrize(("answer", "redirected", "code"), [("", None, 2), ("y", None, 0), ("n", "stdout", 0)])
+def test_a_length_that_ends_the_run_asks_a_person_and_warns_a_script(
+    tmp_path, capsys, monkeypatch, tokens, words, answer, redirected, code
+):
     _, folder = make_trained_home(tmp_path, tokens)
-    assert main([*words.split(), "--home", str(tmp_path)]) == 2
-    assert "would end the run" in capsys.readouterr().err and load_amendment(RunStore(folder)) is None
+    use_terminal(monkeypatch, answer, redirected)
+    assert main([*words.split(), "--home", str(tmp_path)]) == code
+    assert "would end the run" in capsys.readouterr().err
+    assert (load_amendment(RunStore(folder)) is None) == bool(code)
 
 
 @pytest.mark.parametrize(
@@ -190,7 +201,9 @@ def test_check_changes_nothing(tmp_path, capsys, words, shown):
     assert load_amendment(RunStore(folder)) is None and not list(folder.glob("left-histories/*"))
 
 
-def test_a_script_stops_at_once_and_can_decay_afterwards(tmp_path, capsys):
+@pytest.mark.parametrize("redirected", ["stdin", "stdout", "stderr"])
+def test_a_script_stops_at_once_and_can_decay_afterwards(tmp_path, capsys, monkeypatch, redirected):
+    use_terminal(monkeypatch, "y", redirected)
     run, folder = make_trained_home(tmp_path)
     assert main(["stop", "--home", str(tmp_path)]) == 0
     assert load_amendment(RunStore(folder)).changes.is_stopped and "stop --decay" in capsys.readouterr().err
@@ -204,14 +217,9 @@ def test_a_script_stops_at_once_and_can_decay_afterwards(tmp_path, capsys):
 @pytest.mark.parametrize(
     ("answer", "options", "is_stopped"), [("y", [], False), ("", [], True), ("y", ["--no-decay"], True)]
 )
-def test_a_terminal_is_offered_the_decay(tmp_path, monkeypatch, answer, options, is_stopped):
-    class Terminal(io.StringIO):
-        def isatty(self):
-            return True
-
+def test_a_terminal_is_offered_the_decay(tmp_path, capsys, monkeypatch, answer, options, is_stopped):
     _, folder = make_trained_home(tmp_path)
-    monkeypatch.setattr("sys.stdin", Terminal(answer))
-    monkeypatch.setattr("sys.stderr", Terminal())
+    use_terminal(monkeypatch, answer)
     assert main(["stop", *options, "--home", str(tmp_path)]) == 0
     assert load_amendment(RunStore(folder)).changes.is_stopped == is_stopped
 

@@ -238,13 +238,22 @@ def test_short_documents_with_a_few_empty_rows_stay_apart(tmp_path):
 
 
 @pytest.mark.parametrize("streaming", [False, True])
-@pytest.mark.parametrize("other", ["README.md", "load.py"])
-def test_a_source_whose_bulk_is_left_out_is_refused(tmp_path, other, streaming):
-    (tmp_path / other).write_text("About the corpus.")
+def test_a_source_of_which_only_a_readme_remains_is_refused(tmp_path, streaming):
+    (tmp_path / "README.md").write_text("About the corpus.")
     write(tmp_path / "data/a.jsonl", documents(0, 60), "content", lang="en")
-    with pytest.raises(ConfigError, match=r"(?s)most of the data.*--text-field"):
+    with pytest.raises(ConfigError, match=r"(?s)the data cannot be read.*--text-field"):
         texts_of(SourceConfig(files=[str(tmp_path)], streaming=streaming))
     assert texts_of(Format6Source(files=[str(tmp_path)], streaming=streaming)) == ["About the corpus."]
+
+
+@pytest.mark.parametrize("streaming", [False, True])
+@pytest.mark.parametrize(("text", "table"), [("a.txt", "b.csv"), ("b.py", "a.jsonl"), ("a.md", "b.parquet")])
+def test_text_beside_a_larger_table_of_numbers_is_read_with_a_warning(tmp_path, text, table, streaming):
+    (tmp_path / text).write_text("A note.")
+    write(tmp_path / table, range(5000), "x", y=1)
+    warnings = []
+    assert texts_of(SourceConfig(files=[str(tmp_path)], streaming=streaming), warnings.append) == ["A note."]
+    assert f"1 of 2 files ({table}), which hold most of the data" in warnings[0]
 
 
 def test_pictures_are_no_bulk_but_files_that_git_has_not_fetched_are(tmp_path):

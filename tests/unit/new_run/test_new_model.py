@@ -5,6 +5,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from tokenizers import Tokenizer
 from transformers import AutoTokenizer
 
 from swarm.cli.start import start_config
@@ -82,7 +83,14 @@ def test_a_tokenizer_shortens_its_text_and_keeps_any_unchanged(tmp_path, own):
     tokenizer = AutoTokenizer.from_pretrained(tmp_path)
     assert [tokenizer.decode(tokenizer.encode(text)) for text in TEXTS] == TEXTS
     assert len(tokenizer.encode(own)) < 0.6 * len(own.encode())
-    assert tokenizer.encode("<|im_start|><|im_end|>") == [1, 2] and pre_tokenizer_name(tokenizer) == "qwen2"
+    assert tokenizer.encode("<|im_start|><|im_end|>") == [1, 2]
+    assert pre_tokenizer_name(tokenizer) == ("qwen2" if own == TEXTS[1] else "qwen35")
+
+
+@pytest.mark.parametrize("word", ["किताबें", "தமிழ்", "หนังสือ", "Vie\u0323\u0302t"], ids=["hindi", "tamil", "thai", "nfd"])
+def test_a_frequent_word_with_combining_marks_is_one_token(word):
+    tokenizer = Tokenizer.from_buffer(train_tokenizer([word] * 5, 400)["tokenizer.json"])
+    assert len(tokenizer.encode(word)) == 1
 
 
 def test_the_command_and_the_api_resume_the_same_run(asked):

@@ -174,3 +174,18 @@ def test_a_long_step_is_not_reported_as_waiting(is_computing, state):
     trainer.is_computing = is_computing
     peer = SimpleNamespace(trainer=trainer, averager=None)
     assert report.ProgressReporter()._activity_of(peer, [], holding(0), is_idle=False).state == state
+
+
+@pytest.mark.parametrize(
+    ("missing", "chosen", "advice"),
+    [
+        ([4, 5, 6, 7], (2, 4), "restart this peer with --fragments 2:8, or all"),
+        ([4, 5, 6, 7], (0, 2), "restart all peers with --fragments auto"),
+        ([0, 1, 4, 7], (2, 4), "restart this peer with --fragments 0:5, or all"),
+    ],
+)
+def test_a_peer_with_a_fixed_range_is_told_how_to_cover_missing_layers(missing, chosen, advice):
+    blocks = [(layer, layer + 2) for layer in range(0, 16, 2)]
+    text = report.missing_fragments_warning(missing, blocks, chosen).text
+    assert "has 8 fragments" in text and advice in text
+    assert "restart" not in report.missing_fragments_warning(missing, blocks).text

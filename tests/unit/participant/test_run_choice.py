@@ -124,7 +124,7 @@ def test_a_new_run_has_the_newest_format_and_an_owner_unless_its_file_names_an_o
         assert started(file, home) == new
 
 
-@pytest.mark.parametrize("format", [1, 3, 4, 5])
+@pytest.mark.parametrize("format", [1, *range(3, SPOKEN_FORMATS[1])])
 def test_command_resumes_a_run_stored_by_a_release(tmp_path, format):
     (file := tmp_path / "run.yaml").write_text(PLAIN_FILE)
     stored = as_released(load_run(file), format)
@@ -147,7 +147,7 @@ def test_presets_differ_from_the_released_ones_only_by_the_newest_format(release
     assert dataclasses.replace(preset, format=3).run_id == released_id
 
 
-@pytest.mark.parametrize("format", [1, 2, 3])
+@pytest.mark.parametrize("format", [1, 2, 3, SPOKEN_FORMATS[1] - 1])
 def test_command_resumes_the_demo_of_a_release(tmp_path, format):
     stored = as_released(complete_run(draft_run(None))[0], format)
     with Home.open(tmp_path) as home:

@@ -427,3 +427,21 @@ def test_a_run_from_one_line_needs_a_model_and_a_text(argv, said):
 def test_counts_and_rates_as_people_write_them():
     config = parse_peer_config(["--until-tokens", "50M", "--max-upload", "8Mbps"], {})
     assert (config.until_tokens, config.max_upload) == (50_000_000, 1_000_000)
+
+
+@pytest.mark.parametrize("arguments", ["", "--new-swarm", "--new-swarm --model a/b --data text"])
+@pytest.mark.parametrize(
+    "setting", ["SIZE=4", "SIZE=large", "SIZE=1M", "DURATION=3600", "FRIENDS=3", "NO_COMPILE=1", "NO_COMPILE=some"]
+)
+def test_the_variable_of_a_recent_option_does_not_fail_another_command(arguments, setting, capsys):
+    name, value = f"SWARM_{setting}".split("=")
+    words = [*arguments.split(), "--compile"]
+    assert parse_peer_config(words, {name: value}) == parse_peer_config(words, {})
+    assert f"{name} is ignored" in capsys.readouterr().err
+
+
+def test_the_variables_of_a_new_model_apply_to_it(capsys):
+    variables = {"SWARM_SIZE": "1M", "SWARM_DURATION": "3h", "SWARM_FRIENDS": "3", "SWARM_NO_COMPILE": "1"}
+    config = parse_peer_config(["--new-swarm", "--model=new", "--data=text"], variables)
+    assert (config.size, config.duration, config.friends, config.no_compile) == (10**6, "3h", 3, True)
+    assert not capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""The names and the long runs of the sixth release keep working."""
+"""The names and the long runs of releases 0.6 and later keep working."""
 
 import importlib
 
@@ -13,33 +13,39 @@ from tests.compat.test_peers import PATIENCE_S, rounds, shared_rounds
 from tests.swarm.support import peers_in_process, write_run
 
 TOTAL_TOKENS = 300_000
+FORMATS = {"sixth_release": 6, "seventh_release": 7}
 
 
-def test_released_names_and_modules_are_there(request, sixth_release):
-    test_python.test_released_names_are_there_and_take_the_same_arguments(request, "sixth_release")
+@pytest.mark.parametrize("name", FORMATS)
+def test_released_names_and_modules_are_there(request, name):
+    release = request.getfixturevalue(name)
+    test_python.test_released_names_are_there_and_take_the_same_arguments(request, name)
     # Only the modules that have moved are imported, since some others need the libraries of Windows.
-    for path in (sixth_release / "swarm").rglob("*.py"):
-        if not (ROOT / path.relative_to(sixth_release)).exists():
-            importlib.import_module(test_python.module_name(sixth_release, path))
+    for path in (release / "swarm").rglob("*.py"):
+        if not (ROOT / path.relative_to(release)).exists():
+            importlib.import_module(test_python.module_name(release, path))
 
 
 @pytest.mark.ci
 @pytest.mark.timeout(900)
-def test_a_half_finished_long_run_resumes_and_trains_with_a_peer_of_its_release(sixth_release, tmp_path):
+@pytest.mark.parametrize("name", FORMATS)
+def test_a_half_finished_long_run_resumes_and_trains_with_a_peer_of_its_release(request, name, tmp_path):
+    release = request.getfixturevalue(name)
     averaging = {"long_run": True, "adaptive": True, "tokens_per_round": 1000}
     file = write_run(tmp_path, format=None, share_text=True, train={"total_tokens": TOTAL_TOKENS}, averaging=averaging)
-    with LocalSwarm(tmp_path, folder=sixth_release) as swarm:
+    with LocalSwarm(tmp_path, folder=release) as swarm:
         starter = swarm.start_peer("--new-swarm", "--run", str(file), "--no-validation")
         swarm.wait_for(lambda: starter.last("round", "version") >= 9, timeout_s=PATIENCE_S, what="half of the run")
         swarm.finish()
     [run] = saved_runs(starter.home)
     stored_tokens = RunStore.of(starter.home, run.run_id).progress(run).tokens
-    assert (run.format, run.train.optimizer) == (6, "muon")
+    assert (run.format, run.train.optimizer) == (FORMATS[name], "muon")
+    assert run.averaging.lookahead == (run.format >= 7)
     assert TOTAL_TOKENS / 3 < stored_tokens < TOTAL_TOKENS
 
     events = []
     with (
-        LocalSwarm(tmp_path / "friend", folder=sixth_release, on_event=lambda _, event: events.append(event)) as swarm,
+        LocalSwarm(tmp_path / "friend", folder=release, on_event=lambda _, event: events.append(event)) as swarm,
         peers_in_process() as make,
     ):
         owner = make(starter.home, new_swarm=True, run=str(file), no_validation=True)

@@ -1,0 +1,68 @@
+"""Programs that were written for releases 0.6 and 0.7 get the same results."""
+
+import json
+import re
+
+import pytest
+
+from swarm.cli import export
+from swarm.cli.run import main as swarm_run
+from swarm.host.saved_run import saved_runs
+from swarm.host.store.run_store import RunStore
+from swarm.peer.local_swarm import LocalSwarm
+from tests.compat.released import ROOT, run_in
+from tests.compat.test_commands import RUN_IDS, settings
+from tests.compat.test_fifth_release import train_to_the_end
+
+NEW_MODEL = ["--new-swarm", "--model=new", "--data=novels"]
+
+
+@pytest.mark.parametrize(
+    ("release", "arguments", "variables"),
+    [
+        ("sixth_release", ["--new-swarm"], {"SWARM_SIZE": "4", "SWARM_DURATION": "3600", "SWARM_FRIENDS": "3"}),
+        ("seventh_release", NEW_MODEL, {"SWARM_SIZE": "4M", "SWARM_DURATION": "3d", "SWARM_FRIENDS": "3"}),
+        ("seventh_release", [*NEW_MODEL, "--size=1M"], {"SWARM_SIZE": "4M", "SWARM_NO_COMPILE": "true"}),
+    ],
+)
+def test_a_launcher_gets_the_same_settings(request, release, arguments, variables):
+    [old] = settings(request.getfixturevalue(release), (arguments, variables))
+    [new] = settings(ROOT, (arguments, variables))
+    assert old and old.items() <= new.items()
+
+
+def test_run_files_of_the_seventh_release_keep_their_ids(seventh_release):
+    files = sorted(map(str, seventh_release.glob("peers/runs/*.yaml")))
+    old = json.loads(run_in(seventh_release, "-c", RUN_IDS, *files))
+    assert len(old) == 3 and json.loads(run_in(ROOT, "-c", RUN_IDS, *files)) == old
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("command", ["start", "join", "run", "invite", "export", "evaluate", "plan", "monitor"])
+def test_commands_keep_the_flags_of_the_seventh_release(seventh_release, command):
+    def flags(folder):
+        return set(re.findall(r"(?m)^  (--[a-z-]+)", run_in(folder, "-m", "swarm", command, "--help")))
+
+    assert set() < flags(seventh_release) <= flags(ROOT)
+
+
+@pytest.mark.ci
+@pytest.mark.timeout(900)
+def test_a_script_resumes_ends_and_exports_a_preset_of_the_seventh_release(seventh_release, tmp_path):
+    command = ("--new-swarm", "--run", "demo", "--no-validation", "--until-tokens")
+    home = train_to_the_end(LocalSwarm(tmp_path, folder=seventh_release), *command, "1")
+    [run] = saved_runs(home)
+    store = RunStore.of(home, run.run_id)
+    tokens = store.progress(run).tokens
+    assert run.format == 7 and tokens > 0
+
+    train_to_the_end(LocalSwarm(tmp_path), *command, str(tokens + 1))
+    assert saved_runs(home) == [run] and store.progress(run).tokens > tokens
+    assert swarm_run(["set", "--total-tokens", str(tokens), "--join-timeout-s", "1", "--home", str(home)]) == 0
+    assert export.main([str(tmp_path / "model"), "--home", str(home)]) == 0
+
+
+@pytest.mark.ci
+def test_the_benchmark_of_one_process_notices_a_missing_compiler(tmp_path):
+    program = "import sys; sys.path.append('scripts'); from benches.worth.corpus import *; print(can_compile())"
+    assert run_in(ROOT, "-c", program, CXX="no-compiler", TORCHINDUCTOR_CACHE_DIR=str(tmp_path)) == "False\n"
