@@ -38,6 +38,12 @@ def daily_round_bytes(
     return round(DAY_S * sent / max(due_s, shortest_interval_s(sent / upload_bytes_per_s, run_s)))
 
 
+def total_round_bytes(run: RunConfig, round_bytes: int) -> int:
+    """As `daily_round_bytes`, but for all rounds that the run's tokens call for, so that no speed is needed."""
+    rounds = math.ceil(run.train.total_tokens / run.averaging.tokens_per_round)
+    return round(rounds * uploaded_fragments(1 / USUAL_PEERS, USUAL_PEERS) * round_bytes)
+
+
 class DailyTraffic:
     """Extrapolates what a peer has sent since it was last alone."""
 

@@ -2,8 +2,9 @@
 
 A request is one line of JSON with a `command`. The answer is one line, with the peer's status or an `error`.
 
-On Windows, Python has no Unix sockets, so the peer listens on loopback, which all users can reach. The socket's file
-then has the port and two secrets, and only its user can read it. A command sends the first secret before its request.
+Python on Windows has no Unix sockets, and a drive with exFAT cannot hold one. There the peer listens on loopback, which
+all users can reach. The socket's file then has the port and two secrets, and is as private as the peer's key. A command
+sends the first secret before its request.
 The peer sends the second before its answer, since another program may have the port of a peer that was killed.
 """
 
@@ -52,7 +53,7 @@ class ControlSocket(socketserver.ThreadingTCPServer):
         self.answer_secret = b""
         try:
             remove_file(self._file)
-            if system.IS_WINDOWS:
+            if not can_hold_socket(home):
                 self.request_secret = secrets.token_bytes(SECRET_BYTES)
                 self.answer_secret = secrets.token_bytes(SECRET_BYTES)
                 super().__init__((LOOPBACK, 0), _Request)
@@ -65,7 +66,7 @@ class ControlSocket(socketserver.ThreadingTCPServer):
         threading.Thread(target=self.serve_forever, args=(0.1,), name="control", daemon=True).start()
 
     def server_activate(self) -> None:
-        if system.IS_WINDOWS:
+        if self.request_secret:
             super().server_activate()
             port = self.socket.getsockname()[1]
             atomic_write(self._file, _ADDRESS.pack(port, self.request_secret, self.answer_secret))
@@ -100,7 +101,8 @@ class _Request(socketserver.StreamRequestHandler):
 def ask_peer(home: Path, command: str, **arguments: Any) -> dict[str, Any]:
     """Send a command to the peer of this home folder, and return its status. Raises NotRunning, or its SwarmError."""
     try:
-        exchange = _exchange_on_loopback if system.IS_WINDOWS else _exchange_on_unix_socket
+        is_on_loopback = system.IS_WINDOWS or (home.expanduser() / SOCKET_FILE).is_file()
+        exchange = _exchange_on_loopback if is_on_loopback else _exchange_on_unix_socket
         request = json.dumps({"command": command, **arguments}).encode() + b"\n"
         answer: dict[str, Any] = json.loads(exchange(home.expanduser(), request))
     except (FileNotFoundError, ConnectionError, ValueError, struct.error):
@@ -150,6 +152,22 @@ def pause_peer(
     return str(status["pause"])
 
 
+def can_hold_socket(folder: Path) -> bool:
+    """Whether a Unix socket can be created in this folder."""
+    if system.IS_WINDOWS:
+        return False
+    name = f".{secrets.token_hex(4)}.tmp"
+    try:
+        with socket.socket(socket.AF_UNIX) as probe, _short_path(folder, name) as path:
+            probe.bind(path)
+    except OSError:
+        return False
+    finally:
+        with contextlib.suppress(OSError):  # some drivers leave a regular file
+            remove_file(folder / name)
+    return True
+
+
 def _exchange_on_unix_socket(home: Path, request: bytes) -> bytes:
     with socket.socket(socket.AF_UNIX) as link, _short_path(home) as path:
         link.settimeout(COMMAND_S)
@@ -169,11 +187,11 @@ def _exchange_on_loopback(home: Path, request: bytes) -> bytes:
 
 
 @contextlib.contextmanager
-def _short_path(home: Path) -> Iterator[str]:
+def _short_path(home: Path, name: str = SOCKET_FILE) -> Iterator[str]:
     """Yields a short path to the socket, since about 100 bytes are the limit. Linux has an alias for an open folder."""
     folder = os.open(home, os.O_RDONLY)
     try:
         alias = Path(f"/proc/self/fd/{folder}")
-        yield str((alias if alias.is_dir() else home) / SOCKET_FILE)
+        yield str((alias if alias.is_dir() else home) / name)
     finally:
         os.close(folder)

@@ -107,8 +107,7 @@ class Home:
                 atomic_write(path, secrets.token_bytes(KEY_BYTES))
             key = path.read_bytes()
             if others_may_read(path):
-                self.notes.append(f"{path} could be read by other users; its permissions are now restricted")
-                path.chmod(0o600)
+                self._restrict(path)
         except OSError as error:
             raise _explained(error, f"cannot read the identity {path}") from None
         if len(key) != KEY_BYTES:
@@ -118,6 +117,18 @@ class Home:
                 do="restore a backup, or delete it: the peer then gets a new id and loses nothing else",
             )
         return key
+
+    def _restrict(self, path: Path) -> None:
+        with contextlib.suppress(OSError):  # a drive without permissions ignores or refuses this
+            path.chmod(0o600)
+        note = f"{path} could be read by other users; its permissions are now restricted"
+        if others_may_read(path):
+            note = (
+                f"the permissions of {path} cannot be restricted, so other users of this computer could act as your "
+                "peer. If you share it, choose a home folder on another drive"
+            )
+        if note not in self.notes:
+            self.notes.append(note)
 
     def replace_key(self, key: bytes) -> None:
         """Give this folder another identity."""

@@ -138,7 +138,7 @@ def _text(
             yield from _item("data", describe_hub_source(source))
     if summary := files.summary():
         yield from _item("files", summary + ("; sent to everyone who joins" if run.share_text else ""))
-        yield from format_files(files.found())
+        yield from format_files(files.found(), lists_all=config.verbose)
     for name, passes in passes_by_source(run, {name: size.tokens for name, size in sizes.items()}).items():
         size = sizes[name]
         texts = f"{size.documents:,} text{'' if size.documents == 1 else 's'}, about {format_count(size.tokens)} tokens"

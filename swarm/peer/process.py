@@ -302,6 +302,11 @@ class Peer:
 
         if participant.has_model or self._config.new_swarm:
             store_parameters(participant.run, store)
+        averager = participant.averager
+        # Stages also send activations, so their rounds would understate the traffic.
+        if averager is not None and len(averager.held()) == participant.run.fragments:
+            with contextlib.suppress(SwarmError):  # invitations then state an upper bound
+                store.round_bytes.write(str(averager.round_bytes()))
         self._overview = OverviewServer(participant.network, overview)
         share_provenance(participant.run, participant.network, participant.entry.store)
 

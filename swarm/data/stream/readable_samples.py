@@ -14,16 +14,18 @@ from swarm.units import format_bytes, printable
 
 SAMPLE_LINES = 6
 """Lines shown of each part; the middle of a longer part is omitted"""
-MAX_FILES_LISTED = 200
+MAX_FILES_LISTED = 15
 
 
-def format_files(sizes: Mapping[Path, int]) -> Iterator[str]:
-    """One line for each file, with its size and its path below the folder that all share."""
+def format_files(sizes: Mapping[Path, int], *, lists_all: bool = False) -> Iterator[str]:
+    """One line for each of the largest files, with its size and its path below the folder that all share."""
     top = os.path.commonpath([path.parent for path in sizes]) if sizes else ""
-    for path in sorted(sizes)[:MAX_FILES_LISTED]:
+    largest = sorted(sizes, key=lambda path: (-sizes[path], path))
+    listed = largest if lists_all else largest[:MAX_FILES_LISTED]
+    for path in sorted(listed):
         yield f"  {format_bytes(sizes[path]):>8}  {printable(str(path.relative_to(top)))}"
-    if len(sizes) > MAX_FILES_LISTED:
-        yield f"  and {len(sizes) - MAX_FILES_LISTED:,} more files"
+    if len(sizes) > len(listed):
+        yield f"  and {len(sizes) - len(listed):,} more; -v lists all files"
 
 
 def format_samples(batch: Batch, tokenizer: PreTrainedTokenizerBase, *, width: int) -> Iterator[str]:

@@ -22,7 +22,9 @@ from swarm.host.program import installed_script
 from swarm.host.system import shell_command
 
 ARCHIVE = "my-swarm.tar.gz"
+EXAMPLE_DATA = ("examples/appointments.jsonl", "examples/chats.jsonl")
 _PROJECT_FILES = (
+    *EXAMPLE_DATA,
     "scripts/install",
     "scripts/install.ps1",
     "constraints.txt",
@@ -112,6 +114,13 @@ def installable_copy(folder: Path) -> Path | None:
                 tar.addfile(entry, content)
         return folder / ARCHIVE
     return None
+
+
+def find_example(data: str) -> str:
+    """The installed copy if `data` is an example of the manual and there is no such folder here; else `data`."""
+    if Path(data).as_posix() in EXAMPLE_DATA and not Path(data).parent.exists() and (project := _project_folder()):
+        return str(project / data)
+    return data
 
 
 def _project_folder() -> Path | None:

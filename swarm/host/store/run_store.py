@@ -39,6 +39,7 @@ class RunStore:
     stopped_at = File("stopped-at.json", "How far other peers were at `swarm run stop`", IGNORE)
     result = File("result.json", "The final and best states of a complete run, signed by its owner", IGNORE)
     parameters = File("parameters.txt", "The size of the model, for invitations and monitors", REBUILD)
+    round_bytes = File("round-bytes.txt", "The size of a contribution to the whole model, for invitations", REBUILD)
     provenance = File("provenance.json", "History, license and languages from the original model's card", IGNORE)
 
     # Weights

@@ -23,6 +23,7 @@ from hivemind.p2p import P2P
 from hivemind.utils.multiaddr import Multiaddr
 
 from swarm.errors import NetworkError
+from swarm.host.control_socket import can_hold_socket
 from swarm.network.transport import watchdog
 from swarm.network.transport.hivemind_patches import is_client_reading, patch_client
 from swarm.network.wire.keys import Keypair
@@ -178,9 +179,9 @@ def _last_line(log: Path) -> str:
 
 
 def socket_folder(preferred: Path) -> Path:
-    """A folder whose path is short enough for Unix sockets."""
+    """A folder that can hold Unix sockets, and whose path is short enough. The caller reports a missing one."""
     for folder in (preferred, Path(tempfile.gettempdir())):
-        if len(os.fsencode(folder)) < MAX_SOCKET_PATH:
+        if len(os.fsencode(folder)) < MAX_SOCKET_PATH and (can_hold_socket(folder) or not folder.is_dir()):
             return folder
     return Path("/tmp")
 

@@ -15,6 +15,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from tokenizers import Tokenizer
+from transformers import PreTrainedTokenizerBase, PreTrainedTokenizerFast
+
 from swarm.config import ModelConfig, PeerConfig, RunConfig
 from swarm.config.formats import rules_of_format
 from swarm.data.base.sample import utf8_size
@@ -46,7 +49,7 @@ of a small model and need few tokens"""
 SMALLEST_STEP_TOKENS = 1024
 """In a smaller step, a narrow model spends most of its time in Python"""
 USUAL_TOKEN_BYTES = 3.5
-"""The size is chosen before there is a tokenizer"""
+"""For a first guess of the size, which the tokenizer depends on"""
 
 
 def design_model(
@@ -61,13 +64,22 @@ def design_model(
     vocabulary = len(load_tokenizer(run)) if has_tokenizer else _chosen_vocabulary(given)
     planner = Planner(run, config)
     shape = planner.choose_shape(sample.corpus_bytes / USUAL_TOKEN_BYTES, vocabulary)
-    files = {"config.json": json.dumps(shape.config(), indent=2).encode()}
+    files: dict[str, bytes] = {}
+    if has_tokenizer:
+        text_tokens = _count_tokens(sample, load_tokenizer(run))
+    else:
+        files, text_tokens = _train_and_count(sample, shape)
+    if not planner.has_enough_text(shape, text_tokens):
+        guessed = shape
+        shape = planner.choose_shape(text_tokens, vocabulary)
+        if shape.vocabulary != guessed.vocabulary:  # a smaller vocabulary only gives more tokens
+            files, text_tokens = _train_and_count(sample, shape)
     if not has_tokenizer:
         say(f"a tokenizer of up to {shape.vocabulary:,} tokens is trained on the text")
-        files |= train_tokenizer(sample.excerpts, shape.vocabulary)
+    files["config.json"] = json.dumps(shape.config(), indent=2).encode()
     source = _write_folder(home, run.name, files)
     run = replace(run, model=ModelConfig(source=source), tokenizer=given.get("tokenizer", source))
-    tokens = planner.choose_length(shape, _count_tokens(sample, run), say)
+    tokens = planner.choose_length(shape, text_tokens, say)
     return run, planner.settings_of(shape, tokens)
 
 
@@ -89,7 +101,7 @@ class Planner:
                 self._required_pace(shape)
             return shape
         smallest, *larger = all_shapes(vocabulary)
-        larger = [shape for shape in larger if _fewest_tokens(shape) <= (self._length or self._passes * text_tokens)]
+        larger = [shape for shape in larger if self.has_enough_text(shape, text_tokens)]
         if count := bisect.bisect(larger, False, key=self._is_too_large):
             return larger[count - 1]
         needed_s = self._required_pace(smallest).seconds_for(_fewest_tokens(smallest))
@@ -100,6 +112,9 @@ class Planner:
                 do=f"allow more time, or fine-tune a model that knows the language already: {FINE_TUNE}",
             )
         return smallest
+
+    def has_enough_text(self, shape: Shape, text_tokens: float) -> bool:
+        return _fewest_tokens(shape) <= (self._length or self._passes * text_tokens)
 
     def choose_length(self, shape: Shape, text_tokens: float, say: Callable[[str], object]) -> int:
         """The run's tokens."""
@@ -171,9 +186,16 @@ def _chosen_vocabulary(given: dict[str, Any]) -> int | None:
     return size
 
 
-def _count_tokens(sample: CorpusSample, run: RunConfig) -> float:
+def _train_and_count(sample: CorpusSample, shape: Shape) -> tuple[dict[str, bytes], float]:
+    """The files of a new tokenizer, and the number of tokens that it makes of the corpus."""
+    files = train_tokenizer(sample.excerpts, shape.vocabulary)
+    tokenizer = PreTrainedTokenizerFast(tokenizer_object=Tokenizer.from_buffer(files["tokenizer.json"]))  # type: ignore[no-untyped-call]
+    return files, _count_tokens(sample, tokenizer)
+
+
+def _count_tokens(sample: CorpusSample, tokenizer: PreTrainedTokenizerBase) -> float:
     excerpts = spread_sample(sample.excerpts, SAMPLE_CHARS, size=len)
-    tokens = sum(map(len, tokenise_texts(excerpts, load_tokenizer(run), starts=False)))
+    tokens = sum(map(len, tokenise_texts(excerpts, tokenizer, starts=False)))
     return sample.corpus_bytes * tokens / max(1, sum(map(utf8_size, excerpts)))
 
 

@@ -20,7 +20,7 @@ from swarm.participant.contacts.access_file import own_ticket
 from swarm.participant.mailbox.run_key import invitation_secret
 from swarm.participant.reports.model_size import describe_model
 from swarm.participant.text.expected_texts import expect_text
-from swarm.units import printable
+from swarm.units import format_count, printable
 
 
 @dataclass(frozen=True)
@@ -68,7 +68,11 @@ def describe_run(run: RunConfig, parameters: int) -> str:
     names = data_names(run)
     data = f" on {printable(', '.join(names), max_chars=100)}" if names else ""
     if run.model.source is None and run.loop is None:
-        return f"{run.name} ({describe_model(run, parameters)}){data}"
+        if model_name(run) == run.name:  # a new model is named after its text
+            size = f" of {format_count(parameters)} parameters" if parameters else ""
+            return f"a model{size}{data}"
+        description = f"{run.name} ({describe_model(run, parameters)})"
+        return description if names == [run.name] else description + data
     return printable(model_name(run)) + data
 
 

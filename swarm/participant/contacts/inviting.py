@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from swarm.averaging.traffic import MOST_DAILY_BYTES
+from swarm.averaging.traffic import MOST_DAILY_BYTES, total_round_bytes
 from swarm.config import SPOKEN_FORMATS, RunConfig
 from swarm.config.formats import release_of_format
 from swarm.config.loop import HOW_TO_JOIN_LOOP
@@ -121,11 +121,21 @@ def _request(folder: Path, run: RunConfig | None) -> str:
         progress = status_in_run(home.path, run.run_id).get("progress") if run else None
         if progress and (progress["seconds_left"] or 0) > 3600:  # a shorter time is outdated when the friend reads it
             request += f" Time left: {format_time_left(progress['seconds_left'])}."
-        if progress and progress.get("daily_bytes"):
-            request += f" Upload: about {format_bytes(progress['daily_bytes'])} a day."
-        elif run is not None and run.averaging.method.has_inner_steps:  # the speed is not known yet
-            request += f" Upload: up to {format_bytes(MOST_DAILY_BYTES)} a day at 20 Mbit/s."
+        if run is not None and (upload := describe_upload(run, home.run_store(run.run_id), progress or {})):
+            request += f" Upload: {upload}."
     return request
+
+
+def describe_upload(run: RunConfig, store: RunStore, progress: dict[str, Any]) -> str:
+    """What a friend will send. Until the peer's `progress` has a speed, only the total can be forecast."""
+    if progress.get("daily_bytes") and progress["seconds_left"] is not None:
+        return f"about {format_bytes(progress['daily_bytes'])} a day"
+    if not run.averaging.method.has_inner_steps:
+        return ""
+    total = total_round_bytes(run, store.round_bytes.read(int) or 0)
+    if 0 < total < MOST_DAILY_BYTES:
+        return f"about {format_bytes(total)} for the whole run"
+    return f"up to {format_bytes(MOST_DAILY_BYTES)} a day at 20 Mbit/s"
 
 
 def _planned_memory(store: RunStore) -> str:

@@ -66,6 +66,10 @@ def _parse(
     for key in PEER_LISTS:
         values[key] = plain_addresses(values[key])
     values["ticket"] = values["ticket"] and plain_word(values["ticket"])
+    if values["data"]:
+        from swarm.host.libraries.installation import find_example  # slow for --help
+
+        values["data"] = find_example(values["data"])
     return PeerConfig(**values), _sources(parser, arguments), given.print_config
 
 

@@ -15,12 +15,13 @@ from swarm.config import AccessConfig, DataConfig, ModelConfig, PeerConfig
 from swarm.errors import ConfigError
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
+from swarm.host.store.run_store import RunStore
 from swarm.network.access.tickets import MAX_USES, decode, encode
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.maddr import through, who_can_join
 from swarm.participant.contacts.access_file import accept_ticket, own_ticket, save_ticket
 from swarm.participant.contacts.invitation import describe_run
-from swarm.participant.contacts.inviting import may_invite
+from swarm.participant.contacts.inviting import describe_upload, may_invite
 from swarm.participant.entry.run_choice import with_owner
 from tests.join_support import join_config
 from tests.swarm.network_support import RUN, key
@@ -267,3 +268,27 @@ def test_a_new_model_is_described_by_its_name_size_and_sources(files, names):
     model = ModelConfig(config={"model_type": "llama"})
     run = dataclasses.replace(RUN, name="novels", model=model, data=DataConfig(files=files))
     assert describe_run(run, 230_000) == f"novels (llama, 230k parameters) on {names}"
+
+
+def test_a_model_that_is_named_after_its_text_has_that_name_once():
+    model = ModelConfig(config={"model_type": "llama", "tie_word_embeddings": False})
+    run = dataclasses.replace(RUN, name="novels", model=model, data=DataConfig(files=["~/novels"]))
+    assert describe_run(run, 230_000) == "novels (llama, 230k parameters)"
+    run = dataclasses.replace(run, tokenizer="~/.swarm/models/new-1/novels")
+    assert describe_run(run, 230_000) == "a model of 230k parameters on novels"
+
+
+@pytest.mark.parametrize(
+    ("round_bytes", "progress", "expected"),
+    [
+        (100_000, {}, "about 15 MB for the whole run"),
+        (100_000, {"daily_bytes": 108 * 10**9, "seconds_left": None}, "about 15 MB for the whole run"),
+        (100_000, {"daily_bytes": 25 * 10**9, "seconds_left": 60}, "about 25 GB a day"),
+        (3 * 10**9, {}, "up to 108 GB a day at 20 Mbit/s"),
+    ],
+)
+def test_the_upload_is_forecast_before_the_speed_is_known(tmp_path, round_bytes, progress, expected):
+    averaging = dataclasses.replace(RUN.averaging, tokens_per_round=RUN.train.total_tokens // 100)
+    store = RunStore(tmp_path)
+    store.round_bytes.write(str(round_bytes))
+    assert describe_upload(dataclasses.replace(RUN, averaging=averaging), store, progress) == expected

@@ -92,6 +92,7 @@ def test_the_wheel_has_the_demo_run_and_finds_it_from_anywhere(tmp_path):
     pack = "import pathlib, swarm.host.libraries.installation as i; i.installable_copy(pathlib.Path('share'))"
     subprocess.run([sys.executable, "-c", pack], cwd=tmp_path, env=environ, check=True)
     with tarfile.open(tmp_path / ARCHIVE) as first, tarfile.open(tmp_path / "share" / ARCHIVE) as second:
+        assert "my-swarm/examples/chats.jsonl" in second.getnames()
         assert set(first.getnames()) == set(second.getnames())
 
 

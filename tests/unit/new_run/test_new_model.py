@@ -19,7 +19,7 @@ from swarm.new_run.early_checks import check_early
 from swarm.new_run.from_model import run_from_model, write_run_file
 from swarm.new_run.new_model import pace
 from swarm.new_run.new_model.design import Planner
-from swarm.new_run.new_model.shapes import shape_of_size
+from swarm.new_run.new_model.shapes import Shape, shape_of_size
 from swarm.new_run.new_model.tokenizer_training import train_tokenizer
 from swarm.new_run.pretraining_advice import passes_by_source, plan_warnings
 from swarm.new_run.preview import preview_run
@@ -62,6 +62,14 @@ def test_a_slow_line_gives_fewer_tokens(plan):
 def test_a_small_text_limits_the_size_and_the_length(plan):
     parameters, tokens, notes = plan("1w", text_tokens=1e6)
     assert parameters < 1e6 and tokens == 5e6 and "ends early" in notes
+
+
+def test_a_text_with_long_tokens_gets_a_smaller_model(asked, monkeypatch):
+    monkeypatch.setattr(pace, "measure_tokens_per_s", lambda *_: 1e5)
+    Path("long.txt").write_text(" повідомлення програми" * 40_000, encoding="utf-8")
+    run, _ = run_from_model(replace(asked, model="new", data="long.txt", duration="3d", device="cpu"))
+    shape = Shape(*(run.model.config[key] for key in ("hidden_size", "num_hidden_layers", "vocab_size")))
+    assert run.train.total_tokens >= 6 * shape.block_parameters
 
 
 def test_a_slow_machine_is_told_the_time_that_it_needs(plan):

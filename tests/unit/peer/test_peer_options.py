@@ -445,3 +445,11 @@ def test_the_variables_of_a_new_model_apply_to_it(capsys):
     config = parse_peer_config(["--new-swarm", "--model=new", "--data=text"], variables)
     assert (config.size, config.duration, config.friends, config.no_compile) == (10**6, "3h", 3, True)
     assert not capsys.readouterr().err
+
+
+def test_the_examples_of_the_manual_are_found_from_any_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    words = ["--new-swarm", "--model=a/b", "--data=examples/chats.jsonl"]
+    assert (tmp_path / parse_peer_config(words, {}).data).is_file()
+    (tmp_path / "examples").mkdir()
+    assert parse_peer_config(words, {}).data == "examples/chats.jsonl", "the user's own folder is never replaced"

@@ -157,3 +157,10 @@ def test_all_files_key_reads_everything_and_keeps_other_run_ids():
         data = {"files": ["p"], "all_files": all_files}
         run = run_from_dict({"name": "t", "model": {"config": {"model_type": "gptj"}}, "data": data}, origin="t.yaml")
         assert (b"all_files" in canonical_json(run)) == all_files
+
+
+def test_a_long_list_shows_the_largest_files_unless_all_are_asked_for(tmp_path):
+    sizes = {tmp_path / f"{number}.txt": number for number in range(79)}
+    *listed, rest = format_files(sizes)
+    assert [line.split()[-1] for line in listed] == [f"{number}.txt" for number in range(64, 79)] and "64 more" in rest
+    assert len(list(format_files(sizes, lists_all=True))) == 79
