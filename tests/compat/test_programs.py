@@ -13,8 +13,20 @@ from swarm.peer.local_swarm import LocalSwarm
 from tests.compat.released import ROOT, run_in
 from tests.compat.test_commands import RUN_IDS, settings
 from tests.compat.test_fifth_release import train_to_the_end
+from tests.unit.data.files.test_corpus_layouts import CHATS, CODECS, PARTS, lines, write_names
 
 NEW_MODEL = ["--new-swarm", "--model=new", "--data=novels"]
+READ_IN_STEPS = """
+import sys
+from swarm.config.data import SourceConfig, source_to_read
+from swarm.data.sources.file_sections import Section
+from swarm.data.sources.shards import find_shards
+
+source = source_to_read(SourceConfig(files=sys.argv[1:], streaming=True), run_format=7, is_concatenated=False)
+for shard in find_shards(source):
+    for step, sample in shard.read_section(Section(steps=1000)):
+        print(step, sample.name, len(sample.text))
+"""
 
 
 @pytest.mark.parametrize(
@@ -34,7 +46,20 @@ def test_a_launcher_gets_the_same_settings(request, release, arguments, variable
 def test_run_files_of_the_seventh_release_keep_their_ids(seventh_release):
     files = sorted(map(str, seventh_release.glob("peers/runs/*.yaml")))
     old = json.loads(run_in(seventh_release, "-c", RUN_IDS, *files))
-    assert len(old) == 3 and json.loads(run_in(ROOT, "-c", RUN_IDS, *files)) == old
+    assert len(old) == 4 and json.loads(run_in(ROOT, "-c", RUN_IDS, *files)) == old
+
+
+@pytest.mark.ci
+def test_a_run_of_format_7_finds_the_same_samples_at_the_same_places(seventh_release, tmp_path):
+    for codec, compress in CODECS.items():
+        (tmp_path / f"joined.jsonl.{codec}").write_bytes(b"".join(map(compress, PARTS)))
+        (tmp_path / f"padded.jsonl.{codec}").write_bytes(bytes(4).join(map(compress, PARTS)))
+    (tmp_path / "chats.jsonl").write_text(lines(CHATS))
+    (tmp_path / "lists.jsonl").write_text(lines([[{"text": "a"}], [{"text": "b"}]]))
+    (tmp_path / "wiki_00").write_text('<doc id="1">\nAn article\n</doc>\n')
+    write_names(tmp_path, ["a.train", "a.dev"])
+    old = run_in(seventh_release, "-c", READ_IN_STEPS, str(tmp_path))
+    assert old.count("\n") > 1000 and run_in(ROOT, "-c", READ_IN_STEPS, str(tmp_path)) == old
 
 
 @pytest.mark.ci

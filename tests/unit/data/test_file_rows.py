@@ -132,7 +132,7 @@ def test_a_column_that_is_there_twice_is_an_error(tmp_path: Path) -> None:
         ("a.parquet", b"PAR1", "does not match its extension"),
         ("a.arrow", b"x" * 99, "does not match its extension"),
         ("a.json", b'[{"text": "x"}, {"text": ', "row 1 is not JSON"),
-        ("a.json", b'[{"text": "x"}] [{"text": "y"}]', "is not one complete JSON list"),
+        ("a.json", b'[{"text": "x"}] {"text": "y"}]', "is not one complete JSON list"),
         ("a.json", b'[{"text": "x"}', "is not one complete JSON list"),
         ("a.csv", b"title,body\nx,y\n", "no field 'text'"),
         ("a.parquet", b"version https://git-lfs.github.com/spec/v1\noid sha256:12\n", "Git LFS pointer"),

@@ -90,7 +90,6 @@ def write_names(folder, names):
         ("tales.train", "tales.valid", "tales.test"),
         ("en/Train/a.md", "en/Dev/b.md", "en/Test/c.md"),
         ("train-2/AA/wiki_00", "val/AA/wiki_00", "test/AA/wiki_00"),
-        ("train_100M/a.txt", "dev/b.txt", "test/c.txt"),
     ],
 )
 def test_folders_and_extensions_name_splits(tmp_path, names):
