@@ -10,13 +10,12 @@ import bisect
 import functools
 import json
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sized
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from tokenizers import Tokenizer
-from transformers import PreTrainedTokenizerBase, PreTrainedTokenizerFast
 
 from swarm.config import ModelConfig, PeerConfig, RunConfig
 from swarm.config.formats import rules_of_format
@@ -66,7 +65,7 @@ def design_model(
     shape = planner.choose_shape(sample.corpus_bytes / USUAL_TOKEN_BYTES, vocabulary)
     files: dict[str, bytes] = {}
     if has_tokenizer:
-        text_tokens = _count_tokens(sample, load_tokenizer(run))
+        text_tokens = _count_tokens(sample, lambda texts: tokenise_texts(texts, load_tokenizer(run), starts=False))
     else:
         files, text_tokens = _train_and_count(sample, shape)
     if not planner.has_enough_text(shape, text_tokens):
@@ -189,13 +188,13 @@ def _chosen_vocabulary(given: dict[str, Any]) -> int | None:
 def _train_and_count(sample: CorpusSample, shape: Shape) -> tuple[dict[str, bytes], float]:
     """The files of a new tokenizer, and the number of tokens that it makes of the corpus."""
     files = train_tokenizer(sample.excerpts, shape.vocabulary)
-    tokenizer = PreTrainedTokenizerFast(tokenizer_object=Tokenizer.from_buffer(files["tokenizer.json"]))  # type: ignore[no-untyped-call]
-    return files, _count_tokens(sample, tokenizer)
+    tokenizer = Tokenizer.from_buffer(files["tokenizer.json"])
+    return files, _count_tokens(sample, tokenizer.encode_batch)
 
 
-def _count_tokens(sample: CorpusSample, tokenizer: PreTrainedTokenizerBase) -> float:
+def _count_tokens(sample: CorpusSample, encode: Callable[[list[str]], Iterable[Sized]]) -> float:
     excerpts = spread_sample(sample.excerpts, SAMPLE_CHARS, size=len)
-    tokens = sum(map(len, tokenise_texts(excerpts, tokenizer, starts=False)))
+    tokens = sum(map(len, encode(excerpts)))
     return sample.corpus_bytes * tokens / max(1, sum(map(utf8_size, excerpts)))
 
 
