@@ -315,12 +315,12 @@ class Averager:
         return not any(self.pending())
 
     def slowest_round_s(self) -> float:
-        """The time that the bytes of a round of each fragment take on a slow line. It is 0 while this peer is alone, or
-        too far behind to take part."""
-        if self.synchroniser.backlog.text or not self.context.directory.alive():
+        """The time that the bytes of a round of each fragment take on a slow line, and its arithmetic on a slow
+        computer. It is 0 while this peer is too far behind to take part."""
+        if self.synchroniser.backlog.text:
             return 0.0
-        size = self.round_bytes()
-        return 2 * size / result_fetcher.SLOW_BYTES_PER_S
+        size = self.round_bytes() if self.context.directory.alive() else 0
+        return 2 * size / result_fetcher.SLOW_BYTES_PER_S + sum(one.applier.slowest_compute_s for one in self._ready())
 
     def is_last_donor(self) -> bool:
         """Whether another peer is fetching a state from this one that no peer that stays could give it."""
@@ -372,6 +372,7 @@ class Averager:
             fragment.enter(Lifecycle.GONE)
             del self._fragments[index]
             raise
+        self.context.schedule_at_boundary(fragment.ledger.write_pending_updates)
         fragment.enter(Lifecycle.READY)
         self._scheduler.begin(fragment)
         self._tell_all()
@@ -441,6 +442,9 @@ class Averager:
     def _refresh_counts(self) -> None:
         self._refreshed_at, statuses = asyncio.get_running_loop().time(), self.context.directory.alive()
         self.amendment_exchange.poll()
+        if self.context.retention.in_files:
+            values = sum(fragment.applier.layout.numel for fragment in self._fragments.values())
+            self.context.lasting.memory_bytes = self.context.retention.kept_bytes_per_value * values
         for fragment in self._ready():
             fragment.tidy_snapshots()
         self._trained_tokens = min((self._scheduler.trained_tokens(one, statuses) for one in self._ready()), default=0)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import enum
 from collections.abc import Callable, Mapping
+from functools import partial
 
 import torch
 
@@ -12,9 +13,9 @@ from swarm.averaging.catch_up.donor import Donor
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
-from swarm.averaging.methods import method_of
 from swarm.averaging.round.protocol import FragmentRounds
 from swarm.averaging.seats.notices import RosterWatch
+from swarm.averaging.state import outer_step
 from swarm.averaging.state.drift import Drift, GradientAccumulator
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
@@ -68,13 +69,12 @@ class FragmentAverager:
         work_type = Drift if context.run.averaging.method.has_inner_steps else GradientAccumulator
         self.work = work_type(layout, parameters, lambda: context.before_write(index))
         self.index, self._amendments = index, context.amendments
-        method = method_of(context.run)
         averaging = context.run.averaging
         self.ledger = Ledger(
             state,
             self.work,
             context.retention,
-            lambda state: method.merge_base(state, layout),
+            partial(outer_step.merge_base, context.run, layout),
             has_feedback_in_drift=averaging.method.has_feedback_in_drift and averaging.error_feedback == 1,
         )
         self.applier = Applier(

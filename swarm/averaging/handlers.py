@@ -225,13 +225,14 @@ class RequestHandlers:
         if data is None:
             raise PeerRefused("this peer does not have those bytes")
         self._latecomers.on_served(len(data))
-        return {}, data
+        with self._context.using_disk():
+            return {}, data[:]
 
     async def _on_state(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         return (await self._donor(header)).manifest(header.get("digest"))
 
     async def _on_chunk(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        data = (await self._donor(header)).chunk(header.get("digest"), header.get("index"))
+        data = await (await self._donor(header)).read_chunk(header.get("digest"), header.get("index"))
         self._latecomers.on_served(len(data))
         if (fragment := self._fragments.get(header["fragment"])) is not None:
             fragment.applier.results.log.keep()  # peers of earlier releases send no notices

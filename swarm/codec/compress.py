@@ -29,19 +29,19 @@ USUAL_FINE_BITS = {1: 3.0, 2: 3.0, 3: 3.0, 4: 5.5, 8: 5.5}
 def compress_values(values: torch.Tensor, num_fine: int, bits: int) -> bytes:
     """The bytes to send for fp32 `values` [num_blocks * 256]."""
     data = quantise.quantise_values(values, num_fine, bits)
-    return data if bits == 32 else _compress(data, num_fine, values.numel() // BLOCK_VALUES)
+    return to_wire(data, values.numel() // BLOCK_VALUES, num_fine, bits)
 
 
 def compress_and_dequantise(values: torch.Tensor, num_fine: int, bits: int) -> tuple[bytes, torch.Tensor]:
     """(bytes to send, values fp32 [num_blocks * 256] that the receiver will decode)"""
     data, decoded = quantise.quantise_and_dequantise(values, num_fine, bits)
-    return data if bits == 32 else _compress(data, num_fine, values.numel() // BLOCK_VALUES), decoded
+    return to_wire(data, values.numel() // BLOCK_VALUES, num_fine, bits), decoded
 
 
 def compress_and_subtract(values: torch.Tensor, num_fine: int, bits: int) -> bytes:
     """The bytes to send. `values` become their quantisation error."""
     data = quantise.quantise_and_subtract(values, num_fine, bits)
-    return data if bits == 32 else _compress(data, num_fine, values.numel() // BLOCK_VALUES)
+    return to_wire(data, values.numel() // BLOCK_VALUES, num_fine, bits)
 
 
 def decompress_values(
@@ -49,9 +49,7 @@ def decompress_values(
 ) -> torch.Tensor:
     """fp32 [num_blocks * 256], in `out` if it is given. Raises BadMessage if `data` does not hold that many blocks or
     has impossible values."""
-    if bits < 32:
-        data = _decompress(data, num_blocks, quantise.encoded_bytes(num_fine, num_blocks - num_fine, bits))
-    return quantise.dequantise_values(data, num_blocks, num_fine, bits, out=out)
+    return quantise.dequantise_values(from_wire(data, num_blocks, num_fine, bits), num_blocks, num_fine, bits, out=out)
 
 
 def max_size(num_fine: int, num_coarse: int, bits: int) -> int:
@@ -67,7 +65,10 @@ def usual_bytes(num_fine: int, num_coarse: int, bits: int) -> int:
     return round(BLOCK_VALUES / 8 * (num_fine * USUAL_FINE_BITS[bits] + num_coarse * USUAL_BITS[bits]))
 
 
-def _compress(data: bytes, num_fine: int, num_blocks: int) -> bytes:
+def to_wire(data: bytes, num_blocks: int, num_fine: int, bits: int) -> bytes:
+    """Compress quantized bytes."""
+    if bits == 32:
+        return data
     fine = quantise.UNIT_BYTES + num_blocks * quantise.SCALE_BYTES
     coarse = fine + num_fine * BLOCK_VALUES
     compressor = zstandard.ZstdCompressor(level=1).compressobj(size=len(data))
@@ -78,8 +79,13 @@ def _compress(data: bytes, num_fine: int, num_blocks: int) -> bytes:
     return b"".join([*compressed, compressor.flush()])
 
 
-def _decompress(data: bytes, num_blocks: int, size: int) -> bytes:
-    """Raises BadMessage unless the result has exactly `size` bytes, so that no message can fill this peer's memory."""
+def from_wire(data: bytes, num_blocks: int, num_fine: int, bits: int) -> bytes:
+    """Undo `to_wire`. Raises BadMessage unless the size is right, so that no message can fill this peer's memory."""
+    size = quantise.encoded_bytes(num_fine, num_blocks - num_fine, bits)
+    if bits == 32:
+        if len(data) != size:
+            raise BadMessage("an encoded part has the wrong size", why=f"{len(data)} bytes, expected {size}")
+        return data
     try:
         if zstandard.frame_content_size(data) != size:
             raise BadMessage("an encoded part has the wrong size", why=f"expected {size} bytes")

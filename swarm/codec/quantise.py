@@ -32,6 +32,7 @@ import torch
 from swarm.codec.packing import EIGHT, FOUR, TWO, Width, pack_ints, unpack_ints
 from swarm.codec.transfer import to_device, to_host
 from swarm.errors import BadMessage, PeerRefused
+from swarm.host.blobs import Blob
 
 assert sys.byteorder == "little", "the wire format is little-endian; a big-endian machine would need swaps here"
 
@@ -83,6 +84,10 @@ UNIT_BYTES = 4
 SCALE_BYTES = 2
 
 
+class NotFinite(PeerRefused):
+    """Values cannot be encoded because one of them is NaN, infinite or far too large."""
+
+
 def encoded_bytes(num_fine: int, num_coarse: int, bits: int) -> int:
     """Exact size of an encoded part with this many fine and coarse blocks."""
     if bits == 32:
@@ -94,7 +99,7 @@ def encoded_bytes(num_fine: int, num_coarse: int, bits: int) -> int:
 def quantise_values(values: torch.Tensor, num_fine: int, bits: int) -> bytes:
     """Encode fp32 `values` [num_blocks * 256] on their device. The first `num_fine` blocks keep 8 bits.
 
-    Raises PeerRefused if a value is not finite or far too large: this peer has nothing to contribute then, and the
+    Raises NotFinite if a value is not finite or far too large: this peer has nothing to contribute then, and the
     others continue without it.
     """
     return _encode(values.contiguous(), num_fine, bits, None)
@@ -148,6 +153,22 @@ def dequantise_values(
     return values.view(-1)
 
 
+def dequantise_range(data: Blob, start: int, end: int, num_blocks: int, num_fine: int, bits: int) -> torch.Tensor:
+    """The values [start, end) of `dequantise_values`, which must be whole blocks. It reads only their bytes."""
+    first = start // BLOCK_VALUES
+    last = end // BLOCK_VALUES
+    if bits == 32:
+        return dequantise_values(data[4 * start : 4 * end], last - first, 0, bits)
+
+    def offset_of(block: int) -> int:
+        fine = min(block, num_fine)
+        return encoded_bytes(fine, block - fine, bits) + (num_blocks - block) * SCALE_BYTES
+
+    scales = data[UNIT_BYTES + first * SCALE_BYTES : UNIT_BYTES + last * SCALE_BYTES]
+    excerpt = data[:UNIT_BYTES] + scales + data[offset_of(first) : offset_of(last)]
+    return dequantise_values(excerpt, last - first, max(0, min(last, num_fine) - first), bits)
+
+
 def _encoded_strides(
     data: bytes, num_blocks: int, num_fine: int, bits: int, device: torch.device
 ) -> Iterator[tuple[slice, torch.Tensor, torch.Tensor, Width]]:
@@ -174,22 +195,25 @@ class QuantisedVector:
 
     numel: int
     """a multiple of 256"""
-    data: bytes = field(repr=False)
+    data: Blob = field(repr=False)
 
     @classmethod
     def of(cls, values: torch.Tensor) -> QuantisedVector:
-        """`values`: fp32 [numel]. Raises PeerRefused if one is not finite."""
+        """`values`: fp32 [numel]. Raises NotFinite if one is not finite."""
         return cls(values.numel(), quantise_values(values, 0, 8))
 
     def read(self) -> torch.Tensor:
         """fp32 [numel]"""
-        return dequantise_values(self.data, self.numel // BLOCK_VALUES, 0, 8)
+        return dequantise_values(self.data[:], self.numel // BLOCK_VALUES, 0, 8)
+
+    def read_range(self, start: int, end: int) -> torch.Tensor:
+        return dequantise_range(self.data, start, end, self.numel // BLOCK_VALUES, 0, 8)
 
     def add_to(self, values: torch.Tensor, share: float) -> torch.Tensor:
         """Add this share of the vector to `values`, fp32 [numel] on the CPU, without decoding all of it at once."""
         blocks = values.view(-1, BLOCK_VALUES)
         work = torch.empty(min(STRIDE_BLOCKS, len(blocks)), BLOCK_VALUES)
-        for span, packed, scales, width in _encoded_strides(self.data, len(blocks), 0, 8, CPU_DEVICE):
+        for span, packed, scales, width in _encoded_strides(self.data[:], len(blocks), 0, 8, CPU_DEVICE):
             unpack_ints(packed, width, whole := work[: len(packed)])
             blocks[span].add_(whole.mul_(scales), alpha=share)
         return values
@@ -202,7 +226,7 @@ def _encode(
     blocks = values.view(-1, BLOCK_VALUES)
     if bits == 32:
         if len(blocks) and not max(float(values.max()), -float(values.min())) < MAX_MAGNITUDE:  # true for NaN too
-            raise PeerRefused("values that are not finite cannot be averaged")
+            raise NotFinite("values that are not finite cannot be averaged")
         return values.cpu().numpy().tobytes()
     header, exact = _scales(blocks, num_fine, bits)
     divisor = torch.where(exact != 0, exact, torch.inf)  # a block whose scale was rounded to zero becomes zero
@@ -236,7 +260,7 @@ def _scales(blocks: torch.Tensor, num_fine: int, bits: int) -> tuple[bytes, torc
             torch.copysign(spread, largest, out=scales[span])
     unit = float(scales.abs().max()) if len(blocks) else 0.0
     if not unit < MAX_MAGNITUDE:  # true for NaN too
-        raise PeerRefused("values that are not finite cannot be averaged")
+        raise NotFinite("values that are not finite cannot be averaged")
     relative = (scales / unit if unit else torch.zeros_like(scales)).to(torch.float16)
     if bits in SHORT_SCALES:
         relative.view(torch.int16).add_(128).bitwise_and_(-256)

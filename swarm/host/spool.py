@@ -1,25 +1,34 @@
 """Scratch files for states and results that are on their way to another peer, or from one.
 
-Readers check the content against hashes, so nothing is synced and a torn write does no harm.
+What outlives its process is checked against hashes, so nothing is synced and a torn write does no harm.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
+import secrets
 import shutil
+import threading
+import weakref
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Protocol, TypeVar
 
+from swarm.host.blobs import Blob, LazyBytes, open_blob, sha256_of
 from swarm.host.files import open_private, remove_file
 
 T = TypeVar("T")
 
+SCRATCH_PREFIX = "scratch-"
+"""Such files are of no use after a restart"""
+
 
 class Spool(Protocol):
-    """`write` and `read` raise OSError."""
+    """`write`, `read` and `open` raise OSError."""
 
     def sizes(self, prefix: str) -> dict[str, int]:
         """The sizes of the files whose names begin with `prefix`."""
@@ -30,6 +39,9 @@ class Spool(Protocol):
 
     def read(self, name: str, size: int, offset: int = 0) -> bytes:
         """Returns fewer bytes at the end of the file."""
+
+    def open(self, name: str) -> Blob:
+        """The content of a complete file, which stays readable after `remove`."""
 
     def remove(self, *names: str) -> None: ...
 
@@ -67,6 +79,9 @@ class DiskSpool:
             file.seek(offset)
             return file.read(size)
 
+    def open(self, name: str) -> Blob:
+        return open_blob(self._folder / name)
+
     def remove(self, *names: str) -> None:
         for name in names:
             with contextlib.suppress(OSError):
@@ -84,7 +99,7 @@ class MemorySpool:
         self._files: dict[str, bytearray] = {}
 
     def sizes(self, prefix: str) -> dict[str, int]:
-        return {name: len(data) for name, data in self._files.items() if name.startswith(prefix)}
+        return {name: len(data) for name, data in list(self._files.items()) if name.startswith(prefix)}
 
     def has_room(self, num_bytes: int) -> bool:
         return not self._is_full
@@ -99,9 +114,42 @@ class MemorySpool:
             raise FileNotFoundError(name)
         return bytes(self._files[name][offset : offset + size])
 
+    def open(self, name: str) -> Blob:
+        return self.read(name, len(self._files.get(name, b"")))
+
     def remove(self, *names: str) -> None:
         for name in names:
             self._files.pop(name, None)
 
     async def run(self, work: Callable[[], T]) -> T:
         return work()
+
+
+class Scratch:
+    """Keeps byte strings for as long as they are referenced: in memory up to a limit, and otherwise in files."""
+
+    def __init__(self, spool: Spool, *, memory_bytes: float = math.inf) -> None:
+        self.memory_bytes = memory_bytes
+        self._spool = spool
+        self._in_memory: weakref.WeakSet[LazyBytes] = weakref.WeakSet()
+        self._lock = threading.Lock()
+
+    def keep(self, data: Blob) -> Blob:
+        """Any thread may call it. Raises OSError."""
+        if self.memory_bytes == math.inf or isinstance(data, LazyBytes) or not data:
+            return data
+        sha256 = sha256_of(data)
+        with self._lock:
+            if sum(map(len, self._in_memory)) + len(data) <= self.memory_bytes:
+                blob = LazyBytes(len(data), lambda size, offset: data[offset : offset + size], sha256)
+                self._in_memory.add(blob)
+                return blob
+        name = scratch_name()
+        blob = LazyBytes(len(data), partial(self._spool.read, name), sha256)
+        weakref.finalize(blob, self._spool.remove, name)
+        self._spool.write(name, data)
+        return blob
+
+
+def scratch_name() -> str:
+    return SCRATCH_PREFIX + secrets.token_hex(8)

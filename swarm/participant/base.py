@@ -20,12 +20,13 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from swarm.averaging.averager import Averager
 from swarm.averaging.catch_up.tips import attested_tokens
 from swarm.averaging.commits.context import Context
 from swarm.averaging.state.credit import Credit
+from swarm.averaging.state.layout import fragment_layout
 from swarm.config import SPOKEN_FORMATS, PeerConfig
 from swarm.errors import HomeError, NetworkError, SwarmError
 from swarm.events import Activity, Bus, Check, Warning
@@ -58,6 +59,8 @@ from swarm.train.storage.amendment_file import save_if_newer
 from swarm.train.storage.autosave import Autosave
 from swarm.train.storage.paused import PausedState
 from swarm.units import format_bytes
+
+T = TypeVar("T")
 
 PROGRESS_S, REACHABILITY_CHECK_S = 1.0, 15.0
 MAX_OWN_MADDRS = 8
@@ -188,11 +191,19 @@ class BaseParticipant(ABC):
     def restore(self, weights: LocalWeights, *, spare_disk: int | None, retention: Retention) -> dict[str, Any]:
         """Bring `weights` to the swarm's newest state. Returns the saved position in the training data."""
         began, context = time.monotonic(), self.context(retention)
+        if any(retention.works_in_parts(fragment_layout(fragment).numel) for fragment in weights.fragments):
+            context.at_boundary = self._at_boundary_in_thread
         restored = restore_state(weights, context, self.network, self.entry.store, spare_disk=spare_disk)
         self._paused = restored.paused
+        if retention.in_files:
+            self._saving = Autosave(self.bus.emit, in_files=True)
         self._check("state", restored.summary, began)
         self._install(restored.averager)
         return restored.stream_position
+
+    async def _at_boundary_in_thread(self, function: Callable[[], T]) -> T:
+        """Without training, a function runs at once. For a large fragment, that would stall the event loop."""
+        return await asyncio.wrap_future(await asyncio.to_thread(self.boundary.submit, function))
 
     def context(self, retention: Retention = FULL_RETENTION) -> Context:
         links, trusted = (self.network.endpoint, self.network.directory), self.entry.trusted
@@ -314,17 +325,23 @@ class BaseParticipant(ABC):
     # -- in the background, once the peer has joined ------------------------------------------------------------------
 
     async def _background(self) -> None:
-        """Progress once a second, and a checkpoint once a minute."""
+        """Progress once a second."""
         self.network.submit(self._stay_findable())
+        self.network.submit(self._save_regularly())
         while True:
             await asyncio.sleep(PROGRESS_S)
             try:
                 await self._tick()
-            except Exception:  # the checkpoints below matter more than a line on the screen
+            except Exception:  # what follows matters more than a line on the screen
                 log.exception("cannot apply the owner's changes or report progress")
             self._contributors.note_names(self.alive_statuses)
             self.network.submit(self._contributors.refresh(self.averager))
             await asyncio.to_thread(save_changes, self.entry.store, self.network.membership)
+
+    async def _save_regularly(self) -> None:
+        """This is a task of its own, since a large checkpoint takes minutes."""
+        while True:
+            await asyncio.sleep(PROGRESS_S)
             if self._saving.is_due(self.averager) and self.phase is PeerPhase.ACTIVE:
                 await asyncio.to_thread(self.write_checkpoint)
 
@@ -387,6 +404,7 @@ class BaseParticipant(ABC):
         if self.averager is not None:
             self.averager.leaving = True
             lost = self.network.run(self._hand_over(self.averager))
+            self.boundary.end_training()  # waits for the last write to the working weights
             if self._amendments is not None:
                 self.network.run(self._amendments.refresh())
             if lost:
@@ -409,8 +427,8 @@ class BaseParticipant(ABC):
         return task.result()
 
     def is_handing_over(self) -> bool:
-        """Whether `leave` has recently waited for a slow line, and so is not stuck. Any thread may call it."""
-        return time.monotonic() - self._handing_over_at < LAST_CHECKPOINT_S
+        """Whether `leave` has recently waited for a slow line or disk, and so is not stuck. Any thread may call it."""
+        return time.monotonic() - self._handing_over_at < LAST_CHECKPOINT_S or self._saving.is_writing()
 
     def retire(self) -> Handover | None:
         """Stop averaging, and propose a result. Call it when the run is complete and its last checkpoint is written.

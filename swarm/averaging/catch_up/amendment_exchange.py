@@ -111,7 +111,9 @@ class AmendmentExchange:
         wanted = DownloadTarget(like.fragment, digest, like.weights.numel(), len(like.buffers))
         others = [peer_id for peer_id in dict.fromkeys(donors) if peer_id not in ("", self._context.keypair.peer_id)]
         try:
-            return await download(self._context.endpoint, wanted, others[:MAX_STATE_DONORS])
+            with self._context.using_disk():
+                spool = self._context.state_spool
+                return await download(self._context.endpoint, wanted, others[:MAX_STATE_DONORS], spool=spool)
         except StateError as error:
             raise PeerRefused("no peer sent the state for the rollback", why=error.summary) from None
 

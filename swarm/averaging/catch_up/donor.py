@@ -1,13 +1,15 @@
 """Serves the states of a fragment to peers that download them.
 
 A requested state becomes a snapshot, which stays available however many rounds follow. Once the rounds no longer need
-it in memory, it moves to the disk.
+it in memory, it moves to the disk. A state in files needs no copy: the snapshot keeps those files.
 """
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import errno
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -15,6 +17,7 @@ from swarm.averaging.state import contributor_history
 from swarm.averaging.state.control import NO_CONTROL
 from swarm.averaging.state.credit import Credit
 from swarm.averaging.state.global_state import HASH_BYTES, GlobalState, Manifest, chunk_length, chunk_offset
+from swarm.averaging.state.vectors import bytes_of
 from swarm.errors import BadMessage, PeerRefused
 from swarm.host.spool import MemorySpool, Spool
 
@@ -53,6 +56,7 @@ class Donor:
         self._clock = clock
         self._spool = spool or MemorySpool()
         self._snapshots: dict[str, _Snapshot] = {}
+        self._computing = asyncio.Lock()
         self._dropped: list[str] = []
         """files that `tidy` has yet to delete"""
 
@@ -82,15 +86,33 @@ class Donor:
         return self._find(digest).credit
 
     def chunk(self, digest: object, index: object) -> bytes:
+        with self._reading(digest, index) as read:
+            return read()
+
+    async def read_chunk(self, digest: object, index: object) -> bytes:
+        """Like `chunk`, but the event loop does not wait for the outer steps of a state in files."""
+        state = self._find(digest).state
+        with self._reading(digest, index) as read:
+            if state is None or state.source is None:
+                return read()
+            async with self._computing:  # or downloads would occupy the threads that rounds need
+                return await self._spool.run(read)
+
+    @contextlib.contextmanager
+    def _reading(self, digest: object, index: object) -> Iterator[Callable[[], bytes]]:
         snapshot = self._use(digest)
         if not isinstance(index, int) or not 0 <= index < len(snapshot.hashes) // HASH_BYTES:
             raise BadMessage("there is no such chunk")
         snapshot.kept_s = RESUME_S
-        if snapshot.state is not None:
-            return bytes(snapshot.state.chunk(index))
-        numel = snapshot.numel
-        try:
+
+        def read() -> bytes:
+            if snapshot.state is not None:
+                return bytes(snapshot.state.chunk(index))
+            numel = snapshot.numel
             return self._spool.read(snapshot.name, chunk_length(numel, index), chunk_offset(numel, index))
+
+        try:
+            yield read
         except OSError:
             self._drop(snapshot)
             raise PeerRefused("this peer cannot read that version") from None
@@ -144,7 +166,7 @@ class Donor:
         return [one for one in self._snapshots.values() if self._clock() - one.used_at > one.kept_s]
 
     def _outdated(self) -> list[_Snapshot]:
-        in_memory = [one for one in self._snapshots.values() if one.state is not None]
+        in_memory = [one for one in self._snapshots.values() if one.state is not None and one.state.source is None]
         return [one for one in in_memory if all(one.state is not state for state in self._states())]
 
     def _drop(self, snapshot: _Snapshot) -> None:
@@ -164,8 +186,8 @@ class Donor:
             raise OSError(errno.ENOSPC, "the disk is nearly full")
 
         def write() -> None:
-            for number, tensor in enumerate((state.weights, *state.buffers)):
-                self._spool.write(snapshot.name, tensor.numpy().data.cast("B"), number * tensor.nbytes)
+            for number, tensor in enumerate(state.vectors):
+                self._spool.write(snapshot.name, bytes_of(tensor[:]), number * tensor.nbytes)
 
         await self._spool.run(write)
         snapshot.state = None

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from swarm.averaging.catch_up.ask_credit import ask_credit
-from swarm.averaging.catch_up.partial_state import PartialState, StateInMemory, StateShape
+from swarm.averaging.catch_up.partial_state import PartialState, StateShape, temporary_state
 from swarm.averaging.commits.network import Messenger
 from swarm.averaging.commits.request_windows import CHUNKS_IN_FLIGHT, RequestWindows
 from swarm.averaging.state import contributor_history
@@ -22,6 +22,7 @@ from swarm.averaging.state.control import ControlState
 from swarm.averaging.state.credit import Credit, agreed_credit
 from swarm.averaging.state.global_state import HASH_BYTES, GlobalState, Manifest, chunk_length, digest_of, hash_chunk
 from swarm.errors import BadMessage, NetworkError, PeerRefused, StateError
+from swarm.host.spool import Spool
 from swarm.network.wire import records
 from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.records import MAX_TOKENS, Tip
@@ -199,11 +200,12 @@ async def download(
     donors: list[str],
     *,
     on_progress: OnProgress = lambda done, total: None,
+    spool: Spool | None = None,
 ) -> GlobalState:
-    """Fetch one state into memory, from those of `donors` that have it. Raises StateError."""
+    """Fetch one state from the `donors` that have it, into memory or into a `spool`. Raises StateError and OSError."""
     shape = StateShape(wanted.fragment, wanted.numel, wanted.num_buffers)
     transfer = await Download.begin(endpoint, shape, wanted.digest, donors)
-    partial = StateInMemory(shape)
+    partial = temporary_state(shape, spool)
     await transfer.fetch(partial, donors, RequestWindows(), on_progress)
     return await transfer.load(partial)
 

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import re
+import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
 
 import torch
 
-from swarm.averaging.state.global_state import GlobalState, chunk_length, chunk_offset, num_chunks
-from swarm.host.spool import Spool
+from swarm.averaging.state import vectors
+from swarm.averaging.state.global_state import GlobalState, chunk_length, chunk_offset, num_chunks, state_in_files
+from swarm.host.spool import Spool, scratch_name
 from swarm.network.wire.records import Tip
 
 PARTIAL_PREFIX = "partial-"
@@ -63,20 +65,13 @@ class StateInMemory:
         return self._state
 
 
-class StateOnDisk:
-    def __init__(self, spool: Spool, shape: StateShape, tip: Tip) -> None:
-        self.tip = tip
+class StateInFile:
+    def __init__(self, spool: Spool, shape: StateShape, name: str, *, in_files: bool) -> None:
+        """With `in_files`, the loaded state reads from this file."""
         self._spool = spool
         self._shape = shape
-        self._name = f"{PARTIAL_PREFIX}{shape.fragment}-{tip.version}-{tip.tokens}-{tip.digest}"
-
-    @classmethod
-    def find(cls, spool: Spool, shape: StateShape) -> StateOnDisk | None:
-        """What an earlier download of the fragment has left."""
-        for name in spool.sizes(f"{PARTIAL_PREFIX}{shape.fragment}-"):
-            if found := re.fullmatch(r"\w+-\d+-(\d{1,12})-(\d{1,15})-([0-9a-f]{64})", name):
-                return cls(spool, shape, Tip(version=int(found[1]), tokens=int(found[2]), digest=found[3]))
-        return None
+        self._name = name
+        self._in_files = in_files
 
     async def missing(self, is_right: Callable[[int, bytes], bool]) -> list[int]:
         indices = range(self._shape.num_chunks)
@@ -94,12 +89,40 @@ class StateOnDisk:
         await self._spool.run(lambda: self._spool.remove(self._name))
 
     def _load(self) -> GlobalState:
-        state = self._shape.allocate()
-        for index in range(state.num_chunks):
-            data = self._read(index)
-            state.chunk(index)[: len(data)] = data
-        return state
+        blob = self._spool.open(self._name)
+        numel = self._shape.numel
+        stored = [vectors.stored(blob, 4 * numel * index, numel) for index in range(1 + self._shape.num_buffers)]
+        state = state_in_files(self._shape.fragment, stored)
+        return state if self._in_files else state.with_vectors([vector[:] for vector in stored])
 
     def _read(self, index: int) -> bytes:
         numel = self._shape.numel
         return self._spool.read(self._name, chunk_length(numel, index), chunk_offset(numel, index))
+
+
+class StateOnDisk(StateInFile):
+    """A download that a later process can resume."""
+
+    def __init__(self, spool: Spool, shape: StateShape, tip: Tip, *, in_files: bool = False) -> None:
+        name = f"{PARTIAL_PREFIX}{shape.fragment}-{tip.version}-{tip.tokens}-{tip.digest}"
+        super().__init__(spool, shape, name, in_files=in_files)
+        self.tip = tip
+
+    @classmethod
+    def find(cls, spool: Spool, shape: StateShape, *, in_files: bool = False) -> StateOnDisk | None:
+        """What an earlier download of the fragment has left."""
+        for name in spool.sizes(f"{PARTIAL_PREFIX}{shape.fragment}-"):
+            if found := re.fullmatch(r"\w+-\d+-(\d{1,12})-(\d{1,15})-([0-9a-f]{64})", name):
+                tip = Tip(version=int(found[1]), tokens=int(found[2]), digest=found[3])
+                return cls(spool, shape, tip, in_files=in_files)
+        return None
+
+
+def temporary_state(shape: StateShape, spool: Spool | None) -> PartialState:
+    """For a download that is not resumed. With a `spool`, it gives a state in files."""
+    if spool is None:
+        return StateInMemory(shape)
+    name = scratch_name()
+    partial = StateInFile(spool, shape, name, in_files=True)
+    weakref.finalize(partial, spool.remove, name)
+    return partial

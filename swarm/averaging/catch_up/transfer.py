@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from swarm.averaging.catch_up.backlog import Lag
 from swarm.averaging.catch_up.download import Download, Offer, OnProgress, StateGone
-from swarm.averaging.catch_up.partial_state import PartialState, StateInMemory, StateOnDisk, StateShape
+from swarm.averaging.catch_up.partial_state import PartialState, StateOnDisk, StateShape, temporary_state
 from swarm.averaging.catch_up.replay import fetch_commits, furthest_holder
 from swarm.averaging.catch_up.tips import peers_with_tip
 from swarm.averaging.state.global_state import GlobalState
@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 
 class Transfer:
     def __init__(self, lag: Lag, donors: Sequence[str], *, uses_disk: bool) -> None:
-        """`donors` hold the history that this peer follows. Without `uses_disk`, the state goes to memory."""
+        """`donors` hold the history that this peer follows. Without `uses_disk`, it cannot be resumed."""
         self._lag = lag
         self._applier = lag.applier
         self._context = lag.applier.context
@@ -37,7 +37,8 @@ class Transfer:
         """Choose the state: that of an interrupted transfer, the snapshot that a donor offers, or the `newest` one.
         Raises StateError."""
         spool = self._context.spool
-        earlier = StateOnDisk.find(spool, self._shape) if self._uses_disk else None
+        in_files = self._context.retention.in_files
+        earlier = StateOnDisk.find(spool, self._shape, in_files=in_files) if self._uses_disk else None
         if earlier is not None:
             if await self._begin_at(earlier.tip):
                 self._partial = earlier
@@ -48,10 +49,10 @@ class Transfer:
         if not (snapshot and is_useful and await self._begin_at(snapshot)):
             self._download = Download(self._context.endpoint, self._shape, newest, self._donors)
         tip = self._download.manifest.tip
-        if self._uses_disk and spool.has_room(self._applier.ledger.state.num_bytes):
-            self._partial = StateOnDisk(spool, self._shape, tip)
+        if self._uses_disk and (in_files or spool.has_room(self._applier.ledger.state.num_bytes)):
+            self._partial = StateOnDisk(spool, self._shape, tip, in_files=in_files)
         else:
-            self._partial = StateInMemory(self._shape)
+            self._partial = temporary_state(self._shape, self._context.state_spool)
         return tip
 
     async def fetch(self, on_progress: OnProgress) -> None:

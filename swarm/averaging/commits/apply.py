@@ -12,11 +12,9 @@ from collections.abc import Callable, Collection
 from dataclasses import replace
 from functools import partial
 
-import torch
-
 from swarm.averaging.commits import fork_choice
 from swarm.averaging.commits.amendments import amended_state
-from swarm.averaging.commits.context import Context
+from swarm.averaging.commits.context import Context, DiskUnusable
 from swarm.averaging.commits.history import CommitHistory, Reconciliation
 from swarm.averaging.commits.known_peers import KnownPeers
 from swarm.averaging.commits.memory_check import MemoryCheck
@@ -33,15 +31,18 @@ from swarm.averaging.state.global_state import GlobalState, Manifest, outranks
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
 from swarm.averaging.state.roster import Roster
+from swarm.averaging.state.vectors import Vector
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, PeerRefused
 from swarm.events import Round, Warning
+from swarm.host.blobs import Blob
 from swarm.network.wire.background_tasks import shield
 
 CLAIM_LIMIT = 16
 """one contribution may claim at most this many times the run's tokens per round"""
 FEWEST_ADAPTIVE_ROUNDS = 8
 """in an adaptive run it may claim this part of the whole run, since a slow connection makes rounds longer"""
+SLOW_VALUES_PER_S = 2e6
 
 log = logging.getLogger(__name__)
 
@@ -102,6 +103,11 @@ class Applier:
         """The run with the schedule that holds for the next round (`Changes.applied_to`)."""
         return self.run_at(self.ledger.state)
 
+    @property
+    def slowest_compute_s(self) -> float:
+        """How long a busy computer may take for the arithmetic of a round, if the fragment is large."""
+        return self.layout.numel / SLOW_VALUES_PER_S if self.ledger.works_in_parts else 0.0
+
     def run_at(self, state: GlobalState) -> RunConfig:
         changes, run = self._amended
         if changes != state.control.changes:
@@ -114,9 +120,12 @@ class Applier:
         state = self.ledger.state
         return finality.is_final(self.context.run, state, self.context.amendments.next_for(state))
 
-    def discard_surplus(self) -> None:
+    def discard_surplus(self, *, resets_optimizer: bool = False) -> None:
         """Discard what no commit will take, such as what was trained on the final version."""
-        self.ledger.discard_stale_work()
+        if resets_optimizer:
+            self.ledger.discard_drift()
+        else:
+            self.ledger.discard_stale_work()
         self._drift_age.reset()
         self.context.schedule_at_boundary(self.ledger.write_pending_updates)
 
@@ -126,7 +135,7 @@ class Applier:
             self.context.emit(
                 Warning(
                     f"this peer's weights of fragment {self.fragment} {symptom}. They are downloaded again if another"
-                    " peer has them. If this happens again, test this computer's memory"
+                    " peer has them. If this happens again, test this computer's memory and disk"
                 )
             )
 
@@ -217,7 +226,7 @@ class Applier:
         self.context.amendments.check_proposal(proposal, base)
         return base
 
-    async def _fetch(self, base: GlobalState, commit: Commit, source: str) -> tuple[list[bytes], GlobalState | None]:
+    async def _fetch(self, base: GlobalState, commit: Commit, source: str) -> tuple[list[Blob], GlobalState | None]:
         """The commit's results, and the state to which it rolls back, if any."""
         try:
             earlier = await self.context.amendments.rollback_target(commit.proposal, base, source)
@@ -227,20 +236,29 @@ class Applier:
             raise
 
     async def _make_state(
-        self, base: GlobalState, commit: Commit, encoded: list[bytes], earlier: GlobalState | None
+        self, base: GlobalState, commit: Commit, encoded: list[Blob], earlier: GlobalState | None
     ) -> GlobalState:
         """Take the outer step. The ledger does not change yet."""
-        if await self.context.compute(partial(self._memory.has_changed, base), num_values=self.layout.numel):
-            self.mark_damaged("have changed in memory")
-        if commit.signers == {self.context.keypair.peer_id}:
-            self.is_damaged = False  # nobody else has this version, so it is the only one that there is
+        decode = self.results.lazy_average if self.ledger.works_in_parts else self.results.average
         try:
-            average = await self.results.average(commit.proposal, encoded)
-            return await asyncio.to_thread(self._step, base, commit, average, earlier)
+            with self.context.using_disk():
+                average = await decode(commit.proposal, encoded)
+                state = await asyncio.to_thread(self._step, base, commit, average, earlier)
+        except DiskUnusable:
+            await self._check_integrity(base)
+            raise
         except OversizedResult as error:  # its reducers have signed it
             for peer_id in sorted(error.reducers - {self.context.keypair.peer_id}):
                 self.context.reputation.failed(peer_id, "results of rounds", is_certain=True)
             raise
+        await self._check_integrity(base)
+        if commit.signers == {self.context.keypair.peer_id}:
+            self.is_damaged = False  # nobody else has this version, so it is the only one that there is
+        return state
+
+    async def _check_integrity(self, state: GlobalState) -> None:
+        if await self.context.compute(partial(self._memory.has_changed, state), num_values=self.layout.numel):
+            self.mark_damaged("have changed in memory" if state.source is None else "have changed on disk")
 
     def _progress_of(self, commit: Commit, base: GlobalState) -> int:
         run = self.run_at(base)
@@ -269,25 +287,33 @@ class Applier:
         share = commit.contributions.get(me)
         kept = () if share is None else commit.kept_of(me)
         taken = self._own_share.leaving_drift(kept) if kept else ()
+        abandoned: KeptShares = ()
+        if self.ledger.has_feedback_in_drift:  # taking off what was sent would leave its quantization error
+            abandoned = tuple(part for part in kept if part not in taken)
+            taken = kept
 
         def move() -> int:
             if replaces:
                 self.ledger.undo_commit()
             proposal_id = commit.proposal.id if share is None else share.proposal_id
             self.ledger.apply(state, proposal_id, included=bool(kept), kept=taken)
+            if abandoned:
+                self.ledger.discard_parts(abandoned)
             return self._drift_age.on_commit(run, took_part=bool(kept) or me in commit.signers, replaces=replaces)
 
         await self._change(move)
         return kept
 
     def _step(
-        self, state: GlobalState, commit: Commit, average: torch.Tensor, earlier: GlobalState | None = None
+        self, state: GlobalState, commit: Commit, average: Vector, earlier: GlobalState | None = None
     ) -> GlobalState:
         run = self.run_at(state)
         peaks = result_size.block_peaks(average)
         check_sizes(run, state, commit, peaks)
         tokens = commit.counted_tokens(run, state)
-        new = outer_step.advance(run, state, tokens, average, self.layout, peaks=peaks)
+        new = outer_step.advance(
+            run, state, tokens, average, self.layout, peaks=peaks, in_files=self.context.retention.in_files
+        )
         if (roster := commit.roster_after(run, state.control.roster)) is not new.control.roster:
             new = replace(new, control=new.control.model_copy(update={"roster": roster}))
         if commit.proposal.amendment is not None:

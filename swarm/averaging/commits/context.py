@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
+import math
 import random
 import secrets
-from collections.abc import Awaitable, Callable, Collection, Coroutine
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeVar
+from weakref import WeakValueDictionary
 
 from swarm.averaging.commits.amendments import KnownAmendments
 from swarm.averaging.commits.colleagues import Colleagues
@@ -22,9 +25,11 @@ from swarm.averaging.state.roster import Roster
 from swarm.averaging.state.turns import FragmentTurns, SlowUploads
 from swarm.averaging.state.unlinked import UnlinkedReducers
 from swarm.config import RunConfig
-from swarm.events import Event
-from swarm.host.hardware.retention import FULL_RETENTION, Retention
-from swarm.host.spool import MemorySpool, Spool
+from swarm.errors import PeerRefused
+from swarm.events import Event, Warning
+from swarm.host.blobs import Blob, LazyBytes
+from swarm.host.hardware.retention import FULL_RETENTION, ROUND_BUFFER_BYTES, Retention
+from swarm.host.spool import MemorySpool, Scratch, Spool
 from swarm.network.access.reputation import Reputation
 from swarm.network.wire.keys import Keypair
 
@@ -33,6 +38,13 @@ log = logging.getLogger(__name__)
 
 INLINE_VALUES = 100_000
 """arithmetic on fewer values takes less time than a change of threads: under a millisecond"""
+MAX_LOADED_BODIES = 12
+"""Parts that are read into memory at the same time to be sent, each for another peer"""
+DISK_WARNING_S = 600.0
+
+
+class DiskUnusable(PeerRefused):
+    """This peer cannot read or write the files of a round."""
 
 
 class AtBoundary(Protocol):
@@ -79,6 +91,14 @@ class Context:
 
     def __post_init__(self) -> None:
         self.results = ResultStore(self.retention.results_bytes)
+        in_files = self.retention.in_files
+        self.transient = Scratch(self.spool, memory_bytes=ROUND_BUFFER_BYTES if in_files else math.inf)
+        """For the encoded parts of a round in progress"""
+        self.lasting = Scratch(self.spool, memory_bytes=0 if in_files else math.inf)
+        """For what is kept until later rounds. The averager raises its limit with the fragments that it holds"""
+        self._loaded_bodies = asyncio.Semaphore(MAX_LOADED_BODIES)
+        self._sending_to: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._disk_warning_at = -math.inf
         self.amendments = KnownAmendments(self.run)
         self.reputation = Reputation(self.emit)
         self.discards = DiscardReport(self.emit)
@@ -86,6 +106,11 @@ class Context:
         self.applying = asyncio.Semaphore(self.retention.max_rounds)
         self._in_rounds: Callable[[], Collection[int]] = tuple
         self._before_write: Callable[[int], None] = lambda fragment: None
+
+    @property
+    def state_spool(self) -> Spool | None:
+        """Where downloaded states are kept, or None if they are in memory."""
+        return self.spool if self.retention.in_files else None
 
     def watch_rounds(self, in_rounds: Callable[[], Collection[int]]) -> None:
         """`in_rounds` says of which fragments this peer is in a round now. Its averager, which knows, is made with this
@@ -133,15 +158,38 @@ class Context:
     async def ask(self, peer_id: str, method: str, header: dict[str, Any], *, deadline_s: float) -> dict[str, Any]:
         return (await self.call(peer_id, method, header, deadline_s=deadline_s))[0]
 
-    async def notify(self, peer_id: str, method: str, header: dict[str, Any], body: bytes, deadline_s: float) -> None:
-        """Send to another peer without an answer, and measure the uplink with the body. Raises PeerGone."""
+    async def notify(self, peer_id: str, method: str, header: dict[str, Any], body: Blob, deadline_s: float) -> None:
+        """Send to another peer without an answer, and measure the uplink with the body. Raises NetworkError."""
+        if isinstance(body, LazyBytes):
+            async with self._sending_to.setdefault(peer_id, asyncio.Lock()), self._loaded_bodies:
+                data = await self.compute(lambda: body[:], num_values=len(body))
+                return await self.notify(peer_id, method, header, data, deadline_s)
         clock = asyncio.get_running_loop().time
         with self.upload_meter.timing(peer_id, len(body), is_linked=self.endpoint.is_responsive, clock=clock):
             await self.endpoint.notify(peer_id, method, header, body, deadline_s=deadline_s)
 
     async def compute(self, function: Callable[[], T], *, num_values: int) -> T:
         """Do arithmetic on `num_values` values, in another thread where it would delay the event loop."""
-        return function() if num_values < INLINE_VALUES else await asyncio.to_thread(function)
+        with self.using_disk():
+            return function() if num_values < INLINE_VALUES else await asyncio.to_thread(function)
+
+    def hold(self, data: Blob) -> Blob:
+        """Keep a part of a round in progress. Raises DiskUnusable."""
+        with self.using_disk():
+            return self.transient.keep(data)
+
+    @contextlib.contextmanager
+    def using_disk(self) -> Iterator[None]:
+        """Turn an OSError into a warning and DiskUnusable, so that it fails only the present round."""
+        try:
+            yield
+        except OSError as error:
+            why = error.strerror or str(error)
+            if (now := asyncio.get_running_loop().time()) >= self._disk_warning_at + DISK_WARNING_S:
+                self._disk_warning_at = now
+                text = f"this peer cannot take part in rounds, because it keeps the global weights on disk: {why}"
+                self.emit(Warning(f"{text}. Free some disk space, or check the disk; its checkpoints are kept"))
+            raise DiskUnusable("this peer cannot use its disk", why=why) from None
 
     def bytes_since_last_round(self) -> tuple[int, int]:
         """(sent, received) on all links since the last call, for any purpose. The sum over the events of a run is all

@@ -4,7 +4,6 @@ without downloading the whole state."""
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import json
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping, Sequence
@@ -16,6 +15,7 @@ from swarm.averaging.state.contribution import KeptShares
 from swarm.averaging.state.contributor_history import PRESENT_VERSIONS
 from swarm.config import SPOKEN_FORMATS
 from swarm.errors import BadMessage, PeerRefused
+from swarm.host.blobs import Blob, sha256_of
 from swarm.network.wire import records
 from swarm.network.wire.timeouts import wait_for
 
@@ -36,11 +36,11 @@ class ResultStore:
 
     def __init__(self, kept_bytes: int = KEPT_BYTES) -> None:
         self._kept_bytes, self._bytes = kept_bytes, 0
-        self._by_hash: OrderedDict[str, bytes] = OrderedDict()
+        self._by_hash: OrderedDict[str, Blob] = OrderedDict()
         self._awaited: dict[str, list[asyncio.Future[None]]] = {}
 
-    def put(self, data: bytes) -> str:
-        key = hashlib.sha256(data).hexdigest()
+    def put(self, data: Blob) -> str:
+        key = sha256_of(data)
         if key not in self._by_hash:
             self._by_hash[key] = data
             self._bytes += len(data)
@@ -68,7 +68,7 @@ class ResultStore:
                 self._awaited.pop(key, None)
         return True
 
-    def get(self, key: str) -> bytes | None:
+    def get(self, key: str) -> Blob | None:
         return self._by_hash.get(key)
 
 

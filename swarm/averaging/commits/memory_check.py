@@ -1,14 +1,13 @@
 """Notices when the tensors of a state change in memory, as they do by a flipped bit.
 
 A digest is computed once, and the next outer step would turn the damage into a state with a valid digest of its own.
-Hashing again would be slow, so the values are summed as integers, which detects any change of a single value.
+A state in files is checked while it is read (state_source.py).
 """
 
 from __future__ import annotations
 
-import numpy as np
-
 from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.state.state_source import checksum
 
 KEPT_CHECKSUMS = 4
 """for the newest state, the one before it, and competing commits"""
@@ -26,9 +25,11 @@ class MemoryCheck:
             del self._checksums[next(iter(self._checksums))]
 
     def has_changed(self, state: GlobalState) -> bool:
+        if state.source is not None:
+            return state.source.has_changed
         recorded = self._checksums.get(state.digest)
         return recorded is not None and recorded != _checksum(state)
 
 
 def _checksum(state: GlobalState) -> list[int]:
-    return [int(tensor.numpy().view(np.uint32).sum(dtype=np.uint32)) for tensor in (state.weights, *state.buffers)]
+    return [] if state.source else [checksum(vector[:]) for vector in state.vectors]

@@ -14,13 +14,16 @@ import torch
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit, Part, RoundProposal
 from swarm.averaging.commits.result_log import ResultLog
-from swarm.averaging.state import result_size
+from swarm.averaging.state import result_size, vectors
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
+from swarm.averaging.state.vectors import LazyVector
 from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES
+from swarm.codec.seekable import SeekablePart, to_seekable
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, NetworkError, PeerRefused
+from swarm.host.blobs import Blob, sha256_of
 
 T = TypeVar("T")
 
@@ -38,14 +41,14 @@ class ResultFetcher:
     ) -> None:
         self.log = log
         self._context, self._layout, self._gets_results_pushed = context, layout, gets_results_pushed
-        self._held: dict[int, tuple[str, bytes]] = {}
+        self._held: dict[int, tuple[str, Blob]] = {}
         """part -> (hash, bytes) of its newest result"""
 
-    def hold(self, index: int, data: bytes, result_hash: str) -> None:
+    def hold(self, index: int, data: Blob, result_hash: str) -> None:
         """Keep the result of a part until the next commit. A small `ResultStore` has no room for a whole round."""
         self._held[index] = result_hash, data
 
-    async def gather(self, commit: Commit, source: str) -> list[bytes]:
+    async def gather(self, commit: Commit, source: str) -> list[Blob]:
         """The result of each part: the bytes that its reducer has signed for."""
         proposal = commit.proposal
         held = dict(self._held.values())
@@ -62,12 +65,12 @@ class ResultFetcher:
             )
             held.update(self._held.values())
 
-        async def data_of(index: int, result_hash: str) -> bytes:
+        async def data_of(index: int, result_hash: str) -> Blob:
             data = held.get(result_hash) or self._context.results.get(result_hash) or await self.log.read(result_hash)
             if data is None:
-                data = await self._fetch(commit, index, source)
+                data = self._context.hold(await self._fetch(commit, index, source))
                 self._context.results.put(data)  # from here others can fetch it too
-            return data
+            return self._context.hold(data)
 
         encoded = await _all_or_none(data_of(index, result.hash) for index, result in enumerate(commit.results))
         self._held.clear()
@@ -82,17 +85,32 @@ class ResultFetcher:
 
         await _all_or_none(spool_part(index, result.hash) for index, result in enumerate(commit.results))
 
-    async def average(self, proposal: RoundProposal, encoded: Sequence[bytes]) -> torch.Tensor:
+    async def average(self, proposal: RoundProposal, encoded: Sequence[Blob]) -> torch.Tensor:
         """Decode what `gather` has returned, to fp32 [numel]."""
         return await self._context.compute(partial(self._decode, proposal, encoded), num_values=self._layout.numel)
 
-    def _decode(self, proposal: RoundProposal, encoded: Sequence[bytes]) -> torch.Tensor:
+    async def lazy_average(self, proposal: RoundProposal, encoded: Sequence[Blob]) -> LazyVector:
+        """The same values, which are decoded when they are read. Raises BadMessage and OSError."""
+
+        def convert(part: Part, data: Blob) -> bytes:
+            return to_seekable(data[:], self._layout.part_shape(part.start, part.end, proposal.bits))
+
+        parts = []
+        for part, data in zip(proposal.parts, encoded, strict=True):
+            seekable = await self._context.compute(partial(convert, part, data), num_values=self._layout.numel)
+            if self._context.retention.in_files:
+                parts.append(await self.log.append(proposal.version, sha256_of(data), seekable))
+            else:
+                parts.append(SeekablePart(seekable))
+        return vectors.decoded(parts)
+
+    def _decode(self, proposal: RoundProposal, encoded: Sequence[Blob]) -> torch.Tensor:
         """The parts of a valid proposal cover the fragment, so every value is written."""
         average = torch.empty(self._layout.numel)
         for part, data in zip(proposal.parts, encoded, strict=True):
             out = average[part.start * BLOCK_VALUES : part.end * BLOCK_VALUES]
             fine = self._layout.fine_in(part.start, part.end)
-            compress.decompress_values(data, part.end - part.start, fine, proposal.bits, out=out)
+            compress.decompress_values(data[:], part.end - part.start, fine, proposal.bits, out=out)
         return average
 
     async def _await_pushed(self, result_hash: str, proposal: RoundProposal, part: Part, limit_s: float) -> None:
@@ -107,7 +125,7 @@ class ResultFetcher:
             if status and (tip := status.tip(proposal.fragment)) and tip.version > proposal.version + 1:
                 return  # it was sent long ago, while this peer slept
 
-    async def _fetch(self, commit: Commit, index: int, source: str) -> bytes:
+    async def _fetch(self, commit: Commit, index: int, source: str) -> Blob:
         """Get the result of one part from the first of its holders that has room for a request."""
         context = self._context
         me = context.keypair.peer_id

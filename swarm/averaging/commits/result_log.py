@@ -2,6 +2,9 @@
 
 Writing all results would wear out the disk. So writing begins when a peer misses a round or catches up, and the files
 are deleted once as many bytes as the state has have followed: by then a download is cheaper than a replay.
+
+A state in files consists of a checkpoint and the results since (state_source.py). Those are always written, in a
+seekable form, and stay for as long as a state reads them. After a crash, they are replayed without being fetched.
 """
 
 from __future__ import annotations
@@ -11,13 +14,18 @@ import hashlib
 import logging
 import re
 from collections.abc import Mapping
+from functools import partial
 from typing import NamedTuple
+from weakref import WeakValueDictionary
 
 from swarm.averaging.commits.messages import Commit
+from swarm.codec.seekable import SeekablePart
+from swarm.host.blobs import Blob, LazyBytes
 from swarm.host.spool import Spool
 
 MAX_LOGGED_STATES = 3
 """The limit of a log, in sizes of the state. A download stays within it if results take up to 3/4 of its rate"""
+SEEKABLE_SUFFIX = ".seek"
 
 log = logging.getLogger(__name__)
 
@@ -36,13 +44,15 @@ class ResultLog:
         self._files: dict[str, _File] = {}
         """by the hash of the result"""
         for name, size in spool.sizes(self._prefix).items():
-            if found := re.fullmatch(r"(\d+)-(\w+)", name.removeprefix(self._prefix)):
+            if found := re.fullmatch(r"(\d+)-(\w+)", name.removeprefix(self._prefix).removesuffix(SEEKABLE_SUFFIX)):
                 self._files[found[2]] = _File(int(found[1]), name, size)
         self._wanted_bytes = 0
         """how many more bytes of results are written"""
         self._newest: Commit | None = None
-        self._newest_results: Mapping[str, bytes] = {}
+        self._newest_results: Mapping[str, Blob] = {}
         """Only the next commit shows whether every member has received these"""
+        self._newest_bytes = 0
+        self._in_use: WeakValueDictionary[str, SeekablePart] = WeakValueDictionary()
 
     def __contains__(self, result_hash: str) -> bool:
         return result_hash in self._files or result_hash in self._newest_results
@@ -62,31 +72,53 @@ class ResultLog:
         fits = self.bytes_after(after) + num_bytes <= MAX_LOGGED_STATES * self._state_bytes
         return fits and self._spool.has_room(num_bytes)
 
-    async def read(self, result_hash: str) -> bytes | None:
+    async def read(self, result_hash: str) -> Blob | None:
         file = self._files.get(result_hash)
         if file is None:
             return self._newest_results.get(result_hash)
         with contextlib.suppress(OSError):
-            data = await self._spool.run(lambda: self._spool.read(file.name, file.size))
+            data = await self._spool.run(partial(self._read_file, file))
             if hashlib.sha256(data).hexdigest() == result_hash:
                 return data
         await self._remove([result_hash])
         return None
 
-    async def on_commit(self, commit: Commit, results: Mapping[str, bytes]) -> None:
+    def _read_file(self, file: _File) -> bytes:
+        data = self._spool.read(file.name, file.size)
+        return SeekablePart(data).to_wire() if file.name.endswith(SEEKABLE_SUFFIX) else data
+
+    async def append(self, version: int, result_hash: str, seekable: bytes) -> SeekablePart:
+        """Write a result for a state in files, and keep it for as long as the returned part lives. Raises OSError."""
+        if (equal := self._in_use.get(result_hash)) is not None:
+            part = SeekablePart(seekable)
+            return equal if equal.shape == part.shape else part
+        if not self._spool.has_room(len(seekable)):
+            await self.clear(until=version - 1)
+        await self._trim()
+        await self._remove([result_hash])
+        file = _File(version, f"{self._prefix}{version}-{result_hash}{SEEKABLE_SUFFIX}", len(seekable))
+        try:
+            await self._spool.run(lambda: self._spool.write(file.name, seekable))
+        finally:
+            self._files[result_hash] = file
+        part = self._in_use[result_hash] = SeekablePart(LazyBytes(file.size, partial(self._spool.read, file.name)))
+        return part
+
+    async def on_commit(self, commit: Commit, results: Mapping[str, Blob]) -> None:
         """This peer has applied a commit, whose `results` are given by their hashes."""
         if self._newest is not None:
             if self._newest.signers - commit.signers:
                 self.keep()
             if self._wanted_bytes > 0:
-                self._wanted_bytes -= sum(map(len, self._newest_results.values()))
+                self._wanted_bytes -= self._newest_bytes
                 await self.write(self._newest.proposal.version, self._newest_results)
             else:
                 await self.clear(until=commit.proposal.version)
         self._newest = commit
-        self._newest_results = results
+        self._newest_bytes = sum(map(len, results.values()))
+        self._newest_results = {key: data for key, data in results.items() if key not in self._in_use}
 
-    async def write(self, version: int, results: Mapping[str, bytes]) -> None:
+    async def write(self, version: int, results: Mapping[str, Blob]) -> None:
         """Add results, and delete the oldest beyond the limit. Those that the disk has no room for are left out."""
         new = {
             key: _File(version, f"{self._prefix}{version}-{key}", len(data))
@@ -98,7 +130,7 @@ class ResultLog:
 
         def write_all() -> None:
             for key, file in new.items():
-                self._spool.write(file.name, results[key])
+                self._spool.write(file.name, results[key][:])
 
         try:
             await self._spool.run(write_all)
@@ -114,6 +146,8 @@ class ResultLog:
 
     async def _trim(self) -> None:
         excess = self.bytes_after(0) - MAX_LOGGED_STATES * self._state_bytes
+        if excess <= 0:
+            return
         oldest = []
         for key in sorted(self._files, key=lambda key: self._files[key].version):
             if excess <= 0:
@@ -123,5 +157,5 @@ class ResultLog:
         await self._remove(oldest)
 
     async def _remove(self, hashes: list[str]) -> None:
-        if names := [self._files.pop(key).name for key in hashes if key in self._files]:
+        if names := [self._files.pop(key).name for key in hashes if key in self._files and key not in self._in_use]:
             await self._spool.run(lambda: self._spool.remove(*names))

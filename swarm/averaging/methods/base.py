@@ -3,6 +3,8 @@
 All peers must get the same bits from an outer step (I1). So every operation in it is elementary and rounded by itself
 as IEEE 754 says: add, multiply, divide and square root, but never addcmul, lerp or `alpha=`, which may fuse two.
 
+`outer_step` and `merge_base` must also be elementwise. They get tensors, which may be only a window of the fragment.
+
 The default methods import torch only to compute, because `swarm invite` asks for their limits and must start quickly.
 """
 
@@ -24,6 +26,8 @@ if TYPE_CHECKING:
 
     from swarm.averaging.state.global_state import GlobalState
     from swarm.averaging.state.layout import FragmentLayout
+    from swarm.averaging.state.vectors import Vector
+    from swarm.averaging.state.whitening import Whitening
 
 Stepped = tuple["Tensor", tuple["Tensor", ...]]
 """The weights and the buffers after an outer step, each fp32 [numel]"""
@@ -83,25 +87,32 @@ class Method(ABC):
         """The factor on the scheduled learning rate of the inner steps that follow the newest commit."""
         return 1.0
 
+    def whitening(self, tokens: int, history: ContributorHistory) -> Whitening | None:
+        """How a peer whitens its drift after a state with these tokens and contributors, if at all."""
+        return None
+
     def prepare(self, drift: Tensor, layout: FragmentLayout, tokens: int, history: ContributorHistory) -> Tensor:
-        """What a peer contributes for its drift after a state with these tokens and contributors, as a new tensor."""
-        return drift.clone()
+        """What a peer contributes for its drift, as a new tensor. For a large fragment, see round/in_parts.py."""
+        from swarm.averaging.state.whitening import whitened
+
+        settings = self.whitening(tokens, history)
+        return drift.clone() if settings is None else whitened(layout, drift, **settings._asdict())
 
     @abstractmethod
     def outer_step(self, state: GlobalState, result: RoundResult, layout: FragmentLayout) -> Stepped:
         """Compute the next version. It must not write to `state`, which another peer may be downloading."""
 
-    def merge_base(self, state: GlobalState, layout: FragmentLayout) -> Tensor:
+    def merge_base(self, state: GlobalState, layout: FragmentLayout) -> Vector:
         """The weights onto which a peer merges what it has trained while the result that made `state` was under way.
         They depend on nothing else, so the ledger can undo a merge, and can also merge onto a downloaded state."""
         return state.weights
 
 
-def descend(weights: Tensor, change: Tensor) -> Tensor:
+def descend(weights: Vector, change: Tensor) -> Tensor:
     """`weights - change`. It overwrites `change`, since allocating memory takes longer than the arithmetic."""
     import torch
 
-    return torch.sub(weights, change, out=change)
+    return torch.sub(weights[:], change, out=change)
 
 
 def learning_rate(run: RunConfig, swarm_tokens: int) -> float:

@@ -14,14 +14,13 @@ from __future__ import annotations
 import math
 
 import torch
-from torch import Tensor
 
 from swarm.averaging.methods.base import Method, RoundResult, Stepped, descend
-from swarm.averaging.state import whitening
 from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.policy import is_last_round, round_tokens
+from swarm.averaging.state.whitening import Whitening
 from swarm.config import RunConfig
 from swarm.config.optimizers import INNER_OPTIMIZERS
 
@@ -36,19 +35,17 @@ class DiLoCo(Method):
     def num_buffers(self) -> int:
         return int(outer_settings(self.run)[1] > 0)
 
-    def prepare(self, drift: Tensor, layout: FragmentLayout, tokens: int, history: ContributorHistory) -> Tensor:
-        if self.run.averaging.whiten and not is_last_round(self.run, tokens):
-            return whitening.whitened(layout, drift)
-        return drift.clone()
+    def whitening(self, tokens: int, history: ContributorHistory) -> Whitening | None:
+        return Whitening() if self.run.averaging.whiten and not is_last_round(self.run, tokens) else None
 
     def outer_step(self, state: GlobalState, result: RoundResult, layout: FragmentLayout) -> Stepped:
         if self.is_plain_average(state.tokens, result.tokens_after):
-            return state.weights - result.average, tuple(map(torch.zeros_like, state.buffers))
+            return state.weights[:] - result.average, tuple(torch.zeros(one.numel()) for one in state.buffers)
         rate, beta = outer_settings(self.run, result.tokens_after)
         if not state.buffers:
             change = torch.mul(result.average, rate)
             return descend(state.weights, change), ()
-        momentum = torch.mul(state.buffers[0], 0.0 if result.restart else beta).add_(result.average)
+        momentum = torch.mul(state.buffers[0][:], 0.0 if result.restart else beta).add_(result.average)
         change = torch.mul(momentum, beta).add_(result.average).mul_(rate)
         return descend(state.weights, change), (momentum,)
 

@@ -23,10 +23,9 @@ from swarm.averaging.state.scaling import Limits, last_parallelism, parallelism
 from swarm.config import RunConfig
 
 if TYPE_CHECKING:
-    from torch import Tensor
-
     from swarm.averaging.state.global_state import GlobalState
     from swarm.averaging.state.layout import FragmentLayout
+    from swarm.averaging.state.whitening import Whitening
 
 FORMAT_3_LIMITS = Limits(critical_peers=9.0, round_share=math.inf)
 FULL_LIMITS = Limits(critical_peers=9.0, round_share=0.3)
@@ -73,16 +72,16 @@ class FineTune(Method):
         share = 1 - (1 - INNER_SHARE) * self.length_share
         return 1 + share * (self.pace.last_speed_up(history) - 1)
 
-    def prepare(self, drift: Tensor, layout: FragmentLayout, tokens: int, history: ContributorHistory) -> Tensor:
-        from swarm.averaging.state import whitening
+    def whitening(self, tokens: int, history: ContributorHistory) -> Whitening | None:
+        from swarm.averaging.state.whitening import NARROW_COLUMNS, Whitening
 
         if not whitens(history):
-            return drift.clone()
+            return None
         if not rules_of(self.run).bounds_whitening:
-            return whitening.whitened(layout, drift)
+            return Whitening()
         share = self.length_share
         bound = 1 / (1 - share * share) if share < 1 else math.inf
-        return whitening.whitened(layout, drift, columns=whitening.NARROW_COLUMNS, bound=bound)
+        return Whitening(NARROW_COLUMNS, bound)
 
     def outer_step(self, state: GlobalState, result: RoundResult, layout: FragmentLayout) -> Stepped:
         change = result.average.mul_(self._outer_rate(state, result.trained))

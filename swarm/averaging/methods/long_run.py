@@ -86,7 +86,7 @@ class LongRun(Method):
 
     def outer_step(self, state: GlobalState, result: RoundResult, layout: FragmentLayout) -> Stepped:
         beta = 0.0 if result.restart else self.momentum(state, result.trained)
-        velocity = (state.buffers[0] + result.average).mul_(beta)
+        velocity = (state.buffers[0][:] + result.average).mul_(beta)
         change = self.add_velocity(result.average, velocity, layout)
         return descend(state.weights, change), (velocity,)
 

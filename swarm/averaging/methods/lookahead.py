@@ -28,4 +28,4 @@ class Lookahead(LongRun):
     rounds_ahead = 0.5
 
     def merge_base(self, state: GlobalState, layout: FragmentLayout) -> Tensor:
-        return self.add_velocity(state.weights.clone(), state.buffers[0], layout, times=-self.rounds_ahead)
+        return self.add_velocity(state.weights[:].clone(), state.buffers[0][:], layout, times=-self.rounds_ahead)

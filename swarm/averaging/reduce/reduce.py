@@ -17,6 +17,7 @@ import torch
 from swarm.averaging.reduce import robust
 from swarm.averaging.reduce.robust import RobustWeighting
 from swarm.averaging.state import policy, result_size
+from swarm.averaging.state.vectors import Vector
 from swarm.codec import compress
 
 MIN_LIMITED_SHARE = 0.01
@@ -24,13 +25,13 @@ MIN_LIMITED_SHARE = 0.01
 
 
 def combine(
-    contributions: Mapping[str, torch.Tensor], tokens: Mapping[str, int], weighting: RobustWeighting | None = None
+    contributions: Mapping[str, Vector], tokens: Mapping[str, int], weighting: RobustWeighting | None = None
 ) -> torch.Tensor:
     """Weighted mean of pseudo-gradients, fp32 [numel] each, by peer id. `weighting` is `robust.robust_weighting` by
     default. It cannot be used again: the memory of its centre, which is as large as the part, becomes the mean."""
     weighting = weighting or robust.robust_weighting(contributions, tokens, policy.contribution_shares(tokens))
     first = next(iter(contributions.values()))
-    total = torch.zeros_like(first) if weighting.centre is None else weighting.centre.mul_(weighting.centre_factor)
+    total = torch.zeros(first.numel()) if weighting.centre is None else weighting.centre.mul_(weighting.centre_factor)
     included = [peer_id for peer_id in sorted(contributions) if weighting.factors[peer_id] > 0]
     for span in robust.cache_strides(first.numel(), 1):
         for peer_id in included:
@@ -39,7 +40,7 @@ def combine(
 
 
 def reduce_part(
-    contributions: Mapping[str, torch.Tensor],
+    contributions: Mapping[str, Vector],
     tokens: Mapping[str, int],
     feedback: torch.Tensor,
     *,

@@ -33,6 +33,7 @@ import numpy as np
 import torch
 
 from swarm.averaging.reduce.median import median_
+from swarm.averaging.state.vectors import Vector
 
 MIN_FOR_NORM, MIN_FOR_DIRECTION = 3, 4
 """contributors that are needed to compare norms, and directions"""
@@ -91,7 +92,7 @@ def plain(shares: Mapping[str, float]) -> RobustWeighting:
 
 
 def robust_weighting(
-    contributions: Mapping[str, torch.Tensor],
+    contributions: Mapping[str, Vector],
     tokens: Mapping[str, int],
     shares: Mapping[str, float],
     warmth: Mapping[str, float] | None = None,
@@ -211,13 +212,13 @@ def cache_strides(numel: int, rows: int) -> Iterator[slice]:
         yield slice(start, min(start + step, numel))
 
 
-def _chance(values: torch.Tensor) -> float:
+def _chance(values: Vector) -> float:
     """The largest cosine that chance explains. Values that are zero do not count, such as padding and unused tokens."""
     count = sum(np.count_nonzero(values[span].numpy() != 0) for span in cache_strides(values.numel(), 1))
     return CHANCE / math.sqrt(max(1, count))  # torch.count_nonzero takes ten times as long
 
 
-def _products(contributions: Mapping[str, torch.Tensor]) -> dict[str, dict[str, float]]:
+def _products(contributions: Mapping[str, Vector]) -> dict[str, dict[str, float]]:
     """Inner products of all pairs. If a square is too large for fp32 it is infinite, and other products may be NaN."""
     names, numel = sorted(contributions), next(iter(contributions.values())).numel()
     total = torch.zeros(len(names), len(names), dtype=torch.float64)
@@ -240,7 +241,7 @@ def _square(values: torch.Tensor) -> float:
     return float(values.dot(values))
 
 
-def _centre(vectors: Mapping[str, tuple[torch.Tensor, float]]) -> tuple[torch.Tensor, dict[str, float]]:
+def _centre(vectors: Mapping[str, tuple[Vector, float]]) -> tuple[torch.Tensor, dict[str, float]]:
     """(coordinate-wise median [numel] of the vectors scaled to length 1, distance of each from it). `vectors`: peer id
     -> (vector, its norm).
 

@@ -9,13 +9,12 @@ from collections import deque
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 
-import torch
-
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.reduce import robust
 from swarm.averaging.reduce.robust import MIN_FOR_DIRECTION, RobustWeighting
 from swarm.averaging.state import policy, result_size, scaling, standing
 from swarm.averaging.state.rules import rules_of
+from swarm.averaging.state.vectors import Vector
 from swarm.config import AveragingConfig, RunConfig
 from swarm.events import Event, Warning
 
@@ -106,9 +105,9 @@ def _gap(past: _Past, version: int) -> int:
     return min(max(version - past.last, 1), MAX_GAP)
 
 
-def _exceeds(values: torch.Tensor, limit: float) -> bool:
+def _exceeds(values: Vector, limit: float) -> bool:
     """Whether any magnitude is over the limit. Real work shows it within the first values."""
-    return any(float(part.abs().max()) > limit for part in (values[: robust.MIN_STRIDE], values))
+    return any(float(values[:end].abs().max()) > limit for end in (robust.MIN_STRIDE, None))
 
 
 class Trust:
@@ -160,7 +159,7 @@ class Trust:
 
     def judge(
         self,
-        contributions: Mapping[str, torch.Tensor],
+        contributions: Mapping[str, Vector],
         believed: Mapping[str, int],
         warmth: Mapping[str, float],
         peers: Mapping[str, int] | None = None,
@@ -192,9 +191,9 @@ class Trust:
         warm = {p: warmth[p] for p in major if p in warmth}
         found = self._compare({p: contributions[p] for p in major}, {p: believed[p] for p in major}, warm, peers, major)
         factors, kept = nothing | found.factors, nothing | found.kept
-        norm_per_token = statistics.median(float(contributions[p].norm()) / count for p, count in major.items())
+        norm_per_token = statistics.median(float(contributions[p][:].norm()) / count for p, count in major.items())
         for p in with_work.keys() - major.keys():
-            norm = float(contributions[p].norm())
+            norm = float(contributions[p][:].norm())
             kept[p] = min(1.0, MINOR_NORM_LIMIT * norm_per_token * claimed[p] / norm) if norm else 0.0
             share = max(major.values()) if self._averaging.pace.sums_drifts else claimed[p]
             factors[p] = kept[p] * share / sum(major.values())
@@ -202,7 +201,7 @@ class Trust:
 
     def _faulty(
         self,
-        contributions: Mapping[str, torch.Tensor],
+        contributions: Mapping[str, Vector],
         tokens: Mapping[str, int],
         empty_below: float,
         plausible_below: float,
@@ -218,7 +217,7 @@ class Trust:
 
     def _compare(
         self,
-        contributions: Mapping[str, torch.Tensor],
+        contributions: Mapping[str, Vector],
         believed: Mapping[str, int],
         warmth: Mapping[str, float],
         peers: Mapping[str, int] | None,

@@ -32,7 +32,9 @@ PAUSE_S, MAX_PAUSE_S = 30.0, 1800.0
 class RoundDeadlines:
     """Of one fragment's opener at one peer. Each member sends about `contribution_bytes`."""
 
-    def __init__(self, contribution_bytes: int) -> None:
+    def __init__(self, contribution_bytes: int, compute_s: float = 0.0) -> None:
+        """`compute_s` is always allowed, since a checkpoint or a step can slow down the arithmetic severalfold."""
+        self._compute_s = compute_s
         self.contribution_bytes = contribution_bytes
         self._times = 1.0
         self._backoff = 1.0
@@ -44,7 +46,7 @@ class RoundDeadlines:
     def push_s(self) -> float:
         """Seconds that contributions may take to reach the reducers of the parts, also from slow peers."""
         usual_s = policy.deadline_s(list(self._round_s), bytes_each=self.contribution_bytes)
-        return min(policy.MAX_WAIT_S, max(self._times, self._backoff) * usual_s)
+        return min(policy.MAX_WAIT_S, max(self._times, self._backoff) * max(usual_s, self._compute_s))
 
     def max_silence_s(self, push_s: float) -> float:
         """Seconds that a member of a proposal with this `push_s` may be silent."""

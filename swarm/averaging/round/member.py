@@ -7,12 +7,11 @@ that there is one whole round and not two halves.
 from __future__ import annotations
 
 import asyncio
-import hashlib
 from collections import Counter, deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 
@@ -27,7 +26,7 @@ from swarm.averaging.commits.messages import (
     member_message,
     push_message,
 )
-from swarm.averaging.round import admission
+from swarm.averaging.round import admission, in_parts
 from swarm.averaging.round.deadlines import OpenerPatience
 from swarm.averaging.round.reducer import ContributorTokens, PartReducer, contributors_of
 from swarm.averaging.round.stragglers import Stragglers
@@ -38,11 +37,15 @@ from swarm.averaging.state.contribution import OfferedContribution
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.shares import MAX_SHARE
 from swarm.codec import compress
-from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
+from swarm.codec.quantise import BLOCK_VALUES, NotFinite, QuantisedVector
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
+from swarm.events import Warning
+from swarm.host.blobs import Blob, sha256_of
 from swarm.network.wire import records
 from swarm.network.wire.background_tasks import shield
 from swarm.network.wire.records import Status
+
+T = TypeVar("T")
 
 PUSH_RETRY_S = 0.5
 """delay before a contribution is sent again after its link closed"""
@@ -62,7 +65,7 @@ class _Current:
     subgroups: list[RoundProposal] = field(default_factory=list)
     """those that this peer has led in this round, the newest last"""
     pushing: list[asyncio.Task[None]] = field(default_factory=list)
-    sent: dict[tuple[str, str, int], tuple[dict[str, Any], bytes]] = field(default_factory=dict)
+    sent: dict[tuple[str, str, int], tuple[dict[str, Any], Blob]] = field(default_factory=dict)
     """(reducer, proposal id, part) -> a push that has left this peer"""
     is_overdue: bool = False
     """its opener has timed out, and that was recorded"""
@@ -99,6 +102,8 @@ class Member:
         self._current: _Current | None = None
         self._joined: dict[str, tuple[int, asyncio.Task[dict[str, Any]]]] = {}
         """id of a proposal of the next version that this peer has joined -> (that version, the peer's answer)"""
+        self._was_broken = False
+        """Whether the last contribution was not finite"""
         self._patience = OpenerPatience()
         self._over: deque[tuple[str, str]] = deque(maxlen=KEPT_OVER)
         """(id, opener) of aborted proposals, since an abort may arrive before its invitation"""
@@ -327,19 +332,51 @@ class Member:
         if ledger.pending_tokens == 0 or self._is_final(proposal) or self.uplinks.passes(proposal):
             self._push_all(current, proposal, 0, dict.fromkeys(range(len(proposal.parts)), b""))
             return 0
-        take = partial(self._copy_drift, proposal, current)
-        if ledger.contributes_at_boundary:
-            contribution = await self._context.at_boundary(take)
-        else:
-            contribution = await self._context.compute(take, num_values=self._layout.numel)
         try:
-            await self._encode_and_push(proposal, current, contribution)
+            if ledger.works_in_parts:
+                tokens, encoded = await self._read_weights(partial(self._encode_in_parts, proposal, current))
+                if self._current is current:
+                    self._push_all(current, proposal, tokens, encoded)
+            else:
+                contribution = await self._read_weights(partial(self._copy_drift, proposal, current))
+                tokens = contribution.tokens
+                await self._encode_and_push(proposal, current, contribution)
+        except NotFinite:
+            self._discard_broken_drift()
+            raise
         except BaseException:
             ledger.withdraw(proposal.id)
             raise
+        self._was_broken = False
         if self._current is not current:
             await self._set_aside(proposal.id)
-        return contribution.tokens
+        return tokens
+
+    async def _read_weights(self, read: Callable[[], T]) -> T:
+        if self._applier.ledger.contributes_at_boundary:
+            with self._context.using_disk():
+                return await self._context.at_boundary(read)
+        return await self._context.compute(read, num_values=self._layout.numel)
+
+    def _discard_broken_drift(self) -> None:
+        """A NaN in weights that no text uses leaves the loss finite, but would keep this peer out of every round."""
+        self._applier.discard_surplus(resets_optimizer=True)
+        if not self._was_broken:
+            self._was_broken = True
+            self._context.emit(
+                Warning(
+                    f"this peer's work on fragment {self._fragment} has diverged to values that are not finite; it is"
+                    " discarded, and training continues from the swarm's weights. If this happens again, lower the"
+                    " learning rate or test this computer's memory"
+                )
+            )
+
+    def _encode_in_parts(self, proposal: RoundProposal, current: _Current) -> tuple[int, dict[int, Blob]]:
+        """Returns the tokens and the bytes of the contribution."""
+        contribution = self._copy_drift(proposal, current)
+        encoded, decode_sent = in_parts.encode_contribution(self._applier, proposal, contribution)
+        self._applier.ledger.mark_sent(proposal.id, decode_sent, None)
+        return contribution.tokens, encoded
 
     async def _encode_and_push(
         self, proposal: RoundProposal, current: _Current, contribution: OfferedContribution
@@ -402,18 +439,18 @@ class Member:
         )
 
     def _push_all(
-        self, current: _Current, proposal: RoundProposal, tokens: int, encoded: dict[int, bytes], *, peers: int = 1
+        self, current: _Current, proposal: RoundProposal, tokens: int, encoded: Mapping[int, Blob], *, peers: int = 1
     ) -> None:
         for index, data in encoded.items():
             header = {"fragment": self._fragment, "id": proposal.id, "part": index, "tokens": tokens}
             if peers > 1:
                 header["peers"] = peers
             if proposal.rules.signs_work:
-                message = push_message(proposal.id, index, tokens, peers, hashlib.sha256(data).hexdigest())
+                message = push_message(proposal.id, index, tokens, peers, sha256_of(data))
                 header["signature"] = self._context.keypair.sign(message).hex()
             current.pushing.append(self._context.spawn(self._push(current, proposal, header, data)))
 
-    async def _push(self, current: _Current, proposal: RoundProposal, header: dict[str, Any], data: bytes) -> None:
+    async def _push(self, current: _Current, proposal: RoundProposal, header: dict[str, Any], data: Blob) -> None:
         reducer = proposal.reducer_of(proposal.parts[header["part"]])
         clock = asyncio.get_running_loop().time
         while clock() < current.until:
@@ -449,7 +486,7 @@ class Member:
         if len(raw) > len(proposal.members):
             raise BadMessage("a result of too many contributors")
         result = records.parse(PartResult, {key: header[key] for key in PartResult.model_fields if key in header})
-        if self._context.results.put(data) != result.hash:
+        if self._context.results.put(self._context.hold(data)) != result.hash:
             raise BadMessage("a result that does not match its hash")
         parsed = [records.parse(Contributor, item) for item in raw]
         self._has_result(proposal, index, contributors_of({c.member: c.tokens for c in parsed}), result)

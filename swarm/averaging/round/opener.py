@@ -46,7 +46,7 @@ class Opener:
         """members that were slow at a proposal since this peer's last commit, so that each can abort only one"""
         self._announced = ""
         """id of the newest proposal whose commit this peer has sent out"""
-        self.deadlines = RoundDeadlines(member.uplinks.contribution_bytes)
+        self.deadlines = RoundDeadlines(member.uplinks.contribution_bytes, applier.slowest_compute_s)
         self.invitations = Invitations(
             context,
             self.deadlines,

@@ -23,18 +23,22 @@ from itertools import zip_longest
 import torch
 
 from swarm.averaging.commits.apply import Applier
-from swarm.averaging.commits.context import Context
+from swarm.averaging.commits.context import Context, DiskUnusable
 from swarm.averaging.commits.messages import Commit, Part, RoundProposal, is_signed_push
 from swarm.averaging.reduce.reduce import reduce_part
 from swarm.averaging.reduce.trust import Trust
+from swarm.averaging.round import in_parts
 from swarm.averaging.round.reducer import contributors_of
 from swarm.averaging.round.worksheet import MAX_FEEDBACK_VERSIONS, Worksheet, committed_result
 from swarm.averaging.state import contributor_history, policy, result_size
 from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.averaging.state.rules import rules_of
+from swarm.averaging.state.vectors import Vector
 from swarm.codec import compress, quantise
 from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
+from swarm.codec.seekable import PartShape
 from swarm.errors import BadMessage, NetworkError, PeerGone
+from swarm.host.blobs import Blob
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.wire import records
 
@@ -121,6 +125,8 @@ class PartChecker:
         except WrongWork as error:
             log.info("fragment %d: a result of %s is wrong: %s", self._applier.fragment, reducer[-6:], error)
             reputation.failed(reducer, "results of rounds")
+        except DiskUnusable:
+            return  # that says nothing about the reducer
         except NetworkError as error:
             log.info("fragment %d: %s does not provide its inputs: %s", self._applier.fragment, reducer[-6:], error)
             is_alive = not isinstance(error, PeerGone) or self._context.endpoint.is_responsive(reducer)
@@ -131,7 +137,7 @@ class PartChecker:
         """Returns True if the recomputed result matches, and False if it cannot be checked. Raises WrongWork if it
         differs, and NetworkError if the reducer does not provide all inputs."""
         proposal, part, result = commit.proposal, commit.proposal.parts[index], commit.results[index]
-        data = self._context.results.get(result.hash)
+        data = self._context.results.get(result.hash) or await self._applier.results.log.read(result.hash)
         work = await self._fetch(commit, index) if data is not None else None
         if data is None or work is None:
             return False
@@ -143,11 +149,13 @@ class PartChecker:
         claimed = {proposal.members[member]: tokens for member, tokens in in_order}
         warm = {} if proposal.crowded else contributor_history.warmth(known, work.believed, self._context.run)
 
+        def decode(sent: Blob) -> Vector:
+            if self._applier.ledger.works_in_parts:
+                return in_parts.open_part(self._context, sent, PartShape(num_blocks, fine, bits))
+            return compress.decompress_values(sent[:], num_blocks, fine, bits)
+
         def is_same() -> bool:
-            values = {
-                peer_id: compress.decompress_values(sent, num_blocks, fine, bits)
-                for peer_id, sent in work.contributions.items()
-            }
+            values = {peer_id: decode(sent) for peer_id, sent in work.contributions.items()}
             bounds = before.empty_below, result_size.plausible_below(self._context.run, before.size_limit)
             weighting = self._trust.judge(values, work.believed, warm, work.peers, claimed, *bounds)
             feedback = torch.zeros(num_blocks * BLOCK_VALUES) if work.feedback is None else work.feedback.read()
@@ -158,7 +166,7 @@ class PartChecker:
                 result.kept, weighting.kept_percent(claimed)
             ):
                 return False
-            again, said = (compress.decompress_values(one, num_blocks, fine, bits) for one in (made, data))
+            again, said = (compress.decompress_values(one[:], num_blocks, fine, bits) for one in (made, data))
             wanted = left.add_(again)
             size = float(wanted.norm())
             return _is_close(again, said, size) and (
@@ -209,7 +217,7 @@ class PartChecker:
             ):
                 raise WrongWork("it shows a contribution that its member did not sign")
             work.believed[peer_id], work.peers[peer_id] = worksheet.believed[number], peers
-            work.contributions[peer_id] = data
+            work.contributions[peer_id] = self._context.hold(data)
         return replace(
             work, feedback=await quantised("feedback", worksheet.feedback), left=await quantised("left", worksheet.left)
         )
@@ -233,7 +241,7 @@ class PartChecker:
 class _Work:
     """What a result was made from. The first three are by peer id."""
 
-    contributions: dict[str, bytes]
+    contributions: dict[str, Blob]
     believed: dict[str, int]
     peers: dict[str, int]
     feedback: QuantisedVector | None

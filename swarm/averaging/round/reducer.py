@@ -11,10 +11,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import hashlib
 import math
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -33,13 +33,16 @@ from swarm.averaging.commits.messages import (
 from swarm.averaging.reduce.reduce import reduce_part
 from swarm.averaging.reduce.robust import RobustWeighting
 from swarm.averaging.reduce.trust import Trust
+from swarm.averaging.round import in_parts
 from swarm.averaging.round.worksheet import Feedback, ShownWork, SignedContribution, WorkArchive, Worksheet
 from swarm.averaging.state import contributor_history, result_size
 from swarm.averaging.state.policy import MAX_SUBGROUP_PEERS, MAX_WAIT_S
 from swarm.averaging.state.rules import rules_of
+from swarm.averaging.state.vectors import Vector
 from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
 from swarm.errors import BadMessage, NetworkError, PeerRefused
+from swarm.host.blobs import Blob, sha256_of
 from swarm.network.wire import records
 from swarm.network.wire.timeouts import wait_for
 
@@ -65,8 +68,8 @@ class Received:
 
     tokens: int
     """0: it has nothing to contribute"""
-    values: torch.Tensor = field(repr=False)
-    """decoded, fp32 [numel]"""
+    values: torch.Tensor | Blob = field(repr=False)
+    """decoded, fp32 [numel], or still encoded if the fragment is large"""
     peers: int = 1
     """number of peers that these values are the mean of: in a crowded round there may be several"""
     signed: SignedContribution | None = None
@@ -93,6 +96,7 @@ class _Gathered:
     results: dict[tuple[int, ContributorTokens], _Reduced] = field(default_factory=dict)
     """by the part and its contributors"""
     sending: list[asyncio.Task[None]] = field(default_factory=list)
+    checking: asyncio.Lock = field(default_factory=asyncio.Lock)
     reducing: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
@@ -106,7 +110,7 @@ class PartReducer:
         *,
         is_current: Callable[[str], bool],
         on_result: Callable[[RoundProposal, int, ContributorTokens, PartResult], None],
-        send: Callable[[str, str, dict[str, Any], bytes, float], Awaitable[None]],
+        send: Callable[[str, str, dict[str, Any], Blob, float], Awaitable[None]],
     ) -> None:
         """`is_current(proposal id)` says whether this peer takes part in that proposal. `on_result` is called with each
         result made here. `send(peer_id, method, header, body, deadline_s)` sends a one-way message."""
@@ -142,7 +146,7 @@ class PartReducer:
 
     # -- contributions ----------------------------------------------------------------------------------------------
 
-    async def receive_contribution(self, header: dict[str, Any], data: bytes, *, sender: str) -> None:
+    async def receive_contribution(self, header: dict[str, Any], data: Blob, *, sender: str) -> None:
         """Accept a member's contribution to a part that this peer reduces. Raises NetworkError if it is invalid; the
         sender gets no answer, but the opener sees that it is missing."""
         proposal_id, tokens, peers = header.get("id"), header.get("tokens"), header.get("peers", 1)
@@ -161,7 +165,7 @@ class PartReducer:
         )
 
     async def _keep(
-        self, proposal_id: str, index: object, sender: str, tokens: int, data: bytes, *, peers: int, signature: object
+        self, proposal_id: str, index: object, sender: str, tokens: int, data: Blob, *, peers: int, signature: object
     ) -> None:
         gathered = self._gathered.get(proposal_id)
         if gathered is None:
@@ -173,16 +177,11 @@ class PartReducer:
         received = gathered.received.setdefault(part_index, {})
         if sender not in proposal.members or proposal.members.index(sender) in received:
             raise PeerRefused("not a member of that proposal, or a second push")
+        data = self._context.hold(data)
         signed = None
         if proposal.rules.signs_work:
             signed = _check_signature(proposal, part_index, sender, tokens, peers, data, signature)
-        values = torch.zeros(0)
-        if tokens:
-            num_blocks, fine = part.end - part.start, self._layout.fine_in(part.start, part.end)
-            values = await self._context.compute(
-                lambda: compress.decompress_values(data, num_blocks, fine, proposal.bits),
-                num_values=num_blocks * BLOCK_VALUES,
-            )
+        values = await self._decode(gathered, part, data) if tokens else torch.zeros(0)
         received[proposal.members.index(sender)] = Received(tokens, values, peers, signed)
         async with self._changed:
             self._changed.notify_all()
@@ -190,6 +189,16 @@ class PartReducer:
             contributors = contributors_of({member: one.tokens for member, one in received.items()})
             if contributors:
                 await self._reduce(gathered, part_index, contributors)
+
+    async def _decode(self, gathered: _Gathered, part: Part, data: Blob) -> torch.Tensor | Blob:
+        """Returns `Received.values`. Raises BadMessage."""
+        shape = self._layout.part_shape(part.start, part.end, gathered.proposal.bits)
+        size = shape.num_blocks * BLOCK_VALUES
+        if not self._applier.ledger.works_in_parts:
+            return await self._context.compute(lambda: compress.decompress_values(data[:], *shape), num_values=size)
+        async with gathered.checking:
+            await self._context.compute(partial(in_parts.check_part, data, shape), num_values=size)
+        return data
 
     # -- results ----------------------------------------------------------------------------------------------------
 
@@ -237,7 +246,7 @@ class PartReducer:
             span, num_values = (part.start, part.end), (part.end - part.start) * BLOCK_VALUES
             before = self._feedback_for(proposal, part)
             heard = {proposal.members[member]: gathered.received[index][member] for member, _ in contributors}
-            values, peers = ({p: getattr(one, key) for p, one in heard.items()} for key in ("values", "peers"))
+            peers = {peer_id: one.peers for peer_id, one in heard.items()}
             claimed = {proposal.members[member]: count for member, count in contributors}
             tokens = self.trust.believed(claimed, version=proposal.version)
             state, run = self._applier.ledger.state, self._applier.run
@@ -246,8 +255,9 @@ class PartReducer:
             # the history does not know all peers of a crowded round
             warm = {} if proposal.crowded else contributor_history.warmth(state.contributor_history, tokens, run)
 
-            def compute() -> tuple[bytes, QuantisedVector | None, RobustWeighting]:
+            def compute() -> tuple[Blob, QuantisedVector | None, RobustWeighting, list[str]]:
                 nonlocal before
+                values = {peer_id: self._values_of(one, part, proposal.bits) for peer_id, one in heard.items()}
                 feedback = torch.zeros(num_values) if before is None else before.values.read()
                 if limit < math.inf and result_size.size_of(feedback) > result_size.MAX_FEEDBACK_SHARE * limit:
                     before, feedback = None, feedback.zero_()
@@ -257,10 +267,11 @@ class PartReducer:
                 data, left, verdict = reduce_part(
                     values, tokens, feedback, num_fine=fine, bits=proposal.bits, weighting=verdict, limit=limit
                 )
-                return data, QuantisedVector.of(left) if proposal.bits < 32 else None, verdict
+                del feedback
+                plausible = [p for p in verdict.too_large if result_size.size_of(values[p]) <= max_size < math.inf]
+                return self._context.transient.keep(data), self._next_feedback(proposal, left), verdict, plausible
 
-            data, left, verdict = await self._context.compute(compute, num_values=num_values * len(values))
-            plausible = [p for p in verdict.too_large if result_size.size_of(values[p]) <= max_size < math.inf]
+            data, left, verdict, plausible = await self._context.compute(compute, num_values=num_values * len(heard))
             self.trust.say(verdict, version=proposal.version, plausible=plausible)
             worksheet = self._show(proposal, index, heard, tokens, before, left)
             result_hash = self._context.results.put(data)
@@ -283,6 +294,18 @@ class PartReducer:
             if peer_id != self._context.keypair.peer_id:
                 gathered.sending.append(self._context.spawn(self._hand_over(peer_id, header, data)))
         return result
+
+    def _values_of(self, received: Received, part: Part, bits: int) -> Vector:
+        if isinstance(received.values, torch.Tensor):
+            return received.values
+        return in_parts.open_part(self._context, received.values, self._layout.part_shape(part.start, part.end, bits))
+
+    def _next_feedback(self, proposal: RoundProposal, error: torch.Tensor) -> QuantisedVector | None:
+        """A single contribution is quantized already, so its result has too little error to be worth a large copy."""
+        if proposal.bits == 32 or (len(proposal.members) == 1 and self._applier.ledger.works_in_parts):
+            return None
+        feedback = QuantisedVector.of(error)
+        return replace(feedback, data=self._context.lasting.keep(feedback.data))
 
     def _feedback_for(self, proposal: RoundProposal, part: Part) -> Feedback | None:
         """The quantisation error of this part's last result, if it may be added to the next one."""
@@ -314,12 +337,12 @@ class PartReducer:
             believed=[believed[peer_id] for peer_id in heard],
             feedback=before.worksheet.left if before is not None and before.worksheet is not None else "",
             feedback_version=before.version if before is not None else 0,
-            left=hashlib.sha256(left.data).hexdigest() if left is not None else "",
+            left=sha256_of(left.data) if left is not None else "",
         )
         self.archive.add(ShownWork(worksheet, contributions, before, left.data if left is not None else b""))
         return worksheet
 
-    async def _hand_over(self, peer_id: str, header: dict[str, Any], data: bytes) -> None:
+    async def _hand_over(self, peer_id: str, header: dict[str, Any], data: Blob) -> None:
         try:
             await self._send(peer_id, "reduced", header, data, MAX_WAIT_S)
         except NetworkError:
@@ -370,10 +393,10 @@ class PartReducer:
 
 
 def _check_signature(
-    proposal: RoundProposal, part: int, sender: str, tokens: int, peers: int, data: bytes, signature: object
+    proposal: RoundProposal, part: int, sender: str, tokens: int, peers: int, data: Blob, signature: object
 ) -> SignedContribution:
     """Raises BadMessage where the sender has not signed this contribution."""
-    data_hash = hashlib.sha256(data).hexdigest()
+    data_hash = sha256_of(data)
     if not is_signed_push(
         proposal.id, part, sender, tokens=tokens, peers=peers, data_hash=data_hash, signature=signature
     ):

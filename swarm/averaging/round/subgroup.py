@@ -38,6 +38,7 @@ from swarm.averaging.round.reducer import PartReducer, contributors_of
 from swarm.averaging.round.results import ResultCollector
 from swarm.averaging.state import policy
 from swarm.errors import NetworkError
+from swarm.host.blobs import Blob
 from swarm.network.wire.timeouts import wait_for
 
 SUBGROUP_ATTEMPTS = 2
@@ -53,7 +54,7 @@ class SubgroupContribution:
     """What a leader contributes to the round."""
 
     subgroup: Subgroup
-    encoded: dict[int, bytes] = field(repr=False)
+    encoded: dict[int, Blob] = field(repr=False)
     """by part"""
 
     @property

@@ -21,6 +21,7 @@ from swarm.averaging.commits.messages import Part, PartResult, Tokens, canonical
 from swarm.averaging.state.policy import MAX_MEMBERS, MAX_PARTS
 from swarm.codec.quantise import QuantisedVector
 from swarm.errors import BadMessage, PeerRefused
+from swarm.host.blobs import Blob
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.wire.records import Digest, Hashed
 
@@ -60,7 +61,7 @@ class Worksheet(Hashed):
 class SignedContribution:
     """One member's contribution to a part, as received."""
 
-    data: bytes
+    data: Blob
     hash: str
     signature: str
     peers: int
@@ -110,7 +111,7 @@ class ShownWork:
     worksheet: Worksheet
     contributions: Sequence[SignedContribution]
     feedback: Feedback | None
-    left: bytes
+    left: Blob
 
     def answer(self, item: object) -> Answer:
         """Answer a request for one item: "worksheet", "feedback", "left", or the number of a contribution."""
@@ -118,12 +119,12 @@ class ShownWork:
             earlier = self.feedback.worksheet.document if self.feedback and self.feedback.worksheet else None
             return {"worksheet": self.worksheet.document, "earlier": earlier}, b""
         if item == "feedback" and self.feedback is not None:
-            return {}, self.feedback.values.data
+            return {}, self.feedback.values.data[:]
         if item == "left":
-            return {}, self.left
+            return {}, self.left[:]
         if type(item) is int and 0 <= item < len(self.contributions):
             contribution = self.contributions[item]
-            return {"signature": contribution.signature, "peers": contribution.peers}, contribution.data
+            return {"signature": contribution.signature, "peers": contribution.peers}, contribution.data[:]
         raise BadMessage("a request for an item that a worksheet does not have")
 
 

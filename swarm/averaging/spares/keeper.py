@@ -75,7 +75,13 @@ class SpareKeeper:
         self.copies = SpareCopies(store, held)
         self.keeps_all = False
         """whether to copy every fragment, and not only the assigned ones"""
-        self._quiet = replace(context, emit=lambda event: None, at_boundary=_run_now, spool=MemorySpool(is_full=True))
+        self._quiet = replace(
+            context,
+            emit=lambda event: None,
+            at_boundary=_run_now,
+            spool=MemorySpool(is_full=True),
+            retention=replace(context.retention, in_files=False),
+        )
         """for commits that a copy follows: they are no events of this peer, and do not involve its training thread"""
         self._quiet.results, self._quiet.applying = context.results, context.applying  # shared with the peer's rounds
         self._quiet.windows = context.windows

@@ -110,7 +110,7 @@ class Rebuilder:
         tensors = interpolate_blocks(dict(layout.views(start.weights)), self._blocks_at(), spec.blocks, blocks)
         weights = layout.flatten(tensors)
         tokens = min(state.tokens for state in states) // 2
-        return GlobalState(index, 0, tokens, weights, tuple(torch.zeros_like(buffer) for buffer in start.buffers))
+        return GlobalState(index, 0, tokens, weights, tuple(torch.zeros(buffer.numel()) for buffer in start.buffers))
 
     async def _state(self, index: int) -> GlobalState:
         """This peer's own state of a fragment, or a downloaded one."""

@@ -15,8 +15,10 @@ from typing import NamedTuple
 import torch
 
 from swarm.averaging.methods import method_of
+from swarm.averaging.state import vectors
 from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.averaging.state.layout import FragmentLayout
+from swarm.averaging.state.vectors import LazyVector, Vector
 from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
 from swarm.config import RunConfig
 
@@ -48,16 +50,22 @@ class Contribution:
     kept: KeptShares = field(default=(), kw_only=True)
     """known once it is in a commit; blocks that are not listed count in full"""
 
-    def absorbed_values(self) -> torch.Tensor:
+    def absorbed_values(self) -> Vector:
         """What a commit with this contribution takes off the drift, fp32 [numel]."""
-        values, held_back = self.all_values(), [one for one in self.kept if one.share < 1]
-        if held_back:
-            values = values.clone()
-        for start, end, share in held_back:
-            values[start * BLOCK_VALUES : end * BLOCK_VALUES].mul_(share)
-        return values
+        values = self.all_values()
+        held_back = [one for one in self.kept if one.share < 1]
+        if not held_back:
+            return values
 
-    def all_values(self) -> torch.Tensor:
+        def read(start: int, end: int) -> torch.Tensor:
+            window = values[start:end].clone()
+            for first, last, share in held_back:
+                window[max(0, first * BLOCK_VALUES - start) : max(0, last * BLOCK_VALUES - start)].mul_(share)
+            return window
+
+        return read(0, len(values)) if isinstance(values, torch.Tensor) else LazyVector(values.numel(), read)
+
+    def all_values(self) -> Vector:
         """`absorbed_values` if all of the contribution is kept."""
         raise NotImplementedError
 
@@ -72,7 +80,7 @@ class OfferedContribution(Contribution):
     """digest of the version that it leads on from"""
     base_tokens: int
     """of the whole swarm, in that version"""
-    values: torch.Tensor = field(repr=False)
+    values: Vector = field(repr=False)
     """d, fp32 [numel]"""
     feedback: QuantisedVector | None = field(repr=False)
     base_history: ContributorHistory = field(default=(), repr=False)
@@ -81,10 +89,10 @@ class OfferedContribution(Contribution):
     def to_encode(self, run: RunConfig, layout: FragmentLayout) -> torch.Tensor:
         """The values, as the method prepares them, plus the error feedback: a new tensor, fp32 [numel]. It needs no
         lock, so training continues meanwhile."""
-        values = method_of(run).prepare(self.values, layout, self.base_tokens, self.base_history)
+        values = method_of(run).prepare(self.values[:], layout, self.base_tokens, self.base_history)
         return values if self.feedback is None else self.feedback.add_to(values, run.averaging.error_feedback)
 
-    def all_values(self) -> torch.Tensor:
+    def all_values(self) -> Vector:
         return self.values
 
     def set_aside(self) -> None:
@@ -93,16 +101,16 @@ class OfferedContribution(Contribution):
 
 @dataclass(frozen=True, eq=False)
 class SentContribution(Contribution):
-    values: torch.Tensor = field(repr=False)
+    values: Vector = field(repr=False)
     """d, fp32 [numel]"""
-    decode_sent: Callable[[], torch.Tensor] = field(repr=False)
+    decode_sent: Callable[[], Vector] = field(repr=False)
     """decodes again what was sent, fp32 [numel]"""
     quantisation_error: QuantisedVector | None = field(repr=False)
     """the offered values minus the decoded ones: the next feedback, once this is in a commit"""
     feedback: QuantisedVector | None = field(default=None, repr=False)
     """the feedback that was added to the values before they were encoded"""
 
-    def all_values(self) -> torch.Tensor:
+    def all_values(self) -> Vector:
         return self.values
 
     def set_aside(self) -> SetAsideContribution:
@@ -113,9 +121,9 @@ class SentContribution(Contribution):
 class SetAsideContribution(Contribution):
     """A commit takes off the drift what was sent, and what quantising lost stays there."""
 
-    decode_sent: Callable[[], torch.Tensor] = field(repr=False)
+    decode_sent: Callable[[], Vector] = field(repr=False)
 
-    def all_values(self) -> torch.Tensor:
+    def all_values(self) -> Vector:
         return self.decode_sent()
 
     def set_aside(self) -> SetAsideContribution:
@@ -147,7 +155,7 @@ class UnfinishedWork:
     base: str
     """digest of the state that the drift is relative to"""
     tokens: int
-    drift: torch.Tensor = field(repr=False)
+    drift: Vector = field(repr=False)
     """global minus working weights, fp32 [numel]"""
     feedback: QuantisedVector | None = field(repr=False)
     open_contributions: tuple[OpenContribution, ...]
@@ -156,7 +164,7 @@ class UnfinishedWork:
         """The open contributions, with exact tokens. Their values are not stored, and are taken to be their tokens'
         share of the drift: a peer stops training before it leaves, so the last one is usually all of it."""
         for one in self.open_contributions:
-            yield SetAsideContribution(*one, partial(torch.mul, self.drift, one.tokens / self.tokens))
+            yield SetAsideContribution(*one, partial(vectors.scaled, self.drift, one.tokens / self.tokens))
 
 
 def open_contributions(

@@ -4,21 +4,54 @@ The ledger changes when a round's results arrive. Working weights change between
 seconds apart on a slow machine; until then the change is owed to them. They are constant during a microbatch, so what
 was learnt before it can be read at any time. So rounds do not wait for training, and a peer whose microbatches take
 longer than a round is still in every round.
+
+Changes that are given as tensors are summed at once. Lazy ones (vectors.py) are computed when they are written.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field, replace
 
 import torch
 
-from swarm.averaging.state.buckets import add_from_flat
+from swarm.averaging.state import vectors
 from swarm.averaging.state.layout import FragmentLayout
+from swarm.averaging.state.vectors import LazyVector, Vector
 from swarm.host.hardware.device import is_single_threaded
-from swarm.model.compute import split_bf16
 
 BeforeWrite = Callable[[], None]
 """called before working weights change"""
+
+
+_NO_LOCK = nullcontext()
+
+
+@dataclass(eq=False)
+class _Update:
+    """What is owed to the working weights [start, end): a replacement, or the sum of the three kinds of changes."""
+
+    start: int
+    end: int
+    replacement: Vector | None = None
+    total: torch.Tensor | None = None
+    """Its last value belongs to `end - 1`"""
+    move: tuple[Vector, Vector] | None = None
+    """From the first to the second. Moves follow each other, so the versions between these need not be kept"""
+    terms: list[LazyVector] = field(default_factory=list)
+    is_open: bool = False
+    """Whether further changes may be added"""
+
+    def change(self, start: int, end: int) -> torch.Tensor:
+        terms = [term[start:end] for term in self.terms]
+        if self.move is not None:
+            old, new = (vector[start:end] for vector in self.move)
+            terms.append(new - old)
+        if self.total is not None:
+            first = self.end - len(self.total)
+            terms.append(self.total[start - first : end - first])
+        return sum(terms[1:], terms[0])
 
 
 class Drift:
@@ -31,10 +64,8 @@ class Drift:
         before_write: BeforeWrite = lambda: None,
     ) -> None:
         self._layout, self._parameters, self._before_write = layout, parameters, before_write
-        self._owed: torch.Tensor | None = None
-        """what is to be added to the working weights, fp32 [numel]"""
-        self._replacement: torch.Tensor | None = None
-        """what is to replace the working weights before that, fp32 [numel]"""
+        self._owed: list[_Update] = []
+        """In the order in which they apply"""
 
     @property
     def needs_training_thread(self) -> bool:
@@ -45,50 +76,92 @@ class Drift:
         """Copy what an inner step changes to `out`, zeros in fp32 [numel]."""
         self._layout.flatten(self._parameters, out)
 
-    def pseudo_gradient(self, global_weights: torch.Tensor, snapshot: torch.Tensor | None = None) -> torch.Tensor:
+    def pseudo_gradient(self, global_weights: Vector, snapshot: torch.Tensor | None = None) -> torch.Tensor:
         """The pseudo-gradient G - w, fp32 [numel] on the CPU, in the place of `snapshot`; without one, of the present
         weights. What is owed to w counts as written."""
         working = self._layout.flatten(self._parameters) if snapshot is None else snapshot
-        if self._replacement is not None:
-            working.copy_(self._replacement)
-        if self._owed is not None:
-            working.add_(self._owed)
-        return torch.sub(global_weights, working, out=working)
+        return torch.sub(global_weights[:], _updated(working, 0, self._owed), out=working)
 
-    def move(self, old: torch.Tensor, new: torch.Tensor) -> None:
-        self._owe(new - old)
+    def read(self, start: int, end: int, lock: AbstractContextManager[object]) -> torch.Tensor:
+        """The working weights [start, end), with what is owed to them. `lock`: see `write_pending_updates`."""
+        with lock:
+            owed = [replace(update, terms=[*update.terms]) for update in self._owed]
+        return _updated(self._layout.read(self._parameters, start, end), start, owed)
 
-    def absorb(self, values: torch.Tensor, tokens: int) -> None:
-        self._owe(values.clone() if self._owed is None else values)
+    def move(self, old: Vector, new: Vector) -> None:
+        if isinstance(old, torch.Tensor) and isinstance(new, torch.Tensor):
+            self._owe(new - old)
+        else:
+            update = self._open_update()
+            update.move = (old if update.move is None else update.move[0]), new
 
-    def release(self, values: torch.Tensor, tokens: int) -> None:
-        self._owe(-values)
+    def absorb(self, values: Vector, tokens: int) -> None:
+        is_first = isinstance(values, torch.Tensor) and self._open_update().total is None
+        self._owe(values[:].clone() if is_first else values)
 
-    def discard(self, global_weights: torch.Tensor) -> None:
+    def release(self, values: Vector, tokens: int) -> None:
+        self._owe(vectors.scaled(values, -1.0))
+
+    def discard(self, global_weights: Vector) -> None:
         """The weights are overwritten rather than moved, since they may not be finite."""
-        self._replacement, self._owed = global_weights, None
+        self._owed = [_Update(0, self._layout.numel, global_weights)]
 
-    def write_pending_updates(self) -> None:
-        """Write what is owed, between two microbatches. Where that fails, as on a full GPU, the rest stays owed."""
-        if self._replacement is not None:
+    def discard_range(self, global_weights: Vector, start: int, end: int) -> None:
+        self._owed.append(_Update(start, end, global_weights))
+
+    def write_pending_updates(self, lock: AbstractContextManager[object] = _NO_LOCK) -> None:
+        """Write what is owed, between two microbatches. Where that fails, as on a full GPU, the rest stays owed.
+
+        `lock` guards what is owed. It is free during the arithmetic, which takes many seconds for a large fragment."""
+        while True:
+            with lock:
+                self._owed = [update for update in self._owed if update.start < update.end]
+                if not self._owed:
+                    return
+                update = self._owed[0]
+                update.is_open = False
             self._before_write()
-            with torch.no_grad():
-                for name, values in self._layout.views(self._replacement):
-                    split_bf16.write_all_fp32(self._parameters[name], values)
-            self._replacement = None
-        if self._owed is None:
-            return
-        self._before_write()
-        parameters = [self._parameters[slot.name] for slot in self._layout.slots]
-        with torch.no_grad():  # what bfloat16 rounds off is drift, and goes into the next round
-            if parameters and all(map(split_bf16.is_cpu_fp32, parameters)):  # in place, so it cannot run out of memory
-                torch._foreach_add_([*parameters], self._layout.views_like(self._owed, parameters))
+            if update.replacement is not None:
+                self._layout.write(update.replacement, self._parameters, update.start, update.end)
+            elif update.move is None and not update.terms:
+                self._layout.add(update.change(update.start, update.end), self._parameters, update.start)
             else:
-                add_from_flat(zip((slot.start for slot in self._layout.slots), parameters, strict=True), self._owed)
-        self._owed = None
+                self._add_windows(update, lock)
+            update.start = update.end
 
-    def _owe(self, change: torch.Tensor) -> None:
-        self._owed = change if self._owed is None else self._owed.add_(change)
+    def _add_windows(self, update: _Update, lock: AbstractContextManager[object]) -> None:
+        for start, end in vectors.windows(update.end, update.start):
+            change = update.change(start, end).clone()
+            update.start = end
+            try:
+                self._layout.add(change, self._parameters, start)
+            except BaseException:
+                with lock:
+                    self._owed.insert(0, _Update(start, end, total=change))
+                raise
+
+    def _open_update(self) -> _Update:
+        if not self._owed or not self._owed[-1].is_open:
+            self._owed.append(_Update(0, self._layout.numel, is_open=True))
+        return self._owed[-1]
+
+    def _owe(self, change: Vector) -> None:
+        update = self._open_update()
+        if isinstance(change, LazyVector):
+            update.terms.append(change)
+        else:
+            update.total = change if update.total is None else update.total.add_(change)
+
+
+def _updated(working: torch.Tensor, start: int, updates: list[_Update]) -> torch.Tensor:
+    """Apply updates to a copy of the working weights from `start` on."""
+    for update in updates:
+        for low, high in vectors.windows(min(start + len(working), update.end), max(start, update.start)):
+            if update.replacement is None:
+                working[low - start : high - start].add_(update.change(low, high))
+            else:
+                working[low - start : high - start].copy_(update.replacement[low:high])
+    return working
 
 
 class GradientAccumulator:
@@ -113,28 +186,25 @@ class GradientAccumulator:
     def snapshot(self, out: torch.Tensor) -> None:
         out.copy_(self._sum)
 
-    def pseudo_gradient(self, global_weights: torch.Tensor, snapshot: torch.Tensor | None = None) -> torch.Tensor:
+    def pseudo_gradient(self, global_weights: Vector, snapshot: torch.Tensor | None = None) -> torch.Tensor:
         return (self._sum.clone() if snapshot is None else snapshot).div_(max(1, self._tokens))
 
-    def move(self, old: torch.Tensor, new: torch.Tensor) -> None:
+    def move(self, old: Vector, new: Vector) -> None:
         self._before_write()
         with torch.no_grad():
             for name, values in self._layout.views(new):
                 self._parameters[name].copy_(values)
 
-    def absorb(self, values: torch.Tensor, tokens: int) -> None:
+    def absorb(self, values: Vector, tokens: int) -> None:
         self._tokens -= tokens
-        self._sum = self._sum - values * tokens if self._tokens else torch.zeros_like(self._sum)
+        self._sum = self._sum - values[:] * tokens if self._tokens else torch.zeros_like(self._sum)
 
-    def release(self, values: torch.Tensor, tokens: int) -> None:
+    def release(self, values: Vector, tokens: int) -> None:
         self._tokens += tokens
-        self._sum = self._sum + values * tokens
+        self._sum = self._sum + values[:] * tokens
 
-    def discard(self, global_weights: torch.Tensor) -> None:
+    def discard(self, global_weights: Vector) -> None:
         self._sum, self._tokens = torch.zeros_like(self._sum), 0
-
-    def write_pending_updates(self) -> None:
-        pass
 
 
 class NoDrift:
@@ -143,20 +213,17 @@ class NoDrift:
     def snapshot(self, out: torch.Tensor) -> None:
         pass
 
-    def pseudo_gradient(self, global_weights: torch.Tensor, snapshot: torch.Tensor) -> torch.Tensor:
+    def pseudo_gradient(self, global_weights: Vector, snapshot: torch.Tensor) -> torch.Tensor:
         return snapshot
 
-    def move(self, old: torch.Tensor, new: torch.Tensor) -> None:
+    def move(self, old: Vector, new: Vector) -> None:
         pass
 
-    def absorb(self, values: torch.Tensor, tokens: int) -> None:
+    def absorb(self, values: Vector, tokens: int) -> None:
         pass
 
-    def release(self, values: torch.Tensor, tokens: int) -> None:
+    def release(self, values: Vector, tokens: int) -> None:
         pass
 
-    def discard(self, global_weights: torch.Tensor) -> None:
-        pass
-
-    def write_pending_updates(self) -> None:
+    def discard(self, global_weights: Vector) -> None:
         pass

@@ -7,15 +7,18 @@ consists of consecutive blocks. All peers derive the same layout from the run co
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
 
 import torch
 
-from swarm.averaging.state.buckets import copy_to_flat
+from swarm.averaging.state import vectors
+from swarm.averaging.state.buckets import add_from_flat, copy_to_flat
 from swarm.averaging.state.vectors import Vector
 from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES
+from swarm.codec.seekable import PartShape
 from swarm.codec.transfer import reading_stream
 from swarm.model.compute import split_bf16
 from swarm.model.specs import FragmentSpec
@@ -56,6 +59,74 @@ class FragmentLayout:
     def fine_in(self, start: int, end: int) -> int:
         """Number of fine blocks among the blocks [start, end)."""
         return max(0, min(self.num_fine_blocks, end) - start)
+
+    def part_shape(self, start: int, end: int, bits: int) -> PartShape:
+        """The shape of the encoded blocks [start, end)."""
+        return PartShape(end - start, self.fine_in(start, end), bits)
+
+    def overlaps(self, start: int, end: int) -> Iterator[tuple[Slot, int, int]]:
+        """Each slot with values in the range [start, end) of the flat vector, and the part of that range in it."""
+        for slot in self.slots:
+            if (low := max(start, slot.start)) < (high := min(end, slot.start + slot.numel)):
+                yield slot, low, high
+
+    def window(self, start: int, end: int) -> FragmentLayout:
+        """The layout of the values [start, end), which are whole blocks. Slots keep the shapes of their tensors."""
+        if (start, end) == (0, self.numel):
+            return self
+        slots = (replace(slot, start=low - start, numel=high - low) for slot, low, high in self.overlaps(start, end))
+        num_fine = self.fine_in(start // BLOCK_VALUES, end // BLOCK_VALUES)
+        return FragmentLayout(tuple(slots), num_fine, (end - start) // BLOCK_VALUES)
+
+    def read(self, tensors: Mapping[str, torch.Tensor], start: int, end: int) -> torch.Tensor:
+        """The range [start, end) of `flatten`."""
+        flat = torch.zeros(end - start)
+        with self._pieces(tensors, start, end, writes=False) as pieces:
+            for offset, piece in pieces:
+                with reading_stream(piece.device):
+                    copy_to_flat([(offset, piece)], flat)
+        return flat
+
+    def write(self, flat: Vector, tensors: Mapping[str, torch.Tensor], start: int = 0, end: int | None = None) -> None:
+        """Copy a flat vector [numel], or a range of it, to the named tensors."""
+        for low, high in vectors.windows(self.numel if end is None else end, start):
+            values = flat[low:high]
+            with self._pieces(tensors, low, high, writes=True) as pieces:
+                for offset, piece in pieces:
+                    split_bf16.write_all_fp32(piece, values[offset : offset + len(piece)])
+
+    def add(self, change: torch.Tensor, tensors: Mapping[str, torch.Tensor], start: int) -> None:
+        """Add `change` to the values from `start` on. After an error, it holds what has not been added."""
+        targets = [tensors[slot.name] for slot in self.slots]
+        with torch.no_grad():
+            if len(change) == self.numel and targets and all(map(split_bf16.is_cpu_fp32, targets)):
+                torch._foreach_add_(targets, self.views_like(change, targets))  # it cannot run out of memory
+                return
+            with self._pieces(tensors, start, start + len(change), writes=True) as pieces:
+                add_from_flat(pieces, change)
+
+    @contextmanager
+    def _pieces(
+        self, tensors: Mapping[str, torch.Tensor], start: int, end: int, *, writes: bool
+    ) -> Iterator[list[tuple[int, torch.Tensor]]]:
+        """The flat parts of the tensors in the range [start, end), with their low bits, by their offsets in it."""
+        pieces = []
+        copies = []
+        for slot, low, high in self.overlaps(start, end):
+            tensor = tensors[slot.name]
+            flat = tensor.detach().reshape(-1)
+            span = slice(low - slot.start, high - slot.start)
+            piece = flat[span]
+            if (rest := split_bf16.low_bits_of(tensor)) is not None:
+                piece.rest = rest[span]  # type: ignore[attr-defined]
+            pieces.append((low - start, piece))
+            if writes and not tensor.is_contiguous():
+                copies.append((tensor, flat))
+        try:
+            yield pieces
+        finally:
+            for tensor, flat in copies:
+                tensor.detach().copy_(flat.view_as(tensor))
 
     def flatten(self, tensors: Mapping[str, torch.Tensor], out: torch.Tensor | None = None) -> torch.Tensor:
         """Copy named tensors of one device into a flat fp32 CPU vector [numel]: `out`, or a new one of zeros."""

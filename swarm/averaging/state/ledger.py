@@ -26,6 +26,7 @@ from typing import Concatenate, ParamSpec, TypeVar
 
 import torch
 
+from swarm.averaging.state import vectors
 from swarm.averaging.state.contribution import (
     Contribution,
     EstimatedContribution,
@@ -40,7 +41,9 @@ from swarm.averaging.state.contribution import (
 )
 from swarm.averaging.state.drift import Drift, GradientAccumulator, NoDrift
 from swarm.averaging.state.global_state import GlobalState
-from swarm.codec.quantise import QuantisedVector
+from swarm.averaging.state.vectors import LazyVector, Vector
+from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
+from swarm.errors import PeerRefused
 from swarm.host.hardware.retention import FULL_RETENTION, Retention
 
 P = ParamSpec("P")
@@ -79,13 +82,15 @@ class Ledger:
         state: GlobalState,
         work: Drift | GradientAccumulator | NoDrift,
         keep: Retention = FULL_RETENTION,
-        merge_base: Callable[[GlobalState], torch.Tensor] = lambda state: state.weights,
+        merge_base: Callable[[GlobalState], Vector] = lambda state: state.weights,
         *,
         has_feedback_in_drift: bool = False,
     ) -> None:
         """The working weights of `work` begin as those of `state`. `merge_base`: see `Method.merge_base`."""
         self.state = state
-        self.has_feedback_in_drift = has_feedback_in_drift
+        self.works_in_parts = keep.works_in_parts(state.weights.numel()) and not isinstance(work, GradientAccumulator)
+        """Whether the fragment is too large to be copied, so that all of its vectors are lazy"""
+        self.has_feedback_in_drift = has_feedback_in_drift or self.works_in_parts
         """a commit absorbs only what was sent of a contribution"""
         self.pending_tokens = 0
         """trained here, and in no commit yet"""
@@ -105,9 +110,9 @@ class Ledger:
         self._tokens_lock = threading.Lock()
         """separate from the ledger's lock, so that an inner step does not wait for its arithmetic"""
         self._work = work
-        self._merge_base = merge_base
+        self._base_of = merge_base
         if (base := merge_base(state)) is not state.weights:
-            work.move(state.weights, base)
+            work.move(vectors.lazy(state.weights), base)
         self._retention = keep
         self._feedback: QuantisedVector | None = None
         """what quantising lost of the newest contribution in a commit; None: nothing"""
@@ -128,6 +133,12 @@ class Ledger:
     def previous(self) -> GlobalState | None:
         return self._applied.before if self._applied else None
 
+    def _merge_base(self, state: GlobalState) -> Vector:
+        return self._operand(self._base_of(state))
+
+    def _operand(self, values: Vector) -> Vector:
+        return vectors.lazy(values) if self.works_in_parts else values[:]
+
     def trained(self, tokens: int, gradients: Mapping[str, torch.Tensor] | None = None) -> None:
         """An inner step is done. A `sync` run gives the `gradients` of the mean loss over `tokens`."""
         if not isinstance(self._work, GradientAccumulator):
@@ -144,8 +155,9 @@ class Ledger:
 
     def write_pending_updates(self) -> None:
         """Write to the working weights what commits have changed. Call it between two microbatches."""
-        with self.weights_lock, self.lock:
-            self._work.write_pending_updates()
+        if isinstance(self._work, Drift):
+            with self.weights_lock:
+                self._work.write_pending_updates(self.lock)
 
     def contribute(
         self, proposal_id: str, version: int, *, max_tokens: int = 2**40, check: Callable[[], None] = lambda: None
@@ -153,15 +165,29 @@ class Ledger:
         """Copy what is pending. It stays pending until a commit absorbs it. One contribution claims at most
         `max_tokens`; the next one claims the rest. `check` is called while weights and ledger are locked, and may
         raise.
+
+        With `works_in_parts`, the values are read when they are needed, and may include later steps. That loses and
+        doubles nothing, since a commit then absorbs exactly what was sent.
         """
-        snapshot = torch.zeros_like(self.state.weights)
+
+        def check_is_offered() -> None:
+            check()
+            if proposal_id not in self._contributions:
+                raise PeerRefused("that contribution was discarded")
+
+        snapshot = None if self.works_in_parts else torch.zeros(self.state.weights.numel())
         with ExitStack() as stack:
             with self.weights_lock:  # the next inner step waits for this, so nothing but the copy is done here
                 stack.enter_context(self.lock)
                 check()
                 tokens = min(self.pending_tokens, max_tokens)
-                self._work.snapshot(snapshot)
-            values = self._work.pseudo_gradient(self._merge_base(self.state), snapshot)
+                if snapshot is not None:
+                    self._work.snapshot(snapshot)
+            values: Vector
+            if snapshot is None:
+                values = self._lazy_drift(check_is_offered)
+            else:
+                values = self._work.pseudo_gradient(self._merge_base(self.state), snapshot)
             contribution = OfferedContribution(
                 proposal_id,
                 version,
@@ -175,9 +201,27 @@ class Ledger:
             self._contributions[proposal_id] = contribution
             return contribution
 
+    def _lazy_drift(self, check: Callable[[], None] = lambda: None) -> LazyVector:
+        """The drift from the present state. `check` follows each read, and raises if it is no longer valid."""
+        work = self._work
+        assert isinstance(work, Drift)
+        base = self._merge_base(self.state)
+
+        def read(start: int, end: int) -> torch.Tensor:
+            with self.weights_lock:
+                working = work.read(start, end, self.lock)
+            with self.lock:
+                check()
+            for low, high in vectors.windows(end, start):
+                window = working[low - start : high - start]
+                torch.sub(base[low:high], window, out=window)
+            return working
+
+        return LazyVector(base.numel(), read, windows_at_once=vectors.LONG_READ_WINDOWS)
+
     @_alone
     def mark_sent(
-        self, proposal_id: str, decode_sent: Callable[[], torch.Tensor], quantisation_error: QuantisedVector | None
+        self, proposal_id: str, decode_sent: Callable[[], Vector], quantisation_error: QuantisedVector | None
     ) -> None:
         """From now on a commit may absorb the contribution. Does nothing where it was dropped with its version."""
         offered = self._contributions.get(proposal_id)
@@ -212,10 +256,10 @@ class Ledger:
             key=lambda other: (abs(other.version - lost.version), abs(other.tokens - lost.tokens)),
         )
 
-        def estimate() -> torch.Tensor:
+        def estimate() -> Vector:
             if similar is None:
-                return torch.zeros_like(self.state.weights)
-            return similar.all_values() * (lost.tokens / max(1, similar.tokens))
+                return self._operand(vectors.zeros(self.state.weights.numel()))
+            return vectors.scaled(similar.all_values(), lost.tokens / max(1, similar.tokens))
 
         self._contributions[proposal_id] = EstimatedContribution(*lost, estimate)
 
@@ -287,6 +331,14 @@ class Ledger:
         if self._applied is not None:
             self._applied = replace(self._applied, contribution=None, feedback_before=None)
         return tokens
+
+    @_alone
+    def discard_parts(self, parts: KeptShares) -> None:
+        """Give up the drift in these blocks."""
+        assert isinstance(self._work, Drift)
+        base = self._merge_base(self.state)
+        for part in parts:
+            self._work.discard_range(base, part.start * BLOCK_VALUES, part.end * BLOCK_VALUES)
 
     def _contribution_to(self, proposal_id: str) -> Contribution | None:
         """The contribution to a proposal. It may have been passed over: a peer can come back to a history that it
@@ -378,17 +430,20 @@ class Ledger:
     def unfinished(self) -> UnfinishedWork:
         """What is pending in a `local` run, for `resume` in another process. Call it once rounds have stopped."""
         with self.weights_lock, self.lock:
-            self._work.snapshot(snapshot := torch.zeros_like(self.state.weights))
-            drift = self._work.pseudo_gradient(self._merge_base(self.state), snapshot)
+            drift = self._lazy_drift() if self.works_in_parts else self._lazy_drift()[:]
             still_open = open_contributions(self._unsettled.values(), self._absorbed, self.pending_tokens)
             return UnfinishedWork(self.state.digest, self.pending_tokens, drift, self._feedback, still_open)
 
     def resume(self, work: UnfinishedWork) -> None:
         """Continue with the `unfinished` work of an earlier process, before anything else is done with this ledger."""
         assert work.base == self.state.digest and not self.pending_tokens
+        work = replace(work, drift=self._operand(work.drift))
+        if work.feedback is not None and self.works_in_parts:  # the earlier process had more memory
+            self._work.release(LazyVector(work.feedback.numel, work.feedback.read_range), 0)
+            work = replace(work, feedback=None)
         self._work.release(work.drift, work.tokens)
         self._count(work.tokens)
-        self._feedback = work.feedback
+        self._feedback = work.feedback and replace(work.feedback, data=work.feedback.data[:])
         self._contributions = {contribution.proposal_id: contribution for contribution in work.contributions()}
         self._unsettled = {one.proposal_id: one for one in work.open_contributions}
         self.write_pending_updates()

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
+import torch
 from torch import Tensor
 
 from swarm.averaging.methods import method_of
-from swarm.averaging.methods.base import RoundResult, learning_rate
-from swarm.averaging.state import contributor_history, credit, result_size
+from swarm.averaging.methods.base import Method, RoundResult, learning_rate
+from swarm.averaging.state import contributor_history, credit, result_size, vectors
 from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.rules import rules_of
+from swarm.averaging.state.state_source import StateSource, Window
+from swarm.averaging.state.vectors import LazyVector, Vector
 from swarm.config import RunConfig
 
 
@@ -35,13 +38,15 @@ def advance(
     run: RunConfig,
     state: GlobalState,
     contributions: Mapping[str, int],
-    average: Tensor,
+    average: Vector,
     layout: FragmentLayout,
     *,
     peaks: Tensor | None = None,
+    in_files: bool = False,
 ) -> GlobalState:
     """The next version. It may overwrite `average`. `contributions`: peer id -> tokens that count; `peaks`:
-    `result_size.block_peaks(average)`, if the caller has them already."""
+    `result_size.block_peaks(average)`, if the caller has them already. With `in_files`, the new state computes its
+    values from `state` and a lazy `average` whenever they are read."""
     progress = progress_of_commit(run, contributions)
     version = state.version + 1
     tokens = state.tokens + sum(progress.values())
@@ -57,7 +62,43 @@ def advance(
         control = control.model_copy(update={"result_size": result_size.usual_size(control.result_size, peaks)})
     if rules_of(run).hashes_with_blake3:
         control = control.model_copy(update={"chunk_hash": "blake3"})
-    result = RoundResult(average, contributions.values(), tokens, restart)
-    weights, buffers = method_of(run).outer_step(state, result, layout)
+    method = method_of(run)
+
+    def step(base: GlobalState, values: Tensor, part: FragmentLayout) -> Window:
+        weights, buffers = method.outer_step(base, RoundResult(values, contributions.values(), tokens, restart), part)
+        return weights, *buffers
+
+    def step_window(window: Window, start: int, end: int) -> Window:
+        return step(state.with_vectors(window), average[start:end], layout.window(start, end))
+
+    stepped: Sequence[Vector]
+    if isinstance(average, Tensor):
+        stepped = step(state.window(0, len(average)), average, layout)
+    else:
+        source = (state.source or StateSource.of(state.vectors)).after(step_window)
+        stepped = source.vectors(layout.numel, len(state.vectors))
+        if not in_files:
+            stepped = _in_memory(stepped)
     credited = credit.with_commit(state.credit, progress, history, tokens)
-    return GlobalState(state.fragment, version, tokens, weights, buffers, history, credited, control)
+    return GlobalState(state.fragment, version, tokens, stepped[0], tuple(stepped[1:]), history, credited, control)
+
+
+def merge_base(run: RunConfig, layout: FragmentLayout, state: GlobalState) -> Vector:
+    """`Method.merge_base`, computed by range."""
+    method = method_of(run)
+    if type(method).merge_base is Method.merge_base:
+        return state.weights
+
+    def read(start: int, end: int) -> Tensor:
+        return method.merge_base(state.window(start, end), layout.window(start, end))[:]
+
+    return LazyVector(layout.numel, read)
+
+
+def _in_memory(stepped: Sequence[Vector]) -> list[Tensor]:
+    """One outer step gives a window of all vectors, so they are read together."""
+    tensors = [torch.empty(vector.numel()) for vector in stepped]
+    for start, end in vectors.windows(len(tensors[0])):
+        for tensor, vector in zip(tensors, stepped, strict=True):
+            tensor[start:end] = vector[start:end]
+    return tensors

@@ -18,9 +18,11 @@ from collections.abc import Collection, Iterable
 import torch
 
 from swarm.averaging.methods import method_of
+from swarm.averaging.state import vectors
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.rules import rules_of
-from swarm.codec.quantise import BLOCK_VALUES, STRIDE_BLOCKS
+from swarm.averaging.state.vectors import Vector
+from swarm.codec.quantise import BLOCK_VALUES
 from swarm.config import RunConfig
 
 RESULT_GROWTH = 8.0
@@ -38,7 +40,7 @@ TOLERATED = 2.0
 """leaves room for the error feedback and for quantisation"""
 
 
-def size_of(values: torch.Tensor) -> float:
+def size_of(values: Vector) -> float:
     """The root mean square of the largest magnitude in each block of `values`, fp32 [numel]."""
     return size_of_peaks(block_peaks(values))
 
@@ -81,9 +83,11 @@ def empty_below(state: GlobalState) -> float:
     return state.control.result_size / math.sqrt(tokens) / EMPTY_RATIO
 
 
-def block_peaks(values: torch.Tensor) -> torch.Tensor:
-    """The largest magnitude in each block of `values`, fp32 [numel]. Each stride is read again from the cache."""
-    strides = values.view(-1, math.gcd(values.numel(), BLOCK_VALUES)).tensor_split(
-        math.ceil(values.numel() / (STRIDE_BLOCKS * BLOCK_VALUES))
-    )
-    return torch.cat([torch.maximum(blocks.amax(dim=1), blocks.amin(dim=1).neg_()) for blocks in strides])
+def block_peaks(values: Vector) -> torch.Tensor:
+    """The largest magnitude in each block of `values`, fp32 [numel]. Each window is read again from the cache."""
+    length = math.gcd(values.numel(), BLOCK_VALUES)
+    peaks = torch.empty(values.numel() // length)
+    for start, end in vectors.windows(values.numel()):
+        blocks = values[start:end].view(-1, length)
+        torch.maximum(blocks.amax(dim=1), blocks.amin(dim=1).neg_(), out=peaks[start // length : end // length])
+    return peaks

@@ -7,10 +7,12 @@ checkpoint stores the outcome, and its file replaces the steps (`rebase`).
 
 from __future__ import annotations
 
+import errno
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
@@ -54,6 +56,8 @@ class StateSource:
     """Any thread may call any method."""
 
     def __init__(self, origin: _Base | _Derived) -> None:
+        self.saved: dict[str, tuple[Path, str]] = {}
+        """By the digest of a state with these vectors, its newest file and the SHA-256 of that"""
         self._origin = origin
         self._key = object()  # stands for this source in `_last_read`, which must not keep its files alive
 
@@ -75,12 +79,22 @@ class StateSource:
 
     @property
     def has_changed(self) -> bool:
+        """Whether a read has found one of the files damaged."""
         return self._root()[0].has_changed
 
     def vectors(self, numel: int, count: int) -> list[StateVector]:
         return [StateVector(numel, partial(self._read_one, index), self) for index in range(count)]
 
     def _read_one(self, index: int, start: int, end: int) -> Tensor:
+        try:
+            return self._read(start, end)[index]
+        except OSError as error:
+            if error.errno in (errno.EIO, errno.ENOENT):
+                self._root()[0].has_changed = True
+            raise
+
+    def _read(self, start: int, end: int) -> Window:
+        window: Window
         key, window = getattr(_last_read, "entry", (None, ()))
         steps = []
         source = self
@@ -94,8 +108,7 @@ class StateSource:
         for step in reversed(steps):
             window = step(window, start, end)
         _last_read.entry = (self._key, start, end), window
-        values: Tensor = window[index]
-        return values
+        return window
 
     def _root(self) -> tuple[_Base, int]:
         origin = self._origin

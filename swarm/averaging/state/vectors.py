@@ -6,24 +6,31 @@ Files are read rather than mapped, because mapped pages count toward a process's
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+import bisect
+import functools
+import itertools
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
 
 import torch
 from torch import Tensor
 
 from swarm.codec.quantise import BLOCK_VALUES
+from swarm.codec.seekable import SeekablePart
 from swarm.host.blobs import Blob
 
 WINDOW_VALUES = 2**19
 """Values that are processed together. A window consists of whole blocks, and of whole chunks of a state"""
+LONG_READ_WINDOWS = 8
+"""For reads with a high fixed cost, such as waiting for a GPU"""
 
 
 @dataclass(frozen=True, eq=False)
 class LazyVector:
     length: int
     read: Callable[[int, int], Tensor]
-    """Returns the values [start, end), which are whole blocks within one window. It may raise OSError"""
+    """Returns the values [start, end), which are whole blocks within `windows_at_once` windows. It may raise OSError"""
+    windows_at_once: int = field(default=1, kw_only=True)
 
     def numel(self) -> int:
         return self.length
@@ -36,7 +43,7 @@ class LazyVector:
         start, end, _ = span.indices(self.length)
         first = start - start % BLOCK_VALUES
         last = min(self.length, end + -end % BLOCK_VALUES)
-        spans = list(windows(last, first))
+        spans = list(windows(last, first, self.windows_at_once))
         if len(spans) == 1:
             values = self.read(first, last)
         else:
@@ -49,10 +56,11 @@ class LazyVector:
 Vector = Tensor | LazyVector
 
 
-def windows(end: int, start: int = 0) -> Iterator[tuple[int, int]]:
-    """Divide the range [start, end) at the multiples of `WINDOW_VALUES`."""
+def windows(end: int, start: int = 0, at_once: int = 1) -> Iterator[tuple[int, int]]:
+    """Divide the range [start, end) at the multiples of `at_once` windows."""
+    length = at_once * WINDOW_VALUES
     while start < end:
-        stop = min(end, start - start % WINDOW_VALUES + WINDOW_VALUES)
+        stop = min(end, start - start % length + length)
         yield start, stop
         start = stop
 
@@ -80,6 +88,31 @@ def stored(blob: Blob, offset: int, numel: int, dtype: torch.dtype = torch.float
         return torch.frombuffer(bytearray(data), dtype=dtype).float()
 
     return LazyVector(numel, read)
+
+
+def decoded(parts: Sequence[SeekablePart]) -> LazyVector:
+    """The values of consecutive parts. Each read returns a new tensor, which the caller may modify."""
+    edges = [0, *itertools.accumulate(part.shape.num_blocks * BLOCK_VALUES for part in parts)]
+
+    def read(start: int, end: int) -> Tensor:
+        pieces = [
+            parts[index].decode(max(0, start - edges[index]), min(end, edges[index + 1]) - edges[index])
+            for index in range(bisect.bisect_right(edges, start) - 1, bisect.bisect_left(edges, end))
+        ]
+        return pieces[0] if len(pieces) == 1 else torch.cat(pieces)
+
+    return LazyVector(edges[-1], read)
+
+
+def buffered(vector: LazyVector) -> LazyVector:
+    """The same values, with the window that was last read in memory."""
+    window_at = functools.lru_cache(maxsize=1)(lambda first: vector[first : first + WINDOW_VALUES])
+
+    def read(start: int, end: int) -> Tensor:
+        first = start - start % WINDOW_VALUES
+        return window_at(first)[start - first : end - first]
+
+    return LazyVector(vector.numel(), read)
 
 
 def bytes_of(values: Tensor) -> memoryview:

@@ -11,6 +11,8 @@ from dataclasses import dataclass
 MAX_INTERVAL_S = 6.5 * 3600
 MAX_APPENDED_ROUNDS = 40
 """A state in files gets a checkpoint after this many rounds, whatever the budget"""
+LONE_VALUES_PER_S = 500_000
+"""Limits the rounds that a lone peer with its state in files opens by the clock, to about 80 GB a day"""
 
 
 @dataclass

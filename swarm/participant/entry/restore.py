@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -19,9 +19,8 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
 from swarm.events import Warning
 from swarm.host.hardware.stay_awake import stay_awake
-from swarm.host.spool import DiskSpool
+from swarm.host.spool import SCRATCH_PREFIX, DiskSpool
 from swarm.host.store.run_store import RunStore
-from swarm.model.compute import split_bf16
 from swarm.model.specs import FragmentSpec
 from swarm.network.network import Network
 from swarm.participant.reports.stage_map import format_stage
@@ -76,8 +75,11 @@ def restore_state(
     layouts = {fragment.index: fragment_layout(fragment) for fragment in held.fragments}
     numels = {index: layout.numel for index, layout in layouts.items()}
     checkpoint_bytes = sum(state.num_bytes for state in held.states.values())
-    context.spool = DiskSpool(store.catch_up, reserved_bytes=2 * checkpoint_bytes)
-    context.spool.remove(*context.spool.sizes(SNAPSHOT_PREFIX))
+    in_files = context.retention.in_files
+    spool = DiskSpool(store.catch_up, reserved_bytes=(1 if in_files else 2) * checkpoint_bytes)
+    spool.remove(*spool.sizes(SNAPSHOT_PREFIX), *spool.sizes(SCRATCH_PREFIX))
+    checkpoint.remove_unfinished(store.checkpoints)
+    context = replace(context, spool=spool)
     disk = SpareDisk(
         store.spares,
         room_bytes=spare_budget_bytes(spare_disk, store.folder),
@@ -91,6 +93,7 @@ def restore_state(
         num_fragments=run.fragments,
         num_buffers=num_buffers,
         warn=warn,
+        in_files=in_files,
     )
     states = {state.fragment: state for state in saved.states} if saved is not None else {}
     for state in checkpoint.newest_states(
@@ -98,6 +101,7 @@ def restore_state(
         numels={i: numel for i, numel in numels.items() if i not in states},
         num_fragments=run.fragments,
         num_buffers=num_buffers,
+        in_files=in_files,
     ):
         known = disk.tips().get(state.fragment)
         if state.fragment in held.states:
@@ -108,8 +112,7 @@ def restore_state(
         disk.stop_offering_space()
     held.states.update(states)
     for state in states.values():
-        for name, values in layouts[state.fragment].views(state.weights):
-            split_bf16.write_all_fp32(held.parameters[name], values)
+        layouts[state.fragment].write(state.weights, held.parameters)
 
     paused = PausedState(store, warn=warn) if run.averaging.method.has_inner_steps else None
     position = saved.stream if saved is not None else {}
@@ -133,7 +136,10 @@ def restore_state(
         if paused is not None:  # before the download, which finds out what became of open contributions
             resumed = await asyncio.to_thread(paused.resume_ledgers, averager.ledgers())
             position = resumed or position
-        return averager, await averager.sync_all()
+        downloaded = await averager.sync_all()
+        for ledger in averager.ledgers().values():  # training begins at the merge base
+            await context.at_boundary(ledger.write_pending_updates)
+        return averager, downloaded
 
     with stay_awake():
         averager, downloaded = network.run(join())

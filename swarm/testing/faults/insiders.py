@@ -94,7 +94,7 @@ def check_guards(peer: Peer, insiders: Iterable[Insider]) -> None:
         return
     for fragment in peer.averager._fragments.values():
         state, applier = fragment.ledger.state, fragment.applier
-        if not float(state.weights.abs().max()) < MAX_WEIGHT:
+        if not float(state.weights[:].abs().max()) < MAX_WEIGHT:
             raise Broken(f"{name} has applied a wrong result by version {state.version}")
         if liars[ZEROS] & state.credit.keys():
             raise Broken(f"{name} counts tokens that came with zeros by version {state.version}")

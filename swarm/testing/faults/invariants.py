@@ -43,6 +43,7 @@ from swarm.averaging.state.contribution import (
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.ledger import Ledger
 from swarm.averaging.state.rules import rules_of
+from swarm.averaging.state.vectors import Vector
 from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
 from swarm.testing.faults.harm import Age, Broken, HarmChecker, check_move
 from swarm.testing.faults.loop import START_S
@@ -145,7 +146,7 @@ class InvariantChecker:
             return contribution
 
         def noted_sent(
-            proposal_id: str, decode_sent: Callable[[], torch.Tensor], quantisation_error: QuantisedVector | None
+            proposal_id: str, decode_sent: Callable[[], Vector], quantisation_error: QuantisedVector | None
         ) -> None:
             mark_sent(proposal_id, decode_sent, quantisation_error)
             offer = self.offers[proposal_id, peer.id]
@@ -154,11 +155,16 @@ class InvariantChecker:
         def noted_absorbed(contribution: Contribution) -> None:
             absorb(contribution)
             peer.has_estimated_drift |= isinstance(contribution, EstimatedContribution)
-            held_back = contribution.all_values() - contribution.absorbed_values()
+            held_back = contribution.all_values()[:] - contribution.absorbed_values()[:]
             offer = self.offers[contribution.proposal_id, peer.id]
             offer.held_back, offer.kept = held_back if held_back.any() else None, contribution.kept
 
+        def noted_discarded(parts: KeptShares) -> None:
+            Ledger.discard_parts(ledger, parts)
+            peer.has_estimated_drift = True
+
         ledger.contribute, ledger.mark_sent = noted, noted_sent  # type: ignore[method-assign]
+        ledger.discard_parts = noted_discarded  # type: ignore[method-assign]
         ledger._absorb = noted_absorbed  # type: ignore[method-assign]
 
     def _watch_steps(self, peer: Peer, applier: Applier) -> None:
@@ -166,7 +172,7 @@ class InvariantChecker:
         take = applier._step
 
         def noted(
-            state: GlobalState, commit: Commit, average: torch.Tensor, earlier: GlobalState | None = None
+            state: GlobalState, commit: Commit, average: Vector, earlier: GlobalState | None = None
         ) -> GlobalState:
             new = take(state, commit, average, earlier)
             known = self.results.setdefault(commit.hash, new.digest)
@@ -364,7 +370,7 @@ class InvariantChecker:
         tokens = {peer_id: offer.tokens for peer_id, offer in offers.items()}
         for part, result in zip(commit.proposal.parts, commit.results, strict=True):
             span = slice(part.start * BLOCK_VALUES, part.end * BLOCK_VALUES)
-            values = {peer_id: offer.contribution.absorbed_values()[span] for peer_id, offer in offers.items()}
+            values = {peer_id: offer.contribution.absorbed_values()[:][span] for peer_id, offer in offers.items()}
             data, _, _ = reduce_part(
                 values,
                 tokens,
@@ -419,9 +425,9 @@ class InvariantChecker:
                 wanted -= offer.held_back
                 quantised += offer.held_back.abs()
             if isinstance(contribution, SentContribution):
-                wanted += contribution.decode_sent()
+                wanted += contribution.decode_sent()[:]
             else:
-                wanted += contribution.all_values()
+                wanted += contribution.all_values()[:]
         learnt = peer.learns[fragment] * peer.steps[fragment]
         off = float((wanted - learnt).abs().max())
         if off > CLOSE + FEEDBACK_ERROR * float((learnt + quantised).max()):

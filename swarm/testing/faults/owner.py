@@ -51,5 +51,5 @@ class Owner:
             raise Broken(f"version {state.version} has an amendment that is replayed, or was never signed")
         if changes.rollback_number > before.rollback_number:
             target = self._targets[changes.rollback_number][state.fragment]
-            if not state.weights.equal(target.weights):
+            if not state.weights[:].equal(target.weights[:]):
                 raise Broken(f"version {state.version} does not have the weights of version {target.version}")

@@ -156,7 +156,7 @@ class Peer(Endpoint):
         self.disk.trusted = self.disk.trusted or frozenset(begins_run | self.disk.known)
         layouts = {index: around.layouts[index] for index in self.holds}
         states = {index: self.disk.states.get(index, around.starts[index]) for index in self.holds}
-        self._weights = {index: state.weights.clone() for index, state in states.items()}
+        self._weights = {index: state.weights[:].clone() for index, state in states.items()}
         self.parameters = {
             name: torch.nn.Parameter(values, requires_grad=False)
             for index, layout in layouts.items()

@@ -115,7 +115,7 @@ def scaled(scale: int) -> Iterator[None]:
 
     def hash_once(state: global_state.GlobalState) -> bytes:
         """All peers hash the same thousands of tiny chunks."""
-        key = state.control.chunk_hash, *(hash(one.numpy().tobytes()) for one in (state.weights, *state.buffers))
+        key = state.control.chunk_hash, *(hash(one[:].numpy().tobytes()) for one in state.vectors)
         if key not in hashed:
             hashed[key] = hash_chunks(state)
         return hashed[key]

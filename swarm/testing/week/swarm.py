@@ -151,6 +151,7 @@ class HomeSwarm:
         scale = real.size.scale
         self.retention = replace(
             real.retention,
+            in_files=False,  # the stand-in codec cannot be read by range
             results_bytes=real.retention.results_bytes // scale,
             own_contribution_values=real.retention.own_contribution_values // scale,
         )

@@ -3,11 +3,14 @@
 Three checkpoints a minute apart are no way back from a mistake that is noticed the next morning. So the first
 checkpoint of each of the last ten-minute periods, hours and days is kept as well, within a disk budget. Periods without
 a checkpoint do not count, so a long pause deletes nothing.
+
+A state in files reads from the newest checkpoint, which is thus its only copy (averaging/state/state_source.py).
 """
 
 from __future__ import annotations
 
 import itertools
+import math
 import shutil
 import threading
 import time
@@ -16,11 +19,15 @@ from pathlib import Path
 from typing import Any
 
 from swarm.averaging.averager import Averager
-from swarm.errors import HomeError
+from swarm.averaging.state.global_state import GlobalState
+from swarm.errors import DiskFull, HomeError
 from swarm.events import Event, Warning
-from swarm.host.hardware.write_budget import WriteBudget
+from swarm.host.files import remove_folder
+from swarm.host.hardware.write_budget import MAX_APPENDED_ROUNDS, WriteBudget
+from swarm.host.store.states import StoredState, state_name
 from swarm.train.storage import checkpoint, state_file
 from swarm.train.storage.checkpoint import KEPT_CHECKPOINTS, Checkpoint
+from swarm.units import format_bytes
 
 AUTOSAVE_S = 60.0
 """the shortest interval; large checkpoints are written less often, so that the disk does not wear out"""
@@ -32,22 +39,39 @@ DISK_SHARE = 0.1
 """Share of the disk space that is free or taken by checkpoints"""
 NEWEST_KEPT = 2
 """The second one stands in if the newest is damaged"""
+SLOW_BYTES_PER_S = 10e6
+"""A checkpoint that is written more slowly is considered stuck"""
+FREE_STATES = 1.5
+"""With a state in files, older checkpoints give way to this much room for results and the next checkpoint"""
 
 
 class Autosave:
     """Writes the checkpoints of one run. Thread-safe: a lock keeps writers from deleting each other's files."""
 
-    def __init__(self, emit: Callable[[Event], None], *, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self, emit: Callable[[Event], None], *, clock: Callable[[], float] = time.monotonic, in_files: bool = False
+    ) -> None:
         self._emit, self._clock = emit, clock
         self._lock = threading.Lock()
         self._written: list[str] = []
         """digests of the states in the newest checkpoint"""
         self._tokens = 0
         """progress at the last attempt"""
-        self._budget = WriteBudget.for_checkpoints(clock())
+        self._budget = WriteBudget.for_checkpoints(clock(), in_files=in_files)
         self._next_at = self._budget.started_at + AUTOSAVE_S
+        self._in_files = in_files
+        self._has_failed = False
+        self._busy_until = -math.inf
+
+    def is_writing(self) -> bool:
+        """Whether a checkpoint is being written, and has not taken longer than its size explains."""
+        return self._lock.locked() and self._clock() < self._busy_until
 
     def is_due(self, averager: Averager | None = None) -> bool:
+        if averager is not None and self._in_files and not self._has_failed:
+            sources = [state.source for state in averager.states() if state.source is not None]
+            if any(source.num_steps >= MAX_APPENDED_ROUNDS for source in sources):
+                return True
         if averager is not None and 0 < len(states := averager.states()) < averager.context.run.fragments:
             unsaved_tokens = min(state.tokens for state in states) - self._tokens
             if unsaved_tokens * STAGE_CHECKPOINTS >= averager.total_tokens():
@@ -65,20 +89,56 @@ class Autosave:
             self._next_at, self._tokens = began + AUTOSAVE_S, min((state.tokens for state in states), default=0)
             if not states or newest == self._written:
                 return None
-            num_bytes = sum(state.weights.nbytes + sum(buffer.nbytes for buffer in state.buffers) for state in states)
+            num_bytes = sum(state.num_bytes for state in states)
+            self._busy_until = began + num_bytes / SLOW_BYTES_PER_S
             try:
+                if self._in_files:
+                    _require_room(folder, states)
                 saved = Checkpoint(states, position(), averager.commits(states))
                 path = checkpoint.write_checkpoint(folder, saved, num_fragments=num_fragments, keep=None)
+                if self._in_files:
+                    _rebase(states, path)
+                    _make_room(folder, FREE_STATES * num_bytes)
                 self._written, num_bytes = newest, checkpoint_bytes(path)
                 thin_out(folder)
             except HomeError as error:  # without its advice, which is for a peer that starts
                 problem = error.summary
             except OSError as error:  # an older checkpoint cannot be read
                 problem = str(error)
+            self._has_failed = problem is not None
             if problem is not None and not averager.leaving:
                 self._emit(Warning(f"a checkpoint was not written; training continues: {problem}"))
             self._next_at = began + max(AUTOSAVE_S, self._budget.interval_s(num_bytes, began))
             return None if self._written == newest else problem
+
+
+def _rebase(states: Sequence[GlobalState], path: Path) -> None:
+    """Let the states read from their new checkpoint. Raises HomeError if it was made from damaged files."""
+    sources = {state.fragment: state.source for state in states if state.source is not None}
+    for state in states:
+        if state.source is not None and state.source.has_changed:
+            try:
+                StoredState.read(path / state_name(state.fragment)).check_digest()
+            except ValueError:
+                remove_folder(path)  # or it would displace the intact ones
+                raise HomeError(f"the files of fragment {state.fragment} are damaged", do="check the disk") from None
+    for fragment, source in sources.items():
+        source.rebase(state_file.open_vectors(path / state_name(fragment)))
+
+
+def _make_room(folder: Path, num_bytes: float) -> bool:
+    """Delete checkpoints, but never the newest, until that many bytes are free. Returns whether they are."""
+    for path in checkpoint.all_checkpoints(folder)[:-1]:
+        if state_file.free_bytes(folder) < num_bytes:
+            remove_folder(path)
+    return state_file.free_bytes(folder.parent) >= num_bytes
+
+
+def _require_room(folder: Path, states: Sequence[GlobalState]) -> None:
+    """Raises DiskFull before anything is written, because rounds would fail while the disk is full."""
+    needed = sum(state.num_bytes for state in states if checkpoint.saved_file(state) is None)
+    if not _make_room(folder, needed):
+        raise DiskFull(f"the disk of {folder} has no room for {format_bytes(needed)}", do="free some disk space")
 
 
 def checkpoints_to_keep(times: Sequence[float], sizes: Sequence[int], budget_bytes: int) -> set[int]:

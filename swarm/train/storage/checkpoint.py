@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import shutil
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -103,7 +104,9 @@ def add_checkpoint(folder: Path, checkpoint: Checkpoint, *, num_fragments: int) 
         }
         for state in checkpoint.states:
             name = state_name(state.fragment)
-            manifest["files"][name] = state_file.write_state(temporary / name, state)
+            manifest["files"][name] = _link_state(temporary / name, state) or state_file.write_state(
+                temporary / name, state
+            )
             manifest["fragments"].append(
                 {
                     "fragment": state.fragment,
@@ -125,7 +128,36 @@ def add_checkpoint(folder: Path, checkpoint: Checkpoint, *, num_fragments: int) 
         raise HomeError(what, why=str(error), do="free some disk space; training continues") from None
     finally:
         shutil.rmtree(temporary, ignore_errors=True)
+    for state in checkpoint.states:
+        _note_file(state, target, manifest["files"])
     return target
+
+
+def remove_unfinished(folder: Path) -> None:
+    """Delete what a peer has left that was killed while it wrote a checkpoint."""
+    for path in folder.glob(".*.tmp"):
+        remove_folder(path)
+
+
+def saved_file(state: GlobalState) -> tuple[Path, str] | None:
+    """The path and the SHA-256 of a file to which a checkpoint can link, if the state is in files."""
+    source = state.source
+    return None if source is None or source.has_changed else source.saved.get(state.digest)
+
+
+def _note_file(state: GlobalState, checkpoint: Path, hashes: Mapping[str, str]) -> None:
+    if state.source is not None:
+        name = state_name(state.fragment)
+        state.source.saved[state.digest] = checkpoint / name, hashes[name]
+
+
+def _link_state(path: Path, state: GlobalState) -> str | None:
+    """Returns the SHA-256 of the file, or None if the state has to be written."""
+    with contextlib.suppress(OSError, StateError):  # the file is gone, or the file system has no hard links
+        if (saved := saved_file(state)) and state_file.read_tip(saved[0])[1].digest == state.digest:
+            os.link(saved[0], path)
+            return saved[1]
+    return None
 
 
 def read_notes(path: Path) -> dict[str, Any]:
@@ -224,6 +256,7 @@ def _load(path: Path, numels: Mapping[int, int], num_fragments: int, num_buffers
                     in_files=in_files,
                 )
             )
+            _note_file(states[-1], path, files)
             name = _commits_name(index)
             commits[index] = _commits(path / name, files.get(name))
     return Checkpoint(states, stream, commits)

@@ -4,6 +4,8 @@ drift, its inner optimizers and its position in the text.
     runs/RUN_ID/paused/fragment-000.safetensors     drift, error feedback, tensors of the optimizer
     runs/RUN_ID/paused/manifest.json                tokens, open contributions and hashes; written last
 
+The drift of a large fragment is stored in bfloat16, which is more precise than any round but an exact one.
+
 It is used at most once. The manifest is deleted before the peer takes part in a round, so a later crash cannot bring
 back a drift that a commit has absorbed meanwhile (I2).
 """
@@ -21,6 +23,7 @@ import torch
 from pydantic import BaseModel, NonNegativeInt, ValidationError
 from safetensors import SafetensorError
 
+from swarm.averaging.state import vectors
 from swarm.averaging.state.contribution import OpenContribution, UnfinishedWork
 from swarm.averaging.state.ledger import Ledger
 from swarm.codec.quantise import QuantisedVector
@@ -96,8 +99,8 @@ class PausedState:
         changed = []
         for index, entry in self._manifest.fragments.items():
             if index in optimizers and entry.steps:
-                with self._reading(index), state_file.open_tensors(self._path(index)) as file:
-                    if _copy_state(file, optimizers[index].state()):
+                with self._reading(index):
+                    if _copy_state(state_file.stored_tensors(self._path(index)), optimizers[index].state()):
                         optimizers[index].steps = entry.steps
                     else:
                         changed.append(index)
@@ -123,11 +126,11 @@ class PausedState:
     def _write(self, index: int, work: UnfinishedWork, optimizer: FragmentOptimizer | None) -> _Fragment:
         tensors = {"drift": work.drift}
         if work.feedback is not None:
-            tensors["feedback"] = torch.frombuffer(bytearray(work.feedback.data), dtype=torch.uint8)
+            tensors["feedback"] = torch.frombuffer(bytearray(work.feedback.data[:]), dtype=torch.uint8)
         if optimizer is not None and optimizer.steps:
             tensors |= {f"optimizer-{number}": tensor for number, tensor in enumerate(optimizer.state())}
         return _Fragment(
-            sha256=state_file.write_tensors(self._path(index), tensors, {}),
+            sha256=state_file.write_tensors(self._path(index), tensors, {}, lazy_dtype=torch.bfloat16),
             base=work.base,
             tokens=work.tokens,
             open_contributions=work.open_contributions,
@@ -138,11 +141,11 @@ class PausedState:
         with self._reading(index):
             if state_file.sha256(self._path(index)) != entry.sha256:
                 raise SafetensorError("it does not match its hash")
-            with state_file.open_tensors(self._path(index)) as file:
-                drift, names, feedback = file.get_tensor("drift"), file.keys(), None
-                if "feedback" in names:
-                    feedback = QuantisedVector(drift.numel(), file.get_tensor("feedback").numpy().tobytes())
-                return UnfinishedWork(entry.base, entry.tokens, drift, feedback, entry.open_contributions)
+            saved = state_file.stored_tensors(self._path(index))
+            data, dtype, (numel,) = saved["drift"]
+            feedback = QuantisedVector(numel, saved["feedback"].data) if "feedback" in saved else None
+            drift = vectors.stored(data, 0, numel, dtype)
+            return UnfinishedWork(entry.base, entry.tokens, drift, feedback, entry.open_contributions)
         return None
 
     @contextlib.contextmanager
@@ -156,14 +159,14 @@ class PausedState:
         return self._folder / f"fragment-{index:03d}.safetensors"
 
 
-def _copy_state(file: Any, state: list[torch.Tensor]) -> bool:
+def _copy_state(file: Mapping[str, state_file.StoredTensor], state: list[torch.Tensor]) -> bool:
     """Copy an optimizer's tensors from an open file. False: they have other shapes or types, and nothing was copied."""
     names, found = [f"optimizer-{number}" for number in range(len(state))], file.keys()
     if set(names) != {name for name in found if name.startswith("optimizer-")}:
         return False
-    saved = [file.get_tensor(name) for name in names]  # mapped, so they take no memory
+    saved = [file[name] for name in names]
     if any((old.shape, old.dtype) != (new.shape, new.dtype) for old, new in zip(saved, state, strict=True)):
         return False
     for old, new in zip(saved, state, strict=True):
-        new.copy_(old)
+        old.copy_to(new)
     return True

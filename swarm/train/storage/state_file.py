@@ -16,6 +16,7 @@ import json
 import shutil
 from collections.abc import Iterator, Mapping
 from pathlib import Path
+from typing import NamedTuple
 
 import torch
 from safetensors import SafetensorError, safe_open
@@ -25,7 +26,7 @@ from swarm.averaging.state.control import ControlState
 from swarm.averaging.state.global_state import GlobalState, state_in_files
 from swarm.averaging.state.vectors import LazyVector, Vector, bytes_of
 from swarm.errors import BadMessage, StateError
-from swarm.host.blobs import open_blob
+from swarm.host.blobs import LazyBytes, open_blob
 from swarm.host.files import TENSOR_BACKEND
 from swarm.host.home import atomic_write
 from swarm.host.store.states import MAX_HEADER_BYTES, StoredState, read_header
@@ -83,6 +84,37 @@ def write_tensors(
 def open_tensors(path: Path) -> safe_open:
     """Open a file that may be replaced or deleted while its tensors are in use."""
     return safe_open(path, framework="pt", backend=TENSOR_BACKEND)
+
+
+class StoredTensor(NamedTuple):
+    data: LazyBytes
+    dtype: torch.dtype
+    shape: tuple[int, ...]
+
+    def copy_to(self, target: torch.Tensor) -> None:
+        """Copy it window by window to a tensor of the same shape and type."""
+        flat = target.reshape(-1)
+        size = self.dtype.itemsize
+        for start, end in vectors.windows(len(flat)):
+            flat[start:end].copy_(torch.frombuffer(bytearray(self.data[start * size : end * size]), dtype=self.dtype))
+        if not target.is_contiguous():
+            target.copy_(flat.view_as(target))
+
+
+def stored_tensors(path: Path) -> dict[str, StoredTensor]:
+    """The tensors of a verified file from `write_tensors`, without reading them. Raises OSError."""
+    blob = open_blob(path)
+    header, start = read_header(path, max_bytes=len(blob))
+    header.pop("__metadata__", None)
+    dtypes = {name: dtype for dtype, name in _DTYPES.items()}
+
+    def data_at(first: int, end: int) -> LazyBytes:
+        return LazyBytes(end - first, lambda size, offset: blob.read(size, start + first + offset))
+
+    return {
+        name: StoredTensor(data_at(*entry["data_offsets"]), dtypes[entry["dtype"]], tuple(entry["shape"]))
+        for name, entry in header.items()
+    }
 
 
 def open_vectors(path: Path) -> list[LazyVector]:

@@ -101,7 +101,7 @@ class OnePeer(RuleBasedStateMachine):
         return [key for key, offer in self.offers.items() if offer.base == base.digest]
 
     def owing(self) -> bool:
-        return isinstance(self.work, Drift) and self.work._owed is not None
+        return isinstance(self.work, Drift) and bool(self.work._owed)
 
     @rule()
     def between_two_microbatches(self) -> None:
