@@ -27,7 +27,7 @@ import os
 import signal
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -112,7 +112,15 @@ def spread(seconds: list[float]) -> str:
 
 
 def _outcome(
-    seed: int, *, places: int, format: int, liar: bool, long: bool, busy: bool, notes: bool = False
+    seed: int,
+    *,
+    places: int,
+    format: int,
+    liar: bool,
+    long: bool,
+    busy: bool,
+    in_files: bool = False,
+    notes: bool = False,
 ) -> Outcome:
     from swarm.testing.faults.long_schedule import draw_long
     from swarm.testing.faults.scenario import outcome_of
@@ -122,6 +130,7 @@ def _outcome(
         schedule = draw_long(seed, format=format, liar=liar or seed % 3 == 2)
     else:
         schedule = draw(seed, places=places, format=format, liar=liar)
+    schedule = replace(schedule, in_files=in_files)
     return outcome_of(with_busy_line(schedule) if busy else schedule, notes=notes)
 
 
@@ -133,12 +142,13 @@ def play_one(
     liar: bool = False,
     long: bool = False,
     busy: bool = False,
+    in_files: bool = False,
     protected: bool = False,
 ) -> Played:
     format = PROTECTED_FORMAT if protected else format
     began = time.process_time()
     try:
-        outcome = _outcome(seed, places=places, format=format, liar=liar, long=long, busy=busy)
+        outcome = _outcome(seed, places=places, format=format, liar=liar, long=long, busy=busy, in_files=in_files)
     except Exception as error:  # one schedule must not end a run of hours; --seed shows the traceback
         return Played(seed, f"the simulation has raised {error!r}", 0, 0, 0, 0.0, 0.0, 0.0)
     return Played(
@@ -164,15 +174,17 @@ def play_many(
     liar: bool = False,
     long: bool = False,
     busy: bool = False,
+    in_files: bool = False,
     protected: bool = False,
 ) -> int:
     format = PROTECTED_FORMAT if protected else format
     began = said = time.monotonic()
     total = Sum()
     context = multiprocessing.get_context("spawn")
-    play = partial(play_one, places=places, format=format, liar=liar, long=long, busy=busy)
+    play = partial(play_one, places=places, format=format, liar=liar, long=long, busy=busy, in_files=in_files)
     flags = (f" --places {places}" if places < MOST_PLACES else "") + (" --long" if long else "")
     flags += f" --format {format}" + (" --liar" if liar else "") + (" --busy-line" if busy else "")
+    flags += " --in-files" if in_files else ""
     try:
         with context.Pool(processes, initializer=_start_worker) as pool:
             for one in pool.imap(play, range(first, first + count), chunksize=1 if long else AT_ONCE):
@@ -218,11 +230,14 @@ def play_with_log(
     liar: bool = False,
     long: bool = False,
     busy: bool = False,
+    in_files: bool = False,
     protected: bool = False,
 ) -> int:
     format = PROTECTED_FORMAT if protected else format
     _quiet()
-    outcome = _outcome(seed, places=places, format=format, liar=liar, long=long, busy=busy, notes=True)
+    outcome = _outcome(
+        seed, places=places, format=format, liar=liar, long=long, busy=busy, in_files=in_files, notes=True
+    )
     print(outcome.schedule.text())
     print("\n".join(outcome.log))
     print(f"{outcome.problem or 'all holds'}; {outcome.tokens_lost} of {outcome.tokens_trained} tokens were lost")
@@ -295,7 +310,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         parser.error("--hours and --halves need --day")
     if options.texts or options.day:
         is_default = options.places == MOST_PLACES and options.format == SPOKEN_FORMATS[1]
-        if options.liar or options.long or options.busy_line or options.without or not is_default:
+        if options.liar or options.long or options.busy_line or options.in_files or options.without or not is_default:
             parser.error(f"{'--day' if options.day else '--texts'} takes only --count, --first and --seed")
         seeds = range(options.first, options.first + options.count) if options.seed is None else [options.seed]
         if options.day:
@@ -307,6 +322,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         "liar": options.liar,
         "long": options.long,
         "busy": options.busy_line,
+        "in_files": options.in_files,
     }
     if options.without is not None:
         first, count = (options.first, options.count) if options.seed is None else (options.seed, 1)
@@ -335,6 +351,7 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--protected", action="store_const", dest="format", const=2, help="the same as --format 2")
     parser.add_argument("--liar", action="store_true", help="with a stranger who tells lies")
     parser.add_argument("--busy-line", action="store_true", help="with a queue of seconds on one uplink")
+    parser.add_argument("--in-files", action="store_true", help="with global states in files")
     story = parser.add_mutually_exclusive_group()
     story.add_argument("--texts", action="store_true", help="friends with their own texts, on one core")
     story.add_argument("--day", choices=("124M", "370M", "1B"), help="a day with a model of this size, on one core")

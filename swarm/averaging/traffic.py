@@ -10,7 +10,8 @@ from swarm.config import RunConfig
 
 DAY_S = 86_400
 USUAL_PEERS = 4
-USUAL_UPLOAD_BYTES_PER_S = 2_500_000
+USUAL_UPLOAD_BYTES_PER_S = 1_250_000
+"""What all plans assume of an uplink that is neither stated nor measured"""
 MOST_DAILY_BYTES = round(DAY_S * LINE_SHARE * USUAL_UPLOAD_BYTES_PER_S)
 MEASURED_S = 1800.0
 """Traffic is extrapolated once it has been measured for this long, which covers several rounds of a large model"""

@@ -17,6 +17,7 @@ import torch
 from swarm.averaging.methods.fine_tune import PEER_BETAS, choose_rate, choose_round_tokens
 from swarm.averaging.state.rules import rules_of
 from swarm.averaging.texts.plan import DEFAULT_EPOCHS
+from swarm.averaging.traffic import USUAL_PEERS, USUAL_UPLOAD_BYTES_PER_S
 from swarm.config import (
     SPOKEN_FORMATS,
     AveragingConfig,
@@ -99,7 +100,7 @@ class ExpectedSwarm:
     """Upload speed of the slowest peer"""
 
 
-USUAL_SWARM = ExpectedSwarm(4, 1_250_000)
+USUAL_SWARM = ExpectedSwarm(USUAL_PEERS, USUAL_UPLOAD_BYTES_PER_S)
 
 
 def choose_settings(

@@ -51,9 +51,11 @@ class GlobalState:
     @cached_property
     def chunk_hashes(self) -> bytes:
         hashes = [bytearray() for _ in self.vectors]
-        for start, end in vectors.windows(self.weights.numel()):
+        chunk_values = STATE_CHUNK_BYTES // 4
+        length = max(1, vectors.WINDOW_VALUES // chunk_values) * chunk_values
+        for start in range(0, self.weights.numel(), length):
             for vector, found in zip(self.vectors, hashes, strict=True):
-                data = bytes_of(vector[start:end])
+                data = bytes_of(vector[start : start + length])
                 for offset in range(0, len(data), STATE_CHUNK_BYTES):
                     found += hash_chunk(data[offset : offset + STATE_CHUNK_BYTES], self.control)
         return b"".join(hashes)

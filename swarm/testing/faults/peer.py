@@ -8,7 +8,7 @@ import asyncio
 import random
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
@@ -26,7 +26,7 @@ from swarm.config import SPOKEN_FORMATS, RunConfig
 from swarm.errors import NetworkError, StateError
 from swarm.events import Event
 from swarm.host.hardware.retention import Retention
-from swarm.host.spool import MemorySpool
+from swarm.host.spool import MemorySpool, Spool
 from swarm.host.store.run_store import RunStore
 from swarm.network.discovery.peer_directory import HEARTBEAT_S
 from swarm.network.discovery.peer_table import ALIVE_S, UNSURE_S
@@ -69,7 +69,7 @@ class Disk:
     paused: tuple[Peer, dict[int, UnfinishedWork]] | None = None
     """the process that has paused, and its drift by fragment"""
     checkpoints: deque[dict[int, GlobalState]] = field(default_factory=lambda: deque(maxlen=KEPT_CHECKPOINTS))
-    spool: MemorySpool = field(default_factory=MemorySpool)
+    spool: Spool = field(default_factory=MemorySpool)
     colleagues: list[str] = field(default_factory=list)
     amendment: Amendment | None = None
     earlier_states: dict[int, GlobalState] = field(default_factory=dict)
@@ -269,13 +269,14 @@ class Peer(Endpoint):
     def save(self) -> None:
         if not self.process.dead:  # a cancelled coroutine may still get here
             states = self.averager.states()
-            self.disk.states |= {state.fragment: state for state in states}
+            self.disk.states |= {state.fragment: _saved(state) for state in states}
             self.disk.checkpoints.append(dict(self.disk.states))
             self.disk.commits |= self.averager.commits(states)
 
     def save_for_pause(self) -> None:
         self.save()
-        self.disk.paused = self, {index: ledger.unfinished() for index, ledger in self.averager.ledgers().items()}
+        unfinished = {index: ledger.unfinished() for index, ledger in self.averager.ledgers().items()}
+        self.disk.paused = self, {index: replace(work, drift=work.drift[:]) for index, work in unfinished.items()}
 
     async def at_boundary(self, function: Callable[[], T]) -> T:
         done: asyncio.Future[T] = self.around.loop.create_future()
@@ -434,3 +435,10 @@ class Peer(Endpoint):
 
     async def contact_by_id(self, peer_ids: Iterable[str], *, source: str) -> None:
         self.disk.known |= set(peer_ids) - {self.id}
+
+
+def _saved(state: GlobalState) -> GlobalState:
+    """As with a real checkpoint, a state in files no longer needs the results of its rounds."""
+    if state.source is not None:
+        state.source.rebase([vector[:] for vector in state.vectors])
+    return state

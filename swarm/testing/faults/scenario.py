@@ -173,6 +173,7 @@ class Scenario:
 
     def keep(self, number: int) -> Retention:
         keep = MINIMAL_RETENTION if self.schedule.little[number] else FULL_RETENTION
+        keep = replace(keep, in_files=self.schedule.in_files and number % 3 < 2)
         fine, blocks = self.around.layouts[0].num_fine_blocks, self.around.layouts[0].num_blocks
         round_bytes = compress.max_size(fine, blocks - fine, self.schedule.bits)
         return replace(keep, results_bytes=round_bytes) if self.schedule.large else keep

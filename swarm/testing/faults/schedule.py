@@ -146,6 +146,8 @@ class Schedule:
     """the owner has invited all peers"""
     run_s: float | None = None
     """the whole swarm would train all tokens of the run in this time; None: it never does"""
+    in_files: bool = False
+    """Whether two of three peers keep their states in files"""
 
     @property
     def is_exact(self) -> bool:

@@ -40,14 +40,18 @@ class LiveSwarm:
             ),
         )
         network = self.network = Network(loop, rng, loss=0.0, twice=0.0, delay_s=0.05)
-        starts = tuple(replace(start, buffers=()) for start in STARTS[:fragments])
+        starts = tuple(
+            replace(start, buffers=start.buffers if averaging.get("long_run") else ()) for start in STARTS[:fragments]
+        )
         self._around = Environment(loop, network, self.run, LAYOUTS[:fragments], starts, rng, lambda peer: None)
         self.peers = []
 
-    def add(self, *, tokens=STEP_TOKENS, learns=1.0, every_s=1.0, holds=(0,)):
+    def add(self, *, tokens=STEP_TOKENS, learns=1.0, every_s=1.0, holds=(0,), keep=FULL_RETENTION):
         number = len(self.peers)
         disk = Disk(known={OWNER.peer_id}, trusted=frozenset({OWNER.peer_id})) if number else Disk()
-        peer = self._start(KEYS[number], disk, f"p{number}", tokens, every_s, newcomer=number > 0, holds=holds)
+        peer = self._start(
+            KEYS[number], disk, f"p{number}", tokens, every_s, newcomer=number > 0, holds=holds, keep=keep
+        )
         peer.learns[holds[0]] *= learns
         self.peers.append(peer)
         return peer
@@ -57,14 +61,14 @@ class LiveSwarm:
         self.peers[self.peers.index(peer)] = again
         return again
 
-    def _start(self, key, disk, name, tokens, every_s, *, newcomer, holds=(0,)):
+    def _start(self, key, disk, name, tokens, every_s, *, newcomer, holds=(0,), keep=FULL_RETENTION):
         return Peer(
             self._around,
             key,
             disk,
             name=name,
             holds=holds,
-            keep=FULL_RETENTION,
+            keep=keep,
             tokens=tokens,
             every_s=every_s,
             newcomer=newcomer,

@@ -77,7 +77,9 @@ def test_a_week_stays_within_its_forecast_and_60_gb_a_day(week):
 
     sent = play(story, week)
     assert sent < 60e9
-    assert daily_round_bytes(week.run, 17_500_000, tokens_per_s=30_000) == pytest.approx(sent, rel=0.15)
+    assert daily_round_bytes(week.run, 17_500_000, tokens_per_s=30_000, upload_bytes_per_s=5e6) == pytest.approx(
+        sent, rel=0.15
+    )
 
 
 @pytest.mark.ci

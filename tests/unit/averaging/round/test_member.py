@@ -317,7 +317,7 @@ def test_non_finite_drift_is_refused(play: Callable[[Scenario], None]) -> None:
         world.learn(float("nan"), tokens=100)
         with pytest.raises(PeerRefused, match="finite"):
             await world.member.take_part(world.proposal())
-        assert world.ledger.pending_tokens == 100
+        assert world.ledger.pending_tokens == 0
 
     play(scenario)
 

@@ -1,0 +1,159 @@
+"""Arithmetic by range gives what arithmetic on whole vectors gives."""
+
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from functools import partial
+
+import pytest
+import torch
+
+from swarm.averaging.state import outer_step, vectors, whitening
+from swarm.averaging.state.drift import Drift
+from swarm.averaging.state.global_state import initial_state, initial_state_from_parts
+from swarm.averaging.state.layout import fragment_layout
+from swarm.averaging.state.ledger import Ledger
+from swarm.codec import compress, seekable
+from swarm.codec.quantise import QuantisedVector
+from swarm.codec.seekable import SeekablePart, to_seekable
+from swarm.host.hardware.retention import FILE_RETENTION, FULL_RETENTION
+from swarm.host.store.run_store import RunStore
+from swarm.model.compute import split_bf16
+from swarm.model.specs import FragmentSpec, TensorSpec
+from swarm.train.storage.paused import PausedState
+from tests.unit.averaging.methods import test_released_methods as released
+
+SHAPES = {"norm": (300,), "tall": (130, 101), "wide": (99, 150)}
+LAYOUT = fragment_layout(
+    FragmentSpec(
+        0, (0, 1), tuple(TensorSpec(name, shape, needs_more_bits=name == "norm") for name, shape in SHAPES.items())
+    )
+)
+
+
+@pytest.fixture(autouse=True)
+def small_windows(monkeypatch):
+    monkeypatch.setattr(vectors, "WINDOW_VALUES", 768)
+    monkeypatch.setattr(seekable, "FRAME_BYTES", 500)
+
+
+def draw(seed):
+    generator = torch.Generator().manual_seed(seed)
+    return LAYOUT.flatten({name: torch.randn(shape, generator=generator) for name, shape in SHAPES.items()})
+
+
+def ledger_of(keep=FILE_RETENTION):
+    parameters = {name: torch.nn.Parameter(values.clone()) for name, values in LAYOUT.views(draw(0))}
+    return Ledger(initial_state(0, draw(0), 0), Drift(LAYOUT, parameters), keep), parameters
+
+
+@pytest.mark.parametrize("bits", [1, 2, 3, 4, 8, 32])
+def test_any_range_of_encoded_parts_has_the_bits_of_the_whole(bits):
+    parts = []
+    whole = []
+    for start, end in ((0, 1), (1, 40), (40, LAYOUT.num_blocks)):
+        shape = LAYOUT.part_shape(start, end, bits)
+        wire = compress.compress_values(draw(1)[256 * start : 256 * end], shape.num_fine, bits)
+        parts.append(SeekablePart(to_seekable(wire, shape)))
+        whole.append(compress.decompress_values(wire, *shape))
+        assert parts[-1].to_wire() == wire
+    for vector in (vectors.decoded(parts), vectors.buffered(vectors.decoded(parts))):
+        for span in (slice(None), slice(255, 513), slice(10_000, 10_300), slice(5, 5), slice(-7, None)):
+            assert vector[span].numpy().tobytes() == torch.cat(whole)[span].numpy().tobytes()
+
+
+@pytest.mark.parametrize("in_files", [False, True])
+@pytest.mark.parametrize("name", released.SETTINGS)
+def test_outer_steps_by_window_give_the_released_digests(name, in_files, tmp_path):
+    run = released.run_of(f"{name}@7")
+    layout = released.LAYOUT
+    start = released.values_of(0)
+    whole = initial_state(1, start, outer_step.num_buffers(run))
+    parts = [(100, start[100:]), (0, start[:100])]
+    state = initial_state_from_parts(1, layout.numel, parts, len(whole.buffers), folder=tmp_path if in_files else None)
+    for version, contributions in enumerate(released.CONTRIBUTIONS[12:19]):
+        average = released.values_of(version)
+        whole = outer_step.advance(run, whole, contributions, average.clone(), layout)
+        state = outer_step.advance(
+            run, state, contributions, vectors.scaled(vectors.lazy(average), 1), layout, in_files=in_files
+        )
+    assert state.digest == whole.digest and (state.source is not None) == in_files
+    assert outer_step.merge_base(run, layout, state)[:].equal(released.method_of(run).merge_base(whole, layout))
+
+
+@pytest.mark.parametrize("bound", [1.5, torch.inf])
+def test_whitening_by_range_equals_that_of_the_whole_and_can_be_undone(bound):
+    drift = draw(1) + 3 * (draw(1) != 0)
+    dict(LAYOUT.views(drift))["wide"][:33] = 0
+    transform = whitening.Transform.fit(LAYOUT, vectors.lazy(drift), bound=bound)
+    expected = whitening.whitened(LAYOUT, drift, columns=whitening.NARROW_COLUMNS, bound=bound)
+    torch.testing.assert_close(transform.apply(drift)[:], expected, atol=2e-3, rtol=0)
+    torch.testing.assert_close(transform.inverse(bytes).apply(expected)[:], drift, atol=2e-3, rtol=0)
+
+
+@pytest.mark.parametrize("kind", ["fp32", "split", "transposed"])
+def test_an_interrupted_write_is_completed_by_the_next(kind, monkeypatch):
+    ledger, parameters = ledger_of()
+    if kind == "split":
+        split_bf16.split_parameters(parameters.values())
+    if kind == "transposed":
+        parameters["tall"].data = parameters["tall"].data.T.contiguous().T
+    for version in (1, 2):
+        ledger.apply(replace(ledger.state, version=version, weights=draw(version)), "other", included=False)
+    add = split_bf16.add_fp32
+    calls = []
+
+    def fail_once(*arguments):
+        calls.append(arguments)
+        if len(calls) == 2:
+            raise torch.OutOfMemoryError
+        add(*arguments)
+
+    monkeypatch.setattr(split_bf16, "add_fp32", fail_once)
+    with pytest.raises(torch.OutOfMemoryError):
+        ledger.write_pending_updates()
+    assert ledger.contribute("probe", 3).values[:].abs().max() < 2e-4
+    ledger.write_pending_updates()
+    torch.testing.assert_close(LAYOUT.flatten(parameters), draw(2), atol=2e-4, rtol=0)
+
+
+def test_a_commit_need_not_wait_while_the_weights_are_written():
+    ledger, parameters = ledger_of()
+    commit = partial(ledger.apply, replace(ledger.state, version=2, weights=draw(2)), "second", included=False)
+    first = draw(1)
+
+    def read(start, end):
+        if start and ledger.state.version == 1:
+            network.submit(commit).result(timeout=20)
+        return first[start:end]
+
+    ledger.apply(replace(ledger.state, version=1, weights=vectors.LazyVector(LAYOUT.numel, read)), "a", included=False)
+    with ThreadPoolExecutor(1) as network:
+        ledger.write_pending_updates()
+    torch.testing.assert_close(LAYOUT.flatten(parameters), draw(2))
+
+
+def test_a_new_lookahead_ledger_copies_nothing():
+    run = released.run_of("lookahead@7")
+    state = initial_state(0, draw(0), 1)
+    drift = Drift(LAYOUT, dict(LAYOUT.views(draw(0))))
+    Ledger(state, drift, merge_base=partial(outer_step.merge_base, run, LAYOUT))
+    (update,) = drift._owed
+    assert update.total is None and all(isinstance(vector, vectors.LazyVector) for vector in update.move)
+
+
+@pytest.mark.parametrize("after", [FULL_RETENTION, FILE_RETENTION])
+@pytest.mark.parametrize("before", [FULL_RETENTION, FILE_RETENTION])
+def test_paused_work_resumes_with_more_or_less_memory(before, after, tmp_path):
+    ledger, parameters = ledger_of(before)
+    LAYOUT.add(-draw(1), parameters, 0)
+    expected = draw(1)
+    if not before.in_files:
+        ledger._feedback = QuantisedVector.of(draw(2))
+        expected += draw(2)
+    PausedState(RunStore(tmp_path), warn=pytest.fail).save({0: ledger}, {}, {})
+    resumed, _ = ledger_of(after)
+    PausedState(RunStore(tmp_path), warn=pytest.fail).resume_ledgers({0: resumed})
+    work = resumed.unfinished()
+    assert work.feedback is None or not after.in_files
+    found = work.drift[:] + (work.feedback.read() if work.feedback else 0)
+    torch.testing.assert_close(found, expected, atol=0.02, rtol=0)

@@ -1,0 +1,211 @@
+"""Peers whose states are in files train with peers whose states are in memory, on a simulated clock."""
+
+import asyncio
+import errno
+from dataclasses import replace
+
+import pytest
+import torch
+
+from swarm.averaging.commits.result_log import ResultLog
+from swarm.averaging.state import vectors
+from swarm.host.hardware.retention import BUFFERED_FILE_RETENTION, FILE_RETENTION, FULL_RETENTION
+from swarm.testing.faults.peer import Peer
+from swarm.testing.faults.scenario import LAYOUTS, outcome_of
+from swarm.testing.faults.schedule import draw
+from swarm.train.storage import autosave, checkpoint, state_file
+from swarm.train.storage.autosave import Autosave
+from tests.unit.averaging.live_swarm import applier_of, play_live, state_of, warnings_of
+
+IN_PARTS = replace(FULL_RETENTION, max_whole_values=0)
+FINE_TUNE = {"adaptive": True, "tokens_per_round": 400, "join": "invite"}
+LOOKAHEAD = {**FINE_TUNE, "long_run": True, "lookahead": True, "bits": 1, "warm_steps": 0}
+PLAIN = {"tokens_per_round": 800}
+LEVELS = pytest.mark.parametrize("keep", [FULL_RETENTION, FILE_RETENTION], ids=["memory", "files"])
+
+
+@pytest.fixture(autouse=True)
+def small_windows(monkeypatch):
+    monkeypatch.setattr(vectors, "WINDOW_VALUES", 512)
+    monkeypatch.setattr(vectors, "LONG_READ_WINDOWS", 1)
+
+
+@pytest.fixture
+def no_autosave(monkeypatch):
+    monkeypatch.setattr(Peer, "save", lambda peer: None)
+
+
+def drift_of(peer):
+    return applier_of(peer).ledger.unfinished().drift[:]
+
+
+async def reach(peer, version):
+    async with asyncio.timeout(100):
+        while state_of(peer).version < version:
+            await asyncio.sleep(1)
+
+
+def save(peer, folder):
+    return Autosave(peer.events.append, in_files=True).write(folder, peer.averager, dict, num_fragments=1)
+
+
+def load(folder):
+    found = checkpoint.load_newest(folder, numels={0: LAYOUTS[0].numel}, num_fragments=1, num_buffers=0, in_files=True)
+    return found.states[0]
+
+
+@pytest.mark.parametrize("method", [PLAIN, FINE_TUNE, LOOKAHEAD], ids=["plain", "fine_tune", "lookahead"])
+def test_all_levels_reach_the_same_state(method, monkeypatch):
+    monkeypatch.setattr("swarm.averaging.commits.context.ROUND_BUFFER_BYTES", 100)
+
+    async def scenario(swarm):
+        peers = [swarm.add(keep=keep) for keep in (FILE_RETENTION, IN_PARTS, FULL_RETENTION)]
+        await asyncio.sleep(20)
+        peers.append(swarm.add(keep=BUFFERED_FILE_RETENTION))
+        await asyncio.sleep(20)
+        state = await swarm.settle()
+        assert state.credit.keys() == {peer.id for peer in peers}
+        assert [state_of(peer).source is not None for peer in peers] == [True, False, False, True]
+        assert all(drift_of(peer).norm() < 8 * peer.learns[0].norm() for peer in peers)
+        assert not any(map(warnings_of, peers))
+
+    play_live(scenario, **method)
+
+
+@LEVELS
+def test_lookahead_trains_ahead_of_the_global_weights(keep):
+    async def scenario(swarm):
+        peer, *_ = [swarm.add(keep=keep) for _ in range(3)]
+        await asyncio.sleep(20)
+        state = state_of(peer)
+        ledger = applier_of(peer).ledger
+        ledger.discard_drift()
+        ledger.write_pending_updates()
+        weights, momentum = (dict(LAYOUTS[0].views(vector))["0.matrix"] for vector in state.vectors)
+        assert momentum.any() and peer.parameters["0.matrix"].equal(weights - momentum / 2)
+
+    play_live(scenario, **LOOKAHEAD)
+
+
+@LEVELS
+@pytest.mark.parametrize("value", [torch.nan, torch.inf, 1e35])
+def test_a_drift_that_cannot_be_encoded_is_discarded_with_a_warning(keep, value):
+    async def scenario(swarm):
+        peer = swarm.add(keep=keep)
+        await asyncio.sleep(2)
+        peer.parameters["0.matrix"][-1, -1] = value
+        await asyncio.sleep(30)
+        assert state_of(peer).version >= 2 and drift_of(peer).abs().max() < 1
+        assert applier_of(peer).ledger.num_discards == 1
+        assert ["not finite" in text for text in warnings_of(peer)] == [True]
+
+    play_live(scenario, **PLAIN)
+
+
+@LEVELS
+def test_all_of_a_drift_that_is_always_left_out_is_discarded(keep):
+    async def scenario(swarm):
+        *_, peer = [swarm.add(keep=keep) for _ in range(3)]
+        await asyncio.sleep(20)
+        noise = 4 * torch.randn(peer.parameters["0.matrix"].shape, generator=torch.Generator().manual_seed(0))
+        peer.parameters["0.matrix"] += noise
+        async with asyncio.timeout(100):
+            while not any("is discarded" in text for text in warnings_of(peer)):
+                await asyncio.sleep(1)
+        assert drift_of(peer).norm() < 0.05 * noise.norm()
+
+    play_live(scenario, **LOOKAHEAD)
+
+
+def test_a_checkpoint_replaces_the_results_and_is_written_once(tmp_path, no_autosave, monkeypatch):
+    monkeypatch.setattr(autosave, "MAX_APPENDED_ROUNDS", 3)
+
+    async def scenario(swarm):
+        peer = swarm.add(keep=FILE_RETENTION)
+        await reach(peer, 3)
+        saving = Autosave(print, in_files=True)
+        state = state_of(peer)
+        weights = state.weights[:]
+        results = peer.disk.spool.sizes("result-")
+        assert state.source.num_steps == state.version == 3 and saving.is_due(peer.averager)
+        assert save(peer, tmp_path) is None and save(peer, tmp_path) is None
+        assert state.source.num_steps == 0 and not saving.is_due(peer.averager)
+        first, second = tmp_path.glob("*/*.safetensors")
+        assert first.samefile(second) and load(tmp_path).digest == state.digest
+        await reach(peer, 4)
+        assert results and results.keys().isdisjoint(peer.disk.spool.sizes("result-"))
+        first.unlink()
+        second.unlink()
+        assert state.weights[:].equal(weights)
+
+    play_live(scenario, **PLAIN)
+
+
+def test_a_full_disk_loses_neither_a_version_nor_the_drift(tmp_path, no_autosave, monkeypatch):
+    def fail(*arguments):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    async def scenario(swarm):
+        peer = swarm.add(keep=FILE_RETENTION)
+        await reach(peer, 1)
+        save(peer, tmp_path)
+        stored = state_of(peer).digest
+        await reach(peer, 2)
+        write = peer.disk.spool.write
+        for prefix in ("scratch-", "result-"):
+            with monkeypatch.context() as patch:
+                patch.setattr(
+                    peer.disk.spool, "write", lambda name, data, at=prefix: (fail if at in name else write)(name, data)
+                )
+                await asyncio.sleep(15)
+        for target, replacement in ((f"{state_file.__name__}.free_bytes", lambda folder: 0), ("os.fsync", fail)):
+            with monkeypatch.context() as patch:
+                patch.setattr(target, replacement)
+                assert "disk" in save(peer, tmp_path)
+        assert state_of(peer).version == 2 and load(tmp_path).digest == stored
+        assert sum("No space left" in text and "rounds" in text for text in warnings_of(peer)) == 1
+        await reach(peer, 3)
+        state = await swarm.settle()
+        learnt = swarm._around.starts[0].weights - state.weights[:] + drift_of(peer)
+        assert state.tokens == 100 * peer.steps[0]
+        torch.testing.assert_close(learnt, peer.steps[0] * peer.learns[0], atol=0.02, rtol=0)
+
+    play_live(scenario, **PLAIN)
+
+
+@pytest.mark.parametrize("damaged", ["checkpoint", "result"])
+def test_a_damaged_file_is_noticed_and_the_state_downloaded(tmp_path, no_autosave, damaged):
+    async def scenario(swarm):
+        *_, peer = [swarm.add(keep=keep) for keep in (FULL_RETENTION, FULL_RETENTION, FILE_RETENTION)]
+        await asyncio.sleep(12)
+        save(peer, tmp_path)
+        await asyncio.sleep(8)
+        if damaged == "checkpoint":
+            with next(tmp_path.glob("*/*.safetensors")).open("r+b") as file:
+                file.seek(-1024, 2)
+                file.write(b"\1\2")
+        else:
+            for name, size in peer.disk.spool.sizes("result-").items():
+                peer.disk.spool.write(name, b"\1\2", size - 8)
+        assert "damaged" in save(peer, tmp_path) and len(checkpoint.all_checkpoints(tmp_path)) == 1
+        await asyncio.sleep(30)
+        await swarm.settle()
+        assert any("changed on disk" in text for text in warnings_of(peer))
+
+    play_live(scenario, **PLAIN)
+
+
+def test_results_on_disk_are_served_as_they_were_received(no_autosave):
+    async def scenario(swarm):
+        peer, other = [swarm.add(keep=keep) for keep in (FILE_RETENTION, FULL_RETENTION)]
+        await asyncio.sleep(20)
+        restarted = ResultLog(peer.disk.spool, 0, 10**6)
+        for result in applier_of(peer).history.commit(1).results:
+            assert await restarted.read(result.hash) == other.averager.context.results.get(result.hash)[:]
+
+    play_live(scenario, **PLAIN)
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 12))])
+def test_invariants_hold_among_faults(seed):
+    assert not outcome_of(replace(draw(seed), in_files=True)).problem
