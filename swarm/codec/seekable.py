@@ -10,6 +10,7 @@ from __future__ import annotations
 import errno
 import itertools
 import struct
+import threading
 from typing import NamedTuple
 
 import numpy as np
@@ -19,8 +20,16 @@ import zstandard
 from swarm.codec import compress, quantise
 from swarm.host.blobs import Blob, LazyBytes
 
-FRAME_BYTES = 32 * 1024
+FRAME_BYTES = 16 * 1024
 _HEADER = struct.Struct("<III")
+
+
+class _PerThread(threading.local):
+    def __init__(self) -> None:
+        self.decompress = zstandard.ZstdDecompressor().decompress
+
+
+_per_thread = _PerThread()
 
 
 class PartShape(NamedTuple):
@@ -53,6 +62,7 @@ class SeekablePart:
             self._offsets = np.frombuffer(blob[_HEADER.size : _HEADER.size + 4 * count], np.uint32, count)
         except (struct.error, KeyError, ValueError):
             raise _damaged() from None
+        self._unit = self._decompress(quantise.UNIT_BYTES, 0)  # every range needs it
 
     def decode(self, start: int, end: int) -> torch.Tensor:
         """See `quantise.dequantise_range`."""
@@ -66,12 +76,15 @@ class SeekablePart:
         return LazyBytes(self.shape.quantised_bytes, self._read)
 
     def _read(self, size: int, offset: int) -> bytes:
+        return self._unit if (size, offset) == (len(self._unit), 0) else self._decompress(size, offset)
+
+    def _decompress(self, size: int, offset: int) -> bytes:
         first, skipped = divmod(offset, FRAME_BYTES)
         edges = self._offsets[first : -(-(offset + size) // FRAME_BYTES) + 1].tolist()
         if not edges or edges != sorted(edges):
             raise _damaged()
         data = memoryview(self._blob[edges[0] : edges[-1]])
-        decompress = zstandard.ZstdDecompressor().decompress
+        decompress = _per_thread.decompress
         try:
             frames = [decompress(data[low - edges[0] : high - edges[0]]) for low, high in itertools.pairwise(edges)]
         except (zstandard.ZstdError, MemoryError):

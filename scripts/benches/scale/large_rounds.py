@@ -1,6 +1,6 @@
 """Measures the memory, CPU time and disk writes of rounds of one large fragment, and compares them with the plans.
 
-    PYTHONPATH=scripts python -m benches.scale.large_rounds --values 200 --peers 2 --method lookahead
+    THP_MEM_ALLOC_ENABLE=1 PYTHONPATH=scripts python -m benches.scale.large_rounds --values 200 --peers 2 --method lookahead
 
 Real averagers run in this process on the simulated clock, with noise as training. All figures are per peer, except
 that the peak is that of the process, beyond its working weights. It needs Linux.

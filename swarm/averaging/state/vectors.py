@@ -19,9 +19,10 @@ from swarm.codec.quantise import BLOCK_VALUES
 from swarm.codec.seekable import SeekablePart
 from swarm.host.blobs import Blob
 
-WINDOW_VALUES = 2**19
-"""Values that are processed together. A window consists of whole blocks, and of whole chunks of a state"""
-LONG_READ_WINDOWS = 8
+WINDOW_VALUES = 3 * 2**16
+"""Values that are processed together. A window consists of whole blocks, and of whole chunks of a state. It is
+below `malloc.LARGE_BYTES`, because clearing new pages would take several times as long as the arithmetic"""
+LONG_READ_WINDOWS = 16
 """For reads with a high fixed cost, such as waiting for a GPU"""
 
 

@@ -14,13 +14,17 @@ import sys
 LARGE_BYTES = 1024 * 1024
 HEAP_BYTES = 64 * 1024 * 1024
 """size of one heap of a thread; a block takes at most half of it"""
-_TOP_PAD, _MMAP_THRESHOLD = -2, -3
-"""M_TOP_PAD and M_MMAP_THRESHOLD of malloc.h"""
+SPARE_BYTES = 8 * LARGE_BYTES
+"""free memory that a heap may keep in any case, so that a loop over small tensors does not need new pages each time"""
+_TRIM_THRESHOLD = -1
+_TOP_PAD = -2
+_MMAP_THRESHOLD = -3
+"""M_TRIM_THRESHOLD, M_TOP_PAD and M_MMAP_THRESHOLD of malloc.h"""
 
 
 def return_freed_memory() -> bool:
     """Return blocks over 1 MiB to the system when they are freed. Returns False, and does nothing, without glibc."""
-    return _set_options({_MMAP_THRESHOLD: LARGE_BYTES})
+    return _set_options({_MMAP_THRESHOLD: LARGE_BYTES, _TRIM_THRESHOLD: SPARE_BYTES})
 
 
 def keep_freed_memory() -> bool:
