@@ -124,6 +124,7 @@ class Averager:
                 fragment.applier.history.remember(commits[index], state.version, state.digest)
             fragment.enter(Lifecycle.READY)
         self._handlers.register()
+        self._size_buffers()
         context.watch_rounds(
             lambda: [
                 fragment.index for fragment in list(self._fragments.values()) if self._scheduler.is_in_round(fragment)
@@ -366,6 +367,7 @@ class Averager:
             self.context, index, layout, state, parameters, on_commit=self._on_commit, start_is_valid=trusted
         )
         self._handlers.register()
+        self._size_buffers()
         try:
             downloaded = await self._sync(fragment.applier)
         except BaseException:
@@ -389,6 +391,7 @@ class Averager:
             await asyncio.sleep(TICK_S)
         fragment.enter(Lifecycle.GONE)
         del self._fragments[index]
+        self._size_buffers()
         await fragment.delete_files()
         if self.spares is not None and not self._tips_elsewhere(index):  # no other peer has it
             await self.spares.write(fragment.ledger.state, fragment.applier.history)
@@ -396,6 +399,14 @@ class Averager:
         self._refresh_counts()
         self._tell_all()
         return fragment.ledger.pending_tokens
+
+    def _size_buffers(self) -> None:
+        """With states in files, the memory plan allows buffers in proportion to the held fragments."""
+        keep = self.context.retention
+        if keep.in_files:
+            states = [fragment.ledger.state for fragment in self._fragments.values()]
+            self.context.lasting.memory_bytes = keep.kept_bytes_per_value * sum(one.weights.numel() for one in states)
+            self.context.state_cache.max_bytes = int(keep.cached_share * sum(one.num_bytes for one in states))
 
     def _may_go(self, fragment: FragmentAverager) -> bool:
         if fragment.ledger.pending_tokens or self._scheduler.is_in_round(fragment):
@@ -442,9 +453,6 @@ class Averager:
     def _refresh_counts(self) -> None:
         self._refreshed_at, statuses = asyncio.get_running_loop().time(), self.context.directory.alive()
         self.amendment_exchange.poll()
-        if self.context.retention.in_files:
-            values = sum(fragment.applier.layout.numel for fragment in self._fragments.values())
-            self.context.lasting.memory_bytes = self.context.retention.kept_bytes_per_value * values
         for fragment in self._ready():
             fragment.tidy_snapshots()
         self._trained_tokens = min((self._scheduler.trained_tokens(one, statuses) for one in self._ready()), default=0)

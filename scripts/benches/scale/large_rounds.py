@@ -1,6 +1,6 @@
 """Measures the memory, CPU time and disk writes of rounds of one large fragment, and compares them with the plans.
 
-    THP_MEM_ALLOC_ENABLE=1 PYTHONPATH=scripts python -m benches.scale.large_rounds --values 200 --peers 2 --method lookahead
+    THP_MEM_ALLOC_ENABLE=1 PYTHONPATH=scripts python -m benches.scale.large_rounds --peers 2 --method lookahead
 
 Real averagers run in this process on the simulated clock, with noise as training. All figures are per peer, except
 that the peak is that of the process, beyond its working weights. It needs Linux.
@@ -16,6 +16,7 @@ import re
 import tempfile
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -48,6 +49,7 @@ METHODS: dict[str, dict[str, Any]] = {
 LEVELS = {
     "files": retention.FILE_RETENTION,
     "buffered": retention.BUFFERED_FILE_RETENTION,
+    "cached": replace(retention.CACHED_FILE_RETENTION, cached_share=1.1),  # this is one of many fragments
     "memory": retention.MINIMAL_RETENTION,
 }
 

@@ -312,7 +312,14 @@ class Applier:
         check_sizes(run, state, commit, peaks)
         tokens = commit.counted_tokens(run, state)
         new = outer_step.advance(
-            run, state, tokens, average, self.layout, peaks=peaks, in_files=self.context.retention.in_files
+            run,
+            state,
+            tokens,
+            average,
+            self.layout,
+            peaks=peaks,
+            in_files=self.context.retention.in_files,
+            cache=self.context.state_cache,
         )
         if (roster := commit.roster_after(run, state.control.roster)) is not new.control.roster:
             new = replace(new, control=new.control.model_copy(update={"roster": roster}))

@@ -22,6 +22,7 @@ from swarm.averaging.commits.request_windows import RequestWindows
 from swarm.averaging.commits.stale_work import DiscardReport
 from swarm.averaging.commits.upload_meter import UploadMeter
 from swarm.averaging.state.roster import Roster
+from swarm.averaging.state.state_source import WindowCache
 from swarm.averaging.state.turns import FragmentTurns, SlowUploads
 from swarm.averaging.state.unlinked import UnlinkedReducers
 from swarm.config import RunConfig
@@ -72,6 +73,7 @@ class Context:
     """whether a round without these peers would leave out a text that is due (averaging/texts/pacer.py)"""
     spool: Spool = field(default_factory=MemorySpool)
     windows: RequestWindows = field(init=False, default_factory=RequestWindows)
+    state_cache: WindowCache = field(init=False, default_factory=WindowCache)
     results: ResultStore = field(init=False)
     amendments: KnownAmendments = field(init=False)
     colleagues: Colleagues = field(init=False, default_factory=Colleagues)

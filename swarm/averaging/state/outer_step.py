@@ -14,7 +14,7 @@ from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.rules import rules_of
-from swarm.averaging.state.state_source import StateSource, Window
+from swarm.averaging.state.state_source import StateSource, Window, WindowCache
 from swarm.averaging.state.vectors import LazyVector, Vector
 from swarm.config import RunConfig
 
@@ -43,6 +43,7 @@ def advance(
     *,
     peaks: Tensor | None = None,
     in_files: bool = False,
+    cache: WindowCache | None = None,
 ) -> GlobalState:
     """The next version. It may overwrite `average`. `contributions`: peer id -> tokens that count; `peaks`:
     `result_size.block_peaks(average)`, if the caller has them already. With `in_files`, the new state computes its
@@ -75,7 +76,7 @@ def advance(
     if isinstance(average, Tensor):
         stepped = step(state.window(0, len(average)), average, layout)
     else:
-        source = (state.source or StateSource.of(state.vectors)).after(step_window)
+        source = (state.source or StateSource.of(state.vectors)).after(step_window, cache)
         stepped = source.vectors(layout.numel, len(state.vectors))
         if not in_files:
             stepped = _in_memory(stepped)

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from swarm.averaging.state import vectors
@@ -25,6 +26,8 @@ Window = tuple[Tensor, ...]
 """The same range of the weights and of each buffer"""
 Step = Callable[[Window, int, int], Window]
 """Computes the range [start, end) of the next version from that of the previous one"""
+
+FEWEST_CACHED_STEPS = 2
 
 _last_read = threading.local()
 """A thread usually reads the same range of several vectors, or of consecutive versions"""
@@ -40,11 +43,39 @@ class _Base:
 
     def read(self, start: int, end: int) -> Window:
         window = tuple(vector[start:end] for vector in self._stored)
-        if start % vectors.WINDOW_VALUES == 0 and end == min(start + vectors.WINDOW_VALUES, self._stored[0].numel()):
-            found = [checksum(values) for values in window]
-            if self._checksums.setdefault(start, found) != found:
-                self.has_changed = True
+        found = [checksum(values) for values in window]
+        if self._checksums.setdefault(start, found) != found:
+            self.has_changed = True
         return window
+
+
+class WindowCache:
+    """Windows that took many steps to compute. A round reads its base three or four times, the last time while
+    training waits. Buffers are reused, since memory that one thread frees is of no use to the heap of another."""
+
+    def __init__(self) -> None:
+        self.max_bytes = 0
+        self._buffers: dict[object, Tensor] = {}
+        self._lock = threading.Lock()
+
+    def get(self, key: object, length: int) -> Window | None:
+        with self._lock:
+            buffer = self._buffers.get(key)
+            return None if buffer is None else tuple(row[:length].clone() for row in buffer)
+
+    def put(self, key: object, window: Window) -> None:
+        capacity = self.max_bytes // (4 * len(window) * vectors.WINDOW_VALUES)
+        with self._lock, torch.inference_mode(False):  # or only validation could reuse its buffers
+            if not capacity or key in self._buffers:
+                return
+            buffer = None
+            while len(self._buffers) >= capacity:
+                buffer = self._buffers.pop(next(iter(self._buffers)))
+            if buffer is None:
+                buffer = torch.empty(len(window), vectors.WINDOW_VALUES)
+            for row, values in zip(buffer, window, strict=True):
+                row[: len(values)] = values
+            self._buffers[key] = buffer
 
 
 class _Derived(NamedTuple):
@@ -55,7 +86,8 @@ class _Derived(NamedTuple):
 class StateSource:
     """Any thread may call any method."""
 
-    def __init__(self, origin: _Base | _Derived) -> None:
+    def __init__(self, origin: _Base | _Derived, cache: WindowCache | None = None) -> None:
+        self._cache = cache
         self.saved: dict[str, tuple[Path, str]] = {}
         """By the digest of a state with these vectors, its newest file and the SHA-256 of that"""
         self._origin = origin
@@ -65,8 +97,8 @@ class StateSource:
     def of(cls, stored: Sequence[Vector]) -> StateSource:
         return cls(_Base(stored))
 
-    def after(self, step: Step) -> StateSource:
-        return StateSource(_Derived(self, step))
+    def after(self, step: Step, cache: WindowCache | None) -> StateSource:
+        return StateSource(_Derived(self, step), cache)
 
     def rebase(self, stored: Sequence[Vector]) -> None:
         """Read from these vectors from now on, which must have the same values. Later versions do so too."""
@@ -83,11 +115,12 @@ class StateSource:
         return self._root()[0].has_changed
 
     def vectors(self, numel: int, count: int) -> list[StateVector]:
-        return [StateVector(numel, partial(self._read_one, index), self) for index in range(count)]
+        return [StateVector(numel, partial(self._read_one, numel, index), self) for index in range(count)]
 
-    def _read_one(self, index: int, start: int, end: int) -> Tensor:
+    def _read_one(self, numel: int, index: int, start: int, end: int) -> Tensor:
+        first = start - start % vectors.WINDOW_VALUES  # only whole windows are cached and checked
         try:
-            return self._read(start, end)[index]
+            return self._read(first, min(numel, first + vectors.WINDOW_VALUES))[index][start - first : end - first]
         except OSError as error:
             if error.errno in (errno.EIO, errno.ENOENT):
                 self._root()[0].has_changed = True
@@ -103,10 +136,15 @@ class StateSource:
             if isinstance(origin, _Base):
                 window = origin.read(start, end)
                 break
+            if self._cache and (cached := self._cache.get((source._key, start), end - start)):
+                window = cached
+                break
             steps.append(origin.step)
             source = origin.parent
         for step in reversed(steps):
             window = step(window, start, end)
+        if self._cache and len(steps) >= FEWEST_CACHED_STEPS:
+            self._cache.put((self._key, start), window)
         _last_read.entry = (self._key, start, end), window
         return window
 

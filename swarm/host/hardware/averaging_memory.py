@@ -41,7 +41,9 @@ def averaging_rows(size: StageSize, work: Workload) -> list[tuple[str, int]]:
 
 def _in_files(size: StageSize, work: Workload) -> list[tuple[str, int]]:
     buffered = min(ROUND_BUFFER_BYTES, ENCODED_COPIES * size.largest_fragment)
+    state = size.num_parameters * (1 + work.buffers) * FP32_BYTES
     return [
+        ("cache of the global weights on disk", int(work.retention.cached_share * state)),  # WindowCache
         # Context.lasting
         ("own contributions and error feedback", int(work.retention.kept_bytes_per_value * size.num_parameters)),
         # PartReducer and Context.transient

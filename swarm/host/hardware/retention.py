@@ -40,6 +40,8 @@ class Retention:
     """Whether the global state is in files. That does not apply to `sync` runs, where it changes with every step"""
     kept_bytes_per_value: float = 0.0
     """With `in_files`, the memory for own contributions and a reducer's error feedback. The rest goes to files"""
+    cached_share: float = 0.0
+    """With `in_files`, the share of the state that stays in memory for the next reads of the same round"""
 
     def works_in_parts(self, numel: int) -> bool:
         return self.in_files or numel > self.max_whole_values
@@ -69,5 +71,13 @@ MINIMAL_RETENTION = Retention(
 )
 FILE_RETENTION = replace(MINIMAL_RETENTION, in_files=True)
 BUFFERED_FILE_RETENTION = replace(FILE_RETENTION, keeps_previous=True, kept_bytes_per_value=0.75)
-RETENTION_LEVELS = (FULL_RETENTION, REDUCED_RETENTION, MINIMAL_RETENTION, BUFFERED_FILE_RETENTION, FILE_RETENTION)
+CACHED_FILE_RETENTION = replace(BUFFERED_FILE_RETENTION, cached_share=1 / 6)
+RETENTION_LEVELS = (
+    FULL_RETENTION,
+    REDUCED_RETENTION,
+    MINIMAL_RETENTION,
+    CACHED_FILE_RETENTION,
+    BUFFERED_FILE_RETENTION,
+    FILE_RETENTION,
+)
 """in descending order of memory use"""

@@ -66,7 +66,11 @@ class RunStore:
 
     # Transfers
     downloads = Folder("downloads", "Fragments of the result that have arrived", REBUILD)
-    catch_up = Folder("catch-up", "States and results of rounds, while this peer or another one catches up", REBUILD)
+    catch_up = Folder(
+        "catch-up",
+        "States and results of rounds for catching up, and the results and buffers of a state in files",
+        REBUILD,
+    )
     delivery = Folder("delivery", "The files of a running delivery to the owner", REBUILD)
     mailbox_transfer = Folder("mailbox-transfer", "The files of a running transfer to or from the mailbox", REBUILD)
     pending = Folder(PENDING_FOLDER, "A verified checkpoint and its scores, while they are moved into place", SKIP)

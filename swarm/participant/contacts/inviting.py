@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from swarm.averaging.traffic import MOST_DAILY_BYTES, total_round_bytes
+from swarm.averaging.traffic import MOST_DAILY_BYTES, USUAL_UPLOAD_BYTES_PER_S, total_round_bytes
 from swarm.config import SPOKEN_FORMATS, RunConfig
 from swarm.config.formats import release_of_format
 from swarm.config.loop import HOW_TO_JOIN_LOOP
@@ -135,7 +135,7 @@ def describe_upload(run: RunConfig, store: RunStore, progress: dict[str, Any]) -
     total = total_round_bytes(run, store.round_bytes.read(int) or 0)
     if 0 < total < MOST_DAILY_BYTES:
         return f"about {format_bytes(total)} for the whole run"
-    return f"up to {format_bytes(MOST_DAILY_BYTES)} a day at 20 Mbit/s"
+    return f"up to {format_bytes(MOST_DAILY_BYTES)} a day at {8 * USUAL_UPLOAD_BYTES_PER_S / 1e6:g} Mbit/s"
 
 
 def _planned_memory(store: RunStore) -> str:

@@ -48,7 +48,7 @@ class LocalWeights:
     blocks_at: Callable[[], str] | None = None
     """as in `Rebuilder`; None: lost fragments are not rebuilt"""
     saved: checkpoint.Checkpoint | None = None
-    """The newest checkpoint, if it has been opened already"""
+    """The newest checkpoint, if it has been opened already. `restore_state` empties it too"""
 
 
 @dataclass(frozen=True)
@@ -110,9 +110,10 @@ def restore_state(
             disk.write(state)  # a fragment that this peer held before becomes a spare copy
     if not held.spares_fit:
         disk.stop_offering_space()
-    held.states.update(states)
     for state in states.values():
-        layouts[state.fragment].write(state.weights, held.parameters)
+        if state is not held.states[state.fragment]:
+            layouts[state.fragment].write(state.weights, held.parameters)
+    held.states.update(states)
 
     paused = PausedState(store, warn=warn) if run.averaging.method.has_inner_steps else None
     position = saved.stream if saved is not None else {}
@@ -155,6 +156,8 @@ def restore_state(
         own = "this peer's checkpoint" if states else "a spare copy of this peer's"
         origin = f"from {own}" if states or spare else "nothing is trained yet"
     held.states.clear()
+    if saved is not None:
+        saved.states.clear()  # or the disk space of its files would never be freed
     one = " (no second peer could confirm it)" if averager.synchroniser.attested_by_one else ""
     tokens = min(state.tokens for state in averager.states())
     model = f"the model after {format_count(tokens)} tokens" if tokens else "the initial model"

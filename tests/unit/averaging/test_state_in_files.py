@@ -61,7 +61,7 @@ def test_all_levels_reach_the_same_state(method, monkeypatch):
     async def scenario(swarm):
         peers = [swarm.add(keep=keep) for keep in (FILE_RETENTION, IN_PARTS, FULL_RETENTION)]
         await asyncio.sleep(20)
-        peers.append(swarm.add(keep=BUFFERED_FILE_RETENTION))
+        peers.append(swarm.add(keep=replace(BUFFERED_FILE_RETENTION, cached_share=2.0)))
         await asyncio.sleep(20)
         state = await swarm.settle()
         assert state.credit.keys() == {peer.id for peer in peers}

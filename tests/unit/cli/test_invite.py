@@ -284,7 +284,7 @@ def test_a_model_that_is_named_after_its_text_has_that_name_once():
         (100_000, {}, "about 15 MB for the whole run"),
         (100_000, {"daily_bytes": 108 * 10**9, "seconds_left": None}, "about 15 MB for the whole run"),
         (100_000, {"daily_bytes": 25 * 10**9, "seconds_left": 60}, "about 25 GB a day"),
-        (3 * 10**9, {}, "up to 108 GB a day at 20 Mbit/s"),
+        (3 * 10**9, {}, "up to 54 GB a day at 10 Mbit/s"),
     ],
 )
 def test_the_upload_is_forecast_before_the_speed_is_known(tmp_path, round_bytes, progress, expected):

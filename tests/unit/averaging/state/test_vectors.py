@@ -12,6 +12,7 @@ from swarm.averaging.state.drift import Drift
 from swarm.averaging.state.global_state import initial_state, initial_state_from_parts
 from swarm.averaging.state.layout import fragment_layout
 from swarm.averaging.state.ledger import Ledger
+from swarm.averaging.state.state_source import StateSource, WindowCache
 from swarm.codec import compress, seekable
 from swarm.codec.quantise import QuantisedVector
 from swarm.codec.seekable import SeekablePart, to_seekable
@@ -157,3 +158,25 @@ def test_paused_work_resumes_with_more_or_less_memory(before, after, tmp_path):
     assert work.feedback is None or not after.in_files
     found = work.drift[:] + (work.feedback.read() if work.feedback else 0)
     torch.testing.assert_close(found, expected, atol=0.02, rtol=0)
+
+
+def test_a_cache_spares_the_steps_of_an_earlier_read_and_keeps_its_size():
+    cache = WindowCache()
+    cache.max_bytes = 2 * 4 * vectors.WINDOW_VALUES
+    steps = []
+    sources = [StateSource.of([torch.arange(3000.0)])]
+
+    def step(window, start, end):
+        steps.append(start)
+        return (window[0] + 1,)
+
+    def steps_to_read(version, start, end):
+        steps.clear()
+        assert sources[version].vectors(3000, 1)[0][start:end].equal(torch.arange(3000.0)[start:end] + version)
+        return len(steps)
+
+    for _ in range(6):
+        sources.append(sources[-1].after(step, cache))
+    assert steps_to_read(5, 0, 1500) == 2 * 5
+    assert steps_to_read(6, 10, 1400) == 2
+    assert steps_to_read(5, 1600, 3000) == steps_to_read(5, 0, 1500) == 2 * 5
