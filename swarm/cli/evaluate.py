@@ -113,9 +113,12 @@ def with_held_out_text(asked: OpenedModel, options: argparse.Namespace) -> tuple
         has_bidirectional_prompt=asked.prompt_format.has_bidirectional_prompt,
         leading_ids=asked.prompt_format.leading_ids,
     )
+    objectives = options.objectives
+    if config.model.new_rows and any(phase.spec.has_sentinels for phase in config.phases):
+        objectives = objectives or ["causal"]  # the original has no rows for sentinels
     return (
         dataclasses.replace(asked, run=config, files=files, prompt_format=prompt_format),
-        argparse.Namespace(**{**vars(options), "data": None}),
+        argparse.Namespace(**{**vars(options), "data": None, "objectives": objectives}),
     )
 
 

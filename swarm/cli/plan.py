@@ -87,9 +87,12 @@ def plan(options: argparse.Namespace) -> dict[str, Any]:
         scaled_to,
     )
     from swarm.forecast.outlook import describe_peers
+    from swarm.model.source_config import with_file_config
     from swarm.train.holding.memory_planner import planner_of
     from swarm.train.optim.long_run_defaults import with_file_defaults
 
+    model = with_file_config(run.model, lambda text: print_wrapped(f"warning: {text}"))
+    run = dataclasses.replace(run, model=model, format=SPOKEN_FORMATS[1] if model.new_rows else run.format)
     run = with_file_defaults(run, run_file(options.run))
     if found is not None and run.averaging.method.is_lockstep:
         raise ConfigError(

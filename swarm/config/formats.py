@@ -74,6 +74,8 @@ class FormatRules:
     """compressed files are read past padding and with any window, and damage is an error (compressed_streams.py)"""
     reads_more_layouts: bool = False
     """folders and extensions name splits, <doc> tags end documents, and JSON holds bare chats or documents by name"""
+    grows_models: bool = False
+    """a pretrained model gets the rows and positions that its run needs, and changes to its config (model_growth.py)"""
 
 
 FORMAT_RULES = {
@@ -120,6 +122,7 @@ FORMAT_RULES[8] = replace(
     reads_all_streams=True,
     reads_more_layouts=True,
     follows_pending_work=True,
+    grows_models=True,
 )
 
 

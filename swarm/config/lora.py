@@ -7,6 +7,8 @@ from dataclasses import dataclass, field
 
 from swarm.config.reader import need, short_repr
 
+MAX_VOCABULARY = 2**21
+
 
 @dataclass(frozen=True)
 class LoraConfig:
@@ -28,6 +30,14 @@ class LoraConfig:
     tokens: list[int] | None = None
     """Ids of tokens whose rows in the embedding and the head are trained too. Default, from format 3 on: the peer that
     starts the run fills in the markers and added tokens that the run uses and the model has never learnt"""
+    token_ranges: list[tuple[int, int]] | None = None
+    """The same as ranges `[first, end]` that exclude their end, for many tokens. Needs format 8"""
+
+    @property
+    def token_ids(self) -> list[int]:
+        """Those of `tokens` and `token_ranges`, each once."""
+        in_ranges = (token for first, end in self.token_ranges or () for token in range(first, end))
+        return list(dict.fromkeys([*(self.tokens or ()), *in_ranges]))
 
     def __post_init__(self) -> None:
         need(1 <= self.rank <= 1024, "model.lora.rank must be 1 to 1024")
@@ -41,3 +51,5 @@ class LoraConfig:
         tokens = self.tokens or []
         are_ids = len(set(tokens)) == len(tokens) and all(token >= 0 for token in tokens)
         need(are_ids, "model.lora.tokens must be token ids, each once", f"got {short_repr(tokens)}")
+        edges = [0, *(edge for pair in self.token_ranges or () for edge in pair), MAX_VOCABULARY]
+        need(edges == sorted(edges), f"model.lora.token_ranges must ascend from 0 to at most {MAX_VOCABULARY}")

@@ -34,7 +34,7 @@ from swarm.config.data import (
 )
 from swarm.config.formats import check_format_is_known, rules_of_format
 from swarm.config.loop import LoopConfig
-from swarm.config.lora import LoraConfig
+from swarm.config.lora import MAX_VOCABULARY, LoraConfig
 from swarm.config.objectives import ObjectiveSpec
 from swarm.config.optimizers import INNER_OPTIMIZERS
 from swarm.config.peer import MAX_FRAGMENTS
@@ -56,8 +56,8 @@ PINNED_FORMAT = 4
 
 @dataclass(frozen=True)
 class ModelConfig:
-    """Which model: `config`, or `source`, or both. With both, the weights are those of `source`, and its own config
-    need not be fetched."""
+    """Which model: `config`, or `source`, or both. With both, the weights are those of `source`, and the keys of
+    `config` replace those of its own."""
 
     config: dict[str, Any] | None = None
     """Hugging Face config as in `config.json`, with `model_type`. Without `source`, the weights start random, from the
@@ -71,6 +71,9 @@ class ModelConfig:
     from_scratch: bool = False
     """Records that the weights began random, so that an export claims no chat template or generation settings from the
     tokenizer's folder. Needs format 7"""
+    new_rows: int = 0
+    """Rows that are [added](run-config.md#growing-a-model) to the pretrained embedding and head. The peer that starts
+    the run raises it to what the tokenizer and the objectives need. Needs format 8"""
 
 
 @dataclass(frozen=True)
@@ -348,8 +351,9 @@ def canonical_json(run: RunConfig) -> bytes:
         for name in OMITTED_IF_EMPTY:
             if not document[name]:
                 del document[name]
-        if not run.model.from_scratch:
-            del document["model"]["from_scratch"]
+        for key in ("from_scratch", "new_rows"):
+            if not document["model"][key]:
+                del document["model"][key]
         if run.model.lora is None:
             del document["model"]["lora"]
         else:
@@ -488,6 +492,9 @@ def _check_run(run: RunConfig) -> None:
     if model.from_scratch:
         need(rules_of_format(run.format).marks_new_models, "model.from_scratch needs format 7", why)
         need(model.source is None and whole, "remove model.from_scratch to use model.source or model.lora")
+    need(0 <= model.new_rows <= MAX_VOCABULARY, f"model.new_rows must be 0 to {MAX_VOCABULARY}")
+    if model.new_rows or (model.lora is not None and model.lora.token_ranges is not None):
+        need(rules_of_format(run.format).grows_models, "model.new_rows and lora.token_ranges need format 8", why)
     allows_long = rules_of_format(run.format).scales_long_runs
     need(not averaging.long_run or allows_long, "averaging.long_run needs format 6", why)
     need(not averaging.lookahead or run.format >= LOOKAHEAD.first_format, "averaging.lookahead needs format 7", why)

@@ -38,7 +38,8 @@ def exported_tokenizer(
     `base`: folder of the frozen model, if it is known. Raises ConfigError as `load_tokenizer` does."""
     if is_gguf_byte_model(run, model_type=model_type, rows=rows):
         return _sentencepiece_bytes()
-    tokenizer = _as_trained(load_tokenizer(run, base=base), run)
+    tokenizer = _as_trained(load_tokenizer(run, rows=rows, base=base), run)
+    tokenizer.model_max_length = max(tokenizer.model_max_length, run.train.sequence_length)
     if isinstance(tokenizer.chat_template, str):  # Llama 3.2 writes the date into each prompt, and training fixes it
         tokenizer.chat_template = with_fixed_date(tokenizer.chat_template)
     uses_ul2 = any(phase.spec.has_sentinels for phase in run.all_phases())

@@ -13,7 +13,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedModel, P
 
 from swarm.config import DataConfig, ModelConfig, PeerConfig, RunConfig
 from swarm.data.files.local_files import FilesBelow, LocalFiles
-from swarm.data.text.tokenizer import load_tokenizer
+from swarm.data.text.tokenizer import spell_out_tokens, trained_tokenizer
 from swarm.errors import ConfigError, SwarmError, one_line
 from swarm.events import Event, Warning
 from swarm.host.program import default_home
@@ -188,7 +188,7 @@ def _is_model_folder(folder: Path) -> bool:
 def _live(observer: Observer, say: Callable[[str], None]) -> OpenedModel:
     run, model = observer.run, SwarmModel(observer)
     base = global_weights.fetch_model(observer, None, with_base=False, say=say)
-    tokenizer, vocabulary = load_tokenizer(run, base=base), architecture(run).get_text_config().vocab_size
+    tokenizer, vocabulary = trained_tokenizer(run, base=base), architecture(run).get_text_config().vocab_size
     return OpenedModel(
         f"the live swarm of {run.run_id}",
         model,
@@ -204,7 +204,7 @@ def _live(observer: Observer, say: Callable[[str], None]) -> OpenedModel:
 
 def _checkpoint(found: GlobalWeights, place: Placer) -> OpenedModel:
     run, model = found.run, place(partial(checkpoint_model, found))
-    tokenizer, vocabulary = with_trained_template(load_tokenizer(run, base=found.base), found), embedding_rows(model)
+    tokenizer, vocabulary = with_trained_template(trained_tokenizer(run, base=found.base), found), embedding_rows(model)
     return OpenedModel(
         f"{'the best' if found.is_best else 'a'} checkpoint of {run.run_id} after {found.tokens:,} tokens",
         LocalModel(model),
@@ -249,6 +249,8 @@ def _opened(
     metadata: dict[str, Any],
 ) -> OpenedModel:
     vocabulary = embedding_rows(model)
+    if len(tokenizer) > vocabulary and hasattr(tokenizer, "backend_tokenizer"):
+        spell_out_tokens(tokenizer, vocabulary)
     prompt_format = usual_format(model, tokenizer) if run is None else prompt_format_of_run(run, tokenizer, vocabulary)
     return OpenedModel(
         what,

@@ -16,7 +16,7 @@ from transformers import PreTrainedTokenizerBase
 from swarm.averaging.state.credit import mean_credit
 from swarm.config import RunConfig, canonical_json, run_from_json
 from swarm.data.shared.manifest import file_sources
-from swarm.data.text.tokenizer import BYTES, load_tokenizer
+from swarm.data.text.tokenizer import BYTES, trained_tokenizer
 from swarm.errors import ConfigError
 from swarm.host.saved_run import DISPOSABLE_MARKER
 from swarm.inference import exported_tokenizer
@@ -58,7 +58,7 @@ def export_run(
     run, weights = found.run, plain_weights(found, with_adapters=with_adapters)
     dtype = dtype or default_dtype(found, weights.num_parameters)
     check_disk_space((out, weights.num_parameters * dtype.itemsize))
-    model, tokenizer, extras = weights.model, load_tokenizer(run, base=found.base), open_extras(run, found.base)
+    model, tokenizer, extras = weights.model, trained_tokenizer(run, base=found.base), open_extras(run, found.base)
     limits = limits_elsewhere(run, model, is_tied=weights.is_tied)
     if extras.warning:
         say(extras.warning)
@@ -99,7 +99,7 @@ def export_adapter(found: GlobalWeights, out: Path, *, say: Say = lambda text: N
     run, lora = found.run, found.run.model.lora
     assert lora is not None
     tokenizer = _tokenizer(found, found.held.model)
-    facts = model_card_facts(found, found.held.model, load_tokenizer(run, base=found.base), is_adapter=True)
+    facts = model_card_facts(found, found.held.model, trained_tokenizer(run, base=found.base), is_adapter=True)
     base = run.model.source
     if base is None and found.base is not None and not is_received(found.base):
         base = str(Path(found.base).expanduser().resolve())

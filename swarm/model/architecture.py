@@ -75,6 +75,8 @@ def architecture(run: RunConfig, *, dequantizes: str = "") -> PreTrainedConfig:
             why="peers do not run code from the network",
             do="leave attn_implementation out of model.config, or use sdpa or eager",
         )
+    if run.model.new_rows:
+        config.get_text_config().vocab_size += run.model.new_rows
     return config
 
 

@@ -78,7 +78,8 @@ def _open(run: RunConfig, blocks: tuple[int, int] | None, folder: str | None, *,
     span = blocks or (0, find_blocks(whole.model)[1])
     readers: _Readers | None = None
     if is_sliceable(whole.model) and source is not None:
-        readers = _open_checkpoint(whole, blocks, source, None if folder else run.model.revision, readable=readable)
+        revision = None if folder else run.model.revision
+        readers = _open_checkpoint(whole, blocks, source, revision, new_rows=run.model.new_rows, readable=readable)
     elif is_sliceable(whole.model) and whole.model.num_parameters() > SMALL_MODEL_VALUES:
         readers = _open_drawn(whole, run.seed)
     if readers is not None:
@@ -102,7 +103,7 @@ def _open_drawn(whole: Skeleton, seed: int) -> _Readers | None:
 
 
 def _open_checkpoint(
-    whole: Skeleton, blocks: tuple[int, int] | None, source: str, revision: str | None, *, readable: bool
+    whole: Skeleton, blocks: tuple[int, int] | None, source: str, revision: str | None, *, new_rows: int, readable: bool
 ) -> _Readers | None:
     """Also sets the persistent buffers."""
     part = _part_of(whole, blocks)
@@ -113,7 +114,7 @@ def _open_checkpoint(
     if readable and blocks is None:
         download_weights(source, revision=revision)
     try:
-        checkpoint = SafetensorsCheckpoint(source, revision=revision)
+        checkpoint = SafetensorsCheckpoint(source, revision=revision, new_rows=new_rows)
     except ConfigError:  # the library may know the format, and otherwise reports the problem
         return None
     located, missing = locate_tensors(checkpoint, whole.model, names, tied=whole.tied)

@@ -59,8 +59,8 @@ def adapt(model: PreTrainedModel, lora: LoraConfig, seed: int) -> None:
             setattr(model.get_submodule(parent), key, adapted.train(module.training))
         elif lora.expert_rank is not None and fused_names(module):
             adapt_experts(module, lora)
-    if lora.tokens:
-        _add_token_rows(model, lora.tokens)
+    if tokens := lora.token_ids:
+        _add_token_rows(model, tokens)
     if lora.base != "fp32":
         keep_large_tables_compact(model)
     compact = compact_weights(model)

@@ -23,6 +23,7 @@ from transformers import (
 )
 
 from swarm.config import RunConfig
+from swarm.config.formats import rules_of_format
 from swarm.errors import ConfigError, one_line
 from swarm.model.architecture import (
     INVALID,
@@ -33,6 +34,7 @@ from swarm.model.architecture import (
     read_config,
     weights_mismatch_error,
 )
+from swarm.model.new_rows import with_new_rows
 from swarm.model.safetensors_reader import download_weights
 from swarm.model.skeleton import allocate, named_tensors, never_set, ready_to_train, skeleton_from_config, untie
 from swarm.model.weight_init import init_weights
@@ -59,7 +61,9 @@ def embed_local_config(run: RunConfig) -> RunConfig:
     source = run.model.source
     if source is None or not is_folder(source):
         return run
-    config = {key: value for key, value in read_config(Path(source).expanduser()).items() if key not in NOISE}
+    merged = run.model.config if rules_of_format(run.format).grows_models else None  # by `with_grown_model`
+    values = merged or read_config(Path(source).expanduser())
+    config = {key: value for key, value in values.items() if key not in NOISE}
     config["tie_word_embeddings"] = False
     model = dataclasses.replace(run.model, config=config, source=None, revision=None)
     return dataclasses.replace(run, model=model)
@@ -78,7 +82,10 @@ def build_model(run: RunConfig, *, weights_from: str | None = None) -> PreTraine
     if source is None:
         model = _initialise(config, run.seed)
     else:
-        model = _load(source, config, revision=None if weights_from else run.model.revision)
+        stored = architecture(dataclasses.replace(run, model=dataclasses.replace(run.model, new_rows=0)))
+        model = _load(source, stored, revision=None if weights_from else run.model.revision)
+        if run.model.new_rows:
+            _add_rows(model, run.model.new_rows)
         if run.extras_digest:  # loading makes all parameters trainable, also those that the extras have as buffers
             for name, like in skeleton_from_config(architecture(run)).model.named_parameters():
                 model.get_parameter(name).requires_grad_(like.requires_grad)
@@ -89,6 +96,15 @@ def build_model(run: RunConfig, *, weights_from: str | None = None) -> PreTraine
         check_causal(lambda ids: call(input_ids=ids).logits, model)
         model.train()
     return model
+
+
+def _add_rows(model: Any, count: int) -> None:
+    shapes = {name: tensor.shape for name, tensor in named_tensors(model)}
+    with torch.random.fork_rng(devices=[]), torch.no_grad():
+        model.resize_token_embeddings(model.config.get_text_config().vocab_size + count, mean_resizing=False)
+        for name, tensor in named_tensors(model):
+            if tensor.shape != shapes[name]:
+                tensor.copy_(with_new_rows(tensor[:-count], count))
 
 
 def _initialise(config: PreTrainedConfig, seed: int) -> PreTrainedModel:

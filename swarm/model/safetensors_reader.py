@@ -32,6 +32,7 @@ from swarm.host.remote_paths import is_file_name
 from swarm.model.architecture import hub_error, is_folder, weights_mismatch_error
 from swarm.model.hub_download import prefetch_files
 from swarm.model.hub_tensors import HubFile, open_large
+from swarm.model.new_rows import with_new_rows
 from swarm.model.stored_tensor import StoredTensor, float_tensors
 
 ONE, INDEX = "model.safetensors", "model.safetensors.index.json"
@@ -80,10 +81,11 @@ def download_weights(source: str, *, revision: str | None = None) -> None:
 class SafetensorsCheckpoint:
     """The tensors of a checkpoint by name. The constructor reads only the names, from the header or the index."""
 
-    def __init__(self, source: str, *, revision: str | None = None) -> None:
-        """`source`: a folder or a hub id. Raises ConfigError if there are no safetensors, or if they are damaged;
-        NetworkError if the hub is unreachable."""
+    def __init__(self, source: str, *, revision: str | None = None, new_rows: int = 0) -> None:
+        """`source`: a folder or a hub id. `new_rows`: what `read_tensors` adds to the vocabulary. Raises ConfigError if
+        there are no safetensors, or if they are damaged; NetworkError if the hub is unreachable."""
         self.source = source
+        self.new_rows = new_rows
         self._folder = Path(source).expanduser() if is_folder(source) else None
         self._revision = revision
         self.file_of: dict[str, str] = {}
@@ -217,6 +219,8 @@ def read_tensors(
                 is_kept = keep_dtype and part.converter is None and isinstance(stored[name], torch.nn.Parameter)
                 values = _values(part, at, files, checkpoint, whole, keep_dtype=is_kept)
                 found |= {key: tensor for key, tensor in values.items() if key in names and key != at}
+                if at in values and _lacks_rows(values[at], stored[name], checkpoint.new_rows):
+                    values[at] = with_new_rows(values[at], checkpoint.new_rows)
                 if at in values and values[at].shape == stored[name].shape:
                     found[name] = values[at]
                     continue
@@ -242,6 +246,10 @@ def locate_tensors(
     plain = {name: on_disk.get(part.keys[0][0]) for name, part in parts.items() if part and part.converter is None}
     located = {name: tensor for name, tensor in plain.items() if tensor and tensor.shape == stored[name].shape}
     return located, [name for name, part in parts.items() if part is None]
+
+
+def _lacks_rows(stored: torch.Tensor, wanted: torch.Tensor, count: int) -> bool:
+    return count > 0 and stored.ndim > 0 and (len(stored) + count, *stored.shape[1:]) == wanted.shape
 
 
 def stored_names(checkpoint: SafetensorsCheckpoint, whole: PreTrainedModel) -> dict[str, list[str]]:

@@ -55,7 +55,8 @@ def build_stage(run: RunConfig, blocks: tuple[int, int], *, weights_from: str | 
     if source is None:
         _draw(whole, held, run.seed)
     else:
-        checkpoint = SafetensorsCheckpoint(source, revision=None if weights_from else run.model.revision)
+        revision = None if weights_from else run.model.revision
+        checkpoint = SafetensorsCheckpoint(source, revision=revision, new_rows=run.model.new_rows)
         is_frozen = run.model.lora is not None
         set_tensors(whole.model, read_tensors(checkpoint, whole.model, held, tied=whole.tied, keep_dtype=is_frozen))
         _complete(whole, held, run.seed)

@@ -15,11 +15,11 @@ from swarm.data.text.tokenizer import is_byte_tokenizer
 from swarm.errors import ConfigError, did_you_mean
 from swarm.model.architecture import from_values
 from swarm.model.model_builder import NOISE
+from swarm.model.new_rows import ROW_MULTIPLE
 from swarm.model.skeleton import skeleton_from_config
+from swarm.model.source_config import text_part
 from swarm.model.support.balancing import COEFFICIENT_KEYS, is_balanced
 
-ROW_MULTIPLE = 64
-"""GPUs multiply matrices faster if their sizes are multiples of this"""
 BALANCING_COEFFICIENT = 0.01
 """That of the Switch Transformer (https://arxiv.org/abs/2101.03961)"""
 _DROPOUT = re.compile(r"dropout|pdrop|layerdrop")
@@ -35,7 +35,7 @@ def fit_for_pretraining(original: Mapping[str, Any], tokenizer: Any, chosen: Map
     ids = _token_ids(config, tokenizer)
     values |= {key: ids[key] for key in ids.keys() & values.keys()}  # a multimodal config has them twice
     values["tie_word_embeddings"] = False
-    text = _text_part(values)
+    text = text_part(values)
     text |= ids
     text |= {key: 0.0 for key, rate in vars(config).items() if _DROPOUT.search(key) and type(rate) is float and rate}
     rows = max(len(tokenizer), config.vocab_size)
@@ -57,7 +57,7 @@ def with_config_values(original: Mapping[str, Any], chosen: Mapping[str, Any]) -
     """A copy of the config in which the language model has the `chosen` values. Raises ConfigError for unknown keys."""
     values = copy.deepcopy(dict(original))
     config = from_values(copy.deepcopy(values)).get_text_config()
-    text = _text_part(values)
+    text = text_part(values)
     known = {*config.to_dict(), *text}
     for key, value in chosen.items():
         name = _stored_name(config, key)
@@ -96,7 +96,7 @@ def _with_balancing(values: dict[str, Any], config: Any) -> dict[str, Any]:
     key = next((key for key in COEFFICIENT_KEYS if hasattr(config, key)), COEFFICIENT_KEYS[0])
     balanced = copy.deepcopy(values)
     coefficient = max(getattr(config, key, None) or 0.0, BALANCING_COEFFICIENT)
-    _text_part(balanced).update({"output_router_logits": True, key: coefficient})
+    text_part(balanced).update({"output_router_logits": True, key: coefficient})
     return balanced if balances_experts(balanced) else values
 
 
@@ -113,10 +113,6 @@ def _token_ids(config: Any, tokenizer: Any) -> dict[str, int | None]:
     }
     required = {field.name for field in dataclasses.fields(config) if field.type is int}
     return {key: token for key, token in ids.items() if token is not None or key not in required}
-
-
-def _text_part(values: dict[str, Any]) -> dict[str, Any]:
-    return values.get("text_config") or values
 
 
 def _stored_name(config: Any, key: str) -> str:

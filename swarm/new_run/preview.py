@@ -25,7 +25,7 @@ from swarm.data.sources.left_out import MAX_SHOWN
 from swarm.data.sources.shards import find_eval_shards, find_shards
 from swarm.data.sources.text_size import TextSize, measure_text
 from swarm.data.stream.readable_samples import format_files, format_samples
-from swarm.data.text.tokenizer import load_tokenizer
+from swarm.data.text.tokenizer import trained_tokenizer
 from swarm.errors import NetworkError
 from swarm.events import Check, Warning
 from swarm.forecast.friends import describe_gain, home_line
@@ -47,6 +47,7 @@ from swarm.participant.text.training_text import open_text
 from swarm.train.holding.device_check import measure_precision
 from swarm.train.holding.memory_planner import DoesNotFit, HoldingPlan, planner_of
 from swarm.train.holding.model_details import previewed_run
+from swarm.train.holding.model_growth import with_grown_model
 from swarm.train.holding.planner import plan_chain, plan_holding
 from swarm.train.step.grpo import NO_SIGNAL_WARNING
 from swarm.units import format_bytes, format_count, format_ratio, format_time_left, printable
@@ -80,6 +81,9 @@ def _preview(config: PeerConfig, scratch: Path) -> Iterator[str]:
         run = replace(run, format=SPOKEN_FORMATS[1])  # as at its start
     if config.model is None and config.data is not None:
         files = FilesBelow(run, Path(config.data))
+    events: list[Check | Warning] = []
+    given_file = None if config.model else run_file(config.run)
+    run = with_grown_model(run, given_file, Path(config.home).expanduser(), events.append)
     adapters = "" if run.model.lora is None else "adapters of "
     yield from _item("run", f"{run.name}: trains {adapters}{run.model.source or 'a model from random weights'}")
     yield from _item("access", describe_access(run))
@@ -92,8 +96,7 @@ def _preview(config: PeerConfig, scratch: Path) -> Iterator[str]:
     for note in (*notes, describe_model(run)):
         yield from _item("model", note)
     advice = list(plan_warnings(run, config, {name: size.tokens for name, size in sizes.items()}))
-    events: list[Check | Warning] = []
-    run = previewed_run(run, config, None if config.model else run_file(config.run), files=files, emit=events.append)
+    run = previewed_run(run, config, given_file, files=files, emit=events.append)
     for event in events:
         yield from _item("warning" if isinstance(event, Warning) else "model", event.text)
     yield from _item("method", _describe_method(run))
@@ -117,7 +120,7 @@ def _describe_method(run: RunConfig) -> str:
 
 
 def _source_sizes(run: RunConfig, files: LocalFiles, config: PeerConfig) -> dict[str, TextSize]:
-    tokenizer = load_tokenizer(run)
+    tokenizer = trained_tokenizer(run)
     if len(run.sources) <= 1:
         size = measure_text(run, tokenizer, files, with_hub=config.model is not None and bool(run.sources))
         return dict.fromkeys(run.named_sources(), size)
@@ -132,7 +135,7 @@ def _text(
     run: RunConfig, files: LocalFiles, config: PeerConfig, sizes: dict[str, TextSize]
 ) -> Generator[str, None, Batch]:
     """Returns the sample that it has shown."""
-    tokenizer, reward = load_tokenizer(run), find_reward(run, config.reward)
+    tokenizer, reward = trained_tokenizer(run), find_reward(run, config.reward)
     for source in run.named_sources().values():
         if source.hub is not None:
             yield from _item("data", describe_hub_source(source))

@@ -30,6 +30,7 @@ from swarm.config import (
     TrainConfig,
 )
 from swarm.config.data import CHAT_FORMATS
+from swarm.config.reader import need
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.rewards.reward import RewardSource
 from swarm.data.sources.found_format import with_mixed_files
@@ -43,9 +44,10 @@ from swarm.model.architecture import architecture
 from swarm.model.export.exported_run import run_of_model
 from swarm.model.objectives.training_loss import loss_of, prepare_for_loss
 from swarm.model.skeleton import build_skeleton
+from swarm.model.source_config import source_values, with_merged_config
 from swarm.new_run.chosen_text import ChosenText, choose_eval_files
 from swarm.new_run.from_scratch import with_random_weights, with_trained_context
-from swarm.new_run.overrides import with_settings
+from swarm.new_run.overrides import config_settings, with_settings
 from swarm.new_run.post_training import (
     PAIRS_PER_STEP,
     PROMPTS_PER_STEP,
@@ -53,7 +55,9 @@ from swarm.new_run.post_training import (
     with_objective,
     with_prompt_rows,
 )
+from swarm.new_run.pretraining_config import with_config_values
 from swarm.new_run.row_length import row_limit
+from swarm.train.holding.model_growth import with_enough_rows
 from swarm.train.optim.long_run_defaults import with_long_run_defaults
 
 HELD_OUT_PERCENT = 5.0
@@ -174,6 +178,9 @@ def choose_settings(
     if from_scratch:
         run = with_random_weights(run, given)
         given = {key: value for key, value in given.items() if key != "model.revision"}
+    else:
+        run = with_changed_model(run, given)
+        given = {key: value for key, value in given.items() if key != "model.new_rows"}
     config = architecture(run)
     text_config = config.get_text_config()
     tokenizer = load_tokenizer(run, rows=text_config.vocab_size)
@@ -219,6 +226,19 @@ def choose_settings(
     run = with_settings(replace(run, averaging=averaging), given)
     chosen_keys = [*given, "train.learning_rate"] if learning_rate else list(given)
     return with_long_run_defaults(run, chosen_keys, is_pretrained=not from_scratch), size
+
+
+def with_changed_model(run: RunConfig, given: Mapping[str, Any]) -> RunConfig:
+    """Give a pretrained model the `given` keys of its config, and the rows that the run needs. Raises SwarmError."""
+    chosen = config_settings(given)
+    if not rules_of(run).grows_models:
+        need(not chosen, "--set model.config needs format 8, or --from-scratch")
+        return run
+    if chosen:
+        original = source_values(run.model)
+        model = replace(run.model, config=with_config_values(original, chosen))
+        run = replace(run, model=with_merged_config(model, original))
+    return with_enough_rows(run)
 
 
 def _with_inherited_objective(run: RunConfig) -> RunConfig:

@@ -36,6 +36,7 @@ from swarm.host.hub.gated_models import local_copy_or
 from swarm.host.hub.hub_answer import HubAnswer, find_hub_answer
 from swarm.host.hub.hub_client import install_hub_client
 from swarm.host.remote_paths import is_local_folder
+from swarm.model.architecture import architecture
 from swarm.units import is_path, printable
 
 BYTES = "bytes"
@@ -47,6 +48,11 @@ UNTRAINED_TEMPLATE = "untrained_chat_template"
 PROBE = "Hello, world 12"
 
 install_hub_client()
+
+
+def trained_tokenizer(run: RunConfig, *, base: str | None = None) -> PreTrainedTokenizerBase:
+    """The tokenizer as training uses it, without the tokens that the model has no rows for. See `load_tokenizer`."""
+    return load_tokenizer(run, rows=architecture(run).get_text_config().vocab_size, base=base)
 
 
 def load_tokenizer(run: RunConfig, *, rows: int | None = None, base: str | None = None) -> PreTrainedTokenizerBase:
@@ -72,7 +78,7 @@ def load_tokenizer(run: RunConfig, *, rows: int | None = None, base: str | None 
             do=f"set vocab_size to {needed} or more in model.config, or use the model's own tokenizer",
         )
     if rows is not None and rows < len(tokenizer):
-        _spell_out_tokens(tokenizer, rows, template=str(tokenizer.chat_template) if has_chats else "")
+        spell_out_tokens(tokenizer, rows, template=str(tokenizer.chat_template) if has_chats else "")
     return tokenizer
 
 
@@ -82,7 +88,7 @@ def untrained_template(run: RunConfig, tokenizer: PreTrainedTokenizerBase) -> st
     return template if isinstance(template, str) and rules_of_format(run.format).marks_new_models else None
 
 
-def _spell_out_tokens(tokenizer: PreTrainedTokenizerBase, rows: int, *, template: str) -> None:
+def spell_out_tokens(tokenizer: PreTrainedTokenizerBase, rows: int, *, template: str = "") -> None:
     """Remove the added tokens beyond the `rows` of the embedding, so that their names are tokenised as ordinary text.
     Raises ConfigError if the chat `template` needs one."""
     core = json.loads(tokenizer.backend_tokenizer.to_str())

@@ -68,7 +68,10 @@ def merge_token_rows(layer: Any) -> None:
 def _embed(layer: Any, inputs: tuple[torch.Tensor, ...], outputs: torch.Tensor) -> torch.Tensor:
     if (trained := trained_rows(layer)) is None:
         return outputs
-    is_trained, index = (inputs[0][..., None] == trained[0]).max(dim=-1)
+    ids, order = trained[0].sort()  # comparing all pairs would take gigabytes for a merged vocabulary
+    place = torch.searchsorted(ids, inputs[0].contiguous()).clamp(max=len(ids) - 1)
+    is_trained = ids[place] == inputs[0]
+    index = order[place]
     rows = functional.embedding(index, trained[1]) * getattr(layer, "embed_scale", 1.0)  # Gemma scales its embeddings
     return torch.where(is_trained[..., None], rows.to(outputs.dtype), outputs)
 

@@ -241,8 +241,10 @@ def _load_adapter(run: RunConfig, auto: str) -> list[str]:
     base, revision = run.model.source or "FOLDER", run.model.revision
     where = "" if run.model.source else "  # of the model that the run was made from"
     arguments = json.dumps(base) + (f", revision={json.dumps(revision)}" if revision else "")
+    resize = f"base.resize_token_embeddings(base.get_input_embeddings().num_embeddings + {run.model.new_rows})"
     return [
         f"base = {auto}.from_pretrained({arguments}){where}",
+        *([resize] if run.model.new_rows else []),
         "model = PeftModel.from_pretrained(base, folder)",
     ]
 
@@ -294,10 +296,10 @@ def _adapters(facts: ModelCardFacts) -> list[str]:
     if lora is None:
         return []
     trained = f"Adapters of rank {lora.rank} on a frozen base ({lora.base})"
-    if lora.tokens:
-        trained += f", with the rows of {len(lora.tokens):,} of its tokens"
+    if lora.token_ids:
+        trained += f", with the rows of {len(lora.token_ids):,} of its tokens"
     if facts.is_adapter:
-        return [f"{trained}. {ADAPTER_COST[lora.base]}", *([TOKEN_ROWS] if lora.tokens else [])]
+        return [f"{trained}. {ADAPTER_COST[lora.base]}", *([TOKEN_ROWS] if lora.token_ids else [])]
     cost = "" if lora.base == "fp32" and facts.dtype != "float32" else f"{MERGE_COST[lora.base]} "
     return [f"{trained}, merged into it here. {cost}Only the adapters were trained, and the digests refer to them:"]
 

@@ -67,7 +67,7 @@ def adapter_files(
     tables = [name for name, module in modules.items() if token_rows.has_token_rows(module)]
     for repeats, table in enumerate(tables):
         # In a model with a tied head, PEFT uses the embedding's rows for both unless their lists of tokens differ.
-        ids, rows = list(lora.tokens or ()), parameters[f"{table}.{token_rows.PARAMETER}"]
+        ids, rows = lora.token_ids, parameters[f"{table}.{token_rows.PARAMETER}"]
         config.setdefault("trainable_token_indices", {})[table.rpartition(".")[2]] = ids + ids[:repeats]
         tensors[f"{renamed(table, prefixes)}.{PEFT_ROWS}"] = torch.cat([rows, rows[:repeats]])
     stored_tensors = {PREFIX + name: one.to("cpu", torch.float32).contiguous().clone() for name, one in tensors.items()}

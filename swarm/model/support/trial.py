@@ -73,7 +73,7 @@ def _try(run: RunConfig, *, is_shallow: bool) -> TrialResult:
         _keep_first_blocks(model)
     _fill(model)
     if run.model.lora is not None:
-        adapt(model, dataclasses.replace(run.model.lora, rank=1, base="fp32", tokens=None), run.seed)
+        adapt(model, dataclasses.replace(run.model.lora, rank=1, base="fp32", tokens=None, token_ranges=None), run.seed)
     ids = (3 + torch.arange(sum(TRIAL_TEXTS))[None]) % embedding_rows(model)
     unused = _train(model, ids)
     model.train(False)

@@ -7,7 +7,8 @@ are almost equal. (Land and Bartolo 2024, https://arxiv.org/abs/2405.05417)
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import bisect
+from collections.abc import Collection, Sequence
 from typing import Any
 
 import torch
@@ -17,6 +18,8 @@ from swarm.model.skeleton import Skeleton
 
 WINDOW_ROWS = 64
 """rows that are read at a time. Unused tokens are neighbours of each other, or at the end of the vocabulary"""
+TAIL_PROBES = 4
+"""tokens that are tested together, since a vocabulary also has single untrained ones"""
 CLOSE = 0.1
 """distance to zero or to another row below which a row counts as untrained, relative to that of ordinary tokens. The
 chat markers of SmolLM2-135M-Instruct, which were learnt late and do work, lie between 0.1 and 0.3"""
@@ -34,6 +37,19 @@ def untrained_tokens(checkpoint: SafetensorsCheckpoint, whole: Skeleton, candida
             is_embedding_only = layer is ends[0] and whole.tied is None
             found |= _untrained(checkpoint, keys[0], tokens, rows=rows, may_vanish=is_embedding_only)
     return sorted(found)
+
+
+def untrained_tail(checkpoint: SafetensorsCheckpoint, whole: Skeleton, tokens: Sequence[int]) -> list[int]:
+    """The untrained tokens at the end of the ascending `tokens`, as `resize_token_embeddings` leaves them. A binary
+    search finds the first, so that few rows are downloaded."""
+
+    def is_in_tail(index: int) -> bool:
+        probes = {*tokens[index :: max(1, (len(tokens) - index) // TAIL_PROBES)]}
+        return len(untrained_tokens(checkpoint, whole, probes)) == len(probes)
+
+    if len(tokens) < TAIL_PROBES or not is_in_tail(len(tokens) - TAIL_PROBES):
+        return []
+    return list(tokens[bisect.bisect_left(range(len(tokens)), True, key=is_in_tail) :])
 
 
 def _untrained(

@@ -7,7 +7,7 @@ from pathlib import Path
 from swarm.config import PeerConfig
 from swarm.errors import ConfigError
 from swarm.new_run.chosen_text import ChosenText
-from swarm.new_run.overrides import config_settings, given_settings
+from swarm.new_run.overrides import given_settings
 from swarm.units import format_bytes
 
 NEW = "new"
@@ -63,12 +63,6 @@ def check_enough_text(config: PeerConfig, num_bytes: int) -> None:
 
 
 def _refuse_plan_options(config: PeerConfig) -> None:
-    if config_settings(given_settings(config)) and not config.from_scratch:
-        raise ConfigError(
-            "--set model.config is only for a model that starts from random weights",
-            why="trained weights need the config that they were trained with",
-            do="add --from-scratch, or edit config.json in a copy of the model's folder",
-        )
     for key in ("duration", "size", "friends"):
         if getattr(config, key) is None:
             continue

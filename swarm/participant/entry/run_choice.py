@@ -59,6 +59,7 @@ from swarm.train.holding.kept_model import keep_model
 from swarm.train.holding.memory_modes import MemoryMode
 from swarm.train.holding.memory_planner import DoesNotFit, HoldingPlan
 from swarm.train.holding.model_details import run_to_start
+from swarm.train.holding.model_growth import with_grown_model
 from swarm.train.holding.model_sharing import store_extras
 from swarm.train.storage.checkpoint import NOT_HELD, Checkpoint, write_checkpoint
 from swarm.units import is_path
@@ -97,7 +98,7 @@ def choose_run(
         if stored is not None and stored.access is not None and stored.access.owner == peer_id:
             _keep_model(stored, home, config.base, None, emit)  # earlier releases made no copy
         return RunChoice(stored, config.base)
-    draft = draft_run(config.run, config.base, home=home.path, peer_id=peer_id)
+    draft = draft_run(config.run, config.base, home=home.path, peer_id=peer_id, emit=emit)
     files = LocalFiles() if config.data is None else FilesBelow(draft.run, Path(config.data))
     run = run_to_start(draft.run, run_file(config.run), home.path, folder=draft.weights_from, files=files, emit=emit)
     draft = dataclasses.replace(draft, run=with_owner(run, peer_id))
@@ -209,7 +210,14 @@ def _keep_model(
         emit(Warning(f"this run needs {source or run.tokenizer} unchanged, since it has no copy: {error.summary}"))
 
 
-def draft_run(file: str | None, base: str | None = None, *, home: Path | None = None, peer_id: str = "") -> RunDraft:
+def draft_run(
+    file: str | None,
+    base: str | None = None,
+    *,
+    home: Path | None = None,
+    peer_id: str = "",
+    emit: Callable[[Event], None] = lambda event: None,
+) -> RunDraft:
     """Read and check a run file (the demo run without one). `base`: folder of the frozen base model, where the run file
     does not name it. With the `home` folder in which `peer_id` starts it, the run is pinned to hub commits.
     Raises ConfigError."""
@@ -224,9 +232,9 @@ def draft_run(file: str | None, base: str | None = None, *, home: Path | None = 
     source = draft.model.source
     if base is None and draft.model.lora is not None and source is not None and is_folder(source):
         base = source
-    run = embed_local_config(draft)
-    if run.model.source is not None:
-        check_has_safetensors(run.model.source, revision=run.model.revision)
+    if source is not None and not is_folder(source):
+        check_has_safetensors(source, revision=draft.model.revision)
+    run = embed_local_config(with_grown_model(draft, run_file(file), home, emit))
     check_model(run)
     check_positions(architecture(run), run.train.sequence_length)
     load_tokenizer(run, rows=architecture(run).get_text_config().vocab_size)  # the run is unusable without it

@@ -7,24 +7,16 @@ keeps its meaning: stored runs and runs of older formats train what they always 
 from __future__ import annotations
 
 import contextlib
-import itertools
-import re
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import torch
 
 from swarm.config import SPOKEN_FORMATS, LoraConfig, PeerConfig, RunConfig, canonical_json, run_from_json
-from swarm.config.data import CHAT_FORMATS
 from swarm.config.reader import load_yaml
 from swarm.data.files.local_files import LocalFiles
-from swarm.data.sources.shards import find_shards
 from swarm.data.text.cell_values import Note
-from swarm.data.text.special_tokens import SpecialTokens
-from swarm.data.text.template_traits import TemplateTraits
-from swarm.data.text.tokenizer import load_tokenizer, untrained_template
 from swarm.errors import ConfigError
 from swarm.events import Check, Warning
 from swarm.host.store.run_store import RunStore
@@ -33,20 +25,15 @@ from swarm.model.architecture import architecture, from_values, match_folder, re
 from swarm.model.fragments import embedding_rows, find_blocks
 from swarm.model.lora import target_names
 from swarm.model.model_builder import CausalModel, embed_local_config
-from swarm.model.safetensors_reader import SafetensorsCheckpoint
 from swarm.model.skeleton import skeleton_from_config
 from swarm.model.support.extras import extras_digest, pack_extras
 from swarm.model.support.trial import trial_step
-from swarm.model.support.untrained_rows import untrained_tokens
+from swarm.train.holding import model_growth
 from swarm.train.holding.run_warnings import prompt_format_warnings, schedule_warnings
+from swarm.train.holding.trained_tokens import with_trained_tokens
 from swarm.train.optim.long_run_defaults import describe_filled, with_file_defaults
-from swarm.units import printable
 
 DETAILS_FORMAT = 3
-SAMPLES_SEARCHED = 5_000
-"""Samples of each source that are searched for added tokens"""
-MAX_TOKEN_ROWS = 256
-"""Cap that keeps the run config within its DHT record"""
 REFUSED_BY_PEFT = dict.fromkeys(("falcon_h1", "falcon_mamba", "mamba", "mamba2", "nemotron_h"), "out_proj")
 """family -> a layer whose adapter PEFT would not load, since fused kernels bypass it"""
 
@@ -68,7 +55,9 @@ def run_to_start(
     if _is_stored(run, home):
         return run
     notes: list[str] = []
-    detailed = with_model_details(run, folder=folder, files=files, say=notes.append)
+    detailed = with_model_details(
+        run, folder=folder, files=files, say=notes.append, may_grow=model_growth.may_grow(run, file, home)
+    )
     if run.format < DETAILS_FORMAT and file is not None and "format" in load_yaml(file):
         if lacking := _differences(run, detailed):
             emit(Warning(f"a run of format {run.format} {lacking}. To avoid that, remove `format` from the run file"))
@@ -101,7 +90,9 @@ def previewed_run(
     return run_to_start(embedded, file, Path(config.home).expanduser(), folder=folder, files=files, emit=emit)
 
 
-def with_model_details(run: RunConfig, *, folder: str | None, files: LocalFiles, say: Note) -> RunConfig:
+def with_model_details(
+    run: RunConfig, *, folder: str | None, files: LocalFiles, say: Note, may_grow: bool = True
+) -> RunConfig:
     """A new run with the details of its model, after a trial step.
 
     `folder`: where its weights are, unless they are on the hub or random. `say` gets what the user should know. Raises
@@ -111,6 +102,8 @@ def with_model_details(run: RunConfig, *, folder: str | None, files: LocalFiles,
     model = skeleton_from_config(architecture(run)).model
     if run.model.lora is not None:
         run = _with_lora(run, _with_expert_rank(run.model.lora, model, say))
+    if run.model.new_rows:
+        say(f"the embedding and the head grow by {run.model.new_rows:,} rows, to {embedding_rows(model):,}")
     trial = trial_step(run)
     if not trial.has_stages:
         say(f"a {model.config.model_type} model cannot be cut into stages, so each peer must hold all of it")
@@ -122,9 +115,7 @@ def with_model_details(run: RunConfig, *, folder: str | None, files: LocalFiles,
             lora = replace(lora, targets=sorted(names - left_out))
         elif named := sorted(left_out & set(lora.targets)):
             say(f"PEFT ignores or refuses adapters on {', '.join(named)} of this model: export it merged")
-        if lora.tokens is None and (tokens := _tokens_to_train(run, folder, files, say)):
-            lora = replace(lora, tokens=tokens)
-        run = _with_lora(run, lora)
+        run = with_trained_tokens(_with_lora(run, lora), folder, files, say, may_grow=may_grow)
     return run if folder is None or run.model.source is not None else _with_folder_details(run, folder)
 
 
@@ -204,45 +195,3 @@ def _with_folder_details(run: RunConfig, folder: str) -> RunConfig:
         run = replace(run, model=replace(run.model, config=config))
     extras = pack_extras(run, folder)
     return replace(run, extras_digest=extras_digest(extras), extras_bytes=len(extras))
-
-
-def _tokens_to_train(run: RunConfig, folder: str | None, files: LocalFiles, say: Note) -> list[int]:
-    """The tokens that the run uses and that its base has never learnt."""
-    source, config = folder or run.model.source, architecture(run)
-    if source is None:
-        return []
-    if folder is not None:
-        match_folder(folder, config)
-    whole = skeleton_from_config(config)
-    rows = embedding_rows(whole.model)
-    tokenizer = load_tokenizer(run, rows=rows)
-    added = {token: one.content for token, one in tokenizer.added_tokens_decoder.items()}
-    used = _used_tokens(run, tokenizer, added, files)
-    checkpoint = SafetensorsCheckpoint(source, revision=None if folder else run.model.revision)
-    found = untrained_tokens(checkpoint, whole, used)
-    if template := untrained_template(run, tokenizer):  # after a short pretraining, their rows still look random
-        found = sorted({*found, *(token for token in used if added[token] in template)})
-    if any(phase.spec.has_sentinels for phase in run.phases):  # these tokens are unused by definition
-        special = SpecialTokens.of(tokenizer, rows)
-        found = list(dict.fromkeys([*found, *special.modes, *special.sentinels]))
-    if found:
-        names = ", ".join(printable(added.get(token, str(token))) for token in found[:5]) + ", ..." * (len(found) > 5)
-        rest = f" (the first {MAX_TOKEN_ROWS} of {len(found):,})" if len(found) > MAX_TOKEN_ROWS else ""
-        say(f"the model has never learnt {names}, so their rows in the embedding and the head are trained too{rest}")
-    return found[:MAX_TOKEN_ROWS]
-
-
-def _used_tokens(run: RunConfig, tokenizer: Any, added: dict[int, str], files: LocalFiles) -> list[int]:
-    """The end-of-text token, and the added tokens in the chat template or in the first samples. Vocabularies reserve
-    thousands of others, whose rows would only cost traffic."""
-    texts = [str(tokenizer.eos_token)]
-    for source in run.named_sources().values():
-        if source.format in CHAT_FORMATS:
-            texts += [str(tokenizer.chat_template), TemplateTraits(tokenizer).two_turns]
-        if source.files:
-            with contextlib.suppress(ConfigError):  # reading the text reports it
-                samples = (sample for shard in find_shards(source, files=files) for sample in shard.samples())
-                texts += [sample.prompt + sample.text for sample in itertools.islice(samples, SAMPLES_SEARCHED)]
-    pattern = re.compile("|".join(map(re.escape, sorted(added.values(), key=len, reverse=True))))
-    found = {match for text in texts for match in pattern.findall(text)}
-    return sorted(token for token, content in added.items() if content in found)

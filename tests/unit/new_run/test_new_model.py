@@ -149,7 +149,6 @@ def test_passes_follow_the_mixture_of_each_phase():
         ("new letters --duration 1h --set total_tokens=1000", "both set the length"),
         ("letters new --duration 1h", "the model comes first"),
         ("model letters --duration 1h", "--epochs sets the length"),
-        ("model letters --set model.config.hidden_size=8", "add --from-scratch"),
         ("model/config.json letters --from-scratch", "name its folder: model"),
     ],
 )

@@ -1,0 +1,105 @@
+"""Enlarges the vocabulary and the context of a pretrained model to what a new run needs."""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+from transformers import PreTrainedTokenizerBase
+
+from swarm.config import SPOKEN_FORMATS, RunConfig
+from swarm.config.formats import rules_of_format
+from swarm.config.reader import load_yaml
+from swarm.data.examples.objectives import MIN_SENTINELS
+from swarm.data.files.local_files import LocalFiles
+from swarm.data.text.special_tokens import MODES, SpecialTokens
+from swarm.data.text.tokenizer import load_tokenizer
+from swarm.errors import ConfigError
+from swarm.events import Check, Warning
+from swarm.host.presets import is_preset
+from swarm.host.saved_run import saved_runs
+from swarm.model.architecture import architecture, is_folder, max_positions
+from swarm.model.new_rows import ROW_MULTIPLE
+from swarm.model.source_config import source_values, text_part, with_file_config
+from swarm.train.holding.trained_tokens import used_added_tokens
+
+NEW_SENTINELS = 100
+LENGTH_INDEPENDENT_ROTARY = ("default", "linear", "llama3")
+"""Other types derive their frequencies from the declared length"""
+
+Emit = Callable[[Check | Warning], object]
+
+
+def may_grow(run: RunConfig, file: Path | None, home: Path | None) -> bool:
+    """A `file` without a format gets the newest rules, unless it may resume an earlier release's run in `home`."""
+    if file is None or "format" in load_yaml(file):
+        return rules_of_format(run.format).grows_models
+    return home is None or all(
+        rules_of_format(stored.format).grows_models
+        for stored in saved_runs(home)
+        if (stored.name, stored.train.total_tokens) == (run.name, run.train.total_tokens)
+    )
+
+
+def with_grown_model(run: RunConfig, file: Path | None, home: Path | None, emit: Emit) -> RunConfig:
+    """The run of `file` with its changes to the config, and with enough rows and positions. Raises SwarmError."""
+    if run.model.source is None or (file is not None and is_preset(file)):
+        return run
+    if not may_grow(run, file, home):
+        return replace(run, model=replace(run.model, config=None)) if is_folder(run.model.source) else run
+    model = with_file_config(run.model, lambda text: emit(Warning(text)))
+    grown = replace(run, model=model, format=max(run.format, SPOKEN_FORMATS[1]))
+    grown = _with_enough_positions(with_enough_rows(grown), emit)
+    return run if grown.model == run.model and run.model.config is None else grown
+
+
+def with_enough_rows(run: RunConfig) -> RunConfig:
+    """Add rows for the tokenizer's new tokens and for UL2's sentinels. Raises SwarmError."""
+    rows = architecture(run).get_text_config().vocab_size
+    tokenizer = load_tokenizer(run)
+    if tokenizer.vocab_size > rows and not _extends_own_tokenizer(run, tokenizer):
+        return run  # its ids mean other tokens to this model, so loading it for training fails
+    needed = len(tokenizer) if _needs_further_tokens(run, tokenizer, rows) else rows
+    has_sentinels = any(phase.spec.has_sentinels for phase in run.phases)
+    if has_sentinels and len(SpecialTokens.of(tokenizer, needed).sentinels) < MIN_SENTINELS:
+        needed = ROW_MULTIPLE * math.ceil((len(tokenizer) + len(MODES) + NEW_SENTINELS) / ROW_MULTIPLE)
+    return replace(run, model=replace(run.model, new_rows=run.model.new_rows + max(0, needed - rows)))
+
+
+def _needs_further_tokens(run: RunConfig, tokenizer: PreTrainedTokenizerBase, rows: int) -> bool:
+    """Many published tokenizers have a special token without a row, such as padding, which no text uses."""
+    beyond = set(range(rows, len(tokenizer)))
+    if not beyond:
+        return False
+    special = {token for token, added in tokenizer.added_tokens_decoder.items() if added.special}
+    return bool(beyond - special or beyond.intersection(used_added_tokens(run, tokenizer, LocalFiles())))
+
+
+def _extends_own_tokenizer(run: RunConfig, tokenizer: PreTrainedTokenizerBase) -> bool:
+    try:
+        own = load_tokenizer(replace(run, tokenizer=str(run.model.source), tokenizer_revision=run.model.revision or ""))
+    except ConfigError:
+        return False
+    return own.get_vocab().items() <= tokenizer.get_vocab().items()
+
+
+def _with_enough_positions(run: RunConfig, emit: Emit) -> RunConfig:
+    """Other programs take a model's context from its config. `check_positions` refuses a table that is too short."""
+    config = architecture(run)
+    positions = max_positions(config)
+    length = run.train.sequence_length
+    rotary = getattr(config.get_text_config(), "rope_parameters", None)
+    if rotary is None or positions is None or length <= positions:
+        return run
+    by_layer_type = [one for one in rotary.values() if isinstance(one, dict)] or [rotary]
+    if any(one.get("rope_type", "default") not in LENGTH_INDEPENDENT_ROTARY for one in by_layer_type):
+        advice = "To declare more, set max_position_embeddings and rope_parameters in model.config"
+        emit(Warning(f"rows have {length:,} tokens, but the export will declare {positions:,} positions. {advice}"))
+        return run
+    values = copy.deepcopy(run.model.config) or source_values(run.model)
+    text_part(values)["max_position_embeddings"] = length
+    emit(Check("model", f"the context grows from {positions:,} to {length:,} positions", 0.0))
+    return replace(run, model=replace(run.model, config=values))
