@@ -4,6 +4,7 @@
     swarm start ./my-model notes/ --rank 8 --epochs 2
     swarm start new novels/ --duration 3d --friends 4
     swarm start EleutherAI/pythia-14m roneneldan/TinyStories --from-scratch
+    swarm start EleutherAI/pythia-410m --recipe gpt-jt --duration 3d
     swarm start                 resume your last run
 
 A fine-tune trains LoRA adapters. `new` makes a model and a tokenizer that suit your text and your time. Your text stays
@@ -21,6 +22,7 @@ import textwrap
 from collections.abc import Sequence
 from pathlib import Path
 
+from swarm.cli.final_raft import add_raft_option, checked_raft_source, score_complete_run, take_raft_option
 from swarm.config import PeerConfig
 from swarm.config.peer import MODEL_OPTIONS
 from swarm.errors import ConfigError
@@ -38,6 +40,7 @@ from swarm.peer.options.peer_options import parse_peer_config
 from swarm.peer.options.verbs import split_operands, verb_parser
 from swarm.peer.process import launch
 
+THE_PILE = "hf://datasets/EleutherAI/the_pile_deduplicated"
 _RARE = ("encoding", "lora", "chat", "expected_peers", "expected_upload")
 _SHOWN = ("check", *(key for key in MODEL_OPTIONS if key not in _RARE), "share_text", "reward", "name", "home")
 _OPPOSITES = {
@@ -48,7 +51,17 @@ _OPPOSITES = {
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    return guarded(lambda: launch(start_config(sys.argv[1:] if argv is None else argv)))
+    return guarded(lambda: _start(sys.argv[1:] if argv is None else argv))
+
+
+def _start(arguments: Sequence[str]) -> int:
+    raft, arguments = take_raft_option(arguments)
+    config = start_config(arguments)
+    raft = checked_raft_source(config, raft)
+    code = launch(config)
+    if code == 0 and raft is not None and not config.check:
+        score_complete_run(config, raft)
+    return code
 
 
 def start_config(arguments: Sequence[str]) -> PeerConfig:
@@ -64,6 +77,8 @@ def start_config(arguments: Sequence[str]) -> PeerConfig:
     missing = [flag for flag in ("--model", "--data") if flag not in flags]
     if "--model" in missing:
         _check_first_operand(operands)
+    if "--recipe" in flags and "--data" in missing and len(operands) == len(missing) - 1:
+        operands.append(THE_PILE)
     if len(operands) != len(missing):
         raise ConfigError(
             "swarm start needs one model and one file or folder with data",
@@ -71,7 +86,7 @@ def start_config(arguments: Sequence[str]) -> PeerConfig:
             do="swarm start MODEL DATA. For several files, name their folder, or put a pattern in quotes: 'texts/*.md'",
         )
     words += ["--new-swarm", *map("=".join, zip(missing, operands, strict=True))]
-    if "--from-scratch" in flags:
+    if "--from-scratch" in flags or ("--recipe" in flags and "--lora" not in flags):
         flags.add("--full")
     words += [_OPPOSITES[flag][0] for flag in ("--full", "--open") if flag not in flags]
     config = parse_peer_config(words, os.environ, command="start")
@@ -108,7 +123,7 @@ def _agrees_to_share(config: PeerConfig) -> bool:
         return True
     check_early(config)  # a wrong path should not wait for an answer
     text = choose_data(config)
-    if text.hub is not None:
+    if not text.paths:
         return False
     options = options_of(config, text)
     home = Path(config.home).expanduser()
@@ -138,4 +153,5 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("data_path", nargs="?", metavar="DATA", help="file, folder, pattern or hub data set")
     for flag, (_, text) in _OPPOSITES.items():
         parser.add_argument(flag, action="store_true", help=text)
+    add_raft_option(parser)
     return parser

@@ -48,6 +48,7 @@ _REWARD = matching("REWARD", "|".join([*BUILTIN_REWARDS, REWARD_FILE.pattern]), 
 _DEVICE = matching(
     "DEVICE", "all|auto|cpu|mps|(cuda|xpu)(:[0-9]{1,3})?", "auto, cpu, cuda, cuda:N, xpu, xpu:N or mps, or all"
 )
+_TASKS = matching("NAME=PATH", "(?s)(p3|ni|cot)=.+", "p3=PATH, ni=PATH or cot=PATH")
 _COLUMN = matching(
     "PART=NAME",
     f"(?s)({'|'.join(COLUMN_PARTS)})=.*",
@@ -253,13 +254,18 @@ class PeerConfig:
     """in your own run, go on without a member who has been gone for --text-timeout-s (600), instead of stopping; the
     model can forget their text"""
     duration: str | None = option(None, MODEL, _DURATION)
-    """with the model `new`: the time to train, such as 8h or 3d, which decides its size"""
+    """with the model `new` or --recipe: the time to train, such as 8h or 3d"""
     friends: int | None = option(None, MODEL, count(0, 255))
     """with --duration: how many friends will train all that time, on machines like this one (default: 0)"""
     size: int | None = option(None, MODEL, _SIZE)
     """with the model `new`: its parameters, such as 124M (default: chosen for the text and the duration)"""
     no_compile: bool = option(False, MACHINE)
     """do not try torch.compile, which a long run otherwise uses where it is faster"""
+    recipe: str | None = option(None, MODEL, choice("NAME", "gpt-jt"))
+    """gpt-jt: train all weights with UL2 on the text, and then on a mixture of tasks and the text"""
+    tasks: list[str] = option([], MODEL, _TASKS)
+    """with --recipe: local files in place of the hub's p3, ni or cot, such as ni=natural-instructions; p3=none leaves
+    that one out"""
 
     def without_model(self) -> PeerConfig:
         """Without the options that a new run file is made from."""

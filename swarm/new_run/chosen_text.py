@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import os
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from swarm.config import PeerConfig
@@ -36,11 +36,32 @@ class ChosenText:
     all_files: bool = False
     """Same as the run config key `all_files`"""
     hub: str | None = None
-    """The id of a data set on the hub, in which case there are no `paths`"""
+    """The id of a data set on the hub, in which case only `--tasks` have `paths`"""
 
 
 def choose_data(config: PeerConfig) -> ChosenText:
     """The text of a command with `--model`. The hub is not asked yet. Raises ConfigError."""
+    text = _choose_main_data(config)
+    for name, tasks in choose_tasks(config).items():
+        if tasks is not None:
+            summary = f"{text.summary}; for {name}, {tasks.summary}"
+            text = replace(
+                text, summary=summary, num_bytes=text.num_bytes + tasks.num_bytes, paths=text.paths + tasks.paths
+            )
+    return text
+
+
+def choose_tasks(config: PeerConfig) -> dict[str, ChosenText | None]:
+    """The files of `--tasks` by source, or None for a source that is left out. Raises ConfigError."""
+    chosen: dict[str, ChosenText | None] = {}
+    for name, path in sorted(assignment.split("=", 1) for assignment in config.tasks):
+        if name in chosen:
+            raise ConfigError(f"--tasks names {name} twice", do="give one folder or pattern for each source")
+        chosen[name] = None if path == "none" else choose_text(path, all_files=config.all_files, option="--tasks")
+    return chosen
+
+
+def _choose_main_data(config: PeerConfig) -> ChosenText:
     data = str(config.data)
     hub = _hub_id(data)
     if hub is None or (hub == data and not _can_be_read(hub, Path(config.home).expanduser())):

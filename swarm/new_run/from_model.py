@@ -59,6 +59,8 @@ def write_run_file(config: PeerConfig, home: Home, emit: Callable[[Check | Warni
                 emit(Check("model", describe_model(run), 0.0))
                 warnings += plan_warnings(run, config, dict.fromkeys(run.named_sources(), tokens))
             remark = f"{format_ratio(run.train.total_tokens / max(1, tokens))} times your text"
+            if config.recipe:
+                remark = f"in the {len(run.phases)} phases of {config.recipe}"
         if config.new_data:  # without a nonce of its own, the file would resume an earlier run with the same settings
             run = dataclasses.replace(run, nonce=secrets.token_hex(8))
         file = add_run_file(
@@ -123,9 +125,11 @@ def run_from_model(
 ) -> tuple[RunConfig, TextSize]:
     """Return the new run that `config` describes, and the size of its text. `scratch`: where to write a new model
     instead of the home folder. Raises ConfigError."""
+    from swarm.data.sources.text_size import TextSize
     from swarm.new_run.fitting_base import with_exact_base, with_fitting_base  # not at the top, since they import torch
     from swarm.new_run.new_model.design import design_model
-    from swarm.new_run.settings import USUAL_SWARM, choose_settings, with_small_fragments
+    from swarm.new_run.recipe import recipe_run
+    from swarm.new_run.settings import USUAL_SWARM, choose_settings
     from swarm.new_run.shared_model import shared_model_folder
 
     text = choose_data(config)
@@ -141,6 +145,8 @@ def run_from_model(
     if config.share_model and not config.check:  # a preview does not need the weights
         revision = given_settings(config).get("model.revision")
         model = shared_model_folder(model, revision, Path(config.home), say, with_weights=not config.from_scratch)
+    if config.recipe:  # its length does not depend on its text, which is therefore not measured
+        return _for_peers(recipe_run(config, text, model, upload), config), TextSize(0, 0, 0)
     run, size = choose_settings(
         text,
         model,
@@ -163,11 +169,17 @@ def run_from_model(
     if not any(key in ("model.lora", "model.lora.base") for key in given_settings(config)):
         run = with_fitting_base(run, config, say)
         run = with_exact_base(run, config, say) if merged else run
+    return _for_peers(run, config), size
+
+
+def _for_peers(run: RunConfig, config: PeerConfig) -> RunConfig:
+    from swarm.new_run.settings import with_small_fragments  # imports torch
+
     # A command that names fragments was written for their usual number.
     if not ("fragments" in given_settings(config) or config.fragment_span or config.max_fragments):
         run = with_small_fragments(run)
     access = AccessConfig(join="invite" if config.private else "open")  # an open run needs an owner, too
-    return dataclasses.replace(run, access=access, share_text=config.share_text), size
+    return dataclasses.replace(run, access=access, share_text=config.share_text)
 
 
 def _is_for(file: RunFile, options: RunOptions) -> bool:

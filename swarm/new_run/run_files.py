@@ -28,7 +28,7 @@ from swarm.data.sources.hub_commits import commits_of, current_commits
 from swarm.errors import ConfigError
 from swarm.host.home import atomic_write
 from swarm.host.saved_run import saved_runs
-from swarm.new_run.chosen_text import ChosenText, choose_text, with_tilde
+from swarm.new_run.chosen_text import ChosenText, choose_tasks, choose_text, with_tilde
 from swarm.new_run.from_adapter import adapter_digest
 from swarm.new_run.new_model.request import is_new_model
 
@@ -86,7 +86,9 @@ class RunFile:
         """Whether the text has changed since this file was written. True if that is unknown."""
         if text.hub is not None:
             run = load_run(self.path)
-            return current_commits(run, renew=True) != commits_of(run)
+            has_moved = current_commits(run, renew=True) != commits_of(run)
+            if has_moved or not text.paths:
+                return has_moved
         return self.inputs is None or self.inputs.text_stamp != _stamp(text, self.inputs.options)
 
 
@@ -95,6 +97,8 @@ def options_of(config: PeerConfig, text: ChosenText) -> RunOptions:
     folder = Path(config.model).expanduser()  # with its whole path, so that the file means the same from everywhere
     values = {key: getattr(config, key) for key in _DECIDING}
     values["set"] = sorted(config.set)
+    tasks = choose_tasks(config).items()
+    values["tasks"] = [f"{name}={_normalised(files.pattern) if files else 'none'}" for name, files in tasks]
     model = with_tilde(str(folder.absolute())) if folder.is_dir() else config.model
     if is_new_model(config.model):
         model = config.model

@@ -105,7 +105,8 @@ def _restart_notes(
     folder = f"./{earlier.run_id}"
     if config.model is not None:
         then = f"repeat this command with {folder} as its model"
-        if flags := [f"--{key.replace('_', '-')}" for key in ("duration", "friends", "size") if getattr(config, key)]:
+        flags = [f"--{key}" for key in ("duration", "friends", "size") if getattr(config, key)]
+        if flags and not config.recipe:
             then += f", and with --full in place of {' and '.join(flags)}"
         elif config.from_scratch:
             then += ", and with --full in place of --from-scratch"

@@ -72,7 +72,7 @@ def measure_pace(
     if not plans:
         return None
     costs = costs_of(run)
-    sample = Batch(torch.arange(run.train.sequence_length)[None] % architecture(run).vocab_size)
+    sample = Batch(torch.arange(run.train.sequence_length)[None] % architecture(run).get_text_config().vocab_size)
     speed = measure_tokens_per_s(plans, costs, sample, device, home_line(upload_bytes_per_s))
     if not config.no_validation:
         speed *= 1 - SCORING_SHARE

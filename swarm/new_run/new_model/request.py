@@ -1,4 +1,4 @@
-"""Recognizes and checks a command that asks for a new model. It imports no large library, so that advice is quick."""
+"""Checks a command that asks for a new model or a recipe. It imports no large library, so that advice is quick."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from swarm.units import format_bytes
 NEW = "new"
 FEWEST_TEXT_BYTES = 200_000
 FINE_TUNE = "swarm start HuggingFaceTB/SmolLM2-135M DATA"
+_NOT_FOR_RECIPES = ("lora", "reward", "epochs", "size", "chat", "prompt_field", "column", "system_prompt")
 _UNCOMPRESSED = (".txt", ".md", ".json", ".jsonl", ".csv", ".tsv")
 
 
@@ -28,6 +29,11 @@ def is_new_model(model: str | None) -> bool:
 
 def check_request(config: PeerConfig, text: ChosenText) -> None:
     """Raises ConfigError for options that do not suit the command's model, and for too little text."""
+    if config.recipe:
+        _check_recipe(config)
+        return
+    if config.tasks:
+        raise ConfigError("--tasks needs --recipe", why="it replaces a recipe's sources", do="add --recipe gpt-jt")
     if not is_new_model(config.model):
         _refuse_plan_options(config)
         return
@@ -37,12 +43,8 @@ def check_request(config: PeerConfig, text: ChosenText) -> None:
             why="a new model starts from random weights",
             do="leave it out, and use it to fine-tune the export afterwards",
         )
-    has_length = "train.total_tokens" in given_settings(config)
-    if config.duration and has_length:
-        raise ConfigError("--duration and total_tokens both set the length of the run", do="leave out one of the two")
-    if config.friends and not config.duration:
-        raise ConfigError("--friends needs --duration", why="it only serves to plan the time", do="add --duration 8h")
-    if not (config.duration or config.size or has_length):
+    has_length = _check_length(config)
+    if not (config.size or has_length):
         raise ConfigError(
             "a new model needs a duration or a size",
             why="the best size depends on the time that you have",
@@ -59,6 +61,35 @@ def check_enough_text(config: PeerConfig, num_bytes: int) -> None:
             f"{format_bytes(num_bytes)} of text is too little for a new model",
             why=f"even the smallest needs {format_bytes(FEWEST_TEXT_BYTES)}, and sentences take many megabytes",
             do=f"add text, or fine-tune a model that knows the language already: {FINE_TUNE}",
+        )
+
+
+def _check_length(config: PeerConfig) -> bool:
+    """Whether the command sets a duration or a number of tokens."""
+    has_length = "train.total_tokens" in given_settings(config)
+    if config.duration and has_length:
+        raise ConfigError("--duration and total_tokens both set the length of the run", do="leave out one of the two")
+    if config.friends and not config.duration:
+        raise ConfigError("--friends needs --duration", why="it only serves to plan the time", do="add --duration 8h")
+    return has_length or bool(config.duration)
+
+
+def _check_recipe(config: PeerConfig) -> None:
+    if is_new_model(config.model) or config.from_scratch:
+        raise ConfigError("--recipe needs a pretrained model", do="pretrain one first, and name its export")
+    refused = [f"--{key.replace('_', '-')}" for key in _NOT_FOR_RECIPES if getattr(config, key)]
+    refused += [f"--set {key}" for key in given_settings(config) if key.startswith("phases.")]
+    if refused:
+        raise ConfigError(
+            f"{refused[0]} cannot be used together with --recipe",
+            why="the recipe trains all weights on plain text and tasks, in phases of its own",
+            do="leave it out, or edit the run file that this command writes without it",
+        )
+    if not _check_length(config):
+        raise ConfigError(
+            "--recipe needs a duration or a length",
+            why="the phases follow from it",
+            do="add --duration 3d, or --set total_tokens=100M. With --check, you see the plan and nothing starts",
         )
 
 

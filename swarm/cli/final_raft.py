@@ -1,0 +1,73 @@
+"""The last step of `swarm start --recipe`: RAFT for the trained model and for its original."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import gc
+import shlex
+import signal
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from swarm.cli import evaluate
+from swarm.config import PeerConfig
+from swarm.errors import ConfigError
+from swarm.host.home import Home
+from swarm.host.libraries.installation import require
+from swarm.host.program import print_stderr, start_words
+from swarm.host.saved_run import saved_run
+
+ON_HUB = "ought/raft"
+SKIP = "none"
+COMPARED_ROWS = "16"
+"""Of each source. Few, since the run's own scorecard has compared the models on them already"""
+
+
+def add_raft_option(parser: argparse.ArgumentParser) -> None:
+    text = f"with --recipe: RAFT's files for the final score, as in swarm evaluate, or {SKIP} (default: {ON_HUB})"
+    parser.add_argument("--raft", metavar="PATH", help=text)
+
+
+def take_raft_option(arguments: Sequence[str]) -> tuple[str | None, list[str]]:
+    """The value of `--raft`, which is no option of a peer, and the other arguments."""
+    parser = argparse.ArgumentParser(start_words("start"), add_help=False, allow_abbrev=False)
+    add_raft_option(parser)
+    options, others = parser.parse_known_args(arguments)
+    return options.raft, others
+
+
+def checked_raft_source(config: PeerConfig, source: str | None) -> str | None:
+    """Where RAFT is read from, or None if it is not run. Raises SwarmError now rather than after days of training."""
+    if source is not None and not config.recipe:
+        raise ConfigError("--raft needs --recipe", do="score any other run afterwards, with swarm evaluate --raft")
+    if not config.recipe or source == SKIP:
+        return None
+    require("datasets", "RAFT")
+    if source is not None and source != ON_HUB and not Path(source).expanduser().exists():
+        raise ConfigError(f"there is no file or folder {source}", do=f"check --raft, or skip the score: --raft {SKIP}")
+    return source or ON_HUB
+
+
+def score_complete_run(config: PeerConfig, source: str) -> None:
+    """Print the scores if the peer has completed its run. A failure is only reported, since training has succeeded."""
+    home = Home.open(Path(config.home), exclusive=False)
+    if home.last_run_id is None:
+        return
+    run = saved_run(home, None)
+    if not run.objective.has_prefix or not home.run_store(run.run_id).progress(run, is_quick=True).is_complete:
+        return
+    original = [] if run.model.source else [str(config.model)]
+    words = [str(home.path), "--raft", source, "--compare", *original, "--no-held-out"]
+    words += ["--sequences", COMPARED_ROWS, "--examples", COMPARED_ROWS]
+    if config.device not in ("auto", "all"):
+        words += ["--device", config.device]
+    print_stderr(
+        f"scoring RAFT before and after; Ctrl+C skips it. To repeat it: {start_words('evaluate')} {shlex.join(words)}"
+    )
+    for number in (signal.SIGINT, signal.SIGTERM):  # the peer has replaced their handlers
+        signal.signal(number, signal.default_int_handler)
+    gc.collect()  # the trainer's tensors
+    with contextlib.redirect_stdout(sys.stderr if config.ui == "json" else sys.stdout):
+        evaluate.main(words)

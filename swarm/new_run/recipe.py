@@ -1,0 +1,145 @@
+"""`--recipe`: applies the sources and phases of a preset to any pretrained model, at any length.
+
+The phases keep their shares of the run. Steps and rounds are those of a long run, so they follow the peers that join.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from swarm.averaging.methods.fine_tune import choose_rate
+from swarm.config import SPOKEN_FORMATS, ModelConfig, PeerConfig, RunConfig, SourceConfig, load_run
+from swarm.data.sources.found_format import with_found_format
+from swarm.data.sources.hub_commits import current_commits, with_commits
+from swarm.errors import ConfigError
+from swarm.forecast.needs import costs_of
+from swarm.host.presets import preset_path
+from swarm.model.architecture import architecture, max_positions
+from swarm.model.segment_support import check_segments, longest_packed_row
+from swarm.new_run.chosen_text import ChosenText, choose_eval_files, choose_tasks
+from swarm.new_run.new_model.pace import measure_pace
+from swarm.new_run.overrides import given_settings, with_settings
+from swarm.new_run.settings import choose_fragments, choose_rounds, choose_steps, rounded, with_changed_model
+from swarm.train.optim.long_run_defaults import with_long_run_defaults
+from swarm.units import parse_duration
+
+TEXT_SOURCE = "pile"
+USUAL_TASK_TOKENS = 256
+"""Rows of a short run still have room for two tasks of this length"""
+FEWEST_PHASE_ROUNDS = 4
+TIMED_TOKENS = 100_000
+"""The first timing has the short rows of such a run, so that it is quick on a slow machine"""
+
+
+def recipe_run(config: PeerConfig, text: ChosenText, model: str, upload_bytes_per_s: int) -> RunConfig:
+    """The run of a command with `--recipe`. Raises SwarmError."""
+    given = given_settings(config)
+    if config.learning_rate:
+        given.setdefault("train.learning_rate", config.learning_rate)
+    preset = load_run(preset_path(f"runs/{config.recipe}.yaml"))
+    revision = preset.model.revision if model.lower() == str(preset.model.source).lower() else None
+    run = replace(
+        _with_sources(preset, config, text, given),
+        name=text.name,
+        model=ModelConfig(source=model, revision=revision),
+        tokenizer=model,
+        fragments=1,
+        format=SPOKEN_FORMATS[1],
+    )
+    run = with_changed_model(with_settings(run, given, without=("train", "averaging")), given)
+    run = with_commits(run, current_commits(run))
+    layers = architecture(run).get_text_config().num_hidden_layers
+    run = replace(run, fragments=given.get("fragments") or choose_fragments(layers, costs_of(run).parameters))
+    schedule = {key: value for key, value in given.items() if key.startswith(("train.", "averaging."))}
+    run_of_length = partial(_with_length, run, schedule, upload_bytes_per_s)
+    if config.duration:
+        return run_of_length(_tokens_in(config.duration, run_of_length, config, upload_bytes_per_s))
+    return run_of_length(given["train.total_tokens"])
+
+
+def _with_sources(preset: RunConfig, config: PeerConfig, text: ChosenText, given: Mapping[str, Any]) -> RunConfig:
+    sources = dict(preset.sources)
+    if text.hub != sources[TEXT_SOURCE].hub:
+        sources[TEXT_SOURCE] = _text_source(config, text, given)
+    for name, files in choose_tasks(config).items():
+        replaced = sources.pop(name)
+        if files is not None:
+            sources[name] = SourceConfig(
+                replaced.format, files=[files.pattern], shots=replaced.shots, all_files=files.all_files
+            )
+    phases = [
+        replace(phase, mixture={name: share for name, share in phase.mixture.items() if name in sources})
+        for phase in preset.phases
+    ]
+    return replace(preset, sources=sources, phases=phases)
+
+
+def _text_source(config: PeerConfig, text: ChosenText, given: Mapping[str, Any]) -> SourceConfig:
+    source = SourceConfig(text_field=config.text_field or SourceConfig.text_field, encoding=config.encoding or "")
+    if text.hub is None:
+        eval_files = choose_eval_files(text, config.eval_data)
+        source = replace(source, files=[text.pattern], all_files=text.all_files, eval_files=eval_files)
+    else:
+        from swarm.new_run.hub_data import hub_source  # `datasets` is optional
+
+        source = hub_source(text.hub, source, given)
+    source = with_found_format(source)
+    if source.format != "text":
+        raise ConfigError(
+            f"the recipe needs plain text, and {config.data} has the format {source.format}",
+            why="its first phase masks spans of documents",
+            do="name books or articles, and give rows with `inputs` and `targets` as --tasks p3=PATH",
+        )
+    return source
+
+
+def _with_length(run: RunConfig, given: Mapping[str, Any], upload_bytes_per_s: int, tokens: int) -> RunConfig:
+    """Scale `run`, which has the preset's schedule, to `tokens`."""
+    model = architecture(run)
+    longest = min(filter(None, [run.train.sequence_length, max_positions(model), longest_packed_row(model)]))
+    steps = choose_steps(tokens, most=longest, longest_chat=USUAL_TASK_TOKENS, epochs=1)
+    length = given.get("train.sequence_length", steps.sequence_length)
+    check_segments(model, sequence_length=length)
+    shares = [one / run.train.total_tokens for one in run.phase_lengths()]
+    if tokens * min(shares) < FEWEST_PHASE_ROUNDS * length:
+        raise ConfigError(
+            f"{tokens:,} tokens are too few for the recipe",
+            why=f"each phase needs at least {FEWEST_PHASE_ROUNDS} rows of {length:,} tokens",
+            do="allow more time or tokens, or choose a smaller model",
+        )
+    phases = [replace(phase, tokens=round(share * tokens)) for phase, share in zip(run.phases, shares, strict=True)]
+    phases[-1] = replace(phases[-1], tokens=None)  # so that the owner can change the length
+    sizes = model.get_text_config()
+    chosen = {
+        "train.optimizer": run.train.optimizer,
+        "train.learning_rate": choose_rate(layers=sizes.num_hidden_layers, width=sizes.hidden_size, lora=False),
+        "train.plateau": round(1 - shares[-1], 2),  # the tasks begin at the full rate
+        "averaging.long_run": True,
+        **given,
+    }
+    run = replace(run, phases=phases, train=replace(steps, total_tokens=tokens, sequence_length=length))
+    run = with_settings(replace(run, averaging=choose_rounds(run, upload_bytes_per_s)), chosen)
+    run = with_long_run_defaults(run, chosen, is_pretrained=True)
+    round_tokens = min(run.averaging.tokens_per_round, min(run.phase_lengths()) // FEWEST_PHASE_ROUNDS)
+    return with_settings(run, {"averaging.tokens_per_round": round_tokens, **given})
+
+
+def _tokens_in(duration: str, run_of_length: Callable[[int], RunConfig], config: PeerConfig, upload: int) -> int:
+    """The speed depends on the size of a step, which depends on the length, so it may be measured twice."""
+    tokens = max(TIMED_TOKENS, 100 * given_settings(config).get("train.sequence_length", 0))
+    for _ in range(2):
+        pace = measure_pace(run_of_length, tokens, config, upload)
+        if pace is None:
+            raise ConfigError(
+                "--duration cannot be planned on this machine",
+                why="machines like it have too little memory for this model",
+                do="set the length instead, as in --set total_tokens=100M, or choose a smaller model",
+            )
+        timed = run_of_length(tokens).train.step_tokens
+        tokens = rounded(pace.tokens_in(parse_duration(duration)))
+        if run_of_length(tokens).train.step_tokens == timed:
+            break
+    return tokens

@@ -1,0 +1,78 @@
+"""The commands of docs/gpt-jt.md run with a tiny model, a small hub and a shorter length."""
+
+import json
+import re
+import shlex
+
+import pyarrow
+import pyarrow.parquet
+import pytest
+
+from swarm.cli import command_module
+from tests.hub_support import small_hub
+from tests.swarm.test_getting_started import ROOT, WAIT_S, Shell
+from tests.unit.data.raft_support import made_up, write_csv
+from tests.unit.inference.support import TEXT
+from tests.unit.new_run.test_model_growth import save_base
+from tests.unit.post_training.support import write_rows
+
+PAGE = (ROOT / "docs" / "gpt-jt.md").read_text()
+CHECK, START, EXPORT, CHAT = "".join(re.findall(r"^```sh\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)).splitlines()
+TASKS = [{"inputs": f"Is {number} even?", "targets": "no" if number % 2 else "yes"} for number in range(300)]
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(2 * WAIT_S)]
+
+
+@pytest.fixture
+def run_here(folder, monkeypatch, capsys):
+    def run(command):
+        _, name, *arguments = shlex.split(command)
+        assert command_module(name).main(arguments) == 0
+        return " ".join(capsys.readouterr().out.split())
+
+    monkeypatch.chdir(folder)
+    monkeypatch.setenv("HOME", str(folder))
+    monkeypatch.setenv("SWARM_HOME", str(folder / "home"))
+    return run
+
+
+def test_check_plans_a_duration_on_the_data_of_the_hub(folder, monkeypatch, run_here):
+    tables = {
+        "EleutherAI/the_pile_deduplicated/main/data/train-0": [{"text": f"{one} {TEXT * 5}"} for one in range(100)],
+        "bigscience/P3/refs@convert@parquet/even/train/0000": TASKS,
+        "Muennighoff/natural-instructions/refs@convert@parquet/default/train/0000": [
+            row | {"definition": "Answer."} for row in TASKS
+        ],
+        "Open-Orca/FLAN/main/cot_fsopt_data/0": TASKS,
+        "Open-Orca/FLAN/main/cot_zsopt_data/0": TASKS,
+    }
+    with small_hub(folder, monkeypatch) as hub:
+        save_base(folder=hub.folder / "models/EleutherAI/pythia-410m/main")
+        for name, rows in tables.items():
+            path = hub.folder / "datasets" / f"{name}.parquet"
+            path.parent.mkdir(parents=True)
+            pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), path)
+        shown = run_here(CHECK)
+    assert "phase 1 ul2 for" in shown and "cot 5 %, p3 20 %, ni 20 %, pile 55 %" in shown
+    assert "private" in shown and "warning" not in shown
+
+
+def test_local_files_are_trained_and_scored(folder, run_here):
+    save_base(folder="my-model")
+    (folder / "books").mkdir()
+    for number in range(20):
+        (folder / "books" / f"{number}.txt").write_text(f"Book {number}. {TEXT * 30}")
+    write_rows(folder / "tasks.jsonl", TASKS)
+    task = {
+        "Definition": ["Answer."],
+        "Instances": [{"input": row["inputs"], "output": [row["targets"]]} for row in TASKS],
+    }
+    (folder / "natural-instructions/tasks").mkdir(parents=True)
+    (folder / "natural-instructions/tasks/task1.json").write_text(json.dumps(task))
+    write_csv(folder / "raft", "ade_corpus_v2", made_up("ade_corpus_v2")[:5])
+
+    shown = Shell(folder).run(START.replace("100M", "10k") + " --listen /ip4/127.0.0.1/tcp/0 --relay off --mdns off")
+    assert "is complete" in shown and re.search(r"commonest label +my-model +\w+\n +ade_corpus_v2", shown)
+    run_here(EXPORT)
+    card = (folder / "my-jt/README.md").read_text()
+    assert "| 1 | ul2 | pile | 7,401 |" in card and "| 2 | prefix | ni |" in card and "| cot |" not in card
+    assert "text" in json.loads(run_here(f"{CHAT} --json"))
