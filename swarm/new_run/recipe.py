@@ -114,7 +114,7 @@ def _with_length(run: RunConfig, given: Mapping[str, Any], upload_bytes_per_s: i
     phases[-1] = replace(phases[-1], tokens=None)  # so that the owner can change the length
     sizes = model.get_text_config()
     chosen = {
-        "train.optimizer": run.train.optimizer,
+        "train.optimizer": "adamw",
         "train.learning_rate": choose_rate(layers=sizes.num_hidden_layers, width=sizes.hidden_size, lora=False),
         "train.plateau": round(1 - shares[-1], 2),  # the tasks begin at the full rate
         "averaging.long_run": True,

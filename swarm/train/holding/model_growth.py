@@ -7,8 +7,7 @@ import math
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-
-from transformers import PreTrainedTokenizerBase
+from typing import Any
 
 from swarm.config import SPOKEN_FORMATS, RunConfig
 from swarm.config.formats import rules_of_format
@@ -69,7 +68,7 @@ def with_enough_rows(run: RunConfig) -> RunConfig:
     return replace(run, model=replace(run.model, new_rows=run.model.new_rows + max(0, needed - rows)))
 
 
-def _needs_further_tokens(run: RunConfig, tokenizer: PreTrainedTokenizerBase, rows: int) -> bool:
+def _needs_further_tokens(run: RunConfig, tokenizer: Any, rows: int) -> bool:
     """Many published tokenizers have a special token without a row, such as padding, which no text uses."""
     beyond = set(range(rows, len(tokenizer)))
     if not beyond:
@@ -78,7 +77,7 @@ def _needs_further_tokens(run: RunConfig, tokenizer: PreTrainedTokenizerBase, ro
     return bool(beyond - special or beyond.intersection(used_added_tokens(run, tokenizer, LocalFiles())))
 
 
-def _extends_own_tokenizer(run: RunConfig, tokenizer: PreTrainedTokenizerBase) -> bool:
+def _extends_own_tokenizer(run: RunConfig, tokenizer: Any) -> bool:
     try:
         own = load_tokenizer(replace(run, tokenizer=str(run.model.source), tokenizer_revision=run.model.revision or ""))
     except ConfigError:

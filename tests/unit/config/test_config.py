@@ -89,7 +89,7 @@ def test_the_hash_of_a_known_config_never_changes():
     assert (document.pop("share_text"), document.pop("text_digest")) == (False, "")
     assert (document.pop("extras_digest"), document.pop("extras_bytes")) == ("", 0)
     assert document.pop("tokenizer_revision") == "" and document.pop("loop") is None
-    assert not document["model"].pop("from_scratch")
+    assert not document["model"].pop("from_scratch") and not document["model"].pop("new_rows")
     for key in LATER_TRAIN:
         del document["train"][key]
     for key in LATER_AVERAGING:
