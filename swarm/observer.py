@@ -27,6 +27,7 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
 from swarm.errors import NetworkError, NotAdmitted, StateError
 from swarm.host.program import default_home
+from swarm.host.spool import Spool
 from swarm.network.discovery import join
 from swarm.network.discovery.peer_count import PeerCount
 from swarm.network.discovery.record_tree import MAX_NEIGHBOURS
@@ -245,15 +246,17 @@ class Observer:
         numel: int,
         num_buffers: int,
         on_progress: Callable[[int, int], None] = lambda done, total: None,
+        spool: Spool | None = None,
     ) -> GlobalState:
         """Download a fragment's newest attested state and check it against its digest. Raises StateError.
 
-        `numel`, `num_buffers`: the shape of the state, which follows from the run config.
+        `numel`, `num_buffers`: the shape of the state, which follows from the run config. With a `spool`, the state is
+        in its files instead of memory, which may raise OSError.
         """
-        return self._network.run(self._fetch(fragment, numel, num_buffers, on_progress))
+        return self._network.run(self._fetch(fragment, numel, num_buffers, on_progress, spool))
 
     async def _fetch(
-        self, fragment: int, numel: int, num_buffers: int, on_progress: Callable[[int, int], None]
+        self, fragment: int, numel: int, num_buffers: int, on_progress: Callable[[int, int], None], spool: Spool | None
     ) -> GlobalState:
         problem: StateError | None = None
         for _ in range(TRIES):
@@ -264,6 +267,7 @@ class Observer:
                     DownloadTarget(fragment, tip.digest, numel, num_buffers),
                     donors,
                     on_progress=on_progress,
+                    spool=spool,
                 )
             except StateError as error:  # the swarm replaced this version before the download: take the next one
                 problem = error

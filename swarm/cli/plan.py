@@ -26,7 +26,7 @@ from swarm.config import SPOKEN_FORMATS, ModelConfig, RunConfig, load_run
 from swarm.config.reader import load_yaml
 from swarm.errors import ConfigError
 from swarm.forecast.hardware import UTILISATION
-from swarm.forecast.report import format_plan
+from swarm.forecast.report import DAY_S, format_plan
 from swarm.host.presets import run_file
 from swarm.host.program import CommandParser, guarded, print_wrapped, start
 from swarm.units import format_bytes, parse_bytes, parse_count
@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from swarm.forecast.hardware import HardwareSpec
     from swarm.forecast.needs import Costs, FewestMachines, MachineMemory
     from swarm.forecast.topology import LineTopology
+    from swarm.train.holding.memory_planner import HoldingPlan
 
 DEFAULT_MEMORY = ("6GB+28GB", "8GB+28GB", "12GB+28GB", "24GB+56GB")
 """GPU + main memory that a peer may use, on computers with 32 and 64 GB. A GPU sold as 6 GB has 6 GiB, of which its
@@ -87,6 +88,7 @@ def plan(options: argparse.Namespace) -> dict[str, Any]:
         scaled_to,
     )
     from swarm.forecast.outlook import describe_peers
+    from swarm.model.architecture import is_folder
     from swarm.model.source_config import with_file_config
     from swarm.train.holding.memory_planner import planner_of
     from swarm.train.optim.long_run_defaults import with_file_defaults
@@ -115,10 +117,15 @@ def plan(options: argparse.Namespace) -> dict[str, Any]:
         slowed = scaled_to(as_written, replicas, round_tokens=usual["period_s"] * usual["tokens_per_s"] / replicas)
         return describe_forecast(slowed, costs_of(slowed), need, computer, lines, options)
 
-    described_machines = [
+    described_machines: list[dict[str, Any]] = [
         {**describe_machine(need, costs, replicas=replicas), "outlook": found and outlook(need, computer, found)}
         for need, (_, computer) in zip(needs, machines, strict=True)
     ]
+    source = load_run(run_file(options.run)).model.source  # a known shape has replaced it
+    downloads = source is not None and not is_folder(source)
+    for need, machine in zip(needs, described_machines, strict=True):
+        for holding, peer in zip(need.holding_plans, machine["peers"], strict=True):
+            peer.update(_describe_disk(holding, costs, machine["outlook"], replicas=replicas, downloads=downloads))
     cuts = itertools.accumulate((size.num_blocks for size in planner.sizes), initial=0)
     return {
         "run": run.name, "fragments": run.fragments, "replicas": replicas, "tokens": costs.total_tokens,
@@ -268,6 +275,28 @@ def describe_machine(need: FewestMachines, costs: Costs, *, replicas: int) -> di
         "machine": need.machine.name, "main_bytes": need.machine.main_bytes, "gpu_bytes": need.machine.gpu_bytes,
         "peers": peers, "too_large": list(need.too_large), "short_of": need.too_large_table,
     }  # fmt: skip
+
+
+def _describe_disk(
+    holding: HoldingPlan, costs: Costs, outlook: dict[str, Any] | None, *, replicas: int, downloads: bool
+) -> dict[str, int]:
+    """Without an `outlook`, rounds are as frequent as a usual home line allows."""
+    from swarm.forecast.needs import usual_rounds_per_day
+    from swarm.train.holding.disk_needs import disk_needs
+
+    run = holding.planner.run
+    if outlook:
+        rounds = DAY_S / outlook["period_s"]
+        days = outlook["seconds"] / DAY_S
+    else:
+        rounds = usual_rounds_per_day(run, sum(costs.round_bytes[slice(*holding.fragment_span)]))
+        days = costs.rounds / rounds
+    needs = disk_needs(run, holding, downloads=downloads, rounds_per_day=rounds, run_days=days, num_peers=replicas)
+    return {
+        "disk_bytes": needs.total_bytes,
+        "download_bytes": needs.download_bytes,
+        "daily_written_bytes": needs.daily_bytes,
+    }
 
 
 def describe_forecast(

@@ -32,8 +32,6 @@ from swarm.model.architecture import architecture, max_positions
 from swarm.model.objectives.sampling import cache_values
 from swarm.train.storage.scorecard import MAX_SAMPLES
 
-MILESTONES = 10
-"""Equal parts of a run, after each of which the model is measured"""
 VALIDATION_TOKENS, SCORECARD_TOKENS = (0.025, 2_048, 16_384), (0.05, 4_096, 65_536)
 """(share of the run's tokens, minimum, maximum), of all sources together"""
 PROMPTS = (0.05, 32, 256)

@@ -15,6 +15,8 @@ import torch
 
 from swarm.averaging.methods import method_of
 from swarm.averaging.state.layout import FragmentLayout, fragment_layout
+from swarm.averaging.state.shares import uploaded_fragments
+from swarm.averaging.traffic import USUAL_PEERS, USUAL_UPLOAD_BYTES_PER_S, daily_round_bytes
 from swarm.config import PeerConfig, RunConfig
 from swarm.host.hardware.device import GPU_RESERVE
 from swarm.model.fragments import FragmentSpec, cut, find_blocks, fragments_of
@@ -241,6 +243,14 @@ def traffic_of(costs: Costs, part: tuple[int, int], *, replicas: int) -> Traffic
     averaging = costs.rounds * each * 2 * (replicas - 1) / replicas
     sent = (costs.forward_bytes if end < len(costs.round_bytes) else 0.0) + (costs.back_bytes if first > 0 else 0.0)
     return Traffic(averaging, costs.total_tokens / replicas * sent)
+
+
+def usual_rounds_per_day(
+    run: RunConfig, round_bytes: int, *, tokens_per_s: float = 0.0, upload_bytes_per_s: float = USUAL_UPLOAD_BYTES_PER_S
+) -> float:
+    """Rounds of each fragment. The arguments are those of `daily_round_bytes`."""
+    daily = daily_round_bytes(run, round_bytes, tokens_per_s=tokens_per_s, upload_bytes_per_s=upload_bytes_per_s)
+    return daily / (uploaded_fragments(1 / USUAL_PEERS, USUAL_PEERS) * round_bytes)
 
 
 def ddp_bytes(costs: Costs, *, replicas: int) -> float:

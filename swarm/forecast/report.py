@@ -46,10 +46,24 @@ def _machine(machine: dict[str, Any], layers: list[list[int]] | None, *, tables:
             f"sends {format_bytes(max(peer['sent_bytes'] for peer in same))} in total "
             f"({format_bytes(one['averaging_bytes'])} rounds, {format_bytes(one['pipeline_bytes'])} stages)"
         )
-        found += [f"      {sent}", f"      {one['settings']}", *(_indented(one["table"]) if tables else [])]
+        found += [
+            f"      {sent}",
+            *_disk(same),
+            f"      {one['settings']}",
+            *(_indented(one["table"]) if tables else []),
+        ]
     if machine["too_large"] and (tables or not peers):
         found += [f"    {_listed(machine['too_large'][:1], layers)} alone would take", *_indented(machine["short_of"])]
     return found
+
+
+def _disk(peers: list[dict[str, Any]]) -> list[str]:
+    if "disk_bytes" not in peers[0]:  # the JSON of earlier releases lacks it
+        return []
+    peer = max(peers, key=lambda one: one["disk_bytes"])
+    download = f" ({format_bytes(peer['download_bytes'])} downloaded)" if peer["download_bytes"] else ""
+    written = format_bytes(peer["daily_written_bytes"])
+    return [f"      {format_bytes(peer['disk_bytes'])} of disk{download}, writes {written} a day"]
 
 
 def _useful_peers(result: dict[str, Any]) -> list[str]:

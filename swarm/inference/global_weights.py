@@ -20,10 +20,11 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
 from swarm.config import RunConfig, run_from_json
 from swarm.data.files.local_files import LocalFiles
-from swarm.errors import ConfigError, JoinError, NetworkError, StateError, SwarmError
+from swarm.errors import ConfigError, HomeError, JoinError, NetworkError, StateError, SwarmError
 from swarm.host.control_socket import ask_peer, status_in_run
 from swarm.host.home import Home
 from swarm.host.saved_run import saved_run
+from swarm.host.spool import DiskSpool
 from swarm.host.store.checkpoints import MANIFEST
 from swarm.host.store.progress import StoredProgress
 from swarm.host.store.run_store import RunStore
@@ -52,6 +53,7 @@ from swarm.train.storage.checkpoint import Checkpoint
 from swarm.train.storage.result_file import load_result
 from swarm.train.storage.scorecard import Scorecard, read_scorecard
 from swarm.train.storage.spare_disk import with_spares
+from swarm.train.storage.state_file import free_bytes
 from swarm.train.storage.validation_record import read_validations
 from swarm.ui.status import validation_line
 
@@ -223,10 +225,7 @@ def from_swarm(
         observer.ask_everybody()
         base = fetch_model(observer, base, with_base=with_base, say=say)
         held = _unloaded(observer.run, base, with_base=with_base)
-        states = []
-        for index, layout in held.layouts.items():
-            say(f"fragment {index + 1} of {len(held.layouts)}")
-            states.append(observer.fetch(index, numel=layout.numel, num_buffers=outer_step.num_buffers(observer.run)))
+        states = _fetch_states(observer, held, home, say)
         for note in observer.notes:
             say(note)
         if warning := _outdated_warning(states):
@@ -247,6 +246,26 @@ def from_swarm(
             is_complete=progress.is_complete,
             provenance=provenance or Provenance(),
         )
+
+
+def _fetch_states(observer: Observer, held: HeldModel, home: Path | None, say: Say) -> list[GlobalState]:
+    """Large states go to temporary files, in `home` if possible, since the system's folder may be in memory."""
+    numels = {index: layout.numel for index, layout in held.layouts.items()}
+    num_buffers = outer_step.num_buffers(observer.run)
+    parent = home.expanduser() if home and home.expanduser().is_dir() else Path(tempfile.gettempdir())
+    spool = None
+    states = []
+    try:
+        if stays_in_files(numels) and free_bytes(parent) > 4 * (1 + num_buffers) * sum(numels.values()):
+            folder = tempfile.mkdtemp(prefix=".swarm-", dir=parent)
+            atexit.register(shutil.rmtree, folder, ignore_errors=True)
+            spool = DiskSpool(Path(folder))
+        for index, numel in numels.items():
+            say(f"fragment {index + 1} of {len(numels)}")
+            states.append(observer.fetch(index, numel=numel, num_buffers=num_buffers, spool=spool))
+    except OSError as error:
+        raise HomeError(f"cannot write the model to {parent}", why=str(error), do="free some disk space") from None
+    return states
 
 
 def fetch_model(observer: Observer, base: str | None, *, with_base: bool, say: Say) -> str | None:

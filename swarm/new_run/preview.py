@@ -30,7 +30,7 @@ from swarm.errors import NetworkError
 from swarm.events import Check, Warning
 from swarm.forecast.friends import describe_gain, home_line
 from swarm.forecast.measured import SCORING_SHARE, measure_loading_s, measure_tokens_per_s
-from swarm.forecast.needs import Costs, MachineMemory, costs_of, fewest_machines
+from swarm.forecast.needs import Costs, MachineMemory, costs_of, fewest_machines, usual_rounds_per_day
 from swarm.host.hardware.device import choose_device
 from swarm.host.presets import run_file
 from swarm.host.program import runnable
@@ -45,6 +45,7 @@ from swarm.new_run.start_notes import describe_access
 from swarm.participant.post_training import describe_objective, find_reward
 from swarm.participant.text.training_text import open_text
 from swarm.train.holding.device_check import measure_precision
+from swarm.train.holding.disk_needs import disk_needs, disk_shortage, free_disk_bytes, without_cached
 from swarm.train.holding.memory_planner import DoesNotFit, HoldingPlan, planner_of
 from swarm.train.holding.model_details import previewed_run
 from swarm.train.holding.model_growth import with_grown_model
@@ -233,6 +234,7 @@ def _needs(run: RunConfig, config: PeerConfig, sample: Batch) -> Iterator[str]:
     costs = costs_of(run)
     upload = config.expected_upload or USUAL_SWARM.upload_bytes_per_s
     plans: list[HoldingPlan] = []
+    plan: HoldingPlan | None = None
     try:
         plan = plan_holding(run, config, device=device, statuses={}, peer_id="")
     except DoesNotFit:
@@ -248,7 +250,28 @@ def _needs(run: RunConfig, config: PeerConfig, sample: Batch) -> Iterator[str]:
     else:
         speed = 0.0
         yield from _larger_friends(run)
+    yield from _disk(run, plan, costs, config, speed=speed, upload=upload)
     yield from _traffic(run, costs, stages=max(1, len(plans)), speed=speed, upload=upload)
+
+
+def _disk(
+    run: RunConfig, plan: HoldingPlan | None, costs: Costs, config: PeerConfig, *, speed: float, upload: int
+) -> Iterator[str]:
+    held = costs.round_bytes[slice(*plan.fragment_span)] if plan else costs.round_bytes
+    rounds = usual_rounds_per_day(run, sum(held), tokens_per_s=speed, upload_bytes_per_s=upload)
+    days = run.train.total_tokens / (speed * DAY_S) if speed else costs.rounds / rounds
+    downloads = None if config.base is None else False
+    needs = disk_needs(run, plan, is_starter=True, downloads=downloads, rounds_per_day=rounds, run_days=days)
+    needs = without_cached(needs, run)
+    home = Path(config.home)
+    text = f"needs {format_bytes(needs.total_bytes)} ({format_bytes(free_disk_bytes(home))} free)"
+    if needs.download_bytes:
+        text += f", of which {format_bytes(needs.download_bytes)} are downloaded"
+    if needs.daily_bytes:
+        text += f"; writes about {format_bytes(needs.daily_bytes)} a day"
+    yield from _item("disk", text)
+    if error := disk_shortage(needs, home):
+        yield from _item("warning", f"{error.what}: {error.why}. To start it, {error.do}")
 
 
 def _traffic(run: RunConfig, costs: Costs, *, stages: int, speed: float, upload: int) -> Iterator[str]:

@@ -21,6 +21,7 @@ from swarm.model.skeleton import build_skeleton
 from swarm.network.network import Network
 from swarm.network.wire.records import Status
 from swarm.participant.entry.arrive import SwarmEntry
+from swarm.participant.entry.disk_check import check_disk
 from swarm.participant.entry.first_part import first_part, plan_part, uncontested_plan
 from swarm.participant.entry.run_folder import RunChoice
 from swarm.participant.mover import Mover, MoverContext
@@ -101,6 +102,7 @@ class PartBuilder:
         elif warning := no_work_warning(plan.fragment_span, statuses.values(), entry.run.fragments):
             self._emit(warning)  # now, before this peer downloads what it may never use
             self.is_idle = True
+        check_disk(entry.run, plan, config, entry.store, self._emit)
         return plan
 
     def _with_long_rows(self, plan: HoldingPlan, plan_run: Callable[[RunConfig], HoldingPlan]) -> HoldingPlan:

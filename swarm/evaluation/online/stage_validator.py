@@ -23,11 +23,11 @@ from swarm.evaluation.online.best_checkpoint import RECOVERED, is_overfitting, o
 from swarm.evaluation.online.measured_peer import ScoringPeer
 from swarm.evaluation.online.shared_validation import SharedResult, SharedValidation
 from swarm.evaluation.online.time_budget import SHORTEST_LOSS_S, TimeBudget, skipped_validation
-from swarm.evaluation.validation_set import MILESTONES, ValidationSet
+from swarm.evaluation.validation_set import ValidationSet
 from swarm.events import Check, Validation
 from swarm.participant.text.own_text import own_validation_files
 from swarm.train.loop.trainer import Trainer
-from swarm.train.storage.validation_record import ValidationRecord, change_of, extend_curve, is_better
+from swarm.train.storage.validation_record import MILESTONES, ValidationRecord, change_of, extend_curve, is_better
 
 POLL_S, RETRY_S, CLOSE_S = 0.25, 2.0, 30.0
 FEWEST_SEQUENCES = 2

@@ -34,7 +34,6 @@ from swarm.evaluation.online.measured_peer import ScoringPeer
 from swarm.evaluation.online.shared_validation import SharedResult, SharedValidation
 from swarm.evaluation.online.stage_validator import StageValidator
 from swarm.evaluation.online.time_budget import skipped_validation
-from swarm.evaluation.validation_set import MILESTONES
 from swarm.events import Check, Event, Round, Validation, Warning
 from swarm.host.hardware.malloc import trim_heaps
 from swarm.host.hardware.memory import MemoryPlan
@@ -45,7 +44,13 @@ from swarm.train.storage.checkpoint import load_newest
 from swarm.train.storage.member_scores import read_member_scores
 from swarm.train.storage.scorecard import MAX_SAMPLES
 from swarm.train.storage.state_file import free_bytes
-from swarm.train.storage.validation_record import ValidationRecord, change_of, read_validations, write_validations
+from swarm.train.storage.validation_record import (
+    MILESTONES,
+    ValidationRecord,
+    change_of,
+    read_validations,
+    write_validations,
+)
 from swarm.units import format_bytes
 
 EXTRA_TIME_SHARE, SHORTEST_PAUSE_S = 0.02, 20.0

@@ -9,6 +9,11 @@ from collections.abc import Iterable
 from pathlib import Path
 
 
+def existing_folder(path: Path) -> Path:
+    """The folder `path`, or its nearest parent that exists."""
+    return next(filter(os.path.isdir, (path.expanduser().absolute() / "file").parents), Path())
+
+
 def folder_bytes(folders: Iterable[Path], *, exclusive: bool = False) -> int:
     """With `exclusive`, count only the space that deleting these folders would free."""
     links = defaultdict[tuple[int, int], list[os.stat_result]](list)

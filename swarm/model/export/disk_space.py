@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 from collections import Counter
 from pathlib import Path
 
 from swarm.errors import DiskFull
+from swarm.host.hardware.disk_use import existing_folder
 from swarm.units import format_bytes
 
 
@@ -15,7 +15,7 @@ def check_disk_space(*needs: tuple[Path, float], do: str = "free some space, or 
     """Raises DiskFull unless all (path, bytes) fit at the same time. The paths need not exist yet."""
     by_disk = Counter[int]()
     for path, num_bytes in needs:
-        folder = next(filter(os.path.isdir, (path.expanduser().absolute() / "file").parents))
+        folder = existing_folder(path)
         disk, free = folder.stat().st_dev, shutil.disk_usage(folder).free
         by_disk[disk] += int(num_bytes)
         if by_disk[disk] > free:

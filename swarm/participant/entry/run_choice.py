@@ -40,6 +40,7 @@ from swarm.model.received_base import is_received
 from swarm.model.safetensors_reader import check_has_safetensors
 from swarm.model.skeleton import build_skeleton
 from swarm.participant.collector import is_needed_owner
+from swarm.participant.entry.disk_check import check_disk
 from swarm.participant.entry.first_part import plan_part
 from swarm.participant.entry.hub_revisions import remember_hub_revisions, with_hub_revisions
 from swarm.participant.entry.run_folder import (
@@ -114,10 +115,14 @@ def choose_run(
         run = stored
     else:
         cache = BaseCache(home.path, say=lambda text: emit(Check("model", text, 0.0)))
-        if (plan := _plan_start(draft.run, config, device, peer_id)) is None:
+        plan = _plan_start(draft.run, config, device, peer_id)
+        similar = list(_with_same_settings(draft, home, file=file, peer_id=peer_id))
+        if plan is not None or is_needed_owner(draft.run, peer_id):
+            check_disk(draft.run, plan, config, home.run_store(similar[0].run_id) if similar else None, emit)
+        if plan is None:
             run = _with_digests(draft.run, _read_digests(draft, range(run.fragments), cache, on_other))
         elif plan.planner.memory_mode.retention.in_files and (
-            stored := _stored_with_same_digests(draft, home, file=file, peer_id=peer_id)
+            stored := _stored_with_same_digests(draft, home, similar)
         ):
             run = stored
         else:
@@ -166,9 +171,8 @@ def _stored_with_same_weights(draft: RunDraft, home: Home, *, file: Path, peer_i
     return None
 
 
-def _stored_with_same_digests(draft: RunDraft, home: Home, *, file: Path, peer_id: str) -> RunConfig | None:
+def _stored_with_same_digests(draft: RunDraft, home: Home, candidates: Sequence[RunConfig]) -> RunConfig | None:
     """The run that the draft resumes. This reads the initial weights, but does not write them to disk again."""
-    candidates = list(_with_same_settings(draft, home, file=file, peer_id=peer_id))
     if not candidates or draft.run.model.lora is not None or not is_sliceable(build_skeleton(draft.run)):
         return None
     run = _with_digests(draft.run, _read_digests(draft, range(draft.run.fragments), None, lambda state: None))

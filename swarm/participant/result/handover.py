@@ -13,6 +13,7 @@ from swarm.averaging.state.rules import rules_of
 from swarm.config import RunConfig
 from swarm.errors import HomeError, StateError
 from swarm.events import Check, Warning
+from swarm.host.spool import DiskSpool
 from swarm.host.store.run_store import RunStore
 from swarm.network.network import Network
 from swarm.participant.result.agreement import Agreement
@@ -172,6 +173,7 @@ class Handover:
         return self._weights.find(result.final), self._weights.find(result.best).states
 
     def _download(self, wanted: DownloadTarget) -> GlobalState:
-        """Raises StateError."""
+        """Raises StateError and OSError."""
         donors = self.agreement().donors(wanted.fragment, wanted.digest)
-        return self._network.run(download(self._network.endpoint, wanted, donors))
+        spool = DiskSpool(self._store.catch_up) if self._weights.in_files else None
+        return self._network.run(download(self._network.endpoint, wanted, donors, spool=spool))

@@ -22,6 +22,8 @@ from swarm.train.storage.verdict import (
     verdict_of_texts,
 )
 
+MILESTONES = 10
+"""Equal parts of a run, after each of which the model is measured"""
 MAX_CURVE_POINTS = 200
 RESULTS_WITH_SAMPLES = 12
 """the newest results that keep their samples; the first one always does"""

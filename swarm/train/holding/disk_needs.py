@@ -1,0 +1,130 @@
+"""Estimates all the disk space that a peer needs for a model, and compares it with what is free.
+
+The text, spare copies and exports are not counted: each has its own limit or check.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections import Counter
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import torch
+from huggingface_hub import constants
+from huggingface_hub.file_download import repo_folder_name
+
+from swarm.averaging.state import outer_step
+from swarm.averaging.state.layout import fragment_layout
+from swarm.averaging.traffic import USUAL_PEERS
+from swarm.config import RunConfig
+from swarm.errors import DiskFull
+from swarm.host.hardware.disk_use import existing_folder, folder_bytes
+from swarm.model.architecture import architecture, is_folder
+from swarm.model.fragments import block_of_each, fragments_of
+from swarm.model.skeleton import build_skeleton, skeleton_from_config
+from swarm.train.holding.memory_planner import HoldingPlan
+from swarm.train.storage.disk_plan import plan_disk
+from swarm.train.storage.validation_record import MILESTONES
+from swarm.units import format_bytes
+
+COLLECTED_COPIES = 3
+"""A peer that only collects a run has its spare copies, a checkpoint and the next one"""
+
+
+@dataclass(frozen=True)
+class DiskNeeds:
+    home_bytes: int
+    """In the home folder, without which the peer cannot train"""
+    optional_bytes: int = 0
+    """There too, for the best checkpoint and the cache of a frozen base"""
+    download_bytes: int = 0
+    """In the hub's cache"""
+    daily_bytes: int = 0
+    """Written in a day"""
+
+    @property
+    def total_bytes(self) -> int:
+        return self.home_bytes + self.optional_bytes + self.download_bytes
+
+
+def disk_needs(
+    run: RunConfig,
+    plan: HoldingPlan | None,
+    *,
+    is_starter: bool = False,
+    downloads: bool | None = None,
+    rounds_per_day: float = 0.0,
+    run_days: float = 1.0,
+    num_peers: int = USUAL_PEERS,
+) -> DiskNeeds:
+    """`plan`: None for a peer that only collects the result. `is_starter`: it reads the whole model for the digests.
+    `downloads`: whether the weights come from the hub; by default as the run says."""
+    fragments = fragments_of(run, build_skeleton(run))
+    span = slice(*plan.fragment_span) if plan else slice(None)
+    held = fragments[span]
+    layouts = [fragment_layout(fragment) for fragment in held]
+    values = sum(layout.numel for layout in layouts)
+    state = 4 * values * (1 + outer_step.num_buffers(run))
+    if downloads is None:
+        downloads = run.model.source is not None and not is_folder(run.model.source)
+    read = fragments if is_starter else held
+    download = _checkpoint_bytes(run, range(read[0].blocks[0], read[-1].blocks[1])) if downloads else 0
+    if plan is None:
+        return DiskNeeds(COLLECTED_COPIES * state, download_bytes=download)
+    mode = plan.planner.memory_mode
+    moments = 2 * values * mode.optimizer_bits // 8 if run.averaging.method.has_inner_steps else 0
+    own = plan_disk(
+        run, layouts, mode.retention, rounds_per_day=rounds_per_day, num_peers=num_peers, optimizer_bytes=moments
+    )
+    best = state if held == fragments and plan.planner.validates else 0
+    base = sum(size.base_bytes + 2 * size.base_values for size in plan.planner.sizes[span])
+    daily = own.daily_bytes + round(best * min(rounds_per_day, MILESTONES / max(1.0, run_days)))
+    if is_starter or downloads or run.model.source is not None:
+        return DiskNeeds(own.space_bytes, best + base, download, daily)
+    return DiskNeeds(own.space_bytes + base, best, 0, daily)  # the only copy of a base that peers send
+
+
+def _checkpoint_bytes(run: RunConfig, blocks: range) -> int:
+    config = architecture(run)
+    value_bytes = 2 if config.dtype in (torch.bfloat16, torch.float16) else 4
+    model, tied = skeleton_from_config(config)
+    block_of = block_of_each(model)
+    sizes = {name: one.numel() for name, one in model.named_parameters() if block_of[name] in blocks}
+    if tied is not None and sizes.keys() >= set(tied):
+        del sizes[tied[0]]
+    return value_bytes * sum(sizes.values())
+
+
+def without_cached(needs: DiskNeeds, run: RunConfig) -> DiskNeeds:
+    """The needs without the part of the download that this machine has."""
+    if not needs.download_bytes or run.model.source is None:
+        return needs
+    files = Path(constants.HF_HUB_CACHE, repo_folder_name(repo_id=run.model.source, repo_type="model"))
+    tensors = Path(constants.HF_ASSETS_CACHE, "swarm", run.model.source.replace("/", "--"))
+    return replace(needs, download_bytes=max(0, needs.download_bytes - folder_bytes([files, tensors])))
+
+
+def disk_shortage(needs: DiskNeeds, home: Path, *, stored_bytes: int = 0) -> DiskFull | None:
+    """The error to report if the disks cannot take what is required. `stored_bytes`: what the run takes already."""
+    places = (
+        (Path(constants.HF_HUB_CACHE), needs.download_bytes, "set HF_HOME to a folder on another disk"),
+        (home, max(0, needs.home_bytes - stored_bytes), "use a folder on another disk with --home"),
+    )
+    by_disk = Counter[int]()
+    for path, num_bytes, _ in places:
+        by_disk[existing_folder(path).stat().st_dev] += num_bytes
+    for path, num_bytes, remedy in sorted(places, key=lambda place: -place[1]):
+        needed = by_disk[existing_folder(path).stat().st_dev]
+        if num_bytes and needed > (free := free_disk_bytes(path)):
+            return DiskFull(
+                "there is too little disk space for this run",
+                why=f"it needs {format_bytes(needed)} on the disk of {path}, and {format_bytes(free)} are free",
+                do=f"free some space, or {remedy}",
+            )
+    return None
+
+
+def free_disk_bytes(path: Path) -> int:
+    """`path` need not exist yet."""
+    return shutil.disk_usage(existing_folder(path)).free
