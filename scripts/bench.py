@@ -27,7 +27,7 @@ from benches.scale import count, many, seats
 from benches.soak import bench as soak
 from benches.systems import own_loop
 from benches.throughput import compare as throughput
-from benches.tuning import first_tune, real_size, relayed, reunion, speed_up
+from benches.tuning import all_weights, first_tune, real_size, relayed, reunion, speed_up
 from benches.worth import bench as worth
 from experiments import EXPERIMENTS
 
@@ -37,6 +37,7 @@ BENCHES = (
     worth,
     speed_up,
     real_size,
+    all_weights,
     relayed,
     own_data,
     first_tune,
