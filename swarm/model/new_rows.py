@@ -9,9 +9,12 @@ any hardware.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 
 import numpy as np
 import torch
+
+from swarm.model.stored_tensor import StoredTensor
 
 MIXED_ROWS = 8
 ROW_MULTIPLE = 64
@@ -22,7 +25,19 @@ def with_new_rows(table: torch.Tensor, count: int) -> torch.Tensor:
     """Append `count` rows to a matrix [vocabulary, width] or a bias [vocabulary], in its dtype."""
     if table.ndim == 1:  # as `resize_token_embeddings` does, since an exported adapter does not store the bias
         return torch.cat([table, table.new_full((count,), math.fsum(table.tolist()) / len(table))])
-    total = torch.zeros(count, *table.shape[1:])
-    for rows in np.random.RandomState(0).randint(len(table), size=(MIXED_ROWS, count), dtype=np.int64):
-        total += table[torch.from_numpy(rows)]
-    return torch.cat([table, (total / MIXED_ROWS).to(table.dtype)])
+    return torch.cat([table, _mixed_rows(table.__getitem__, table.shape, count).to(table.dtype)])
+
+
+def with_new_stored_rows(table: StoredTensor, count: int) -> StoredTensor:
+    """The same for a matrix that stays in its file."""
+    width = table.shape[1]
+    rows = _mixed_rows(lambda row: table.read(row * width, (row + 1) * width), table.shape, count)
+    return table._replace(appended=rows.view(-1))
+
+
+def _mixed_rows(read_row: Callable[[int], torch.Tensor], shape: tuple[int, ...], count: int) -> torch.Tensor:
+    total = torch.zeros(count, *shape[1:])
+    for rows in np.random.RandomState(0).randint(shape[0], size=(MIXED_ROWS, count), dtype=np.int64):
+        for target, row in zip(total, rows.tolist(), strict=True):
+            target.add_(read_row(row))
+    return total / MIXED_ROWS

@@ -32,7 +32,7 @@ from swarm.host.remote_paths import is_file_name
 from swarm.model.architecture import hub_error, is_folder, weights_mismatch_error
 from swarm.model.hub_download import prefetch_files
 from swarm.model.hub_tensors import HubFile, open_large
-from swarm.model.new_rows import with_new_rows
+from swarm.model.new_rows import with_new_rows, with_new_stored_rows
 from swarm.model.stored_tensor import StoredTensor, float_tensors
 
 ONE, INDEX = "model.safetensors", "model.safetensors.index.json"
@@ -219,7 +219,7 @@ def read_tensors(
                 is_kept = keep_dtype and part.converter is None and isinstance(stored[name], torch.nn.Parameter)
                 values = _values(part, at, files, checkpoint, whole, keep_dtype=is_kept)
                 found |= {key: tensor for key, tensor in values.items() if key in names and key != at}
-                if at in values and _lacks_rows(values[at], stored[name], checkpoint.new_rows):
+                if at in values and _lacks_rows(values[at].shape, stored[name], checkpoint.new_rows):
                     values[at] = with_new_rows(values[at], checkpoint.new_rows)
                 if at in values and values[at].shape == stored[name].shape:
                     found[name] = values[at]
@@ -245,11 +245,14 @@ def locate_tensors(
     on_disk = checkpoint.locate({key for part in parts.values() if part for key, _ in part.keys})
     plain = {name: on_disk.get(part.keys[0][0]) for name, part in parts.items() if part and part.converter is None}
     located = {name: tensor for name, tensor in plain.items() if tensor and tensor.shape == stored[name].shape}
+    for name, table in plain.items():
+        if table and len(table.shape) == 2 and _lacks_rows(table.shape, stored[name], checkpoint.new_rows):
+            located[name] = with_new_stored_rows(table, checkpoint.new_rows)
     return located, [name for name, part in parts.items() if part is None]
 
 
-def _lacks_rows(stored: torch.Tensor, wanted: torch.Tensor, count: int) -> bool:
-    return count > 0 and stored.ndim > 0 and (len(stored) + count, *stored.shape[1:]) == wanted.shape
+def _lacks_rows(shape: tuple[int, ...], wanted: torch.Tensor, count: int) -> bool:
+    return count > 0 and len(shape) > 0 and (shape[0] + count, *shape[1:]) == wanted.shape
 
 
 def stored_names(checkpoint: SafetensorsCheckpoint, whole: PreTrainedModel) -> dict[str, list[str]]:

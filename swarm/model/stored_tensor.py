@@ -6,6 +6,7 @@ The library either reads the whole tensor for each slice, or maps the file, whos
 from __future__ import annotations
 
 import json
+import math
 from pathlib import Path
 from typing import NamedTuple
 
@@ -21,9 +22,14 @@ class StoredTensor(NamedTuple):
     offset: int
     dtype: torch.dtype
     shape: tuple[int, ...]
+    appended: torch.Tensor | None = None
+    """Values in fp32 that follow the stored ones"""
 
     def read(self, start: int, end: int) -> torch.Tensor:
         """The values [start, end) of the flattened tensor, in fp32. Raises ConfigError."""
+        if self.appended is not None and end > (numel := math.prod(self.shape)):
+            rest = self.appended[max(0, start - numel) : end - numel]
+            return torch.cat([self.read(start, numel), rest]) if start < numel else rest
         values = torch.empty(end - start, dtype=self.dtype)
         try:
             with self.path.open("rb") as file:

@@ -11,6 +11,9 @@ from swarm.model.compute import split_bf16
 from swarm.model.export.plain_weights import PlainWeights
 from swarm.model.initial_weights import open_initial_weights
 from swarm.model.model_builder import build_model
+from swarm.model.new_rows import with_new_rows
+from swarm.model.safetensors_reader import SafetensorsCheckpoint, locate_tensors
+from swarm.model.skeleton import skeleton_from_config
 from swarm.train.holding.held_model import build_held_model
 from swarm.train.holding.state_weights import state_reader
 
@@ -89,6 +92,15 @@ def test_a_file_that_is_truncated_while_it_is_read_is_refused(tmp_path):
         file.write_bytes(b"")
     with pytest.raises(ConfigError, match="cannot load the weights"):
         initial.read("lm_head.weight", 0, 10)
+
+
+def test_a_table_gets_its_new_rows_without_being_loaded(tmp_path):
+    run = run_of("llama")
+    wanted = with_new_rows(save(run, tmp_path).lm_head.weight.detach().float(), 63).flatten()
+    grown = skeleton_from_config(AutoConfig.for_model(**{**run.model.config, "vocab_size": 320}))
+    checkpoint = SafetensorsCheckpoint(str(tmp_path), new_rows=63)
+    (table,) = locate_tensors(checkpoint, grown.model, ["lm_head.weight"], tied=grown.tied)[0].values()
+    assert torch.cat([table.read(start, start + 768) for start in range(0, len(wanted), 768)]).equal(wanted)
 
 
 def test_given_states_need_no_initial_weights(tmp_path):

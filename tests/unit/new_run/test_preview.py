@@ -29,6 +29,7 @@ def test_the_preview_shows_text_samples_memory_and_time_and_writes_nothing(asked
         "memory",
         "time",
         "friends",
+        "disk",
         "traffic",
     ]
     needed, most = re.search(r"needs ([\d.]+ \w+).*optional: up to ([\d.]+ \w+)", text, re.DOTALL).groups()

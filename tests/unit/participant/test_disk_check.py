@@ -84,7 +84,8 @@ def test_owner_and_friend_are_refused_before_they_read_the_model(tmp_path, set_f
 
 @pytest.mark.ci
 def test_a_peer_with_its_state_in_files_resumes_without_writing_version_0(tmp_path, monkeypatch):
-    monkeypatch.setattr(memory_modes, "_kept", lambda mode, *_, **__: [replace(mode, retention=FILE_RETENTION)])
+    monkeypatch.setattr(memory_modes, "RETENTION_LEVELS", [FILE_RETENTION])
+    monkeypatch.setattr(memory_modes, "FEWEST_FILE_ROUND_BYTES", 0)
     options = {"new_swarm": True, "run": str(write_run(tmp_path))}
     with peers_in_process() as make:
         first = make(tmp_path / "a", **options)
