@@ -22,7 +22,7 @@ from benches import post_training
 from benches.gpu import compare as gpu
 from benches.large_base import bench as large_base
 from benches.own_data import bench as own_data
-from benches.quality import liars
+from benches.quality import liars, stage_bits
 from benches.scale import count, many, seats
 from benches.soak import bench as soak
 from benches.systems import own_loop
@@ -36,6 +36,7 @@ from swarm.host.program import guarded, start
 BENCHES = (
     worth,
     speed_up,
+    stage_bits,
     real_size,
     all_weights,
     relayed,

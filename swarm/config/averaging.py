@@ -34,8 +34,7 @@ class AveragingMethod:
     takes_turns: bool = False
     """fragments are small, and take turns on a limiting uplink even in a run that is too short for rests (turns.py)"""
     wire_bits: Mapping[int, WireBits] = field(default_factory=lambda: {4: (4, 8), 8: (8, 8), 32: (32, 32)})
-    """allowed values of `pipeline.activation_bits` -> bits of (activations, gradients). Gradients never have 4 bits:
-    their errors go into the weights, while norms and residuals even out those of activations"""
+    """allowed values of `pipeline.activation_bits` -> the most bits of (activations, gradients)"""
     unsupported_keys: tuple[str, ...] = ()
     """keys of the run config that must have their defaults"""
 

@@ -76,6 +76,8 @@ class FormatRules:
     """folders and extensions name splits, <doc> tags end documents, and JSON holds bare chats or documents by name"""
     grows_models: bool = False
     """a pretrained model gets the rows and positions that its run needs, and changes to its config (model_growth.py)"""
+    adapts_activation_bits: bool = False
+    """stages know codec/activations.py, and choose their bits by the line and the model (pipeline/bit_tuner.py)"""
 
 
 FORMAT_RULES = {
@@ -121,6 +123,7 @@ FORMAT_RULES[8] = replace(
     FORMAT_RULES[7],
     reads_all_streams=True,
     reads_more_layouts=True,
+    adapts_activation_bits=True,
     follows_pending_work=True,
     grows_models=True,
 )

@@ -161,8 +161,8 @@ class PipelineConfig:
     """How microbatches travel between peers that hold parts of the model."""
 
     activation_bits: int = 8
-    """Bits per value of the activations that are sent: 8, 4 (which can ruin a pretrained model) or 32
-    (exact). Gradients come back with 8 bits, or with 32 if activations have 32. `mode: sync` always uses 32"""
+    """The most bits per value of the activations that are sent. With 8, stages use fewer on a slow line if the model
+    tolerates it. 4 skips that check, and can ruin a pretrained model. 32 is exact, and `mode: sync` always uses it"""
 
 
 @dataclass(frozen=True)
@@ -234,7 +234,7 @@ class RunConfig:
 
     @property
     def wire_bits(self) -> WireBits:
-        """Bits per value of the (activations, gradients) that pipeline stages send."""
+        """The most bits per value of the (activations, gradients) that pipeline stages send."""
         return self.averaging.method.wire_bits[self.pipeline.activation_bits]
 
     @property

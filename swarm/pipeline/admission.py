@@ -67,17 +67,23 @@ class Admission:
         first_held: Callable[[str], int | None],
         clock: Callable[[], float],
         is_caught: Callable[[str], bool] = lambda peer_id: False,
+        accepts_rotated: bool = False,
     ) -> None:
         """`bits`, `back_bits`: those of the run. `first_held(peer_id)`: the first fragment that a live trainer holds;
         None: that peer is not known as one. `clock`: in seconds. `is_caught(peer_id)`: was its work wrong?"""
         self._bits, self._back_bits, self._first_held, self._clock = bits, back_bits, first_held, clock
         self._is_caught = is_caught
+        self._accepts_rotated = accepts_rotated
         self._refused_at: dict[str, float] = {}
         """origin -> time at which it found no free slot"""
 
     def check_sender(self, request: MicrobatchRequest, asker: str) -> None:
         """Raises PeerRefused if `asker` may not send this microbatch now, and BadMessage if it is invalid."""
-        if (request.bits, request.back_bits) != (self._bits, self._back_bits):
+        if request.rotated:
+            is_allowed = self._accepts_rotated and request.bits <= self._bits
+        else:
+            is_allowed = (request.bits, request.back_bits) == (self._bits, self._back_bits)
+        if not is_allowed:
             raise BadMessage(f"values in {request.bits} and {request.back_bits} bits", why="the run has others")
         if not request.train:
             return

@@ -125,12 +125,14 @@ class AnswerChecks:
 
     def _cosine(self, request: MicrobatchRequest, *gradients: bytes) -> float:
         """The median over the tokens. A few of them can make up most of a gradient, and differ between honest peers."""
-        shape = (request.sequences, request.length, self._handler.shape.hidden)
+        hidden = self._handler.shape.hidden
         try:
-            one, other = (microbatch_codec.decode_values(gradient, shape, request.back_bits) for gradient in gradients)
+            one, other = (microbatch_codec.decode_gradient(gradient, request, hidden=hidden) for gradient in gradients)
         except BadMessage:  # values that are not finite agree with no others
             return 0.0
-        return float(torch.cosine_similarity(one, other, dim=-1, eps=1e-30).median())
+        has_gradient = one.any(dim=-1) | other.any(dim=-1)  # padding has none, and may fill most of a row
+        cosines = torch.cosine_similarity(one, other, dim=-1, eps=1e-30)[has_gradient]
+        return float(cosines.median()) if len(cosines) else 1.0
 
     # -- requests ---------------------------------------------------------------------------------------------------
 

@@ -24,7 +24,6 @@ from swarm.pipeline import microbatch_codec
 from swarm.pipeline.messages import (
     BUSY,
     FULL,
-    Bits,
     Hop,
     MicrobatchAnswer,
     MicrobatchNotice,
@@ -82,6 +81,10 @@ class PeerTransport(Protocol):
         """Bytes of message bodies that are queued here for that peer."""
         ...
 
+    def round_trip_s(self, peer_id: str) -> float:
+        """The shortest round trip to that peer; infinite if it is unknown."""
+        ...
+
     def last_heard(self, peer_id: str) -> float:
         """When anything last arrived from that peer, by the event loop's clock."""
         ...
@@ -137,16 +140,13 @@ class DownstreamClient:
         *,
         shape: ModelShape,
         holders: Callable[[], Sequence[StagePeer]],
-        bits: Bits,
-        back_bits: Bits,
         continue_here: ContinueHere | None = None,
         is_held_here: Callable[[int], bool] = lambda fragment: False,
     ) -> None:
-        """`holders`: the other live peers and their stages. `bits`: of the activations that are sent on; `back_bits`:
-        of the gradients that come back. `continue_here` does the rest of a microbatch on this peer, for fragments that
-        `is_held_here`; an inference client holds none."""
+        """`holders`: the other live peers and their stages. `continue_here` does the rest of a microbatch on this peer,
+        for fragments that `is_held_here`; an inference client holds none."""
         self._me, self._transport, self._router, self._holders = me, transport, router, holders
-        self._shape, self._bits, self._back_bits = shape, bits, back_bits
+        self._shape = shape
         self._continue_here, self._is_held_here = continue_here, is_held_here
         self._pending: dict[tuple[str, tuple[str, int, int]], _PendingCall] = {}
         self._silent_s: dict[str, float] = {}
@@ -170,9 +170,9 @@ class DownstreamClient:
     ) -> tuple[MicrobatchAnswer, bytes]:
         """Let other peers compute the fragments from `start` on. Returns the answer and its body.
 
-        `request`: as it came to this peer; `body`: token ids and activations, encoded. `path` is kept up to date
-        meanwhile: which peers do the rest, as far as that is known. Raises PeerRefused if no peer can continue for
-        `HOLDER_WAIT_S`."""
+        `request`: as it came to this peer, but with the encoding of `body`, which has token ids and activations.
+        `path` is kept up to date meanwhile: which peers do the rest, as far as that is known. Raises PeerRefused if no
+        peer can continue for `HOLDER_WAIT_S`."""
         clock = asyncio.get_running_loop().time
         known = path_from([hop for hop in request.known if hop.start >= start], start)
         failed: set[str] = set()
@@ -199,15 +199,7 @@ class DownstreamClient:
                 failed.clear()
                 await asyncio.sleep(DOWNSTREAM_RETRY_S)
                 continue
-            onward = request.model_copy(
-                update={
-                    "start": start,
-                    "bits": self._bits,
-                    "back_bits": self._back_bits,
-                    "known": known,
-                    "again": again,
-                }
-            )
+            onward = request.model_copy(update={"start": start, "known": known, "again": again})
             if peer is None:
                 assert continue_here is not None
                 header, data = await continue_here(onward, body)
@@ -313,7 +305,8 @@ class DownstreamClient:
         else:  # it may have stopped halfway, so its time is not a measurement
             self._router.gave_up(peer_id)
         path[:] = answer.path
-        return answer.model_copy(update={"crowded": max(answer.crowded, queue_length)}), data
+        transfer_s = max(0.0, clock() - began - answer.inside_s - self._transport.round_trip_s(peer_id))
+        return answer.model_copy(update={"crowded": max(answer.crowded, queue_length), "transfer_s": transfer_s}), data
 
     async def stop(self) -> None:
         await self._background.stop()

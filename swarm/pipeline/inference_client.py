@@ -42,10 +42,10 @@ class InferenceClient:
         back_bits: Bits,
     ) -> None:
         """`holders`: the live peers and their stages; `bits`, `back_bits`: those of the run (`wire_bits`)."""
-        self.downstream = DownstreamClient(
-            me, calls, router, shape=shape, holders=holders, bits=bits, back_bits=back_bits
-        )
+        self.downstream = DownstreamClient(me, calls, router, shape=shape, holders=holders)
         self.shape = shape
+        self._bits = bits
+        self._back_bits = back_bits
         self._me, self._holders = me, holders
         self._numbers = itertools.count()
 
@@ -74,6 +74,8 @@ class InferenceClient:
             start=0,
             sequences=len(batch),
             length=batch.tokens.shape[1],
+            bits=self._bits,
+            back_bits=self._back_bits,
             train=False,
             logits=logits,
             segments=batch.num_segments,

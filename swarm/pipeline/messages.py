@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import pairwise
-from typing import Annotated, Literal
+from typing import Annotated, Literal, NamedTuple
 
 from pydantic import Field, model_validator
 
@@ -31,8 +31,19 @@ FULL = 1e6
 Number = Annotated[int, Field(ge=0, le=2**53)]
 FragmentIndex = Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]
 FragmentEnd = Annotated[int, Field(ge=1, le=MAX_FRAGMENTS)]
-Bits = Literal[4, 8, 32]
+Bits = Literal[4, 5, 6, 7, 8, 32]
 Seconds = Annotated[float, Field(ge=0, le=1e6)]
+
+BLOCK_BITS: tuple[Bits, ...] = (4, 8, 32)
+ROTATED_BITS: tuple[Bits, ...] = (4, 5, 6, 7, 8)
+
+
+class Encoding(NamedTuple):
+    """How values cross a boundary between stages. `MicrobatchRequest` describes the fields."""
+
+    bits: Bits
+    back_bits: Bits
+    rotated: bool = False
 
 
 class Hop(Strict):
@@ -56,6 +67,8 @@ class MicrobatchRequest(Strict):
     """bits of each value in this message"""
     back_bits: Bits = 8
     """bits of each value of the gradient in the answer"""
+    rotated: bool = False
+    """whether both use codec/activations.py instead of the blocks of codec/quantise.py"""
     train: bool = True
     """False: only the loss or logits are wanted; nothing is trained and nothing kept"""
     logits: Annotated[int, Field(ge=0, le=MAX_POSITIONS)] = 0
@@ -76,6 +89,8 @@ class MicrobatchRequest(Strict):
 
     @model_validator(mode="after")
     def _is_possible(self) -> MicrobatchRequest:
+        if not {self.bits, self.back_bits}.issubset(ROTATED_BITS if self.rotated else BLOCK_BITS):
+            raise ValueError("the codec does not support these bits")
         if self.logits and self.train:
             raise ValueError("logits are not trained on")
         if not self.logits and self.length < 2:
@@ -87,6 +102,10 @@ class MicrobatchRequest(Strict):
     @property
     def key(self) -> tuple[str, int, int]:
         return self.origin, self.number, self.start
+
+    @property
+    def encoding(self) -> Encoding:
+        return Encoding(self.bits, self.back_bits, self.rotated)
 
     @property
     def tokens(self) -> int:
@@ -115,6 +134,8 @@ class MicrobatchAnswer(Strict):
     crowded: Annotated[float, Field(ge=0, le=FULL)] = 0.0
     """number of microbatches that wait for the busiest processor or line of the path; if it is high, the origin
     sends fewer at once"""
+    transfer_s: Annotated[Seconds, Field(exclude=True)] = 0.0
+    """time that both bodies spent on the line, without its latency. The caller measures it, so it is not sent"""
 
     def check(self, microbatch: MicrobatchRequest, peer_id: str, num_fragments: int) -> None:
         """Raises BadMessage unless the path begins with the peer that answers and covers all fragments that were asked

@@ -1,13 +1,12 @@
-"""Encodes microbatches: segments and token ids, then hidden states or their gradient, in 8 or 4 bits or as fp32.
+"""Encodes microbatches: segments and token ids, then hidden states or their gradient, in 4 to 8 bits or as fp32.
 
     body = segments (prefix and length, 4 bytes each, signed; row after row, whose ends follow from the lengths)
          | token ids (2 bytes each, 4 if the vocabulary is larger) | encoded values (none at fragment 0)
     answer = encoded gradient, or logits as fp32
 
 Segments are sent because each stage makes its own attention mask, and token ids because the last stage needs the
-targets; together they take a thousandth of the bytes of the hidden states. No loss of quality could be measured with 8
-bits in both directions. A gradient is quantised like an activation, each block by its own maximum, so its magnitude
-does not matter.
+targets; together they take a thousandth of the bytes of the hidden states. Values are either `rotated`
+(codec/activations.py) or in blocks (codec/quantise.py), which are cheaper but need 8 bits in a pretrained model.
 """
 
 from __future__ import annotations
@@ -15,11 +14,11 @@ from __future__ import annotations
 import numpy as np
 import torch
 
-from swarm.codec import quantise
+from swarm.codec import activations, quantise
 from swarm.codec.quantise import BLOCK_VALUES, CPU_DEVICE
 from swarm.data.base.batch import Batch, Segment, is_valid_row
 from swarm.errors import BadMessage, PeerRefused
-from swarm.pipeline.messages import MicrobatchRequest
+from swarm.pipeline.messages import Encoding, MicrobatchRequest
 
 WIDE_VOCABULARY = 2**16
 SEGMENT_BYTES = 8
@@ -77,23 +76,32 @@ def tokens_bytes(shape: tuple[int, int], *, vocabulary: int) -> int:
     return shape[0] * shape[1] * (2 if vocabulary <= WIDE_VOCABULARY else 4)
 
 
-def encode_values(values: torch.Tensor, bits: int) -> bytes:
+def encode_values(values: torch.Tensor, bits: int, *, rotated: bool = False) -> bytes:
     """`values`: fp32 of any shape, on any device. Raises NotFinite if one is not finite."""
     flat = values.detach().reshape(-1)
     rest = -len(flat) % BLOCK_VALUES
     try:
+        if rotated:
+            return activations.encode(values, bits)
         return quantise.quantise_values(torch.cat([flat, flat.new_zeros(rest)]) if rest else flat, 0, bits)
     except PeerRefused:  # the codec raises it for no other reason
         raise NotFinite("values that are not finite") from None
 
 
-def decode_values(data: bytes, shape: tuple[int, ...], bits: int, *, device: torch.device = CPU_DEVICE) -> torch.Tensor:
+def decode_values(
+    data: bytes, shape: tuple[int, ...], bits: int, *, rotated: bool = False, device: torch.device = CPU_DEVICE
+) -> torch.Tensor:
     """fp32 of this shape, on `device`. Raises BadMessage for a wrong size, or values that are not finite."""
+    if rotated:
+        return activations.decode(data, shape, bits, device=device)
     numel = torch.Size(shape).numel()
     return quantise.dequantise_values(data, -(-numel // BLOCK_VALUES), 0, bits, device=device)[:numel].view(shape)
 
 
-def values_bytes(shape: tuple[int, ...], bits: int) -> int:
+def values_bytes(shape: tuple[int, ...], bits: int, *, rotated: bool = False) -> int:
+    """The exact size. That of blocks is an upper bound for both codecs with at most these bits."""
+    if rotated:
+        return activations.encoded_bytes(shape, bits)
     return quantise.encoded_bytes(0, -(-torch.Size(shape).numel() // BLOCK_VALUES), bits)
 
 
@@ -115,17 +123,29 @@ def decode_microbatch(
     batch = Batch(tokens, decode_segments(body[:ids], size) if ids else None)
     if microbatch.start:
         shape = (size[0] * (2 if has_reference and microbatch.train else 1), size[1], hidden)
-        return batch, decode_values(body[values:], shape, microbatch.bits, device=device)
+        return batch, decode_values(body[values:], shape, microbatch.bits, rotated=microbatch.rotated, device=device)
     if len(body) > values:
         raise BadMessage("hidden states before the first fragment")
     return batch, None
+
+
+def decode_gradient(
+    data: bytes, microbatch: MicrobatchRequest, *, hidden: int, device: torch.device = CPU_DEVICE
+) -> torch.Tensor:
+    """The gradient in the answer to a request. Raises BadMessage."""
+    shape = (microbatch.sequences, microbatch.length, hidden)
+    return decode_values(data, shape, microbatch.back_bits, rotated=microbatch.rotated, device=device)
+
+
+def transcode_gradient(data: bytes, microbatch: MicrobatchRequest, wanted: Encoding, *, hidden: int) -> bytes:
+    return encode_values(decode_gradient(data, microbatch, hidden=hidden), wanted.back_bits, rotated=wanted.rotated)
 
 
 def answer_bytes(microbatch: MicrobatchRequest, *, vocabulary: int, hidden: int) -> int:
     """The size of the answer's body."""
     if microbatch.train:
         shape = (microbatch.sequences, microbatch.length, hidden)
-        return values_bytes(shape, microbatch.back_bits) if microbatch.start else 0
+        return values_bytes(shape, microbatch.back_bits, rotated=microbatch.rotated) if microbatch.start else 0
     return logits_bytes(microbatch, vocabulary=vocabulary)
 
 

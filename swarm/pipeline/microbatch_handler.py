@@ -38,6 +38,7 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from swarm.codec import activations
 from swarm.data.base.batch import Batch
 from swarm.errors import NetworkError, PeerRefused
 from swarm.network.transport.incoming_requests import Answer
@@ -46,9 +47,10 @@ from swarm.network.wire import records
 from swarm.network.wire.background_tasks import BackgroundTasks, cancel_and_wait, shield
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.admission import Admission, FinishedMicrobatches, check_size, slots_per_origin
+from swarm.pipeline.bit_tuner import BitTuner
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.downstream import MICROBATCH_TIMEOUT_S, WORKING_S, DownstreamClient, ModelShape, PeerTransport
-from swarm.pipeline.messages import Bits, Hop, MicrobatchAnswer, MicrobatchNotice, MicrobatchRequest, Verdict
+from swarm.pipeline.messages import Bits, Encoding, Hop, MicrobatchAnswer, MicrobatchNotice, MicrobatchRequest, Verdict
 from swarm.pipeline.routing import Router, StagePeer
 from swarm.pipeline.stage_runner import ReadMicrobatch, StageRunner
 from swarm.pipeline.work_queue import VERDICT, TrainingThreadExecutor
@@ -103,6 +105,8 @@ class MicrobatchHandler:
         first_held: Callable[[str], int | None],
         bits: Bits = 8,
         back_bits: Bits = 8,
+        adapts_bits: bool = False,
+        warn: Callable[[str], None] = lambda text: None,
         is_ready: Callable[[int, int, int], bool] = lambda start, end, version: True,
         is_caught: Callable[[str], bool] = lambda peer_id: False,
         max_in_flight: int = 64,
@@ -111,7 +115,8 @@ class MicrobatchHandler:
         has that peer been heard recently, with or without a stage? `first_held(peer_id)`: the first fragment that a
         live trainer holds; None: that peer is not known as one. `is_ready(start, end, version)`: do these fragments
         have that version here (`sync` runs)? `is_caught(peer_id)`: was that peer's work wrong, so that this one does
-        not work with it? `max_in_flight`: microbatches that there is memory for.
+        not work with it? `max_in_flight`: microbatches that there is memory for. `adapts_bits`: all peers know the
+        rotated codec, so `bits` and `back_bits` are upper limits (bit_tuner.py).
 
         `first`, `end` and `max_in_flight` may be assigned between two messages. They apply to microbatches that begin
         afterwards."""
@@ -122,12 +127,15 @@ class MicrobatchHandler:
         self.piece_limits: records.PieceLimits | None = None
         self._entries: dict[tuple[str, int, int], _Entry] = {}
         self._done = FinishedMicrobatches()
+        may_rotate = adapts_bits and bits != 32 and activations.supports(shape.hidden)
+        self.bit_tuner = BitTuner(Encoding(bits, back_bits, may_rotate), hidden=shape.hidden, warn=warn)
         self._admission = Admission(
             bits=bits,
             back_bits=back_bits,
             first_held=first_held,
             clock=asyncio.get_running_loop().time,
             is_caught=is_caught,
+            accepts_rotated=may_rotate,
         )
         self._background = BackgroundTasks()
         self.downstream = DownstreamClient(
@@ -136,13 +144,11 @@ class MicrobatchHandler:
             router,
             shape=shape,
             holders=self.holders,
-            bits=bits,
-            back_bits=back_bits,
             continue_here=self._continue_here,
             is_held_here=self._is_held,
         )
         self.stage_runner = StageRunner(
-            me, work, compute, self.downstream, shape=shape, bits=bits, back_bits=back_bits, is_ready=is_ready
+            me, work, compute, self.downstream, self.bit_tuner, shape=shape, is_ready=is_ready
         )
 
     def holders(self) -> list[StagePeer]:
@@ -182,7 +188,7 @@ class MicrobatchHandler:
         entry.askers.add(asker)
         notices = asyncio.ensure_future(self._send_notices(asker, entry))
         try:
-            return await self._wait_for(entry)
+            return await self._wait_for(entry, request.encoding)
         finally:
             notices.cancel()
 
@@ -197,16 +203,22 @@ class MicrobatchHandler:
         of a slot."""
         entry = self._find_or_begin(request, body, is_own=True)
         try:
-            return await self._wait_for(entry)
+            return await self._wait_for(entry, request.encoding)
         except asyncio.CancelledError:
             if not entry.askers:
                 self._background.spawn(self._forget([request.key]))
             raise
 
-    async def _wait_for(self, entry: _Entry) -> Answer:
+    async def _wait_for(self, entry: _Entry, encoding: Encoding) -> Answer:
         entry.waiting += 1
         try:
-            return await shield(entry.task)
+            header, body = await shield(entry.task)
+            if body and entry.request.train and encoding != entry.request.encoding:
+                # The asker has replaced a peer that chose other bits.
+                body = await asyncio.to_thread(
+                    microbatch_codec.transcode_gradient, body, entry.request, encoding, hidden=self.shape.hidden
+                )
+            return header, body
         except asyncio.CancelledError:
             if entry.task.cancelled():
                 raise PeerRefused("this peer has stopped working") from None

@@ -14,14 +14,17 @@ from statistics import fmean
 
 import torch
 
+from swarm.codec import activations
 from swarm.codec.transfer import read_in_background
 from swarm.data.base.batch import Batch
 from swarm.errors import PeerRefused
+from swarm.model.objectives.training_loss import CrossEntropyLoss
 from swarm.network.transport.incoming_requests import Answer
 from swarm.pipeline import downstream, microbatch_codec
+from swarm.pipeline.bit_tuner import BitTuner
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.downstream import DOWNSTREAM_RETRY_S, DownstreamClient, ModelShape
-from swarm.pipeline.messages import FULL, MAX_LOSS, Bits, Hop, MicrobatchAnswer, MicrobatchRequest
+from swarm.pipeline.messages import FULL, MAX_LOSS, Encoding, Hop, MicrobatchAnswer, MicrobatchRequest
 from swarm.pipeline.microbatch_codec import NotFinite
 from swarm.pipeline.work_queue import BACKWARD, FORWARD, INFERENCE, OWN, REPAIR, TrainingThreadExecutor
 
@@ -56,16 +59,16 @@ class StageRunner:
         work: TrainingThreadExecutor,
         compute: StageCompute,
         downstream_client: DownstreamClient,
+        bit_tuner: BitTuner,
         *,
         shape: ModelShape,
-        bits: Bits,
-        back_bits: Bits,
         is_ready: Callable[[int, int, int], bool],
     ) -> None:
-        """`bits`: of the activations that are sent on; `back_bits`: of the gradients that come back. `is_ready(start,
-        end, version)`: do these fragments have that version on this peer?"""
+        """`is_ready(start, end, version)`: do these fragments have that version on this peer?"""
         self._me, self._work, self._compute, self._downstream = me, work, compute, downstream_client
-        self._shape, self._bits, self._back_bits, self._is_ready = shape, bits, back_bits, is_ready
+        self._bit_tuner = bit_tuner
+        self._shape = shape
+        self._is_ready = is_ready
         self.fragment_work: Sequence[float] = [1.0] * shape.num_fragments
         """Relative to the average fragment. Without it, the holder of the LM head would seem to be a slow machine"""
         self.on_loss: Callable[[float], None] = lambda loss: None
@@ -138,7 +141,7 @@ class StageRunner:
             )
             if not 0 <= loss <= MAX_LOSS:  # true for NaN too
                 raise NotFinite("a loss that is not finite")
-            return loss, _begin_encoding(gradient, request.back_bits)
+            return loss, _begin_encoding(gradient, request.back_bits, rotated=request.rotated)
 
         timed = await self._work(compute, urgency=self._urgency(request), origin=request.origin)
         loss, encoding = timed.value
@@ -147,7 +150,9 @@ class StageRunner:
     async def _run_middle_stage(
         self, request: MicrobatchRequest, read: ReadMicrobatch, end: int, path: list[Hop]
     ) -> _StageResult:
-        def forward() -> Future[bytes] | None:
+        encoding = self._choose_encoding(request, end)
+
+        def forward() -> tuple[Batch, Future[bytes] | None]:
             batch, hidden = read()
             outputs = self._compute.forward(
                 request.key,
@@ -160,28 +165,50 @@ class StageRunner:
                 ids=batch.tokens,
             )
             prefix = microbatch_codec.encode_batch(batch, vocabulary=self._shape.vocabulary)
-            return _begin_encoding(outputs, self._bits, prefix)
+            return batch, _begin_encoding(outputs, encoding.bits, rotated=encoding.rotated, prefix=prefix)
 
         there = await self._work(forward, urgency=self._urgency(request), origin=request.origin)
-        sent = await _encoded(there.value)
-        answer, body = await self._downstream.call_with_failover(request, sent, start=end, path=path)
+        batch, pending = there.value
+        sent = await _encoded(pending)
+        onward = request.model_copy(update=encoding._asdict())
+        answer, body = await self._downstream.call_with_failover(onward, sent, start=end, path=path)
         if not answer.finite:
             raise NotFinite("further down")
         result = _StageResult(answer.loss, body, there.service_s, there.waited_s, answer.path, answer.crowded)
         if not request.train:
             return result
-        shape = (request.sequences, request.length, self._shape.hidden)
 
-        def backward() -> Future[bytes] | None:
-            gradient = self._compute.backward(
-                request.key, microbatch_codec.decode_values(body, shape, self._back_bits, device=self._compute.device)
+        def backward() -> tuple[float | None, Future[bytes] | None]:
+            received = microbatch_codec.decode_gradient(
+                body, onward, hidden=self._shape.hidden, device=self._compute.device
             )
-            return _begin_encoding(gradient, request.back_bits)
+            variance = self._error_variance(sent, received, encoding)
+            gradient = self._compute.backward(request.key, received)
+            return variance, _begin_encoding(gradient, request.back_bits, rotated=request.rotated)
 
         back = await self._work(backward, urgency=BACKWARD, origin=request.origin)
-        result.body = await _encoded(back.value)
+        variance, pending = back.value
+        result.body = await _encoded(pending)
         result.service_s, result.waited_s = there.service_s + back.service_s, there.waited_s + back.waited_s
+        computing_s = max(result.service_s, answer.service_s)
+        self._bit_tuner.record_transfer(end, encoding, transfer_s=answer.transfer_s, computing_s=computing_s)
+        if variance is not None:
+            self._bit_tuner.record_error(
+                end, encoding.bits, variance=variance, loss=answer.loss, targets=batch.num_targets
+            )
         return result
+
+    def _choose_encoding(self, request: MicrobatchRequest, end: int) -> Encoding:
+        if not request.train:
+            return self._bit_tuner.default
+        return self._bit_tuner.choose(end, share=(end - request.start) / self._shape.num_fragments)
+
+    def _error_variance(self, sent: bytes, gradient: torch.Tensor, encoding: Encoding) -> float | None:
+        """None if the tuner cannot use it. Its estimate holds only for the cross-entropy, so DPO keeps its bits."""
+        if not (encoding.rotated and isinstance(self._compute.training_loss, CrossEntropyLoss)):
+            return None
+        size = activations.encoded_bytes(gradient.shape, encoding.bits)
+        return activations.error_variance_along(sent[-size:], gradient, encoding.bits)
 
     def _urgency(self, request: MicrobatchRequest) -> int:
         if not request.train:
@@ -195,11 +222,15 @@ class StageRunner:
         self.speed = self._mean_work / max(self.service_s, 1e-9)
 
 
-def _begin_encoding(values: torch.Tensor | None, bits: int, prefix: bytes = b"") -> Future[bytes] | None:
+def _begin_encoding(
+    values: torch.Tensor | None, bits: int, *, rotated: bool = False, prefix: bytes = b""
+) -> Future[bytes] | None:
     """On the training thread. A GPU computes the next microbatch meanwhile."""
     if values is None:
         return None
-    return read_in_background(lambda computed: prefix + microbatch_codec.encode_values(computed, bits), values)
+    return read_in_background(
+        lambda computed: prefix + microbatch_codec.encode_values(computed, bits, rotated=rotated), values
+    )
 
 
 async def _encoded(encoding: Future[bytes] | None) -> bytes:

@@ -55,6 +55,9 @@ class LinkTransport:
     def waiting_bytes(self, peer_id: str) -> int:
         return self._endpoint.waiting_bytes(peer_id)
 
+    def round_trip_s(self, peer_id: str) -> float:
+        return self._endpoint.round_trip_s(peer_id)
+
     def last_heard(self, peer_id: str) -> float:
         return self._endpoint.last_heard(peer_id)
 

@@ -142,11 +142,8 @@ def in_segments(stream: ConcatenatedStream, num_sequences: int) -> Batch:
 STAGES = [["0:1", "1:2", "2:3", "3:4"], ["0:1", "0:2", "1:4", "2:4"], ["0:2", "auto"]]
 
 
-@pytest.mark.parametrize(
-    "stages", [STAGES[0], pytest.param(STAGES[1], marks=pytest.mark.slow), STAGES[2]], ids=" ".join
-)
-@pytest.mark.slow
-@pytest.mark.rotating
+@pytest.mark.parametrize("stages", [STAGES[0], slow(STAGES[1]), slow(STAGES[2])], ids=" ".join)
+@pytest.mark.ci
 def test_a_model_in_stages_equals_one_process(
     tmp_path: Path, stages: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -193,6 +193,10 @@ class Endpoint:
         """Bytes of message bodies that are queued here for that peer."""
         return sum(link.waiting_bytes for link in self._links.get(peer_id, ()) if not link.closed.is_set())
 
+    def round_trip_s(self, peer_id: str) -> float:
+        """The shortest round trip to that peer; infinite if it is unknown."""
+        return min((link.round_trip_s for link in self._links.get(peer_id, ())), default=float("inf"))
+
     def last_heard(self, peer_id: str) -> float:
         """When anything last arrived from that peer, by the event loop's clock."""
         return max((link.last_heard for link in self._links.get(peer_id, ())), default=float("-inf"))

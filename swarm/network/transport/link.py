@@ -102,6 +102,7 @@ class Link:
         self._leaving: set[asyncio.Future[None]] = set()
         """one for each notification with a body: done when the body is sent"""
         self._next_call = 0
+        self._fastest_call_s = float("inf")
         self._backoff = CallBackoff()
         self.closed = asyncio.Event()
         self._tasks = [asyncio.create_task(self._read_loop()), asyncio.create_task(self._write_loop())]
@@ -137,6 +138,7 @@ class Link:
             envelope = frames.pack_json({"m": method, "h": header or {}, "n": len(body)})
             self._outbox.send(frames.REQUEST, call, envelope, body, steady=steady)
             answer = await wait_for(waiting.future, timeout_s)
+            self._fastest_call_s = min(self._fastest_call_s, clock() - began)
             if clock() - began <= deadline_s:
                 self._backoff.on_timely_answer(method)
             return answer
@@ -188,6 +190,11 @@ class Link:
     def waiting_bytes(self) -> int:
         """Bytes of bodies that are not yet sent."""
         return self._outbox.waiting_bytes
+
+    @property
+    def round_trip_s(self) -> float:
+        """The shortest time until an answer or an acknowledgment arrived; infinite before the first."""
+        return min(self._fastest_call_s, self._outbox.pacing.round_trip_s)
 
     @property
     def has_calls(self) -> bool:

@@ -93,6 +93,8 @@ class Pacing:
         self.window = FIRST_WINDOW
         self.bytes_per_s = 0.0
         """the highest delivery rate of the last `RATE_MEMORY_S`"""
+        self.round_trip_s = float("inf")
+        """the shortest time until bytes were acknowledged"""
         self.is_steady = False
         """whether the bodies that are being sent are steady (see the module's docstring)"""
         self.told_share = 0.0
@@ -156,6 +158,7 @@ class Pacing:
         if mark is None:
             return
         rtt_s = now - mark.at
+        self.round_trip_s = min(self.round_trip_s, rtt_s)
         elapsed_s = rtt_s if mark.there_at is None else there_at - mark.there_at
         if elapsed_s > 0:
             rate = min((total - mark.arrived) / elapsed_s, FASTEST)

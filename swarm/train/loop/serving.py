@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from swarm.averaging.averager import Averager
+from swarm.averaging.state.rules import rules_of
 from swarm.config import RunConfig
 from swarm.data.base.text_stream import TextStream, next_batch_async
 from swarm.events import Warning
@@ -94,8 +95,6 @@ async def start_pipeline_service(
     link_calls = transport.LinkTransport(network.endpoint)
     config = step.stage.model.config.get_text_config()
     bits, back_bits = run.wire_bits
-    if bits == 4:
-        warn("pipeline.activation_bits: 4 can ruin a pretrained model in stages; start a new run without this setting")
     updates = Updates(
         run,
         step.fragments,
@@ -120,6 +119,8 @@ async def start_pipeline_service(
         holders=lambda: transport.stage_peers(network.directory.alive()),
         bits=bits,
         back_bits=back_bits,
+        adapts_bits=rules_of(run).adapts_activation_bits,
+        warn=warn,
         is_ready=steps.is_ready,
         is_alive=lambda peer_id: peer_id in network.directory.alive(),
         first_held=lambda peer_id: transport.first_held(network.directory, peer_id),

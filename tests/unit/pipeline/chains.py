@@ -68,6 +68,8 @@ class World:
     ) -> None:
         self.num_fragments, self.rng, self.bits, self.back_bits = num_fragments, random.Random(seed), bits, back_bits
         self.delay_s, self.twice = delay_s, twice
+        self.adapts_bits = False
+        self.bytes_per_s = float("inf")
         self.peers: dict[str, Peer] = {}
         self.messages: list[tuple[str, str, str, int]] = []
         """(from, to, method, bytes of the body)"""
@@ -83,8 +85,8 @@ class World:
         peer = self.peers.get(peer_id)
         return min(peer.compute.fragments) if peer is not None and peer.is_trainer and not peer.forgotten else None
 
-    async def travel(self) -> None:
-        await asyncio.sleep(self.delay_s * self.rng.uniform(0.5, 1.5))
+    async def travel(self, body: bytes = b"") -> None:
+        await asyncio.sleep(self.delay_s * self.rng.uniform(0.5, 1.5) + len(body) / self.bytes_per_s)
 
 
 class Processor:
@@ -162,6 +164,7 @@ class Peer:
             shape=ModelShape(world.num_fragments, HIDDEN, VOCABULARY, 10 * LENGTH, LENGTH, 2 * LENGTH),
             bits=world.bits,
             back_bits=world.back_bits,
+            adapts_bits=world.adapts_bits,
             is_caught=self.reputation.is_caught,
         )
         self.losses: list[float] = []
@@ -246,7 +249,7 @@ class Peer:
             asking.cancel()
 
     async def _there_and_back(self, other: Peer, method: str, header: dict[str, Any], body: bytes) -> Answer:
-        await self.world.travel()
+        await self.world.travel(body)
         await other.awake()
         if other.dead:
             raise PeerGone("the link ended")
@@ -260,13 +263,16 @@ class Peer:
                 raise PeerGone("the link ended") from None
             raise
         await other.awake()
-        await self.world.travel()
+        await self.world.travel(answer[1])
         if other.dead or self.dead:
             raise PeerGone("the link ended")
         return answer
 
     def waiting_bytes(self, peer_id: str) -> int:
         return self.world.waiting_bytes.get((self.id, peer_id), 0)  # these lines take all at once
+
+    def round_trip_s(self, peer_id: str) -> float:
+        return 2 * self.world.delay_s
 
     def last_heard(self, peer_id: str) -> float:
         other, now = self.world.peers[peer_id], asyncio.get_running_loop().time()

@@ -42,11 +42,11 @@ class Liar(Peer):
             return reply, b"\xff" * len(gradient)
         rng = torch.Generator().manual_seed(self.num_lies)
         invented = torch.randn((asked.sequences, asked.length, HIDDEN), generator=rng)
-        return reply, microbatch_codec.encode_values(invented, asked.back_bits)
+        return reply, microbatch_codec.encode_values(invented, asked.back_bits, rotated=asked.rotated)
 
 
-def check_answers(peer: Peer, *, seed: int = 0) -> None:
-    AnswerChecks(
+def check_answers(peer: Peer, *, seed: int = 0) -> AnswerChecks:
+    return AnswerChecks(
         peer.id,
         peer.chain,
         peer,

@@ -11,6 +11,7 @@ from torch.nn import functional
 from swarm.model.fragments import FragmentSpec, TensorSpec
 
 HIDDEN, VOCABULARY, LENGTH = 8, 11, 6
+WEIGHT_STD = 0.5
 
 
 class Toy(nn.Module):
@@ -26,7 +27,7 @@ class Toy(nn.Module):
         rng = torch.Generator().manual_seed(seed)
         with torch.no_grad():
             for parameter in self.parameters():
-                parameter.copy_(0.5 * torch.randn(parameter.shape, generator=rng))
+                parameter.copy_(WEIGHT_STD * torch.randn(parameter.shape, generator=rng))
 
     def forward(self, values: torch.Tensor, *, start: int, end: int, targets=None) -> torch.Tensor:
         hidden = self.model.embedding(values) if start == 0 else values
