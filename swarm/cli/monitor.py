@@ -189,6 +189,7 @@ def summary(
                 "peer_id": peer.peer_id,
                 **summarise_peer(peer.status),
                 "tokens": peer.status.tokens,
+                "time_shares": peer.status.time_shares.model_dump() if peer.status.time_shares else None,
                 "heard_s_ago": round(peer.heard_s_ago, 1),
                 "versions": [tip.version if tip else None for tip in peer.status.tips],
                 "digests": [tip.digest if tip else None for tip in peer.status.tips],
@@ -215,6 +216,7 @@ def stages_of(seen: Sequence[Seen], num_fragments: int) -> list[HeldStage]:
 def table(view: dict[str, Any], seen: Sequence[Seen], *, ids: bool = True, blocks: Blocks = ()) -> list[str]:
     """The summary as text. Names come from other peers, so control characters are replaced. `ids`: with the peers'
     ids."""
+    from swarm.ui.bottleneck import describe_bottleneck
     from swarm.ui.peer_summary import format_peer_count
     from swarm.ui.status import fold_fields
 
@@ -254,6 +256,8 @@ def table(view: dict[str, Any], seen: Sequence[Seen], *, ids: bool = True, block
         lines.append("no peer has answered yet")
     stages = describe_stages(stages_of(seen, len(view["fragments"])), blocks)
     lines += ["", *fold_fields("  ".join(stages), STAGES_WIDTH).splitlines()]
+    if bottleneck := describe_bottleneck(peer.status for peer in seen if peer.alive):
+        lines.append(bottleneck)
     lines += ["", "fragment  version  holders  at this version  digest"]
     for fragment in view["fragments"]:
         index, digest = fragment["fragment"], fragment["digest"]

@@ -352,6 +352,7 @@ class Participant(BaseParticipant):
         fields: dict[str, Any] = {"target": span}
         if self.trainer is not None:
             fields = {**role.placement(), "speed": self.trainer.speed, "pieces": self.trainer.piece_limits}
+            fields["time_shares"] = self.trainer.time_shares if self._is_training() else None
         if self._is_training():
             fields["serving"] = span
         if self._recovery is not None:

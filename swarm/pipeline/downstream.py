@@ -122,6 +122,8 @@ class _PendingCall:
     """time of the peer's last progress notice"""
     later_hops: list[Hop] = field(default_factory=list)
     """the peers after it, as it reports them"""
+    has_arrived: bool = False
+    """whether a notice has confirmed that the peer has the whole request"""
     has_answer_begun: bool = False
     """From then on no notices come, and the body may wait for seconds behind others"""
 
@@ -162,6 +164,7 @@ class DownstreamClient:
         """Handle a progress notice from a peer that was sent the microbatch."""
         pending = self._pending.get((sender, (notice.origin, notice.number, notice.start)))
         if pending is not None:
+            pending.has_arrived = True
             pending.heard_at = asyncio.get_running_loop().time()
             pending.later_hops = path_from(notice.path, notice.path[0].end) if notice.path else []
 
@@ -227,6 +230,10 @@ class DownstreamClient:
         notice = MicrobatchNotice(origin=request.origin, number=request.number, start=request.start).model_dump()
         for peer_id in peer_ids:
             self._background.spawn(self._transport.notify(peer_id, "withdrawn", notice, deadline_s=WORKING_S))
+
+    def is_transferring(self) -> bool:
+        """Whether a request or its answer is on the line."""
+        return any(call.has_answer_begun or not call.has_arrived for call in self._pending.values())
 
     def queue_length(self, peer_id: str, body_bytes: int) -> float:
         """How many microbatches of that size are queued here for a peer."""

@@ -113,6 +113,8 @@ class WorkQueue:
         self._numbers = itertools.count()
         self._changed = threading.Condition()
         self._closed = False
+        self.running_urgency: int | None = None
+        """that of the function that is running now"""
 
     @property
     def num_waiting(self) -> int:
@@ -194,12 +196,14 @@ class WorkQueue:
         if not item.future.set_running_or_notify_cancel():
             return
         began = self._clock()
+        self.running_urgency = item.urgency
         try:
             value = item.function()
         except BaseException as error:
             item.future.set_exception(error)
         else:
             item.future.set_result(TimedResult(value, began - item.queued_at, self._clock() - began))
+        self.running_urgency = None
         took_s = self._clock() - began
         if item.urgency != INFERENCE:
             self._for_inference.earn(took_s)

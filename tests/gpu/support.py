@@ -4,6 +4,8 @@ import threading
 
 import torch
 
+from swarm.codec import activations
+from swarm.codec.transfer import read_in_background
 from swarm.config import DataConfig, LoraConfig, ModelConfig, PeerConfig, RunConfig, TrainConfig
 from swarm.data.base.batch import Batch
 from swarm.evaluation.online.evaluator import Evaluator
@@ -116,3 +118,14 @@ def train_in_stages(folder, first_device, second_device):
         for peer in (first, second):
             wait_for_rounds(peer, 2)
         assert first.participant.trainer.loss < 7.0
+
+
+def check_activation_codec(device):
+    values = torch.randn(2, 40, 64, generator=torch.Generator().manual_seed(0)) + 5
+    values[:, 0] *= 30
+    data = read_in_background(lambda computed: activations.encode(computed, 7), values.to(device)).result()
+    decoded = activations.decode(data, values.shape, 7, device=torch.device(device))
+    assert decoded.device.type == device
+    assert (decoded.cpu() - values).norm() < 0.01 * values.norm()
+    assert torch.allclose(decoded.cpu(), activations.decode(data, values.shape, 7), atol=1e-2)
+    assert activations.error_variance_along(data, decoded, 7) > 0

@@ -8,6 +8,7 @@ prefixes that it skips. Nothing else is slowed down.
 
 from __future__ import annotations
 
+import logging
 import sys
 import time
 from collections.abc import Callable
@@ -84,8 +85,18 @@ def pace_training(pace: Pace) -> None:
     StageCompute.loss = pace.slowed(StageCompute.loss, lambda compute, *_, **__: computed(compute.stage.model))
 
 
+def log_stages() -> None:
+    """Write the bits that a stage chooses, and its time account, to standard error."""
+    for module in ("bit_tuner", "time_account"):
+        logger = logging.getLogger(f"swarm.pipeline.{module}")
+        logger.setLevel(logging.DEBUG)
+        logger.addHandler(logging.StreamHandler())
+        logger.propagate = False
+
+
 if __name__ == "__main__":
     quiet_libraries(False)
     load_libraries()
     pace_training(Pace(float(sys.argv.pop(1))))
+    log_stages()
     main()

@@ -36,6 +36,7 @@ from swarm.new_run.settings import FEWEST_FRAGMENTS
 
 TOPOLOGY = "home-asym"
 UPLOAD_MBIT = 20
+LAPTOP_MBIT = 5
 NAMES = ("owner", "ada", "bob", "cy", "dee", "eli", "fay", "gus")
 FIRST_HALF = ["--fragments", f"0:{FEWEST_FRAGMENTS // 2}"]
 SECOND_HALF = ["--fragments", f"{FEWEST_FRAGMENTS // 2}:{FEWEST_FRAGMENTS}"]
@@ -44,6 +45,7 @@ SWARMS: dict[str, list[list[str]]] = {
     "halves": [FIRST_HALF, SECOND_HALF],
     "quarters": [["--fragments", f"{index}:{index + 1}"] for index in range(FEWEST_FRAGMENTS)],
     "1+half": [[], FIRST_HALF],
+    "2+laptop": [[], [], ["--fragments", "0:1"]],
 }
 """the options of each person, the owner first"""
 DEFAULT_SWARMS = ("1", "2", "4")
@@ -155,10 +157,13 @@ def first_layers(model: str, layers: int, folder: Path) -> str:
     return str(folder)
 
 
-def home_lines(upload_mbit: float, people: int) -> Topology:
-    """The lines that the forecast assumes for this upload speed."""
+def home_lines(upload_mbit: float, people: int, *, has_laptop: bool = False) -> Topology:
+    """The lines that the forecast assumes for this upload speed. A laptop is the last host, with a slow uplink."""
     line = {"up": f"{upload_mbit:g}mbit", "down": f"{5 * upload_mbit:g}mbit", "latency": "20ms"}
-    return parse({"hosts": dict.fromkeys(NAMES[:people], line)})
+    hosts = dict.fromkeys(NAMES[:people], line)
+    if has_laptop:
+        hosts[NAMES[people - 1]] = line | {"up": f"{LAPTOP_MBIT}mbit"}
+    return parse({"hosts": hosts})
 
 
 def forecast_s(home: Path, *, peers: int, alone_s: float, upload_mbit: float) -> float:
@@ -173,7 +178,7 @@ def measure_swarm(
     options: argparse.Namespace, task: Task, swarm: str, logs: Path, alone: Mapping[str, Any] | None
 ) -> dict[str, Any]:
     """`alone` has the figures of one peer, if they are known."""
-    lines = home_lines(options.upload or UPLOAD_MBIT, len(SWARMS[swarm]))
+    lines = home_lines(options.upload or UPLOAD_MBIT, len(SWARMS[swarm]), has_laptop=swarm.endswith("laptop"))
     with common.workspace() as folder, common.lab(lines, name=f"real{os.getpid()}") as lab:
         task.write(folder / "rows.jsonl")
         model = first_layers(options.model, options.layers, folder / "model") if options.layers else options.model
@@ -187,7 +192,7 @@ def measure_swarm(
         finally:
             trial.close()
             logs.mkdir(parents=True, exist_ok=True)
-            for log in folder.glob("*.log"):
+            for log in [*folder.glob("*.log"), *folder.glob("*.err")]:
                 (logs / log.name).write_text(log.read_text())
         if options.upload and alone is not None and swarm.isdigit():
             seconds["forecast"] = forecast_s(

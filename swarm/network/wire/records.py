@@ -240,6 +240,19 @@ class PieceLimits(Strict):
     """shortened rows should be padded to a multiple of this length"""
 
 
+Percent = Annotated[int, Field(ge=0, le=100)]
+
+
+class TimeShares(Strict):
+    """How a stage has spent the last minutes (pipeline/time_account.py)."""
+
+    computing: Percent
+    neighbor: Percent
+    line: Percent
+    rounds: Percent
+    validation: Percent
+
+
 class LossRecord(Strict):
     """How well the model has done on a peer's text (participant/control/loss_watch.py)."""
 
@@ -291,6 +304,8 @@ class Status(Strict):
     """measured compute speed, in fragments times tokens per second; 0 if not yet known"""
     pieces: PieceLimits | None = None
     """None: it trains only on rows of the run's length"""
+    time_shares: TimeShares | None = None
+    """None unless it trains a part of the model, and before release 0.8"""
     claim: StageClaim | None = None
     loss: Annotated[float, Field(ge=0, le=1e6)] | None = None
     health: Health | None = None
@@ -328,8 +343,9 @@ class Status(Strict):
     def as_format_1(self) -> Status:
         """A copy without the keys that peers of format 1 refuse."""
         later = (
-            "health stalled upload_rate formats abstains caught text pace presence duty notices pieces collects".split()
-        )
+            "health stalled upload_rate formats abstains caught text pace presence duty notices pieces collects"
+            " time_shares"
+        ).split()
         return self.model_copy(update={key: Status.model_fields[key].default for key in later})
 
     @property

@@ -27,6 +27,7 @@ from swarm.pipeline.downstream import ModelShape
 from swarm.pipeline.microbatch_handler import MicrobatchHandler
 from swarm.pipeline.origin import Origin
 from swarm.pipeline.routing import Router
+from swarm.pipeline.time_account import TimeAccount
 from swarm.pipeline.work_queue import WorkQueue
 from swarm.train.holding.memory_modes import NextMode
 from swarm.train.holding.memory_planner import HoldingPlan, MemoryPlanner
@@ -55,6 +56,7 @@ class PipelineService:
     """(text, on_done) -> what makes this peer's own microbatches, for a peer that serves the first fragment. `on_done`
     gets loss and tokens of each"""
     boundary: Boundary
+    time_account: TimeAccount
 
     def limit_in_flight(self, planner: MemoryPlanner, held: Collection[int], whole: int) -> None:
         """Admit the microbatches that fit beside these fragments: `whole` ones, and the inputs of further ones."""
@@ -151,7 +153,9 @@ async def start_pipeline_service(
             warn=warn,
         )
 
-    service = PipelineService(work, compute, steps, chain, new_origin, boundary)
+    time_account = TimeAccount(chain, work, may_train=averager.may_train)
+    averager.context.spawn(time_account.run())
+    service = PipelineService(work, compute, steps, chain, new_origin, boundary, time_account)
     service.limit_in_flight(plan.planner, range(*plan.fragment_span), plan.max_in_flight)
     transport.register_handlers(chain, network.endpoint)
     averager.context.spawn(_forget_forever(chain))  # ends with the averager

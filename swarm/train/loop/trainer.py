@@ -26,7 +26,7 @@ from swarm.errors import PeerRefused, one_line
 from swarm.host.hardware.device import is_out_of_memory
 from swarm.host.hardware.stay_awake import stay_awake
 from swarm.network.network import Network
-from swarm.network.wire.records import PieceLimits
+from swarm.network.wire.records import PieceLimits, TimeShares
 from swarm.train.holding.held_model import HeldModel
 from swarm.train.holding.memory_planner import HoldingPlan, MemoryPlanner
 from swarm.train.loop.boundary import Boundary
@@ -129,6 +129,10 @@ class Trainer(TrainingMeter):
     @property
     def piece_limits(self) -> PieceLimits | None:
         return self.serving.chain.piece_limits
+
+    @property
+    def time_shares(self) -> TimeShares | None:
+        return self.serving.time_account.shares()
 
     @property
     def boundary(self) -> Boundary:

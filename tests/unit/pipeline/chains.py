@@ -96,6 +96,7 @@ class Processor:
         self._peer, self.service_s = peer, service_s
         self.urgencies: set[int] = set()
         """of what it was given"""
+        self.running_urgency: int | None = None
         self._busy = False
         self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
         self._number = 0
@@ -117,6 +118,7 @@ class Processor:
             self._waiting.append((urgency, self._number, turn))
             await turn
         self._busy = True
+        self.running_urgency = urgency
         began = clock()
         try:
             if urgency:
@@ -127,6 +129,7 @@ class Processor:
             return TimedResult(function(), began - queued, clock() - began)
         finally:
             self._busy = False
+            self.running_urgency = None
             self._waiting.sort(key=lambda item: item[:2])
             while self._waiting:
                 turn = self._waiting.pop(0)[2]
