@@ -40,6 +40,17 @@ def test_a_call_returns_what_the_handler_answered(size):
     run(test)
 
 
+def test_round_trip_is_measured_by_answers_and_by_acknowledgments():
+    async def test():
+        async with two_links() as (asker, answerer):
+            await asker.call("echo", deadline_s=PATIENCE_S)
+            assert asker.round_trip_s < PATIENCE_S < answerer.round_trip_s
+            await asker.call("echo", {}, bytes(MB), deadline_s=PATIENCE_S, max_answer=MB)
+            await soon(lambda: answerer.round_trip_s < PATIENCE_S)
+
+    run(test)
+
+
 def test_calls_interleave_both_ways_and_every_answer_finds_its_call():
     async def test():
         async with two_links() as (asker, answerer):
