@@ -126,19 +126,17 @@ def fewest_machines(planner: MemoryPlanner, machine: MachineMemory) -> FewestMac
     whole_model = selector.best((0, num_fragments), "alone")
     if whole_model.memory_plan.fits:
         return FewestMachines(machine, (whole_model,))
-    choices = [_in_stages(selector, compact, machine) for compact in selector.compact_planners()]
-    return min(choices, key=lambda choice: (len(choice.too_large), len(choice.holding_plans)))
+    choices = [(one, _even_stages(list(one.fitting()), planner.fragment_work)) for one in selector.compact_planners()]
 
+    def coverage(stages: Sequence[tuple[int, int]]) -> tuple[int, int]:
+        return sum(end - first for first, end in stages), -len(stages)
 
-def _in_stages(selector: MemoryModeSelector, planner: MemoryPlanner, machine: MachineMemory) -> FewestMachines:
-    num_fragments = len(planner.sizes)
-    stages = _even_stages(list(planner.fitting()), planner.fragments().work)
+    planner, stages = max(choices, key=lambda choice: coverage(choice[1]))
     holding_plans = [selector.best(stage, "an equal share of the work") for stage in stages]
     too_large = [index for index in range(num_fragments) if not any(first <= index < end for first, end in stages)]
     table = ""
     if too_large:
-        plan = planner.plan_span((too_large[0], too_large[0] + 1), "", least=planner.least_in_flight)
-        table = plan.memory_plan.table()
+        table = selector.best((too_large[0], too_large[0] + 1), "").memory_plan.table()
     return FewestMachines(machine, tuple(holding_plans), tuple(too_large), table)
 
 

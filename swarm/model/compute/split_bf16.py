@@ -58,6 +58,17 @@ def read_fp32(parameter: torch.Tensor, start: int, end: int) -> torch.Tensor:
     return bits.bitwise_left_shift_(8).view(torch.float32)
 
 
+def read_all_fp32(parameter: torch.Tensor) -> torch.Tensor:
+    """A copy of a split parameter in fp32."""
+    rest = low_bits_of(parameter)
+    assert rest is not None
+    values = parameter.detach().to(torch.float32)
+    bits = values.view(-1).view(torch.int32)
+    for start, end in value_ranges(parameter):
+        bits[start:end].add_(rest[start:end], alpha=2**8)
+    return values
+
+
 def write_fp32(
     parameter: torch.Tensor, start: int, values: torch.Tensor, *, random_from: torch.Generator | None = None
 ) -> None:

@@ -26,6 +26,7 @@ from swarm.train.holding.memory_planner import HoldingPlan, MemoryPlanner, encod
 from swarm.train.holding.microbatches import (
     STAGE_IN_FLIGHT,
     drains,
+    own_in_flight,
 )
 from swarm.train.holding.turn_modes import turn_modes
 
@@ -66,7 +67,8 @@ class MemoryModeSelector:
     def best(self, part: tuple[int, int], why: str) -> HoldingPlan:
         """The plan for these fragments in the first mode in which they fit, or in the last one if they fit in none."""
         is_whole = part == (0, len(self._planner.sizes))
-        for planner, least in self._for_whole_model() if is_whole else self._for_stage(part):
+        for_stage = ((planner, planner.least_in_flight) for planner in self._for_stage(part))
+        for planner, least in self._for_whole_model() if is_whole else for_stage:
             if planner.memory_of(range(*part), least).fits:
                 break
         if is_whole and self._may_add_panels and not planner.memory_mode.uses_bf16 and has_panel_kernel():
@@ -98,19 +100,26 @@ class MemoryModeSelector:
         fastest = next(self._all()).memory_mode
         return [replace(self._planner, memory_mode=mode) for mode in self._turn_modes(fastest)]
 
-    def _for_stage(self, stage: StageSpan) -> Iterator[tuple[MemoryPlanner, int]]:
-        """(planner, microbatches in flight) in the order of preference."""
-        for level in () if drains(self._planner.run) else self._levels():
+    def _for_stage(self, stage: StageSpan) -> Iterator[MemoryPlanner]:
+        """The planners in the order of preference."""
+        held = range(*stage)
+        fitting = []
+        for level in self._levels():
+            level = [one for one in level if one.memory_of(held, 1).fits]
+            fitting += level
+            if drains(self._planner.run):
+                yield from (one for one in level if one.concurrency(stage) == STAGE_IN_FLIGHT)
             for whole in (STAGE_IN_FLIGHT, 1):
-                yield from ((one, one.least_in_flight) for one in level if one.fills_line(range(*stage), whole))
+                yield from (one for one in level if one.fills_line(held, whole))
         for wanted in (STAGE_IN_FLIGHT, STAGE_IN_FLIGHT // 2, 0):
-            yield from ((one, one.least_in_flight) for one in self._all() if one.concurrency(stage) >= wanted)
+            yield from (one for one in fitting if one.concurrency(stage) >= wanted)
         offloading = self._offloading_stages()
-        for wanted in (STAGE_IN_FLIGHT, 0):
-            yield from ((one, one.least_in_flight) for one in offloading if one.concurrency(stage) >= wanted)
+        in_flight = own_in_flight(self._planner.run, STAGE_IN_FLIGHT)
+        yield from (one for one in offloading if one.memory_of(held, in_flight).fits)
+        yield from offloading or self._known[-1:]
 
     def _for_whole_model(self) -> Iterator[tuple[MemoryPlanner, int]]:
-        """The same for the whole model. Room for a microbatch of others is worth a slower mode only if a peer that
+        """The same, each with its microbatches in flight. Room for one is worth a slower mode only if a peer that
         needs it is there. Validation is given up last."""
         if self._planner.is_needed:
             yield from ((planner, 1) for planner in self._all())

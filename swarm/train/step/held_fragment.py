@@ -47,15 +47,14 @@ class HeldFragment:
 
     def state(self) -> list[torch.Tensor]:
         """All tensors that last from one step to the next. The memory plan is the sum of their sizes."""
-        low_bits = [split_bf16.low_bits_of(weight) for weight in self.weights.values()]
-        return [*self.weights.values(), *(one for one in low_bits if one is not None), *self.optimizer.state()]
+        return [*self.weights.values(), *self._low_bits(), *self.optimizer.state()]
 
     def step(self, learning_rate: float, within: AbstractContextManager[object]) -> None:
         """Take an optimizer step. `parameters` change only inside the context `within`."""
         with within:
             self.optimizer.step(learning_rate)
 
-    def prefetch(self, *, will_step: bool) -> None:
+    def prefetch(self, *, will_step: bool, with_low_bits: bool) -> None:
         """Begin to copy what the next turn needs."""
 
     def begin_turn(self) -> None:
@@ -67,6 +66,9 @@ class HeldFragment:
 
     def finish_copies(self) -> None:
         """Wait until `parameters` have the result of the last step."""
+
+    def _low_bits(self) -> list[torch.Tensor]:
+        return [bits for bits in map(split_bf16.low_bits_of, self.weights.values()) if bits is not None]
 
     def _make_weights(self) -> dict[str, torch.nn.Parameter]:
         return self.parameters
@@ -90,8 +92,9 @@ class OffloadedFragment(HeldFragment):
         self.optimizer.step(learning_rate)
         self._write_back = self._copier.to_host([tensor.data for tensor in self._moved], self._homes, within)
 
-    def prefetch(self, *, will_step: bool) -> None:
-        self._moved = self.state() if will_step else list(self.weights.values())
+    def prefetch(self, *, will_step: bool, with_low_bits: bool) -> None:
+        low_bits = self._low_bits() if with_low_bits else []
+        self._moved = self.state() if will_step else [*self.weights.values(), *low_bits]
         self._homes = [tensor.data for tensor in self._moved]
         self._fetch = self._copier.to_device(self._homes)
 

@@ -9,6 +9,7 @@ from typing import Protocol
 
 import torch
 
+from swarm.model.compute import split_bf16
 from swarm.model.stage import Stage
 from swarm.pipeline.span import Span
 from swarm.train.step.copier import Copier
@@ -97,7 +98,7 @@ class Turns:
     def _prefetch_next(self) -> None:
         if self._schedule:
             fragment, will_step = self._schedule.popleft()
-            fragment.prefetch(will_step=will_step)
+            fragment.prefetch(will_step=will_step, with_low_bits=self._dtype == torch.float32)
 
     def _span(self, fragment: HeldFragment, layer: int) -> Iterator[Span]:
         """Yields one span, and frees its converted weights before those of the next one are allocated."""
@@ -107,14 +108,14 @@ class Turns:
         weights.clear()
 
     def _for_passes(self, weight: torch.Tensor) -> torch.Tensor:
-        """A device without fast bfloat16 computes with an fp32 copy of such a weight."""
-        dtype = torch.promote_types(weight.dtype, self._dtype)
+        """A device without fast bfloat16 computes with an fp32 copy of a split weight."""
+        if weight.dtype in (self._dtype, torch.float32):
+            return weight if self._will_step else weight.detach()
+        copy = split_bf16.read_all_fp32(weight)
         if not self._will_step:
-            return weight.detach().to(dtype)
-        if dtype == weight.dtype:
-            return weight
-        weight.grad_dtype = dtype
-        copy = weight.detach().to(dtype).requires_grad_()
+            return copy
+        weight.grad_dtype = copy.dtype
+        copy.requires_grad_()
         copy.register_post_accumulate_grad_hook(lambda leaf: setattr(weight, "grad", leaf.grad))  # type: ignore[no-untyped-call]
         return copy
 

@@ -43,6 +43,11 @@ def planned(*arguments: str, capsys: pytest.CaptureFixture[str]) -> dict[str, An
     return found
 
 
+@pytest.fixture
+def without_turns(monkeypatch):
+    monkeypatch.setattr("swarm.train.holding.turn_modes.can_take_turns", lambda run: False)
+
+
 def spans(machine: dict[str, Any]) -> list[list[int]]:
     return [peer["fragments"] for peer in machine["peers"]]
 
@@ -81,23 +86,22 @@ def test_gpt_j_on_the_usual_machines(tmp_path: Path, capsys: pytest.CaptureFixtu
         assert sorted(held + machine["too_large"]) == list(range(28)), "every fragment once"
         for peer in machine["peers"]:
             assert peer["gpu_bytes"] <= machine["gpu_bytes"] and peer["main_bytes"] <= machine["main_bytes"]
-            assert peer["in_flight"] >= 1
-    assert len(large["peers"]) <= 4 and len(twelve["peers"]) <= 8 and not twelve["too_large"]
-    assert small["too_large"] == [0, 27] and len(small["peers"]) == 26, "embedding and head are a block each"
-    assert eight["too_large"] == [] and "frozen base" not in small["short_of"]
+            assert peer["in_flight"] >= 1 or peer["fragments"] == [0, 28]
+    assert spans(large) == spans(twelve) == [[0, 28]]
+    assert all(not machine["too_large"] and len(machine["peers"]) <= 3 for machine in (small, eight))
     # GPT-JT: 633 TB with data parallelism, 12.7 TB as it was trained; ours is below both
     assert found["published"] == {"ddp_bytes": 633e12, "bytes": 12.7e12}
     assert found["ddp_bytes"] == pytest.approx(27_008 * 4 * GPT_J * 0.75, rel=0.01)
-    assert max(peer["sent_bytes"] for machine in found["machines"] for peer in machine["peers"]) < 9e12
+    assert max(peer["sent_bytes"] for machine in found["machines"] for peer in machine["peers"]) < 10e12
 
 
 @pytest.mark.ci
 @pytest.mark.parametrize(
     ("line", "bound", "share"), [("1000/1000/30ms", "computing", 0.7), ("20/100/30ms", "line", 0.8)]
 )
-def test_memory_does_not_limit_the_stages_of_gpt_jt(capsys, line, bound, share):
+def test_memory_does_not_limit_resident_stages_of_gpt_jt(capsys, without_turns, line, bound, share):
     [machine] = planned("--run", "gpt-jt", "--gpu", "rtx-3090", "--line", line, capsys=capsys)["machines"]
-    assert spans(machine) == [[0, 7], [7, 14], [14, 21], [21, 28]]
+    assert len(spans(machine)) == 5
     assert machine["outlook"]["tokens_per_s"] >= share * machine["outlook"][f"{bound}_tokens_per_s"]
 
 
@@ -151,24 +155,24 @@ def test_stages_send_hidden_states_on_and_gradients_back(tmp_path: Path, capsys:
 
 @pytest.mark.ci
 def test_text_report_is_short_and_has_the_key_figures(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert plan.main(["--run", run_file(tmp_path), "--memory", "6GB+28GB", "24GB+56GB"]) == 0
+    assert plan.main(["--run", run_file(tmp_path), "--memory", "4GB+12GB", "24GB+56GB"]) == 0
     text = capsys.readouterr().out
-    assert "6.1B parameters in 28 fragments" in text and "26 peers, and others for layers 1, 28" in text
-    assert "layers 2-27 on 26 peers" in text and "24 GB GPU, 56 GB main: 4 peers" in text
+    assert "6.1B parameters in 28 fragments" in text and "3 peers, and others for layers 1, 28" in text
+    assert " on 2 peers" in text and "24 GB GPU, 56 GB main: 1 peer" in text
     [published] = [line for line in text.splitlines() if "GPT-JT, as published" in line]
     assert published.split()[-5:] == ["12.7", "TB", "633", "TB", "50"] and "--line 20/100/30ms" in text
     assert len(text.splitlines()) <= 30 and "|" not in text
-    lines = [line for line in text.splitlines() if "-bit moments" not in line]
+    lines = [line for line in text.splitlines() if "further bits" not in line]
     assert max(map(len, lines)) <= 85, "it can be read on a terminal"
     assert plan.main(["--run", run_file(tmp_path), "--memory", "24GB+56GB", "--tables"]) == 0
-    assert "| weights of microbatches in flight (GPU)" in capsys.readouterr().out
+    assert "| two fragments in their turns (GPU)" in capsys.readouterr().out
 
 
 def test_a_machine_that_is_too_small_sees_why(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert plan.main(["--run", run_file(tmp_path), "--memory", "2GB"]) == 0
     text = capsys.readouterr().out
     assert "CPU, 2 GB: too small for any fragment" in text and "2 GB: too little" in text
-    assert "layer 1 alone would take" in text and "global weights and momentum" in text
+    assert "layer 1 alone would take" in text and "gradient of one fragment" in text
 
 
 def test_the_demo_fits_anywhere(capsys: pytest.CaptureFixture[str]) -> None:
@@ -283,25 +287,27 @@ def test_a_topology_has_lines_too_and_as_many_peers(tmp_path: Path, capsys: pyte
 
 
 def test_gpt_jt_beside_what_others_send(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    found = planned("--run", run_file(tmp_path), "--gpu", "rtx-3090", "h100", "--line", "1000/1000/80ms", capsys=capsys)
+    found = planned(
+        "--run", run_file(tmp_path), "--memory", "8GB+16GB", "24GB+56GB", "--line", "1000/1000/80ms", capsys=capsys
+    )
     published, rounds, thin, stages = found["comparison"]
     assert published["times_less"] == pytest.approx(50, abs=0.5)
     assert rounds["ddp_bytes"] == thin["ddp_bytes"] == found["ddp_bytes"]
     assert 210 < rounds["times_less"] < 230 and thin["times_less"] > 400 and "2 bits" in thin["what"]
-    assert 50 < stages["times_less"] < rounds["times_less"] and "24 GB GPU" in stages["what"]
+    assert 50 < stages["times_less"] < rounds["times_less"] and "8 GB GPU" in stages["what"]
     large, larger = (machine["outlook"] for machine in found["machines"])
-    assert larger["machines"] < large["machines"] == 16 and large["computer"] == "rtx-3090"
+    assert larger["machines"] < large["machines"] == 12 and larger["computer"] == "rtx-3090"
     assert larger["tokens_per_s"] > large["tokens_per_s"] and large["num_rounds"] >= 541
 
 
 def test_text_report_names_the_bottleneck(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = run_file(tmp_path, averaging={"tokens_per_round": 6_553_600, "outer_momentum": 0.5, "max_round_s": 3600.0})
-    arguments = ["--memory", "6GB+28GB", "24GB+56GB", "--line", "40/100/30ms"]
+    arguments = ["--memory", "4GB+12GB", "24GB+16GB", "--line", "40/100/30ms"]
     assert plan.main(["--run", file, *arguments, "--price-gpu-hour", "0.5"]) == 0
     text = capsys.readouterr().out
     assert "With 4 peers for each fragment, on lines of 40 up, 100 down Mbit/s, 30 ms round trip:" in text
-    assert "6 GB GPU, 28 GB main: these machines alone cannot hold the model" in text
-    assert "16 machines, rtx-3090 at 21.4 TFLOP/s" in text and "bound by lines, with " in text
+    assert "4 GB GPU, 12 GB main: these machines alone cannot hold the model" in text
+    assert "12 machines, rtx-3090 at 21.4 TFLOP/s" in text and "bound by lines, with " in text
     assert "overlapped with training" in text and "opened by max_round_s" in text
     assert " days; a machine sends " in text and "at 0.3 per kWh" in text and "for rent at 0.5 per GPU-hour" in text
     assert "assumed unless given" in text and max(map(len, text.splitlines())) < 135
@@ -347,7 +353,7 @@ def test_sync_runs_have_no_rounds_to_hide(tmp_path: Path, capsys: pytest.Capture
     assert "with 2 bits" not in capsys.readouterr().out
 
 
-def test_room_for_four_microbatches_takes_more_machines(tmp_path, capsys):
+def test_room_for_four_microbatches_takes_more_machines(tmp_path, capsys, without_turns):
     [machine] = planned("--run", run_file(tmp_path), "--memory", "24GB+56GB", "--microbatches", "4", capsys=capsys)[
         "machines"
     ]

@@ -48,7 +48,7 @@ def test_gradients_of_bfloat16_weights_are_summed_in_fp32(way, optimizer_steps):
 def test_split_weights_can_compute_in_fp32(way):
     run, batch, rows = CASES["muon"]
     trained = WAYS[way](run, rows, widens_weights=True)
-    assert losses_of(trained, batch) == pytest.approx(RELEASED["muon"]["whole"], rel=2e-3)
+    assert losses_of(trained, batch) == pytest.approx(RELEASED["muon"]["whole"], rel=1e-5)
     assert {one.dtype for one in trained.holders[0].step.parameters.values()} == {torch.bfloat16}
 
 
