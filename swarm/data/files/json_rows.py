@@ -57,7 +57,7 @@ def read_json(
     with open_text(path, encoding) as lines:
         start = lines.peek().lstrip()
         is_spread = bool(_SPREAD.match(start))
-        if reads_more_layouts and start.startswith(b"["):
+        if reads_more_layouts and is_spread:
             with open_text(path, encoding) as probe:
                 is_spread = not _has_array_rows(probe)
         if is_spread:
@@ -122,9 +122,9 @@ def _as_row(value: Any, pick: Pick, where: str) -> Any:
 
 
 def _has_array_rows(lines: io.BufferedReader) -> bool:
-    """Whether a file that begins with a bracket is JSON Lines, and each array a row rather than a list of rows."""
+    """Whether a file is JSON Lines of arrays, each of which is a row rather than a list of rows."""
     filled = (line for line in iter(partial(lines.readline, CHARS_AT_ONCE), b"") if not _NO_ROW.match(line))
-    first = _parse_line(next(filled), "")
+    first = _parse_line(next(filled, b""), "")
     if not isinstance(first, list) or not next(filled, b""):
         return False
     return _is_chat(first) or not all(isinstance(item, dict) for item in first)
@@ -275,11 +275,14 @@ def _read_list(path: Path, stream: io.BufferedReader, *, allows_several: bool) -
     number = 0
     while text.next_character():
         has_brackets = text.take("[")
+        value = None
         while text.next_character() not in ("", "]"):
             where = f"{path}, row {number}"
-            yield where, number, text.next_value(where)
+            value = text.next_value(where)
+            yield where, number, value
             number += 1
-        if has_brackets != text.take("]") or text.next_character() not in (("", "[") if allows_several else ("",)):
+        may_continue = allows_several and not is_message(value)  # two chats must not become one
+        if has_brackets != text.take("]") or text.next_character() not in (("", "[") if may_continue else ("",)):
             raise ConfigError(f"{path} is not one complete JSON list", why=f"it is damaged after row {number}", do=DO)
 
 

@@ -133,11 +133,12 @@ def test_articles_of_wikiextractor_lose_their_tags(tmp_path, name, end):
     "files",
     [
         [lines(CHATS)],
+        [f"```json\n{lines(CHATS)}```\n"],
         ["\ufeff\n" + lines(CHATS).replace("\n", "\r\n\r\n")],
         [json.dumps(CHATS, indent=1)],
         [json.dumps(chat, indent=1) for chat in CHATS],
     ],
-    ids=["lines", "windows", "one list", "one file each"],
+    ids=["lines", "fenced", "windows", "one list", "one file each"],
 )
 def test_a_list_of_messages_is_a_chat(tmp_path, files):
     for number, content in enumerate(files):
@@ -161,6 +162,13 @@ def test_a_list_of_messages_is_a_chat(tmp_path, files):
 def test_other_json_layouts_are_read_whole(tmp_path, values, field, expected):
     (tmp_path / "a.json").write_text(lines(values))
     assert read(tmp_path, text_field=field)[0] == expected
+
+
+@pytest.mark.parametrize("indent", [None, 1])
+def test_concatenated_chats_are_never_merged(tmp_path, indent):
+    (tmp_path / "a.json").write_text("".join(json.dumps(chat, indent=indent) for chat in CHATS))
+    with pytest.raises(ConfigError, match="not one complete JSON list"):
+        read(tmp_path)
 
 
 def test_rows_with_many_long_columns_are_not_documents(tmp_path):
