@@ -346,7 +346,10 @@ def _saved(
         "num_buffers": outer_step.num_buffers(run),
         "in_files": stays_in_files(numels),
     }
-    newest_in = partial(checkpoint.load_newest, num_fragments=run.fragments, warn=say, **options)
+
+    def newest_in(folder: Path) -> Checkpoint | None:
+        return checkpoint.load_newest(folder, num_fragments=run.fragments, warn=say, **options)
+
     is_running = which in ("newest", "auto") and _ask_for_checkpoint(store.folder.parent.parent, run, say)
     folder = store.best if which == "best" else store.checkpoints
     saved: Checkpoint | None
