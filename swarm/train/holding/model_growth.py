@@ -82,7 +82,7 @@ def _extends_own_tokenizer(run: RunConfig, tokenizer: Any) -> bool:
         own = load_tokenizer(replace(run, tokenizer=str(run.model.source), tokenizer_revision=run.model.revision or ""))
     except ConfigError:
         return False
-    return own.get_vocab().items() <= tokenizer.get_vocab().items()
+    return bool(own.get_vocab().items() <= tokenizer.get_vocab().items())
 
 
 def _with_enough_positions(run: RunConfig, emit: Emit) -> RunConfig:
