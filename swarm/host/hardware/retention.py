@@ -78,6 +78,7 @@ RETENTION_LEVELS = (
     MINIMAL_RETENTION,
     CACHED_FILE_RETENTION,
     BUFFERED_FILE_RETENTION,
+    replace(BUFFERED_FILE_RETENTION, kept_bytes_per_value=0.5),  # enough with many peers, or with fewer than 4 bits
     FILE_RETENTION,
 )
 """in descending order of memory use"""
