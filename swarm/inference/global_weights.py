@@ -130,7 +130,7 @@ class GlobalWeights:
             held = held_model.build_held_model(
                 self.run, weights_from=self.base, device=device, cache=self.cache, states=self.states
             )
-        held.model.to(device)  # type: ignore[arg-type]
+        torch.nn.Module.to(held.model, device)
         return held
 
     def initial_part(self, part: tuple[int, int], device: torch.device = CPU) -> HeldModel:
