@@ -46,6 +46,9 @@ def own_in_flight(run: RunConfig, memory_for: int) -> int:
 def forward_sizes(run: RunConfig, *, on_gpu: bool) -> list[int]:
     """The numbers of sequences that one forward pass may have, from the fastest down to 1."""
     sizes = [run.train.batch_sequences]
+    if not on_gpu and sizes[0] * run.train.sequence_length > 2 * FORWARD_TOKENS:
+        # Halving a large step could end at little more than half of the fastest size.
+        sizes = [max(1, FORWARD_TOKENS // run.train.sequence_length)]
     while sizes[-1] > 1:
         sizes.append(sizes[-1] // 2)
     return [size for size in sizes if on_gpu or size == 1 or size * run.train.sequence_length <= FORWARD_TOKENS]

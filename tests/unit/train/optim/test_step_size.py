@@ -4,7 +4,7 @@ import pytest
 
 from swarm.config import DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.forecast.needs import costs_of
-from swarm.train.holding.microbatches import microbatch_sequences
+from swarm.train.holding.microbatches import forward_sizes, microbatch_sequences
 from swarm.train.optim.long_run_defaults import with_long_run_defaults
 from swarm.train.optim.step_size import OwnStep
 
@@ -25,6 +25,13 @@ def long_run(tokens, config=GPT2, number=7):
 def test_step_grows_with_a_new_run_but_its_microbatches_stay_small(tokens, number, rows):
     run = long_run(tokens, number=number)
     assert run.train.batch_sequences == rows and microbatch_sequences(run) <= 2
+
+
+@pytest.mark.parametrize(("rows", "sizes"), [(41, [8, 4, 2, 1]), (12, [6, 3, 1]), (5, [5, 2, 1])])
+def test_a_cpu_divides_a_large_step_into_passes_of_the_fastest_size(rows, sizes):
+    run = long_run(10**8)
+    run = replace(run, train=replace(run.train, sequence_length=256, batch_sequences=rows))
+    assert forward_sizes(run, on_gpu=False) == sizes
 
 
 @pytest.mark.parametrize("config", [GPT2, LLAMA])
