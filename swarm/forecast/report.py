@@ -38,10 +38,8 @@ def _machine(machine: dict[str, Any], layers: list[list[int]] | None, *, tables:
             who = format_layers(range(one["layers"][0], same[-1]["layers"][1]))
             who += f" on {len(same)} peers" if len(same) > 1 else ""
         needs = f"{format_bytes(one['gpu_bytes'])} GPU, " if one["gpu_bytes"] else ""
-        found.append(
-            f"    {who}: {needs}{format_bytes(one['main_bytes'])} main, "
-            f"{_count(one['in_flight'], 'microbatch')} in flight"
-        )
+        in_flight = f", {_count(one['in_flight'], 'microbatch')} in flight" if one["in_flight"] else ""
+        found.append(f"    {who}: {needs}{format_bytes(one['main_bytes'])} main{in_flight}")
         sent = (
             f"sends {format_bytes(max(peer['sent_bytes'] for peer in same))} in total "
             f"({format_bytes(one['averaging_bytes'])} rounds, {format_bytes(one['pipeline_bytes'])} stages)"
