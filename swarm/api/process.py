@@ -90,8 +90,11 @@ class PeerProcess:
         self._is_asked_to_finish = True
         ask_to_finish(self._process, self.home)
         with self._changed:
-            if not self._changed.wait_for(lambda: self._has_ended, FINISH_TIMEOUT_S):
-                self._process.kill()
+            # The last rounds of a large model take longer than any fixed time, but the peer sends events meanwhile.
+            while not self._has_ended:
+                if not self._changed.wait(FINISH_TIMEOUT_S):
+                    self._process.kill()
+                    return
 
     def raise_if_failed(self) -> None:
         """Raise the error with which the peer has ended, if any."""

@@ -18,7 +18,7 @@ import statistics
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -427,8 +427,13 @@ class BaseParticipant(ABC):
         return task.result()
 
     def is_handing_over(self) -> bool:
-        """Whether `leave` has recently waited for a slow line or disk, and so is not stuck. Any thread may call it."""
-        return time.monotonic() - self._handing_over_at < LAST_CHECKPOINT_S or self._saving.is_writing()
+        """Whether the shutdown is only slow, because of the line, the disk or a long step. Any thread may call it."""
+        return time.monotonic() - max(self._progress_times()) < LAST_CHECKPOINT_S or self._saving.is_writing()
+
+    def _progress_times(self) -> Iterator[float]:
+        yield self._handing_over_at
+        if self._paused is not None:
+            yield self._paused.last_write_at
 
     def retire(self) -> Handover | None:
         """Stop averaging, and propose a result. Call it when the run is complete and its last checkpoint is written.

@@ -4,16 +4,22 @@ import asyncio
 import contextlib
 import functools
 import json
+import math
 import os
+import signal
 import threading
+import time
 
 import pytest
 
 from swarm.averaging.spares.keeper import SpareKeeper
 from swarm.inference.global_weights import from_home
+from swarm.participant.participant import Participant
 from swarm.peer.supervision import shutdown_deadline
+from swarm.pipeline.span import SpanCompute
 from swarm.testing import forked
 from swarm.train.loop.trainer import Trainer
+from swarm.train.storage.paused import PausedState
 from tests.swarm.support import GPTJ, QUICK, Swarm, write_run
 from tests.swarm.test_result import digests, exported, wait_for, wait_for_exit
 
@@ -41,6 +47,33 @@ def peer_with_a_stuck_trainer(arguments):
 def stuck_peer_with_a_short_deadline(arguments):
     shutdown_deadline.SHUTDOWN_DEADLINE_S = 1.0
     return peer_with_a_stuck_trainer(arguments)
+
+
+def peer_with_a_slow_shutdown(arguments):
+    """Its last step and the writing of its drift each exceed the deadline."""
+    shutdown_deadline.SHUTDOWN_DEADLINE_S = 2.0
+    backward = SpanCompute.backward
+    write = PausedState._write
+    close = Participant.close
+
+    def slow_backward(*given):
+        SpanCompute.backward = backward
+        os.kill(os.getpid(), signal.SIGTERM)
+        time.sleep(5)
+        return backward(*given)
+
+    def slow_write(*given):
+        time.sleep(1.5)
+        return write(*given)
+
+    def close_much_later(self):
+        self._handing_over_at = -math.inf
+        close(self)
+
+    SpanCompute.backward = slow_backward
+    PausedState._write = slow_write
+    Participant.close = close_much_later
+    return forked.peer(arguments)
 
 
 def start_stages(swarm, folder, mains):
@@ -85,3 +118,11 @@ def test_a_peer_that_misses_the_shutdown_deadline_saves_its_model_and_exits(tmp_
     errors = process.stderr.read()
     assert "did not shut down within 1 s" in errors and "_stop_training" in errors
     assert from_home(tmp_path / "home", say=print).tokens >= TOTAL_TOKENS
+
+
+def test_a_slow_shutdown_is_not_taken_for_a_stuck_one(tmp_path):
+    with Swarm(tmp_path) as swarm:
+        swarm._launch = functools.partial(forked.Forked, peer_with_a_slow_shutdown)
+        peer = swarm.start_peer("--new-swarm", "--run", str(write_run(tmp_path)))
+        wait_for_exit(swarm, peer)
+    assert peer.process.returncode == 0 and list(peer.home.glob("runs/*/paused/manifest.json"))

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from swarm.errors import SwarmError
 
 SHUTDOWN_DEADLINE_S = 600.0
-"""Allows for the last microbatch of a large model on a CPU, and for its optimizer state on a slow disk"""
+"""Allows for one microbatch of a large model on a CPU"""
 RESCUE_S = 60.0
 
 

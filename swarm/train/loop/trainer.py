@@ -115,6 +115,10 @@ class Trainer(TrainingMeter):
             self._thread.join()
 
     @property
+    def is_finishing_step(self) -> bool:
+        return self._stop.is_set() and self._thread.is_alive()
+
+    @property
     def tokens(self) -> int:
         """A peer with a part of the model counts that part of each token."""
         return self._tokens if self.is_whole_model else round(self.serving.steps.weighted_tokens)

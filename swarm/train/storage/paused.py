@@ -14,7 +14,9 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import shutil
+import time
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -60,6 +62,8 @@ class PausedState:
         self._folder = store.paused
         self._warn = warn
         self._manifest = _Manifest()
+        self.last_write_at = -math.inf
+        """When `save` began to write its newest fragment, by `time.monotonic`"""
 
     def resume_ledgers(self, ledgers: Mapping[int, Ledger]) -> dict[str, Any] | None:
         """Give each ledger its drift, if it is at the state at which the peer stopped. Returns the position in the
@@ -116,6 +120,7 @@ class PausedState:
         try:
             self._folder.mkdir(exist_ok=True)
             for index, ledger in ledgers.items():
+                self.last_write_at = time.monotonic()
                 manifest.fragments[index] = self._write(index, ledger.unfinished(), optimizers.get(index))
             atomic_write(self._folder / MANIFEST, json.dumps(manifest.model_dump(), indent=1).encode())
         except (HomeError, OSError) as error:
