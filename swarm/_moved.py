@@ -97,6 +97,8 @@ _MOVED = {  # (old package, new package): modules
     ("train.life", "participant.entry"): "arrive first_part restore run_choice",
     ("train.life", "participant.reports"): "contributor_book report",
     ("train.life", "participant.text"): "shared_text text_exchange text_found text_origin text_watch",
+    ("train.optim", "model.compute"): "compile_trials",
+    ("train.optim", "train.step"): "grpo",
 }
 _RENAMED = {
     "api.loop.loop_node": "api.loop.loop_participant",
@@ -131,6 +133,7 @@ _RENAMED = {
     "evaluation.score_keeper": "evaluation.online.shared_scorecard",
     "evaluation.stage_validator": "evaluation.online.validator",
     "evaluation.stored_outcomes": "evaluation.online.stored_model",
+    "model.block_compiler": "model.compute.compile_trials",
     "network.nat.dial_guard": "network.transport.dial_guard",
     "network.places": "network.transport.connection_limits",
     "participant.join_line": "participant.contacts.join_command",
@@ -151,6 +154,11 @@ _RENAMED = {
     "train.life.lazy_text": "participant.text.training_text",
     "train.life.own_status": "participant.base",
     "train.life.text": "participant.text.training_text",
+    "train.loop.stage": "train.loop.trainer",
+    "train.loop.whole": "train.loop.trainer",
+    "train.optim.compiling_inner": "train.step.training_step",
+    "train.optim.inner": "train.step.training_step",
+    "train.optim.optimizers": "train.step.fragment_set",
 }
 NEW_NAMES = {
     f"swarm.{old}.{module}".replace("..", "."): f"swarm.{new}.{module}"
