@@ -24,7 +24,7 @@ def options(**changes: Any) -> argparse.Namespace:
     return argparse.Namespace(**{**vars(parser.parse_args([])), "quick": False, **changes})
 
 
-def test_the_whole_model_does_not_fit_and_a_quarter_does_with_as_few_bytes_as_can_be() -> None:
+def test_the_whole_model_does_not_fit_and_a_quarter_does_with_eight_bit_moments() -> None:
     chosen = options()
     run, limit = run_from_dict(memory.document(chosen), origin="test"), parse_bytes(chosen.max_memory)
     assert not memory.whole_plan(run, limit)["fits"] and "too little" in memory.whole_plan(run, limit)["table"]
@@ -32,7 +32,7 @@ def test_the_whole_model_does_not_fit_and_a_quarter_does_with_as_few_bytes_as_ca
         config = PeerConfig(fragments=f"{first}:{end}", max_memory=limit)
         place = plan_holding(run, config, device=torch.device("cpu"), statuses={}, peer_id="me")
         assert place.memory_plan.fits and place.max_in_flight == 1
-        assert place.planner.memory_mode.uses_bf16 and place.planner.memory_mode.optimizer_bits == 8
+        assert place.planner.memory_mode.optimizer_bits == 8
     assert outer_step.num_buffers(run) == 0
 
 

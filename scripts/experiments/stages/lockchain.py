@@ -10,6 +10,7 @@ import dataclasses
 import random
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
+from typing import NamedTuple
 
 import torch
 from benches.quality.lockstep import average
@@ -24,7 +25,7 @@ from swarm.data.base.batch import Batch
 from swarm.data.stream.concatenated_stream import ConcatenatedStream
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.compute import StageCompute
-from swarm.train.holding.held_model import build_held_model
+from swarm.train.holding.held_model import HeldModel, build_held_model
 from swarm.train.holding.microbatches import microbatch_sequences
 from swarm.train.loop.stage_steps import StageSteps
 from swarm.train.loop.updates import Updates
@@ -34,6 +35,14 @@ from swarm.train.step.training_step import TrainingStep
 FP32 = 32
 Weights = Mapping[int, torch.Tensor]
 """of each fragment, fp32 [numel]"""
+
+
+class RoundMember(NamedTuple):
+    """A holder as `average` needs it."""
+
+    held: HeldModel
+    ledgers: Mapping[int, Ledger]
+    feedback: dict[tuple[int, int, int], torch.Tensor]
 
 
 class StageHolder:
@@ -165,7 +174,7 @@ class LockChain:
         )
         if last or sum(holder.ledgers()[index].pending_tokens for holder in holders) >= target:
             names = {
-                f"peer-{number}": holder
+                f"peer-{number}": RoundMember(holder.held, holder.ledgers(), holder.feedback)
                 for number, holder in enumerate(holders)
                 if holder.ledgers()[index].pending_tokens  # others have no say
             }

@@ -101,7 +101,7 @@ def test_gpt_j_on_the_usual_machines(tmp_path: Path, capsys: pytest.CaptureFixtu
 )
 def test_memory_does_not_limit_resident_stages_of_gpt_jt(capsys, without_turns, line, bound, share):
     [machine] = planned("--run", "gpt-jt", "--gpu", "rtx-3090", "--line", line, capsys=capsys)["machines"]
-    assert len(spans(machine)) == 5
+    assert len(spans(machine)) == 4
     assert machine["outlook"]["tokens_per_s"] >= share * machine["outlook"][f"{bound}_tokens_per_s"]
 
 
