@@ -1,6 +1,7 @@
 """For all tests: one torch thread a worker, and nothing that a test started outlives it (I7)."""
 
 import gc
+import logging
 import os
 import signal
 import sys
@@ -97,6 +98,15 @@ def nothing_is_left():
                 child.kill()
             pytest.fail(f"left behind: {names}")
         time.sleep(0.02)
+
+
+@pytest.fixture(autouse=True)
+def default_logging():
+    """A command that an earlier test has run in this process would hide the package's log from `caplog`."""
+    logger = logging.getLogger("swarm")
+    logger.handlers.clear()
+    logger.propagate = True
+    logger.setLevel(logging.NOTSET)
 
 
 @pytest.fixture(autouse=True, scope="session")

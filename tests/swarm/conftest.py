@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import signal
 from collections.abc import Iterator
@@ -19,8 +18,6 @@ def run_peer(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
     for name in [name for name in os.environ if name.startswith("SWARM_")]:
         monkeypatch.delenv(name)
     handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
-    logger = logging.getLogger("swarm")
-    before = (list(logger.handlers), logger.propagate, logger.level)
 
     def run(*arguments: object) -> tuple[int, str]:
         code = peer.main([str(argument) for argument in arguments])
@@ -29,5 +26,3 @@ def run_peer(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
     yield run
     for number, handler in handlers.items():
         signal.signal(number, handler)
-    logger.handlers, logger.propagate = before[0], before[1]
-    logger.setLevel(before[2])
