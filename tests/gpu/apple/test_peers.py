@@ -56,7 +56,7 @@ def test_no_temporary_tensor_is_copied_asynchronously(monkeypatch):
 
 def test_a_stage_draws_the_same_dropout_masks_again():
     values = torch.ones(64, device="mps")
-    state = RandomState(values)
+    state = RandomState(values.device)
     first = torch.nn.functional.dropout(values)
     with state.restored():
         assert torch.equal(torch.nn.functional.dropout(values), first)
