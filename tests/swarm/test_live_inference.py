@@ -34,7 +34,7 @@ def calm(peers: list[InProcessPeer]) -> None:
     """No more text is drawn; peers still serve, and all that they have learnt goes into rounds: from then on what they
     train with is what is exported."""
     for peer in peers:
-        stage_trainer(peer)._leaving.set()
+        peer.participant.network.run(stage_trainer(peer).stop_origin(deadline_s=PATIENCE_S))
 
     def settled() -> bool:
         return all(
