@@ -13,7 +13,7 @@ def measure(options):
     return many.measure(bench.make_parser().parse_args(["many", *options.split()]))
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("options", ["--demo-fragments 1", "--demo-fragments 2 --slow-clocks 2"])
 def test_peers_beyond_the_seats_stand_by(options):
     found = measure(f"--peers 7 --processes 2 --seats 3 --versions 8 --round-s 2 {options}")

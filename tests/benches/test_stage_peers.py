@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import pytest
 from benches.labpeer import PYTHONPATH
 from benches.systems import Setup, ours
 from benches.systems.stages import Stages, StageSpec
@@ -95,6 +96,8 @@ def test_completed_microbatch_is_accumulated_once_by_each_peer(tmp_path: Path) -
     assert losses and not all(loss == 1.0 for loss in losses), "of the text: 1.0 is what is said where none is computed"
 
 
+@pytest.mark.slow
+@pytest.mark.rotating
 def test_a_hub_drives_each_stage_itself_and_tries_several_numbers_in_flight(tmp_path: Path) -> None:
     system = Stages(specs((0, 1), (1, 2), (2, 3)), emulate=True, hub=[2, 5], each_s=2.0)
     longer = {"train": {"sequence_length": LONG}, "averaging": {"tokens_per_round": 100_000}}

@@ -124,6 +124,8 @@ def test_ddp_peers_end_with_equal_weights(tmp_path: Path) -> None:
         assert torch.equal(peers.weights(0), peers.weights(1))
 
 
+@pytest.mark.slow
+@pytest.mark.rotating
 def test_ddp_peers_that_are_asked_to_leave_end_after_the_same_step(tmp_path: Path) -> None:
     with Peers("ddp-fp32", setup_of(tmp_path, peers=2, until_tokens=None)) as peers:
         peers.wait_until(peers.trained, "steps")
@@ -134,6 +136,8 @@ def test_ddp_peers_that_are_asked_to_leave_end_after_the_same_step(tmp_path: Pat
         assert peers.last(0)["tokens"] == peers.last(1)["tokens"]
 
 
+@pytest.mark.slow
+@pytest.mark.rotating
 def test_hivemind_really_averages_and_ends_its_children(tmp_path: Path) -> None:
     with Peers("hivemind", setup_of(tmp_path, peers=2, until_tokens=20_000)) as peers:
         peers.finish()

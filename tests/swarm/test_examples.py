@@ -38,6 +38,8 @@ def test_the_script_runs_from_a_wheel(tmp_path):
     assert ANSWER in run_installed(wheel, tmp_path, ROOT / "examples" / "finetune.py")
 
 
+@pytest.mark.slow
+@pytest.mark.rotating
 def test_the_notebook_runs_from_an_installation_with_git(tmp_path):
     program = (
         "import sys, nbclient, nbformat; notebook = nbformat.read(sys.argv[1], 4); nbclient.execute(notebook); "
