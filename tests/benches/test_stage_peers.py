@@ -77,6 +77,8 @@ def specs(*parts: tuple[int, int]) -> list[StageSpec]:
     return [StageSpec(part, SERVICE_S * (part[1] - part[0])) for part in parts]
 
 
+@pytest.mark.slow
+@pytest.mark.rotating
 def test_completed_microbatch_is_accumulated_once_by_each_peer(tmp_path: Path) -> None:
     with swarm(tmp_path, Stages(specs((0, 1), (1, 3)), emulate=False)) as peers:
         wait_until(lambda: len(peers[0].of("done")) >= 12, timeout_s=LIMIT_S, what="microbatches")

@@ -116,6 +116,8 @@ def test_alone_counts_its_own_tokens(tmp_path: Path) -> None:
         assert peers.weights(0).isfinite().all()
 
 
+@pytest.mark.slow
+@pytest.mark.rotating
 def test_ddp_peers_end_with_equal_weights(tmp_path: Path) -> None:
     with Peers("ddp-bf16", setup_of(tmp_path, peers=2, until_tokens=12_800)) as peers:
         peers.finish()

@@ -44,6 +44,7 @@ def facts(release, home, command, run):
     return found | {"join: " + events["ready"]["join"].partition(" /")[0]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("commit", "run_format", "command", "expected"),
     [

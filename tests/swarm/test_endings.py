@@ -89,6 +89,7 @@ def start_stages(swarm, folder, mains):
     return swarm.peers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("last", [*[forked.peer] * ENDINGS, peer_with_a_stuck_task])
 def test_four_stages_end_with_the_same_model(tmp_path, last):
     with Swarm(tmp_path) as swarm:

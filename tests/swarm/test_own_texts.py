@@ -50,7 +50,7 @@ def read(*peers):
     return [sum(peer.participant.status().pace.read.get(text.key, 0) for peer in peers) for text in texts]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "fragments"),
     [({}, "0:2"), ({"share_text": True}, "0:2"), ({}, "0:1"), ({"format": 5}, "0:2")],

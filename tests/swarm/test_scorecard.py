@@ -16,7 +16,7 @@ WAIT_S = 200
 @pytest.mark.parametrize(
     ("lora", "parts"),
     [
-        pytest.param(False, ("0:2", "0:2"), marks=pytest.mark.ci, id="a late friend"),
+        pytest.param(False, ("0:2", "0:2"), marks=pytest.mark.slow, id="a late friend"),
         pytest.param(True, ("0:1", "1:2"), marks=pytest.mark.ci, id="stages"),
         pytest.param(False, ("0:1", "1:2"), marks=pytest.mark.slow, id="all weights in stages"),
     ],
