@@ -83,6 +83,9 @@ def _open(run: RunConfig, blocks: tuple[int, int] | None, folder: str | None, *,
     elif is_sliceable(whole.model) and whole.model.num_parameters() > SMALL_MODEL_VALUES:
         readers = _open_drawn(whole, run.seed)
     if readers is not None:
+        if source is not None:  # some constructors ignore the meta device, and their values would pass for loaded ones
+            drawn = {name: one.to("meta") for name, one in whole.model.named_parameters() if not one.is_meta}
+            set_tensors(whole.model, drawn)
         part = _part_of(whole, blocks)
         unset = dict(part.named_buffers(remove_duplicate=False) if source else named_tensors(part))
         if not complete_tensors(whole, unset.keys() - readers.keys(), run.seed):
