@@ -41,26 +41,29 @@ def turn_modes(
     most_at_once = max(1, GPU_FORWARD_TOKENS // run.train.sequence_length)
     sizes = [size for size in forward_sizes(run, on_gpu=on_gpu) if size <= most_at_once]
     offloading = (False, True) if on_gpu else (False,)
-    for mode in _precisions(fastest, config):
-        if problem(device, halved=mode.uses_bf16, bits=mode.optimizer_bits):
+    formats = _weight_formats(fastest, config)
+    # The moments are dropped last, since that is the only saving that costs some loss.
+    for bits in (32, 8, NO_MOMENTS) if config.optimizer_bits == "auto" else (int(config.optimizer_bits),):
+        if problem(device, halved=formats[0].uses_bf16, bits=bits):
             continue
-        retentions = with_each_retention(mode, run, round_bytes=round_bytes)
-        for kept, rows, offloads, size in itertools.product(retentions, _step_sizes(run, width), offloading, sizes):
+        # Weights lose their last 8 bits before rounds lose their buffers, which would wear the disk.
+        stored = [
+            replace(mode, optimizer_bits=bits, retention=level.retention)
+            for level in with_each_retention(fastest, run, round_bytes=round_bytes)
+            for mode in formats
+        ]
+        for kept, rows, offloads, size in itertools.product(stored, _step_sizes(run, width), offloading, sizes):
             at_once = size if size < run.train.batch_sequences else 0
             yield replace(kept, step_sequences=rows, offloads_inputs=offloads, forward_sequences=at_once)
 
 
-def _precisions(fastest: MemoryMode, config: PeerConfig) -> Iterator[MemoryMode]:
-    """The moments are dropped last, since that is the only saving that costs some loss."""
+def _weight_formats(fastest: MemoryMode, config: PeerConfig) -> list[MemoryMode]:
     exact = replace(fastest, takes_turns=True, keeps_parts=False, chunk_targets=0, may_use_eight_bits=False)
     if fastest.uses_bf16 or (fastest.autocast and not fastest.uses_fp16):
-        formats = [replace(exact, uses_bf16=True, autocast=False)]  # which also halves the copies and the inputs
-    elif config.weights == "fp32":
-        formats = [exact]
-    else:
-        formats = [exact, replace(exact, widens_weights=True)]
-    for bits in (32, 8, NO_MOMENTS) if config.optimizer_bits == "auto" else (int(config.optimizer_bits),):
-        yield from (replace(mode, optimizer_bits=bits) for mode in formats)
+        return [replace(exact, uses_bf16=True, autocast=False)]  # which also halves the copies and the inputs
+    if config.weights == "fp32":
+        return [exact]
+    return [exact, replace(exact, widens_weights=True)]
 
 
 def _step_sizes(run: RunConfig, width: int) -> Iterator[int]:
