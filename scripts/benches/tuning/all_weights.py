@@ -165,7 +165,7 @@ def _friends(swarm: WatchedSwarm, options: argparse.Namespace) -> dict[str, Any]
         "train.batch_sequences": 1,
         "train.total_tokens": 2_000 * STEP_TOKENS,
         "train.warmup_tokens": 4 * STEP_TOKENS,
-        "averaging.tokens_per_round": 6 * STEP_TOKENS,
+        "averaging.tokens_per_round": 2 * options.steps // options.rounds * STEP_TOKENS,
     }
     start = ["swarm", "start", options.model, str(rows), "--full", "--share-text", "--open", *limits]
     start += [*(f"--set={key}={value}" for key, value in settings.items()), *options.option]

@@ -22,9 +22,11 @@ from collections.abc import Iterable, Iterator
 
 import torch
 
-VALUES_AT_ONCE, GPU_VALUES_AT_ONCE = 2**18, 2**22
-"""values converted at a time. On a CPU the temporary tensors should fit in the cache; on a GPU a kernel should take
-longer than its launch"""
+VALUES_AT_ONCE = 3 * 2**16
+"""Values that a CPU converts at a time. The temporary tensors stay below `malloc.LARGE_BYTES`, because clearing new
+pages would take longer than the arithmetic"""
+GPU_VALUES_AT_ONCE = 2**22
+"""A kernel should take longer than its launch"""
 
 
 def split_parameters(parameters: Iterable[torch.nn.Parameter]) -> None:
@@ -54,8 +56,9 @@ def read_fp32(parameter: torch.Tensor, start: int, end: int) -> torch.Tensor:
     flat, rest = parameter.detach().view(-1)[start:end], low_bits_of(parameter)
     if rest is None:
         return flat.to(torch.float32)
-    bits = flat.view(torch.int16).to(torch.int32).bitwise_left_shift_(8).add_(rest[start:end])
-    return bits.bitwise_left_shift_(8).view(torch.float32)
+    values = flat.to(torch.float32)
+    values.view(torch.int32).add_(rest[start:end], alpha=2**8)
+    return values
 
 
 def read_all_fp32(parameter: torch.Tensor) -> torch.Tensor:
@@ -85,9 +88,8 @@ def write_fp32(
     else:
         bits = _random_bytes(len(bits), random_from).to(torch.int32).add_(bits)
     bits.bitwise_right_shift_(8)
-    high = (bits + 0x80).bitwise_right_shift_(8)
-    flat.view(torch.int16).copy_(high)
-    rest[start:end].copy_(bits.sub_(high.bitwise_left_shift_(8)))
+    rest[start:end].view(torch.uint8).copy_(bits & 0xFF)
+    flat.view(torch.int16).copy_(bits.add_(0x80).bitwise_right_shift_(8))
 
 
 def flat_alias(parameter: torch.Tensor, numel: int) -> torch.Tensor:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
+from swarm.host.hardware.malloc import LARGE_BYTES
 from swarm.model.compute import split_bf16
 
 
@@ -147,3 +148,7 @@ def test_new_memory_for_the_weights_leaves_the_further_bits() -> None:
     parameter.data = parameter.data.clone()
     split_bf16.add_fp32(parameter, torch.ones(5))
     assert (values_of(parameter) == 2 + 2.0**-12).all() and (old == 1).all()
+
+
+def test_the_temporary_tensors_of_a_cpu_need_no_new_pages():
+    assert 4 * split_bf16.values_at_once(torch.zeros(1)) < LARGE_BYTES
