@@ -2,41 +2,16 @@
 
 from __future__ import annotations
 
-import bisect
 import time
 from collections import defaultdict
 from pathlib import Path
 
 import pytest
-import torch
 
-from swarm.config import PeerConfig, load_run
-from swarm.errors import SwarmError
-from swarm.host.hardware.memory import PROGRAM_BYTES
-from swarm.model.model_builder import embed_local_config
 from swarm.peer.local_swarm import LocalPeer
-from swarm.train.holding.planner import plan_holding
 from tests.swarm.support import Swarm
 from tests.swarm.test_faults import Watch, assert_gone, kill
 from tests.swarm.test_stages import four_fragments
-
-
-def memory_for(run_file: Path, num_fragments: int) -> str:
-    """--max-memory with which a peer can hold so many fragments of a run, and no more."""
-    run = embed_local_config(load_run(run_file))
-
-    def longest(room_bytes: int) -> int:
-        config = PeerConfig(max_memory=PROGRAM_BYTES + room_bytes)
-        try:
-            plan = plan_holding(run, config, device=torch.device("cpu"), statuses={}, peer_id="me")
-        except SwarmError:
-            return 0
-        return max(end - first for first, end in [plan.fragment_span, *plan.planner.stage_speeds])
-
-    rooms = range(200_000, 50_000_000, 200_000)
-    room = rooms[bisect.bisect_right(rooms, num_fragments, key=longest) - 1]
-    assert longest(room) == num_fragments
-    return str(PROGRAM_BYTES + room)
 
 
 def fragments(peer: LocalPeer) -> list[int]:
@@ -65,11 +40,10 @@ def test_a_fragment_whose_holders_all_die_is_back_by_placement_alone(tmp_path: P
 
     with Swarm(tmp_path, on_event=listen) as swarm:
         run = four_fragments(tmp_path, tokens_per_round=2_000)
-        memory = memory_for(run, 2)
-        first = swarm.start_peer("--new-swarm", "--run", str(run), "--max-memory", memory)
+        first = swarm.start_peer("--new-swarm", "--run", str(run), "--max-fragments", "2")
         swarm.wait_for(lambda: "ready" in first.newest, timeout_s=60, what="the first peer")
         for _ in range(3):  # one by one: each sees where the others are going
-            newcomer = swarm.start_peer("--initial-peers", *first.last("ready", "maddrs"), "--max-memory", memory)
+            newcomer = swarm.start_peer("--initial-peers", *first.last("ready", "maddrs"), "--max-fragments", "2")
             swarm.wait_for(lambda peer=newcomer: "ready" in peer.newest, timeout_s=60, what="a newcomer")
         swarm.wait_for(lambda: all(len(fragments(peer)) == 2 for peer in swarm.peers), timeout_s=120, what="two each")
         assert loads[3][:2] == ["training", "fragment"], "it works after the first one"

@@ -7,6 +7,7 @@ import torch
 
 from swarm.config import AveragingConfig, DataConfig, LoraConfig, ModelConfig, PeerConfig, RunConfig, TrainConfig
 from swarm.forecast.needs import MachineMemory, fewest_machines
+from swarm.host.hardware.retention import RETENTION_LEVELS
 from swarm.train.holding.memory_planner import planner_of
 from swarm.train.holding.planner import plan_holding
 from swarm.train.holding.speed_forecast import MachineSpeed
@@ -64,6 +65,16 @@ def test_one_home_machine_holds_a_large_model(name, gpu_gb, main_gb, bits, is_lo
     mode = plan.planner.memory_mode
     assert mode.takes_turns and plan.planner.validates and mode.optimizer_bits == bits
     assert bool(mode.step_sequences) == is_long, "the inputs of a grown step would not fit"
+
+
+def test_a_cpu_keeps_the_buffers_of_its_rounds_rather_than_fp32_weights():
+    train = TrainConfig(sequence_length=64, batch_sequences=1)
+    model = ModelConfig(SHAPES["SmolLM2-1.7B"])
+    run = RunConfig("test", model, DataConfig(stdlib=True), format=8, fragments=24, train=train)
+    planner = planner_of(run, on_gpu=False, main_bytes=0, gpu_bytes=0)
+    (plan,) = fewest_machines(planner, MachineMemory("home", 10 * GB, 0)).holding_plans
+    mode = plan.planner.memory_mode
+    assert mode.widens_weights and mode.retention != RETENTION_LEVELS[-1]
 
 
 @pytest.mark.slow
