@@ -4,10 +4,12 @@ import gc
 import logging
 import os
 import signal
+import subprocess
 import sys
 import tempfile
 import time
 from pathlib import Path
+from unittest import mock
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # before torch is imported: several workers share the cores
 os.environ["SWARM_MDNS"] = "off"  # multicast must not leave this machine; the lab turns it on in its namespaces
@@ -19,6 +21,7 @@ import pytest
 
 import swarm.network  # noqa: F401  # on Windows, tests can import hivemind only after this
 from tests import rotation
+from tests.warm_python import serving
 
 OURS = ("p2pd", "watchdog.py")
 GONE_S = 10.0
@@ -130,6 +133,29 @@ def folder():
     """Short: a unix socket's path must be, and pytest's own folders are not."""
     with tempfile.TemporaryDirectory(prefix="swarm-", dir=None if sys.platform == "win32" else "/tmp") as name:
         yield Path(name)
+
+
+@pytest.fixture(scope="session")
+def warm_executable():
+    if sys.platform != "linux":
+        yield sys.executable
+        return
+    with tempfile.TemporaryDirectory(prefix="swarm-", dir="/tmp") as name, serving(Path(name)) as executable:
+        yield executable
+
+
+@pytest.fixture(scope="module")
+def warm_python(warm_executable):
+    """The modules, programs and scripts that these tests start need not import torch (tests/warm_python.py)."""
+    start = subprocess.Popen.__init__
+
+    def start_warm(process, args, *more, **options):
+        if args[0] == sys.executable and (args[1] in ("-m", "-c") or str(args[1]).endswith(".py")):
+            options["executable"] = warm_executable
+        start(process, args, *more, **options)
+
+    with mock.patch.object(subprocess.Popen, "__init__", start_warm):
+        yield
 
 
 @pytest.fixture

@@ -15,6 +15,11 @@ SIXTH_RELEASE = "be4fa35f"
 SEVENTH_RELEASE = "d487cd53"
 
 
+@pytest.fixture(autouse=True, scope="module")
+def quick_starts(warm_python):
+    """Most of these tests start several programs."""
+
+
 @pytest.fixture(scope="session")
 def released(tmp_path_factory):
     """A folder with release 025c8e6. `python -m swarm.peer` started in it is the released one."""

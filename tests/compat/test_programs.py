@@ -90,4 +90,6 @@ def test_a_script_resumes_ends_and_exports_a_preset_of_the_seventh_release(seven
 @pytest.mark.ci
 def test_the_benchmark_of_one_process_notices_a_missing_compiler(tmp_path):
     program = "import sys; sys.path.append('scripts'); from benches.worth.corpus import *; print(can_compile())"
-    assert run_in(ROOT, "-c", program, CXX="no-compiler", TORCHINDUCTOR_CACHE_DIR=str(tmp_path)) == "False\n"
+    variables = {"CXX": "no-compiler", "TORCHINDUCTOR_CACHE_DIR": str(tmp_path)}
+    # torch reads CXX when it is imported, and an option such as -u selects a new interpreter.
+    assert run_in(ROOT, "-u", "-c", program, **variables) == "False\n"

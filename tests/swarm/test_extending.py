@@ -18,6 +18,8 @@ from tests.unit.post_training.support import save_model, write_rows
 
 ROOT = Path(__file__).parents[2]
 
+pytestmark = pytest.mark.usefixtures("warm_python")
+
 
 def recipe(heading):
     section = (ROOT / "docs/extending.md").read_text().partition(f"## {heading}\n")[2].partition("\n## ")[0]

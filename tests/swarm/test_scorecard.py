@@ -12,6 +12,8 @@ from tests.unit.post_training.support import LLAMA, write_rows
 
 WAIT_S = 200
 
+pytestmark = pytest.mark.usefixtures("warm_python")
+
 
 @pytest.mark.parametrize(
     ("lora", "parts"),

@@ -1,0 +1,35 @@
+import signal
+import subprocess
+import sys
+
+import psutil
+import pytest
+
+from tests.compat.released import run_in
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("warm_python")]
+
+
+@pytest.mark.parametrize("arguments", [["-m", "swarm"], ["-c", "import swarm.__main__"], ["swarm/__main__.py"]])
+def test_it_runs_the_package_of_the_folder(tmp_path, arguments):
+    (tmp_path / "swarm").mkdir()
+    (tmp_path / "swarm" / "__init__.py").write_text("RELEASE = 'old'")
+    program = "import os, sys, swarm; print(swarm.RELEASE, sys.argv[1:], os.environ['COLOR'])"
+    (tmp_path / "swarm" / "__main__.py").write_text(program)
+    assert run_in(tmp_path, *arguments, "two words", COLOR="red") == "old ['two words'] red\n"
+
+
+@pytest.mark.parametrize("program, code", [("1 / 0", 1), ("raise SystemExit(77)", 77)])
+def test_a_failure_is_passed_on(program, code):
+    assert subprocess.run([sys.executable, "-c", program]).returncode == code
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems use the usual interpreter")
+@pytest.mark.parametrize("name", ["SIGTERM", "SIGKILL"])
+def test_a_signal_reaches_the_program(name):
+    program = "import os, time; print(os.getpid(), flush=True); time.sleep(100)"
+    with subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE) as process:
+        pid = int(process.stdout.readline())
+        process.send_signal(signal.Signals[name])
+        wait_until(lambda: not psutil.pid_exists(pid), timeout_s=30, what="the program to end")

@@ -1,0 +1,126 @@
+"""A replacement for `python` that has already imported torch, transformers and hivemind.
+
+These imports take longer than most programs that tests start. A server imports them once, and forks each program. The
+process that the test has started passes its streams, environment and signals to the fork, and exits with its code.
+Unlike swarm/testing/forked.py, the server imports nothing of swarm, so it can run any release. It does not suit tests
+of imports, of the variables that these libraries read, or of a process's memory or children.
+"""
+
+import contextlib
+import gc
+import importlib
+import json
+import os
+import runpy
+import shlex
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import types
+
+LIBRARIES = ("hivemind", "transformers.models.auto.modeling_auto", "transformers.models.gptj.modeling_gptj")
+QUIET = {"TRANSFORMERS_VERBOSITY": "error", "HIVEMIND_LOGLEVEL": "CRITICAL", "HF_HUB_DISABLE_PROGRESS_BARS": "1"}
+"""Each release sets these before it imports the libraries"""
+MAX_REQUEST_BYTES = 2**20
+
+
+@contextlib.contextmanager
+def serving(folder):
+    """Yields the path of the replacement."""
+    address = str(folder / "socket")
+    program = folder / "python"
+    program.write_text(f'#!/bin/sh\nexec {shlex.join([sys.executable, "-IS", __file__, address])} "$@"\n')
+    program.chmod(0o700)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
+        listener.bind(address)
+        listener.listen()
+        server = subprocess.Popen([sys.executable, "-P", __file__], stdin=listener, env=os.environ | QUIET)
+    try:
+        yield str(program)
+    finally:
+        server.kill()
+        server.wait()
+
+
+def request_run(address, *arguments):
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
+        connection.connect(address)
+        socket.send_fds(connection, [json.dumps([arguments, os.getcwd(), dict(os.environ)]).encode()], [0, 1, 2])
+        for number in (signal.SIGINT, signal.SIGTERM):
+            signal.signal(number, lambda number, frame: connection.send(bytes([number])))
+        code = int(connection.recv(16))
+    return code if code >= 0 else 128 - code
+
+
+def serve():
+    """Returns only in a fork, with the request that it should run."""
+    gc.disable()
+    for name in LIBRARIES:
+        importlib.import_module(name)
+    gc.freeze()
+    gc.enable()
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    with socket.socket(fileno=os.dup(0)) as listener:
+        connection, _ = listener.accept()
+        while os.fork():
+            connection.close()
+            connection, _ = listener.accept()
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    with connection:
+        request, streams, _, _ = socket.recv_fds(connection, MAX_REQUEST_BYTES, 3)
+        if pid := os.fork():
+            supervise(pid, connection)
+    for number, stream in enumerate(streams):
+        os.dup2(stream, number)
+        os.close(stream)
+    sys.stdin = os.fdopen(0, closefd=False)
+    sys.stdout = os.fdopen(1, "w", buffering=1, closefd=False)
+    sys.stderr = os.fdopen(2, "w", buffering=1, errors="backslashreplace", closefd=False)
+    return json.loads(request)
+
+
+def supervise(pid, connection):
+    def pass_signals():
+        while number := connection.recv(1):
+            os.kill(pid, number[0])
+        os.kill(pid, signal.SIGKILL)
+
+    threading.excepthook = lambda error: None  # the program may have ended already
+    threading.Thread(target=pass_signals).start()
+    _, status = os.waitpid(pid, 0)
+    with contextlib.suppress(OSError):
+        connection.send(str(os.waitstatus_to_exitcode(status)).encode())
+    os._exit(0)
+
+
+def run(arguments, folder, environment):
+    os.setsid()
+    os.chdir(folder)
+    os.environ.clear()
+    os.environ.update(environment)
+    sys.modules["torch"].seed()
+    sys.modules["numpy"].random.seed()
+    sys.path[:0] = filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))
+    sys.orig_argv = [sys.executable, *arguments]
+    match arguments:
+        case ["-m", module, *words]:
+            sys.argv = ["-m", *words]
+            sys.path.insert(0, folder)
+            runpy.run_module(module, run_name="__main__", alter_sys=True)
+        case ["-c", program, *words]:
+            sys.argv = ["-c", *words]
+            sys.path.insert(0, folder)
+            sys.modules["__main__"] = types.ModuleType("__main__")
+            exec(program, vars(sys.modules["__main__"]))
+        case [script, *_]:
+            sys.argv = arguments
+            sys.path.insert(0, os.path.dirname(os.path.abspath(script)))
+            runpy.run_path(os.path.abspath(script), run_name="__main__")
+
+
+if __name__ == "__main__":
+    if sys.argv[1:]:
+        sys.exit(request_run(*sys.argv[1:]))
+    run(*serve())
