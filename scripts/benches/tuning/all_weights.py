@@ -41,6 +41,7 @@ NAME = "all-weights"
 HELP = "real peers that each train all weights of a large model: memory, disk and times"
 MODEL = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
 STEP_TOKENS = 64
+ROUND_STEPS = 13
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -165,7 +166,7 @@ def _friends(swarm: WatchedSwarm, options: argparse.Namespace) -> dict[str, Any]
         "train.batch_sequences": 1,
         "train.total_tokens": 2_000 * STEP_TOKENS,
         "train.warmup_tokens": 4 * STEP_TOKENS,
-        "averaging.tokens_per_round": 2 * options.steps // options.rounds * STEP_TOKENS,
+        "averaging.tokens_per_round": ROUND_STEPS * STEP_TOKENS,
     }
     start = ["swarm", "start", options.model, str(rows), "--full", "--share-text", "--open", *limits]
     start += [*(f"--set={key}={value}" for key, value in settings.items()), *options.option]
