@@ -22,6 +22,7 @@ from swarm.model.compute.segment_attention import IGNORED, BatchLike, model_inpu
 from swarm.model.compute.sliced_head import has_sliced_lm_head, sliced_log_probs
 from swarm.model.frozen_matrix import input_gradient, plain_matrix, product
 
+PADDED_SHARE = 0.9
 LINEAR_LM_HEADS = frozenset(
     {
         "bloom",
@@ -162,14 +163,18 @@ class _LmHeadLoss(torch.autograd.Function):
         lm_head = plain_matrix(weight.to(dtype) if weight.requires_grad else weight)  # if frozen, cast in slices
         for start in range(0, len(ids), chunk):
             span = slice(start, start + chunk)
-            logits = product(hidden[span], lm_head, bias)
+            count = len(ids[span])
+            # Compiled code has one shape. Rows have fewer targets than tokens, so a nearly full chunk is padded.
+            is_static = learns and compiled.is_enabled() and count >= PADDED_SHARE * chunk
+            rows = chunk if is_static else count
+            logits = product(_padded(hidden[span], rows), lm_head, bias)
             if shift is not None and columns is not None:
-                logits.index_add_(1, columns, shift[span].to(logits.dtype))
-            is_static = learns and len(logits) == chunk
+                logits[:count].index_add_(1, columns, shift[span].to(logits.dtype))
             differentiate = compiled.if_enabled(_loss_and_gradient) if is_static else _loss_and_gradient
-            loss, of_logits = differentiate(logits, ids[span, None])
+            log_probs, of_logits = differentiate(logits, _padded(ids[span, None], rows))
             del logits
-            total += loss
+            of_logits = of_logits[:count]
+            total -= log_probs[:count].sum()
             if of_hidden is not None:
                 of_hidden[span] = input_gradient(of_logits, lm_head)
             if of_weight is not None:
@@ -194,14 +199,18 @@ class _LmHeadLoss(torch.autograd.Function):
 
 
 def _loss_and_gradient(logits: torch.Tensor, ids: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """The summed cross-entropy of `ids` [targets, 1], and its gradient, which may overwrite the logits."""
+    """The log-probabilities of `ids` [targets, 1], and the cross-entropy's gradient, which may overwrite the logits."""
     log_probs = logits.log_softmax(1, dtype=torch.float32)
     right = log_probs.gather(1, ids)
     if torch.compiler.is_compiling():  # a comparison fuses with the other operations, unlike a scatter
         is_target = torch.arange(logits.shape[1], device=logits.device) == ids
-        return -right.sum(), (log_probs.exp() - is_target.float()).to(logits.dtype)
+        return right, (log_probs.exp() - is_target.float()).to(logits.dtype)
     gradient = log_probs.exp_().scatter_(1, ids, right.expm1())
-    return -right.sum(), gradient if gradient.dtype == logits.dtype else logits.copy_(gradient)
+    return right, gradient if gradient.dtype == logits.dtype else logits.copy_(gradient)
+
+
+def _padded(matrix: torch.Tensor, rows: int) -> torch.Tensor:
+    return matrix if len(matrix) == rows else torch.nn.functional.pad(matrix, (0, 0, 0, rows - len(matrix)))
 
 
 def _add_product(total: torch.Tensor, left: torch.Tensor, right: torch.Tensor) -> None:

@@ -31,7 +31,6 @@ from swarm.events import Check, Warning
 from swarm.forecast.friends import describe_gain, home_line
 from swarm.forecast.measured import SCORING_SHARE, measure_loading_s, measure_tokens_per_s
 from swarm.forecast.needs import Costs, MachineMemory, costs_of, fewest_machines, usual_rounds_per_day
-from swarm.host.hardware.device import choose_device
 from swarm.host.presets import run_file
 from swarm.host.program import runnable
 from swarm.model.architecture import architecture
@@ -44,7 +43,7 @@ from swarm.new_run.settings import USUAL_SWARM
 from swarm.new_run.start_notes import describe_access
 from swarm.participant.post_training import describe_objective, find_reward
 from swarm.participant.text.training_text import open_text
-from swarm.train.holding.device_check import measure_precision
+from swarm.train.holding.device_check import check_for_forecast
 from swarm.train.holding.disk_needs import disk_needs, disk_shortage, free_disk_bytes, without_cached
 from swarm.train.holding.memory_planner import DoesNotFit, HoldingPlan, planner_of
 from swarm.train.holding.model_details import previewed_run
@@ -194,7 +193,7 @@ def _text(
 
 def _sample(run: RunConfig, config: PeerConfig, sampler: RolloutSampler, batch: Batch) -> list[list[Rollout]]:
     """Answers of the untrained model. Raises SwarmError, before any download, if it does not fit into memory."""
-    device, _ = choose_device(config.device, config.threads)
+    device, _, config = check_for_forecast(config)
     plan = plan_holding(run, config, device=device, statuses={}, peer_id="")
     with contextlib.closing(sampler):
         mode = plan.planner.memory_mode
@@ -227,10 +226,8 @@ def _read_all(run: RunConfig, files: LocalFiles, warn: Callable[[str], None]) ->
 
 
 def _needs(run: RunConfig, config: PeerConfig, sample: Batch) -> Iterator[str]:
-    device, reason = choose_device(config.device, config.threads)
+    device, reason, config = check_for_forecast(config)
     yield from _item("device", f"{device}: {reason}")
-    if device.type != "cpu":
-        measure_precision(device)
     costs = costs_of(run)
     upload = config.expected_upload or USUAL_SWARM.upload_bytes_per_s
     plans: list[HoldingPlan] = []

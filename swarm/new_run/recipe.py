@@ -23,6 +23,7 @@ from swarm.new_run.chosen_text import ChosenText, choose_eval_files, choose_task
 from swarm.new_run.new_model.pace import measure_pace
 from swarm.new_run.overrides import given_settings, with_settings
 from swarm.new_run.settings import choose_fragments, choose_rounds, choose_steps, rounded, with_changed_model
+from swarm.train.holding.device_check import check_for_forecast
 from swarm.train.optim.long_run_defaults import with_long_run_defaults
 from swarm.units import parse_duration
 
@@ -131,7 +132,8 @@ def _tokens_in(duration: str, run_of_length: Callable[[int], RunConfig], config:
     """The speed depends on the size of a step, which depends on the length, so it may be measured twice."""
     tokens = max(TIMED_TOKENS, 100 * given_settings(config).get("train.sequence_length", 0))
     for _ in range(2):
-        pace = measure_pace(run_of_length, tokens, config, upload)
+        device, _, checked = check_for_forecast(config)
+        pace = measure_pace(run_of_length, tokens, checked, device, upload)
         if pace is None:
             raise ConfigError(
                 "--duration cannot be planned on this machine",

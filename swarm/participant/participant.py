@@ -31,7 +31,6 @@ from swarm.errors import SwarmError
 from swarm.events import Activity, Bus, Check, Warning
 from swarm.host.hardware.retention import MINIMAL_RETENTION
 from swarm.host.home import Home
-from swarm.model.compute.compiled import CACHE_IN_HOME
 from swarm.model.fragments import find_blocks, fragments_of
 from swarm.model.skeleton import build_skeleton
 from swarm.participant import post_training
@@ -319,7 +318,7 @@ class Participant(BaseParticipant):
             device=self._device,
             stream=role.stream.open() if role.held.fragments[0].index == 0 else None,
             sampler=sampler,
-            compile_cache=self.home.path / CACHE_IN_HOME if may_compile else None,
+            cache_home=self.home.path if may_compile else None,
             on_step=self._stepped,
         )
         if trainer.is_whole_model:

@@ -23,6 +23,7 @@ from swarm.model.compute.compact_rows import as_trees
 from swarm.model.compute.compile_trials import CompileTrials
 from swarm.model.compute.cpu_attention import slice_compiled_attention
 from swarm.model.compute.loss_scale import MixedPrecision, unscale
+from swarm.model.compute.packed_mask import has_dense_mask
 from swarm.model.compute.segment_attention import are_causal, attention_inputs, targets_of
 from swarm.model.objectives.training_loss import Predictions, TrainingLoss, as_reference, predictions_of, row_shares
 from swarm.model.recompute import make_blocks_compilable
@@ -129,7 +130,7 @@ class SpanCompute:
 
     def forward(self, span: Span, microbatch: Microbatch, *, total_count: int, loss_scale: float) -> Graph:
         """A loss is weighted by the microbatch's share of a mean over `total_count` terms."""
-        with self.trials.running(_kind_of(span, microbatch.batch)) if span.learns else nullcontext():
+        with self.trials.running(_kind_of(span, microbatch.batch, self.device)) if span.learns else nullcontext():
             return self._forward(span, microbatch, total_count, loss_scale)
 
     def backward(self, graph: Graph, gradient: torch.Tensor | None) -> torch.Tensor | None:
@@ -176,7 +177,7 @@ class SpanCompute:
                 span.zero_grad()
 
         if self.trials.is_open and span.learns and microbatch.count:
-            self.trials.try_if_due(_kind_of(span, microbatch.batch), gradients)
+            self.trials.try_if_due(_kind_of(span, microbatch.batch, self.device), gradients)
 
     def _forward(self, span: Span, microbatch: Microbatch, total_count: int, loss_scale: float) -> Graph:
         if compiled.is_enabled():
@@ -230,9 +231,11 @@ def sum_gradients_in_fp32(weights: Mapping[str, torch.Tensor]) -> None:
             weight.grad_dtype = torch.float32
 
 
-def _kind_of(span: Span, batch: Batch) -> str:
+def _kind_of(span: Span, batch: Batch, device: torch.device) -> str:
     rows, length = batch.tokens.shape
-    packing = "" if are_causal(batch.segments) else "packed "
+    packing = ""
+    if batch.segments is not None and not are_causal(batch.segments):
+        packing = "masked " if has_dense_mask(batch.segments, device) else "packed "
     part = "" if span.is_whole_model else " in a part of the model"
     return f"{packing}microbatches of {rows} x {length} tokens{part}"
 

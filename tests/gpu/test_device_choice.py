@@ -15,6 +15,7 @@ from swarm.model.compute.autocast import fast_half_dtype, set_fast_half_dtype
 from swarm.testing.gpu import kernels
 from swarm.train.holding import device_check
 from swarm.train.holding.device_check import check_device, choose_checked_device, measure_precision
+from tests.unit.train.step.support import scale_attention_gradients
 
 GPU = torch.device("cuda")
 
@@ -57,6 +58,34 @@ def test_timing_chooses_the_precision(meter, monkeypatch, seconds, hip, half):
     set_seconds(monkeypatch, *seconds)
     measure_precision(GPU)
     assert fast_half_dtype(GPU) == half
+
+
+def test_a_noisy_timing_does_not_take_bfloat16_from_a_card_that_has_it(meter, monkeypatch):
+    meter.capability = 8
+    set_seconds(monkeypatch, 10, 3.1, 2.5)
+    measure_precision(GPU)
+    assert fast_half_dtype(GPU) == torch.bfloat16
+
+
+def test_a_rising_clock_does_not_favor_the_last_type(meter, monkeypatch):
+    meter.capability = 7
+    seconds = iter([4, 2])
+    monkeypatch.setattr(device_check, "product_seconds", lambda *_: next(seconds, 1))
+    measure_precision(GPU)
+    assert fast_half_dtype(GPU) is None
+
+
+def test_negated_gradients_of_queries_and_keys_are_found(monkeypatch):
+    monkeypatch.setattr("swarm.train.holding.memory_modes.fuse_grouped_attention", lambda: None)
+    scale_attention_gradients(monkeypatch, (-1, -1, 1), lambda query: query.is_cuda)
+    assert "in one matrix" in check_device(GPU).problem
+
+
+def test_a_forecast_avoids_the_16_bits_in_which_muon_is_wrong(monkeypatch):
+    monkeypatch.setattr(device_check, "CHECK_CASES", ())
+    break_operator(monkeypatch, "baddbmm", [torch.bfloat16])
+    _, reason, config = device_check.check_for_forecast(PeerConfig(device="all"))
+    assert config.weights == "fp32" and "Muon's update differs" in reason
 
 
 @pytest.mark.slow

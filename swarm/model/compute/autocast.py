@@ -25,12 +25,20 @@ def fast_half_dtype(device: torch.device) -> torch.dtype | None:
     check has measured it, NVIDIA cards get that of their generation and other devices none."""
     if device.type in _measured:
         return _measured[device.type]
-    if device.type != "cuda" or not torch.cuda.is_available() or torch.version.hip is not None:
-        return None
-    major = torch.cuda.get_device_capability(device)[0]
-    if major >= FIRST_BF16_CAPABILITY:
+    if has_bf16_tensor_cores(device):
         return torch.bfloat16
-    return torch.float16 if major >= FIRST_FP16_CAPABILITY else None
+    return torch.float16 if _nvidia_capability(device) >= FIRST_FP16_CAPABILITY else None
+
+
+def has_bf16_tensor_cores(device: torch.device) -> bool:
+    return _nvidia_capability(device) >= FIRST_BF16_CAPABILITY
+
+
+def _nvidia_capability(device: torch.device) -> int:
+    """0 for other devices."""
+    if device.type != "cuda" or not torch.cuda.is_available() or torch.version.hip is not None:
+        return 0
+    return torch.cuda.get_device_capability(device)[0]
 
 
 def set_fast_half_dtype(device: torch.device, dtype: torch.dtype | None) -> None:

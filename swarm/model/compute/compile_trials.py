@@ -22,6 +22,7 @@ from swarm.events import Check, Event, Warning
 from swarm.host.hardware.device import release_cached_memory
 from swarm.host.system import thread_seconds
 from swarm.model.compute import compiled
+from swarm.model.compute.comparison import mismatch
 
 REPAYING_S = 400.0
 """A compilation takes about 40 seconds, and saves a tenth of the time or more"""
@@ -42,18 +43,18 @@ class CompileTrials:
     def __init__(
         self,
         device: torch.device,
-        cache: Path | None = None,
+        home: Path | None = None,
         *,
         remaining_tokens: Callable[[], int] = lambda: 0,
         emit: Callable[[Event], None] = lambda event: None,
         is_forced: bool = False,
     ) -> None:
-        """Without a folder for its `cache`, nothing is compiled."""
+        """Without a `home` folder for the cache, nothing is compiled."""
         self._is_forced = is_forced
         self._kinds: list[str] = []
         self._counted_s = 0.0
         self._device = device
-        self._cache = cache
+        self._cache = None if home is None else home / compiled.CACHE_IN_HOME
         self._remaining_tokens = remaining_tokens
         self._emit = emit
         self._clock = thread_seconds if device.type == "cpu" else time.perf_counter
@@ -62,6 +63,7 @@ class CompileTrials:
         self._verdicts: dict[str, bool] = {}
         self._has_begun = False
         self._has_failed = False
+        self._has_old_cache = self._cache is not None and self._cache.exists()
 
     def is_compiled(self, kind: str) -> bool:
         return self._verdicts.get(kind, False)
@@ -102,6 +104,9 @@ class CompileTrials:
         assert self._cache is not None
         if not self._has_begun:
             self._has_begun = True
+            if tool := compiled.missing_tool(self._device):
+                self.give_up(RuntimeError(f"it needs {tool}"))
+                return
             compiled.set_cache(self._cache)
             self._emit(Check("compile", "trying torch.compile; it can take a few minutes, and Ctrl+C waits", 0.0))
         began = time.monotonic()
@@ -109,7 +114,12 @@ class CompileTrials:
             with self.timing():
                 speedup = self._speedup(compute)
         except Exception as error:  # a compiler can fail in any way, and eager mode has worked
-            self.give_up(error)
+            if self._has_old_cache:  # a loss of power may have damaged it, so the next step tries again without it
+                self._has_old_cache = False
+                self._verdicts.clear()
+                compiled.clear_cache(self._cache)
+            else:
+                self.give_up(error)
             return
         if speedup is None:
             return
@@ -138,22 +148,27 @@ class CompileTrials:
             if self._remaining_tokens() <= 0 and not self._is_forced:  # the peer is stopping
                 return None
             eager_s, expected = self._timed(compute, is_compiled=False)
-            if not expected.isfinite().all():  # float16 overflows until the loss scale has adapted
+            if not all(one.isfinite().all() for one in expected):  # float16 overflows until the loss scale has adapted
                 return None
-            if not (found - expected).norm() <= TOLERANCE * expected.norm():
-                raise ArithmeticError("its results differ from those of eager mode")
+            if difference := mismatch(found, expected, TOLERANCE):
+                raise ArithmeticError(f"its results differ from those of eager mode {difference}")
             if self._is_forced:
                 return math.inf
             compiled_s, _ = self._timed(compute, is_compiled=True)
             ratios.append(eager_s / max(compiled_s, 1e-9))
         return statistics.median(ratios)  # of pairs, since the speed of a machine drifts
 
-    def _timed(self, compute: Compute, *, is_compiled: bool) -> tuple[float, torch.Tensor]:
-        """The seconds, and a sample of the results, since there may be no memory for a second gradient."""
+    def _timed(self, compute: Compute, *, is_compiled: bool) -> tuple[float, list[torch.Tensor]]:
+        """The seconds, and a sample of each result, since there may be no memory for a second gradient."""
         devices = [] if self._device.type == "cpu" else [self._device]
         began = self._clock()
         with torch.random.fork_rng(devices, device_type=self._device.type), compiled.enabled(is_compiled):
-            # An odd stride does not stay in one column of a matrix.
-            samples = [one.flatten()[:: one.numel() // SAMPLED_VALUES | 1].float().clone() for one in compute()]
-            sample = torch.cat(samples).cpu()
-        return self._clock() - began, sample
+            samples = [_sample_of(one) for one in compute()]
+        return self._clock() - began, samples
+
+
+def _sample_of(values: torch.Tensor) -> torch.Tensor:
+    """The sample of a matrix is a matrix too."""
+    stride = values.numel() // SAMPLED_VALUES | 1  # an odd one does not stay in one column
+    sample = values.flatten()[::stride].to("cpu", torch.float32, copy=True)
+    return sample[None] if values.ndim >= 2 else sample

@@ -77,13 +77,25 @@ def are_causal_texts(segments: Sequence[Row]) -> bool:
     )
 
 
+def has_dense_mask(segments: Sequence[Row], device: torch.device) -> bool:
+    """Whether `packed_mask` returns a plain tensor, for which the compiler needs other graphs."""
+    is_lazy = takes_one_call(segments, device) or _has_long_texts(segments, device)
+    return not is_lazy and _tokens(segments[0]) < FEWEST_GROUPS * GROUP_TOKENS
+
+
+def _has_long_texts(segments: Sequence[Row], device: torch.device) -> bool:
+    length = _tokens(segments[0])
+    num_texts = sum(len(_split_texts(row)) for row in segments)
+    is_long = len(segments) * length >= num_texts * (MEAN_TEXT if device.type == "cpu" else GPU_MEAN_TEXT)
+    return length >= LONG_ROW and is_long and all(count for row in segments for _, count in row)
+
+
 def _mask_in_pieces(
     segments: Sequence[Row], mask_of: Callable[[Sequence[Row]], torch.Tensor], dtype: torch.dtype, device: torch.device
 ) -> torch.Tensor:
     rows, length = len(segments), _tokens(segments[0])
-    texts = [text for row in segments for text in _split_texts(row)]
-    is_long = rows * length >= len(texts) * (MEAN_TEXT if device.type == "cpu" else GPU_MEAN_TEXT)
-    if length >= LONG_ROW and is_long and all(count for row in segments for _, count in row):
+    if _has_long_texts(segments, device):
+        texts = [text for row in segments for text in _split_texts(row)]
         attend = functools.partial(_attend, [(text[0][0], _tokens(text)) for text in texts])
     elif length >= FEWEST_GROUPS * GROUP_TOKENS:
         groups = [group for row in segments for group in _group_texts(row)]

@@ -38,6 +38,7 @@ from swarm.new_run.overrides import config_settings, given_settings, with_settin
 from swarm.new_run.pretraining_advice import USUAL_PASSES, USUAL_TOKENS_PER_PARAMETER
 from swarm.new_run.pretraining_config import with_config_values
 from swarm.new_run.settings import USUAL_SWARM, choose_fragments, rounded
+from swarm.train.holding.device_check import check_for_forecast
 from swarm.train.optim.long_run_defaults import with_long_run_defaults
 from swarm.train.optim.step_size import SMALL_TOKENS_PER_WIDTH
 from swarm.units import format_count, format_ratio, format_time_left, parse_duration
@@ -86,6 +87,7 @@ class Planner:
     def __init__(self, run: RunConfig, config: PeerConfig) -> None:
         self._run = run
         self._config = config
+        self._checked_device = functools.cache(lambda: check_for_forecast(config))
         self._given = given_settings(config)
         self._length: int | None = self._given.get("train.total_tokens")
         self._seconds = parse_duration(config.duration) if config.duration else 0.0
@@ -160,7 +162,8 @@ class Planner:
 
     def _measure(self, shape: Shape) -> Pace | None:
         upload = self._config.expected_upload or USUAL_SWARM.upload_bytes_per_s
-        return measure_pace(functools.partial(self._run_of, shape), _fewest_tokens(shape), self._config, upload)
+        device, _, config = self._checked_device()
+        return measure_pace(functools.partial(self._run_of, shape), _fewest_tokens(shape), config, device, upload)
 
     def _run_of(self, shape: Shape, tokens: int) -> RunConfig:
         """A run with the steps and the rounds that this shape would get."""

@@ -12,9 +12,7 @@ from swarm.data.base.batch import Batch
 from swarm.forecast.friends import home_line, times_sooner
 from swarm.forecast.measured import SCORING_SHARE, measure_tokens_per_s
 from swarm.forecast.needs import Costs, costs_of
-from swarm.host.hardware.device import choose_device
 from swarm.model.architecture import architecture
-from swarm.train.holding.device_check import measure_precision
 from swarm.train.holding.memory_planner import DoesNotFit
 from swarm.train.holding.planner import plan_chain, plan_holding
 
@@ -57,13 +55,14 @@ class Pace:
 
 
 def measure_pace(
-    run_of_length: Callable[[int], RunConfig], tokens: int, config: PeerConfig, upload_bytes_per_s: int
+    run_of_length: Callable[[int], RunConfig],
+    tokens: int,
+    config: PeerConfig,
+    device: torch.device,
+    upload_bytes_per_s: int,
 ) -> Pace | None:
     """The pace of a run of about `tokens`. None if machines like this one cannot hold its model. Raises SwarmError."""
     run = run_of_length(tokens)
-    device, _ = choose_device("cuda" if config.device == "all" else config.device, config.threads)
-    if device.type != "cpu":
-        measure_precision(device)
     config = replace(config, fragments="auto", max_fragments=None)  # the model outlasts what this peer holds today
     try:
         plans = plan_chain(plan_holding(run, config, device=device, statuses={}, peer_id=""), config, device)

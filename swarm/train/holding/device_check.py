@@ -13,6 +13,7 @@ import functools
 import hashlib
 import math
 import platform
+import tempfile
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -33,10 +34,12 @@ from swarm.host.hardware.device import (
 )
 from swarm.host.hardware.device_timing import TIMED_FEATURES, product_seconds
 from swarm.host.system import IS_WINDOWS
-from swarm.model.compute.autocast import fast_half_dtype, half_autocast, set_fast_half_dtype
+from swarm.model.compute.autocast import fast_half_dtype, half_autocast, has_bf16_tensor_cores, set_fast_half_dtype
+from swarm.model.compute.comparison import mismatch, relative_error
 from swarm.model.compute.flash_attention import VarlenAttention, disable_varlen_attention, has_varlen_attention
 from swarm.model.compute.segment_attention import segment_mask
 from swarm.train.holding.memory_modes import MemoryMode, memory_modes
+from swarm.train.optim.muon import orthogonal
 from swarm.train.step.training_step import TrainingStep
 from swarm.version import VERSION
 
@@ -53,6 +56,8 @@ CHECK_MODEL = {
 CHECK_TEXTS = ((1, 190, 65), (129, 127))
 """the lengths of the texts in each row, which cross the tiles of flash attention"""
 CHECK_RATE = 1e-3
+MUON_SHAPES = ((2, 256, 192), (2, 128, 512))
+"""In fp32, wide matrices take another path through the iteration"""
 FP32_TOLERANCE, HALF_TOLERANCE, PROGRESS_TOLERANCE = 1e-3, 0.05, 0.1
 """relative errors: of the gradient and the logits in each precision, and of what one step takes off the loss"""
 DIRTY_BYTES = (2**16, 2**19, 2**22, 2**25, 2**27)
@@ -61,6 +66,8 @@ MIN_SPEEDUP = 1.2
 """by which a type must beat the one before it in `PRECISIONS`, to pay for casts or for loss scaling"""
 PRECISIONS = {"float32": None, "bfloat16": torch.bfloat16, "float16": torch.float16}
 """name -> 16-bit type, from the most to the least robust"""
+TIMING_ROUNDS = 3
+"""The types alternate, because the clock of an idle GPU takes a while to rise"""
 REPORT_DEVICE = "swarm doctor --benchmark prints a block for a bug report"
 
 
@@ -82,7 +89,7 @@ CHECK_CASES = (
 
 class _Outcome(NamedTuple):
     logits: torch.Tensor
-    gradient: torch.Tensor
+    gradients: list[torch.Tensor]
     progress: float
     """by how much the first step lowers the loss"""
 
@@ -107,14 +114,25 @@ def check_device(device: torch.device, *, weights: str = "auto") -> DeviceCheck:
         except Exception as error:  # each driver and operator fails in its own way
             return DeviceCheck(f"a training step or generation fails: {one_line(error)}")
         tolerance = HALF_TOLERANCE if mode.autocast or mode.uses_bf16 else FP32_TOLERANCE
-        if not (difference := _relative_error(found.gradient, exact.gradient)) <= tolerance:
-            return DeviceCheck(f"its gradient differs from the CPU's by {difference:.1%}")
-        if not (logits_error := _relative_error(found.logits, exact.logits)) <= tolerance:
-            return DeviceCheck(f"its logits in generation differ from the CPU's by {logits_error:.1%}")
+        if difference := mismatch(found.gradients, exact.gradients, tolerance):
+            return DeviceCheck(f"its gradient differs from the CPU's {difference}")
+        if difference := mismatch([found.logits], [exact.logits], tolerance):
+            return DeviceCheck(f"its logits in generation differ from the CPU's {difference}")
         if not abs(found.progress / exact.progress - 1) <= PROGRESS_TOLERANCE:
             return DeviceCheck(f"a step lowers the loss by {found.progress:.3g}, on the CPU by {exact.progress:.3g}")
-        largest = max(largest, difference)
-    return DeviceCheck("", largest)
+        largest = max(largest, relative_error(found.gradients, exact.gradients))
+    return DeviceCheck(_muon_problem(device), largest)
+
+
+def _muon_problem(device: torch.device) -> str:
+    """The loss after a step would not show a wrong update, since the LM head causes most of its change."""
+    momenta = [torch.randn(shape, generator=torch.Generator().manual_seed(0)) for shape in MUON_SHAPES]
+    try:
+        found = [orthogonal(one.to(device)).cpu() for one in momenta]
+    except Exception as error:  # each driver fails in its own way
+        return f"Muon fails: {one_line(error)}"
+    difference = mismatch(found, [orthogonal(one) for one in momenta], HALF_TOLERANCE)
+    return difference and f"Muon's update differs from the CPU's {difference}"
 
 
 def varlen_problem(device: torch.device) -> str:
@@ -135,21 +153,24 @@ def varlen_problem(device: torch.device) -> str:
         found = outcome(values.to(device, torch.bfloat16), lambda *inputs: varlen(inputs, {}))
     except Exception as error:  # each driver fails in its own way
         return f"it fails: {one_line(error)}"
-    difference = _relative_error(found, exact)
-    return "" if difference <= HALF_TOLERANCE else f"it differs from the CPU's result by {difference:.1%}"
+    difference = mismatch(found.unbind(), exact.unbind(), HALF_TOLERANCE)
+    return difference and f"it differs from the CPU's result {difference}"
 
 
 def measure_precision(device: torch.device) -> dict[str, float]:
     """Time a GPU in each of the `PRECISIONS`, and make the best one this process's `fast_half_dtype`. Returns the
     seconds of those that work. If not even fp32 does, as when the GPU's memory is taken, nothing is chosen."""
-    seconds = {}
-    for name, half in PRECISIONS.items():
+    seconds: dict[str, float] = {}
+    for name, half in TIMING_ROUNDS * list(PRECISIONS.items()):
         with contextlib.suppress(RuntimeError, TypeError):  # mps raises TypeError for a type that it lacks
-            seconds[name] = product_seconds(device, half or torch.float32, TIMED_FEATURES)
+            taken_s = product_seconds(device, half or torch.float32, TIMED_FEATURES)
+            seconds[name] = min(taken_s, seconds.get(name, math.inf))
         release_cached_memory()
     if (best := "float32") in seconds:
         for name in seconds:
             best = name if MIN_SPEEDUP * seconds[name] <= seconds[best] else best
+        if best == "float16" and "bfloat16" in seconds and has_bf16_tensor_cores(device):
+            best = "bfloat16"  # these cards are equally fast in both, so the timing was disturbed
         set_fast_half_dtype(device, PRECISIONS[best])
     return seconds
 
@@ -186,9 +207,9 @@ def _outcome(case: _Case, device: torch.device, mode: MemoryMode) -> _Outcome:
     _dirty_memory(device)
     before = inner.forward_backward(batch)
     gradients = [parameter.grad for parameter in inner.parameters.values()]
-    gradient = torch.cat([one.flatten().to("cpu", torch.float32) for one in gradients if one is not None])
+    copies = [one.to("cpu", torch.float32, copy=True) for one in gradients if one is not None]
     inner.step(CHECK_RATE)
-    return _Outcome(logits, gradient, before - inner.forward_backward(batch))
+    return _Outcome(logits, copies, before - inner.forward_backward(batch))
 
 
 def _decoded_logits(model: Any, tokens: torch.Tensor) -> torch.Tensor:
@@ -200,10 +221,6 @@ def _decoded_logits(model: Any, tokens: torch.Tensor) -> torch.Tensor:
     logits: torch.Tensor = model(input_ids=tokens[:, -1:], attention_mask=mask, past_key_values=cache).logits
     model.train()
     return logits.to("cpu", torch.float32)
-
-
-def _relative_error(found: torch.Tensor, exact: torch.Tensor) -> float:
-    return float((found - exact).norm() / exact.norm())
 
 
 def _dirty_memory(device: torch.device) -> None:
@@ -243,6 +260,16 @@ def choose_checked_device(
         )
     emit(Warning(f"{name} does not train correctly ({problem}): using the CPU. {REPORT_DEVICE}"))
     return torch.device("cpu"), f"{name} has failed its check", config
+
+
+def check_for_forecast(config: PeerConfig) -> tuple[torch.device, str, PeerConfig]:
+    """`choose_checked_device` for timing a run before it exists. Nothing is stored, and warnings join the reason."""
+    warnings: list[Any] = []
+    if config.device == "all":
+        config = dataclasses.replace(config, device="cuda")
+    with tempfile.TemporaryDirectory() as home:
+        device, reason, config = choose_checked_device(config, Path(home), warnings.append)
+    return device, "; ".join([reason, *(warning.text for warning in warnings)]), config
 
 
 def _problem(device: torch.device, weights: str, home: Path) -> str:

@@ -29,18 +29,18 @@ def build_step(
     *,
     device: torch.device,
     sampler: RolloutSampler | None,
-    compile_cache: Path | None,
+    cache_home: Path | None,
     remaining_tokens: Callable[[], int],
     between: Callable[[], None],
 ) -> TrainingStep:
-    """A run with rewards has a `sampler`. Without a `compile_cache`, nothing is compiled."""
+    """A run with rewards has a `sampler`. Without a `cache_home`, nothing is compiled."""
     run = averager.context.run
     emit = averager.context.emit
     mode = plan.planner.memory_mode
     if not mode.always_compiles and (sampler is not None or not may_gain_from_compiling(plan, held)):
-        compile_cache = None
+        cache_home = None
     trials = CompileTrials(
-        device, compile_cache, remaining_tokens=remaining_tokens, emit=emit, is_forced=mode.always_compiles
+        device, cache_home, remaining_tokens=remaining_tokens, emit=emit, is_forced=mode.always_compiles
     )
     options = mode.step_options(device)
     options.update(trials=trials, warn=lambda text: emit(Warning(text)))
@@ -50,11 +50,12 @@ def build_step(
 
 
 def may_gain_from_compiling(plan: HoldingPlan, held: HeldModel) -> bool:
-    """Other families have shapes that depend on the data, as with experts."""
+    """Other families have shapes that depend on the data, as with experts. The compiler for Metal is a prototype."""
     run = plan.planner.run
     return (
         run.averaging.method.is_long
         and run.model.lora is None
+        and plan.planner.device_type != "mps"
         and held.model.config.model_type in LINEAR_LM_HEADS
         and sum(size.num_parameters for size in plan.planner.sizes) >= FEWEST_COMPILED_PARAMETERS
         and plan.needed.free_bytes(on_gpu=False) >= COMPILER_BYTES

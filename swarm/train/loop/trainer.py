@@ -62,7 +62,7 @@ class Trainer(TrainingMeter):
         device: torch.device,
         stream: TextStream | None,
         sampler: RolloutSampler | None = None,
-        compile_cache: Path | None = None,
+        cache_home: Path | None = None,
         on_step: OnStep = lambda loss, tokens: None,
     ) -> None:
         """`held` has the swarm's newest weights. `stream` is given if it has the first fragment, and `on_step` is
@@ -82,7 +82,7 @@ class Trainer(TrainingMeter):
             averager,
             device=device,
             sampler=sampler,
-            compile_cache=compile_cache,
+            cache_home=cache_home,
             remaining_tokens=self._remaining_tokens,
             between=lambda: self.serving.run_pending_work(),
         )

@@ -110,6 +110,7 @@ def compiler(monkeypatch, backend, warn):
     monkeypatch.setattr(torch, "compile", functools.partial(torch.compile, backend=backend))
     monkeypatch.setattr(compiled, "_compile_once", functools.cache(compiled.compile_static))
     monkeypatch.setattr(compiled, "set_cache", lambda folder: None)
+    monkeypatch.setattr(compiled, "missing_tool", lambda device: "")
     monkeypatch.setattr("swarm.pipeline.span.slice_compiled_attention", lambda: None)
     return CompileTrials(
         torch.device("cpu"), Path(), emit=lambda event: isinstance(event, Warning) and warn(event.text), is_forced=True

@@ -6,6 +6,7 @@ from functools import partial
 from types import SimpleNamespace
 
 import torch
+from transformers import AttentionInterface
 
 from swarm.averaging.state.control import NO_CHANGES
 from swarm.model.compute import split_bf16
@@ -111,3 +112,15 @@ def losses_of(way, batch, steps=STEPS):
 def step_fragment(fragments, index, gradients, rate):
     with fragments.with_gradients(index, gradients):
         return fragments.step(rate, [index])
+
+
+def scale_attention_gradients(monkeypatch, factors, applies):
+    """Multiply the gradients of queries, keys and values if `applies(query)`. The forward pass stays right."""
+    attention = AttentionInterface._global_mapping["sdpa"]
+
+    def wrong(module, *tensors, **options):
+        pairs = zip(tensors[:3], factors if applies(tensors[0]) else (1, 1, 1), strict=True)
+        scaled = [one.detach() + factor * (one - one.detach()) for one, factor in pairs]
+        return attention(module, *scaled, *tensors[3:], **options)
+
+    monkeypatch.setitem(AttentionInterface._global_mapping, "sdpa", wrong)

@@ -1,3 +1,5 @@
+import os
+from dataclasses import replace
 from unittest import mock
 
 import pytest
@@ -50,8 +52,8 @@ def losses_of(batches=PLAIN, recompute=False, **options):
 class Machine:
     """Eager work takes a second, and each compiled call adds `extra_s` to that."""
 
-    def __init__(self, cache):
-        self.cache = cache
+    def __init__(self, home):
+        self.home = home
         self.now = 0.0
         self.extra_s = -0.1
         self.compiler = lambda function: function
@@ -73,7 +75,7 @@ class Machine:
 
     def train(self, steps_left=10_000, **options):
         trials = compile_trials.CompileTrials(
-            CPU, self.cache, remaining_tokens=lambda: 512 * steps_left, emit=lambda check: self.said.append(check.text)
+            CPU, self.home, remaining_tokens=lambda: 512 * steps_left, emit=lambda check: self.said.append(check.text)
         )
         return losses_of(trials=trials, **options)
 
@@ -85,6 +87,7 @@ def machine(tmp_path, monkeypatch):
     monkeypatch.setattr(compiled, "_compile_once", found.compile)
     monkeypatch.setattr(muon, "fast_half_dtype", lambda device: torch.float32)
     monkeypatch.setattr(compiled, "set_cache", found.caches.append)
+    monkeypatch.setattr(compiled, "missing_tool", lambda device: "")
     with mock.patch.dict(AttentionInterface._global_mapping):
         yield found
 
@@ -96,8 +99,8 @@ def test_blocks_loss_and_optimizer_stay_compiled_only_if_that_is_faster(machine,
     assert [text.endswith(verdict) for text in machine.said] == [False, True, True]
     passes = 1 + compile_trials.TIMED_PASSES + steps
     counts = [machine.calls.count(name) for name in ("plain_forward", "_loss_and_gradient", "_direction")]
-    assert counts == [2 * passes, passes, 2 * passes]
-    assert machine.caches == [machine.cache]
+    assert counts == [2 * passes] * 3, "the second chunk of the loss lacks one target, and is padded"
+    assert machine.caches == [machine.home / compiled.CACHE_IN_HOME]
 
 
 def test_a_run_that_ends_soon_is_not_compiled(machine):
@@ -122,13 +125,61 @@ def test_after_a_fault_the_peer_trains_as_before_and_says_so_once(machine, fault
     assert fault in complaint
 
 
+@pytest.mark.parametrize("factors", [(-1, -1, 1), (0, 1, 1), (1, 2, 1)])
+def test_a_wrong_gradient_of_queries_or_keys_is_found(machine, monkeypatch, factors):
+    monkeypatch.setattr("swarm.pipeline.span.slice_compiled_attention", lambda: None)
+    support.scale_attention_gradients(monkeypatch, factors, lambda query: compiled.is_enabled())
+    trials = compile_trials.CompileTrials(CPU, machine.home, emit=machine.said.append, is_forced=True)
+    losses_of(PLAIN[:1], trials=trials)
+    assert "in one matrix" in machine.said[-1].text
+
+
+def test_dense_and_lazy_masks_each_get_a_trial(machine):
+    machine.train(batches=[PACKED[0], Batch(TOKENS, (((0, 16),) * 32,))] * 2)
+    assert [text.split()[0] for text in machine.said if "microbatches" in text] == ["packed", "masked"]
+
+
+@pytest.mark.parametrize("is_cured", [True, False])
+def test_after_a_failure_an_old_cache_is_emptied_once(machine, is_cured):
+    library = machine.home / compiled.CACHE_IN_HOME / "empty.so"
+    library.parent.mkdir(parents=True)
+    library.touch()
+    machine.compiler = lambda function: function if is_cured and not library.exists() else None
+    machine.train()
+    assert not library.exists() and ("without torch.compile" in " ".join(machine.said)) != is_cured
+
+
+@pytest.mark.parametrize("name", ["USB Drive", "O'Brien"])
+def test_a_path_that_the_compiler_cannot_take_is_not_its_cache(tmp_path, name):
+    with mock.patch.dict(os.environ):
+        compiled.set_cache(tmp_path / name)
+        assert name not in os.environ.get("TORCHINDUCTOR_CACHE_DIR", "")
+
+
+@pytest.mark.parametrize(
+    "device, function, result, words",
+    [
+        ("cuda", "importlib.util.find_spec", None, "triton"),
+        ("cpu", "sysconfig.get_path", "nowhere", "python3-dev"),
+        ("cpu", "shutil.which", None, "g++"),
+    ],
+)
+def test_a_missing_tool_is_named_instead_of_a_trial(tmp_path, device, function, result, words):
+    said = []
+    (tmp_path / "Python.h").touch()
+    trials = compile_trials.CompileTrials(torch.device(device), tmp_path, emit=said.append, is_forced=True)
+    with mock.patch("sysconfig.get_path", return_value=tmp_path), mock.patch(function, return_value=result):
+        trials.try_if_due("work", pytest.fail)
+    assert [words in event.text for event in said] == [True]
+
+
 def test_remainders_of_steps_are_not_compiled(machine):
     machine.train(batches=[Batch(TOKENS[:, :8].expand(rows, -1)) for rows in (4, 5, 4, 5)], at_once=3)
     assert [text.split(":")[0] for text in machine.said[1:]] == ["microbatches of 3 x 8 tokens", "optimizer steps"]
 
 
 def due_trials(machine, remaining):
-    trials = compile_trials.CompileTrials(CPU, machine.cache, remaining_tokens=remaining, emit=machine.said.append)
+    trials = compile_trials.CompileTrials(CPU, machine.home, remaining_tokens=remaining, emit=machine.said.append)
     with trials.timing(tokens=1), trials.running("work"):
         return trials
 
@@ -172,11 +223,13 @@ def test_tiny_models_short_runs_and_full_machines_do_not_try(vocabulary, long_ru
     run = run_of(LLAMA | {"vocab_size": vocabulary}, long_run)
     plan = planner_of(run, on_gpu=False, main_bytes=2**30 + free_bytes, gpu_bytes=0).plan_span((0, 1), "")
     assert may_gain_from_compiling(plan, build_held_model(run)) == expected
+    on_mac = replace(plan, planner=replace(plan.planner, device_type="mps"))
+    assert not may_gain_from_compiling(on_mac, build_held_model(run))
 
 
 @pytest.mark.parametrize("way", support.WAYS)
 def test_every_way_of_training_compiles_by_trial(machine, way):
-    trials = compile_trials.CompileTrials(CPU, machine.cache, remaining_tokens=lambda: 10**9)
+    trials = compile_trials.CompileTrials(CPU, machine.home, remaining_tokens=lambda: 10**9)
     trained = support.WAYS[way](cases.run_of(), 4, trials=trials)
     losses = support.losses_of(trained, cases.CHATS, 3)
     assert losses == pytest.approx(support.losses_of(support.Whole(cases.run_of(), 4), cases.CHATS, 3), rel=1e-4)
