@@ -41,7 +41,7 @@ NAME = "all-weights"
 HELP = "real peers that each train all weights of a large model: memory, disk and times"
 MODEL = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
 STEP_TOKENS = 64
-ROUND_STEPS = 13
+ROUND_STEPS = 7
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -193,6 +193,7 @@ def _friends(swarm: WatchedSwarm, options: argparse.Namespace) -> dict[str, Any]
     exports = [swarm.export(number) for number in (0, 1)]
     outcome = {
         "equal exports": exports[0]["sha256"] == exports[1]["sha256"],
+        "rounds": min(exports[0]["versions"]),
         "loss before": round(_loss(task, options.model), 4),
         "loss after": round(_loss(task, exports[0]["folder"]), 4),
     }
