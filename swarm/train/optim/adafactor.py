@@ -3,6 +3,9 @@
 As in Adafactor (https://arxiv.org/abs/1804.04235), a matrix has no momentum, its second moment is the product of one
 value per row and one per column, and its update is clipped. Unlike torch's, it takes steps of AdamW's size, so that it
 can share a run's learning rate, and it makes no fp32 copy of a whole parameter. Vectors are small, and keep AdamW.
+
+Without momentum, the weights oscillate along the direction of the highest curvature, which then dominates the update.
+So the update's largest singular value is reduced, which needs no state.
 """
 
 from __future__ import annotations
@@ -16,6 +19,9 @@ from swarm.model.compute import split_bf16
 from swarm.train.optim.adamw import EPS
 
 TINY = 1e-30
+DAMPING = 2 / 3
+"""The share of an alternating gradient that a momentum of 0.5 would cancel"""
+POWER_ITERATIONS = 2
 
 
 class Adafactor:
@@ -55,9 +61,11 @@ class Adafactor:
             column_factors = ((columns.mean() + TINY) / (columns + TINY)).sqrt()
             # Without momentum, a gradient that grows suddenly would make the loss oscillate.
             row_factors /= _update_rms(matrix, row_factors, column_factors).clamp(min=1)
+            direction = _top_direction(matrix, row_factors, column_factors)
             parameter = self._parameters[index]
             for part in _row_slices(matrix):
-                update = (matrix[part] * column_factors).mul_(row_factors[part, None]).reshape(-1)
+                update = (matrix[part] * column_factors).mul_(row_factors[part, None])
+                update = update.addcmul_((update @ direction)[:, None], direction, value=-DAMPING).reshape(-1)
                 start = part.start * len(columns)
                 weights = split_bf16.read_fp32(parameter, start, start + len(update))
                 weights.mul_(1 - learning_rate * self._decay).add_(update, alpha=-learning_rate)
@@ -69,6 +77,19 @@ def _update_rms(matrix: torch.Tensor, row_factors: torch.Tensor, column_factors:
         [torch.linalg.vector_norm(matrix[part] * column_factors, dim=1) for part in _row_slices(matrix)]
     )
     return (row_norms * row_factors).square().sum().div(matrix.numel()).sqrt()
+
+
+def _top_direction(matrix: torch.Tensor, row_factors: torch.Tensor, column_factors: torch.Tensor) -> torch.Tensor:
+    """Approximate the first right singular vector of the scaled matrix, by power iteration."""
+    direction = torch.ones_like(column_factors)
+    for _ in range(POWER_ITERATIONS):
+        scaled = direction * column_factors
+        total = torch.zeros_like(direction)
+        for part in _row_slices(matrix):
+            rows = matrix[part].float()
+            total += (rows @ scaled * row_factors[part].square()) @ rows
+        direction = torch.nn.functional.normalize(total * column_factors, dim=0)
+    return direction
 
 
 def _mean_squares(matrix: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:

@@ -18,16 +18,22 @@ def changes(gradients, scale=1.0):
 
 
 @pytest.mark.parametrize("shape", [(12, 8), (3, 4, 8)])
-def test_a_gradient_of_rank_one_gets_the_step_of_adamw(shape):
+def test_a_gradient_of_rank_one_gets_a_third_of_the_step_of_adamw(shape):
     gradient = torch.outer(torch.linspace(-1, 2, 12), torch.linspace(-3, 1, 8)).view(shape)
     for change in changes([gradient] * 3, scale=0.5):
-        torch.testing.assert_close(change, -gradient.sign())
+        torch.testing.assert_close(change, -gradient.sign() / 3)
+
+
+def test_other_directions_get_the_whole_step_of_adamw():
+    gradient = torch.tensor([[1.0, 1.0]] * 7 + [[1.0, -1.0]])
+    (change,) = changes([gradient])
+    torch.testing.assert_close(change, -torch.cat([gradient[:7] / 3, gradient[7:]]))
 
 
 def test_the_update_is_clipped_when_the_gradient_grows():
     gradient = torch.ones(4, 4)
     *_, grown, shrunk = changes([gradient] * 10 + [100 * gradient, gradient])
-    torch.testing.assert_close(grown, -gradient)
+    torch.testing.assert_close(grown, -gradient / 3)
     assert shrunk.abs().max() < 0.1
 
 
