@@ -72,6 +72,13 @@ def test_a_gradient_that_is_not_finite_changes_and_counts_nothing(way):
         assert not holder.books.told and len(holder.warnings) == 1
 
 
+def test_a_step_in_turns_ends_at_the_first_gradient_that_is_not_finite():
+    step = Holder(run_of(), takes_turns=True).step
+    step.parameters["model.layers.1.mlp.up_proj.weight"].register_hook(lambda gradient: gradient * torch.inf)
+    updated = []
+    assert not step.run(PLAIN, updated.extend).is_finite and updated == [2]
+
+
 def test_only_one_fragment_has_a_gradient_in_turns():
     step = Holder(run_of(), takes_turns=True, forward_sequences=2).step
     seen = []
@@ -119,11 +126,12 @@ def test_a_stage_in_turns_learns_only_from_confirmed_microbatches():
     assert not any(holder.compute.in_flight for holder in stages.holders)
 
 
-def test_a_stage_in_turns_divides_a_step_that_exceeds_its_memory():
-    stages = WAYS["stages in turns"](run_of(), 1, step_sequences=3)
+@pytest.mark.parametrize("rows, tokens", [(1, [48, 16]), (2, [32, 32])])
+def test_a_stage_in_turns_divides_a_step_that_exceeds_its_memory(rows, tokens):
+    stages = WAYS["stages in turns"](run_of(), rows, step_sequences=3)
     stages.train(PLAIN)
     stages.holders[1].steps.step_rest()
-    assert [told[:2] for told in stages.holders[1].books.told] == [(1, 48), (1, 16)]
+    assert [told[:2] for told in stages.holders[1].books.told] == [(1, count) for count in tokens]
 
 
 def test_a_peer_in_turns_answers_inference_like_a_resident_one():
