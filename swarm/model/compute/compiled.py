@@ -94,7 +94,7 @@ def compile_static(function: Callable[P, T]) -> Callable[P, T]:
         "compile_threads": 1,  # otherwise torch starts a process per core
         "fallback_random": True,  # dropout draws the numbers of eager mode, so that results can be compared
     }
-    return torch.compile(function, dynamic=False, options=options, recompile_limit=MAX_SHAPES)
+    return torch.compile(function, dynamic=False, options=options, recompile_limit=MAX_SHAPES)  # type: ignore[call-overload, no-any-return]
 
 
 _compile_once = functools.cache(compile_static)
