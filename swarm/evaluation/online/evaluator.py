@@ -54,6 +54,8 @@ CACHE_SHARE = 0.5
 """Of the free memory, for the keys and values of generated answers"""
 BLOCKING_LOSS_SHARE = 0.5
 """Of the first loss's time limit, if training has to wait for it and for each of its ten repetitions"""
+READING_SHARE = 0.25
+"""Of the time for answers. The rest is for the prompts and the arithmetic, since an unfinished batch yields nothing"""
 NOT_GENERATED = "skipped generating answers, since each token would read all weights again; see swarm evaluate"
 
 
@@ -221,13 +223,13 @@ class Evaluator:
         return None if stored.run.model.lora else stored.by_layer(self._layer_dtype, is_original=is_original)
 
     def _may_generate(self, model: LocalModel, indices: Sequence[int], seconds: float) -> bool:
-        """False if reading the weights for one batch of answers would take longer than `seconds`."""
+        """False if reading the weights for one batch of answers would leave too little of `seconds`."""
         if not isinstance(model, LayerwiseModel):
             return True
         self._read_s = model.read_s or self._read_s
         examples = self.held_out.dataset.examples
         tokens = max((examples[index].max_tokens for index in indices[:FIRST_BATCH_ROWS]), default=0)
-        is_too_slow = tokens * self._read_s > max(0.0, seconds)
+        is_too_slow = tokens * self._read_s > READING_SHARE * max(0.0, seconds)
         if is_too_slow and seconds > 0 and not self._has_skipped_generation:
             self._has_skipped_generation = True
             self._peer.bus.emit(Check("held out", NOT_GENERATED, 0.0))

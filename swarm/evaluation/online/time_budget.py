@@ -44,6 +44,7 @@ class TimeBudget:
         self.is_training = True
         self._scored_part: int | None = None
         self._score_s = 0.0
+        self._trained_tokens = 0
         self._is_too_slow = False
         peer.bus.listen(self._on_event)
 
@@ -65,7 +66,9 @@ class TimeBudget:
 
     @property
     def scorecard_s(self) -> float:
-        return min(LONGEST_SCORECARD_S, max(SHORTEST_S, TOTAL_SHARE * self._run_s - self.spent_s))
+        """It follows the tokens that were trained, since the owner may have stopped the run early."""
+        trained_s = self._duration_s(self._trained_tokens)
+        return min(LONGEST_SCORECARD_S, max(SHORTEST_S, TOTAL_SHARE * trained_s - self.spent_s))
 
     def allows(self, seconds: float) -> bool:
         """Whether there is time for an optional measurement of this length."""
@@ -116,8 +119,11 @@ class TimeBudget:
 
     @property
     def _run_s(self) -> float:
-        """The duration of the whole run. It is estimated from the highest speed, since scoring lowers the speed."""
-        expected_s = self.total_tokens / self.tokens_per_s if self.tokens_per_s else math.inf
+        return self._duration_s(self.total_tokens)
+
+    def _duration_s(self, tokens: int) -> float:
+        """It is estimated from the highest speed, since scoring lowers the speed."""
+        expected_s = tokens / self.tokens_per_s if self.tokens_per_s else math.inf
         return max(expected_s, self._clock() - self._began)
 
     def _on_event(self, event: Event) -> None:
@@ -126,3 +132,4 @@ class TimeBudget:
         elif isinstance(event, Progress):
             self._began = self._began if self.tokens_per_s else self._clock()
             self.tokens_per_s = max(self.tokens_per_s, event.tokens_per_s)
+            self._trained_tokens = event.swarm_tokens

@@ -245,3 +245,11 @@ def test_answers_that_follow_from_the_loss_are_those_that_generation_gives(tmp_p
     score = card.scores[0]
     assert (score.name, score.before, score.rows) == ("answers right", 0, len(examples))
     assert score.after == round(len(learned) / len(examples), 4) and card.warnings == [WORD_FOR_WORD]
+
+
+@pytest.mark.parametrize(("tokens", "seconds"), [(1_000, 130), (100_000, 900)])
+def test_a_run_that_is_stopped_early_gets_a_shorter_scorecard(tmp_path, tokens, seconds):
+    peer = Peer(tmp_path, make_weights(tmp_path))
+    budget = TimeBudget(peer, clock=lambda: 0.0)
+    peer.bus.emit(Progress(tokens, tokens, 1.0, 1.0, 1))
+    assert budget.scorecard_s == seconds
