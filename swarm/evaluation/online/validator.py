@@ -37,6 +37,7 @@ from swarm.evaluation.online.time_budget import skipped_validation
 from swarm.events import Check, Event, Round, Validation, Warning
 from swarm.host.hardware.malloc import trim_heaps
 from swarm.host.hardware.memory import MemoryPlan
+from swarm.host.hardware.write_budget import best_bytes_allowed
 from swarm.participant.entry.run_folder import noted_folder
 from swarm.participant.text.own_text import has_private_scores
 from swarm.train.loop.trainer import Trainer, lower_thread_priority
@@ -112,6 +113,7 @@ class Validator:
         self._finished_at: float | None = None
         self._began = self._written_at = time.monotonic()
         self._last_s = self._sampling_s = 0.0
+        self._written_bytes = 0
         self._is_overfitting = False
         self._had_room = True
         self._has_skipped_answers = False
@@ -285,13 +287,18 @@ class Validator:
         is_new = self._shared.newest is None or self._shared.newest.digests != found.digests
         self._shared.newest = found
         self._shared.newest_loss = None
-        allowed_bytes = BEST_BYTES_PER_S * (time.monotonic() - self._written_at)
-        may_write = found.digests == snapshot.digests and (
-            not is_extra or _state_bytes(snapshot.states) <= allowed_bytes
-        )
+        may_write = found.digests == snapshot.digests and (is_last or self._fits_write_budget(snapshot, is_extra))
         if is_new or may_write:
             self._record(found.result, snapshot.states if may_write else None)
         return may_write
+
+    def _fits_write_budget(self, snapshot: _Snapshot, is_extra: bool) -> bool:
+        size = _state_bytes(snapshot.states)
+        now = time.monotonic()
+        if is_extra and size > BEST_BYTES_PER_S * (now - self._written_at):
+            return False
+        progress = snapshot.tokens / self._budget.total_tokens
+        return self._written_bytes + size <= best_bytes_allowed(progress, now - self._began)
 
     def _show_loss(self, found: SharedResult) -> None:
         """A result without answers does not compete for the best checkpoint, and keeps the last verdict, since a
@@ -397,6 +404,7 @@ class Validator:
             return
         if record.best is result:
             self._written_at = time.monotonic()
+            self._written_bytes += _state_bytes(states or [])
         if is_overfitting(record) != self._is_overfitting:
             self._is_overfitting = not self._is_overfitting
             has_other_texts = read_member_scores(self._peer.entry.store) and len(self._peer.contributors()[0]) > 1

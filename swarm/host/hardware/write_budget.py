@@ -13,6 +13,13 @@ MAX_APPENDED_ROUNDS = 40
 """A state in files gets a checkpoint after this many rounds, whatever the budget"""
 LONE_VALUES_PER_S = 500_000
 """Limits the rounds that a lone peer with its state in files opens by the clock, to about 80 GB a day"""
+BEST_BYTES = 80e9
+"""For the best checkpoints of a run, or of each day if the run takes longer"""
+
+
+def best_bytes_allowed(progress: float, elapsed_s: float) -> float:
+    """What best checkpoints may have taken so far. `progress` is the share of the run that has been trained."""
+    return BEST_BYTES * max(progress, elapsed_s / 86_400)
 
 
 @dataclass

@@ -286,3 +286,17 @@ def test_a_model_of_which_one_fragment_is_trained_is_not_reported_as_the_start(t
     peer = Peer(tmp_path, make_weights(tmp_path))
     peer._states[0] = dataclasses.replace(peer._states[0], tokens=500)
     assert [one.swarm_tokens for one in peer.train((100_000,))] == [100_000]
+
+
+def test_large_best_checkpoints_are_spread_over_the_run(tmp_path, no_samples, monkeypatch):
+    monkeypatch.setattr("swarm.evaluation.online.validator.BACKLOG_S", math.inf)
+    weights = make_weights(tmp_path)
+    written = []
+    size = sum(state.num_bytes for state in weights.states)
+    monkeypatch.setattr("swarm.host.hardware.write_budget.BEST_BYTES", 3.3 * size)
+    monkeypatch.setattr(
+        "swarm.evaluation.online.best_checkpoint.write_checkpoint",
+        lambda folder, saved, **_: written.append(saved.states[0].tokens),
+    )
+    Peer(tmp_path, weights).train(*[(tokens,) for tokens in (20_000, 40_000, 50_000, 70_000, 100_000)])
+    assert written == [40_000, 70_000, 100_000]
