@@ -1,7 +1,7 @@
 """AdamW's two moments of one parameter, in fp32, or in 8 bits a value with one fp32 scale for each 256 values.
 
-The 8 bits are those of bitsandbytes' optimizers (https://arxiv.org/abs/2110.02861), made by its own functions, which
-exist for the CPU, too. Its optimizers are not used: they make temporary fp32 copies of a whole parameter, and for a
+The 8 bits are those of bitsandbytes' optimizers (https://arxiv.org/abs/2110.02861), and are mostly made by its own
+functions. Its optimizers are not used: they make temporary fp32 copies of a whole parameter, and for a
 large embedding that takes more memory than the 8 bits save. Here, a step goes through the parameter in strides.
 """
 
@@ -16,6 +16,9 @@ from swarm.host.libraries.bitsandbytes_import import import_bitsandbytes
 from swarm.host.libraries.installation import require
 
 MOMENTS_BLOCK = 256
+TABLE_BITS = 20
+SMALLEST_SECOND_MOMENT = 2.0**-16
+"""Relative to the largest of its block. If it were rounded to zero, the first moment would be divided by epsilon"""
 MIN_VALUES = 4096
 """smaller parameters keep fp32 moments, as in bitsandbytes: norms and biases need the precision, and are small"""
 
@@ -72,11 +75,9 @@ class EightBitMoments:
 
     def write(self, start: int, first: torch.Tensor, second: torch.Tensor) -> None:
         for which, values in enumerate((first, second)):
-            codes, state = _bitsandbytes().quantize_blockwise(
-                values, code=_maps(self._codes.device)[which], blocksize=MOMENTS_BLOCK
-            )
+            codes, scales = _quantize(values, which)
             self._codes[which, start : start + values.numel()] = codes
-            self._scales[which, start // MOMENTS_BLOCK : start // MOMENTS_BLOCK + len(state.absmax)] = state.absmax
+            self._scales[which, start // MOMENTS_BLOCK : start // MOMENTS_BLOCK + len(scales)] = scales
 
     def state(self) -> list[torch.Tensor]:
         return [self._codes, self._scales]
@@ -93,6 +94,31 @@ def eight_bit_problem(device: torch.device) -> str:
         return f"bitsandbytes fails on {device}: {(str(error).splitlines() or [type(error).__name__])[0]}"
     near = (first - values).abs().max() < 0.1 and (second - values.square()).abs().max() < 0.1
     return "" if near else f"bitsandbytes computes wrong results on {device}"
+
+
+def _quantize(values: torch.Tensor, which: int) -> tuple[torch.Tensor, torch.Tensor]:
+    """The codes and scales of a moment. On a CPU, a table is several times faster than bitsandbytes."""
+    if not values.is_cpu or len(values) % MOMENTS_BLOCK:
+        code = _maps(values.device)[which]
+        codes, state = _bitsandbytes().quantize_blockwise(values, code=code, blocksize=MOMENTS_BLOCK)
+        return codes, state.absmax
+    blocks = values.view(-1, MOMENTS_BLOCK)
+    scratch = blocks.abs()
+    scales = scratch.amax(1)
+    torch.div(blocks, scales.clamp(min=torch.finfo(torch.float32).tiny)[:, None], out=scratch)
+    indices = scratch.view(-1).view(torch.int32).bitwise_right_shift_(32 - TABLE_BITS).add_(2 ** (TABLE_BITS - 1))
+    return _nearest_codes(which).index_select(0, indices), scales
+
+
+@functools.cache
+def _nearest_codes(which: int) -> torch.Tensor:
+    """By the leading bits of an fp32 value, taken as a signed number and counted from the lowest."""
+    leading = torch.arange(-(2 ** (TABLE_BITS - 1)), 2 ** (TABLE_BITS - 1), dtype=torch.int32)
+    middles = ((2 * leading + 1) << (31 - TABLE_BITS)).view(torch.float32)
+    if which:
+        middles.clamp_(min=SMALLEST_SECOND_MOMENT)
+    levels = _maps(torch.device("cpu"))[which]
+    return torch.bucketize(middles, (levels[1:] + levels[:-1]) / 2).to(torch.uint8)
 
 
 @functools.cache
