@@ -16,8 +16,9 @@ import contextlib
 import json
 import subprocess
 import sys
+import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -110,7 +111,15 @@ def steps_of(peer: psutil.Popen) -> Iterator[tuple[int, float]]:
     raise DidNotFinish("the peer has ended")
 
 
-def peer_speed(steps: Iterator[tuple[int, float]], start: tuple[int, float]) -> float:
+def peer_speed(peer: psutil.Popen, is_warm: threading.Event, all_warm: Collection[threading.Event]) -> float:
+    """A peer trains on until all are warm. If it were suspended, its validation and rounds would become due at once."""
+    steps = steps_of(peer)
+    try:
+        *_, start = (next(steps) for _ in range(WARM_STEPS))
+    finally:
+        is_warm.set()
+    while not all(event.is_set() for event in all_warm):
+        start = next(steps)
     *_, end = (next(steps) for _ in range(TIMED_STEPS))
     return (end[0] - start[0]) / (end[1] - start[1])
 
@@ -133,19 +142,16 @@ def compare_speed(folder: Path, text: Path, config: Any, setting: str, against: 
         (folder / "commit").mkdir()
         roots[against] = unpacked(against, folder / "commit")
     with ThreadPoolExecutor() as pool, contextlib.ExitStack() as stack:
-        peers = {}
-        for name, root in roots.items():
-            peer = stack.enter_context(started(start_command(folder, text.absolute(), tokens, name), root))
-            steps = steps_of(peer)
-            *_, start = (next(steps) for _ in range(WARM_STEPS))
-            peer.suspend()
-            peers[name] = peer, pool.submit(peer_speed, steps, start)
+        commands = {name: start_command(folder, text.absolute(), tokens, name) for name in roots}
+        peers = {name: stack.enter_context(started(commands[name], root)) for name, root in roots.items()}
+        is_warm = {name: threading.Event() for name in peers}
+        timings = {name: pool.submit(peer_speed, peer, is_warm[name], is_warm.values()) for name, peer in peers.items()}
+        for event in is_warm.values():
+            event.wait()
         (run,) = saved_runs(folder / "home")
-        for peer, _ in peers.values():
-            peer.resume()
         lower_thread_priority()  # as a peer does, so that each gets the same share of the core
         speeds = {setting: loop.speed(run.train.batch_sequences)}
-        speeds |= {name: timing.result() for name, (_, timing) in peers.items()}
+        speeds |= {name: timing.result() for name, timing in timings.items()}
     ours = speeds.pop("home")
     print(f"{run.train.step_tokens:,} tokens a step: a peer trains {ours:.0f} tokens/s")
     for name, theirs in speeds.items():
