@@ -120,6 +120,7 @@ def _outcome(
     long: bool,
     busy: bool,
     in_files: bool = False,
+    homes: bool = False,
     notes: bool = False,
 ) -> Outcome:
     from swarm.testing.faults.long_schedule import draw_long
@@ -130,7 +131,7 @@ def _outcome(
         schedule = draw_long(seed, format=format, liar=liar or seed % 3 == 2)
     else:
         schedule = draw(seed, places=places, format=format, liar=liar)
-    schedule = replace(schedule, in_files=in_files)
+    schedule = replace(schedule, in_files=in_files, homes=homes)
     return outcome_of(with_busy_line(schedule) if busy else schedule, notes=notes)
 
 
@@ -143,12 +144,15 @@ def play_one(
     long: bool = False,
     busy: bool = False,
     in_files: bool = False,
+    homes: bool = False,
     protected: bool = False,
 ) -> Played:
     format = PROTECTED_FORMAT if protected else format
     began = time.process_time()
     try:
-        outcome = _outcome(seed, places=places, format=format, liar=liar, long=long, busy=busy, in_files=in_files)
+        outcome = _outcome(
+            seed, places=places, format=format, liar=liar, long=long, busy=busy, in_files=in_files, homes=homes
+        )
     except Exception as error:  # one schedule must not end a run of hours; --seed shows the traceback
         return Played(seed, f"the simulation has raised {error!r}", 0, 0, 0, 0.0, 0.0, 0.0)
     return Played(
@@ -175,16 +179,20 @@ def play_many(
     long: bool = False,
     busy: bool = False,
     in_files: bool = False,
+    homes: bool = False,
     protected: bool = False,
 ) -> int:
     format = PROTECTED_FORMAT if protected else format
     began = said = time.monotonic()
     total = Sum()
     context = multiprocessing.get_context("spawn")
-    play = partial(play_one, places=places, format=format, liar=liar, long=long, busy=busy, in_files=in_files)
+    play = partial(
+        play_one, places=places, format=format, liar=liar, long=long, busy=busy, in_files=in_files, homes=homes
+    )
     flags = (f" --places {places}" if places < MOST_PLACES else "") + (" --long" if long else "")
     flags += f" --format {format}" + (" --liar" if liar else "") + (" --busy-line" if busy else "")
     flags += " --in-files" if in_files else ""
+    flags += " --homes" if homes else ""
     try:
         with context.Pool(processes, initializer=_start_worker) as pool:
             for one in pool.imap(play, range(first, first + count), chunksize=1 if long else AT_ONCE):
@@ -231,12 +239,13 @@ def play_with_log(
     long: bool = False,
     busy: bool = False,
     in_files: bool = False,
+    homes: bool = False,
     protected: bool = False,
 ) -> int:
     format = PROTECTED_FORMAT if protected else format
     _quiet()
     outcome = _outcome(
-        seed, places=places, format=format, liar=liar, long=long, busy=busy, in_files=in_files, notes=True
+        seed, places=places, format=format, liar=liar, long=long, busy=busy, in_files=in_files, homes=homes, notes=True
     )
     print(outcome.schedule.text())
     print("\n".join(outcome.log))
@@ -273,12 +282,13 @@ def play_evenings(seeds: Sequence[int], *, with_log: bool) -> int:
 
 def play_days(size: str, seeds: Sequence[int], *, hours: float, halves: bool) -> int:
     from swarm.testing.week.day import play_day
+    from swarm.testing.week.gpt_jt import play_gpt_jt_day
 
     _quiet()
     gc.freeze()
     failed = 0
     for seed in seeds:
-        outcome = play_day(size, seed, hours=hours, halves=halves)
+        outcome = play_gpt_jt_day(seed) if size == "gpt-jt" else play_day(size, seed, hours=hours, halves=halves)
         print(f"seed {seed}, {outcome.text()}", *outcome.problems(), sep="\n  ", flush=True)
         failed += bool(outcome.problems())
     print(f"failed: {failed}")
@@ -306,10 +316,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         parser.error("--long draws the places itself: leave out --places")
     if options.liar and options.format == 1:
         parser.error("format 1 does not withstand liars: leave out --liar or --format")
-    if not options.day and (options.hours or options.halves):
-        parser.error("--hours and --halves need --day")
+    if options.day in (None, "gpt-jt") and (options.hours or options.halves):
+        parser.error("--hours and --halves need --day with a size")
     if options.texts or options.day:
-        is_default = options.places == MOST_PLACES and options.format == SPOKEN_FORMATS[1]
+        is_default = options.places == MOST_PLACES and options.format == SPOKEN_FORMATS[1] and not options.homes
         if options.liar or options.long or options.busy_line or options.in_files or options.without or not is_default:
             parser.error(f"{'--day' if options.day else '--texts'} takes only --count, --first and --seed")
         seeds = range(options.first, options.first + options.count) if options.seed is None else [options.seed]
@@ -323,6 +333,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         "long": options.long,
         "busy": options.busy_line,
         "in_files": options.in_files,
+        "homes": options.homes,
     }
     if options.without is not None:
         first, count = (options.first, options.count) if options.seed is None else (options.seed, 1)
@@ -352,9 +363,12 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--liar", action="store_true", help="with a stranger who tells lies")
     parser.add_argument("--busy-line", action="store_true", help="with a queue of seconds on one uplink")
     parser.add_argument("--in-files", action="store_true", help="with global states in files")
+    parser.add_argument(
+        "--homes", action="store_true", help="with small disks, slow downlinks and a large model's rules"
+    )
     story = parser.add_mutually_exclusive_group()
     story.add_argument("--texts", action="store_true", help="friends with their own texts, on one core")
-    story.add_argument("--day", choices=("124M", "370M", "1B"), help="a day with a model of this size, on one core")
+    story.add_argument("--day", choices=("124M", "370M", "1B", "gpt-jt"), help="a day with this model, on one core")
     parser.add_argument("--hours", type=_positive, help="the length of that day (24)")
     parser.add_argument("--halves", action="store_true", help="on that day, each friend holds half of the fragments")
     parser.add_argument("--long", action="store_true", help="absences that outlast what peers remember")

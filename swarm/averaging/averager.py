@@ -16,6 +16,7 @@ import torch
 from swarm.averaging.catch_up.amendment_exchange import AmendmentExchange
 from swarm.averaging.catch_up.departure import KeepHistory
 from swarm.averaging.catch_up.latecomers import Latecomers
+from swarm.averaging.catch_up.partial_state import StateShape
 from swarm.averaging.catch_up.state_sync import Synchroniser
 from swarm.averaging.catch_up.tips import SwarmTokenCounter
 from swarm.averaging.commits import result_fetcher
@@ -29,10 +30,11 @@ from swarm.averaging.lead import stalled_stages
 from swarm.averaging.methods import method_of
 from swarm.averaging.scheduler import TICK_S, RoundScheduler
 from swarm.averaging.seats.standby import Standby
-from swarm.averaging.spares.keeper import SpareKeeper
+from swarm.averaging.spares.keeper import OpenStart, SpareKeeper
 from swarm.averaging.spares.rebuild import Rebuilder
 from swarm.averaging.spares.serving import SpareCopies, Store
 from swarm.averaging.state import finality, outer_step
+from swarm.averaging.state.common_versions import CommonVersions
 from swarm.averaging.state.control import Changes
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
@@ -44,6 +46,10 @@ from swarm.network.wire.records import Status, Tip
 
 TOKENS_REFRESH_S = 1.0
 """interval between two updates of the swarm's token count"""
+UNTRUSTED = (
+    "a known peer with the newest weights, since those that this one joined through are gone. To trust another peer,"
+    " start again with its join command"
+)
 
 
 class Averager:
@@ -60,6 +66,7 @@ class Averager:
         spare_store: Store | None = None,
         specs: Sequence[FragmentSpec] = (),
         blocks_at: Callable[[], str] | None = None,
+        open_start: OpenStart | None = None,
     ) -> None:
         """`layouts` has all fragments of the run and `states` those held, by index; `parameters` are their working
         weights, by the names in the layouts. `commits`: what the method of that name returned before a restart.
@@ -108,11 +115,16 @@ class Averager:
             latecomers=self._latecomers,
             backlog=sync.backlog,
         )
-        self.amendment_exchange = AmendmentExchange(context, self._followed_states)
+        self.amendment_exchange = AmendmentExchange(context, sync, self._followed_states)
+        self.common_versions = CommonVersions()
+        self._lacks_trust = False
+        context.own_tips = self.tips
         self.spares: SpareCopies | None = None
         self._spare_keeper: SpareKeeper | None = None
         if spare_store is not None:
-            self._spare_keeper = SpareKeeper(context, spare_store, layouts, sync, lambda: list(self._fragments))
+            self._spare_keeper = SpareKeeper(
+                context, spare_store, layouts, sync, lambda: list(self._fragments), open_start
+            )
             self.spares = self._spare_keeper.copies
         self._keeping_spares: asyncio.Task[None] | None = None
         for index, state in sorted(states.items()):
@@ -238,8 +250,16 @@ class Averager:
         return max(self._token_counter.swarm_tokens(own), self.standby.tokens)  # waiting neighbours have old states
 
     def may_train(self) -> bool:
-        """False while the run has no seat for this peer."""
-        return self.standby.duty == "training"
+        """False while the run has no seat for this peer, or while it is behind."""
+        return self.standby.duty == "training" and not self.awaited_state()
+
+    def awaited_state(self) -> str:
+        """What this peer waits for if it is behind, and otherwise an empty string."""
+        backlog = self.synchroniser.backlog
+        if self._lacks_trust and self.context.directory.alive():
+            return UNTRUSTED
+        is_behind = any(index in self.held() for index in backlog.behind())
+        return (backlog.text or "the newest weights") if is_behind else ""
 
     @property
     def is_stalled(self) -> bool:
@@ -318,7 +338,7 @@ class Averager:
     def slowest_round_s(self) -> float:
         """The time that the bytes of a round of each fragment take on a slow line, and its arithmetic on a slow
         computer. It is 0 while this peer is too far behind to take part."""
-        if self.synchroniser.backlog.text:
+        if self.awaited_state():
             return 0.0
         size = self.round_bytes() if self.context.directory.alive() else 0
         return 2 * size / result_fetcher.SLOW_BYTES_PER_S + sum(one.applier.slowest_compute_s for one in self._ready())
@@ -326,6 +346,10 @@ class Averager:
     def is_last_donor(self) -> bool:
         """Whether another peer is fetching a state from this one that no peer that stays could give it."""
         return any(map(self._is_last_donor_of, self._ready()))
+
+    def is_uploading(self) -> bool:
+        """Whether another peer's transfer from this one advances."""
+        return self._latecomers.is_advancing()
 
     def _is_last_donor_of(self, fragment: FragmentAverager) -> bool:
         served = self._latecomers.being_served(fragment.index)
@@ -393,6 +417,8 @@ class Averager:
         del self._fragments[index]
         self._size_buffers()
         await fragment.delete_files()
+        self.synchroniser.unsaved.pop(index, None)
+        await self.synchroniser.discard_download(StateShape.of(fragment.ledger.state))
         if self.spares is not None and not self._tips_elsewhere(index):  # no other peer has it
             await self.spares.write(fragment.ledger.state, fragment.applier.history)
         self._token_counter.on_released(index, fragment.ledger.state.tokens)
@@ -438,6 +464,8 @@ class Averager:
     def _on_commit(self, fragment: FragmentAverager, commit: Commit) -> None:
         self.context.colleagues.on_commit(self.context.run, fragment.ledger.state)
         self._latecomers.on_commit(fragment.index)
+        has_company = len(commit.signers) > 1 and not self.synchroniser.backlog.behind()
+        self.common_versions.on_commit(self.states(), asyncio.get_running_loop().time(), has_company=has_company)
         self._scheduler.on_commit(fragment, commit)
         self.standby.on_commit(fragment.roster_watch, commit)
 
@@ -453,6 +481,7 @@ class Averager:
     def _refresh_counts(self) -> None:
         self._refreshed_at, statuses = asyncio.get_running_loop().time(), self.context.directory.alive()
         self.amendment_exchange.poll()
+        self._lacks_trust = any(map(self.synchroniser.lacks_trusted_holder, self._followed_states()))
         for fragment in self._ready():
             fragment.tidy_snapshots()
         self._trained_tokens = min((self._scheduler.trained_tokens(one, statuses) for one in self._ready()), default=0)

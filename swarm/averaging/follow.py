@@ -111,6 +111,10 @@ class Follower:
             return any(_can_repair(fragment, peer_id, tip) for peer_id, tip in tips.items())
         return self._synchroniser.is_switching_history(fragment.index)
 
+    def serves_friend(self, fragment: FragmentAverager) -> bool:
+        """Whether a peer that the run trusts is catching up with this one's help."""
+        return any(map(self._context.run.trusts, self._latecomers.being_served(fragment.index)))
+
     def delays_lone_round(self, fragment: FragmentAverager, num_held: int) -> bool:
         """Whether a round that this peer would make alone waits for a peer that is catching up."""
         if not self._latecomers.being_served(fragment.index):
@@ -129,8 +133,9 @@ class Follower:
         was_refused = asyncio.get_running_loop().time() < until
         if self._synchroniser.is_downloading_from(applier, [peer_id]):
             return False
-        if tip.tokens < fragment.ledger.state.tokens and self._latecomers.is_behind(peer_id, fragment.index):
-            return False  # it may be older than all that this peer remembers, and would be compared again and again
+        is_behind = self._latecomers.is_behind(peer_id, fragment.index)
+        if is_behind and (applier.is_large or tip.tokens < fragment.ledger.state.tokens):
+            return False  # it is about to leave that tip, which would be compared again and again
         if applier.is_damaged:
             return not was_refused and _can_repair(fragment, peer_id, tip)
         return applier.voters.is_news(applier.history, fragment.ledger.state, tip, was_refused=was_refused)

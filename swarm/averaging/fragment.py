@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import enum
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 from functools import partial
 
 import torch
 
 from swarm.averaging.catch_up.donor import Donor
+from swarm.averaging.catch_up.replayer import is_large
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
@@ -21,6 +22,9 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
 from swarm.events import Warning
+
+SPLIT_S = 6 * 3600
+"""How long the state before a split is kept. After a longer one, a replay would save little"""
 
 
 class Lifecycle(enum.Enum):
@@ -83,13 +87,15 @@ class FragmentAverager:
             layout=layout,
             ledger=self.ledger,
             start_is_valid=start_is_valid,
+            is_large=is_large(state),
             gets_results_pushed=lambda proposal_id: self.rounds.member.gets_results_pushed(proposal_id),
             seconds_in=lambda proposal_id: self.rounds.member.seconds_in(proposal_id),
             on_applied=self._on_applied,
         )
         self.rounds = FragmentRounds(context, self.applier)
         self.roster_watch = RosterWatch(context, self.applier)
-        self.donor = Donor(self.served_states, asyncio.get_running_loop().time, context.spool)
+        self.donor = Donor(self.served_states, asyncio.get_running_loop().time, context.spool, context.saved)
+        self.donor.resume(index)
         self._tidying: asyncio.Task[None] | None = None
         self._on_commit = on_commit
         self._lifecycle = Lifecycle.JOINING
@@ -120,9 +126,12 @@ class FragmentAverager:
             self._tidying = self.applier.context.spawn(self._tidy())
 
     async def delete_files(self) -> None:
-        """Delete what was kept for other peers."""
+        """Delete what was kept for other peers, unless the next start may continue a download."""
         if self._tidying is not None:
             await asyncio.wait([self._tidying])
+        if self.donor.is_in_use() and self.lifecycle.takes_part and not self.applier.is_final():
+            await self.applier.results.log.flush()
+            return
         await self.donor.clear()
         await self.applier.results.log.clear(until=self.ledger.state.version)
 
@@ -133,7 +142,20 @@ class FragmentAverager:
             text = f"this peer cannot keep weights for a peer that is catching up: {error.strerror}"
             self.applier.context.emit(Warning(f"{text}. Free some disk space"))
 
-    def _on_applied(self, commit: Commit) -> None:
+    def is_cut_off(self, present: Set[str], last: Commit | None) -> bool:
+        """Whether most signers of the `last` commit have fallen silent without leaving, and may go on elsewhere. Of two
+        equal sides, that without the highest peer id is cut off."""
+        if last is None or not self.applier.is_large or last.signers <= present:
+            return False
+        silent = self.applier.context.directory.silent()
+        lost = {peer_id for peer_id in last.signers - present if peer_id in silent and not silent[peer_id].leaving}
+        here = last.signers & present
+        return (len(lost), max(lost, default="")) > (len(here), max(here, default=""))
+
+    def _on_applied(self, commit: Commit, base: GlobalState) -> None:
+        may_fork = self.is_cut_off(commit.signers, self.applier.history.commit(base.version))
+        if may_fork and self.applier.context.precautions.spend(base.num_bytes, asyncio.get_running_loop().time()):
+            self.donor.pin(base, SPLIT_S)
         self.tidy_snapshots()
         self.rounds.on_commit(commit)
         self._on_commit(self, commit)

@@ -22,6 +22,7 @@ from swarm.averaging.round.deadlines import MIN_REPLY_S
 from swarm.averaging.spares.serving import SpareCopies
 from swarm.averaging.state.credit import split_credit
 from swarm.averaging.state.rules import rules_of
+from swarm.codec import byte_floats
 from swarm.errors import BadMessage, NetworkError, PeerRefused
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
@@ -93,6 +94,7 @@ class RequestHandlers:
         endpoint.register_handler("knows", self._on_knows, rate=each_part)
         endpoint.register_handler("credit", self._on_credit, rate=each_part)
         endpoint.register_handler("catching_up", self._on_catching_up, rate=each_round)
+        endpoint.register_handler("downloaded", self._on_downloaded, rate=each_round)
         if rules_of(run).has_seats:
             notices = CallRate(run.fragments, burst=4 * run.fragments)
             endpoint.register_handler("roster_notice", self._on_notice, rate=notices)
@@ -229,14 +231,16 @@ class RequestHandlers:
             return {}, data[:]
 
     async def _on_state(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        return (await self._donor(header)).manifest(header.get("digest"))
+        donor = await self._donor(header)
+        await donor.open(header.get("digest"))
+        return donor.manifest(header.get("digest"))
 
     async def _on_chunk(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         data = await (await self._donor(header)).read_chunk(header.get("digest"), header.get("index"))
         self._latecomers.on_served(len(data))
         if (fragment := self._fragments.get(header["fragment"])) is not None:
-            fragment.applier.results.log.keep()  # peers of earlier releases send no notices
-        return {}, data
+            fragment.applier.results.log.keep(link.peer_id)  # peers of earlier releases send no notices
+        return {}, byte_floats.pack(data) if header.get("packed") is True else data
 
     async def _on_catching_up(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         notice = records.parse(CatchUpNotice, header)
@@ -244,9 +248,14 @@ class RequestHandlers:
         for index, digest in zip(notice.fragments, notice.digests, strict=False):
             with contextlib.suppress(PeerRefused):
                 fragment = self._fragment({"fragment": index})
-                fragment.applier.results.log.keep()
+                fragment.applier.results.log.keep(link.peer_id)
                 if digest is not None:
-                    fragment.donor.keep(digest)
+                    await fragment.donor.open(digest)
+                    fragment.donor.keep(digest, link.peer_id)
+        return {}, b""
+
+    async def _on_downloaded(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
+        self._fragment(header).donor.release(header.get("digest"), link.peer_id)
         return {}, b""
 
     async def _on_credit(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:

@@ -27,7 +27,7 @@ from swarm.averaging.methods import method_of
 from swarm.averaging.progress import HolderProgress
 from swarm.averaging.round import admission
 from swarm.averaging.seats.standby import Standby
-from swarm.averaging.state import policy
+from swarm.averaging.state import policy, staleness
 from swarm.averaging.state.rules import rules_of
 from swarm.averaging.state.turns import FEWEST_RESTED_ROUNDS
 from swarm.errors import NetworkError, StateError
@@ -43,6 +43,8 @@ FOLLOW_ROLLBACK_S = 15.0
 """how long a peer tries to follow a history that may have the owner's rollback before it opens that round itself"""
 RECONNECT_S = 20.0
 """how long a peer that wakes up alone waits for the other holders, since a round of its own would fork the history"""
+DOWNLOAD_STRETCH = 1.5
+"""rounds are this much longer while a friend catches up, since each takes its donors' lines and must be replayed"""
 TIMED_ROUNDS = 16
 """rounds whose time is remembered"""
 
@@ -403,7 +405,7 @@ class RoundScheduler:
         state = fragment.ledger.state
         if self._standby.is_dormant() or fragment.roster_watch.is_overtaken(now):
             return False
-        if self._would_outrun_latecomer(fragment, statuses):
+        if self._would_outrun_latecomer(fragment, statuses) or self._waits_for_reunion(fragment, statuses):
             return False
         if state.control.roster is None:
             return not self._waits_for_earlier_roster(fragment, statuses, now)
@@ -452,6 +454,8 @@ class RoundScheduler:
             return 0  # rounds may be many minutes apart, and a friend who arrives should see its work count
         if passing := uplinks.passing(members):
             pending = [tokens for peer_id, tokens in zip(members, pending, strict=True) if peer_id not in passing]
+        if self._schedule(fragment).can_rest and self._follower.serves_friend(fragment):
+            pending = [tokens / DOWNLOAD_STRETCH for tokens in pending]
         place = {"fragment": fragment.index, "version": state.version, "tokens": state.tokens}
         return 0 if method_of(run).pace.is_round_due(pending, **place) else None
 
@@ -493,6 +497,18 @@ class RoundScheduler:
             return False
         holders, _ = self.holders(fragment, statuses)
         return not holders and self._context.amendments.next_for(fragment.ledger.state) is None
+
+    def _waits_for_reunion(self, fragment: FragmentAverager, statuses: Mapping[str, Status]) -> bool:
+        """A peer that has lost all others gains nothing from a commit, which would fork the history. So it keeps its
+        work in the drift for as long as that could still be added to theirs."""
+        applier = fragment.applier
+        state = fragment.ledger.state
+        if statuses or self._lockstep or self._is_ending(fragment) or self._context.amendments.next_for(state):
+            return False
+        remaining = applier.run.train.total_tokens - state.tokens
+        limit = min(staleness.max_fresh_tokens(applier.run), applier.max_claimed_tokens, remaining / 2)
+        is_fresh = fragment.ledger.pending_tokens < limit
+        return is_fresh and fragment.is_cut_off({self._me}, applier.history.commit(state.version))
 
     def _all_are_whole(self) -> bool:
         """Whether every peer holds all fragments. Only then does a peer's first status after a `sync` step count all of

@@ -78,6 +78,10 @@ class FormatRules:
     """a pretrained model gets the rows and positions that its run needs, and changes to its config (model_growth.py)"""
     adapts_activation_bits: bool = False
     """stages know codec/activations.py, and choose their bits by the line and the model (pipeline/bit_tuner.py)"""
+    rounds_momentum: bool = False
+    """the outer momentum of a long run is rounded to one byte per value (codec/byte_floats.py)"""
+    ranks_whole_models: bool = False
+    """after a split of invited peers, all large fragments rank alike (averaging/commits/fork_choice.py)"""
 
 
 FORMAT_RULES = {
@@ -126,6 +130,8 @@ FORMAT_RULES[8] = replace(
     adapts_activation_bits=True,
     follows_pending_work=True,
     grows_models=True,
+    rounds_momentum=True,
+    ranks_whole_models=True,
 )
 
 

@@ -343,7 +343,7 @@ class BaseParticipant(ABC):
         while True:
             await asyncio.sleep(PROGRESS_S)
             if self._saving.is_due(self.averager) and self.phase is PeerPhase.ACTIVE:
-                await asyncio.to_thread(self.write_checkpoint)
+                await asyncio.to_thread(self.write_checkpoint, is_regular=True)
 
     async def _tick(self) -> None:
         if self._amendments is not None:
@@ -377,13 +377,19 @@ class BaseParticipant(ABC):
         for event in self._reporter.events(self, own, others):
             self.bus.emit(event)
 
-    def write_checkpoint(self) -> str | None:
+    def write_checkpoint(self, *, is_regular: bool = False) -> str | None:
         """Save the global state as it is now. Returns the reason if that fails, as on a full disk."""
         self._contributors.save(self.averager, self.alive_statuses)
         if self.averager is None or self.phase >= PeerPhase.AGREEING or not self._writes_checkpoints():
             return None
         folder = self.entry.store.checkpoints
-        return self._saving.write(folder, self.averager, self._data_position, num_fragments=self.run.fragments)
+        averager = self.averager
+        problem = self._saving.write(
+            folder, averager, self._data_position, num_fragments=self.run.fragments, is_regular=is_regular
+        )
+        if averager.synchroniser.unsaved:
+            self.network.submit(averager.synchroniser.on_checkpoint(self._saving.versions))
+        return problem
 
     def _writes_checkpoints(self) -> bool:
         return True

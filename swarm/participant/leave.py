@@ -7,9 +7,11 @@ import asyncio
 from collections.abc import Iterable
 
 from swarm.averaging.averager import Averager
-from swarm.events import Activity
+from swarm.averaging.commits import result_fetcher
+from swarm.events import Activity, Check
 from swarm.network.discovery.peer_directory import PeerDirectory
 from swarm.network.wire.records import Status, Tip
+from swarm.units import format_count
 
 FINAL_ROUND_S = 30.0
 """how long to wait for a round with the last contribution, in addition to the time that its bytes may take"""
@@ -19,6 +21,7 @@ LINGER_S = 1.0
 """how long to stay at least: other peers notice the end of the run a moment later"""
 HANDOVER_POLL_S = 0.3
 LAST_DONOR = "once another peer has the newest weights, which only this one can give; Ctrl+C again quits now"
+COST = "the others then lack {} tokens of training until this peer returns"
 
 
 async def notify_alive_peers(directory: PeerDirectory) -> None:
@@ -35,12 +38,17 @@ async def hand_over(averager: Averager, directory: PeerDirectory, *, stays: bool
         return max(averager.pending(), default=0)
     loop = asyncio.get_running_loop()
     soonest, deadline = loop.time() + LINGER_S, loop.time() + HAND_OVER_S
+    # In an open run, anybody can claim to keep a spare copy.
+    spares_until = loop.time() + sum(state.num_bytes for state in averager.states()) / result_fetcher.SLOW_BYTES_PER_S
     has_told = False
+    missing = 0
     while directory.alive() and loop.time() < deadline:
         await notify_alive_peers(directory)
         statuses, tips = directory.alive().values(), averager.tips()
         needed = any(needs_us(status, tips) for status in statuses) or spares_need_us(statuses, tips)
-        is_last_donor = stays and averager.is_last_donor() and not averager.is_complete()
+        missing = 0 if averager.is_complete() else tokens_only_here(statuses, tips)
+        renews_spares = spares_need_us(statuses, tips) and averager.is_uploading() and loop.time() < spares_until
+        is_last_donor = stays and (renews_spares or averager.is_last_donor()) and not averager.is_complete()
         needed = needed or is_last_donor or (surplus_needs_us(statuses) and not averager.is_complete())
         if loop.time() >= soonest and not needed:
             break
@@ -48,9 +56,23 @@ async def hand_over(averager: Averager, directory: PeerDirectory, *, stays: bool
             deadline = loop.time() + HAND_OVER_S
             if not has_told:
                 has_told = True
-                averager.context.emit(Activity("leaving", LAST_DONOR))
+                averager.context.emit(Activity("leaving", f"{LAST_DONOR}, and {COST.format(format_count(missing))}"))
         await asyncio.sleep(HANDOVER_POLL_S)
+    if missing:
+        text = f"no other peer has taken the newest weights; {COST.format(format_count(missing))}"
+        averager.context.emit(Check("hand-over", text, 0.0))
     return max(averager.pending(), default=0)
+
+
+def tokens_only_here(statuses: Iterable[Status], tips: list[Tip | None]) -> int:
+    """The most tokens of a fragment that none of the trainers that stay has, or 0 if none stays."""
+    staying = [status for status in statuses if status.role == "trainer" and not status.leaving]
+    missing = 0
+    for index, ours in enumerate(tips if staying else ()):
+        copies = [status.tip(index) or status.spare(index) for status in staying]
+        if ours is not None:
+            missing = max(missing, ours.tokens - max(copy.tokens if copy else 0 for copy in copies))
+    return missing
 
 
 def surplus_needs_us(statuses: Iterable[Status]) -> bool:

@@ -15,6 +15,7 @@ import functools
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -61,7 +62,7 @@ from swarm.participant.text.text_balance import TextBalance
 from swarm.participant.text.text_origin import sharing_checks
 from swarm.participant.text.training_text import LazyText
 from swarm.train.holding.device_check import choose_checked_device
-from swarm.train.holding.held_model import CPU, HeldModel, matches_start
+from swarm.train.holding.held_model import CPU, HeldModel, matches_start, start_from_hub
 from swarm.train.holding.memory_planner import DoesNotFit, HoldingPlan
 from swarm.train.holding.model_sharing import ModelSender, tensors_of
 from swarm.train.loop.trainer import Trainer
@@ -240,6 +241,7 @@ class Participant(BaseParticipant):
             spares_fit=plan.spares_fit,
             blocks_at=lambda: find_blocks(build_skeleton(run))[0],
             saved=builder.saved,
+            open_start=partial(start_from_hub, run, held.all_fragments),
         )
         builder.saved = None
         disk = self.config.spare_disk if text.shared is None else text.shared.spare_disk()

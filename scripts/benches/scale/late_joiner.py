@@ -3,6 +3,7 @@
     cd scripts; python -m benches.scale.late_joiner TEXT FOLDER
 
 A round is due after every step of 32 tokens, so that the uplinks set the pace on CPUs as they do on GPUs.
+One of the two donors restarts during the download.
 """
 
 from __future__ import annotations
@@ -99,6 +100,11 @@ def main() -> None:
         _wait_for_work_of_all("a second round of each fragment", peers)
         newcomer = Peer(options.folder / "newcomer", stack, "swarm.peer", address)
         peers.append(newcomer)
+        _wait("it downloads", lambda: any("to go" in one["text"] for one in newcomer.events("activity")), peers)
+        peers[1].process.send_signal(signal.SIGINT)
+        peers[1].process.wait(TIMEOUT_S)
+        peers[1] = Peer(options.folder / "friend", stack, "swarm.peer", address)
+        print(f"a donor restarts {'after' if newcomer.events('ready') else 'during'} the download", flush=True)
         _wait_for_work_of_all("the newcomer's work is in every fragment", peers)
         newcomer.process.send_signal(signal.SIGSTOP)
         time.sleep(SLEEP_S)

@@ -206,9 +206,9 @@ class LoopParticipant(BaseParticipant):
                     do="unless training has diverged, start a private run with another run_name",
                 )
 
-    def write_checkpoint(self) -> str | None:
+    def write_checkpoint(self, *, is_regular: bool = False) -> str | None:
         self.boundary.submit(self.local.save)
-        return super().write_checkpoint()
+        return super().write_checkpoint(is_regular=is_regular)
 
     def _before_write(self, fragment: int) -> None:
         self._copies = self._copies or WeightCopies(self._optimizer)

@@ -10,10 +10,11 @@ import asyncio
 import contextlib
 import logging
 import math
+import random
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-from swarm.averaging.catch_up.download import DownloadTarget, download
+from swarm.averaging.catch_up.state_sync import Synchroniser
 from swarm.averaging.commits.context import Context
 from swarm.averaging.state.control import Amendment
 from swarm.averaging.state.global_state import GlobalState
@@ -23,6 +24,7 @@ from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire import records
 from swarm.network.wire.call_rates import CallRate
+from swarm.network.wire.timeouts import wait_for
 
 AMENDMENT_CALLS = CallRate(1.0, burst=20)
 EXCHANGE_S = 5.0
@@ -38,7 +40,10 @@ log = logging.getLogger(__name__)
 class AmendmentExchange:
     """On the network's event loop. `states()` are those that this peer holds."""
 
-    def __init__(self, context: Context, states: Callable[[], Iterable[GlobalState]]) -> None:
+    def __init__(
+        self, context: Context, synchroniser: Synchroniser, states: Callable[[], Iterable[GlobalState]]
+    ) -> None:
+        self._synchroniser = synchroniser
         self._context, self._known, self._states = context, context.amendments, states
         self._is_amendable = rules_of(context.run).is_amendable and context.run.access is not None
         self._told: dict[str, int] = {}
@@ -71,6 +76,8 @@ class AmendmentExchange:
         states = [state for state in self._states() if not _is_long_in_force(number, state)]
         for fragment in self._known.earlier_states.keys() - {state.fragment for state in states}:
             del self._known.earlier_states[fragment]
+        # Peers begin with different fragments, so that they can pass them on to each other.
+        random.Random(self._context.keypair.peer_id).shuffle(states)
         for state in states:
             if (digest := self._known.missing_digest(state)) and now >= self._fetch_at.get(state.fragment, -math.inf):
                 self._fetch_at[state.fragment] = math.inf
@@ -90,6 +97,11 @@ class AmendmentExchange:
             self._told.pop(peer_id, None)
 
     async def _on_amendment(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
+        last = self._context.directory.silent().get(link.peer_id)
+        if last is not None and not last.leaving:
+            # Without the sender's status, this peer would repeat a rollback instead of following that history.
+            with contextlib.suppress(TimeoutError):
+                await wait_for(self._context.directory.exchange_status(link.peer_id), EXCHANGE_S / 2)
         self._hear(header)
         return self._header(), b""
 
@@ -108,12 +120,9 @@ class AmendmentExchange:
             self._fetch_at[state.fragment] = asyncio.get_running_loop().time() + FETCH_AGAIN_S
 
     async def _download(self, like: GlobalState, digest: str, donors: Sequence[str]) -> GlobalState:
-        wanted = DownloadTarget(like.fragment, digest, like.weights.numel(), len(like.buffers))
         others = [peer_id for peer_id in dict.fromkeys(donors) if peer_id not in ("", self._context.keypair.peer_id)]
         try:
-            with self._context.using_disk():
-                spool = self._context.state_spool
-                return await download(self._context.endpoint, wanted, others[:MAX_STATE_DONORS], spool=spool)
+            return await self._synchroniser.fetch_earlier(like, digest, others[:MAX_STATE_DONORS])
         except StateError as error:
             raise PeerRefused("no peer sent the state for the rollback", why=error.summary) from None
 

@@ -1,37 +1,41 @@
 """What this peer has yet to fetch. If that takes long, it tells its user the time left, and steps out of the rounds.
 
 It then abstains, and sends notices to the other holders (latecomers.py). They keep what it needs and do not invite it.
+A peer that lacks more than the newest commit is *behind*: it neither trains nor serves microbatches.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import deque
+import statistics
 from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import Any
 
 from swarm.averaging.catch_up.latecomers import NOTICE_S, CatchUpNotice
+from swarm.averaging.catch_up.outlook import Outlook
+from swarm.averaging.catch_up.partial_state import StateShape
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.state.global_state import in_chunks
 from swarm.errors import NetworkError
 from swarm.events import Activity
 from swarm.host.hub.download_progress import DOWNLOAD_REPORT_S
-from swarm.units import format_bytes, format_time_left
-
-RATE_SAMPLES = 100
-"""The time left follows from the last five minutes, which cover rounds and the pauses between them"""
+from swarm.network.wire.records import Tip
 
 
 @dataclass
 class Lag:
-    """How far one fragment is behind."""
+    """What is missing of one fragment."""
 
-    applier: Applier
+    shape: StateShape
+    applier: Applier | None
+    """None if this peer only copies the fragment"""
     began_at: float
     is_long: bool = False
-    digest: str | None = None
+    is_behind: bool = False
+    tip: Tip | None = None
     """of the state that is downloaded"""
     state_bytes: int = 0
     result_bytes: int = 0
@@ -41,33 +45,49 @@ class Lag:
 class Backlog:
     def __init__(self, context: Context) -> None:
         self.text = ""
-        """The bytes and the time left; empty unless a long catch-up is under way. Any thread may read it"""
+        """The bytes and the time left; empty unless a long transfer is under way. Any thread may read it"""
         self._context = context
-        self._lags: dict[int, Lag] = {}
+        self._lags: dict[tuple[int, bool], Lag] = {}
+        """By the fragment, and whether it is held"""
+        self._outlook = Outlook(context)
         self._reporting: asyncio.Task[None] | None = None
         self.is_joining = False
         """Nothing else reports this peer's activity yet"""
 
     def is_long(self, fragment: int) -> bool:
-        return fragment in self._lags and self._lags[fragment].is_long
+        lag = self._lags.get((fragment, True))
+        return lag is not None and lag.is_long
+
+    def behind(self) -> list[int]:
+        """The fragments in which this peer is behind. Any thread may call it."""
+        return [lag.shape.fragment for lag in list(self._lags.values()) if lag.is_behind]
 
     @contextlib.contextmanager
-    def track(self, applier: Applier) -> Iterator[Lag]:
+    def track(self, target: Applier | StateShape) -> Iterator[Lag]:
         """Enter it only for a history that this peer has decided to follow: a mere claim must not make it abstain."""
-        lag = self._lags.setdefault(applier.fragment, Lag(applier, asyncio.get_running_loop().time()))
+        applier = None if isinstance(target, StateShape) else target
+        shape = target if isinstance(target, StateShape) else StateShape.of(target.ledger.state)
+        key = shape.fragment, applier is not None
+        lag = self._lags.setdefault(key, Lag(shape, applier, asyncio.get_running_loop().time()))
         lag.num_users += 1
         # Less than a chunk is slow only by the delay of a line, for which rounds wait.
-        if self._reporting is None and in_chunks(applier.ledger.state.num_bytes) >= 1:
+        if self._reporting is None and in_chunks(shape.num_bytes) >= 1:
             self._reporting = self._context.spawn(self._report_forever())
         try:
             yield lag
         finally:
             lag.num_users -= 1
             if not lag.num_users:
-                self._end(lag)
+                self._end(self._lags.pop(key))
+
+    def on_downloaded(self, lag: Lag) -> None:
+        """Let the donors drop their snapshots."""
+        if lag.is_long and lag.tip is not None:
+            self._tell_holders("downloaded", {"fragment": lag.shape.fragment, "digest": lag.tip.digest})
+        lag.tip = None
+        lag.state_bytes = 0
 
     def _end(self, lag: Lag) -> None:
-        del self._lags[lag.applier.fragment]
         if lag.is_long:
             self._send_notices()
         if not self._lags and self._reporting is not None:
@@ -77,24 +97,35 @@ class Backlog:
 
     async def _report_forever(self) -> None:
         clock = asyncio.get_running_loop().time
-        samples: deque[int] = deque(maxlen=RATE_SAMPLES)
         shown_at = -DOWNLOAD_REPORT_S
         while True:
             await asyncio.sleep(NOTICE_S)
             long = [lag for lag in self._lags.values() if clock() - lag.began_at > NOTICE_S / 2]
+            if not long:
+                continue
             for lag in long:
-                lag.is_long = True
-                lag.applier.voters.on_history_switched()
-                lag.applier.results.log.keep()
-            if long:
-                self._send_notices()
-            left = sum(lag.state_bytes + lag.result_bytes for lag in long)
-            if samples and left > samples[0]:
-                samples.clear()
-            samples.append(left)
-            if left and len(samples) > 1 and clock() - shown_at >= DOWNLOAD_REPORT_S:
+                self._step_out(lag)
+            self._send_notices()
+            held = [lag for lag in long if lag.applier is not None]
+            left = {lag.shape.fragment: lag.state_bytes + lag.result_bytes for lag in held or long}
+            outlook = self._outlook.update(left, clock(), is_needed=bool(held))
+            if outlook and clock() - shown_at >= DOWNLOAD_REPORT_S:
                 shown_at = clock()
-                self._show(_describe(left, (samples[0] - left) / (len(samples) - 1) / NOTICE_S))
+                self._show(f"{'the newest weights' if held else 'a spare copy'}: {outlook}")
+
+    def _step_out(self, lag: Lag) -> None:
+        lag.is_long = True
+        if (applier := lag.applier) is None:
+            return
+        applier.voters.on_history_switched()
+        applier.results.log.keep(self._context.keypair.peer_id)
+        version = max(applier.ledger.state.version, lag.tip.version if lag.tip else 0)
+        tips = [status.tip(applier.fragment) for status in self._context.directory.alive().values()]
+        gap = statistics.median_low([tip.version - version for tip in tips if tip and tip.version > version] or [0])
+        lag.is_behind |= gap > 1 or lag.state_bytes > 0
+        if lag.tip is not None:
+            missing = max(0, gap - applier.results.log.versions_after(version))
+            lag.result_bytes = missing * applier.results.usual_bytes(self._context.run.averaging.bits)
 
     def _show(self, text: str) -> None:
         if self.is_joining and text != self.text:
@@ -102,18 +133,16 @@ class Backlog:
         self.text = text
 
     def _send_notices(self) -> None:
-        digests = {index: lag.digest for index, lag in self._lags.items() if lag.is_long}
-        notice = CatchUpNotice(fragments=list(digests), digests=list(digests.values())).model_dump()
+        long = [lag for lag in self._lags.values() if lag.is_long]
+        digests = {lag.shape.fragment: lag.tip.digest if lag.tip else None for lag in long}
+        notice = CatchUpNotice(fragments=list(digests), digests=list(digests.values()))
+        self._tell_holders("catching_up", notice.model_dump())
 
+    def _tell_holders(self, method: str, header: dict[str, Any]) -> None:
         async def send(peer_id: str) -> None:
             with contextlib.suppress(NetworkError):
-                await self._context.notify(peer_id, "catching_up", notice, b"", NOTICE_S)
+                await self._context.notify(peer_id, method, header, b"", NOTICE_S)
 
         for peer_id, status in self._context.directory.alive().items():
             if status.tips and not status.is_dormant:
                 self._context.spawn(send(peer_id))
-
-
-def _describe(left_bytes: int, bytes_per_s: float) -> str:
-    outlook = f"about {format_time_left(left_bytes / bytes_per_s)} left" if bytes_per_s > 0 else "not advancing"
-    return f"the newest weights: {format_bytes(left_bytes)} to go, {outlook}"

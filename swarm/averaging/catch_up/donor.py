@@ -1,28 +1,28 @@
 """Serves the states of a fragment to peers that download them.
 
 A requested state becomes a snapshot, which stays available however many rounds follow. Once the rounds no longer need
-it in memory, it moves to the disk. A state in files needs no copy: the snapshot keeps those files.
+it, it is saved like a checkpoint (state/saved_states.py), so that it takes no memory and survives a restart.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from swarm.averaging.state import contributor_history
 from swarm.averaging.state.control import NO_CONTROL
 from swarm.averaging.state.credit import Credit
-from swarm.averaging.state.global_state import HASH_BYTES, GlobalState, Manifest, chunk_length, chunk_offset
-from swarm.averaging.state.vectors import bytes_of
+from swarm.averaging.state.global_state import GlobalState, Manifest
+from swarm.averaging.state.saved_states import SNAPSHOT_PREFIX, SavedStates
 from swarm.errors import BadMessage, PeerRefused
 from swarm.host.spool import MemorySpool, Spool
 
 MAX_SNAPSHOTS = 4
-SNAPSHOT_PREFIX = "snapshot-"
+MAX_USERS = 64
 IDLE_S = 30.0
 """A snapshot without requests for this long makes room for another, and is dropped if its download has never begun"""
 RESUME_S = 1800.0
@@ -31,112 +31,138 @@ RESUME_S = 1800.0
 
 @dataclass
 class _Snapshot:
-    name: str
-    manifest: Manifest
-    hashes: bytes
-    credit: Credit
-    numel: int
-    state: GlobalState | None
-    """None once it is on disk"""
+    state: GlobalState
+    is_saved: bool = False
     used_at: float = 0.0
     kept_s: float = IDLE_S
+    users: set[str] = field(default_factory=set)
+    """The peers that have announced a long download of it"""
 
-    @classmethod
-    def of(cls, state: GlobalState) -> _Snapshot:
-        name = f"{SNAPSHOT_PREFIX}{state.fragment}-{state.digest}"
-        return cls(name, Manifest.of(state), state.chunk_hashes, state.credit, state.weights.numel(), state)
+    @property
+    def name(self) -> str:
+        return f"{SNAPSHOT_PREFIX}{self.state.fragment}-{self.state.digest}"
 
 
 class Donor:
     def __init__(
-        self, states: Callable[[], Iterable[GlobalState]], clock: Callable[[], float], spool: Spool | None = None
+        self,
+        states: Callable[[], Iterable[GlobalState]],
+        clock: Callable[[], float],
+        spool: Spool | None = None,
+        saved: SavedStates | None = None,
     ) -> None:
-        """`states` returns those that are in memory anyway, the newest first. Only `tidy` writes to the `spool`."""
+        """`states` returns those that this peer has anyway, the newest first. Only `tidy` writes to the disk."""
         self._states = states
         self._clock = clock
         self._spool = spool or MemorySpool()
+        self._saved = saved or SavedStates()
         self._snapshots: dict[str, _Snapshot] = {}
         self._computing = asyncio.Lock()
-        self._dropped: list[str] = []
-        """files that `tidy` has yet to delete"""
+        self._opening = asyncio.Lock()
+        self._delete_at: dict[str, float] = {}
+        """For files without a snapshot"""
 
-    def keep(self, digest: object) -> None:
+    def resume(self, fragment: int) -> None:
+        """Keep the files of an earlier process for as long as their downloads may be resumed."""
+        self._delete_at = dict.fromkeys(self._spool.sizes(f"{SNAPSHOT_PREFIX}{fragment}-"), self._clock() + RESUME_S)
+
+    async def open(self, digest: object) -> None:
+        """Serve a state from the disk, if it is only there. One is opened at a time, since that reads all of it."""
+        is_known = str(digest) in {*self._snapshots, *(state.digest for state in self._states())}
+        if is_known or not isinstance(digest, str):
+            return
+        async with self._opening:
+            if digest not in self._snapshots and self._has_room():
+                like = next(iter(self._states()))
+                if state := await self._spool.run(lambda: self._saved.open(like, digest, in_files=True)):
+                    self._add(_Snapshot(state, is_saved=True, kept_s=RESUME_S))
+
+    def keep(self, digest: object, user: str = "") -> None:
         """Keep the state with this digest for a download, if there is room. Raises PeerRefused."""
-        self._use(digest)
+        users = self._add(self._find(digest)).users
+        if user and len(users) < MAX_USERS:
+            users.add(user)
+
+    def pin(self, state: GlobalState, seconds: float) -> None:
+        """Keep a state on disk that this peer may need again, unless downloads need the room."""
+        self._add(self._snapshots.get(state.digest) or _Snapshot(state)).kept_s = seconds
+
+    def release(self, digest: object, user: str) -> None:
+        """Record that a peer has finished its download."""
+        snapshot = self._snapshots.get(str(digest))
+        if snapshot is not None and user in snapshot.users:
+            snapshot.users.remove(user)
+            if not snapshot.users:
+                self._drop(snapshot)
 
     def manifest(self, digest: object) -> tuple[dict[str, Any], bytes]:
         """(version, tokens and contributor history; hash of each chunk) of the state with this digest; None: of the
         newest state. If there is no room to keep that state, the answer names a snapshot to download instead."""
-        snapshot = self._use(digest)
-        manifest = snapshot.manifest
+        state = self._add(self._find(digest)).state
         header: dict[str, Any] = {
-            "version": manifest.version,
-            "tokens": manifest.tokens,
-            "roll": contributor_history.to_json(manifest.contributor_history),
+            "version": state.version,
+            "tokens": state.tokens,
+            "roll": contributor_history.to_json(state.contributor_history),
         }
-        if manifest.control != NO_CONTROL:
-            header["course"] = manifest.control.model_dump()
-        if manifest.digest not in self._snapshots:
-            header["snapshot"] = list(self._snapshots.values())[-1].manifest.tip.model_dump()
-        return header, snapshot.hashes
+        if state.control != NO_CONTROL:
+            header["course"] = state.control.model_dump()
+        if state.digest not in self._snapshots:
+            header["snapshot"] = Manifest.of(list(self._snapshots.values())[-1].state).tip.model_dump()
+        return header, state.chunk_hashes
 
     def credit(self, digest: object) -> Credit:
         """Who has trained how much of the state with this digest; None: of the newest state. It is not kept for that.
         Raises PeerRefused."""
-        return self._find(digest).credit
+        return self._find(digest).state.credit
 
     def chunk(self, digest: object, index: object) -> bytes:
         with self._reading(digest, index) as read:
             return read()
 
     async def read_chunk(self, digest: object, index: object) -> bytes:
-        """Like `chunk`, but the event loop does not wait for the outer steps of a state in files."""
-        state = self._find(digest).state
+        """Like `chunk`, but the event loop does not wait for a state in files."""
         with self._reading(digest, index) as read:
-            if state is None or state.source is None:
+            if self._find(digest).state.source is None:
                 return read()
             async with self._computing:  # or downloads would occupy the threads that rounds need
                 return await self._spool.run(read)
 
     @contextlib.contextmanager
     def _reading(self, digest: object, index: object) -> Iterator[Callable[[], bytes]]:
-        snapshot = self._use(digest)
-        if not isinstance(index, int) or not 0 <= index < len(snapshot.hashes) // HASH_BYTES:
+        snapshot = self._add(self._find(digest))
+        if not isinstance(index, int) or not 0 <= index < snapshot.state.num_chunks:
             raise BadMessage("there is no such chunk")
         snapshot.kept_s = RESUME_S
-
-        def read() -> bytes:
-            if snapshot.state is not None:
-                return bytes(snapshot.state.chunk(index))
-            numel = snapshot.numel
-            return self._spool.read(snapshot.name, chunk_length(numel, index), chunk_offset(numel, index))
-
         try:
-            yield read
+            yield lambda: bytes(snapshot.state.chunk(index))
         except OSError:
             self._drop(snapshot)
             raise PeerRefused("this peer cannot read that version") from None
 
     def is_untidy(self) -> bool:
-        return bool(self._dropped or self._expired() or self._outdated())
+        return bool(self._unused_files() or self._expired() or self._outdated())
 
     async def tidy(self) -> None:
-        """Delete expired snapshots, and move outdated ones to the disk. Calls must not overlap. Raises OSError if a
-        snapshot had to be dropped instead."""
+        """Delete expired snapshots, and save outdated ones. Calls must not overlap. Raises OSError if a snapshot had to
+        be dropped instead."""
         for snapshot in self._expired():
             self._drop(snapshot)
-        await self._delete_dropped()
+        await self._delete(self._unused_files())
         for snapshot in self._outdated():
             try:
-                await self._move_to_disk(snapshot)
+                snapshot.state = await self._spool.run(partial(self._saved.save, snapshot.name, snapshot.state))
+                snapshot.is_saved = True
             except OSError:
                 self._drop(snapshot)
                 raise
 
+    def is_in_use(self) -> bool:
+        return any(snapshot.users for snapshot in self._snapshots.values())
+
     async def clear(self) -> None:
         for snapshot in list(self._snapshots.values()):
             self._drop(snapshot)
-        await self._delete_dropped()
+        await self._delete(list(self._delete_at))
 
     def _find(self, digest: object) -> _Snapshot:
         if digest is None:
@@ -145,49 +171,39 @@ class Donor:
             return snapshot
         for state in self._states():
             if state.digest == digest:
-                return _Snapshot.of(state)
+                return _Snapshot(state)
         raise PeerRefused("this peer no longer has that version")
 
-    def _use(self, digest: object) -> _Snapshot:
-        snapshot = self._find(digest)
+    def _add(self, snapshot: _Snapshot) -> _Snapshot:
         snapshot.used_at = self._clock()
-        if snapshot.manifest.digest not in self._snapshots and self._make_room():
-            self._snapshots[snapshot.manifest.digest] = snapshot
+        if snapshot.state.digest not in self._snapshots and self._has_room():
+            if len(self._snapshots) == MAX_SNAPSHOTS:
+                self._drop(min(self._snapshots.values(), key=lambda one: one.used_at))
+            self._snapshots[snapshot.state.digest] = snapshot
+            self._delete_at.pop(snapshot.name, None)
         return snapshot
 
-    def _make_room(self) -> bool:
-        if len(self._snapshots) == MAX_SNAPSHOTS:
-            idlest = min(self._snapshots.values(), key=lambda snapshot: snapshot.used_at)
-            if self._clock() - idlest.used_at > IDLE_S:
-                self._drop(idlest)
-        return len(self._snapshots) < MAX_SNAPSHOTS
+    def _has_room(self) -> bool:
+        return sum(self._clock() - one.used_at <= IDLE_S for one in self._snapshots.values()) < MAX_SNAPSHOTS
 
     def _expired(self) -> list[_Snapshot]:
         return [one for one in self._snapshots.values() if self._clock() - one.used_at > one.kept_s]
 
     def _outdated(self) -> list[_Snapshot]:
-        in_memory = [one for one in self._snapshots.values() if one.state is not None and one.state.source is None]
-        return [one for one in in_memory if all(one.state is not state for state in self._states())]
+        """A snapshot with users is saved while it is still the previous version, which a restart would lose."""
+        unsaved = [one for one in self._snapshots.values() if not one.is_saved]
+        held = [state.digest for state in self._states()] if unsaved else []
+        return [one for one in unsaved if one.state.digest not in (held[:1] if one.users else held)]
+
+    def _unused_files(self) -> list[str]:
+        return [name for name, at in self._delete_at.items() if self._clock() >= at]
 
     def _drop(self, snapshot: _Snapshot) -> None:
-        self._snapshots.pop(snapshot.manifest.digest, None)
-        self._dropped.append(snapshot.name)
+        self._snapshots.pop(snapshot.state.digest, None)
+        self._delete_at[snapshot.name] = self._clock()
 
-    async def _delete_dropped(self) -> None:
-        names = self._dropped
-        self._dropped = []
+    async def _delete(self, names: list[str]) -> None:
+        for name in names:
+            del self._delete_at[name]
         if names:
             await self._spool.run(lambda: self._spool.remove(*names))
-
-    async def _move_to_disk(self, snapshot: _Snapshot) -> None:
-        state = snapshot.state
-        assert state is not None
-        if not self._spool.has_room(state.num_bytes):
-            raise OSError(errno.ENOSPC, "the disk is nearly full")
-
-        def write() -> None:
-            for number, tensor in enumerate(state.vectors):
-                self._spool.write(snapshot.name, bytes_of(tensor[:]), number * tensor.nbytes)
-
-        await self._spool.run(write)
-        snapshot.state = None

@@ -21,6 +21,7 @@ from swarm.averaging.state import contributor_history
 from swarm.averaging.state.control import ControlState
 from swarm.averaging.state.credit import Credit, agreed_credit
 from swarm.averaging.state.global_state import HASH_BYTES, GlobalState, Manifest, chunk_length, digest_of, hash_chunk
+from swarm.codec import byte_floats
 from swarm.errors import BadMessage, NetworkError, PeerRefused, StateError
 from swarm.host.spool import Spool
 from swarm.network.wire import records
@@ -66,10 +67,10 @@ class StateGone(StateError):
 class Download:
     def __init__(self, endpoint: Messenger, shape: StateShape, offer: Offer, witnesses: Sequence[str]) -> None:
         """`witnesses` are asked for the credit table."""
+        self.offer = offer
         self.manifest = offer.manifest
         self._endpoint = endpoint
         self._shape = shape
-        self._hashes = offer.hashes
         self._witnesses = witnesses
         self._credit: list[Credit] = []
         self._todo: asyncio.Queue[int] = asyncio.Queue()
@@ -176,10 +177,12 @@ class Download:
             self._todo.put_nowait(await self._todo.get())  # waits until another donor fails
 
     async def _ask_chunk(self, donor: str, index: int) -> bytes:
-        header = {"fragment": self._shape.fragment, "digest": self.manifest.digest, "index": index}
+        header = {"fragment": self._shape.fragment, "digest": self.manifest.digest, "index": index, "packed": True}
         size = chunk_length(self._shape.numel, index)
         try:
             _, data = await self._endpoint.call(donor, "chunk", header, deadline_s=CHUNK_S, max_answer=size)
+            if 4 * len(data) == size:
+                data = byte_floats.unpack(data)
             if not self._is_right(index, data):
                 raise BadMessage(f"chunk {index} does not match its hash, or the run config's shape")
         except NetworkError as error:
@@ -191,7 +194,8 @@ class Download:
     def _is_right(self, index: int, data: bytes) -> bool:
         if len(data) != chunk_length(self._shape.numel, index):
             return False
-        return hash_chunk(data, self.manifest.control) == self._hashes[index * HASH_BYTES : (index + 1) * HASH_BYTES]
+        expected = self.offer.hashes[index * HASH_BYTES : (index + 1) * HASH_BYTES]
+        return hash_chunk(data, self.manifest.control) == expected
 
 
 async def download(
@@ -202,7 +206,7 @@ async def download(
     on_progress: OnProgress = lambda done, total: None,
     spool: Spool | None = None,
 ) -> GlobalState:
-    """Fetch one state from the `donors` that have it, into memory or into a `spool`. Raises StateError and OSError."""
+    """For a peer outside the rounds: fetch one state, into memory or into a `spool`. Raises StateError and OSError."""
     shape = StateShape(wanted.fragment, wanted.numel, wanted.num_buffers)
     transfer = await Download.begin(endpoint, shape, wanted.digest, donors)
     partial = temporary_state(shape, spool)

@@ -56,9 +56,12 @@ class Latecomers:
         fragments, valid_until = self._notices.get(peer_id, ((), 0.0))
         return fragment in fragments and _now() < valid_until
 
+    def is_advancing(self) -> bool:
+        return _now() < self._advances_until
+
     def being_served(self, fragment: int) -> list[str]:
         """The peers that are catching up in that fragment, provided that this one's transfers advance."""
-        if _now() >= self._advances_until:
+        if not self.is_advancing():
             return []
         return [peer_id for peer_id in self._notices if self.is_behind(peer_id, fragment)]
 

@@ -10,12 +10,13 @@ from typing import Protocol
 
 import torch
 
+from swarm.averaging.methods import method_of
 from swarm.averaging.state import vectors
 from swarm.averaging.state.global_state import GlobalState, chunk_length, chunk_offset, num_chunks, state_in_files
+from swarm.averaging.state.saved_states import PARTIAL_PREFIX
+from swarm.config import RunConfig
 from swarm.host.spool import Spool, scratch_name
 from swarm.network.wire.records import Tip
-
-PARTIAL_PREFIX = "partial-"
 
 
 @dataclass(frozen=True)
@@ -33,6 +34,13 @@ class StateShape:
     @property
     def num_chunks(self) -> int:
         return num_chunks(self.numel, self.num_buffers)
+
+    @property
+    def num_bytes(self) -> int:
+        return 4 * self.numel * (1 + self.num_buffers)
+
+    def download_bytes(self, run: RunConfig) -> int:
+        return self.numel * (4 + self.num_buffers * method_of(run).buffer_bytes)
 
     def allocate(self) -> GlobalState:
         weights, *buffers = (torch.empty(self.numel) for _ in range(1 + self.num_buffers))
@@ -66,55 +74,59 @@ class StateInMemory:
 
 
 class StateInFile:
-    def __init__(self, spool: Spool, shape: StateShape, name: str, *, in_files: bool) -> None:
-        """With `in_files`, the loaded state reads from this file."""
+    def __init__(self, spool: Spool, shape: StateShape, name: str, *, in_files: bool, start: int = 0) -> None:
+        """With `in_files`, the loaded state reads from this file. `start` bytes are left for a header."""
+        self._start = start
         self._spool = spool
         self._shape = shape
-        self._name = name
+        self.name = name
         self._in_files = in_files
 
     async def missing(self, is_right: Callable[[int, bytes], bool]) -> list[int]:
         indices = range(self._shape.num_chunks)
-        if not self._spool.sizes(self._name):
+        if not self._spool.sizes(self.name):
             return list(indices)
         return await self._spool.run(lambda: [index for index in indices if not is_right(index, self._read(index))])
 
     async def write(self, index: int, data: bytes) -> None:
-        await self._spool.run(lambda: self._spool.write(self._name, data, chunk_offset(self._shape.numel, index)))
+        await self._spool.run(lambda: self._spool.write(self.name, data, self._offset(index)))
 
     async def load(self) -> GlobalState:
         return await self._spool.run(self._load)
 
     async def remove(self) -> None:
-        await self._spool.run(lambda: self._spool.remove(self._name))
+        await self._spool.run(lambda: self._spool.remove(self.name))
 
     def _load(self) -> GlobalState:
-        blob = self._spool.open(self._name)
+        blob = self._spool.open(self.name)
         numel = self._shape.numel
-        stored = [vectors.stored(blob, 4 * numel * index, numel) for index in range(1 + self._shape.num_buffers)]
+        offsets = range(self._start, self._start + self._shape.num_bytes, 4 * numel)
+        stored = [vectors.stored(blob, offset, numel) for offset in offsets]
         state = state_in_files(self._shape.fragment, stored)
         return state if self._in_files else state.with_vectors([vector[:] for vector in stored])
 
     def _read(self, index: int) -> bytes:
-        numel = self._shape.numel
-        return self._spool.read(self._name, chunk_length(numel, index), chunk_offset(numel, index))
+        return self._spool.read(self.name, chunk_length(self._shape.numel, index), self._offset(index))
+
+    def _offset(self, index: int) -> int:
+        return self._start + chunk_offset(self._shape.numel, index)
 
 
 class StateOnDisk(StateInFile):
     """A download that a later process can resume."""
 
-    def __init__(self, spool: Spool, shape: StateShape, tip: Tip, *, in_files: bool = False) -> None:
+    def __init__(self, spool: Spool, shape: StateShape, tip: Tip, *, in_files: bool = False, start: int = 0) -> None:
         name = f"{PARTIAL_PREFIX}{shape.fragment}-{tip.version}-{tip.tokens}-{tip.digest}"
-        super().__init__(spool, shape, name, in_files=in_files)
+        super().__init__(spool, shape, name, in_files=in_files, start=start)
         self.tip = tip
 
     @classmethod
-    def find(cls, spool: Spool, shape: StateShape, *, in_files: bool = False) -> StateOnDisk | None:
+    def find(cls, spool: Spool, shape: StateShape) -> StateOnDisk | None:
         """What an earlier download of the fragment has left."""
         for name in spool.sizes(f"{PARTIAL_PREFIX}{shape.fragment}-"):
             if found := re.fullmatch(r"\w+-\d+-(\d{1,12})-(\d{1,15})-([0-9a-f]{64})", name):
                 tip = Tip(version=int(found[1]), tokens=int(found[2]), digest=found[3])
-                return cls(spool, shape, tip, in_files=in_files)
+                return cls(spool, shape, tip)
         return None
 
 

@@ -9,18 +9,19 @@ from collections.abc import Sequence
 
 from swarm.averaging.catch_up.backlog import Backlog
 from swarm.averaging.catch_up.divergence import is_outvoted
+from swarm.averaging.catch_up.partial_state import StateShape
 from swarm.averaging.catch_up.replay import ReplayStep, fetch_steps, version_of
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.history import COMMITS_AT_ONCE
-from swarm.averaging.state.global_state import in_chunks
+from swarm.averaging.state.global_state import GlobalState, in_chunks
 from swarm.errors import BadMessage
 
 SMALL_STATE_CHUNKS = 64
 """Up to this size, bytes matter only if the line turns out to be slow"""
 
 
-def is_large(applier: Applier) -> bool:
-    return applier.ledger.state.num_chunks > SMALL_STATE_CHUNKS
+def is_large(state: GlobalState | StateShape) -> bool:
+    return state.num_chunks > SMALL_STATE_CHUNKS
 
 
 class Replayer:
@@ -29,12 +30,13 @@ class Replayer:
 
     def is_costly(self, applier: Applier) -> bool:
         """Whether transfers of this fragment take long enough for their size to matter."""
-        return is_large(applier) or self._backlog.is_long(applier.fragment)
+        return applier.is_large or self._backlog.is_long(applier.fragment)
 
     async def replay(self, applier: Applier, peer_id: str) -> bool:
         """Returns False if a download is needed. It also ends if this peer gains nothing on the other one. Raises
         NetworkError."""
         previous_gap = math.inf
+        state_bytes = StateShape.of(applier.ledger.state).download_bytes(applier.context.run)
         with contextlib.ExitStack() as stack:
             lag = None
             while True:
@@ -43,9 +45,12 @@ class Replayer:
                     return False
                 await self._compare_digests(applier, steps)
                 gap = _gap(applier, steps, peer_id)
+                is_fetching = self._backlog.is_long(applier.fragment)
+                if applier.is_large and gap > 1 and not is_fetching and await _lacks_rollback_target(applier, steps):
+                    return False
                 for step in steps:
                     missing = _missing_bytes(applier, steps, peer_id)
-                    if applier.is_damaged or (self.is_costly(applier) and missing > applier.ledger.state.num_bytes):
+                    if applier.is_damaged or (self.is_costly(applier) and missing > state_bytes):
                         return False
                     # A few bytes are slow only by a line's delay, for which rounds wait (commits/line_delays.py).
                     is_much = self.is_costly(applier) or (gap > 1 and in_chunks(missing) >= 1)
@@ -74,6 +79,18 @@ class Replayer:
             applier.mark_damaged("differ from those that the other peers have made from the same round")
         elif len(steps) == 1:
             raise BadMessage("another state from the same commit")
+
+
+async def _lacks_rollback_target(applier: Applier, steps: Sequence[ReplayStep]) -> bool:
+    """Whether a replay would have to download an earlier state, which costs as much as the newest one."""
+    context = applier.context
+    state = applier.ledger.state
+    for step in steps:
+        amendment = step.commit.proposal.amendment
+        if amendment is not None and state.control.is_rolled_back_by(amendment):
+            saved = await context.spool.run(lambda: context.saved.tips(state.fragment))
+            return all(tip.digest not in amendment.rollback_digests for tip in saved)
+    return False
 
 
 def _gap(applier: Applier, steps: Sequence[ReplayStep], peer_id: str) -> int:

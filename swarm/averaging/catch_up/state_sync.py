@@ -9,18 +9,22 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import statistics
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from functools import partial
 
 from swarm.averaging.catch_up.backlog import Backlog, Lag
 from swarm.averaging.catch_up.departure import Departures, KeepHistory
 from swarm.averaging.catch_up.download import Download, Offer, OnProgress, ask_offer
-from swarm.averaging.catch_up.partial_state import StateInMemory, StateOnDisk, StateShape
+from swarm.averaging.catch_up.partial_state import StateOnDisk, StateShape
 from swarm.averaging.catch_up.patience import Patience
 from swarm.averaging.catch_up.reconcile import UNANSWERED_RETRY_S, reconcile_with
 from swarm.averaging.catch_up.replay import furthest_holder
 from swarm.averaging.catch_up.replayer import Replayer, is_large
+from swarm.averaging.catch_up.rewind import replay_from_common_state
 from swarm.averaging.catch_up.tips import ATTEST_S, MAX_TIP_QUERIES, TIP_RETRY_S, AttestedTip, choose_tip
 from swarm.averaging.catch_up.transfer import SPOOL_POLL_S, Transfer
 from swarm.averaging.commits.apply import Applier
@@ -59,6 +63,8 @@ class Synchroniser:
         """fragment -> for each download of a preferred history, the peers that attest it"""
         self._joining: set[int] = set()
         """fragments that `sync_fragment` has yet to bring level"""
+        self.unsaved: dict[int, int] = {}
+        """fragment -> version of a finished download, whose file stays until a checkpoint replaces it"""
         self._turn = asyncio.Lock()
         self._loading = asyncio.Semaphore(context.retention.max_rounds)
         """limits the downloaded states that are in memory besides those that they replace"""
@@ -74,6 +80,7 @@ class Synchroniser:
         """Catch up in one fragment if others have more tokens of it, or if this peer's start is not the run's. False:
         that was not necessary. Raises StateError."""
         index = applier.fragment
+        await self._resume(applier)
         await self._listen(index)
         newest = max((tip.tokens for tip in self._usual_tips(index, self.tips(index)).values()), default=-1)
         is_behind = newest > applier.ledger.state.tokens or not applier.start_is_valid
@@ -87,13 +94,33 @@ class Synchroniser:
                 while self._joining and self.replayer.is_costly(applier):  # or it would fall behind again
                     await asyncio.sleep(SPOOL_POLL_S)
                     await self._replay_newest(applier)
-        await self._discard_download(applier)
+        await self.discard_download(StateShape.of(applier.ledger.state))
         return is_behind
+
+    async def _resume(self, applier: Applier) -> None:
+        """Take the state that an earlier process has downloaded, if no checkpoint has followed it."""
+        context = self._context
+        own = applier.ledger.state
+        file = StateOnDisk.find(context.spool, StateShape.of(own))
+        if file is None or (applier.start_is_valid and file.tip.tokens <= own.tokens):
+            return
+        read = partial(context.saved.open, own, file.tip.digest, in_files=context.retention.in_files)
+        async with self._loading:
+            if state := await context.spool.run(read):
+                await applier.adopt(state)
+                self.unsaved[state.fragment] = state.version
+
+    async def on_checkpoint(self, versions: Mapping[int, int]) -> None:
+        """These versions of the fragments have been saved."""
+        for applier in self._appliers():
+            if versions.get(applier.fragment, -1) >= self.unsaved.get(applier.fragment, math.inf):
+                del self.unsaved[applier.fragment]
+                await self.discard_download(StateShape.of(applier.ledger.state))
 
     async def _join(self, applier: Applier, *, has_holder: bool) -> None:
         if applier.start_is_valid and await self._replay_newest(applier):
             return
-        patience = Patience(is_large=is_large(applier))
+        patience = Patience(is_large=applier.is_large)
         while True:
             try:
                 return await self.download(applier, on_progress=patience.on_progress)
@@ -130,56 +157,76 @@ class Synchroniser:
         """Download the swarm's newest tip, or that of the peer `source`, and switch to it, keeping the drift; but only
         where its history is preferred to this peer's. Raises StateError, after which another call resumes."""
         index = applier.fragment
-        offer, attested = await self._choose(StateShape.of(applier.ledger.state), source)
-        if not await self._is_preferred(applier, offer.manifest, attested.peers):
+        shape = StateShape.of(applier.ledger.state)
+        offer, attested = await self._choose(shape, source)
+        if not (found := await self._if_preferred(applier, offer.manifest, attested.peers)):
             return
         if self.is_downloading_from(applier, attested.peers):
             return  # this peer has heard of the same history from a known peer and from a stranger
-        under_way = self._moving[index]
-        attesting = set(attested.peers)
-        donors = self._donors(index, attested)
-        under_way.append(attesting)
+        with self._transferring(index, attested.peers), self.backlog.track(applier) as lag, ExitStack() as turn:
+            if await self._wait_for_turn(lag, turn):
+                offer, attested = await self._choose(shape, source)
+                if not (found := await self._if_preferred(applier, offer.manifest, attested.peers)):
+                    return
+            self.unsaved.pop(index, None)
+            if not (applier.is_large and await self._rewind(applier, lag, found, attested)):
+                await self._download(applier, lag, offer, attested, turn, on_progress)
+            turn.close()
+            await self._replay_newest(applier)
+        if index not in self._joining:
+            await self.discard_download(shape)
+
+    async def _rewind(self, applier: Applier, lag: Lag, found: Reconciliation, attested: AttestedTip) -> bool:
+        compared_digest = applier.ledger.state.digest
+        state = await replay_from_common_state(applier, lag, found, attested.tip.digest, attested.peers[0])
+        if state is not None:
+            self.backlog.on_downloaded(lag)
+            await self._adopt(applier, state, attested.peers, chosen_over=compared_digest)
+        return state is not None
+
+    async def _download(
+        self, applier: Applier, lag: Lag, offer: Offer, attested: AttestedTip, turn: ExitStack, on_progress: OnProgress
+    ) -> None:
+        index = applier.fragment
+        compared_digest = applier.ledger.state.digest
+        transfer = Transfer(self._context, lag, self._donors(index, attested), uses_disk=len(self._moving[index]) == 1)
+        tip = await transfer.begin(offer)
+        await transfer.fetch(on_progress)
+        turn.close()
+        self._on_downloaded(index, attested)
+        # By now no peer stands at that state, so a second choice would have less to go by than the first.
+        is_chosen = lag.is_long and (tip == offer.manifest.tip or not self._has_strangers)
+        async with self._loading:
+            state = await transfer.load()
+            await self._adopt(applier, state, attested.peers, chosen_over=compared_digest if is_chosen else None)
+            if lag.is_long and applier.history.includes(tip.version, tip.digest):
+                await transfer.save(state)
+                self.unsaved[index] = tip.version
+        self.backlog.on_downloaded(lag)
+
+    @contextlib.contextmanager
+    def _transferring(self, index: int, attesting: Sequence[str] = ()) -> Iterator[None]:
+        self._moving[index].append(set(attesting))
         try:
-            with self.backlog.track(applier) as lag, contextlib.ExitStack() as turn:
-                if await self._wait_for_turn(lag, turn):
-                    offer, attested = await self._choose(StateShape.of(applier.ledger.state), source)
-                    if not await self._is_preferred(applier, offer.manifest, attested.peers):
-                        return
-                    donors = self._donors(index, attested)
-                compared_digest = applier.ledger.state.digest
-                transfer = Transfer(lag, donors, uses_disk=len(under_way) == 1)
-                tip = await transfer.begin(offer)
-                await transfer.fetch(on_progress)
-                turn.close()
-                self._on_downloaded(index, attested)
-                # By now no peer stands at that state, so a second choice would have less to go by than the first.
-                is_chosen = lag.is_long and (tip == offer.manifest.tip or not self._has_strangers)
-                async with self._loading:
-                    chosen_over = compared_digest if is_chosen else None
-                    await self._adopt(applier, await transfer.load(), attested.peers, chosen_over=chosen_over)
-                await self._replay_newest(applier)
+            yield
         except OSError as error:
-            raise StateError(
-                f"fragment {index}: its download cannot be stored",
-                why=str(error),
-                do="free some disk space, and start again",
-            ) from None
+            advice = "free some disk space, and start again"
+            raise StateError(f"fragment {index}: its download cannot be stored", why=str(error), do=advice) from None
         except StateError:
-            self._failed[donors[0]] += 1
+            self._failed.update(attesting[:1])
             raise
         finally:
-            under_way.remove(attesting)
-        if index not in self._joining:  # a new peer has no checkpoint until all fragments have arrived
-            await self._discard_download(applier)
+            self._moving[index].remove(set(attesting))
 
-    async def _wait_for_turn(self, lag: Lag, turn: contextlib.ExitStack) -> bool:
+    async def _wait_for_turn(self, lag: Lag, turn: ExitStack) -> bool:
         """Large fragments are downloaded one at a time, until `turn` is closed. Each then uses the donors that are
         online by that time, and donors who vanish with their snapshots cost only one fragment. An interrupted download
         does not wait, since its snapshot would expire. Returns whether this call had to wait."""
-        state = lag.applier.ledger.state
-        if not is_large(lag.applier) or StateOnDisk.find(self._context.spool, StateShape.of(state)) is not None:
+        has_file = StateOnDisk.find(self._context.spool, lag.shape) is not None
+        if not is_large(lag.shape) or (has_file and lag.shape.fragment not in self.unsaved):
             return False
-        lag.state_bytes = state.num_bytes
+        lag.state_bytes = lag.shape.download_bytes(self._context.run)
+        lag.result_bytes = 0
         must_wait = self._turn.locked()
         await self._turn.acquire()
         turn.callback(self._turn.release)
@@ -191,23 +238,23 @@ class Synchroniser:
         is_theirs = not self._has_strangers or not attesting.isdisjoint(peers)
         return bool(attesting) and is_theirs and self.replayer.is_costly(applier)
 
-    async def _discard_download(self, applier: Applier) -> None:
+    async def discard_download(self, shape: StateShape) -> None:
         """Delete the file of a download that is no longer needed."""
-        if not self._moving[applier.fragment]:
-            earlier = StateOnDisk.find(self._context.spool, StateShape.of(applier.ledger.state))
-            if earlier is not None:
-                await earlier.remove()
+        is_needed = self._moving[shape.fragment] or shape.fragment in self.unsaved
+        if not is_needed and (earlier := StateOnDisk.find(self._context.spool, shape)):
+            await earlier.remove()
 
-    async def _is_preferred(self, applier: Applier, manifest: Manifest, donors: list[str]) -> bool:
+    async def _if_preferred(self, applier: Applier, manifest: Manifest, donors: list[str]) -> Reconciliation | None:
+        """How that history is related to this peer's, or None if this peer stays in its own."""
         if applier.is_damaged:
-            return manifest.tokens >= applier.ledger.state.tokens
+            return Reconciliation() if manifest.tokens >= applier.ledger.state.tokens else None
         if applier.start_is_valid and not _outranks(manifest, applier.voters.must_outrank(applier.ledger.state)):
-            return False
+            return None
         found = await self._reconcile(applier, manifest.tip, donors)
         if applier.start_is_valid and not applier.prefers_history(manifest, found):
             self.departures.on_refused(applier, manifest.tip, found)
-            return False
-        return True
+            return None
+        return found
 
     def _donors(self, index: int, attested: AttestedTip) -> list[str]:
         """The peers that know the tip, and those that may be about to reach it."""
@@ -270,25 +317,67 @@ class Synchroniser:
         is_doubted = asyncio.get_running_loop().time() - last < SWITCHING_S
         return is_doubted or bool(self._moving[fragment]) or self.backlog.is_long(fragment)
 
-    async def fetch(self, shape: StateShape, *, better_than: Ranked | None) -> tuple[GlobalState, list[str]] | None:
-        """(state of the newest tip, peers that know the tip) of a fragment that this peer does not hold; None: it is no
-        better than `better_than`. Raises StateError."""
+    async def fetch(self, shape: StateShape, *, better_than: Ranked | None) -> GlobalState | None:
+        """A recent state of a fragment that this peer does not hold, or None if it is no better than `better_than`.
+        Call `discard_download` once it is saved. Raises StateError."""
         patience = Patience()
         while True:
             offer, attested = await self._choose(shape, None)
             if not _outranks(offer.manifest, better_than):
                 return None
-            download = Download(self._context.endpoint, shape, offer, attested.peers)
-            partial = StateInMemory(shape)
             try:
-                await download.fetch(partial, attested.peers, self._context.windows, patience.on_progress)
+                with self._transferring(shape.fragment), self.backlog.track(shape) as lag:
+                    state = await self._copy(lag, offer, attested.peers, patience.on_progress)
             except StateError:
                 self._failed[attested.peers[0]] += 1
                 if not await patience.retries():
                     raise
             else:
                 self._on_downloaded(shape.fragment, attested)
-                return await download.load(partial), attested.peers
+                return state if _outranks(Manifest.of(state), better_than) else None
+
+    async def fetch_earlier(self, like: GlobalState, digest: str, donors: Sequence[str]) -> GlobalState:
+        """The state to which a rollback returns, from this peer's disk if it is there. Raises StateError."""
+        context = self._context
+        shape = StateShape.of(like)
+        async with self._loading:
+            read = partial(context.saved.open, like, digest, in_files=context.retention.in_files)
+            if state := await context.spool.run(read):
+                return state
+        versions = [tip.version for tip in self._known_tips(self.tips(like.fragment)).values()]
+        if is_large(shape) and statistics.median_low(versions or [0]) > like.version + 1:
+            raise StateError("this peer catches up first, since the newest state may be rolled back already")
+        offer = (await Download.begin(context.endpoint, shape, digest, donors)).offer
+        applier = next((one for one in self._appliers() if one.fragment == like.fragment), None)
+        is_nested = any(self._moving[shape.fragment])  # a replay within a download may have the turn already
+        with self._transferring(shape.fragment), self.backlog.track(applier or shape) as lag, ExitStack() as turn:
+            if not is_nested:
+                await self._wait_for_turn(lag, turn)
+            state = await self._copy(lag, offer, donors, lambda done, total: None, is_exact=True)
+        if applier is not None and is_large(shape):
+            self.unsaved[shape.fragment] = like.version + 1
+        await self.discard_download(shape)
+        return state
+
+    async def _copy(
+        self, lag: Lag, offer: Offer, donors: Sequence[str], on_progress: OnProgress, *, is_exact: bool = False
+    ) -> GlobalState:
+        uses_disk = is_large(lag.shape) and len(self._moving[lag.shape.fragment]) == 1
+        transfer = Transfer(self._context, lag, donors, uses_disk=uses_disk)
+        await transfer.begin(offer, is_exact=is_exact)
+        await transfer.fetch(on_progress)
+        state = await transfer.load()
+        await transfer.save(state)
+        self.backlog.on_downloaded(lag)
+        return state
+
+    def lacks_trusted_holder(self, state: GlobalState) -> bool:
+        """Whether others have trained the fragment, but all peers that could tell this newcomer so are gone."""
+        trusted = set(self._context.trusted)
+        if state.tokens or not self._has_strangers or not trusted or trusted & self._context.directory.alive().keys():
+            return False
+        tips = self.tips(state.fragment)
+        return any(tip.tokens for tip in tips.values()) and self._depends_on_strangers(state.fragment, tips)
 
     def tips(self, index: int) -> dict[str, Tip]:
         """Peer -> tip of those that hold the fragment, and of those with a spare copy that is newer than all of them:

@@ -1,16 +1,22 @@
-"""Brings one fixed state of a held fragment to this peer's disk, with the results of all rounds that follow it."""
+"""Brings one fixed state to this peer's disk, for a catch-up, a rollback or a spare copy.
+
+A catch-up also gets the results of all rounds that follow that state.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Sequence
 
 from swarm.averaging.catch_up.backlog import Lag
 from swarm.averaging.catch_up.download import Download, Offer, OnProgress, StateGone
-from swarm.averaging.catch_up.partial_state import PartialState, StateOnDisk, StateShape, temporary_state
+from swarm.averaging.catch_up.partial_state import PartialState, StateOnDisk, temporary_state
 from swarm.averaging.catch_up.replay import fetch_commits, furthest_holder
 from swarm.averaging.catch_up.tips import peers_with_tip
+from swarm.averaging.commits.apply import Applier
+from swarm.averaging.commits.context import Context
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import NetworkError, StateError
 from swarm.network.wire.background_tasks import cancel_and_wait
@@ -22,54 +28,57 @@ log = logging.getLogger(__name__)
 
 
 class Transfer:
-    def __init__(self, lag: Lag, donors: Sequence[str], *, uses_disk: bool) -> None:
+    def __init__(self, context: Context, lag: Lag, donors: Sequence[str], *, uses_disk: bool) -> None:
         """`donors` hold the history that this peer follows. Without `uses_disk`, it cannot be resumed."""
+        self._context = context
         self._lag = lag
-        self._applier = lag.applier
-        self._context = lag.applier.context
-        self._shape = StateShape.of(lag.applier.ledger.state)
+        self._shape = lag.shape
         self._donors = donors
         self._uses_disk = uses_disk
+        self._is_exact = False
         self._download: Download
         self._partial: PartialState
 
-    async def begin(self, newest: Offer) -> Tip:
-        """Choose the state: that of an interrupted transfer, the snapshot that a donor offers, or the `newest` one.
-        Raises StateError."""
-        spool = self._context.spool
-        in_files = self._context.retention.in_files
-        earlier = StateOnDisk.find(spool, self._shape, in_files=in_files) if self._uses_disk else None
-        if earlier is not None:
-            if await self._begin_at(earlier.tip):
-                self._partial = earlier
-                return earlier.tip
-            await earlier.remove()
-        snapshot = newest.snapshot
-        is_useful = snapshot is not None and snapshot.version > self._applier.ledger.state.version
-        if not (snapshot and is_useful and await self._begin_at(snapshot)):
-            self._download = Download(self._context.endpoint, self._shape, newest, self._donors)
+    async def begin(self, offer: Offer, *, is_exact: bool = False) -> Tip:
+        """Choose the state: that of an interrupted transfer, the snapshot that a donor names, or the offered one. With
+        `is_exact`, only the last will do. Raises StateError."""
+        context = self._context
+        self._is_exact = is_exact
+        self._download = Download(context.endpoint, self._shape, offer, self._donors)
+        earlier = StateOnDisk.find(context.spool, self._shape) if self._uses_disk else None
+        if not is_exact and not (earlier and await self._begin_at(earlier.tip)):
+            own_version = self._lag.applier.ledger.state.version if self._lag.applier else 0
+            if offer.snapshot is not None and offer.snapshot.version > own_version:
+                await self._begin_at(offer.snapshot)
         tip = self._download.manifest.tip
-        if self._uses_disk and (in_files or spool.has_room(self._applier.ledger.state.num_bytes)):
-            self._partial = StateOnDisk(spool, self._shape, tip, in_files=in_files)
+        if earlier is not None and earlier.tip != tip:
+            await earlier.remove()
+            earlier = None
+        if self._uses_disk and (earlier or context.retention.in_files or context.spool.has_room(self._shape.num_bytes)):
+            in_files = context.retention.in_files or self._lag.applier is None
+            start = context.saved.header_bytes
+            self._partial = StateOnDisk(context.spool, self._shape, tip, in_files=in_files, start=start)
         else:
-            self._partial = temporary_state(self._shape, self._context.state_spool)
+            self._partial = temporary_state(self._shape, context.state_spool)
         return tip
 
     async def fetch(self, on_progress: OnProgress) -> None:
         """Raises StateError and OSError."""
         lag = self._lag
-        size = self._applier.ledger.state.num_bytes
-        lag.digest = self._download.manifest.digest
+        size = self._shape.download_bytes(self._context.run)
+        weight_bytes = 4 * self._shape.numel
+        lag.tip = self._download.manifest.tip
         lag.result_bytes = 0
 
         def count(done: int, total: int) -> None:
-            lag.state_bytes = size * (total - done) // total
+            vectors = done / total * (1 + self._shape.num_buffers)  # the weights come first, and are never packed
+            buffer_share = max(0.0, vectors - 1) / max(1, self._shape.num_buffers)
+            lag.state_bytes = round(size - min(1.0, vectors) * weight_bytes - buffer_share * (size - weight_bytes))
             on_progress(done, total)
 
-        tasks = [
-            asyncio.ensure_future(self._download.fetch(self._partial, self._donors, self._context.windows, count)),
-            asyncio.ensure_future(self._spool_results(self._download.manifest.tip)),
-        ]
+        tasks = [asyncio.ensure_future(self._download.fetch(self._partial, self._donors, self._context.windows, count))]
+        if lag.applier is not None and not self._is_exact:
+            tasks.append(asyncio.ensure_future(self._spool_results(lag.applier, lag.tip)))
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             await next(task for task in tasks if task in done)
@@ -81,9 +90,17 @@ class Transfer:
         """Raises StateError and OSError."""
         return await self._download.load(self._partial)
 
+    async def save(self, state: GlobalState) -> None:
+        """Make the file of the loaded `state` a saved state, which needs no donor after a restart."""
+        file = self._partial
+        if isinstance(file, StateOnDisk):
+            with contextlib.suppress(OSError):
+                await self._context.spool.run(lambda: self._context.saved.complete(file.name, state))
+
     async def _begin_at(self, tip: Tip) -> bool:
         """Begin with an earlier state, if it belongs to the donors' history and one of them still has it."""
-        if self._applier.start_is_valid and self._applier.history.attests(tip.version, tip.digest):
+        applier = self._lag.applier
+        if applier is not None and applier.start_is_valid and applier.history.attests(tip.version, tip.digest):
             return False
         knowing = await self._knowing(tip)
         if not knowing:
@@ -97,18 +114,18 @@ class Transfer:
     async def _knowing(self, tip: Tip) -> list[str]:
         return await peers_with_tip(self._context.endpoint, self._donors, fragment=self._shape.fragment, tip=tip)
 
-    async def _spool_results(self, base: Tip) -> None:
+    async def _spool_results(self, applier: Applier, base: Tip) -> None:
         """Write the results that follow `base` to disk, until there is no more room. Raises StateError if the donors
         have abandoned that state."""
-        results = self._applier.results
+        results = applier.results
         version = base.version
         while True:
             await asyncio.sleep(SPOOL_POLL_S)
-            source = furthest_holder(self._applier, self._donors, after=version)
+            source = furthest_holder(applier, self._donors, after=version)
             if source is None:
                 continue
             try:
-                commits = await fetch_commits(self._applier, source, {"since": version})
+                commits = await fetch_commits(applier, source, {"since": version})
                 if commits and version == base.version and commits[0].proposal.base != base.digest:
                     if await self._knowing(base):
                         continue

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 
@@ -30,6 +32,7 @@ class KnownAmendments:
         """fragment -> the state to which a rollback returns; this peer serves it to others"""
         self.fetch: FetchState = _no_state
         """set by the averager, since downloads depend on this package"""
+        self._fetching = defaultdict[int, asyncio.Lock](asyncio.Lock)
 
     def take(self, amendment: Amendment) -> bool:
         """Keep an amendment if it is newer than all known ones. Raises BadMessage if it is newer and not valid."""
@@ -74,9 +77,10 @@ class KnownAmendments:
 
     async def earlier_state(self, state: GlobalState, digest: str, donors: Sequence[str]) -> GlobalState:
         """The state of the same fragment with this digest, downloaded if necessary. Raises NetworkError."""
-        held = self.earlier_states.get(state.fragment)
-        if held is None or held.digest != digest:
-            held = self.earlier_states[state.fragment] = await self.fetch(state, digest, donors)
+        async with self._fetching[state.fragment]:  # the commit often arrives during the download
+            held = self.earlier_states.get(state.fragment)
+            if held is None or held.digest != digest:
+                held = self.earlier_states[state.fragment] = await self.fetch(state, digest, donors)
         return held
 
 

@@ -19,6 +19,7 @@ from swarm.averaging.commits.history import CommitHistory, Reconciliation
 from swarm.averaging.commits.known_peers import KnownPeers
 from swarm.averaging.commits.memory_check import MemoryCheck
 from swarm.averaging.commits.messages import Commit
+from swarm.averaging.commits.model_rank import ModelRank
 from swarm.averaging.commits.own_share import OwnShare
 from swarm.averaging.commits.result_fetcher import OversizedResult, ResultFetcher, check_sizes
 from swarm.averaging.commits.result_log import ResultLog
@@ -62,12 +63,13 @@ class Applier:
         ledger: Ledger,
         history: CommitHistory | None = None,
         start_is_valid: bool = True,
+        is_large: bool = False,
         gets_results_pushed: Callable[[str], bool] = lambda proposal_id: False,
         seconds_in: Callable[[str], float | None] = lambda proposal_id: None,
-        on_applied: Callable[[Commit], None] = lambda commit: None,
+        on_applied: Callable[[Commit, GlobalState], None] = lambda commit, base: None,
     ) -> None:
         """`gets_results_pushed(proposal id)` says whether reducers push the results of that proposal to this peer.
-        `seconds_in` says how long it has been a member of it. `on_applied` is called with each applied commit."""
+        `seconds_in` says how long it has been a member of it. `on_applied` gets each applied commit and its base."""
         self.fragment, self.layout, self.ledger = fragment, layout, ledger
         if history is None:
             history = CommitHistory()
@@ -75,6 +77,8 @@ class Applier:
         self.history = history
         self.start_is_valid = start_is_valid
         """False if this machine's initial weights are not the run's, so that it must download the state first"""
+        self.is_large = is_large
+        """Whether the fragment's bytes take long on any home line"""
         self.is_damaged = False
         """The state is not what its commits make. It is not served, and a download replaces it"""
         self._memory = MemoryCheck()
@@ -85,7 +89,7 @@ class Applier:
         self.max_claimed_tokens = max_claimed_tokens(context.run)
         self.voters = make_voters(context, fragment, is_new_run=ledger.state.version == 0)
         self.known = KnownPeers(context, ledger, history, self.voters)
-        result_log = ResultLog(context.spool, fragment, ledger.state.num_bytes)
+        result_log = ResultLog(context.spool, fragment, ledger.state.num_bytes, context.precautions)
         self.results = ResultFetcher(context, layout, result_log, gets_results_pushed)
         self.context, self._on_applied = context, on_applied
         self._worse = ""
@@ -95,6 +99,7 @@ class Applier:
         """hash of a commit whose results no peer had, and when that was"""
         self._amended = NO_CHANGES, context.run
         self._own_share = OwnShare(context.run, fragment=fragment, emit=context.emit)
+        self._model_rank = ModelRank(context)
         self._drift_age = DriftAge(ledger)
         self._lock = asyncio.Lock()
 
@@ -198,10 +203,17 @@ class Applier:
                 self.voters.on_history_switched()
             self.history.add(commit, state.digest)
             self.roster_before = base.control.roster
-        self._on_applied(commit)
+        self._on_applied(commit, base)
         seconds = clock() - began_at
         self._emit_round(commit, seconds, counted=self._own_share.record(kept))
         return True
+
+    async def recompute(self, base: GlobalState, commit: Commit, source: str) -> GlobalState:
+        """The state that a commit of another history makes, without moving to it. Raises NetworkError."""
+        self._check_proposal(commit, base)
+        encoded, earlier = await self._fetch(base, commit, source)
+        async with self.context.applying:
+            return await self._make_state(base, commit, encoded, earlier)
 
     def _choose_base(self, commit: Commit, backers: Collection[str]) -> GlobalState | None:
         """The state to which the commit is applied: the newest, or the one before if it may replace the newest commit.
@@ -219,12 +231,16 @@ class Applier:
         is_final = finality.is_final(run, base, proposal.amendment)
         if is_final and self._progress_of(commit, base) >= finality.max_closing_tokens(run, base, commit.contributions):
             return None
+        self._check_proposal(commit, base)
+        return base
+
+    def _check_proposal(self, commit: Commit, base: GlobalState) -> None:
+        proposal = commit.proposal
         if not proposal.has_right_bits(self.run_at(base), base.tokens):
             raise BadMessage("a commit of a round with other bits a value")
-        if not proposal.has_right_seating(run, base):
+        if not proposal.has_right_seating(self.context.run, base):
             raise BadMessage("a commit of a round with another roster")
         self.context.amendments.check_proposal(proposal, base)
-        return base
 
     async def _fetch(self, base: GlobalState, commit: Commit, source: str) -> tuple[list[Blob], GlobalState | None]:
         """The commit's results, and the state to which it rolls back, if any."""
@@ -381,7 +397,10 @@ class Applier:
 
     def prefers_history(self, other: Manifest, found: Reconciliation) -> bool:
         """Whether this peer leaves its history for the one that leads to `other`. `found`: how they are related."""
-        decision = fork_choice.choose(self.voters.view_of(self.history, self.ledger.state, other, found))
+        view = self.voters.view_of(self.history, self.ledger.state, other, found)
+        if self.is_large:
+            view = replace(view, is_model_outranked=self._model_rank.is_outranked(view))
+        decision = fork_choice.choose(view)
         log.info(
             "fragment %d: %s version %d (%s), by %s",
             self.fragment,

@@ -22,6 +22,7 @@ from swarm.averaging.commits.request_windows import RequestWindows
 from swarm.averaging.commits.stale_work import DiscardReport
 from swarm.averaging.commits.upload_meter import UploadMeter
 from swarm.averaging.state.roster import Roster
+from swarm.averaging.state.saved_states import SavedStates
 from swarm.averaging.state.state_source import WindowCache
 from swarm.averaging.state.turns import FragmentTurns, SlowUploads
 from swarm.averaging.state.unlinked import UnlinkedReducers
@@ -30,9 +31,11 @@ from swarm.errors import PeerRefused
 from swarm.events import Event, Warning
 from swarm.host.blobs import Blob, LazyBytes
 from swarm.host.hardware.retention import FULL_RETENTION, ROUND_BUFFER_BYTES, Retention
+from swarm.host.hardware.write_budget import DailyAllowance
 from swarm.host.spool import MemorySpool, Scratch, Spool
 from swarm.network.access.reputation import Reputation
 from swarm.network.wire.keys import Keypair
+from swarm.network.wire.records import Tip
 
 T = TypeVar("T")
 log = logging.getLogger(__name__)
@@ -72,6 +75,9 @@ class Context:
     lacks_text: Callable[[Collection[str]], bool] = lambda failed: False
     """whether a round without these peers would leave out a text that is due (averaging/texts/pacer.py)"""
     spool: Spool = field(default_factory=MemorySpool)
+    saved: SavedStates = field(default_factory=SavedStates)
+    precautions: DailyAllowance = field(init=False, default_factory=DailyAllowance)
+    """Limits what is written only in case a missing peer returns"""
     windows: RequestWindows = field(init=False, default_factory=RequestWindows)
     state_cache: WindowCache = field(init=False, default_factory=WindowCache)
     results: ResultStore = field(init=False)
@@ -106,6 +112,8 @@ class Context:
         self.discards = DiscardReport(self.emit)
         self.delays = LineDelays(self.endpoint, self.directory, self.spawn)
         self.applying = asyncio.Semaphore(self.retention.max_rounds)
+        self.own_tips: Callable[[], list[Tip | None]] = list
+        """As in this peer's status. The averager sets it"""
         self._in_rounds: Callable[[], Collection[int]] = tuple
         self._before_write: Callable[[int], None] = lambda fragment: None
 

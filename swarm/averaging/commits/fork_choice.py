@@ -89,6 +89,8 @@ class ForkView:
     """most of the newest committee has been at `other`"""
     has_half_of_votes: bool = False
     """the supporters of `other` have half of the live votes at `own`"""
+    is_model_outranked: bool | None = None
+    """see model_rank.py"""
 
 
 def choose(view: ForkView) -> ForkChoice:
@@ -146,6 +148,11 @@ def _has_full_rank(view: ForkView) -> bool:
     return is_fork and not view.has_older_peers and not _are_siblings(view)
 
 
+def _ranks_models(view: ForkView) -> bool:
+    is_comparable = view.own.rollback_tokens == view.other.rollback_tokens and not view.own.is_finished
+    return view.is_model_outranked is not None and _has_full_rank(view) and is_comparable
+
+
 def _is_outranked(view: ForkView) -> bool:
     """Tokens from before a rollback do not count. Two finished histories have nearly the same tokens, which would
     choose each fragment at random and so mix two models; their finishers choose all fragments alike."""
@@ -156,7 +163,7 @@ def _is_outranked(view: ForkView) -> bool:
         discarded = branch.rollback_tokens if is_full and view.own.rollback == view.other.rollback else 0
         return finisher, branch.tokens - discarded, -int(branch.digest, 16)
 
-    return rank(view.other) > rank(view.own)
+    return bool(view.is_model_outranked) if _ranks_models(view) else rank(view.other) > rank(view.own)
 
 
 def _follows_from_start(view: ForkView) -> bool:
@@ -174,6 +181,8 @@ def _is_short(view: ForkView) -> bool:
 
 
 def _has_fewer_votes(view: ForkView, *, is_outranked: bool) -> bool:
+    if _ranks_models(view) and len(view.own.supporters) == len(view.other.supporters):
+        return is_outranked  # their weights differ slightly, and differently in each fragment
     weights = view.weights
     if not weigh(weights, view.other.supporters):
         if weigh(weights, view.own.supporters):

@@ -33,6 +33,11 @@ class RequestWindows:
         self._urgent: list[_Request] = []
         self._waiting: list[_Request] = []
 
+    @property
+    def is_waiting(self) -> bool:
+        """Whether any request is unanswered."""
+        return bool(self._open)
+
     @contextlib.asynccontextmanager
     async def reserve(self, peers: Sequence[str], size: int, *, is_urgent: bool = False) -> AsyncIterator[str]:
         """Wait until one of `peers` has room for a request of `size` bytes, and yield that peer."""

@@ -1,7 +1,7 @@
 """Keeps the results of one fragment's rounds on disk, while this peer or another one may have to replay them.
 
 Writing all results would wear out the disk. So writing begins when a peer misses a round or catches up, and the files
-are deleted once as many bytes as the state has have followed: by then a download is cheaper than a replay.
+are deleted when it is back, or once they are as large as the state: by then a download is cheaper than a replay.
 
 A state in files consists of a checkpoint and the results since (state_source.py). Those are always written, in a
 seekable form, and stay for as long as a state reads them. After a crash, they are replayed without being fetched.
@@ -9,6 +9,7 @@ seekable form, and stay for as long as a state reads them. After a crash, they a
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import hashlib
 import logging
@@ -21,10 +22,12 @@ from weakref import WeakValueDictionary
 from swarm.averaging.commits.messages import Commit
 from swarm.codec.seekable import SeekablePart
 from swarm.host.blobs import Blob, LazyBytes
+from swarm.host.hardware.write_budget import DailyAllowance
 from swarm.host.spool import Spool
 
 MAX_LOGGED_STATES = 3
 """The limit of a log, in sizes of the state. A download stays within it if results take up to 3/4 of its rate"""
+MAX_WAITING_PEERS = 256
 SEEKABLE_SUFFIX = ".seek"
 
 log = logging.getLogger(__name__)
@@ -37,7 +40,9 @@ class _File(NamedTuple):
 
 
 class ResultLog:
-    def __init__(self, spool: Spool, fragment: int, state_bytes: int) -> None:
+    def __init__(self, spool: Spool, fragment: int, state_bytes: int, allowance: DailyAllowance | None = None) -> None:
+        """The `allowance` limits the writes for peers that are only absent."""
+        self._allowance = allowance or DailyAllowance()
         self._spool = spool
         self._prefix = f"result-{fragment}-"
         self._state_bytes = state_bytes
@@ -46,8 +51,10 @@ class ResultLog:
         for name, size in spool.sizes(self._prefix).items():
             if found := re.fullmatch(r"(\d+)-(\w+)", name.removeprefix(self._prefix).removesuffix(SEEKABLE_SUFFIX)):
                 self._files[found[2]] = _File(int(found[1]), name, size)
-        self._wanted_bytes = 0
-        """how many more bytes of results are written"""
+        self._wanted_bytes: dict[str, int] = {}
+        """peer id -> how many more bytes of results are written for it"""
+        self._is_requested = False
+        """Whether a peer has asked for results since the last commit"""
         self._newest: Commit | None = None
         self._newest_results: Mapping[str, Blob] = {}
         """Only the next commit shows whether every member has received these"""
@@ -57,9 +64,10 @@ class ResultLog:
     def __contains__(self, result_hash: str) -> bool:
         return result_hash in self._files or result_hash in self._newest_results
 
-    def keep(self) -> None:
-        """Record that a peer needs the results from here on."""
-        self._wanted_bytes = self._state_bytes
+    def keep(self, peer_id: str = "") -> None:
+        """Record that a peer needs the results from here on, until it signs a commit."""
+        self._is_requested = True
+        self._wanted_bytes[peer_id if len(self._wanted_bytes) < MAX_WAITING_PEERS else ""] = self._state_bytes
 
     def versions_after(self, version: int) -> int:
         return len({file.version for file in self._files.values() if file.version > version})
@@ -107,16 +115,27 @@ class ResultLog:
     async def on_commit(self, commit: Commit, results: Mapping[str, Blob]) -> None:
         """This peer has applied a commit, whose `results` are given by their hashes."""
         if self._newest is not None:
-            if self._newest.signers - commit.signers:
-                self.keep()
-            if self._wanted_bytes > 0:
-                self._wanted_bytes -= self._newest_bytes
-                await self.write(self._newest.proposal.version, self._newest_results)
+            absent = dict.fromkeys(self._newest.signers - commit.signers, self._state_bytes)
+            self._wanted_bytes = {
+                peer_id: left - self._newest_bytes
+                for peer_id, left in (self._wanted_bytes | absent).items()
+                if left > 0 and peer_id not in commit.signers
+            }
+            size = sum(map(len, self._newest_results.values()))
+            now = asyncio.get_running_loop().time()
+            if self._wanted_bytes and (self._is_requested or self._allowance.spend(size, now)):
+                await self.flush()
             else:
                 await self.clear(until=commit.proposal.version)
+        self._is_requested = False
         self._newest = commit
         self._newest_bytes = sum(map(len, results.values()))
         self._newest_results = {key: data for key, data in results.items() if key not in self._in_use}
+
+    async def flush(self) -> None:
+        """Write the results of the newest commit."""
+        if self._newest is not None:
+            await self.write(self._newest.proposal.version, self._newest_results)
 
     async def write(self, version: int, results: Mapping[str, Blob]) -> None:
         """Add results, and delete the oldest beyond the limit. Those that the disk has no room for are left out."""

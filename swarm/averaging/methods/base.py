@@ -70,6 +70,11 @@ class Method(ABC):
         return 0
 
     @property
+    def buffer_bytes(self) -> int:
+        """The bytes that a value of a buffer takes in a download."""
+        return 4
+
+    @property
     def limits(self) -> Limits:
         """How much further than one peer several peers may step."""
         return Limits(critical_peers=0.0, round_share=math.inf)

@@ -68,6 +68,10 @@ class LongRun(Method):
     """The share of the momentum's step that the LM head takes"""
 
     @property
+    def buffer_bytes(self) -> int:
+        return 1 if rules_of(self.run).rounds_momentum else 4
+
+    @property
     def limits(self) -> Limits:
         return Limits(math.sqrt(self.run.train.steps / self.steps_per_squared_peer), self.round_share)
 
@@ -88,7 +92,12 @@ class LongRun(Method):
         beta = 0.0 if result.restart else self.momentum(state, result.trained)
         velocity = (state.buffers[0][:] + result.average).mul_(beta)
         change = self.add_velocity(result.average, velocity, layout)
-        return descend(state.weights, change), (velocity,)
+        weights = descend(state.weights, change)
+        if self.buffer_bytes == 1:
+            from swarm.codec import byte_floats
+
+            byte_floats.round_(velocity, noise=weights)
+        return weights, (velocity,)
 
     def add_velocity(self, values: Tensor, velocity: Tensor, layout: FragmentLayout, *, times: float = 1.0) -> Tensor:
         """Add each tensor's share of `velocity` to `values`, in place."""

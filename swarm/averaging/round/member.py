@@ -67,6 +67,7 @@ class _Current:
     pushing: list[asyncio.Task[None]] = field(default_factory=list)
     sent: dict[tuple[str, str, int], tuple[dict[str, Any], Blob]] = field(default_factory=dict)
     """(reducer, proposal id, part) -> a push that has left this peer"""
+    reduced_parts: set[int] = field(default_factory=set)
     is_overdue: bool = False
     """its opener has timed out, and that was recorded"""
 
@@ -453,12 +454,13 @@ class Member:
     async def _push(self, current: _Current, proposal: RoundProposal, header: dict[str, Any], data: Blob) -> None:
         reducer = proposal.reducer_of(proposal.parts[header["part"]])
         clock = asyncio.get_running_loop().time
+        deadline_s = 2 * proposal.push_s * (len(proposal.parts) if self._applier.is_large else 1)
         while clock() < current.until:
             try:
                 if reducer == self._me:
                     await self.reducer.receive_contribution(header, data, sender=reducer)
                 else:
-                    await self._context.notify(reducer, "push", header, data, 2 * proposal.push_s)
+                    await self._context.notify(reducer, "push", header, data, deadline_s)
                     current.sent[reducer, proposal.id, header["part"]] = header, data
                 return
             except PeerGone:  # the round can still succeed over a new link
@@ -500,6 +502,10 @@ class Member:
         data = self._context.results.get(result.hash)
         if data is not None and self._is_current(proposal.id):
             self._applier.results.hold(part, data, result.hash)
+        current = self._current if self._is_current(proposal.id) else None
+        if current is not None and self._applier.is_large and part not in current.reduced_parts:
+            current.reduced_parts.add(part)  # the round's bytes advance
+            current.until = max(current.until, asyncio.get_running_loop().time() + self._patience_s(proposal))
         self._on_result(proposal, part, contributors, result)
 
     def on_commit(self, commit: Commit) -> None:

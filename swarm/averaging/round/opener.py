@@ -54,7 +54,7 @@ class Opener:
             is_stranger=applier.known.is_stranger,
             extra_s=member.stragglers.extra_s,
         )
-        self.result_collector = ResultCollector(context, member.reducer)
+        self.result_collector = ResultCollector(context, member.reducer, is_large=applier.is_large)
         self._attempting: tuple[str, asyncio.Task[tuple[Commit | None, set[str]]]] | None = None
 
     async def open(

@@ -343,8 +343,10 @@ class PartReducer:
         return worksheet
 
     async def _hand_over(self, peer_id: str, header: dict[str, Any], data: Blob) -> None:
+        proposal = self.proposal(header["id"]) if self._applier.is_large else None
+        deadline_s = MAX_WAIT_S * (len(proposal.parts) if proposal else 1)  # the other parts may be queued before it
         try:
-            await self._send(peer_id, "reduced", header, data, MAX_WAIT_S)
+            await self._send(peer_id, "reduced", header, data, deadline_s)
         except NetworkError:
             return  # it fetches the bytes by their hash once it hears of the commit
 

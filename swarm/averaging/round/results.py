@@ -29,7 +29,9 @@ log = logging.getLogger(__name__)
 class ResultCollector:
     """Collects one fragment's results, for one proposal at a time. `reducer` reduces this peer's own parts."""
 
-    def __init__(self, context: Context, reducer: PartReducer) -> None:
+    def __init__(self, context: Context, reducer: PartReducer, *, is_large: bool = False) -> None:
+        """With `is_large`, the deadline begins again with the result of each part."""
+        self._is_large = is_large
         self._context, self._reducer, self._me = context, reducer, context.keypair.peer_id
         self._proposal_id = ""
         self._results: dict[int, dict[ContributorTokens, PartResult]] = {}
@@ -66,12 +68,16 @@ class ResultCollector:
         deadline = loop.time() + proposal.push_s
         reducers = {proposal.reducer_of(part) for part in proposal.parts}
         others = (reducers | {proposal.members[member] for member, _ in contributors}) - {self._me}
+        num_results = 0
         while loop.time() < deadline:
             self._result_came.clear()
             made = [self._results.get(index, {}).get(contributors) for index in range(len(proposal.parts))]
             results = [result for result in made if result is not None]
             if len(results) == len(made):
                 return results
+            if self._is_large and len(results) > num_results:
+                num_results = len(results)
+                deadline = loop.time() + proposal.push_s
             if not all(self._context.endpoint.is_responsive(peer_id) for peer_id in others):
                 return None
             with contextlib.suppress(asyncio.TimeoutError):

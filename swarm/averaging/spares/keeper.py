@@ -1,6 +1,6 @@
 """Keeps this peer's spare copies fresh: which fragments to copy, when to renew a copy, and when to delete it.
 
-A copy is downloaded once. From then on it follows the fragment's commits, whose results any member of the round can
+A copy begins with the hub's weights, or is downloaded once. It then follows the commits, whose results any member can
 give. At 4 bits, a result has 0.51 bytes a value and the whole state 8. So a copy receives 0.51 bytes a value in each
 round, and the n holders together send that `SPARES` times; in the round itself each of them sends 2(n - 1)/n times
 that. Measured in a simulated swarm, in bytes that a holder sends a value and round, without copies and with them: one
@@ -23,6 +23,7 @@ from typing import TypeVar
 
 from swarm.averaging.catch_up.partial_state import StateShape
 from swarm.averaging.catch_up.replay import replay_commits
+from swarm.averaging.catch_up.replayer import is_large
 from swarm.averaging.catch_up.state_sync import Synchroniser
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
@@ -52,6 +53,8 @@ SOURCES = 2
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
+OpenStart = Callable[[int], GlobalState | None]
+"""Reads version 0 of a fragment without other peers, if that is possible. It may take long"""
 
 
 async def _run_now(function: Callable[[], T]) -> T:
@@ -68,10 +71,12 @@ class SpareKeeper:
         layouts: Mapping[int, FragmentLayout],
         synchroniser: Synchroniser,
         held: Callable[[], Collection[int]],
+        open_start: OpenStart | None = None,
     ) -> None:
         """`layouts`: of all fragments of the run; `held`: those that this peer holds or is about to hold."""
         self._context, self._store, self._layouts, self._held = context, store, layouts, held
         self._synchroniser = synchroniser
+        self._open_start = open_start
         self.copies = SpareCopies(store, held)
         self.keeps_all = False
         """whether to copy every fragment, and not only the assigned ones"""
@@ -141,7 +146,7 @@ class SpareKeeper:
         if now < self._full_until or newest <= (-1 if mine is None else mine.tokens):
             return False
         staying = any(s.tip(index) is not None and not s.leaving for s in self._alive().values())
-        return now >= self._not_before.get(index, now) or not staying
+        return not staying or (now >= self._not_before.get(index, now) and not self._synchroniser.backlog.behind())
 
     async def _make_room(self, index: int, wanted: Collection[int]) -> bool:
         """Delete copies that other peers should keep by now, if they exist more often than the fragment that needs the
@@ -160,11 +165,13 @@ class SpareKeeper:
         loop = asyncio.get_running_loop()
         began, write_s = loop.time(), 0.0
         try:
-            newer = await self._follow(index) or await self._download(index)
+            newer = await self._follow(index) or await self._start(index) or await self._download(index)
             if newer is not None and await self.copies.write(*newer):
                 write_s = budget.interval_s(self._store.size_bytes(index), began, all_bytes=all_bytes)
             elif newer is not None:
                 self._full_until = loop.time() + DISK_RETRY_S
+            if index not in self._held():
+                await self._synchroniser.discard_download(self._shape(index))
         except (NetworkError, StateError) as error:
             log.info("spare copy of fragment %d: %s", index, error)
         now = loop.time()
@@ -197,16 +204,20 @@ class SpareKeeper:
                 log.info("spare copy of fragment %d, commits of %s: %s", index, source[-6:], error)
         return (ledger.state, applier.history) if ledger.state is not state else None
 
-    async def _download(self, index: int) -> tuple[GlobalState, CommitHistory] | None:
-        mine = self._store.tips().get(index)
-        shape = StateShape(index, self._layouts[index].numel, self._num_buffers)
-        found = await self._synchroniser.fetch(shape, better_than=mine)
-        if found is None:
+    async def _start(self, index: int) -> tuple[GlobalState, CommitHistory] | None:
+        """The first copy of a large fragment that is not trained yet."""
+        is_new = index not in self._store.tips() and not any(tip.tokens for tip in self._copies(index).values())
+        if self._open_start is None or not is_new or not is_large(self._shape(index)):
             return None
-        state, _ = found
-        history = CommitHistory()
-        history.saw(state.version, state.digest)
-        return state, history
+        state = await asyncio.to_thread(self._open_start, index)
+        return None if state is None else (state, CommitHistory())
+
+    async def _download(self, index: int) -> tuple[GlobalState, CommitHistory] | None:
+        state = await self._synchroniser.fetch(self._shape(index), better_than=self._store.tips().get(index))
+        return None if state is None else (state, CommitHistory())
+
+    def _shape(self, index: int) -> StateShape:
+        return StateShape(index, self._layouts[index].numel, self._num_buffers)
 
     def _alive(self) -> dict[str, Status]:
         return self._context.directory.alive()

@@ -120,7 +120,8 @@ class Rebuilder:
         shape = StateShape(index, self._layouts[index].numel, outer_step.num_buffers(self._context.run))
         found = await self._synchroniser.fetch(shape, better_than=None)
         assert found is not None, "without `better_than` any tip is good enough"
-        return found[0]
+        await self._synchroniser.discard_download(shape)
+        return found
 
     def _others_tokens(self) -> dict[int, int]:
         """Fragment -> tokens, for the fragments that other peers hold."""

@@ -6,6 +6,7 @@ four times a day. A peer with its state in files may write more, since each roun
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 MAX_INTERVAL_S = 6.5 * 3600
@@ -13,6 +14,8 @@ MAX_APPENDED_ROUNDS = 40
 """A state in files gets a checkpoint after this many rounds, whatever the budget"""
 LONE_VALUES_PER_S = 500_000
 """Limits the rounds that a lone peer with its state in files opens by the clock, to about 80 GB a day"""
+PRECAUTION_BYTES = 20e9
+"""In a day, for the results that absent peers have missed and for the state before a split"""
 BEST_BYTES = 80e9
 """For the best checkpoints of a run, or of each day if the run takes longer"""
 
@@ -48,3 +51,22 @@ class WriteBudget:
 
     def steady_interval_s(self, num_bytes: int) -> float:
         return min(MAX_INTERVAL_S, 86_400 * num_bytes / self.bytes_per_day)
+
+
+@dataclass
+class DailyAllowance:
+    """For files that only shorten a catch-up, so that any write can be left out."""
+
+    bytes_per_day: float = PRECAUTION_BYTES
+    _day_began_at: float = -math.inf
+    _spent_bytes: int = 0
+
+    def spend(self, num_bytes: int, now: float) -> bool:
+        """Returns whether these bytes may be written."""
+        if now - self._day_began_at >= 86_400:
+            self._day_began_at = now
+            self._spent_bytes = 0
+        fits = self._spent_bytes + num_bytes <= self.bytes_per_day
+        if fits:
+            self._spent_bytes += num_bytes
+        return fits

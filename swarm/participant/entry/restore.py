@@ -12,11 +12,12 @@ from typing import Any
 import torch
 
 from swarm.averaging.averager import Averager
-from swarm.averaging.catch_up.donor import SNAPSHOT_PREFIX
 from swarm.averaging.commits.context import Context
+from swarm.averaging.spares.keeper import OpenStart
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
+from swarm.averaging.state.saved_states import SNAPSHOT_PREFIX
 from swarm.events import Warning
 from swarm.host.hardware.stay_awake import stay_awake
 from swarm.host.spool import SCRATCH_PREFIX, DiskSpool
@@ -28,6 +29,7 @@ from swarm.train.storage import checkpoint
 from swarm.train.storage.colleague_file import load_colleagues, save_colleagues_forever
 from swarm.train.storage.left_histories import keep_left_history
 from swarm.train.storage.paused import PausedState
+from swarm.train.storage.saved_files import SavedFiles
 from swarm.train.storage.spare_disk import SpareDisk, spare_budget_bytes
 from swarm.units import format_count
 
@@ -49,6 +51,7 @@ class LocalWeights:
     """as in `Rebuilder`; None: lost fragments are not rebuilt"""
     saved: checkpoint.Checkpoint | None = None
     """The newest checkpoint, if it has been opened already. `restore_state` empties it too"""
+    open_start: OpenStart | None = None
 
 
 @dataclass(frozen=True)
@@ -76,10 +79,11 @@ def restore_state(
     numels = {index: layout.numel for index, layout in layouts.items()}
     checkpoint_bytes = sum(state.num_bytes for state in held.states.values())
     in_files = context.retention.in_files
-    spool = DiskSpool(store.catch_up, reserved_bytes=(1 if in_files else 2) * checkpoint_bytes)
-    spool.remove(*spool.sizes(SNAPSHOT_PREFIX), *spool.sizes(SCRATCH_PREFIX))
+    spool = DiskSpool(store.catch_up, reserved_bytes=checkpoint_bytes)
+    for prefix in [".", SCRATCH_PREFIX, *(f"{SNAPSHOT_PREFIX}{index}-" for index in layouts.keys() - held.states)]:
+        spool.remove(*spool.sizes(prefix))
     checkpoint.remove_unfinished(store.checkpoints)
-    context = replace(context, spool=spool)
+    context = replace(context, spool=spool, saved=SavedFiles(store, spool))
     disk = SpareDisk(
         store.spares,
         room_bytes=spare_budget_bytes(spare_disk, store.folder),
@@ -131,6 +135,7 @@ def restore_state(
             spare_store=disk,
             specs=held.fragments,
             blocks_at=held.blocks_at,
+            open_start=held.open_start,
         )
         context.colleagues.add(load_colleagues(store))
         context.spawn(save_colleagues_forever(store, context.colleagues))

@@ -114,7 +114,7 @@ class ProgressReporter:
             return activity
         backlog = peer.averager.synchroniser.backlog.text if peer.averager is not None else ""
         if peer.averager is not None and peer.averager.awaits_round():
-            return Activity("waiting", f"for {backlog or 'an overdue round'}")
+            return Activity("waiting", "for an overdue round")
         if backlog:
             return Activity("training", f"and fetching {backlog}")
         if is_idle:
@@ -283,9 +283,11 @@ def loading_activity(
 
 
 def standby_activity(averager: Averager) -> Activity | None:
-    """The activity that a peer without a seat shows. None if it may train."""
+    """The activity that a peer shows while it has no seat, or is behind. None if it may train."""
     if averager.may_train():
         return None
+    if averager.standby.duty == "training":
+        return Activity("waiting", f"for {averager.awaited_state()}")
     if averager.standby.surplus.is_returning:
         return Activity("waiting", f"for {averager.synchroniser.backlog.text or 'the newest weights, to train again'}")
     if averager.standby.surplus.stands_by:

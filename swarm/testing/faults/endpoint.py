@@ -93,6 +93,7 @@ class Endpoint:
             elif len(answer[1]) > max_answer:
                 waiting.set_exception(BadMessage("an answer that is too long"))
             else:
+                self.bytes_received += len(answer[1])
                 waiting.set_result(answer)
 
         uplink = network.uplinks.get(peer_id)

@@ -188,10 +188,10 @@ class InvariantChecker:
     def _watch_commits(self, peer: Peer, applier: Applier) -> None:
         on_applied = applier._on_applied
 
-        def noted(commit: Commit) -> None:
+        def noted(commit: Commit, base: GlobalState) -> None:
             if not peer.process.dead:
                 self._applied(peer, applier, commit)
-            on_applied(commit)
+            on_applied(commit, base)
 
         applier._on_applied = noted
 

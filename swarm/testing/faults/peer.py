@@ -26,13 +26,13 @@ from swarm.config import SPOKEN_FORMATS, RunConfig
 from swarm.errors import NetworkError, StateError
 from swarm.events import Event
 from swarm.host.hardware.retention import Retention
-from swarm.host.spool import MemorySpool, Spool
 from swarm.host.store.run_store import RunStore
 from swarm.network.discovery.peer_directory import HEARTBEAT_S
 from swarm.network.discovery.peer_table import ALIVE_S, UNSURE_S
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Contact, Status
 from swarm.testing.faults.endpoint import Answer, Endpoint
+from swarm.testing.faults.files import LimitedSpool, SimulatedSpares, SimulatedStates
 from swarm.testing.faults.loop import StepLoop
 from swarm.testing.faults.network import Link, Network
 
@@ -69,11 +69,17 @@ class Disk:
     paused: tuple[Peer, dict[int, UnfinishedWork]] | None = None
     """the process that has paused, and its drift by fragment"""
     checkpoints: deque[dict[int, GlobalState]] = field(default_factory=lambda: deque(maxlen=KEPT_CHECKPOINTS))
-    spool: Spool = field(default_factory=MemorySpool)
+    spool: LimitedSpool = field(default_factory=LimitedSpool)
+    files: dict[str, GlobalState] = field(default_factory=dict)
+    """snapshots and finished downloads"""
+    spares: SimulatedSpares | None = None
     colleagues: list[str] = field(default_factory=list)
     amendment: Amendment | None = None
     earlier_states: dict[int, GlobalState] = field(default_factory=dict)
     """at the owner: the checkpoint to which its newest rollback returns"""
+
+    def in_checkpoints(self) -> list[GlobalState]:
+        return [state for states in [*self.checkpoints, self.earlier_states] for state in states.values()]
 
     def keep_left_history(self, states: Sequence[GlobalState], tokens: int) -> Path:
         self.left.append({state.digest for state in states})
@@ -171,6 +177,7 @@ class Peer(Endpoint):
             self.events.append,
             retention=keep,
             spool=self.disk.spool,
+            saved=SimulatedStates(self.disk.spool, self.disk.files, self.disk.in_checkpoints),
             nonce=lambda: f"{around.rng.getrandbits(64):016x}",
             trusted=self.disk.trusted,
             chance=random.Random(self.id),
@@ -225,7 +232,7 @@ class Peer(Endpoint):
         rng = random.Random(f"{self.id}/{self.process.name}")
         while True:
             await asyncio.sleep(self._every_s * rng.uniform(0.5, 1.5))
-            if self.averager.awaits_round():
+            if self.averager.awaits_round() or self.averager.awaited_state():
                 continue
             if self.training and not self.averager.changes().is_stopped and not self.averager.is_complete():
                 self._step(rng)
@@ -260,18 +267,18 @@ class Peer(Endpoint):
                 self.averager.amendment_exchange.take(disk.amendment)
             if not self.process.dead and known.newest is not None:
                 disk.amendment = known.newest
-            for state in self.averager.states():
-                earlier = disk.earlier_states.get(state.fragment)
-                if earlier is not None and earlier.digest == known.missing_digest(state):
-                    known.earlier_states[state.fragment] = earlier
+            self.averager.amendment_exchange.poll()
             await asyncio.sleep(AMENDMENT_S)
 
-    def save(self) -> None:
+    def save(self, states: Sequence[GlobalState] = ()) -> None:
         if not self.process.dead:  # a cancelled coroutine may still get here
-            states = self.averager.states()
+            states = states or self.averager.states()
             self.disk.states |= {state.fragment: _saved(state) for state in states}
             self.disk.checkpoints.append(dict(self.disk.states))
             self.disk.commits |= self.averager.commits(states)
+            if self.averager.synchroniser.unsaved:
+                versions = {state.fragment: state.version for state in states}
+                self.process.begin(self.averager.synchroniser.on_checkpoint(versions))
 
     def save_for_pause(self) -> None:
         self.save()

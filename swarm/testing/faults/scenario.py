@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 from collections.abc import Callable
 from dataclasses import replace
@@ -19,6 +20,7 @@ from unittest import mock
 
 import torch
 
+from swarm.averaging.catch_up import replayer
 from swarm.averaging.commits import history
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.state import contributor_history, outer_step, policy
@@ -44,7 +46,7 @@ from swarm.testing.faults.owner import Owner
 from swarm.testing.faults.peer import Disk, Environment, Peer
 from swarm.testing.faults.schedule import Amend, BusyLine, Crash, Cut, Fault, Freeze, Infiltrate, Join, Schedule, Storm
 from swarm.testing.faults.shortcuts import shortcuts
-from swarm.testing.faults.uplink import BYTES_PER_MBIT, Uplink
+from swarm.testing.faults.uplink import BYTES_PER_MBIT, Downlink, Uplink
 from swarm.train.storage.result_file import RunResult
 
 MAX_ROUND_S = 8.0
@@ -106,11 +108,23 @@ class Scenario:
         self.coming_back = 0
         """The number of crashed peers that will restart"""
         self.disks = [Disk() for _ in schedule.holds]
+        if schedule.homes:
+            self._draw_homes(SCALE * contribution_mbit)
         self.insiders: list[Insider] = []
         self.owner = Owner(run, KEYS[0], self.disks[0], self.rng)
         self.checker.on_step = self.on_step
         self.next_cuts: list[tuple[Cut, set[str]]] = []
         """partitions that begin with the next commit, and their sides"""
+
+    def _draw_homes(self, contribution_mbit: float) -> None:
+        rng = random.Random(f"homes {self.schedule.seed}")
+        downlinks: dict[str, Downlink] = {}
+        for number, (key, disk) in enumerate(zip(KEYS, self.disks, strict=False)):
+            uplink = Uplink(self.loop, 20 * contribution_mbit, scale=SCALE)
+            self.network.uplinks.setdefault(key.peer_id, uplink).downlinks = downlinks
+            downlinks[key.peer_id] = Downlink(rng.choice((5, 20, 100)) * contribution_mbit)
+            if not self.keep(number).in_files:
+                disk.spool.free = rng.choice((1.5, 3, math.inf)) * self.around.starts[0].num_bytes
 
     # -- a swarm and its faults -------------------------------------------------------------------------------------
 
@@ -466,6 +480,7 @@ def outcome_of(schedule: Schedule, *, notes: bool = False) -> Outcome:
         mock.patch.object(history, "KEPT_COMMITS", schedule.kept_commits),
         mock.patch.object(contributor_history, "MAX_ENTRIES", schedule.kept_contributors),
         mock.patch.object(retention, "MAX_OWN_CONTRIBUTIONS", schedule.kept_commits),
+        mock.patch.object(replayer, "SMALL_STATE_CHUNKS", 0 if schedule.homes else replayer.SMALL_STATE_CHUNKS),
         wrong_reducers(),
         shortcuts(),
         torch.inference_mode(),

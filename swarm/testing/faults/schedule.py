@@ -148,6 +148,8 @@ class Schedule:
     """the whole swarm would train all tokens of the run in this time; None: it never does"""
     in_files: bool = False
     """Whether two of three peers keep their states in files"""
+    homes: bool = False
+    """Whether the rules for large fragments apply, and the seed draws the size of each disk and downlink"""
 
     @property
     def is_exact(self) -> bool:

@@ -1,14 +1,15 @@
 """A simulated uplink, on which bytes take time.
 
 It behaves like network/transport/send_queue.py on a perfect line: the bodies of one link leave in order, and busy links
-share the rate equally. Messages without a body do not wait, and downlinks have no limit.
+share the rate equally. Messages without a body do not wait, and a limited downlink is shared equally by its senders.
 """
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict, deque
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from swarm.testing.faults.loop import OUTSIDE, Step, StepLoop
 
@@ -25,6 +26,12 @@ class Body:
     on_sent: Callable[[], None]
 
 
+@dataclass
+class Downlink:
+    mbit: float
+    senders: list[Uplink] = field(default_factory=list)
+
+
 class Uplink:
     def __init__(self, loop: StepLoop, mbit: float, *, scale: float = 1.0) -> None:
         """Each byte of a tensor stands for `scale` bytes. The rate `mbit` may be changed at any time."""
@@ -36,6 +43,9 @@ class Uplink:
         self._updated_at = loop.time()
         self._timer: Step | None = None
         self._queues: dict[str, deque[Body]] = {}
+        self._rates: dict[str, float] = {}
+        self.downlinks: dict[str, Downlink] = {}
+        """Those with a limit, by their receivers. All uplinks of a swarm share it"""
 
     def put(self, receiver: str, method: str, num_bytes: int, on_sent: Callable[[], None]) -> Body:
         self._advance()
@@ -56,23 +66,39 @@ class Uplink:
         self._set_timer()
         return had_begun
 
-    def _link_bytes_per_s(self) -> float:
-        return self.mbit * BYTES_PER_MBIT / len(self._queues)
-
     def _advance(self) -> None:
         elapsed_s = self._loop.time() - self._updated_at
         self._updated_at = self._loop.time()
-        for queue in self._queues.values():
-            num_bytes = elapsed_s * self._link_bytes_per_s()
+        for receiver, queue in self._queues.items():
+            num_bytes = elapsed_s * self._rates[receiver]
             queue[0].bytes_left -= num_bytes
             self.sent[queue[0].method] += num_bytes
 
     def _set_timer(self) -> None:
         self._queues = {receiver: queue for receiver, queue in self._queues.items() if queue}
+        for receiver, downlink in self.downlinks.items():
+            if (receiver in self._queues) != (self in downlink.senders):
+                others = [one for one in downlink.senders if one is not self]
+                downlink.senders = [*others, self] if receiver in self._queues else others
+                for other in others:
+                    other._advance()
+                    other._share_rate()
+        self._share_rate()
+
+    def _share_rate(self) -> None:
+        """What a slow downlink cannot take goes to the other links."""
+        limits = dict.fromkeys(self._queues, math.inf)
+        for receiver in self.downlinks.keys() & limits:
+            limits[receiver] = self.downlinks[receiver].mbit / max(1, len(self.downlinks[receiver].senders))
+        left = self.mbit
+        for number, receiver in enumerate(sorted(limits, key=limits.__getitem__)):
+            mbit = min(limits[receiver], left / (len(limits) - number))
+            left -= mbit
+            self._rates[receiver] = mbit * BYTES_PER_MBIT
         if self._timer is not None:
             self._timer.cancel()
         if self._queues:
-            wait_s = min(queue[0].bytes_left for queue in self._queues.values()) / self._link_bytes_per_s()
+            wait_s = min(queue[0].bytes_left / self._rates[receiver] for receiver, queue in self._queues.items())
             self._timer = self._loop.call_later(max(0.0, wait_s), self._finish, context=OUTSIDE.copy())
 
     def _finish(self) -> None:

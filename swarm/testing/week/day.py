@@ -4,10 +4,12 @@ sleeps once, for five minutes up to a third of the day."""
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from dataclasses import dataclass
 from functools import partial
 
+from swarm.averaging.catch_up.partial_state import StateShape
 from swarm.testing.faults.uplink import BYTES_PER_MBIT
 from swarm.testing.week.sizes import SIZES, real_run
 from swarm.testing.week.swarm import HOUR, MINUTE, Friend, HomeSwarm, play
@@ -45,13 +47,16 @@ class DayOutcome:
     committed_share: float
     """Of the tokens that were trained, and were not waiting for their round at the end"""
     most_bytes_per_day: float
+    most_written_per_day: float
+    discards_work: bool = False
+    """Whether the day has a crash or a rollback, so that not all tokens can be committed"""
 
     def problems(self) -> list[str]:
         problems = list(self.failures)
         for one in self.arrivals:
             if one.seconds > MAX_DOWNLOADS * one.download_s:
                 problems.append(f"{one.name} needed {one.seconds:.0f} s, and a download {one.download_s:.0f} s")
-        if min(self.training_share, self.committed_share) < MIN_SHARE:
+        if self.training_share < MIN_SHARE or (self.committed_share < MIN_SHARE and not self.discards_work):
             problems.append("too much training was lost")
         return problems
 
@@ -61,7 +66,8 @@ class DayOutcome:
         return (
             f"{self.hours:.1f} hours: friends contributed within {longest_s / MINUTE:.0f} minutes and {slowest:.2f}"
             f" downloads, trained {self.training_share:.1%} of the time, and committed {self.committed_share:.1%} of"
-            f" their tokens; the busiest sent {self.most_bytes_per_day / 1e9:.0f} GB a day"
+            f" their tokens; the busiest sent {self.most_bytes_per_day / 1e9:.0f} GB a day,"
+            f" and none wrote more than {self.most_written_per_day / 1e9:.0f}"
         )
 
 
@@ -99,7 +105,7 @@ async def _day(swarm: HomeSwarm, *, rng: random.Random, day_s: float, halves: bo
         for number in range(count)
     ]
     await asyncio.gather(asyncio.sleep(day_s), *lives)
-    return _outcome(swarm, arrivals)
+    return outcome_of(swarm, arrivals)
 
 
 async def arrival_of(swarm: HomeSwarm, friend: Friend) -> Arrival:
@@ -113,17 +119,19 @@ async def arrival_of(swarm: HomeSwarm, friend: Friend) -> Arrival:
         sent = _round_bytes(donors)
         await asyncio.sleep(POLL_S)
         capacity = POLL_S * BYTES_PER_MBIT * sum(one.uplink.mbit for one in donors)
-        spare_bytes += (capacity - (_round_bytes(donors) - sent)) / latecomers
+        downlink = swarm.downlinks[friend.id].mbit if friend.id in swarm.downlinks else math.inf
+        spare_bytes += min((capacity - (_round_bytes(donors) - sent)) / latecomers, POLL_S * BYTES_PER_MBIT * downlink)
         if all(new > old for new, old in zip(_credit(swarm, friend), before, strict=True)):
             break
-    num_vectors = 1 + len(swarm.around.starts[0].buffers)
-    state_bytes = 4 * num_vectors * sum(swarm.real.fragment_values[index] for index in friend.holds)
+    shapes = [StateShape.of(swarm.around.starts[index]) for index in friend.holds]
+    state_bytes = swarm.real.size.scale * sum(shape.download_bytes(swarm.run) for shape in shapes)
     seconds = swarm.now - began
     return Arrival(friend.name, seconds, max(POLL_S, seconds) * state_bytes / max(1.0, spare_bytes))
 
 
 def _awake_holders(swarm: HomeSwarm, friend: Friend) -> list[Friend]:
-    return [one for one in swarm.friends if one is not friend and one.holds == friend.holds and not one.process.frozen]
+    awake = [one for one in swarm.friends if not one.process.frozen and not one.process.dead]
+    return [one for one in awake if one is not friend and one.holds == friend.holds]
 
 
 def _donors(swarm: HomeSwarm, friend: Friend) -> list[Friend]:
@@ -139,7 +147,7 @@ def _credit(swarm: HomeSwarm, friend: Friend) -> list[int]:
     return [max(of_fragment) for of_fragment in zip(*credits, strict=True)]
 
 
-def _outcome(swarm: HomeSwarm, arrivals: list[Arrival]) -> DayOutcome:
+def outcome_of(swarm: HomeSwarm, arrivals: list[Arrival]) -> DayOutcome:
     friends = swarm.friends
     failures = [f"{one.name} has exited: {one.error}" for one in friends if one.error]
     failures += [f"{one.name} has banned a friend" for one in friends if one.averager.context.reputation.caught()]
@@ -155,4 +163,5 @@ def _outcome(swarm: HomeSwarm, arrivals: list[Arrival]) -> DayOutcome:
         training_share=training_s / (training_s + sum(one.paused_s for one in friends)),
         committed_share=sum(committed.values()) / trained,
         most_bytes_per_day=max(sum(one.uplink.sent.values()) for one in friends) * 24 * HOUR / swarm.now,
+        most_written_per_day=max(one.disk.spool.written.total() for one in friends) * 24 * HOUR / swarm.now,
     )

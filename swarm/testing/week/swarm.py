@@ -6,28 +6,35 @@ import asyncio
 import gc
 import math
 import random
+from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from typing import TypeVar
+from typing import Any, TypeVar, cast
 from unittest import mock
 
 import torch
 
 from swarm.averaging import scheduler
 from swarm.averaging.state import outer_step
+from swarm.averaging.state.common_versions import MOST_INTERVALS
 from swarm.averaging.state.layout import fragment_layout
 from swarm.codec.quantise import BLOCK_VALUES
 from swarm.config import AccessConfig
 from swarm.errors import StateError
 from swarm.events import Event, Round, Warning
+from swarm.host.hardware.retention import Retention
 from swarm.model.specs import FragmentSpec, TensorSpec
+from swarm.network.discovery.peer_directory import PeerDirectory
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status
+from swarm.participant import leave
 from swarm.testing.faults import loop, peer
+from swarm.testing.faults.files import LimitedSpool, SimulatedSpares
 from swarm.testing.faults.fragments import starts_of
 from swarm.testing.faults.network import Network
+from swarm.testing.faults.owner import Owner
 from swarm.testing.faults.shortcuts import shortcuts
-from swarm.testing.faults.uplink import Uplink
+from swarm.testing.faults.uplink import Downlink, Uplink
 from swarm.testing.week.sizes import RealRun, scaled
 
 T = TypeVar("T")
@@ -42,9 +49,18 @@ NOISE_OFFSETS = 100_000
 
 
 class Friend(peer.Peer):
-    def __init__(self, swarm: HomeSwarm, name: str, mbit: float, speed: float, holds: tuple[int, ...]) -> None:
+    def __init__(
+        self,
+        swarm: HomeSwarm,
+        name: str,
+        mbit: float,
+        speed: float,
+        holds: tuple[int, ...],
+        disk: peer.Disk | None = None,
+    ) -> None:
         """`speed` is a share of the GPU's. All but the first friend join through the first."""
         self.swarm = swarm
+        self._speed = speed
         self.error: StateError | None = None
         self.training_s = 0.0
         self.paused_s = 0.0
@@ -53,6 +69,8 @@ class Friend(peer.Peer):
         size = swarm.real.size
         key = swarm.key(name)
         self.uplink = Uplink(swarm.clock, mbit, scale=size.scale)
+        self.uplink.downlinks = swarm.downlinks
+        disk = disk or swarm.new_disk(holds)
         swarm.around.network.uplinks[key.peer_id] = self.uplink
         step_tokens = swarm.run.train.batch_sequences * swarm.run.train.sequence_length
         step_s = step_tokens / (speed * size.tokens_per_s)
@@ -60,7 +78,7 @@ class Friend(peer.Peer):
         super().__init__(
             swarm.around,
             key,
-            peer.Disk(known={one.id for one in swarm.friends}, trusted=frozenset({swarm.key("friend0").peer_id})),
+            disk,
             name=name,
             holds=holds,
             keep=swarm.retention,
@@ -69,6 +87,10 @@ class Friend(peer.Peer):
             newcomer=bool(swarm.friends),
         )
         self.averager.context.emit = self._record
+
+    def _build(self, keep: Retention, **options: Any) -> None:
+        super()._build(keep, **{"spare_store": self.disk.spares} | options)
+        self.averager.context.precautions.bytes_per_day /= self.swarm.real.size.scale
 
     def _record(self, event: Event) -> None:
         self.events.append(event)
@@ -119,6 +141,53 @@ class Friend(peer.Peer):
         self.network.heal({self.id})
         self.process.thaw()
 
+    def limit_downlink(self, mbit: float) -> None:
+        self.swarm.downlinks.setdefault(self.id, Downlink(mbit)).mbit = mbit
+
+    def save_every(self, seconds: float) -> None:
+        """Save the common versions, as train/storage/autosave.py does."""
+
+        async def save_forever() -> None:
+            common = self.averager.common_versions
+            while True:
+                common.on_saved(seconds)
+                await self.swarm.until(lambda: common.due, MOST_INTERVALS * seconds)
+                if self.averager.is_serving:
+                    self.save(common.due)
+                    size = sum(state.num_bytes for state in self.averager.states())
+                    self.disk.spool.written["checkpoint"] += self.swarm.real.size.scale * size
+
+        self.process.begin(save_forever())
+
+    async def exchange_all_statuses(self) -> None:
+        await asyncio.gather(*map(self.exchange_status, self.alive()))
+
+    async def stop(self) -> None:
+        """Press Ctrl+C. `kill` is a loss of power."""
+        if self.averager.is_serving:
+            self.training = False
+            self.averager.leaving = True
+            await self.process.begin(leave.hand_over(self.averager, cast(PeerDirectory, self)))
+            self.save_for_pause()
+            await self.process.begin(self.averager.stop())
+        self.kill()
+
+    def start_again(self) -> Friend:
+        again = Friend(self.swarm, self.name, self.uplink.mbit, self._speed, self.holds, self.disk)
+        again.uplink.sent.update(self.uplink.sent)
+        again.training_s = self.training_s
+        again.trained_in = self.trained_in
+        again.paused_s = self.paused_s
+        self.swarm.friends[self.swarm.friends.index(self)] = again
+        return again
+
+    def roll_back(self) -> None:
+        """`swarm run rollback`, to the owner's newest checkpoint."""
+        disk = replace(self.disk, checkpoints=deque([self.disk.checkpoints[-1]]))
+        Owner(self.swarm.run, self.key, disk, self.around.rng).amend("rollback")
+        self.disk.amendment = disk.amendment
+        self.process.begin(self._keep_amendments_forever())
+
     def is_up_to_date(self) -> bool:
         """Whether it lacks at most the commit that may be on its way."""
         own = {state.fragment: state.version for state in self.averager.states()}
@@ -146,6 +215,11 @@ class HomeSwarm:
         self.clock = clock
         self.real = real
         self.friends: list[Friend] = []
+        self.downlinks: dict[str, Downlink] = {}
+        self.has_spares = False
+        """Whether the friends that are added keep spare copies"""
+        self.version = 0
+        """The friends that are added at once resume from a checkpoint of this version"""
         self._seed = seed
         self.run = replace(real.run, access=AccessConfig(self.key("friend0").peer_id, join))
         scale = real.size.scale
@@ -172,6 +246,19 @@ class HomeSwarm:
 
     def key(self, name: str) -> Keypair:
         return Keypair(f"{self._seed:16}{name:16}".encode())
+
+    def new_disk(self, holds: tuple[int, ...]) -> peer.Disk:
+        scale = self.real.size.scale
+        starts = [self.around.starts[index] for index in holds]
+        tokens = self.version * self.run.averaging.tokens_per_round
+        resumed = starts if self.version and self.now < peer.MEET_S else []
+        return peer.Disk(
+            states={one.fragment: replace(one, version=self.version, tokens=tokens) for one in resumed},
+            known={one.id for one in self.friends},
+            trusted=frozenset({self.key("friend0").peer_id}),
+            spool=LimitedSpool(scale, reserved=scale * sum(one.num_bytes for one in starts)),
+            spares=SimulatedSpares(self.around.starts, scale) if self.has_spares else None,
+        )
 
     def add(self, mbit: float, speed: float = 1.0, *, holds: tuple[int, ...] = ()) -> Friend:
         """The first friend is the owner. By default a friend holds all fragments."""

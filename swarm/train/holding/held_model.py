@@ -12,8 +12,8 @@ from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState, initial_state_from_parts
 from swarm.averaging.state.layout import FragmentLayout, fragment_layout
 from swarm.config import RunConfig
-from swarm.errors import ConfigError
-from swarm.model.architecture import architecture
+from swarm.errors import ConfigError, SwarmError
+from swarm.model.architecture import architecture, is_folder
 from swarm.model.compute import split_bf16
 from swarm.model.fragments import FragmentSpec, fragments_of
 from swarm.model.frozen_matrix import kernel_problem
@@ -125,6 +125,17 @@ def open_initial_state(run: RunConfig, fragment: FragmentSpec, weights_from: str
     """Version 0 of a fragment of a run that trains all weights, without loading it. Only one thread may read it."""
     initial = open_initial_weights(run, fragment.blocks if run.fragments > 1 else None, weights_from=weights_from)
     return unstored_state(fragment.index, fragment_layout(fragment), initial.read, outer_step.num_buffers(run))
+
+
+def start_from_hub(run: RunConfig, fragments: Sequence[FragmentSpec], index: int) -> GlobalState | None:
+    """`open_initial_state` if the hub has the run's initial weights, and otherwise None."""
+    if run.model.source is None or is_folder(run.model.source) or run.model.lora is not None:
+        return None
+    try:
+        state = open_initial_state(run, fragments[index], None)
+        return state if is_run_start(run, state) else None
+    except (SwarmError, OSError):  # other peers have them too
+        return None
 
 
 def _empty_like(parameter: torch.Tensor, device: torch.device, is_split: bool) -> torch.nn.Parameter:

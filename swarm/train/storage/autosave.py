@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from swarm.averaging.averager import Averager
+from swarm.averaging.state.common_versions import MOST_INTERVALS
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import DiskFull, HomeError
 from swarm.events import Event, Warning
@@ -59,6 +60,10 @@ class Autosave:
         """progress at the last attempt"""
         self._budget = WriteBudget.for_checkpoints(clock(), in_files=in_files)
         self._next_at = self._budget.started_at + AUTOSAVE_S
+        self._latest_at = self._next_at
+        """until then, a peer waits for versions that other holders save too"""
+        self.versions: dict[int, int] = {}
+        """of each fragment in the newest checkpoint"""
         self._in_files = in_files
         self._has_failed = False
         self._busy_until = -math.inf
@@ -76,18 +81,31 @@ class Autosave:
             unsaved_tokens = min(state.tokens for state in states) - self._tokens
             if unsaved_tokens * STAGE_CHECKPOINTS >= averager.total_tokens():
                 return True
+        if averager is not None and averager.common_versions.has_company:
+            return bool(averager.common_versions.due) or self._clock() >= self._latest_at
         return self._clock() >= self._next_at
 
     def write(
-        self, folder: Path, averager: Averager, position: Callable[[], dict[str, Any]], *, num_fragments: int
+        self,
+        folder: Path,
+        averager: Averager,
+        position: Callable[[], dict[str, Any]],
+        *,
+        num_fragments: int,
+        is_regular: bool = False,
     ) -> str | None:
         """Save the global state as it is now, unless the newest checkpoint has it. `position()`: where this peer is in
-        its text; `num_fragments`: of the run. Returns the reason if that fails, and warns while the peer trains."""
+        its text; `num_fragments`: of the run. Returns the reason if that fails, and warns while the peer trains.
+        A regular checkpoint has the common versions instead, if they are due."""
         with self._lock:
-            began, states = self._clock(), averager.states()
+            began = self._clock()
+            common = averager.common_versions
+            states = common.due if is_regular and common.due else averager.states()
+            common.on_saved(0.0)
             newest, problem = [state.digest for state in states], None
             self._next_at, self._tokens = began + AUTOSAVE_S, min((state.tokens for state in states), default=0)
             if not states or newest == self._written:
+                self._latest_at = self._next_at
                 return None
             num_bytes = sum(state.num_bytes for state in states)
             self._busy_until = began + num_bytes / SLOW_BYTES_PER_S
@@ -100,6 +118,7 @@ class Autosave:
                     _rebase(states, path)
                     _make_room(folder, FREE_STATES * num_bytes)
                 self._written, num_bytes = newest, checkpoint_bytes(path)
+                self.versions = {state.fragment: state.version for state in states}
                 thin_out(folder)
             except HomeError as error:  # without its advice, which is for a peer that starts
                 problem = error.summary
@@ -108,7 +127,10 @@ class Autosave:
             self._has_failed = problem is not None
             if problem is not None and not averager.leaving:
                 self._emit(Warning(f"a checkpoint was not written; training continues: {problem}"))
-            self._next_at = began + max(AUTOSAVE_S, self._budget.interval_s(num_bytes, began))
+            interval_s = max(AUTOSAVE_S, self._budget.interval_s(num_bytes, began))
+            self._next_at = began + interval_s
+            self._latest_at = began + MOST_INTERVALS * interval_s
+            common.on_saved(interval_s)
             return None if self._written == newest else problem
 
 
@@ -136,7 +158,7 @@ def _make_room(folder: Path, num_bytes: float) -> bool:
 
 def _require_room(folder: Path, states: Sequence[GlobalState]) -> None:
     """Raises DiskFull before anything is written, because rounds would fail while the disk is full."""
-    needed = sum(state.num_bytes for state in states if checkpoint.saved_file(state) is None)
+    needed = sum(state.num_bytes for state in states if state_file.saved_file(state) is None)
     if not _make_room(folder, needed):
         raise DiskFull(f"the disk of {folder} has no room for {format_bytes(needed)}", do="free some disk space")
 

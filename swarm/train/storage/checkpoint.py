@@ -23,7 +23,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import shutil
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -104,9 +103,7 @@ def add_checkpoint(folder: Path, checkpoint: Checkpoint, *, num_fragments: int) 
         }
         for state in checkpoint.states:
             name = state_name(state.fragment)
-            manifest["files"][name] = _link_state(temporary / name, state) or state_file.write_state(
-                temporary / name, state
-            )
+            manifest["files"][name] = state_file.write_state(temporary / name, state)
             manifest["fragments"].append(
                 {
                     "fragment": state.fragment,
@@ -139,25 +136,10 @@ def remove_unfinished(folder: Path) -> None:
         remove_folder(path)
 
 
-def saved_file(state: GlobalState) -> tuple[Path, str] | None:
-    """The path and the SHA-256 of a file to which a checkpoint can link, if the state is in files."""
-    source = state.source
-    return None if source is None or source.has_changed else source.saved.get(state.digest)
-
-
 def _note_file(state: GlobalState, checkpoint: Path, hashes: Mapping[str, str]) -> None:
     if state.source is not None:
         name = state_name(state.fragment)
         state.source.saved[state.digest] = checkpoint / name, hashes[name]
-
-
-def _link_state(path: Path, state: GlobalState) -> str | None:
-    """Returns the SHA-256 of the file, or None if the state has to be written."""
-    with contextlib.suppress(OSError, StateError):  # the file is gone, or the file system has no hard links
-        if (saved := saved_file(state)) and state_file.read_tip(saved[0])[1].digest == state.digest:
-            os.link(saved[0], path)
-            return saved[1]
-    return None
 
 
 def read_notes(path: Path) -> dict[str, Any]:

@@ -50,7 +50,8 @@ def plan_disk(
     lasting = max(0.0, sum(results) + feedback - retention.kept_bytes_per_value * values)
     # A round also holds its results as they arrive, and the others' contributions to this peer's parts.
     transient = [max(0.0, size * (2 - 1 / num_peers) - ROUND_BUFFER_BYTES) for size in results]
-    appended = sum(results) * rounds_per_day / checkpoints if checkpoints else 0
+    intervals = 2 if num_peers > 1 else 1  # see averaging/state/common_versions.py
+    appended = sum(results) * min(MAX_APPENDED_ROUNDS, intervals * rounds_per_day / checkpoints) if checkpoints else 0
     paused = 2 * values + optimizer_bytes
     return DiskPlan(
         round(state + max(state + appended, paused) + lasting + max(transient, default=0)),

@@ -1,4 +1,4 @@
-"""The global state of one fragment in one safetensors file, for checkpoints and spare copies. All tensors are fp32.
+"""The global state of one fragment in one safetensors file, wherever a peer stores it. All tensors are fp32.
 
     {"__metadata__": {"fragment": "3", "version": "42", "tokens": "1200000", "digest": "9f86d0...", "roll": "[...]",
                    "credit": "{...}", "course": "{...}"},
@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
+import os
 import shutil
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -27,7 +28,7 @@ from swarm.averaging.state.global_state import GlobalState, state_in_files
 from swarm.averaging.state.vectors import LazyVector, Vector, bytes_of
 from swarm.errors import BadMessage, StateError
 from swarm.host.blobs import LazyBytes, open_blob
-from swarm.host.files import TENSOR_BACKEND
+from swarm.host.files import TENSOR_BACKEND, replace_path
 from swarm.host.home import atomic_write
 from swarm.host.store.states import MAX_HEADER_BYTES, StoredState, read_header
 from swarm.host.store.states import sha256 as sha256
@@ -45,7 +46,40 @@ def file_bytes(numel: int, num_buffers: int) -> int:
 
 
 def write_state(path: Path, state: GlobalState) -> str:
-    """Write a state, the whole file or nothing, and return the SHA-256 of the file. Raises HomeError."""
+    """Write a state, the whole file or nothing, and return the SHA-256 of the file. If the state is in a file already,
+    that gets a hard link instead. Raises HomeError."""
+    temporary = path.with_name(f".{path.name}.tmp")
+    with contextlib.suppress(OSError, StateError):  # the file is gone, or the file system has no hard links
+        if (saved := saved_file(state)) and read_tip(saved[0])[1].digest == state.digest:
+            os.link(saved[0], temporary)
+            replace_path(temporary, path)
+            return saved[1]
+    return write_tensors(path, *_content(state))
+
+
+def saved_file(state: GlobalState) -> tuple[Path, str] | None:
+    """The path and the SHA-256 of a file to which another one can link, if the state is in files."""
+    source = state.source
+    return None if source is None or source.has_changed else source.saved.get(state.digest)
+
+
+def complete_state(path: Path, state: GlobalState) -> None:
+    """Finish a file that has the state's vectors after `MAX_HEADER_BYTES`. Raises OSError."""
+    tensors, metadata = _content(state)
+    header = bytes(next(_pieces(tensors, metadata, torch.float32)))[8:].ljust(MAX_HEADER_BYTES - 8)
+    with path.open("r+b") as file:
+        file.truncate(MAX_HEADER_BYTES + state.num_bytes)
+        file.write(len(header).to_bytes(8, "little") + header)
+        if MORE_CREDIT in tensors:
+            file.seek(0, os.SEEK_END)
+            file.write(bytes_of(tensors[MORE_CREDIT][:]))
+        file.flush()
+        os.fsync(file.fileno())
+    if state.source is not None:
+        state.source.saved[state.digest] = path, sha256(path)
+
+
+def _content(state: GlobalState) -> tuple[dict[str, Vector], dict[str, str]]:
     tensors = {"weights": state.weights, **{f"buffer-{i}": buffer for i, buffer in enumerate(state.buffers)}}
     said = {
         "fragment": f"{state.fragment}",
@@ -62,7 +96,7 @@ def write_state(path: Path, state: GlobalState) -> str:
             tensors[MORE_CREDIT] = torch.frombuffer(bytearray(rest), dtype=torch.uint8)
     if control := state.control.canonical():
         said["course"] = control.decode()
-    return write_tensors(path, tensors, said)
+    return tensors, said
 
 
 def write_tensors(

@@ -26,7 +26,10 @@ from swarm.averaging.state.control import ControlState
 from swarm.averaging.state.global_state import STATE_CHUNK_BYTES, GlobalState, Manifest
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused, StateError
 from swarm.host.spool import DiskSpool
+from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import Keypair
+from swarm.train.storage.checkpoint import Checkpoint, load, write_checkpoint
+from swarm.train.storage.saved_files import SavedFiles
 
 NUMEL = 3 * STATE_CHUNK_BYTES // 4 + 100
 
@@ -98,6 +101,14 @@ def fetch(wire: Wire, wanted: DownloadTarget, donors: list[str], **more: Any) ->
 
 def donor_of(*states: GlobalState, clock: Callable[[], float] = lambda: 0.0) -> Donor:
     return Donor(lambda: states, clock)
+
+
+def donor_on_disk(folder, states, now=(0.0,), **options) -> Donor:
+    store = RunStore(folder)
+    spool = DiskSpool(store.catch_up, **options)
+    donor = Donor(lambda: states, lambda: now[0], spool, SavedFiles(store, spool))
+    donor.resume(1)
+    return donor
 
 
 def same_bits(one: GlobalState, other: GlobalState) -> bool:
@@ -330,7 +341,7 @@ def test_interrupted_download_resumes_with_the_undamaged_chunks(tmp_path, damage
 
 def test_outdated_snapshot_is_served_from_disk_until_it_expires(tmp_path):
     now, states = [0.0], [state_of(7)]
-    donor = Donor(lambda: states, lambda: now[0], DiskSpool(tmp_path))
+    donor = donor_on_disk(tmp_path, states, now)
     wanted, weights = wanted_of(states[0]), weakref.ref(states[0].weights)
     donor.chunk(wanted.digest, 0)
     assert not donor.is_untidy(), "the newest state is in memory anyway"
@@ -341,19 +352,19 @@ def test_outdated_snapshot_is_served_from_disk_until_it_expires(tmp_path):
     assert same_bits(fetch(Wire({"a": donor}), wanted, ["a"]), state_of(7))
     now[0] += 1.1 * RESUME_S
     asyncio.run(donor.tidy())
-    assert not list(tmp_path.iterdir())
+    assert not list(tmp_path.glob("catch-up/*"))
     with pytest.raises(PeerRefused, match="no longer has that version"):
         donor.chunk(wanted.digest, 0)
 
 
 def test_donor_with_too_many_snapshots_offers_the_newest_of_them(tmp_path):
     now, states = [0.0], []
-    donor = Donor(lambda: states, lambda: now[0], DiskSpool(tmp_path))
+    donor = donor_on_disk(tmp_path, states, now)
     for version in range(1, MAX_SNAPSHOTS + 3):
         states[:] = [state_of(version, numel=256)]
         donor.chunk(None, 0)
         asyncio.run(donor.tidy())
-    assert len(list(tmp_path.iterdir())) == MAX_SNAPSHOTS
+    assert len(list(tmp_path.glob("catch-up/*"))) == MAX_SNAPSHOTS
     assert donor.manifest(None)[0]["snapshot"]["version"] == MAX_SNAPSHOTS
     now[0] += 1.1 * IDLE_S
     assert "snapshot" not in donor.manifest(None)[0], "an idle one has made room"
@@ -361,14 +372,14 @@ def test_donor_with_too_many_snapshots_offers_the_newest_of_them(tmp_path):
 
 def test_snapshot_leaves_the_reserved_disk_space_free(tmp_path):
     states = [state_of(7, numel=256)]
-    donor = Donor(lambda: states, lambda: 0.0, DiskSpool(tmp_path, reserved_bytes=2**60))
+    donor = donor_on_disk(tmp_path, states, reserved_bytes=2**60)
     donor.keep(digest := states[0].digest)
     states[:] = [state_of(8, numel=256)]
     with pytest.raises(OSError, match="nearly full"):
         asyncio.run(donor.tidy())
     with pytest.raises(PeerRefused):
         donor.chunk(digest, 0)
-    assert not list(tmp_path.iterdir())
+    assert not list(tmp_path.glob("catch-up/*"))
 
 
 def test_request_without_a_version_keeps_the_newest() -> None:
@@ -388,3 +399,47 @@ def test_a_donor_refuses_chunks_that_do_not_exist(index: object) -> None:
     state = state_of(numel=256)
     with pytest.raises(BadMessage, match="no such chunk"):
         donor_of(state).chunk(state.digest, index)
+
+
+@pytest.mark.parametrize("has_checkpoint", [False, True])
+def test_snapshot_survives_a_restart_and_shares_the_file_of_a_checkpoint(tmp_path, has_checkpoint):
+    old = state_of(7)
+    states = [old]
+    if has_checkpoint:
+        write_checkpoint(RunStore(tmp_path).checkpoints, Checkpoint(states), num_fragments=2)
+    donor = donor_on_disk(tmp_path, states)
+    donor.keep(old.digest)
+    states[:] = [state_of(8, seed=1)]
+    asyncio.run(donor.tidy())
+    [file] = tmp_path.glob("catch-up/*")
+    assert file.stat().st_nlink == 1 + has_checkpoint
+    donor = donor_on_disk(tmp_path, states)
+    asyncio.run(donor.open(old.digest))
+    assert same_bits(fetch(Wire({"a": donor}), wanted_of(old), ["a"]), old)
+    for user in "ab":
+        donor.keep(old.digest, user)
+    for user, stays in [("a", True), ("stranger", True), ("b", False)]:
+        donor.release(old.digest, user)
+        asyncio.run(donor.tidy())
+        assert file.exists() == stays
+
+
+def test_finished_download_becomes_a_checkpoint_without_a_copy(tmp_path):
+    state = state_of()
+    store = RunStore(tmp_path)
+    spool = DiskSpool(store.catch_up)
+    saved = SavedFiles(store, spool)
+    file = StateOnDisk(spool, StateShape.of(state), Manifest.of(state).tip, in_files=True, start=saved.header_bytes)
+
+    async def fetch_to_file():
+        transfer = await Download.begin(Wire({"a": donor_of(state)}), StateShape.of(state), state.digest, ["a"])
+        await transfer.fetch(file, ["a"], RequestWindows(), lambda done, total: None)
+        return await transfer.load(file)
+
+    loaded = asyncio.run(fetch_to_file())
+    assert saved.tips(1) == []
+    saved.complete(file.name, loaded)
+    assert same_bits(saved.open(state, state.digest, in_files=False), state)
+    path = write_checkpoint(store.checkpoints, Checkpoint([loaded]), num_fragments=2)
+    assert (path / "fragment-001.safetensors").samefile(store.catch_up / file.name)
+    assert same_bits(load(path, numels={1: NUMEL}, num_fragments=2, num_buffers=1).states[0], state)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
-from unittest import mock
 
 import pytest
 import torch
@@ -13,29 +12,35 @@ from swarm.averaging.catch_up import donor
 from swarm.events import Activity
 from swarm.host.hardware.retention import MINIMAL_RETENTION
 from swarm.participant import leave
-from swarm.testing.faults import peer
 from swarm.testing.week.sizes import SIZES, real_run
-from swarm.testing.week.swarm import HOUR, MINUTE, Friend, play
+from swarm.testing.week.swarm import HOUR, MINUTE, play
 
 pytestmark = pytest.mark.ci
 
 FRAGMENT_VALUES = 2**22
-STATE_BYTES = 2 * 8 * FRAGMENT_VALUES
+STATE_BYTES = 2 * 5 * FRAGMENT_VALUES
+"""In a download: 40 bits per parameter"""
 MBIT = 1.5
 LINE_S = 8 * STATE_BYTES / (MBIT * 1e6)
 """The time in which one idle line sends the state"""
 
 
-def tell(story, *, max_round_s=30, **options):
+def tell(story, *, max_round_s=30, version=0, total_tokens=None, **options):
+    async def resumed(swarm):
+        swarm.version = version
+        await story(swarm)
+
     real = real_run(SIZES["124M"])
     run = replace(real.run, fragments=2, averaging=replace(real.run.averaging, max_round_s=max_round_s))
+    if total_tokens:
+        run = replace(run, train=replace(run.train, total_tokens=total_tokens, warmup_tokens=0))
     retention = replace(MINIMAL_RETENTION, results_bytes=FRAGMENT_VALUES // 2)
-    play(story, replace(real, run=run, fragment_values=[FRAGMENT_VALUES] * 2, retention=retention), **options)
+    play(resumed, replace(real, run=run, fragment_values=[FRAGMENT_VALUES] * 2, retention=retention), **options)
 
 
 async def found(swarm, *rates):
     friends = [swarm.add(MBIT * rate) for rate in rates]
-    assert await swarm.until(lambda: min(friends[0].versions()) >= 4, HOUR)
+    assert await swarm.until(lambda: min(friends[0].versions()) >= swarm.version + 4, HOUR)
     return friends
 
 
@@ -66,7 +71,8 @@ def test_newcomer_downloads_once_while_rounds_go_on():
         shown = [event for event in newcomer.events if isinstance(event, Activity)]
         assert "B to go, about" in shown[1].text and shown[-1] == Activity("starting")
         assert not newcomer.warnings()
-        assert slow.disk.spool.sizes("snapshot")
+        assert slow.disk.spool.written["snapshot"]
+        newcomer.save()
         assert await swarm.until(lambda: not any(one.disk.spool.sizes("") for one in swarm.friends), HOUR)
 
     tell(story)
@@ -87,9 +93,7 @@ def test_restarted_newcomer_resumes():
         first = await half_joined(swarm)
         first.kill()
         await asyncio.sleep(3 * MINUTE)
-        with mock.patch.object(peer, "Disk", return_value=first.disk):
-            second = Friend(swarm, first.name, MBIT, 1.0, first.holds)
-        assert await contributes(second, donors[0], 1.5 * LINE_S)
+        assert await contributes(first.start_again(), donors[0], 1.5 * LINE_S)
         assert downloads(*donors) < 1.1
 
     tell(story)
@@ -165,12 +169,9 @@ def test_last_donor_stays_while_its_transfer_advances():
     async def story(swarm):
         [owner] = await found(swarm, 1)
         newcomer = await half_joined(swarm)
-        owner.training = False
-        owner.averager.leaving = True
-        owner.exchange_all_statuses = lambda: leave.notify_alive_peers(owner)
-        await owner.process.begin(leave.hand_over(owner.averager, owner))
-        assert newcomer.averager.tips() == owner.averager.tips()
-        assert Activity("leaving", leave.LAST_DONOR) in owner.events
+        await owner.stop()
+        assert newcomer.versions() == owner.versions()
+        assert any(isinstance(event, Activity) and leave.LAST_DONOR in event.text for event in owner.events)
 
     tell(story)
 

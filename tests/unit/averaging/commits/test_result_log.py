@@ -5,6 +5,7 @@ import hashlib
 from types import SimpleNamespace
 
 from swarm.averaging.commits.result_log import MAX_LOGGED_STATES, ResultLog
+from swarm.host.hardware.write_budget import DailyAllowance
 from swarm.host.spool import DiskSpool
 
 RESULT_BYTES = 10
@@ -55,3 +56,22 @@ def test_damaged_and_foreign_files_are_not_served_after_a_restart(tmp_path):
     next(tmp_path.glob("result-0-1-*")).write_bytes(b"torn")
     (tmp_path / "result-0-copy").touch()
     assert readable(open_log(tmp_path)) == [2]
+
+
+def test_writing_ends_when_the_last_absent_peer_is_back(tmp_path):
+    log = open_log(tmp_path)
+    for version, signers in enumerate(["abc", "a", "ab"], 1):
+        apply(log, [version], signers)
+    assert readable(log) == [1, 2, 3]
+    apply(log, [4], "abc")
+    assert not list(tmp_path.iterdir())
+
+
+def test_allowance_limits_only_the_writes_for_absent_peers(tmp_path):
+    log = ResultLog(DiskSpool(tmp_path), 0, STATE_ROUNDS * RESULT_BYTES, DailyAllowance(RESULT_BYTES))
+    apply(log, [1], "ab")
+    apply(log, [2, 3], "a")
+    assert not list(tmp_path.iterdir())
+    log.keep("b")
+    apply(log, [4], "a")
+    assert readable(log) == [3, 4]

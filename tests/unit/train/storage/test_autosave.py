@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 import torch
 
+from swarm.averaging.state.common_versions import CommonVersions
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import DiskFull
 from swarm.events import Event
@@ -32,6 +33,8 @@ class Books:
 
     def __init__(self, numel: int = 256) -> None:
         self.state = GlobalState(0, 1, 100, torch.ones(numel), (torch.zeros(numel),))
+        self.common_versions = CommonVersions()
+        self.context = SimpleNamespace(run=SimpleNamespace(fragments=1))
 
     def states(self) -> list[GlobalState]:
         return [self.state]
@@ -105,7 +108,9 @@ def test_a_small_model_once_a_minute_and_a_large_one_often_at_first(
 def test_a_round_of_one_fragment_is_new_although_another_has_fewer_tokens(tmp_path: Path) -> None:
     peer, saving = Peer(tmp_path), Autosave(pytest.fail)
     behind = replace(peer.books.state, fragment=1, tokens=1)
-    books: Any = SimpleNamespace(states=lambda: [peer.books.state, behind], commits=peer.books.commits)
+    books: Any = SimpleNamespace(
+        states=lambda: [peer.books.state, behind], commits=peer.books.commits, common_versions=CommonVersions()
+    )
     for _ in range(2):
         saving.write(tmp_path, books, dict, num_fragments=2)
         peer.goes_on()
@@ -190,6 +195,23 @@ def test_a_stage_saves_after_a_twentieth_of_the_run(fragments: int, tokens: int,
     averager: Any = SimpleNamespace(
         states=lambda: [SimpleNamespace(tokens=tokens)],
         total_tokens=lambda: 1000,
+        common_versions=CommonVersions(),
         context=SimpleNamespace(run=SimpleNamespace(fragments=fragments)),
     )
     assert Autosave(print, clock=lambda: 0.0).is_due(averager) == is_due
+
+
+def test_holders_that_start_at_different_times_save_the_same_versions(tmp_path):
+    def saved_versions(first, poll_every):
+        peer = Peer(tmp_path / str(first))
+        versions = []
+        for version in range(first, 200):
+            peer.now += 3
+            peer.books.state = replace(peer.books.state, version=version, tokens=1000 * version)
+            peer.books.common_versions.on_commit(peer.books.states(), peer.now, has_company=True)
+            if version % poll_every == 0 and peer.saving.is_due(peer.books):
+                peer.saving.write(peer.folder, peer.books, dict, num_fragments=1, is_regular=True)
+                versions.append(peer.newest().states[0].version)
+        return versions[1:]
+
+    assert saved_versions(1, 1) == saved_versions(8, 2) == [33, 66, 99, 132, 164, 197]

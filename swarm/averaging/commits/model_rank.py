@@ -1,0 +1,40 @@
+"""Ranks the two sides of a split by their whole models, so that all fragments continue from the same one.
+
+Sides of similar speed lead in different fragments by turns. The rank is computed from statuses, so it is only for
+invited peers, and for large fragments, whose rounds are much rarer than heartbeats.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Set
+
+from swarm.averaging.commits.context import Context
+from swarm.averaging.commits.fork_choice import ForkView
+from swarm.averaging.state.rules import rules_of
+
+
+class ModelRank:
+    """Of one fragment."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._lost: tuple[str, Set[str]] = "", frozenset()
+        """This peer's digest and the other side. The verdict must hold while the fragments switch one by one"""
+
+    def is_outranked(self, view: ForkView) -> bool | None:
+        """Whether the other side has the model with the most tokens. None if only the fragment can decide."""
+        context = self._context
+        sides = view.sides
+        if not (context.run.is_private and rules_of(context.run).ranks_whole_models and sides.there):
+            return None
+        models = {peer_id: status.tips for peer_id, status in context.directory.alive().items()}
+        models[context.keypair.peer_id] = context.own_tips()
+        ranks = {}
+        for peer_id in sides.here | sides.there:
+            tokens = [tip.tokens for tip in models.get(peer_id, ()) if tip is not None]
+            if len(tokens) < context.run.fragments:
+                return None
+            ranks[sum(tokens), peer_id] = peer_id in sides.there
+        if ranks[max(ranks)]:
+            self._lost = view.own.digest, sides.there
+        return self._lost[0] == view.own.digest and not self._lost[1].isdisjoint(sides.there)
