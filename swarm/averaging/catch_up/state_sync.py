@@ -66,6 +66,8 @@ class Synchroniser:
         self.unsaved: dict[int, int] = {}
         """fragment -> version of a finished download, whose file stays until a checkpoint replaces it"""
         self._turn = asyncio.Lock()
+        self._opening = asyncio.Lock()
+        """for the targets of rollbacks. A commit must not wait for `_loading`, whose holder may wait for that commit"""
         self._loading = asyncio.Semaphore(context.retention.max_rounds)
         """limits the downloaded states that are in memory besides those that they replace"""
         self._failed: Counter[str] = Counter()
@@ -177,6 +179,8 @@ class Synchroniser:
             await self.discard_download(shape)
 
     async def _rewind(self, applier: Applier, lag: Lag, found: Reconciliation, attested: AttestedTip) -> bool:
+        if len(self._moving[applier.fragment]) > 1:
+            return False  # a rollback may be waiting for this download's turn, and the replay would wait for it
         compared_digest = applier.ledger.state.digest
         state = await replay_from_common_state(applier, lag, found, attested.tip.digest, attested.peers[0])
         if state is not None:
@@ -340,7 +344,7 @@ class Synchroniser:
         """The state to which a rollback returns, from this peer's disk if it is there. Raises StateError."""
         context = self._context
         shape = StateShape.of(like)
-        async with self._loading:
+        async with self._opening:
             read = partial(context.saved.open, like, digest, in_files=context.retention.in_files)
             if state := await context.spool.run(read):
                 return state
