@@ -78,11 +78,14 @@ averaging:
   mode: local
   tokens_per_round: 6_553_600  # 50 steps of 64 x 2048: GPT-JT averaged a fiftieth of what plain data parallelism does
   max_round_s: 7200.0
-  bits: 4
-  outer_learning_rate: 1.0  # plain averaging, which is closest to what GPT-JT did
-  outer_momentum: 0.0  # 0.7 and 0.9: DiLoCo
-  # first_round_tokens, ramp_tokens: not for a run that goes on from trained weights, whose first round may be as long as
-  # any; warm_steps: 40 and momentum_restart: 0.5 as in demo.yaml
+  # For home connections: one bit per value, and learning rates that follow the number of peers (docs/methods.md).
+  # For GPT-JT's plain averaging, replace the next six keys with `outer_learning_rate: 1.0` and `outer_momentum: 0.0`.
+  long_run: true
+  lookahead: true
+  bits: 1
+  last_bits: 2
+  error_feedback: 1.0
+  fine_embeddings: false
 
 # pipeline:
 #   activation_bits: 8  # the most bits per value between stages; 4 can ruin a pretrained model

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from scripts import make_small_data
+from swarm.averaging.methods import method_of
 from swarm.config import MAX_RUN_CONFIG_BYTES, canonical_json, load_run, run_from_json
 from swarm.data.examples.objectives import make_objective
 from swarm.data.sources.hub import PARQUET, REPLACED
@@ -76,6 +77,12 @@ def test_the_recipe_is_as_published(recipe):
     assert {name: source.format for name, source in recipe.sources.items()} == {
         "pile": "text", "p3": "p3", "ni": "natural-instructions", "cot": "cot",
     }  # fmt: skip
+
+
+def test_the_recipe_steps_as_far_with_32_peers_at_home_as_with_four_in_plain_averaging(recipe):
+    in_half_an_hour = 20 * recipe.train.step_tokens
+    assert method_of(recipe).pace.speed_up([in_half_an_hour] * 32) == pytest.approx(32 / 4, rel=0.1)
+    assert recipe.averaging.bits == 1
 
 
 def test_the_recipe_names_data_sets_that_load_today(recipe):

@@ -1,0 +1,1 @@
+"""GPT-JT's recipe with small pretrained models."""
