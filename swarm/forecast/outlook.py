@@ -9,8 +9,8 @@ The forecast is for K identical chains (pipelines). A chain is a set of machines
     memory         the microbatches that a stage can keep in flight, divided by the time until their gradients return
 
 A round is opened when a fragment has enough tokens, or earlier after `max_round_s`, and runs beside training. Where
-lines cannot keep up, rounds come later and cover more tokens. Not counted: peers that join and leave, the smaller
-rounds at the start of a run, and the reading of text.
+lines cannot keep up, rounds come later and cover more tokens. Several peers of an adaptive run train further tokens.
+Not counted: peers that join and leave, the smaller rounds at the start of a run, and the reading of text.
 """
 
 from __future__ import annotations
@@ -144,7 +144,7 @@ def forecast_run(
         microbatch_tokens = min(microbatch_tokens, step_tokens // (pieces or min(one.in_flight for one in stages)))
 
     def due_s(tokens_per_s: float) -> float:
-        return averaging.tokens_per_round / tokens_per_s
+        return averaging.tokens_per_round * (len(lines) if averaging.pace.follows_peers else 1) / tokens_per_s
 
     @functools.cache
     def stages_with(in_flight: int) -> list[StageForecast]:
@@ -173,10 +173,11 @@ def forecast_run(
     seconds, wanted_s = costs.total_tokens / speed, min(due, averaging.max_round_s)
     rested_s = line_s if averaging.method.is_lockstep else shortest_interval_s(line_s, seconds)
     period_s = max(wanted_s, rested_s, cpu_s, *(one.total_s for one in rounds))
+    seconds /= method_of(plans[0].planner.run).pace.efficiency([chain.tokens_per_s * period_s for chain in chains])
     num_rounds = math.ceil(seconds / period_s - 1e-6)
     sent = max(
         num_rounds * sum(one.wire_bytes for one in rounds[slice(*stage.fragment_span)])
-        + stage.sent_bytes * costs.total_tokens * max(chain.tokens_per_s for chain in chains) / speed
+        + stage.sent_bytes * seconds * max(chain.tokens_per_s for chain in chains)
         for stage in stages
     )
     machines = len(stages) * len(lines)

@@ -73,6 +73,15 @@ def seen(costs: Costs, places: tuple[HoldingPlan, ...], lines: LineTopology = FA
     return forecast_run(costs, places, COMPUTER, lines, replace(RUN.averaging, **averaging), buffers=1)
 
 
+def test_several_peers_of_an_adaptive_run_need_further_tokens(costs, whole):
+    run = replace(RUN, format=8, averaging=replace(RUN.averaging, adaptive=True))
+    plans = (replace(whole[0], planner=replace(whole[0].planner, run=run)),)
+    one, many = (seen(costs, plans, LineTopology(FAST.lines[:1]).first(count), adaptive=True) for count in (1, 16))
+    assert one.seconds * one.tokens_per_s == pytest.approx(costs.total_tokens)
+    assert many.seconds * many.tokens_per_s > 2 * costs.total_tokens
+    assert many.due_s == pytest.approx(one.due_s)
+
+
 def test_flop_of_a_token_are_two_for_each_weight_of_a_matrix(costs: Costs) -> None:
     block, attention = 12 * 64 * 64, 4 * 64 * 64
     assert costs.forward_flop[1] == 2 * block + attention
