@@ -481,7 +481,7 @@ class Averager:
     def _refresh_counts(self) -> None:
         self._refreshed_at, statuses = asyncio.get_running_loop().time(), self.context.directory.alive()
         self.amendment_exchange.poll()
-        self._lacks_trust = any(map(self.synchroniser.lacks_trusted_holder, self._followed_states()))
+        self._lacks_trust = any(map(self.synchroniser.sources.lacks_trusted_holder, self._followed_states()))
         for fragment in self._ready():
             fragment.tidy_snapshots()
         self._trained_tokens = min((self._scheduler.trained_tokens(one, statuses) for one in self._ready()), default=0)

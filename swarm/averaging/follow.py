@@ -107,7 +107,7 @@ class Follower:
         """Whether this peer is moving to a history that outranks its own. It then opens no rounds, since they would
         extend a history that it is about to leave."""
         if fragment.applier.is_damaged:
-            tips = self._synchroniser.tips(fragment.index)
+            tips = self._synchroniser.sources.tips(fragment.index)
             return any(_can_repair(fragment, peer_id, tip) for peer_id, tip in tips.items())
         return self._synchroniser.is_switching_history(fragment.index)
 

@@ -22,6 +22,7 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
 from swarm.events import Warning
+from swarm.host.hardware.write_budget import ALL_WRITES
 
 SPLIT_S = 6 * 3600
 """How long the state before a split is kept. After a longer one, a replay would save little"""
@@ -154,7 +155,7 @@ class FragmentAverager:
 
     def _on_applied(self, commit: Commit, base: GlobalState) -> None:
         may_fork = self.is_cut_off(commit.signers, self.applier.history.commit(base.version))
-        if may_fork and self.applier.context.precautions.spend(base.num_bytes, asyncio.get_running_loop().time()):
+        if may_fork and ALL_WRITES.allows(base.num_bytes) and self.applier.context.precautions.spend(base.num_bytes):
             self.donor.pin(base, SPLIT_S)
         self.tidy_snapshots()
         self.rounds.on_commit(commit)

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from swarm.host.files import open_deletable, read_at
+from swarm.host.hardware.write_budget import ALL_WRITES
 
 
 @dataclass(frozen=True, eq=False)
@@ -53,7 +54,7 @@ def temporary_blob(folder: Path, size: int, parts: Iterable[tuple[int, memoryvie
     with tempfile.TemporaryFile(dir=folder, prefix=".", suffix=".tmp") as file:
         for offset, data in parts:
             file.seek(offset)
-            file.write(data)
+            ALL_WRITES.record(file.write(data))
         file.truncate(size)
         file.flush()
         return _from_descriptor(os.dup(file.fileno()))

@@ -20,6 +20,7 @@ from typing import Protocol, TypeVar
 
 from swarm.host.blobs import Blob, LazyBytes, open_blob, sha256_of
 from swarm.host.files import open_private, remove_file
+from swarm.host.hardware.write_budget import ALL_WRITES
 
 T = TypeVar("T")
 
@@ -72,7 +73,7 @@ class DiskSpool:
         self._folder.mkdir(exist_ok=True)
         with open(open_private(self._folder / name, os.O_WRONLY | os.O_CREAT), "wb") as file:
             file.seek(offset)
-            file.write(data)
+            ALL_WRITES.record(file.write(data))
 
     def read(self, name: str, size: int, offset: int = 0) -> bytes:
         with (self._folder / name).open("rb") as file:

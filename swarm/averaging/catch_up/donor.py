@@ -19,6 +19,7 @@ from swarm.averaging.state.credit import Credit
 from swarm.averaging.state.global_state import GlobalState, Manifest
 from swarm.averaging.state.saved_states import SNAPSHOT_PREFIX, SavedStates
 from swarm.errors import BadMessage, PeerRefused
+from swarm.host.hardware.write_budget import ALL_WRITES
 from swarm.host.spool import MemorySpool, Spool
 
 MAX_SNAPSHOTS = 4
@@ -41,6 +42,11 @@ class _Snapshot:
     @property
     def name(self) -> str:
         return f"{SNAPSHOT_PREFIX}{self.state.fragment}-{self.state.digest}"
+
+    @property
+    def needs_saving(self) -> bool:
+        """A state in files takes no memory, so saving it only protects against a restart."""
+        return not self.is_saved and (self.state.source is None or ALL_WRITES.allows(self.state.num_bytes))
 
 
 class Donor:
@@ -191,7 +197,7 @@ class Donor:
 
     def _outdated(self) -> list[_Snapshot]:
         """A snapshot with users is saved while it is still the previous version, which a restart would lose."""
-        unsaved = [one for one in self._snapshots.values() if not one.is_saved]
+        unsaved = [one for one in self._snapshots.values() if one.needs_saving]
         held = [state.digest for state in self._states()] if unsaved else []
         return [one for one in unsaved if one.state.digest not in (held[:1] if one.users else held)]
 

@@ -45,9 +45,6 @@ class Replayer:
                     return False
                 await self._compare_digests(applier, steps)
                 gap = _gap(applier, steps, peer_id)
-                is_fetching = self._backlog.is_long(applier.fragment)
-                if applier.is_large and gap > 1 and not is_fetching and await _lacks_rollback_target(applier, steps):
-                    return False
                 for step in steps:
                     missing = _missing_bytes(applier, steps, peer_id)
                     if applier.is_damaged or (self.is_costly(applier) and missing > state_bytes):
@@ -79,18 +76,6 @@ class Replayer:
             applier.mark_damaged("differ from those that the other peers have made from the same round")
         elif len(steps) == 1:
             raise BadMessage("another state from the same commit")
-
-
-async def _lacks_rollback_target(applier: Applier, steps: Sequence[ReplayStep]) -> bool:
-    """Whether a replay would have to download an earlier state, which costs as much as the newest one."""
-    context = applier.context
-    state = applier.ledger.state
-    for step in steps:
-        amendment = step.commit.proposal.amendment
-        if amendment is not None and state.control.is_rolled_back_by(amendment):
-            saved = await context.spool.run(lambda: context.saved.tips(state.fragment))
-            return all(tip.digest not in amendment.rollback_digests for tip in saved)
-    return False
 
 
 def _gap(applier: Applier, steps: Sequence[ReplayStep], peer_id: str) -> int:

@@ -1,7 +1,5 @@
-"""Takes over the swarm's state of a fragment: chooses the version (tips.py), downloads it (transfer.py), finds out
+"""Takes over the swarm's state of a fragment: chooses the version (sources.py), downloads it (transfer.py), finds out
 what it includes of this peer's own work (reconcile.py), and replays the rounds since (replayer.py).
-
-The peer with most tokens is asked for its newest tip, because the one in its status may be replaced by now.
 """
 
 from __future__ import annotations
@@ -11,27 +9,27 @@ import contextlib
 import logging
 import math
 import statistics
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 
 from swarm.averaging.catch_up.backlog import Backlog, Lag
 from swarm.averaging.catch_up.departure import Departures, KeepHistory
-from swarm.averaging.catch_up.download import Download, Offer, OnProgress, ask_offer
+from swarm.averaging.catch_up.download import Download, Offer, OnProgress
 from swarm.averaging.catch_up.partial_state import StateOnDisk, StateShape
 from swarm.averaging.catch_up.patience import Patience
 from swarm.averaging.catch_up.reconcile import UNANSWERED_RETRY_S, reconcile_with
 from swarm.averaging.catch_up.replay import furthest_holder
 from swarm.averaging.catch_up.replayer import Replayer, is_large
 from swarm.averaging.catch_up.rewind import replay_from_common_state
-from swarm.averaging.catch_up.tips import ATTEST_S, MAX_TIP_QUERIES, TIP_RETRY_S, AttestedTip, choose_tip
+from swarm.averaging.catch_up.sources import Sources
+from swarm.averaging.catch_up.tips import AttestedTip
 from swarm.averaging.catch_up.transfer import SPOOL_POLL_S, Transfer
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import Reconciliation
 from swarm.averaging.state.global_state import GlobalState, Manifest, Ranked, outranks
-from swarm.averaging.state.rules import rules_of
 from swarm.errors import NetworkError, StateError
 from swarm.events import Activity, Warning
 from swarm.network.wire.records import Tip
@@ -50,13 +48,10 @@ class Synchroniser:
     ) -> None:
         """`appliers`: one for each fragment that this peer holds at the time of the call."""
         self._context, self._appliers = context, appliers
-        self._has_strangers = rules_of(context.run).is_protected and not context.run.is_private
-        """False if every peer is believed: in format 1, and where all were invited"""
+        self.sources = Sources(context, appliers)
         self.departures = Departures(context, appliers, keep_left_history)
         self.backlog = Backlog(context)
         self.replayer = Replayer(self.backlog)
-        self.attested_by_one = False
-        """a state was taken that only one peer attests, because there was no other to ask"""
         self._doubted_at: dict[int, float] = {}
         """fragment -> when a comparison with a contributor's history last failed because a peer did not answer"""
         self._moving: defaultdict[int, list[set[str]]] = defaultdict(list)
@@ -70,21 +65,17 @@ class Synchroniser:
         """for the targets of rollbacks. A commit must not wait for `_loading`, whose holder may wait for that commit"""
         self._loading = asyncio.Semaphore(context.retention.max_rounds)
         """limits the downloaded states that are in memory besides those that they replace"""
-        self._failed: Counter[str] = Counter()
-        """how often each peer has failed as a source since the last complete download"""
         self._unanswered: dict[int, tuple[str, float, float]] = {}
         """fragment -> (digest of this peer's version, when a comparison with a better history first and last failed
         because a peer did not answer)"""
-        self._listens_until: float | None = None
-        """when strangers may be believed; None: there was no need yet"""
 
     async def sync_fragment(self, applier: Applier) -> bool:
         """Catch up in one fragment if others have more tokens of it, or if this peer's start is not the run's. False:
         that was not necessary. Raises StateError."""
         index = applier.fragment
         await self._resume(applier)
-        await self._listen(index)
-        newest = max((tip.tokens for tip in self._usual_tips(index, self.tips(index)).values()), default=-1)
+        await self.sources.listen(index)
+        newest = max((tip.tokens for tip in self.sources.usual_tips(index).values()), default=-1)
         is_behind = newest > applier.ledger.state.tokens or not applier.start_is_valid
         if is_behind:
             with self.backlog.track(applier):
@@ -128,7 +119,7 @@ class Synchroniser:
                 return await self.download(applier, on_progress=patience.on_progress)
             except StateError as error:
                 log.info("download of fragment %d: %s", applier.fragment, error)
-                if not has_holder or not await patience.retries(has_donors=bool(self.tips(applier.fragment))):
+                if not has_holder or not await patience.retries(has_donors=bool(self.sources.tips(applier.fragment))):
                     raise
             if patience.is_long and self.backlog.is_joining:
                 await self._wait_for_sleepers(applier.fragment)
@@ -136,9 +127,9 @@ class Synchroniser:
     async def _wait_for_sleepers(self, index: int) -> None:
         """While no holder is online, wait for those that have fallen silent without leaving."""
         silent = self._context.directory.silent().values()
-        if not self.tips(index) and any(status.tip(index) and not status.leaving for status in silent):
+        if not self.sources.tips(index) and any(status.tip(index) and not status.leaving for status in silent):
             self._context.emit(Activity("waiting", "for a peer with the newest weights to come back; Ctrl+C quits"))
-            while not self.tips(index):
+            while not self.sources.tips(index):
                 await asyncio.sleep(SPOOL_POLL_S)
 
     async def _replay_newest(self, applier: Applier) -> bool:
@@ -146,7 +137,7 @@ class Synchroniser:
         index = applier.fragment
         if not self.replayer.is_costly(applier):
             return False
-        source = furthest_holder(applier, self._usual_tips(index, self.tips(index)), after=applier.ledger.state.version)
+        source = furthest_holder(applier, self.sources.usual_tips(index), after=applier.ledger.state.version)
         try:
             return source is not None and await self.replayer.replay(applier, source)
         except NetworkError as error:
@@ -160,14 +151,14 @@ class Synchroniser:
         where its history is preferred to this peer's. Raises StateError, after which another call resumes."""
         index = applier.fragment
         shape = StateShape.of(applier.ledger.state)
-        offer, attested = await self._choose(shape, source)
+        offer, attested = await self.sources.choose(shape, source)
         if not (found := await self._if_preferred(applier, offer.manifest, attested.peers)):
             return
         if self.is_downloading_from(applier, attested.peers):
             return  # this peer has heard of the same history from a known peer and from a stranger
         with self._transferring(index, attested.peers), self.backlog.track(applier) as lag, ExitStack() as turn:
             if await self._wait_for_turn(lag, turn):
-                offer, attested = await self._choose(shape, source)
+                offer, attested = await self.sources.choose(shape, source)
                 if not (found := await self._if_preferred(applier, offer.manifest, attested.peers)):
                     return
             self.unsaved.pop(index, None)
@@ -193,13 +184,15 @@ class Synchroniser:
     ) -> None:
         index = applier.fragment
         compared_digest = applier.ledger.state.digest
-        transfer = Transfer(self._context, lag, self._donors(index, attested), uses_disk=len(self._moving[index]) == 1)
+        transfer = Transfer(
+            self._context, lag, self.sources.donors(index, attested), uses_disk=len(self._moving[index]) == 1
+        )
         tip = await transfer.begin(offer)
         await transfer.fetch(on_progress)
         turn.close()
-        self._on_downloaded(index, attested)
+        self.sources.on_downloaded(index, attested)
         # By now no peer stands at that state, so a second choice would have less to go by than the first.
-        is_chosen = lag.is_long and (tip == offer.manifest.tip or not self._has_strangers)
+        is_chosen = lag.is_long and (tip == offer.manifest.tip or not self.sources.has_strangers)
         async with self._loading:
             state = await transfer.load()
             await self._adopt(applier, state, attested.peers, chosen_over=compared_digest if is_chosen else None)
@@ -217,7 +210,7 @@ class Synchroniser:
             advice = "free some disk space, and start again"
             raise StateError(f"fragment {index}: its download cannot be stored", why=str(error), do=advice) from None
         except StateError:
-            self._failed.update(attesting[:1])
+            self.sources.failed.update(attesting[:1])
             raise
         finally:
             self._moving[index].remove(set(attesting))
@@ -239,7 +232,7 @@ class Synchroniser:
     def is_downloading_from(self, applier: Applier, peers: Iterable[str]) -> bool:
         """Whether a costly download of these peers' history is under way. Among invited peers, any download counts."""
         attesting = set().union(*self._moving[applier.fragment])
-        is_theirs = not self._has_strangers or not attesting.isdisjoint(peers)
+        is_theirs = not self.sources.has_strangers or not attesting.isdisjoint(peers)
         return bool(attesting) and is_theirs and self.replayer.is_costly(applier)
 
     async def discard_download(self, shape: StateShape) -> None:
@@ -259,19 +252,6 @@ class Synchroniser:
             self.departures.on_refused(applier, manifest.tip, found)
             return None
         return found
-
-    def _donors(self, index: int, attested: AttestedTip) -> list[str]:
-        """The peers that know the tip, and those that may be about to reach it."""
-        tips = self._usual_tips(index, self.tips(index))
-        near = [peer_id for peer_id, tip in tips.items() if 0 < attested.tip.version - tip.version <= 2]
-        return list(dict.fromkeys([*attested.peers, *near]))[: 1 + MAX_TIP_QUERIES]
-
-    def _on_downloaded(self, index: int, attested: AttestedTip) -> None:
-        """The user is warned only now, since anybody can claim a version that this peer then refuses."""
-        self._failed.clear()
-        if len(attested.peers) == 1 and attested.num_holders > 1:
-            text = f"fragment {index}: only one peer knows version {attested.tip.version}"
-            self._context.emit(Warning(f"{text}; it is used, since no peer has more tokens"))
 
     async def _adopt(
         self, applier: Applier, state: GlobalState, donors: list[str], *, chosen_over: str | None = None
@@ -326,18 +306,18 @@ class Synchroniser:
         Call `discard_download` once it is saved. Raises StateError."""
         patience = Patience()
         while True:
-            offer, attested = await self._choose(shape, None)
+            offer, attested = await self.sources.choose(shape, None)
             if not _outranks(offer.manifest, better_than):
                 return None
             try:
                 with self._transferring(shape.fragment), self.backlog.track(shape) as lag:
                     state = await self._copy(lag, offer, attested.peers, patience.on_progress)
             except StateError:
-                self._failed[attested.peers[0]] += 1
+                self.sources.failed[attested.peers[0]] += 1
                 if not await patience.retries():
                     raise
             else:
-                self._on_downloaded(shape.fragment, attested)
+                self.sources.on_downloaded(shape.fragment, attested)
                 return state if _outranks(Manifest.of(state), better_than) else None
 
     async def fetch_earlier(self, like: GlobalState, digest: str, donors: Sequence[str]) -> GlobalState:
@@ -348,7 +328,7 @@ class Synchroniser:
             read = partial(context.saved.open, like, digest, in_files=context.retention.in_files)
             if state := await context.spool.run(read):
                 return state
-        versions = [tip.version for tip in self._known_tips(self.tips(like.fragment)).values()]
+        versions = [tip.version for tip in self.sources.known_tips(self.sources.tips(like.fragment)).values()]
         if is_large(shape) and statistics.median_low(versions or [0]) > like.version + 1:
             raise StateError("this peer catches up first, since the newest state may be rolled back already")
         offer = (await Download.begin(context.endpoint, shape, digest, donors)).offer
@@ -374,104 +354,6 @@ class Synchroniser:
         await transfer.save(state)
         self.backlog.on_downloaded(lag)
         return state
-
-    def lacks_trusted_holder(self, state: GlobalState) -> bool:
-        """Whether others have trained the fragment, but all peers that could tell this newcomer so are gone."""
-        trusted = set(self._context.trusted)
-        if state.tokens or not self._has_strangers or not trusted or trusted & self._context.directory.alive().keys():
-            return False
-        tips = self.tips(state.fragment)
-        return any(tip.tokens for tip in tips.values()) and self._depends_on_strangers(state.fragment, tips)
-
-    def tips(self, index: int) -> dict[str, Tip]:
-        """Peer -> tip of those that hold the fragment, and of those with a spare copy that is newer than all of them:
-        its earlier holders have died."""
-        statuses = self._context.directory.alive()
-        held = {peer_id: tip for peer_id, status in statuses.items() if (tip := status.tip(index)) is not None}
-        newest = max((tip.tokens for tip in held.values()), default=-1)
-        spares = {peer_id: tip for peer_id, status in statuses.items() if (tip := status.spare(index)) is not None}
-        return held | {peer_id: tip for peer_id, tip in spares.items() if tip.tokens > newest}
-
-    def _usual_tips(self, index: int, tips: dict[str, Tip]) -> dict[str, Tip]:
-        """The tips to choose from: those of peers in this one's join command, and of peers that have contributed to
-        what it has held. A newcomer that knows no holder takes a tip that half of them have reached: the largest claim
-        may be false. With a history of its own, or if it began the run, this peer believes no strangers."""
-        if not self._has_strangers:
-            return tips
-        if not self._depends_on_strangers(index, tips):
-            return self._known_tips(tips)
-        alive = self._context.directory.alive()
-        trusted = [alive[peer_id] for peer_id in self._context.trusted if peer_id in alive]
-        if self._context.trusted and not any(one.tips or one.spares or one.role == "rendezvous" for one in trusted):
-            return {}  # they are gone, or join at this moment as well: only strangers are left
-        middle = statistics.median_high(tip.tokens for tip in tips.values())
-        return {peer_id: tip for peer_id, tip in tips.items() if tip.tokens <= middle}
-
-    def _known_tips(self, tips: dict[str, Tip]) -> dict[str, Tip]:
-        appliers = list(self._appliers())
-        # A peer that has moved lacks the fragments that name its earlier colleagues.
-        known = {*self._context.trusted, *self._context.colleagues}
-        return {
-            peer_id: tip
-            for peer_id, tip in tips.items()
-            if peer_id in known or any(peer_id in applier.known for applier in appliers)
-        }
-
-    def _depends_on_strangers(self, index: int, tips: dict[str, Tip]) -> bool:
-        """Only peers that this one does not know hold the fragment, and it has no history to hold them against."""
-        has_history = any(applier.fragment == index and applier.ledger.state.version for applier in self._appliers())
-        began_run = self._context.keypair.peer_id in self._context.trusted
-        return bool(tips) and not (has_history or began_run or self._known_tips(tips))
-
-    async def _listen(self, index: int) -> None:
-        """Before this peer depends on strangers, it waits for more statuses, since the first one may be false."""
-        clock = asyncio.get_running_loop().time
-        if self._listens_until is None:
-            self._listens_until = clock() + ATTEST_S
-        while (
-            self._has_strangers
-            and clock() < self._listens_until
-            and self._depends_on_strangers(index, self.tips(index))
-        ):
-            await asyncio.sleep(TIP_RETRY_S)
-
-    async def _choose(self, shape: StateShape, source_wanted: str | None) -> tuple[Offer, AttestedTip]:
-        """The newest tip of one peer, attested by a second one if there is one, and the peers that know it, that peer
-        first. Of peers with the same tip, the one that has failed least is asked. Raises StateError."""
-        index, endpoint = shape.fragment, self._context.endpoint
-        problem = ""
-        offers: dict[str, Offer] = {}
-
-        async def ask_best_holder() -> dict[str, Tip | None]:
-            nonlocal problem
-            tips = self.tips(index)
-            if not tips:
-                raise StateError(
-                    f"no peer holds fragment {index}, or a spare copy of it",
-                    do="wait for another peer to come back",
-                )
-            usual = {source_wanted: tips[source_wanted]} if source_wanted in tips else self._usual_tips(index, tips)
-            if not usual:
-                raise StateError(
-                    f"fragment {index}: only unknown peers hold it, and their history differs from this peer's",
-                    do="to adopt theirs, join again: --initial-peers and the address of one of them",
-                )
-            source = min(usual, key=lambda peer: (-usual[peer].tokens, usual[peer].digest, self._failed[peer]))
-            try:
-                offer = await ask_offer(endpoint, source, shape)
-            except NetworkError as error:
-                self._failed[source] += 1
-                problem = str(error)
-                return {}
-            offers[offer.manifest.digest] = offer
-            return {peer_id: offer.manifest.tip if peer_id == source else None for peer_id in tips}
-
-        found = await choose_tip(endpoint, ask_best_holder, fragment=index, keep=True)
-        if found is None:
-            raise StateError(f"fragment {index}: no peer answers with its newest version", why=problem)
-        if found.num_holders == 1:
-            self.attested_by_one = True
-        return offers[found.tip.digest], found
 
 
 def _outranks(manifest: Manifest, other: Ranked | None) -> bool:

@@ -31,7 +31,7 @@ from swarm.errors import PeerRefused
 from swarm.events import Event, Warning
 from swarm.host.blobs import Blob, LazyBytes
 from swarm.host.hardware.retention import FULL_RETENTION, ROUND_BUFFER_BYTES, Retention
-from swarm.host.hardware.write_budget import DailyAllowance
+from swarm.host.hardware.write_budget import PRECAUTION_BYTES, DailyAllowance
 from swarm.host.spool import MemorySpool, Scratch, Spool
 from swarm.network.access.reputation import Reputation
 from swarm.network.wire.keys import Keypair
@@ -76,7 +76,10 @@ class Context:
     """whether a round without these peers would leave out a text that is due (averaging/texts/pacer.py)"""
     spool: Spool = field(default_factory=MemorySpool)
     saved: SavedStates = field(default_factory=SavedStates)
-    precautions: DailyAllowance = field(init=False, default_factory=DailyAllowance)
+    precautions: DailyAllowance = field(
+        init=False,
+        default_factory=lambda: DailyAllowance(PRECAUTION_BYTES, clock=lambda: asyncio.get_running_loop().time()),
+    )
     """Limits what is written only in case a missing peer returns"""
     windows: RequestWindows = field(init=False, default_factory=RequestWindows)
     state_cache: WindowCache = field(init=False, default_factory=WindowCache)

@@ -9,7 +9,6 @@ seekable form, and stay for as long as a state reads them. After a crash, they a
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import hashlib
 import logging
@@ -22,7 +21,7 @@ from weakref import WeakValueDictionary
 from swarm.averaging.commits.messages import Commit
 from swarm.codec.seekable import SeekablePart
 from swarm.host.blobs import Blob, LazyBytes
-from swarm.host.hardware.write_budget import DailyAllowance
+from swarm.host.hardware.write_budget import ALL_WRITES, PRECAUTION_BYTES, DailyAllowance
 from swarm.host.spool import Spool
 
 MAX_LOGGED_STATES = 3
@@ -42,7 +41,7 @@ class _File(NamedTuple):
 class ResultLog:
     def __init__(self, spool: Spool, fragment: int, state_bytes: int, allowance: DailyAllowance | None = None) -> None:
         """The `allowance` limits the writes for peers that are only absent."""
-        self._allowance = allowance or DailyAllowance()
+        self._allowance = allowance or DailyAllowance(PRECAUTION_BYTES)
         self._spool = spool
         self._prefix = f"result-{fragment}-"
         self._state_bytes = state_bytes
@@ -122,8 +121,8 @@ class ResultLog:
                 if left > 0 and peer_id not in commit.signers
             }
             size = sum(map(len, self._newest_results.values()))
-            now = asyncio.get_running_loop().time()
-            if self._wanted_bytes and (self._is_requested or self._allowance.spend(size, now)):
+            is_affordable = not size or ALL_WRITES.allows(size)
+            if self._wanted_bytes and is_affordable and (self._is_requested or self._allowance.spend(size)):
                 await self.flush()
             else:
                 await self.clear(until=commit.proposal.version)

@@ -61,7 +61,7 @@ class Rebuilder:
         """Whether the other fragments have been trained, while neither this peer nor any other has a state of this
         one."""
         index = applier.fragment
-        if applier.ledger.state.tokens or self._synchroniser.tips(index):
+        if applier.ledger.state.tokens or self._synchroniser.sources.tips(index):
             return False
         return min((tokens for other, tokens in self._others_tokens().items() if other != index), default=0) > 0
 

@@ -1,14 +1,18 @@
-"""How often a peer may rewrite large files, so that it does not wear out a disk.
+"""How much a peer may write, so that it does not wear out a disk.
 
-Checkpoints and spare copies together stay under 30 GB a day. Files that are too large for that are written fewer than
-four times a day. A peer with its state in files may write more, since each round since its checkpoint slows it down.
+All states and results count against `ALL_WRITES`. Within it, each kind of file has its own pace, so that a small model
+writes far less. Checkpoints and spare copies that are too large for their pace are written fewer than four times a day.
+A peer with its state in files writes more, since each round since its checkpoint slows it down.
 """
 
 from __future__ import annotations
 
-import math
+import threading
+import time
+from collections.abc import Callable
 from dataclasses import dataclass
 
+DAILY_BYTES = 300e9
 MAX_INTERVAL_S = 6.5 * 3600
 MAX_APPENDED_ROUNDS = 40
 """A state in files gets a checkpoint after this many rounds, whatever the budget"""
@@ -53,20 +57,32 @@ class WriteBudget:
         return min(MAX_INTERVAL_S, 86_400 * num_bytes / self.bytes_per_day)
 
 
-@dataclass
 class DailyAllowance:
-    """For files that only shorten a catch-up, so that any write can be left out."""
+    """A token bucket. Necessary writes may overdraw it, and optional ones then wait. Any thread may use it."""
 
-    bytes_per_day: float = PRECAUTION_BYTES
-    _day_began_at: float = -math.inf
-    _spent_bytes: int = 0
+    def __init__(
+        self, bytes_per_day: float, *, burst_days: float = 1.0, clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self.bytes_per_day = bytes_per_day
+        self._burst_days = burst_days
+        self._clock = clock
+        self._repaid_at = 0.0
+        self._lock = threading.Lock()
 
-    def spend(self, num_bytes: int, now: float) -> bool:
-        """Returns whether these bytes may be written."""
-        if now - self._day_began_at >= 86_400:
-            self._day_began_at = now
-            self._spent_bytes = 0
-        fits = self._spent_bytes + num_bytes <= self.bytes_per_day
-        if fits:
-            self._spent_bytes += num_bytes
-        return fits
+    def allows(self, num_bytes: int) -> bool:
+        owed_days = max(0.0, self._repaid_at - self._clock()) / 86_400
+        return owed_days + num_bytes / self.bytes_per_day <= self._burst_days
+
+    def record(self, num_bytes: int) -> None:
+        with self._lock:
+            self._repaid_at = max(self._repaid_at, self._clock()) + 86_400 * num_bytes / self.bytes_per_day
+
+    def spend(self, num_bytes: int) -> bool:
+        """Record an optional write if it is allowed, and return whether it is."""
+        if is_allowed := self.allows(num_bytes):
+            self.record(num_bytes)
+        return is_allowed
+
+
+ALL_WRITES = DailyAllowance(DAILY_BYTES, burst_days=0.5)
+"""Of this process. The functions that write tensors and results record their bytes here"""

@@ -163,7 +163,7 @@ def restore_state(
     held.states.clear()
     if saved is not None:
         saved.states.clear()  # or the disk space of its files would never be freed
-    one = " (no second peer could confirm it)" if averager.synchroniser.attested_by_one else ""
+    one = " (no second peer could confirm it)" if averager.synchroniser.sources.attested_by_one else ""
     tokens = min(state.tokens for state in averager.states())
     model = f"the model after {format_count(tokens)} tokens" if tokens else "the initial model"
     summary = f"{model}: {origin}{one}\nversions of the fragments: {versions}"

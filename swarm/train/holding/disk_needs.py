@@ -20,7 +20,7 @@ from swarm.averaging.traffic import USUAL_PEERS
 from swarm.config import RunConfig
 from swarm.errors import DiskFull
 from swarm.host.hardware.disk_use import existing_folder, folder_bytes
-from swarm.host.hardware.write_budget import BEST_BYTES
+from swarm.host.hardware.write_budget import BEST_BYTES, DAILY_BYTES
 from swarm.model.architecture import architecture, is_folder
 from swarm.model.fragments import block_of_each, fragments_of
 from swarm.model.skeleton import build_skeleton, skeleton_from_config
@@ -80,7 +80,8 @@ def disk_needs(
     )
     best = state if held == fragments and plan.planner.validates else 0
     base = sum(size.base_bytes + 2 * size.base_values for size in plan.planner.sizes[span])
-    daily = own.daily_bytes + round(min(BEST_BYTES, best * rounds_per_day, best * MILESTONES / max(1.0, run_days)))
+    for_best = min(BEST_BYTES, max(0, DAILY_BYTES - own.daily_bytes))
+    daily = own.daily_bytes + round(min(for_best, best * rounds_per_day, best * MILESTONES / max(1.0, run_days)))
     if is_starter or downloads or run.model.source is not None:
         return DiskNeeds(own.space_bytes, best + base, download, daily)
     return DiskNeeds(own.space_bytes + base, best, 0, daily)  # the only copy of a base that peers send

@@ -29,6 +29,7 @@ from swarm.averaging.state.vectors import LazyVector, Vector, bytes_of
 from swarm.errors import BadMessage, StateError
 from swarm.host.blobs import LazyBytes, open_blob
 from swarm.host.files import TENSOR_BACKEND, replace_path
+from swarm.host.hardware.write_budget import ALL_WRITES
 from swarm.host.home import atomic_write
 from swarm.host.store.states import MAX_HEADER_BYTES, StoredState, read_header
 from swarm.host.store.states import sha256 as sha256
@@ -109,6 +110,7 @@ def write_tensors(
     def hashed() -> Iterator[bytes | memoryview]:
         for piece in _pieces(tensors, metadata, lazy_dtype):
             digest.update(piece)
+            ALL_WRITES.record(memoryview(piece).nbytes)
             yield piece
 
     atomic_write(path, hashed())

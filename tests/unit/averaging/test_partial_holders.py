@@ -197,7 +197,7 @@ def test_a_fragment_with_one_holder_commits_alone_and_goes_on_with_a_second(
         for peer in peers:
             second.hear(peer.id, peer.status())
         await second.averager.sync_all()
-        assert second.averager.synchroniser.attested_by_one, "there is no other to ask"
+        assert second.averager.synchroniser.sources.attested_by_one, "there is no other to ask"
         second.start()
         await until(lambda: any(event.contributors == 2 for event in second.rounds()))
         await settle(world)

@@ -127,4 +127,5 @@ def test_the_plan_of_gpt_jt_has_its_download(capsys):
     result = json.loads(capsys.readouterr().out)
     (peer,) = result["machines"][0]["peers"]
     assert peer["disk_bytes"] > 4 * peer["download_bytes"] and peer["daily_written_bytes"] > peer["download_bytes"]
+    assert peer["daily_written_bytes"] <= 300e9
     assert "of disk (24.2 GB downloaded), writes" in "\n".join(format_plan(result))

@@ -23,7 +23,7 @@ from swarm.averaging.commits.request_windows import RequestWindows
 from swarm.averaging.state import contributor_history
 from swarm.averaging.state.contributor_history import Entry
 from swarm.averaging.state.control import ControlState
-from swarm.averaging.state.global_state import STATE_CHUNK_BYTES, GlobalState, Manifest
+from swarm.averaging.state.global_state import STATE_CHUNK_BYTES, GlobalState, Manifest, state_in_files
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused, StateError
 from swarm.host.spool import DiskSpool
 from swarm.host.store.run_store import RunStore
@@ -443,3 +443,16 @@ def test_finished_download_becomes_a_checkpoint_without_a_copy(tmp_path):
     path = write_checkpoint(store.checkpoints, Checkpoint([loaded]), num_fragments=2)
     assert (path / "fragment-001.safetensors").samefile(store.catch_up / file.name)
     assert same_bits(load(path, numels={1: NUMEL}, num_fragments=2, num_buffers=1).states[0], state)
+
+
+@pytest.mark.parametrize("in_files", [False, True])
+def test_beyond_the_write_budget_only_a_snapshot_that_takes_memory_is_saved(tmp_path, monkeypatch, in_files):
+    monkeypatch.setattr("swarm.host.hardware.write_budget.ALL_WRITES.allows", lambda num_bytes: False)
+    old = state_of()
+    states = [old.with_vectors(state_in_files(1, old.vectors).vectors) if in_files else old]
+    donor = donor_on_disk(tmp_path, states)
+    donor.keep(old.digest, "a")
+    states[0] = dataclasses.replace(old, version=old.version + 1)
+    asyncio.run(donor.tidy())
+    assert any(tmp_path.rglob("snapshot-*")) != in_files
+    assert same_bits(fetch(Wire({"a": donor}), wanted_of(old), ["a"]), old)

@@ -2,15 +2,17 @@
 
 import asyncio
 from dataclasses import replace
+from functools import partialmethod
 
 import pytest
 
 from swarm.averaging.catch_up import outlook
 from swarm.averaging.scheduler import RoundScheduler
 from swarm.events import Activity, Check
+from swarm.host.hardware.write_budget import ALL_WRITES
 from swarm.testing.faults.scenario import outcome_of
 from swarm.testing.faults.schedule import draw
-from swarm.testing.week.swarm import HOUR, MINUTE
+from swarm.testing.week.swarm import HOUR, MINUTE, Friend
 from tests.unit.averaging.catch_up.test_home_lines import (
     LINE_S,
     MBIT,
@@ -206,6 +208,49 @@ def test_last_holder_hands_over_or_hears_the_cost(has_spares, join):
         assert not has_spares or ada.status().spare(0).digest == owner.disk.states[0].digest
 
     tell(story, join=join)
+
+
+@pytest.mark.parametrize("has_budget", [True, False])
+def test_first_spare_copy_comes_from_the_hub_and_waits_for_the_write_budget(monkeypatch, has_budget):
+    async def story(swarm):
+        build = partialmethod(Friend._build, open_start=swarm.around.starts.__getitem__)
+        monkeypatch.setattr(Friend, "_build", build)
+        swarm.has_spares = True
+        owner, ada = [swarm.add(100, holds=(index,)) for index in (0, 1)]
+        owner.training = False
+        await asyncio.sleep(MINUTE)
+        assert (ada.status().spare(0) is not None) == has_budget
+        assert not downloads(owner)
+
+    monkeypatch.setattr(ALL_WRITES, "allows", lambda num_bytes: has_budget)
+    tell(story)
+
+
+def test_rounds_are_longer_while_a_friend_downloads():
+    async def story(swarm):
+        owner, _ = await found(swarm, 2, 2)
+        usual_tokens = owner.rounds[-1][1].tokens
+        version = max(owner.versions())
+        swarm.add(MBIT).limit_downlink(0.5)
+        assert await swarm.until(lambda: min(owner.versions()) > version + 1, HOUR)
+        assert owner.rounds[-1][1].tokens == pytest.approx(1.5 * usual_tokens, rel=0.15)
+
+    tell(story, max_round_s=HOUR)
+
+
+def test_notice_reopens_the_snapshot_of_a_donor_that_has_restarted():
+    async def story(swarm):
+        _, donor = await found(swarm, 1, 1)
+        newcomer = swarm.add(MBIT)
+        newcomer.limit_downlink(0.5)
+        assert await swarm.until(lambda: donor.disk.spool.sizes("snapshot"), LINE_S)
+        await donor.stop()
+        again = donor.start_again()
+        sent = downloads(again)
+        assert await swarm.until(lambda: downloads(again) > sent, MINUTE)
+        assert not any(newcomer.versions())
+
+    tell(story)
 
 
 def test_round_outlasts_its_deadline_while_its_bytes_advance(monkeypatch):

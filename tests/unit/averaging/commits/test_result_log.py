@@ -75,3 +75,12 @@ def test_allowance_limits_only_the_writes_for_absent_peers(tmp_path):
     log.keep("b")
     apply(log, [4], "a")
     assert readable(log) == [3, 4]
+
+
+def test_no_request_causes_writes_beyond_the_budget(tmp_path, monkeypatch):
+    monkeypatch.setattr("swarm.host.hardware.write_budget.ALL_WRITES.allows", lambda num_bytes: False)
+    log = open_log(tmp_path)
+    apply(log, [1], "a")
+    log.keep("b")
+    apply(log, [2], "a")
+    assert not list(tmp_path.iterdir())

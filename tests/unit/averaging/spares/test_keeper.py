@@ -184,7 +184,7 @@ def test_when_the_only_holder_dies_the_next_one_goes_on_from_the_newest_copy(
             newcomer.hear(peer.id, peer.status())
         newcomer.averager._fragments[1].applier.start_is_valid = True  # it has drawn the run's start
         assert await newcomer.averager.sync_all() == 1
-        assert tip_in(newcomer, 1) == newest and not newcomer.averager.synchroniser.attested_by_one
+        assert tip_in(newcomer, 1) == newest and not newcomer.averager.synchroniser.sources.attested_by_one
         assert f"resumed from a spare copy of version {newest.version}" in warnings(newcomer)
         newcomer.start()
         await until(lambda: newcomer.tip_of(1)[0] > newest.version)
