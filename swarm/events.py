@@ -220,6 +220,8 @@ class Validation(Event):
     """The loss per byte of UTF-8, which is comparable between tokenizers. None unless all rows are plain text"""
     source_losses: dict[str, float] = field(default_factory=dict)
     """The loss on each source, if there are several"""
+    general_loss: float | None = None
+    """The loss on a fixed passage of English, which rises if the model forgets. None for a new model"""
 
     @property
     def score(self) -> tuple[str, float]:

@@ -85,7 +85,11 @@ def _left_out(measured: Measurement, wanted: Subset, used: Subset) -> list[str]:
     scored, answered = ([index for index in one.answers if examples[index].is_scored] for one in (wanted, used))
     hint = "are left out for lack of time or memory; swarm evaluate --compare measures all"
     counts = [
-        (unusable, len(examples) + unusable, "rows are left out: they are too long, or the chat template refuses them"),
+        (
+            unusable,
+            measured.dataset.num_rows,
+            "rows are left out: they are too long, or the chat template refuses them",
+        ),
         (len(wanted.losses) - len(used.losses), len(wanted.losses), f"losses {hint}"),
         (len(scored) - len(answered), len(scored), f"answers {hint}"),
         (sum(measured.answers[i].reward is None for i in answered), len(answered), "answers cannot be scored"),

@@ -29,6 +29,7 @@ CHECKABLE_CHARS = 200
 FREE_ANSWERS, FREE_ANSWER_TOKENS = 16, 128
 """Answers that cannot be right or wrong are only shown and checked for degeneration, so a few short ones suffice"""
 OPENING_TOKENS, CONTINUATION_TOKENS = 24, 40
+GENERAL_SOURCE = "general text"
 _EMPTY_THOUGHT = re.compile(r"\s*(<[^<>]+>\s*)?</[^<>]+>\s*")
 
 Row = dict[str, Any]
@@ -88,6 +89,16 @@ class Dataset:
     examples: list[Example]
     unusable: int = 0
     """The number of further rows, which are too long or which the chat template refuses"""
+
+    @property
+    def general(self) -> list[int]:
+        """The indices of the examples that are not from the run's text (forgetting.py)."""
+        return [index for index, one in enumerate(self.examples) if one.source == GENERAL_SOURCE]
+
+    @property
+    def num_rows(self) -> int:
+        """Of the run's text, including the unusable ones."""
+        return len(self.examples) - len(self.general) + self.unusable
 
     @property
     def digest(self) -> str:

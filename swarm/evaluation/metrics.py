@@ -11,6 +11,7 @@ import torch
 
 from swarm.data.base.batch import Batch, packed_batch
 from swarm.evaluation.dataset import Subset
+from swarm.evaluation.forgetting import general_loss
 from swarm.evaluation.held_out_evaluation import target_bytes
 from swarm.evaluation.measurement import Measurement
 from swarm.events import Validation
@@ -50,8 +51,9 @@ def validation_of(
         right=sum(reward >= 1 for reward in rewards),
         questions=len(rewards),
         targets=terms,
-        left_out=len(measured.dataset.examples) + measured.dataset.unusable - len({*chain(*subset)}),
+        left_out=measured.dataset.num_rows - len({*chain(*subset)}),
         rows=rows,
+        general_loss=general_loss(measured),
     )
     if isinstance(loss, PairLoss):
         margins = [float(loss.margins(*_loss_inputs(measured, index, loss, original))) for index in subset.losses]

@@ -23,6 +23,7 @@ from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError
 from swarm.evaluation.accepted_answers import rows_with_lists, with_accepted_answers
 from swarm.evaluation.dataset import SPARE_TOKENS, Example, Row, Subset, make_dataset, text_example
+from swarm.evaluation.forgetting import general_examples
 from swarm.evaluation.generation import CACHE_BYTES
 from swarm.evaluation.held_out_evaluation import held_out_tokens
 from swarm.events import Validation
@@ -87,6 +88,7 @@ class ValidationSet:
             self.for_scorecard = self._within(_share(total, *SCORECARD_TOKENS))
             losses, answers = self._within(tokens)
             self.for_validation = Subset(losses, self._with_short_answers(answers))
+        self.dataset.examples.extend(general_examples(run, tokenizer))  # last, since it is in no subset or digest
 
     def digest_of(self, subset: Subset) -> str:
         """Results with the same digest are comparable. `subset`: the first rows of `for_validation`."""

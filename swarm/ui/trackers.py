@@ -145,6 +145,7 @@ def metrics_of(event: Event) -> tuple[dict[str, float], int]:
         tokens, accuracy = event.swarm_tokens, event.right / event.questions if event.questions else None
         metrics = {"eval/loss": event.loss, "eval/accuracy": accuracy, "eval/reward": event.reward}
         metrics["eval/bits_per_byte"] = event.bits_per_byte
+        metrics["eval/general_text_loss"] = event.general_loss
         metrics |= {f"eval/{source}_loss": loss for source, loss in event.source_losses.items()}
     else:
         return {}, 0

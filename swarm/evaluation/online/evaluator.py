@@ -23,6 +23,7 @@ from swarm.data.rewards.reward import Reward
 from swarm.errors import ConfigError, HomeError
 from swarm.evaluation.comparison import compare
 from swarm.evaluation.dataset import Subset
+from swarm.evaluation.forgetting import with_general_loss
 from swarm.evaluation.generation import CACHE_BYTES, FIRST_BATCH_ROWS, Answer
 from swarm.evaluation.measurement import Measurement
 from swarm.evaluation.metrics import validation_of
@@ -178,7 +179,7 @@ class Evaluator:
             if peer.plan and peer.plan.planner.validates and all(map(peer.tensors, range(peer.run.fragments))):
                 model = self._held_model(states)
             elif (model := self._open(stored, free_bytes)) is None:
-                unanswered = Subset(subset.losses, [] if trained.answers else subset.answers)
+                unanswered = Subset(trained.dataset.general + subset.losses, [] if trained.answers else subset.answers)
                 stored.measure_by_fragment(
                     self.original, trained, unanswered, free_bytes, end_s - budget.spent_s, on_progress
                 )
@@ -205,7 +206,7 @@ class Evaluator:
         if not both[1].answers and both[1].word_for_word.keys() & subset.answers:
             both = [replace(one, answers=one.word_for_word) for one in both]
             warnings = [WORD_FOR_WORD]
-        card = compare(both[0], both[1], subset, self._peer.run)
+        card = with_general_loss(compare(both[0], both[1], subset, self._peer.run), both[0], both[1])
         return card.model_copy(update={"warnings": card.warnings + warnings})
 
     def _held_model(self, states: Sequence[GlobalState]) -> LocalModel:
@@ -246,6 +247,8 @@ class Evaluator:
             self._reward = Reward(peer.reward)
         cache_bytes = max(CACHE_BYTES / 2, CACHE_SHARE * self._unplanned_bytes())
         rows = max(FIRST_BATCH_ROWS, len(self.original.answers))  # there was time for that many before
+        general = into.dataset.general
+        losses = Subset(general + subset.losses, [])
 
         def run(part: Subset, limit_s: float) -> None:
             needs_answers = bool(part.answers and self.held_out.for_validation.answers)
@@ -254,7 +257,7 @@ class Evaluator:
             def check(done: int, total: int) -> None:
                 self.between()
                 on_progress(done, total)
-                has_outcomes = into.answers or (into.log_probs and not needs_answers)
+                has_outcomes = into.answers or (len(into.log_probs) > len(general) and not needs_answers)
                 if budget.spent_s - began_s > limit_s and (has_outcomes or is_optional):
                     raise OutOfTime
                 if blocks_training and peer.phase is PeerPhase.LEAVING:
@@ -279,10 +282,10 @@ class Evaluator:
                 stack.enter_context(adapters_off(model.module))
                 stack.callback(self._save_original)
             if subset.answers:
-                run(Subset(subset.losses, []), seconds / 2)
+                run(losses, seconds / 2)
             if self._may_generate(model, subset.answers, seconds):
                 run(Subset([], subset.answers), seconds)
-            run(Subset(subset.losses, []), seconds)
+            run(losses, seconds)
 
     def _has_spare_cores(self) -> bool:
         if self._takes_turns:  # the plan has no memory for a validation beside a turn

@@ -17,6 +17,7 @@ from dataclasses import replace
 
 from swarm.data.base.batch import Batch
 from swarm.errors import NetworkError, SwarmError, one_line
+from swarm.evaluation.forgetting import ForgettingWatch
 from swarm.evaluation.measurement import Measurement
 from swarm.evaluation.metrics import validation_of
 from swarm.evaluation.online.best_checkpoint import RECOVERED, is_overfitting, overfitting_warning
@@ -49,6 +50,7 @@ class StageValidator:
         self._own_files = own_validation_files(peer.run, peer.entry.files)
         self._record: ValidationRecord | None = None
         self._is_overfitting = False
+        self._forgetting = ForgettingWatch(peer.bus.emit)
         self._thread = threading.Thread(target=self._run, name="validation", daemon=True)
 
     def start(self) -> None:
@@ -117,7 +119,8 @@ class StageValidator:
         if first is None:
             self._shared.first = None
         with budget.spending("the model") as on_progress:
-            for done, index in enumerate(subset.losses):
+            for index in held_out.dataset.general + subset.losses:
+                done = len(measured.covered(subset).losses)
                 row = held_out.dataset.examples[index].sequences[0]
                 if (loss := self._loss(row, functools.partial(on_progress, done, len(subset.losses)))) is None:
                     return
@@ -158,6 +161,7 @@ class StageValidator:
         self._shared.first = self._shared.first or totals
         self._shared.newest = SharedResult(result=totals, digests=[])
         self._peer.bus.emit(result)
+        self._forgetting.check(self._shared.first, result)
 
     def _watch_for_overfitting(self, result: Validation) -> None:
         record = self._record or ValidationRecord(result.held_out, result, result, result)

@@ -111,13 +111,14 @@ class StoredModel:
         """Add the outcomes of the first examples of `subset`: as many as pass each fragment in its share of the time
         and have room for their activations, but enough for a verdict. Raises SwarmError."""
         examples, end = trained.dataset.examples, time.monotonic() + seconds
+        fewest_rows = FEWEST_ROWS + len({*trained.dataset.general} & {*subset.losses})
 
         def advance(held: HeldModel, into: Measurement, inputs: _Activations, deadline: float) -> _Activations:
             outputs, num_bytes = _Activations(), 0
             for index in list(inputs):
                 on_progress(state.fragment, len(self.states))
                 is_full = 4 * num_bytes > (1 - MEMORY_SHARE) * free_bytes
-                if len(outputs) >= FEWEST_ROWS and (is_full or time.monotonic() > deadline):
+                if len(outputs) >= fewest_rows and (is_full or time.monotonic() > deadline):
                     break
                 if held.stage.is_last and index in subset.answers and examples[index].is_scored:
                     into.answers[index] = self._answer(held, examples[index], inputs[index][0], into.dataset.tokenizer)

@@ -19,6 +19,7 @@ from typing import NamedTuple
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import HomeError, NetworkError, SwarmError, one_line
 from swarm.evaluation.dataset import Subset
+from swarm.evaluation.forgetting import ForgettingWatch
 from swarm.evaluation.measurement import Measurement
 from swarm.evaluation.metrics import is_loss_only
 from swarm.evaluation.online.best_checkpoint import (
@@ -37,7 +38,7 @@ from swarm.evaluation.online.time_budget import skipped_validation
 from swarm.events import Check, Event, Round, Validation, Warning
 from swarm.host.hardware.malloc import trim_heaps
 from swarm.host.hardware.memory import MemoryPlan
-from swarm.host.hardware.write_budget import best_bytes_allowed
+from swarm.host.hardware.write_budget import ALL_WRITES, best_bytes_allowed
 from swarm.participant.entry.run_folder import noted_folder
 from swarm.participant.text.own_text import has_private_scores
 from swarm.train.loop.trainer import Trainer, lower_thread_priority
@@ -115,6 +116,7 @@ class Validator:
         self._last_s = self._sampling_s = 0.0
         self._written_bytes = 0
         self._is_overfitting = False
+        self._forgetting = ForgettingWatch(peer.bus.emit)
         self._had_room = True
         self._has_skipped_answers = False
         self._thread = threading.Thread(target=self._run, name="validation", daemon=True)
@@ -281,6 +283,7 @@ class Validator:
             found = SharedResult(result=result, digests=snapshot.digests) if result else None
         if found is None:
             return False
+        self._forgetting.check(self._shared.first, found.result)
         if is_loss_only(found.result, self._shared.first):
             self._show_loss(found)
             return False
@@ -295,7 +298,7 @@ class Validator:
     def _fits_write_budget(self, snapshot: _Snapshot, is_extra: bool) -> bool:
         size = _state_bytes(snapshot.states)
         now = time.monotonic()
-        if is_extra and size > BEST_BYTES_PER_S * (now - self._written_at):
+        if not ALL_WRITES.allows(size) or (is_extra and size > BEST_BYTES_PER_S * (now - self._written_at)):
             return False
         progress = snapshot.tokens / self._budget.total_tokens
         return self._written_bytes + size <= best_bytes_allowed(progress, now - self._began)

@@ -67,6 +67,8 @@ class Scorecard(_Record):
     """The most telling one first"""
     bits_per_byte: ComparedScore | None = None
     """The loss in another unit, for plain text"""
+    general_loss: ComparedScore | None = None
+    """On a fixed passage (evaluation/forgetting.py). It has no part in the verdict"""
     verdict: Text = ""
     """From all scores (verdict.py). Empty without the original's scores, and in scorecards of earlier releases"""
     samples: Annotated[list[ComparedAnswers], Field(max_length=MAX_SAMPLES)] = []
@@ -75,7 +77,7 @@ class Scorecard(_Record):
 
     @property
     def shown_scores(self) -> list[ComparedScore]:
-        return [*self.scores, self.bits_per_byte] if self.bits_per_byte else self.scores
+        return [*self.scores, *filter(None, [self.bits_per_byte, self.general_loss])]
 
 
 def prefers_greedy(card: Scorecard | None) -> bool:
@@ -85,7 +87,7 @@ def prefers_greedy(card: Scorecard | None) -> bool:
 
 def exported_scores(card: Scorecard | None) -> dict[str, bytes]:
     """The scorecard's file in an export. It has no rows and names, which a user may remove from the model card."""
-    public = {"tokens", "digests", "scores", "bits_per_byte", "verdict"}
+    public = {"tokens", "digests", "scores", "bits_per_byte", "general_loss", "verdict"}
     return {SCORECARD_FILE: card.model_dump_json(include=public, indent=1).encode()} if card else {}
 
 

@@ -68,6 +68,9 @@ class ValidationRecord:
         details = {one["swarm_tokens"]: {key: one.pop(key) for key in _DETAILS} for one in results}
         if any(any(one.values()) for one in details.values()):  # a record of an earlier release keeps its bytes
             document["details"] = details
+        general_losses = {one["swarm_tokens"]: one.pop("general_loss") for one in results}
+        if any(general_losses.values()):  # release 0.7 also refuses unknown details
+            document["general_losses"] = general_losses
         return json.dumps(document)
 
     @property
@@ -204,6 +207,8 @@ def write_validations(store: RunStore, record: ValidationRecord) -> None:
 def _parse_record(content: bytes, has_added_text: bool) -> ValidationRecord:
     found = json.loads(content)
     details = found.get("details", {})
+    for tokens, loss in found.get("general_losses", {}).items():
+        details.setdefault(tokens, {})["general_loss"] = loss
     first, best, newest, *curve = (
         Validation(**{"held_out": found["held_out"], **one}, **details.get(str(one["swarm_tokens"]), {}))
         for one in (found["first"], found["best"], found["newest"], *found.get("curve", ()))

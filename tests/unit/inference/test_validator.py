@@ -300,3 +300,9 @@ def test_large_best_checkpoints_are_spread_over_the_run(tmp_path, no_samples, mo
     )
     Peer(tmp_path, weights).train(*[(tokens,) for tokens in (20_000, 40_000, 50_000, 70_000, 100_000)])
     assert written == [40_000, 70_000, 100_000]
+
+
+def test_only_the_last_best_checkpoint_may_exceed_the_budget_of_all_writes(tmp_path, no_samples, monkeypatch):
+    monkeypatch.setattr("swarm.host.hardware.write_budget.ALL_WRITES.allows", lambda num_bytes: False)
+    Peer(tmp_path, make_weights(tmp_path)).train((20_000,), (100_000, 1.0))
+    assert read_validations(RunStore(tmp_path)).best.swarm_tokens == 100_000
