@@ -47,6 +47,8 @@ def run_or_exit(
             thread = threading.Thread(target=action, daemon=True)
             thread.start()
             thread.join(RESCUE_S)
+            while thread.is_alive() and is_advancing():  # a large checkpoint takes many minutes
+                thread.join(RESCUE_S)
         os._exit(error.exit_code)  # the watchdog ends p2pd
 
     threading.Thread(target=watch, name="shutdown deadline", daemon=True).start()
