@@ -124,8 +124,10 @@ class MemoryModeSelector:
         if self._planner.is_needed:
             yield from ((planner, 1) for planner in self._all())
         for level in self._levels():
-            yield from ((planner, 1) for planner in level if planner.fills_device())
-            yield from ((planner, 0) for planner in level)
+            for in_files in (False, True):  # rounds take several times as long in files
+                group = [planner for planner in level if planner.memory_mode.retention.in_files == in_files]
+                yield from ((planner, 1) for planner in group if planner.fills_device())
+                yield from ((planner, 0) for planner in group)
         yield from self._offloading(validates=self._planner.validates)
         if self._planner.validates:
             yield from ((replace(planner, validates=False), 0) for planner in self._all())

@@ -58,12 +58,14 @@ class Boundary:
         self._run_if_idle()
 
     def run_pending(self, *, wait_s: float = 0.0) -> None:
-        """On the training thread: run the queued functions. If there are none, wait up to `wait_s` for one."""
+        """On the training thread: run the queued functions. If there are none, wait up to `wait_s` for one.
+
+        Those that arrive meanwhile wait for the next call, or frequent rounds would keep a slow peer from training."""
         with self._changed:
             if not self._queue and wait_s:
                 self._changed.wait(wait_s)
         with self._running:
-            self._run_queue()
+            self._run_queue(most=len(self._queue))
 
     def _run_if_idle(self) -> None:
         """Without training, run the queue on this thread. If another thread is doing that, it takes the new functions
@@ -75,8 +77,9 @@ class Boundary:
             finally:
                 self._running.release()
 
-    def _run_queue(self) -> None:
-        while True:
+    def _run_queue(self, most: float = math.inf) -> None:
+        while most > 0:
+            most -= 1
             with self._changed:
                 if not self._queue:
                     return

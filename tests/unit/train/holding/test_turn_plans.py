@@ -67,6 +67,17 @@ def test_one_home_machine_holds_a_large_model(name, gpu_gb, main_gb, bits, is_lo
     assert bool(mode.step_sequences) == is_long, "the inputs of a grown step would not fit"
 
 
+def test_state_stays_in_memory_rather_than_leave_room_for_stages_that_are_not_there():
+    shape = {"hidden_size": 768, "intermediate_size": 2048, "num_hidden_layers": 12, "vocab_size": 32_000}
+    model = ModelConfig(LLAMA | shape | {"num_attention_heads": 12, "num_key_value_heads": 4})
+    train = TrainConfig(sequence_length=32, batch_sequences=1)
+    run = RunConfig("test", model, DataConfig(stdlib=True), format=8, fragments=8, train=train)
+    run = with_long_run_defaults(run, ["train.optimizer", "train.batch_sequences"], is_pretrained=False)
+    planner = planner_of(run, on_gpu=False, main_bytes=0, gpu_bytes=0)
+    (plan,) = fewest_machines(planner, MachineMemory("home", 7_500_000_000, 0)).holding_plans
+    assert not plan.planner.memory_mode.retention.in_files and not plan.max_in_flight
+
+
 def test_a_cpu_keeps_the_buffers_of_its_rounds_rather_than_fp32_weights():
     train = TrainConfig(sequence_length=64, batch_sequences=1)
     model = ModelConfig(SHAPES["SmolLM2-1.7B"])

@@ -141,6 +141,8 @@ def test_a_function_may_leave_another_one() -> None:
         waiting = boundary(outer)
         boundary.run_pending()
         await waiting
+        assert done == ["outer", "inner", "outer"], "or functions that keep arriving would stop training"
+        boundary.run_pending()
         assert done == ["outer", "inner", "outer", "inner"]
 
     asyncio.run(main())
