@@ -66,20 +66,23 @@ phases:
 train:
   sequence_length: 2048
   batch_sequences: 16  # of one peer; GPT-JT had four workers with 16, 64 in all
-  learning_rate: 0.00001
-  final_learning_rate: 1.0  # the card names one rate and no schedule. 0.1: a cosine down to a tenth
-  warmup_tokens: 13_107_200  # 100 steps: as the code that was published with CocktailSGD does
+  learning_rate: 0.00001  # of one peer
   total_tokens: 3_540_000_000
-  betas: [0.9, 0.999]  # AdamW's own; not in the card
-  weight_decay: 0.01  # likewise
-  clip_norm: 1.0  # likewise
+  weight_decay: 0.01  # AdamW's own; not in the card
+  clip_norm: 1.0  # not in the card
+  # The card names no schedule. These keys suit outer momentum, as in other long runs (docs/tuning.md).
+  warmup_tokens: 106_200_000
+  plateau: 0.74  # the tasks begin at the full rate
+  final_learning_rate: 0.0
+  betas: [0.8, 0.998]
+  vector_rate: 0.25
 
 averaging:
   mode: local
-  tokens_per_round: 6_553_600  # 50 steps of 64 x 2048: GPT-JT averaged a fiftieth of what plain data parallelism does
   max_round_s: 7200.0
   # For home connections: one bit per value, and learning rates that follow the number of peers (docs/methods.md).
-  # For GPT-JT's plain averaging, replace the next six keys with `outer_learning_rate: 1.0` and `outer_momentum: 0.0`.
+  # docs/gpt-jt.md has the keys for GPT-JT's own averaging.
+  tokens_per_round: 3_276_800  # 25 steps of 64 x 2048. Slow connections make rounds longer
   long_run: true
   lookahead: true
   bits: 1

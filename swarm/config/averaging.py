@@ -176,10 +176,6 @@ class AveragingConfig:
         return ADAPTIVE_PACE if self.adaptive else FIXED_PACE
 
 
-GPT_JT_AVERAGING = AveragingConfig(
-    tokens_per_round=6_553_600, max_round_s=7200.0, outer_learning_rate=1.0, outer_momentum=0.0
-)
-"""The closest to what GPT-JT did. Runs of the preset `gpt-jt` from release 0.7 and earlier have it"""
 LATER_AVERAGING = (
     "first_round_tokens",
     "ramp_tokens",

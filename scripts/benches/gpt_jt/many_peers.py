@@ -19,8 +19,8 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from benches import options as common
 from benches.simulation import Line, PeerPlan, Simulation, Trainer
-from swarm.config import AveragingConfig, DataConfig, ModelConfig, RunConfig, load_run
-from swarm.config.averaging import GPT_JT_AVERAGING
+from swarm.config import DataConfig, ModelConfig, RunConfig, load_run
+from swarm.config.gpt_jt import as_published
 from swarm.data.base.batch import Batch
 from swarm.host.presets import run_file
 from swarm.train.holding.held_model import build_held_model
@@ -62,8 +62,8 @@ def loss_of(model: Any, rows: torch.Tensor) -> float:
     return float(model.eval()(rows, labels=rows).loss)
 
 
-def train(run: RunConfig, averaging: AveragingConfig, rows: torch.Tensor, *, peers: int, rounds: int) -> Any:
-    run = replace(run, averaging=replace(averaging, tokens_per_round=run.train.total_tokens // rounds))
+def train(run: RunConfig, rows: torch.Tensor, *, peers: int, rounds: int) -> Any:
+    run = replace(run, averaging=replace(run.averaging, tokens_per_round=run.train.total_tokens // rounds))
     period_s = STEP_S * run.train.steps / peers / rounds
     share = LINE_SHARE if peers > PUBLISHED_PEERS else LINE_SHARE / 10
     line = Line(0, rtt_s=0.01, upload_s=share * period_s, scale=1000)
@@ -81,9 +81,8 @@ def main() -> None:
     parser.add_argument("text", type=Path)
     parser.add_argument("--model", default="EleutherAI/pythia-14m")
     parser.add_argument("--peers", type=int, default=16)
-    parser.add_argument("--rounds", type=int, nargs=2, required=True, metavar=("PRESET", "PUBLISHED"))
+    parser.add_argument("--rounds", type=int, nargs=2, default=(100, 270), metavar=("PRESET", "PUBLISHED"))
     parser.add_argument("--steps", type=int, default=3200, help="of all peers together")
-    parser.add_argument("--rate", type=float, help="in place of the preset's")
     options = parser.parse_args()
     torch.set_num_threads(1)
     preset = load_run(run_file("gpt-jt"))
@@ -94,7 +93,6 @@ def main() -> None:
         batch_sequences=1,
         total_tokens=tokens,
         warmup_tokens=tokens * preset.train.warmup_tokens // preset.train.total_tokens,
-        learning_rate=options.rate or preset.train.learning_rate,
     )
     with common.workspace() as folder:
         rows = write_small_model(options.model, options.text.read_text(encoding="utf-8")[:2_000_000], folder)
@@ -106,11 +104,12 @@ def main() -> None:
             fragments=2,
             format=preset.format,
             train=schedule,
+            averaging=preset.averaging,
         )
         print(f"before: {loss_of(build_held_model(run).model, test):.4f}", flush=True)
-        swarms = (preset.averaging, options.peers), (GPT_JT_AVERAGING, PUBLISHED_PEERS)
-        for (averaging, peers), rounds in zip(swarms, options.rounds, strict=True):
-            print(f"{loss_of(train(run, averaging, rest, peers=peers, rounds=rounds), test):.4f}", flush=True)
+        swarms = (run, options.peers), (as_published(run), PUBLISHED_PEERS)
+        for (one, peers), rounds in zip(swarms, options.rounds, strict=True):
+            print(f"{loss_of(train(one, rest, peers=peers, rounds=rounds), test):.4f}", flush=True)
 
 
 if __name__ == "__main__":

@@ -19,7 +19,7 @@ from swarm.averaging.state.global_state import GlobalState, initial_state_from_p
 from swarm.averaging.state.rules import rules_of
 from swarm.averaging.state.vectors import windows
 from swarm.config import SPOKEN_FORMATS, AccessConfig, PeerConfig, RunConfig, load_run
-from swarm.config.averaging import GPT_JT_AVERAGING
+from swarm.config.gpt_jt import PLAIN_AVERAGING, as_published
 from swarm.config.reader import load_yaml
 from swarm.data.files.local_files import FilesBelow, LocalFiles, no_such_folder
 from swarm.data.shared.manifest import file_sources
@@ -252,10 +252,9 @@ def _with_stored_format(preset: RunConfig, home: Path, peer_id: str) -> RunConfi
     format and method, so that the same command resumes the run."""
     for stored in saved_runs(home):
         is_own = stored.access in (None, AccessConfig(owner=peer_id))
-        earlier = dataclasses.replace(preset, format=stored.format)
-        if stored.averaging == GPT_JT_AVERAGING:
-            earlier = dataclasses.replace(earlier, averaging=stored.averaging)
+        earlier = as_published(preset) if stored.averaging == PLAIN_AVERAGING else preset
         if is_own and all(getattr(stored, key) == getattr(earlier, key) for key in _KEYS_AS_WRITTEN):
+            earlier = dataclasses.replace(earlier, format=stored.format)
             pinned = dataclasses.replace(earlier, tokenizer_revision=stored.tokenizer_revision)
             if _with_tokenizer_digest(pinned).tokenizer_digest == stored.tokenizer_digest:
                 return earlier

@@ -24,10 +24,10 @@ from swarm.testing.week.swarm import HOUR, MINUTE, Friend, HomeSwarm, play
 
 FRAGMENTS = 2
 SPEED_UP = 14
-TOKENS_PER_S = 430
+TOKENS_PER_S = 423
 """Of an RTX 3090 that takes turns, by `swarm plan`"""
 DAY_S = 24 * HOUR / SPEED_UP
-FREE_BYTES = 100e9
+FREE_BYTES = 200e9
 
 
 def play_gpt_jt_day(seed: int) -> DayOutcome:

@@ -117,11 +117,6 @@ def write_tensors(
     return digest.hexdigest()
 
 
-def open_tensors(path: Path) -> safe_open:
-    """Open a file that may be replaced or deleted while its tensors are in use."""
-    return safe_open(path, framework="pt", backend=TENSOR_BACKEND)
-
-
 class StoredTensor(NamedTuple):
     data: LazyBytes
     dtype: torch.dtype

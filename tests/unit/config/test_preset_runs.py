@@ -11,6 +11,7 @@ import pytest
 from scripts import make_small_data
 from swarm.averaging.methods import method_of
 from swarm.config import MAX_RUN_CONFIG_BYTES, canonical_json, load_run, run_from_json
+from swarm.config.gpt_jt import as_published
 from swarm.data.examples.objectives import make_objective
 from swarm.data.sources.hub import PARQUET, REPLACED
 from swarm.data.sources.shards import find_shards
@@ -79,10 +80,17 @@ def test_the_recipe_is_as_published(recipe):
     }  # fmt: skip
 
 
-def test_the_recipe_steps_as_far_with_32_peers_at_home_as_with_four_in_plain_averaging(recipe):
+def test_the_recipe_s_rates_make_up_for_the_fewer_steps_of_32_peers(recipe):
     in_half_an_hour = 20 * recipe.train.step_tokens
     assert method_of(recipe).pace.speed_up([in_half_an_hour] * 32) == pytest.approx(32 / 4, rel=0.1)
     assert recipe.averaging.bits == 1
+
+
+def test_the_manual_has_the_published_settings(recipe, tmp_path):
+    preset = next(path for path in RUNS if path.stem == "gpt-jt")
+    sections = (preset.parents[2] / "docs/gpt-jt.md").read_text().split("```yaml")[1].split("```")[0]
+    (tmp_path / "run.yaml").write_text(preset.read_text().split("\ntrain:")[0] + sections)
+    assert load_run(tmp_path / "run.yaml") == as_published(recipe)
 
 
 def test_the_recipe_names_data_sets_that_load_today(recipe):

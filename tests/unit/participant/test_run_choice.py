@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from swarm.config import SPOKEN_FORMATS, AccessConfig, PeerConfig, RunConfig, load_run, run_from_dict
-from swarm.config.averaging import GPT_JT_AVERAGING
+from swarm.config.gpt_jt import as_published
 from swarm.data.files.local_files import FilesBelow, LocalFiles
 from swarm.data.sources.hub_commits import Pin
 from swarm.errors import ConfigError
@@ -145,8 +145,8 @@ def test_presets_differ_from_the_released_ones_only_by_the_newest_format(release
     """Any other change would start a new run where the same command used to resume one."""
     preset = load_run(run_file(released_id.rpartition("-")[0]))
     assert preset.format == SPOKEN_FORMATS[1]
-    averaging = GPT_JT_AVERAGING if preset.name == "gpt-jt" else preset.averaging
-    assert dataclasses.replace(preset, format=3, averaging=averaging).run_id == released_id
+    released = as_published(preset) if preset.name == "gpt-jt" else preset
+    assert dataclasses.replace(released, format=3).run_id == released_id
 
 
 @pytest.mark.parametrize("format", [1, 2, 3, SPOKEN_FORMATS[1] - 1])
@@ -173,7 +173,7 @@ def test_stored_preset_with_a_hub_model_is_not_pinned_afterwards(tmp_path, monke
     monkeypatch.setattr(hub_revisions, "hf_hub_download", lambda repository, name, revision: f"{'a' * 40}/{name}")
     with Home.open(tmp_path) as home:
         assert draft_run("gpt-jt", home=home.path, peer_id=STARTER).run.model.revision == "a" * 40
-        stored = as_released(dataclasses.replace(draft_run("gpt-jt").run, averaging=GPT_JT_AVERAGING), 3)
+        stored = as_released(as_published(draft_run("gpt-jt").run), 3)
         save_run(stored, home)
         draft = draft_run("gpt-jt", home=home.path, peer_id=STARTER)
         assert as_started_here(draft.run, home, file=run_file("gpt-jt"), peer_id=STARTER) == stored
