@@ -36,7 +36,7 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
 from swarm.errors import NetworkError, StateError
-from swarm.host.hardware.write_budget import ALL_WRITES, WriteBudget
+from swarm.host.hardware.write_budget import WriteBudget
 from swarm.host.spool import MemorySpool
 from swarm.network.wire.records import Status, Tip
 
@@ -146,8 +146,7 @@ class SpareKeeper:
         if now < self._full_until or newest <= (-1 if mine is None else mine.tokens):
             return False
         staying = any(s.tip(index) is not None and not s.leaving for s in self._alive().values())
-        is_time = now >= self._not_before.get(index, now) and ALL_WRITES.allows(self._store.size_bytes(index))
-        return not staying or (is_time and not self._synchroniser.backlog.behind())
+        return not staying or (now >= self._not_before.get(index, now) and not self._synchroniser.backlog.behind())
 
     async def _make_room(self, index: int, wanted: Collection[int]) -> bool:
         """Delete copies that other peers should keep by now, if they exist more often than the fragment that needs the

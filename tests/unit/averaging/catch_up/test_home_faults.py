@@ -210,8 +210,7 @@ def test_last_holder_hands_over_or_hears_the_cost(has_spares, join):
     tell(story, join=join)
 
 
-@pytest.mark.parametrize("has_budget", [True, False])
-def test_first_spare_copy_comes_from_the_hub_and_waits_for_the_write_budget(monkeypatch, has_budget):
+def test_first_spare_copy_comes_from_the_hub_even_beyond_the_write_budget(monkeypatch):
     async def story(swarm):
         build = partialmethod(Friend._build, open_start=swarm.around.starts.__getitem__)
         monkeypatch.setattr(Friend, "_build", build)
@@ -219,10 +218,10 @@ def test_first_spare_copy_comes_from_the_hub_and_waits_for_the_write_budget(monk
         owner, ada = [swarm.add(100, holds=(index,)) for index in (0, 1)]
         owner.training = False
         await asyncio.sleep(MINUTE)
-        assert (ada.status().spare(0) is not None) == has_budget
+        assert ada.status().spare(0) is not None
         assert not downloads(owner)
 
-    monkeypatch.setattr(ALL_WRITES, "allows", lambda num_bytes: has_budget)
+    monkeypatch.setattr(ALL_WRITES, "allows", lambda num_bytes: False)
     tell(story)
 
 
