@@ -41,7 +41,7 @@ class Retention:
     kept_bytes_per_value: float = 0.0
     """With `in_files`, the memory for own contributions and a reducer's error feedback. The rest goes to files"""
     cached_share: float = 0.0
-    """With `in_files`, the share of the state that stays in memory for the next reads of the same round"""
+    """With `in_files`, the share of the state that stays in memory so that reads repeat fewer outer steps"""
 
     def works_in_parts(self, numel: int) -> bool:
         return self.in_files or numel > self.max_whole_values
@@ -76,6 +76,7 @@ RETENTION_LEVELS = (
     FULL_RETENTION,
     REDUCED_RETENTION,
     MINIMAL_RETENTION,
+    replace(CACHED_FILE_RETENTION, cached_share=1.5),  # a version stays until the next one replaces it
     CACHED_FILE_RETENTION,
     BUFFERED_FILE_RETENTION,
     replace(BUFFERED_FILE_RETENTION, kept_bytes_per_value=0.5),  # enough with many peers, or with fewer than 4 bits
