@@ -438,7 +438,8 @@ class BaseParticipant(ABC):
 
     def _progress_times(self) -> Iterator[float]:
         yield self._handing_over_at
-        yield self.boundary.last_run_at
+        if self.phase is PeerPhase.STOPPED:
+            yield self.boundary.last_run_at
         if self._paused is not None:
             yield self._paused.last_write_at
 

@@ -417,6 +417,7 @@ class Participant(BaseParticipant):
         yield from super()._progress_times()
         if self.trainer is not None and self.trainer.is_finishing_step:
             yield self.trainer.step.compute.last_pass_at
+            yield self.boundary.last_run_at
 
     def close(self) -> None:
         if self.shared_text is not None:

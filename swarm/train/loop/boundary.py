@@ -55,31 +55,36 @@ class Boundary:
             self._run_queue()
             with self._changed:
                 self._training = False
-        self._run_if_idle()
+        self._pass_on_rest()
 
     def run_pending(self, *, wait_s: float = 0.0) -> None:
-        """On the training thread: run the queued functions. If there are none, wait up to `wait_s` for one.
-
-        Those that arrive meanwhile wait for the next call, or frequent rounds would keep a slow peer from training."""
+        """On the training thread: run the queued functions. If there are none, wait up to `wait_s` for one."""
         with self._changed:
             if not self._queue and wait_s:
                 self._changed.wait(wait_s)
         with self._running:
-            self._run_queue(most=len(self._queue))
+            self._run_queue()
 
     def _run_if_idle(self) -> None:
-        """Without training, run the queue on this thread. If another thread is doing that, it takes the new functions
-        too: it looks at the queue again after it has released the lock."""
-        while not self._training and self._queue and self._running.acquire(blocking=False):
-            try:
-                if not self._training:
-                    self._run_queue()
-            finally:
-                self._running.release()
+        """Without training, run the queue on this thread, unless another thread is doing that."""
+        if self._training or not self._running.acquire(blocking=False):
+            return
+        try:
+            if not self._training:
+                self._run_queue()
+        finally:
+            self._running.release()
+        self._pass_on_rest()
 
-    def _run_queue(self, most: float = math.inf) -> None:
-        while most > 0:
-            most -= 1
+    def _pass_on_rest(self) -> None:
+        """Leave the functions that have arrived meanwhile to a new thread, so that the caller can return."""
+        if self._queue and not self._training:
+            threading.Thread(target=self._run_if_idle, name="boundary", daemon=False).start()
+
+    def _run_queue(self) -> None:
+        """Run only the functions that are queued now. Rounds can arrive faster than a slow peer writes them, which
+        must keep it neither from training nor from leaving."""
+        for _ in range(len(self._queue)):
             with self._changed:
                 if not self._queue:
                     return

@@ -5,7 +5,7 @@ import threading
 from functools import partial
 from types import SimpleNamespace
 
-from swarm.participant.base import BaseParticipant
+from swarm.participant.base import BaseParticipant, PeerPhase
 from swarm.peer.supervision import shutdown_deadline
 from swarm.train.loop.boundary import Boundary
 
@@ -14,11 +14,14 @@ def test_writes_of_rounds_to_the_working_weights_are_progress():
     saving = SimpleNamespace(is_writing=lambda: False)
     peer = SimpleNamespace(boundary=Boundary(), _handing_over_at=-math.inf, _paused=None, _saving=saving)
     peer._progress_times = partial(BaseParticipant._progress_times, peer)
+    peer.phase = PeerPhase.STOPPED
     peer.boundary.begin_training()
     peer.boundary.submit(lambda: None)
     assert not BaseParticipant.is_handing_over(peer)
     peer.boundary.run_pending()
     assert BaseParticipant.is_handing_over(peer)
+    peer.phase = PeerPhase.LEAVING
+    assert not BaseParticipant.is_handing_over(peer), "a trainer that ignores the stop still writes rounds"
 
 
 def test_stuck_peer_exits_only_after_its_slow_checkpoint(monkeypatch):

@@ -235,3 +235,30 @@ def test_many_threads_ask_and_each_function_runs_once_alone() -> None:
         for thread in threads:
             thread.join(30)
     assert counts[0] == 240 and sorted(results) == list(range(1, 241))
+
+
+def test_training_ends_although_functions_keep_arriving() -> None:
+    boundary = Boundary()
+    has_ended = threading.Event()
+    is_drained = threading.Event()
+
+    def write() -> None:
+        if has_ended.wait(0.01):
+            is_drained.set()
+            return
+        next_round = threading.Thread(target=boundary.submit, args=[write])
+        next_round.start()
+        next_round.join()
+
+    def leave() -> None:
+        boundary.end_training()  # the trainer
+        boundary.end_training()  # the participant, after its last round
+
+    boundary.begin_training()
+    boundary.submit(write)
+    leaving = threading.Thread(target=leave)
+    leaving.start()
+    leaving.join(10)
+    is_stuck = leaving.is_alive()
+    has_ended.set()
+    assert not is_stuck and is_drained.wait(10)
