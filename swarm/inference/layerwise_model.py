@@ -54,7 +54,8 @@ class LayerwiseModel(LocalModel):
         super().__init__(build_skeleton(run))
         model = self._model
         self.read_s = 0.0
-        """The time that the last call of `predict` spent reading weights"""
+        """The time that the last complete call of `predict` spent reading weights"""
+        self._total_read_s = 0.0
         self.max_tokens = pass_tokens(model.config.get_text_config().hidden_size * dtype.itemsize)
         """For one call of `predict`, which keeps the hidden states of all its rows"""
         self._read = read
@@ -76,7 +77,7 @@ class LayerwiseModel(LocalModel):
     def predict(self, batches: Sequence[Batch], num_tokens: int, between: Callable[[], None]) -> Predicted:
         """For the targets of all batches, in order. `num_tokens`: the size of the tokenizer. `between` is called often,
         and may raise to abort."""
-        self.read_s = 0.0
+        earlier_read_s = self._total_read_s
         device = self._absent.device
         following = [targets_of(batch.tokens, batch.segments)[:, 1:].to(device) for batch in batches]
         is_linear = self._model.config.model_type in LINEAR_LM_HEADS
@@ -101,6 +102,7 @@ class LayerwiseModel(LocalModel):
                 between()
                 for softmax, inputs in zip(found, hidden, strict=True):
                     softmax.add(start, functional.linear(inputs, weight, bias))
+        self.read_s = self._total_read_s - earlier_read_s
         return Predicted(
             torch.cat([one.right - one.total for one in found]).cpu(), torch.cat([one.greedy for one in found]).cpu()
         )
@@ -200,7 +202,7 @@ class LayerwiseModel(LocalModel):
     def _timed(self) -> Iterator[None]:
         began = time.monotonic()
         yield
-        self.read_s += time.monotonic() - began
+        self._total_read_s += time.monotonic() - began
 
 
 class _Softmax:

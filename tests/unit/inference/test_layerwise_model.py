@@ -5,6 +5,7 @@ import math
 from collections import Counter
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -104,6 +105,16 @@ def test_slow_reading_skips_generation_and_says_so(tmp_path, weights, monkeypatc
     card = scorecard_of(peer, weights)
     assert [event.text for event in peer.events if isinstance(event, Check)] == [NOT_GENERATED]
     assert card.warnings == [WORD_FOR_WORD] and (card.scores[0].name, card.scores[0].before) == ("answers right", 0)
+
+
+def test_an_aborted_pass_does_not_make_reading_seem_fast(tmp_path, weights, monkeypatch):
+    monkeypatch.setattr(layerwise_model, "time", SimpleNamespace(monotonic=itertools.count().__next__))
+    model = Evaluator(peer_with(tmp_path, weights, takes_turns=True))._held_model(weights.states)
+    model.predict(BATCHES, 150, lambda: None)
+    whole_s = model.read_s
+    with pytest.raises(TimeoutError):
+        model.predict(BATCHES, 150, Mock(side_effect=TimeoutError))
+    assert model.read_s == whole_s > 0
 
 
 @pytest.mark.parametrize("seconds", [0, math.inf])
