@@ -76,6 +76,8 @@ def test_state_stays_in_memory_rather_than_leave_room_for_stages_that_are_not_th
     planner = planner_of(run, on_gpu=False, main_bytes=0, gpu_bytes=0)
     (plan,) = fewest_machines(planner, MachineMemory("home", 7_500_000_000, 0)).holding_plans
     assert not plan.planner.memory_mode.retention.in_files and not plan.max_in_flight
+    (plan,) = fewest_machines(planner, MachineMemory("home", 6 * GB, 0)).holding_plans
+    assert plan.planner.memory_mode.retention.cached_share > 1, "a state in files is at least cached as a whole"
 
 
 def test_a_cpu_keeps_the_buffers_of_its_rounds_rather_than_fp32_weights():
