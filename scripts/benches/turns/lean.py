@@ -32,6 +32,15 @@ LINE = Line(USUAL_UPLOAD_BYTES_PER_S, rtt_s=0.08)
 STEP_S = 10.0
 
 
+def prepare_run(model: str, corpus: Corpus, folder: Path, settings: list[str]) -> tuple[HeldModel, TextRows]:
+    words = [model, str(corpus.write_dataset(folder)), "--full", "--no-share-text", f"--home={folder}/home"]
+    run, _ = run_from_model(start_config([*words, *(f"--set={setting}" for setting in settings)]))
+    held = build_held_model(run)
+    vocabulary = held.model.config.vocab_size
+    store = ChunkStore.open(folder / "chunks", write_shared_text(run, folder / "chunks"))
+    return held, TextRows(run, store, load_tokenizer(run, rows=vocabulary), vocabulary=vocabulary)
+
+
 def final_loss(corpus: Corpus, held: HeldModel, rows: TextRows, modes: list[MemoryMode]) -> float:
     remaining = iter(modes)
 
@@ -57,13 +66,8 @@ def main() -> None:
     torch.set_num_threads(1)
     corpus = Corpus(options.train, options.test, options.model, is_pretrained=True, test_rows=options.test_rows)
     with common.workspace() as folder:
-        words = [options.model, str(corpus.write_dataset(folder)), "--full", "--no-share-text", f"--home={folder}/home"]
-        run, _ = run_from_model(start_config([*words, *(f"--set={setting}" for setting in options.set)]))
-        held = build_held_model(run)
-        vocabulary = held.model.config.vocab_size
-        store = ChunkStore.open(folder / "chunks", write_shared_text(run, folder / "chunks"))
-        rows = TextRows(run, store, load_tokenizer(run, rows=vocabulary), vocabulary=vocabulary)
-        train = run.train
+        held, rows = prepare_run(options.model, corpus, folder, options.set)
+        train = rows.run.train
         print(f"{train.steps:.0f} steps of {train.step_tokens} tokens, {train.optimizer} at {train.learning_rate:g}")
         print(f"before: {corpus.loss_of(held.model):.4f}")
         held.model.train()
