@@ -3,6 +3,8 @@
 All members judge by the same commits: the contributions give their speeds, and the largest one gives the duration of
 the previous round. The owner and the fastest peers continue. A surplus peer receives no results, since those would
 load the lines just as much. It catches up when a trainer leaves, and otherwise downloads the finished model.
+
+A first stage beside whole peers stands by in the same way, by the rule of first_stage.py.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ from typing import NamedTuple
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
+from swarm.averaging.seats import first_stage
 from swarm.averaging.state import trainer_count
 from swarm.averaging.state.roster import is_owner
 from swarm.events import Warning
@@ -23,6 +26,7 @@ from swarm.network.wire.records import Duty, Status
 FEWEST_MEASURED_ROUNDS = 2
 MEASURED_ROUNDS = 16
 """Their median counts, so that a line that is busy for a while sends nobody away"""
+TOO_MANY_TRAINERS = "on these connections, one more trainer would slow this short run"
 
 
 class _Choice(NamedTuple):
@@ -40,7 +44,9 @@ class SurplusWatch:
         self._last_tokens: Counter[str] = Counter()
         self._upload_tokens: deque[float] = deque(maxlen=MEASURED_ROUNDS)
         """What the fastest peer trained while each member uploaded the fragments once"""
-        self._choice: _Choice | None = None
+        self._choice: _Choice | first_stage.Dependence | None = None
+        self.reason = ""
+        """Why this peer last stood by"""
         self._reached_tokens = 0
         """How far the trainers have got while this peer stood by"""
         self.is_returning = False
@@ -68,7 +74,11 @@ class SurplusWatch:
     def duty(self, appliers: Sequence[Applier], statuses: Mapping[str, Status], *, total_tokens: int) -> Duty:
         if self.stands_by:
             self._reached_tokens = max(self._reached_tokens, self.swarm_tokens(statuses))
-        if self._choice is not None and self._is_needed(self._choice, statuses, total_tokens):
+        held = [applier.fragment for applier in appliers]
+        dependence = first_stage.dependence(self._context.run, held, statuses, total_tokens=total_tokens)
+        if dependence is not None and dependence != self._choice and not self.is_returning:
+            self._judge_stage(dependence, appliers, statuses)
+        if self._choice is not None and self._is_needed(dependence, statuses, total_tokens):
             self._choice = None
             self.is_returning = True
             self._last_tokens = Counter()
@@ -76,7 +86,8 @@ class SurplusWatch:
             for applier in appliers:
                 applier.voters.on_history_switched()
         if self._choice is not None:
-            return "following" if any(applier.ledger.pending_tokens for applier in appliers) else "surplus"
+            has_work = any(applier.ledger.pending_tokens for applier in appliers)
+            return "following" if has_work or is_owner(self._context.run, self._me) else "surplus"
         if self.is_returning and not any(_is_behind(applier, statuses) for applier in appliers):
             self.is_returning = False
             self._warn_if_left_behind(appliers, statuses)
@@ -100,8 +111,7 @@ class SurplusWatch:
 
     def _choose(self, appliers: Sequence[Applier], tokens: Mapping[str, int]) -> None:
         run = appliers[-1].run
-        round_bytes = sum(applier.layout.numel for applier in appliers) * run.averaging.bits // 8
-        if round_bytes < trainer_count.FEWEST_ROUND_BYTES:
+        if _round_bytes(appliers) < trainer_count.FEWEST_ROUND_BYTES:
             return
         upload_tokens = statistics.median_low(self._upload_tokens)
         candidates = tokens.keys() & {self._me, *self._peers_with(self._context.directory.alive(), "training")}
@@ -110,11 +120,35 @@ class SurplusWatch:
         trainers = trainer_count.useful_trainers(run, speeds, upload_tokens)
         if self._me not in order[:trainers]:
             self._choice = _Choice(trainers, run.train.total_tokens)
+            self.reason = TOO_MANY_TRAINERS
 
-    def _is_needed(self, choice: _Choice, statuses: Mapping[str, Status], total_tokens: int) -> bool:
+    def _judge_stage(
+        self, dependence: first_stage.Dependence, appliers: Sequence[Applier], statuses: Mapping[str, Status]
+    ) -> None:
+        run = self._context.amendments.newest_changes([]).applied_to(self._context.run)
+        own_bytes = _round_bytes(appliers)
+        upload_rate = self._context.upload_meter.bytes_per_s
+        is_line_known = upload_rate > 0 and own_bytes >= trainer_count.FEWEST_ROUND_BYTES
+        reason = first_stage.reason_to_stand_by(
+            run,
+            [statuses[peer_id] for peer_id in dependence.whole_peers],
+            covered=dependence.covered,
+            model_bytes=own_bytes * run.fragments / len(appliers),
+            upload_s=own_bytes / upload_rate if is_line_known else 0.0,
+        )
+        if reason and not self._has_personal_text():
+            self._choice = dependence
+            self.reason = f"this peer holds a part of the model, and {reason}"
+
+    def _is_needed(
+        self, dependence: first_stage.Dependence | None, statuses: Mapping[str, Status], total_tokens: int
+    ) -> bool:
         """Free places go to the surplus peers in the order of their ids."""
         if self.swarm_tokens(statuses) >= total_tokens or self._context.amendments.newest_changes([]).is_stopped:
             return False
+        choice = self._choice
+        if not isinstance(choice, _Choice):
+            return dependence != choice or self._has_personal_text()
         earlier = [peer_id for peer_id in self._peers_with(statuses, "surplus") if peer_id < self._me]
         active = self._peers_with(statuses, "training", "following")
         has_changed = total_tokens > choice.total_tokens or self._has_personal_text()
@@ -131,6 +165,10 @@ class SurplusWatch:
 
     def _is_whole(self, status: Status) -> bool:
         return len(status.held()) == self._context.run.fragments
+
+
+def _round_bytes(appliers: Sequence[Applier]) -> int:
+    return sum(applier.layout.numel * applier.run.averaging.bits for applier in appliers) // 8
 
 
 def _is_behind(applier: Applier, statuses: Mapping[str, Status]) -> bool:

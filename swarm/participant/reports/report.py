@@ -291,7 +291,7 @@ def standby_activity(averager: Averager) -> Activity | None:
     if averager.standby.surplus.is_returning:
         return Activity("waiting", f"for {averager.synchroniser.backlog.text or 'the newest weights, to train again'}")
     if averager.standby.surplus.stands_by:
-        why = "on these connections, one more trainer would slow this short run"
+        why = averager.standby.surplus.reason
         return Activity("waiting", f"for a trainer to leave, or for the finished model: {why}")
     doing = {
         "following": "it follows the rounds, checks them, and measures the model",
