@@ -82,6 +82,8 @@ class FormatRules:
     """the outer momentum of a long run is rounded to one byte per value (codec/byte_floats.py)"""
     ranks_whole_models: bool = False
     """after a split of invited peers, all large fragments rank alike (averaging/commits/fork_choice.py)"""
+    cuts_by_work: bool = False
+    """the fragments of a small frozen base have equal arithmetic instead of equal memory (model/fragments.py)"""
 
 
 FORMAT_RULES = {
@@ -132,6 +134,7 @@ FORMAT_RULES[8] = replace(
     grows_models=True,
     rounds_momentum=True,
     ranks_whole_models=True,
+    cuts_by_work=True,
 )
 
 

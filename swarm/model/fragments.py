@@ -16,23 +16,33 @@ from torch import nn
 from transformers import PreTrainedModel
 
 from swarm.config import RunConfig
+from swarm.config.formats import rules_of_format
 from swarm.errors import ConfigError
 from swarm.model.specs import FragmentSpec as FragmentSpec
 from swarm.model.specs import TensorSpec as TensorSpec
 
 AFTER_BLOCKS = ("final", "out")
 """Words in the names of modules that are created before the blocks but run after them (OPT: final_layer_norm)."""
+SMALL_BASE_VALUES = 800_000_000
+"""A base up to this size has so few fragments that stages cannot even out their work by holding more or fewer"""
+ANSWER_SHARE = 0.5
+"""Assumed share of targets among the tokens of chats and tasks. The LM head computes only these"""
 
 
 def fragments_of(run: RunConfig, model: PreTrainedModel) -> tuple[FragmentSpec, ...]:
     """The fragments of the run's model, which are the same at all peers. Raises ConfigError as `cut` does."""
-    return cut(model, run.fragments, fine_embeddings=run.averaging.fine_embeddings)
+    is_small_base = 0 < sum(frozen_counts(model).values()) <= SMALL_BASE_VALUES
+    by_work = is_small_base and rules_of_format(run.format).cuts_by_work
+    return cut(model, run.fragments, fine_embeddings=run.averaging.fine_embeddings, by_work=by_work)
 
 
-def cut(model: PreTrainedModel, num_fragments: int, *, fine_embeddings: bool = True) -> tuple[FragmentSpec, ...]:
+def cut(
+    model: PreTrainedModel, num_fragments: int, *, fine_embeddings: bool = True, by_work: bool = False
+) -> tuple[FragmentSpec, ...]:
     """The fragments of a model, with about equal numbers of parameters. Each trainable parameter is in exactly one.
 
-    A frozen base (`lora.py`) counts as well, since it takes most of the memory.
+    A frozen base (`lora.py`) counts as well, since it takes most of the memory. With `by_work`, the
+    fragments have about equal arithmetic instead, to which an embedding adds nothing.
     Raises ConfigError if there are more fragments than blocks, or if no blocks can be found.
     """
     prefix, num_blocks = find_blocks(model)
@@ -47,7 +57,11 @@ def cut(model: PreTrainedModel, num_fragments: int, *, fine_embeddings: bool = T
     parameters = {name: p for name, p in model.named_parameters() if p.requires_grad}
     frozen = frozen_counts(model)
     for name, count in [*((name, p.numel()) for name, p in parameters.items()), *frozen.items()]:
-        sizes[block_of[name]] += count
+        if name.startswith(f"{prefix}.") or not by_work:
+            sizes[block_of[name]] += count
+    if by_work:
+        config = model.config.get_text_config()
+        sizes[-1] += int(ANSWER_SHARE * config.vocab_size * config.hidden_size)
     if frozen and (empty := set(range(num_blocks)) - {block_of[name] for name in parameters}):
         raise ConfigError(
             f"block {min(empty)} has nothing to train",

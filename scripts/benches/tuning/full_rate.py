@@ -8,6 +8,7 @@ One simulated peer trains on TRAIN. Its weights are scored on TEST, and on the s
 from __future__ import annotations
 
 import argparse
+import gc
 from pathlib import Path
 
 import torch
@@ -54,6 +55,8 @@ def main() -> None:
             with Simulation(held, rows, [PeerPlan(STEP_S)], LINE) as swarm:
                 swarm.run_until(1.0)
                 report(f"{rows.run.train.steps:.0f} steps at {rate:.2g}", swarm.model())
+        del held, swarm
+        gc.collect()  # a simulation takes about 70 bytes per parameter
 
 
 if __name__ == "__main__":

@@ -86,8 +86,8 @@ def pace_training(pace: Pace) -> None:
 
 
 def log_stages() -> None:
-    """Write the bits that a stage chooses, and its time account, to standard error."""
-    for module in ("bit_tuner", "time_account"):
+    """Write the bits and pieces that a stage chooses, and its time account, to standard error."""
+    for module in ("bit_tuner", "origin", "time_account"):
         logger = logging.getLogger(f"swarm.pipeline.{module}")
         logger.setLevel(logging.DEBUG)
         logger.addHandler(logging.StreamHandler())

@@ -13,14 +13,11 @@ from swarm.config import RunConfig
 from swarm.host.hardware.memory import BF16_BYTES, FP32_BYTES, StageSize
 from swarm.model.architecture import architecture
 from swarm.model.base.tables import table_names
-from swarm.model.fragments import FragmentSpec, block_of_each, find_blocks, frozen_counts
+from swarm.model.fragments import ANSWER_SHARE, FragmentSpec, block_of_each, find_blocks, frozen_counts
 from swarm.model.lora import frozen_tensors, is_adapted, is_frozen_matrix_name, largest_matrix
 from swarm.model.model_builder import CausalModel
 from swarm.train.holding.base_loader import SOURCE_VALUES_AT_ONCE
 from swarm.train.step.held_fragment import HeldFragment
-
-ANSWER_SHARE = 0.5
-"""Assumed share of targets among the tokens of chats and tasks. The LM head computes only these"""
 
 
 def fragment_products(run: RunConfig, skeleton: CausalModel, fragments: Sequence[FragmentSpec]) -> tuple[float, ...]:
