@@ -56,7 +56,8 @@ def test_a_slow_peer_of_a_long_run_takes_partial_steps_and_tries_to_compile(tmp_
     monkeypatch.setattr(FragmentOptimizer, "step", lambda self, rate: rates[self].append(rate))
     monkeypatch.setattr(CompileTrials, "try_if_due", lambda self, *_: compiling.add(self))
     with peers_in_process() as make:
-        start(make, tmp_path, spans, averaging={"long_run": True, "adaptive": True})
+        peers = start(make, tmp_path, spans, averaging={"long_run": True, "adaptive": True})
+        assert all(peer.participant.trainer.may_compile for peer in peers)
         wait_until(lambda: sum(0.005 in own for own in list(rates.values())) == 2, timeout_s=30, what="half the rate")
     assert len(compiling) == len(spans)
 

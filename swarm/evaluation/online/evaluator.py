@@ -290,6 +290,9 @@ class Evaluator:
     def _has_spare_cores(self) -> bool:
         if self._takes_turns:  # the plan has no memory for a validation beside a turn
             return False
+        trainer = self._peer.trainer
+        if trainer is not None and trainer.may_compile:  # tracing patches `nn.Module` for all threads
+            return False
         cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
         return self._device.type == "cpu" and 2 * torch.get_num_threads() <= cores
 

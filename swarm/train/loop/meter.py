@@ -28,6 +28,8 @@ class TrainingMeter:
         """the status while other members' texts hold this peer up"""
         self.is_computing = False
         """whether a step is under way; one that has grown or is compiled takes far longer than the last one"""
+        self.may_compile = False
+        """whether the training thread may call `torch.compile`"""
         self._losses: deque[float] = deque(maxlen=RECENT_LOSSES)
         self._num_losses = 0
         self._totals: deque[tuple[float, float]] = deque([(time.monotonic(), 0.0)])

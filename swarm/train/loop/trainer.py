@@ -86,6 +86,7 @@ class Trainer(TrainingMeter):
             remaining_tokens=self._remaining_tokens,
             between=lambda: self.serving.run_pending_work(),
         )
+        self.may_compile = self.step.compute.trials.is_open
         self.serving: PipelineService = network.run(
             start_pipeline_service(self._run, self.step, averager, network, boundary, plan=plan)
         )

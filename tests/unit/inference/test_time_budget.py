@@ -119,6 +119,20 @@ def test_a_measurement_on_the_training_thread_waits_while_the_peer_stops_trainin
     assert rows[:6] == [0, 1, 1, 1, 1, 2]
 
 
+@pytest.mark.parametrize("may_compile", [False, True])
+def test_spare_cores_validate_beside_the_training_unless_it_may_compile(tmp_path, monkeypatch, may_compile):
+    monkeypatch.setattr("torch.get_num_threads", lambda: 0)
+    weights = make_weights(tmp_path)
+    peer = Peer(tmp_path, weights)
+    peer.trainer = TrainingMeter()
+    peer.trainer.may_compile = may_compile
+    peer.boundary = mock.Mock(wraps=Boundary())
+    peer.phase = PeerPhase.ACTIVE
+    evaluator = Evaluator(peer)
+    assert evaluator.validate(weights.states, evaluator.original, None, with_answers=False).loss > 0
+    assert peer.boundary.submit.called == may_compile
+
+
 def test_a_loss_that_holds_up_the_training_gets_half_the_time(tmp_path, monkeypatch):
     weights = make_weights(tmp_path)
     evaluator = Evaluator(Peer(tmp_path, weights))

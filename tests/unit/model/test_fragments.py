@@ -15,7 +15,7 @@ from transformers import AutoConfig, AutoModelForCausalLM
 from swarm.config import DataConfig, ModelConfig, RunConfig, run_from_dict
 from swarm.errors import ConfigError
 from swarm.model.fragments import balance, cut, embedding_rows, find_blocks, fragments_of
-from swarm.model.model_builder import build_skeleton
+from swarm.model.skeleton import build_skeleton
 
 SMALL = {"num_hidden_layers": 5, "hidden_size": 16, "num_attention_heads": 2, "vocab_size": 99}
 FAMILIES: dict[str, dict[str, Any]] = {
