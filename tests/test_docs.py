@@ -137,7 +137,8 @@ def test_the_examples_are_run_configs():
 
 
 def test_every_source_file_that_is_named_exists():
-    pages = [ROOT / "docs" / f"{name}.md" for name in ("architecture", "extending", "contributing", "trust-and-limits")]
+    names = ("architecture", "reference/wire-formats", "extending", "contributing", "trust-and-limits")
+    pages = [ROOT / "docs" / f"{name}.md" for name in names]
     named = {name for page in pages for name in re.findall(r"`((?:\w+/)*[a-z_]+\.py)`", TEXTS[page])}
     assert len(named) > 40
     assert {name for name in named if not any((ROOT / place / name).is_file() for place in PLACES)} == set()
