@@ -141,9 +141,12 @@ class Trial:
                 if peer.process.poll():
                     raise DidNotFinish(f"the peer of {NAMES[peer.number]} failed", why=peer.how_it_ended())
             owner = next(filter(Peer.is_running, self.peers), self.peers[-1])
-            last_round = next((at for at, event in reversed(owner.lines) if event["event"] == "round"), owner.began)
-            if time.monotonic() - last_round > self._stall_s:
+            if time.monotonic() - max(map(_last_round_at, self.peers)) > self._stall_s:
                 raise DidNotFinish(f"no round for {self._stall_s:.0f} s", why=owner.where())
+
+
+def _last_round_at(peer: Peer) -> float:
+    return next((at for at, event in reversed(peer.lines) if event["event"] == "round"), peer.began)
 
 
 def _offline(argv: list[str]) -> list[str]:
