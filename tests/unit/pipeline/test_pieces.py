@@ -85,6 +85,15 @@ def test_long_steps_try_each_number_of_pieces_once() -> None:
     assert used == [2, 2, 4, 1, 2, 2, 2]
 
 
+def test_timings_from_a_congested_start_are_forgotten() -> None:
+    tuner = PieceTuner()
+    for seconds in (74, 19.5, 19.9, 23.7):
+        tuner.record(seconds)
+    for _ in range(10):
+        tuner.record({1: 10, 2: 7, 4: 5, 8: 4.5, 16: 5}[tuner.count])
+    assert tuner.count == 8
+
+
 class SgdStage(chains.Peer):
     def __init__(self, world, name, index, limits, *, verdict_delay_s=0.0) -> None:
         super().__init__(world, name, index, index + 1)
