@@ -65,7 +65,7 @@ def parser_of(words):
 
 @pytest.mark.parametrize("command", commands())
 def test_every_command_parses(command):
-    found = parser_of(shlex.split(command))
+    found = parser_of(shlex.split(command, comments=True))
     if found is not None:
         parser, arguments = found
         try:
