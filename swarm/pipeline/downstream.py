@@ -38,7 +38,8 @@ SILENT_S = 2.5
 """After this long without such a notice another peer is asked. The death of a process is noticed at once, because its
 link closes; this limit is for machines that freeze"""
 MAX_SILENT_S = 40.0
-"""The limit doubles up to this for a peer that is still heard, since its notices may be queued on a busy line"""
+"""The limit doubles up to this for a peer that is still heard, since its notices may be queued on a busy line.
+A peer that no other can replace gets it at once, because sending again would only fill that line further"""
 SLOWEST_BYTES_PER_S = 64e3
 """the first notice may take as long as sending the microbatch takes at this rate"""
 MICROBATCH_TIMEOUT_S = 600.0
@@ -269,6 +270,8 @@ class DownstreamClient:
                 heard_at = self._transport.last_heard(peer_id) if pending.has_answer_begun else pending.heard_at
                 longest_s = max(longest_s, clock() - heard_at)
                 left_s = heard_at + limit_s - clock()
+                if left_s <= 0 and self._is_only_holder(peer_id, request.start):
+                    left_s = heard_at + MAX_SILENT_S - clock()
                 if left_s <= 0:
                     if clock() - self._transport.last_heard(peer_id) < SILENT_S:
                         self._silent_s[peer_id] = min(2 * limit_s, MAX_SILENT_S)
@@ -314,6 +317,10 @@ class DownstreamClient:
         path[:] = answer.path
         transfer_s = max(0.0, clock() - began - answer.inside_s - self._transport.round_trip_s(peer_id))
         return answer.model_copy(update={"crowded": max(answer.crowded, queue_length), "transfer_s": transfer_s}), data
+
+    def _is_only_holder(self, peer_id: str, fragment: int) -> bool:
+        holders = [holder.peer_id for holder in self._holders() if holder.first <= fragment < holder.end]
+        return holders == [peer_id] and not self._is_held_here(fragment)
 
     async def stop(self) -> None:
         await self._background.stop()

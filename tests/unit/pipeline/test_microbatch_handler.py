@@ -217,7 +217,7 @@ def test_an_answer_that_waits_for_the_line_is_not_silence_but_a_frozen_machine_i
         origin, asked = Peer(world, "a", 0, 1), Peer(world, "b", 1, 2)
         world.answers_wait_s = 3 * downstream.SILENT_S
         if is_frozen:  # while its answers are coming
-            asyncio.get_running_loop().call_later(downstream.SILENT_S, asked.freeze, 1.5 * downstream.SILENT_S)
+            asyncio.get_running_loop().call_later(downstream.SILENT_S, asked.freeze, 1.5 * downstream.MAX_SILENT_S)
         await finish([origin.origin(texts)])
         assert (origin.router.num_failed > 0) == is_frozen
         assert largest_error(sums(world), wanted) < 1e-5
@@ -246,7 +246,7 @@ def test_a_peer_that_was_given_up_and_answers_when_asked_again_is_not_told_to_fo
     async def scenario() -> None:
         world = World(2, seed=15)
         origin, only = Peer(world, "a", 0, 1), Peer(world, "b", 1, 2)
-        asyncio.get_running_loop().call_later(0.09, only.freeze, downstream.SILENT_S + 2)
+        asyncio.get_running_loop().call_later(0.09, only.freeze, downstream.MAX_SILENT_S + 2)
         made = origin.origin(texts)
         await finish([made])
         assert origin.router.num_failed > 0, "it was silent for too long"
@@ -256,16 +256,19 @@ def test_a_peer_that_was_given_up_and_answers_when_asked_again_is_not_told_to_fo
     play(scenario())
 
 
-def test_the_only_next_stage_gets_more_time_behind_a_busy_line():
+@pytest.mark.parametrize("holders", ["b", "bc"])
+def test_the_next_stage_gets_more_time_behind_a_busy_line_and_its_only_holder_at_once(holders):
     texts = microbatches(4, seed=15)
     wanted, _ = in_one_process(2, texts)
 
     async def scenario():
         world = World(2, seed=15, delay_s=1.5 * downstream.SILENT_S)
         origin = Peer(world, "a", 0, 1)
-        Peer(world, "b", 1, 2)
+        for name in holders:
+            Peer(world, name, 1, 2)
         await finish([origin.origin(texts)])
-        assert 0 < origin.router.num_failed <= 3 * len(texts)
+        assert bool(origin.router.num_failed) == (len(holders) > 1)
+        assert origin.router.num_failed <= 3 * len(texts) * len(holders)
         assert largest_error(sums(world), wanted) < 1e-5
 
     play(scenario())
