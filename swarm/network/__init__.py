@@ -1,8 +1,6 @@
 """All communication between peers. Only this package imports hivemind (its Kademlia DHT and its libp2p daemon)."""
 
-import sys
+from swarm.network.transport.without_torch import can_run_hivemind_init, skip_hivemind_init
 
-if sys.platform == "win32":
-    from swarm.network.transport.without_torch import skip_hivemind_init
-
+if not can_run_hivemind_init():
     skip_hivemind_init()

@@ -7,6 +7,7 @@ which Windows lacks. The client and the node need none of these. Here the packag
 from __future__ import annotations
 
 import importlib
+import importlib.metadata
 import importlib.util
 import os
 import sys
@@ -19,6 +20,16 @@ _UTILS = {
     "SerializerBase": "serializer",
 }
 """names that the node imports from `hivemind.utils`, and the modules that define them"""
+TORCH_WITH_JIT = ("2.13.", "2.14.")
+"""hivemind's `__init__` calls `torch.jit.script`, which torch 2.16 lacks"""
+
+
+def can_run_hivemind_init() -> bool:
+    """Where it can, it does, since a user's script may need the rest of hivemind."""
+    try:
+        return sys.platform != "win32" and importlib.metadata.version("torch").startswith(TORCH_WITH_JIT)
+    except importlib.metadata.PackageNotFoundError:
+        return False
 
 
 def skip_init(name: str) -> types.ModuleType | None:

@@ -93,4 +93,4 @@ def test_mistakes_are_reported_briefly_in_python_s_terms(tmp_path, options, mess
 def test_the_api_loads_no_large_library():
     program = "import sys, swarm; assert 'swarm.api' not in sys.modules; swarm.start; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()
-    assert "swarm.api.handle" in loaded and not {"torch", "transformers", "hivemind"} & set(loaded)
+    assert "swarm.api.handle" in loaded and not {"torch", "transformers", "hivemind.p2p"} & set(loaded)

@@ -12,7 +12,7 @@ from swarm.__main__ import COMMANDS
 from swarm.errors import SwarmError
 from swarm.host.program import CommandParser, print_error, start_words
 
-HEAVY = {"torch", "hivemind", "transformers", "datasets", "numpy", "pydantic"}
+HEAVY = {"torch", "hivemind.p2p", "transformers", "datasets", "numpy", "pydantic"}
 
 
 def started(monkeypatch, capsys, *words):
