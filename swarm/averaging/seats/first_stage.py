@@ -33,9 +33,8 @@ def dependence(
     run: RunConfig, held: Collection[int], statuses: Mapping[str, Status], *, total_tokens: int
 ) -> Dependence | None:
     """None unless the holder of these fragments needs whole peers, and these could complete the run without it."""
-    if 0 not in held or not (
-        rules_of(run).limits_trainers and run.averaging.pace.follows_peers and run.has_common_text
-    ):
+    may_stand_by = rules_of(run).limits_trainers and run.averaging.pace.follows_peers and run.has_common_text
+    if 0 not in held or not may_stand_by:
         return None
     whole_peers = set()
     uncovered = set(range(run.fragments)).difference(held)
