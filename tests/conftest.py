@@ -1,5 +1,6 @@
 """For all tests: one torch thread a worker, and nothing that a test started outlives it (I7)."""
 
+import functools
 import gc
 import logging
 import os
@@ -40,34 +41,17 @@ def daemons() -> list[psutil.Process]:
     return found
 
 
-class Watch:
-    """Looks at all processes, which takes 7 ms, only when this worker has started one since it last did."""
-
-    STARTS = {"subprocess.Popen", "os.fork", "os.posix_spawn", "socket.connect"}
-    """audit events of Python; the last one is how multiprocessing's fork server is asked for a process"""
-
-    def __init__(self):
-        self.known, self.is_fresh = set(), True
-        sys.addaudithook(self.hear)
-
-    def hear(self, event, _):
-        if event in self.STARTS:
-            self.is_fresh = False
-
-    def look(self):
-        if not self.is_fresh:
-            self.is_fresh = True  # first: another thread may start one meanwhile
-            self.known = {child.pid for child in daemons()}
-        return self.known
-
-
-watch = Watch()
+@functools.lru_cache(maxsize=1)
+def daemons_among(pids: tuple[int, ...]) -> set[int]:
+    """Inspecting all processes takes 7 ms, so it is repeated only when their list has changed."""
+    return {child.pid for child in daemons()}
 
 
 def pytest_configure(config):
     # A script's background job ignores SIGINT, and so would the commands in which tests press Ctrl+C.
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+    config.addinivalue_line("markers", "repeats_in_ci: the first case is a quick test, and the others are marked ci")
     config.addinivalue_line("markers", "rotating: a slow test or an experiment that has no fixed case in CI")
     config.addinivalue_line("markers", "current_share: a rotating case that CI runs for this commit")
     config.addinivalue_line("markers", "other_share: one that CI runs for other commits (tests/rotation.py)")
@@ -80,18 +64,21 @@ def pytest_report_header():
 
 @pytest.hookimpl(tryfirst=True)  # before -m deselects
 def pytest_collection_modifyitems(items):
+    rotation.mark_repeats(items)
     rotation.mark_share(items, rotation.current_share())
 
 
 def pytest_collection_finish():
     gc.freeze()  # libraries and tests are there to the end: the collector need not go through them again and again
+    gc.set_threshold(20_000)  # most objects of a test are freed without it
 
 
 @pytest.fixture(autouse=True)
 def nothing_is_left():
-    before = watch.look()
+    pids = tuple(psutil.pids())
+    before = daemons_among(pids)
     yield
-    if watch.is_fresh:
+    if set(psutil.pids()).issubset(pids):
         return
     deadline = time.monotonic() + GONE_S
     while left := [child for child in daemons() if child.pid not in before]:
@@ -117,6 +104,13 @@ def slow_bfloat16():
     """Memory plans and losses must not depend on whether the CPU that runs the tests has AMX."""
     if module := sys.modules.get("swarm.train.holding.cpu_precision"):
         module.cpu_bf16_slowdown = lambda: 1.0
+
+
+@pytest.fixture(autouse=True, scope="session")
+def public_remote():
+    """Invitations must not depend on the remote of this clone. Without one, each would also archive the package."""
+    with mock.patch("swarm.host.libraries.installation._origin", lambda: "https://git.example/swarm"):
+        yield
 
 
 @pytest.fixture(autouse=True, scope="session")

@@ -1,7 +1,7 @@
-"""Selects the slow tests and experiments that CI runs.
+"""Selects the cases that are left to CI, and the slow tests and experiments that it runs.
 
-Each test function runs with at least one fixed case, unless it is marked `rotating`. The remaining cases are divided
-into shares, of which CI runs one that changes with the commit.
+CI runs each test function with at least one fixed case, unless it is marked `rotating`. The other slow cases are
+divided into shares, of which CI runs one that changes with the commit.
 """
 
 import os
@@ -37,15 +37,28 @@ def current_share() -> int | None:
     return int(tree, 16) % NUM_SHARES
 
 
+def mark_repeats(items: list[pytest.Item]) -> None:
+    """Of the quick cases of a function that is marked `repeats_in_ci`, mark all but the first as `ci`."""
+    marked = [item for item in items if item.get_closest_marker("repeats_in_ci")]
+    for cases in _by_function(marked):
+        quick = [case for case in cases if not _is_slow(case) and not case.get_closest_marker("ci")]
+        for case in quick[1:]:
+            case.add_marker("ci")
+
+
 def mark_share(items: list[pytest.Item], share: int | None) -> None:
     """A case's share depends only on its id, so adding or selecting tests does not move it to another share."""
-    functions = defaultdict(list)
-    for item in items:
-        functions[item.nodeid.partition("[")[0]].append(item)
-    for cases in functions.values():
+    for cases in _by_function(items):
         for case in _rotating_cases(cases):
             is_current = share is None or zlib.crc32(case.nodeid.encode()) % NUM_SHARES == share
             case.add_marker("current_share" if is_current else "other_share")
+
+
+def _by_function(items: list[pytest.Item]) -> list[list[pytest.Item]]:
+    functions = defaultdict(list)
+    for item in items:
+        functions[item.nodeid.partition("[")[0]].append(item)
+    return list(functions.values())
 
 
 def _rotating_cases(cases: list[pytest.Item]) -> list[pytest.Item]:

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.rotation import NUM_SHARES, SHARE_VARIABLE, TESTS, current_share, mark_share
+from tests.rotation import NUM_SHARES, SHARE_VARIABLE, TESTS, current_share, mark_repeats, mark_share
 
 ALWAYS = NUM_SHARES
 
@@ -42,6 +42,17 @@ def test_only_further_cases_and_marked_functions_rotate(folder, marks_of_cases, 
 def test_each_function_has_its_own_fixed_case():
     nodeids = ["test_a.py::test_b[0]", "test_a.py::test_c", "test_d.py::test_b[0]", "test_a.py::test_b[[1]]"]
     assert count_shares([case(nodeid, "slow") for nodeid in nodeids]) == [ALWAYS, ALWAYS, ALWAYS, 1]
+
+
+@pytest.mark.parametrize(
+    ("function_marks", "marks_of_cases", "quick"),
+    [("", ["", ""], [0, 1]), ("repeats_in_ci", ["", "", ""], [0]), ("repeats_in_ci", ["slow", "ci", "", ""], [2])],
+)
+def test_repeated_cases_leave_the_quick_tests_but_not_ci(function_marks, marks_of_cases, quick):
+    cases = [case(f"test_a.py::test_b[{n}]", f"{function_marks} {marks}") for n, marks in enumerate(marks_of_cases)]
+    mark_repeats(cases)
+    assert [number for number, one in enumerate(cases) if not {"ci", "slow"} & set(one.marks)] == quick
+    assert count_shares(cases) == [1 if marks == "slow" else ALWAYS for marks in marks_of_cases]
 
 
 def test_all_shares_can_be_selected(monkeypatch):

@@ -25,7 +25,6 @@ PEER, URL = peer_id_of(ADDRESS), "https://relay.example.org:443"
 def invited(tmp_path, capsys, monkeypatch):
     """Returns the relay in a new invitation, and the text around its line. With an answer, it runs in a terminal."""
     make_home(tmp_path)
-    monkeypatch.setattr("swarm.host.libraries.installation._origin", lambda: "")
 
     def run(*options, answer=None):
         monkeypatch.setattr("sys.stdin", io.StringIO(answer))
@@ -57,6 +56,7 @@ def test_a_public_peer_and_one_on_loopback_are_not_asked(invited, tmp_path, host
 
 @pytest.mark.parametrize("options", [[], ["--group", "--relay", URL]])
 def test_every_invitation_says_how_to_install(invited, tmp_path, monkeypatch, options):
+    monkeypatch.setattr("swarm.host.libraries.installation._origin", lambda: "")
     assert "tar xf my-swarm.tar.gz; my-swarm/scripts/install join 1" in invited(*options)[1]
     with tarfile.open(tmp_path / "my-swarm.tar.gz") as archive:
         assert {"my-swarm/scripts/install", "my-swarm/swarm/ui/page.html"} <= set(archive.getnames())
