@@ -56,6 +56,7 @@ def settings(folder, *calls):
     ]
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("program", PROGRAMS, ids=lambda program: program[-1])
 def test_every_released_flag_is_there(released, program):
     old, new = (

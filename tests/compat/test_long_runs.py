@@ -16,6 +16,7 @@ TOTAL_TOKENS = 300_000
 FORMATS = {"sixth_release": 6, "seventh_release": 7}
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("name", FORMATS)
 def test_released_names_and_modules_are_there(request, name):
     release = request.getfixturevalue(name)

@@ -89,6 +89,7 @@ def call_problems(where, node, now):
     return found
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("release", RELEASES)
 def test_released_names_are_there_and_take_the_same_arguments(request, release):
     found, count = [], 0

@@ -31,6 +31,7 @@ class Friends(LocalSwarm):
         return Forked(partial(gated_start, self.home / "go"), arguments)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     "method, options",

@@ -71,6 +71,7 @@ def test_another_base_is_not_kept(make, folder):
     assert not list((folder / "friend").rglob("base-*"))
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(("method", "name"), [("base", "lm_head.weight"), ("tokenizer", "tokenizer.json")])
 def test_a_run_of_the_first_format_gives_nothing_away(make, folder, nets, method, name):
     first = start(make, folder, format=1)

@@ -216,6 +216,7 @@ def test_both_may_dial_at_the_same_time(nets):
         close_links(one, two)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("known", [False, True])
 def test_callers_wait_while_dials_cross_but_not_for_ever(nets, monkeypatch, known):
     """Real dials cross only by chance here; tests/lab/test_crossed_dials.py has lines on which they always do."""

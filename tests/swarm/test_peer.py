@@ -263,6 +263,7 @@ def test_until_tokens_all_leave_with_the_same_weights(folder: Path) -> None:
         assert min(entry["tokens"] for entry in checkpoint_of(swarm.peers[0])) >= 60_000
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("arguments", [["--help"], ["--print-config"]])
 def test_informational_options_are_quick_and_create_no_home(arguments: list[str], tmp_path: Path) -> None:
     began = time.monotonic()

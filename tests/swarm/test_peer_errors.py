@@ -197,6 +197,7 @@ def test_a_damaged_run_file_in_the_home_folder(run_peer: RunPeer, running: InPro
     assert_stated(err)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("off_s", [10, -10])
 def test_a_clock_that_is_10_s_off(
     running: InProcessPeer, tmp_path: Path, off_s: int, monkeypatch: pytest.MonkeyPatch

@@ -147,6 +147,7 @@ def test_monitor_refreshes_until_ctrl_c(pair, capsys, monkeypatch):
     assert "first?[2J" in out and "\x1b" not in out  # a name must not be able to rewrite the screen
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("arguments", [["--run-id", "other-0123456789ab"], []])
 def test_monitor_says_what_is_wrong(pair, capsys, arguments):
     peers = pair.maddrs if arguments else [NOBODY]
@@ -321,6 +322,7 @@ PROBLEMS = {
 }  # fmt: skip
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("problem", sorted(PROBLEMS))
 def test_export_says_what_is_wrong_and_writes_nothing(pair, capsys, tmp_path, problem):
     out, home = tmp_path / "out", tmp_path / "home"
@@ -350,6 +352,7 @@ def test_model_output_cannot_control_the_terminal():
     assert export.quoted("def f():\n\tx\x1b[2J\r\n \n") == ["  | def f():", "  |         x?[2J"]
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("name", ["monitor.py", "export.py", "quickstart.py", "local_swarm.py"])
 def test_script_runs_the_packages_command(name):
     done = subprocess.run(

@@ -45,6 +45,7 @@ def warnings_of(peer):
     return " ".join(event.text for event in peer.events if isinstance(event, Warning))
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("spans", [WHOLE, STAGES], ids=["whole", "stages"])
 def test_a_slow_peer_of_a_long_run_takes_partial_steps_and_tries_to_compile(tmp_path, monkeypatch, spans):
     rates = defaultdict(list)

@@ -48,6 +48,7 @@ def warning_of(peer):
     return last.text if last else ""
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(("count", "queue_s", "has_own_texts"), [(2, 2.5, False), (2, 8.0, False), (3, 2.5, True)])
 def test_rounds_wait_for_a_late_member_that_they_need(swarm_of, count, queue_s, has_own_texts):
     async def scenario():
@@ -134,6 +135,7 @@ def test_the_first_stage_pauses_only_if_all_holders_of_a_later_one_are_stalled()
     assert not stalled.as_format_1().stalled
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("seed", some(range(8), always=2))
 def test_invariants_hold_with_a_busy_line_among_other_faults(seed):
     outcome = outcome_of(with_busy_line(draw(seed)))

@@ -25,6 +25,7 @@ def most_left(bits: int, scale: float = 1e-4) -> float:
     return scale * {1: 1.5 * 5, 2: 1.5 * 5, 3: 5 / 2.5, 4: 5 / 7, 8: 5 / 127 + 0.3}[bits]
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("bits", [1, 2, 3, 4, 8])
 def test_sender_feedback_transmits_the_whole_update_eventually(bits: int) -> None:
     """The sum of what was decoded stays within one residual of the sum of what was true, however many rounds."""
@@ -64,6 +65,7 @@ def test_small_values_are_lost_without_feedback() -> None:
     assert torch.allclose(told[1:] / 100, values[1:], rtol=0.05)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("bits", [1, 2, 3, 4, 8])
 def test_reducer_feedback_transmits_the_whole_average_eventually(bits: int) -> None:
     feedback = torch.zeros(NUM_BLOCKS * BLOCK_VALUES)

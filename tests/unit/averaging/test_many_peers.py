@@ -108,6 +108,7 @@ def swarm_of(layout: FragmentLayout) -> Callable[[int], list[Peer]]:
     return make
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("bits", [4, 8, 32])
 @pytest.mark.parametrize("count", [1, 2, 5])
 def test_digests_are_equal_and_no_token_is_lost_or_counted_twice(

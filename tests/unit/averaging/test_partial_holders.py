@@ -56,6 +56,7 @@ def own_only(peer: Peer, fragment: int, others: list[Peer]) -> int:
     return peer.averager.pending()[fragment] + sum(unseen)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     "stages",
     [
@@ -91,6 +92,7 @@ def test_without_faults_each_fragment_averages_among_all_its_holders(
     play(scenario())
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("seed", seeds(8, always=2))
 def test_lost_and_late_messages_lose_nothing(make_run: MakeRun, keys: list[Keypair], seed: int) -> None:
     async def scenario() -> None:
@@ -108,6 +110,7 @@ def test_lost_and_late_messages_lose_nothing(make_run: MakeRun, keys: list[Keypa
     play(scenario())
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("seed", seeds(12, always=3))
 def test_the_death_of_a_holder_takes_no_more_than_what_it_held(
     make_run: MakeRun, keys: list[Keypair], seed: int
@@ -138,6 +141,7 @@ def test_the_death_of_a_holder_takes_no_more_than_what_it_held(
     play(scenario())
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("seed", seeds(8, always=2))
 def test_a_parted_swarm_comes_together_and_loses_nothing(make_run: MakeRun, keys: list[Keypair], seed: int) -> None:
     """Some fragments are then held on both sides, and some on one."""

@@ -54,6 +54,7 @@ def load(folder):
     return found.states[0]
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("method", [PLAIN, FINE_TUNE, LOOKAHEAD], ids=["plain", "fine_tune", "lookahead"])
 def test_all_levels_reach_the_same_state(method, monkeypatch):
     monkeypatch.setattr("swarm.averaging.commits.context.ROUND_BUFFER_BYTES", 100)
@@ -102,6 +103,7 @@ def test_a_drift_that_cannot_be_encoded_is_discarded_with_a_warning(keep, value)
     play_live(scenario, **PLAIN)
 
 
+@pytest.mark.repeats_in_ci
 @LEVELS
 def test_all_of_a_drift_that_is_always_left_out_is_discarded(keep):
     async def scenario(swarm):
@@ -173,6 +175,7 @@ def test_a_full_disk_loses_neither_a_version_nor_the_drift(tmp_path, no_autosave
     play_live(scenario, **PLAIN)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("damaged", ["checkpoint", "result"])
 def test_a_damaged_file_is_noticed_and_the_state_downloaded(tmp_path, no_autosave, damaged):
     async def scenario(swarm):

@@ -102,6 +102,7 @@ def test_surplus_peer_warns_if_the_trainers_vanish_with_newer_weights():
     play_run(scenario)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("apart_s", [5, 100], ids=["during the run", "after its end"])
 def test_trainers_who_were_cut_off_reunite_with_their_replacement(apart_s):
     async def scenario(swarm):
@@ -129,6 +130,7 @@ def test_peers_that_add_no_progress_stand_by_on_a_fast_line_too():
     play_run(scenario, uplink=1e7, total_tokens=80_000, round_tokens=3000)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     "total_tokens, texts",
     [(100 * TOTAL_TOKENS, []), (TOTAL_TOKENS, [RunText(holder="a", name="a", tokens=1000, num_bytes=4000)])],
@@ -145,6 +147,7 @@ def test_all_train_again_after_a_change(total_tokens, texts):
     play_run(scenario)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     "options",
     [{"uplink": 1e7}, {"total_tokens": 100 * TOTAL_TOKENS}, {"join": "open"}, {"share_text": False}, {"format": 5}],

@@ -91,6 +91,7 @@ def held_by(peer: Peer, others: list[Peer]) -> int:
     return peer.averager.pending()[0] + sum(own)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("seed", seeds(4, always=2))
 def test_two_that_stop_at_the_same_moment_make_one_version_of_what_they_have_left(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], seed: int
@@ -116,6 +117,7 @@ def test_two_that_stop_at_the_same_moment_make_one_version_of_what_they_have_lef
     play(scenario())
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(("count", "bits"), [(1, 4), (5, 4), (3, 2), slow(2, 4), slow(3, 4)])
 def test_without_faults_every_round_is_of_all(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], count: int, bits: int
@@ -136,6 +138,7 @@ def test_without_faults_every_round_is_of_all(
     play(scenario())
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("seed", seeds(21, always=3))
 def test_lost_and_late_messages_lose_nothing(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], seed: int
@@ -158,6 +161,7 @@ def test_lost_and_late_messages_lose_nothing(
     play(scenario())
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("seed", seeds(24, always=4))
 def test_the_death_of_one_takes_no_more_than_what_it_held(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], seed: int
@@ -186,6 +190,7 @@ def test_the_death_of_one_takes_no_more_than_what_it_held(
     play(scenario())
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("seed", seeds(16, always=2))
 def test_a_parted_swarm_comes_together_and_loses_nothing(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], seed: int

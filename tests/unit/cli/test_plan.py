@@ -52,6 +52,7 @@ def spans(machine: dict[str, Any]) -> list[list[int]]:
     return [peer["fragments"] for peer in machine["peers"]]
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     ("changes", "useful", "words"),
     [

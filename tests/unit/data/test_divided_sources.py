@@ -77,6 +77,7 @@ def write_file(path):
             file.write(content)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     "names",
     [
@@ -94,6 +95,7 @@ def test_each_row_is_in_exactly_one_block(tmp_path, names):
     assert max(map(len, blocks)) < len(ROWS) / 3
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("name", ["a.jsonl", "a.jsonl.zst", "a.csv", "70.parquet", "a.jsonl.bz2"])
 def test_each_row_of_a_hub_file_is_in_exactly_one_block(hub, monkeypatch, name):
     monkeypatch.setattr(block_layout, "BLOCK_BYTES", 2**14)

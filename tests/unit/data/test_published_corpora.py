@@ -160,6 +160,7 @@ def topics_in(texts):
     return set(re.findall("[A-P]", "".join(texts)))
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("ending", [".jsonl.gz", ".jsonl", ".parquet"])
 def test_every_block_and_the_validation_data_mix_large_shards(tmp_path, monkeypatch, ending):
     monkeypatch.setattr(block_layout, "BLOCK_BYTES", 2**14)
@@ -212,6 +213,7 @@ def test_a_restart_deep_in_compressed_files_begins_unread_ones(tmp_path, monkeyp
     assert len(topics[0]) == 8 and topics[1] == set(TOPICS) - topics[0]
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("ending", [".parquet", ".jsonl", ".jsonl.gz"])
 @pytest.mark.parametrize("layout", ["titles", "blank rows", "separators"])
 def test_rows_that_are_lines_are_joined(tmp_path, monkeypatch, layout, ending):

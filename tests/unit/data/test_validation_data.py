@@ -59,6 +59,7 @@ def sides(source, **options):
     return numbers_in(sample for group in groups for sample in group.samples), numbers_in(held)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("streaming", [False, True])
 @pytest.mark.parametrize("format_name", ROWS)
 def test_reordering_or_duplicating_rows_puts_no_held_out_prompt_into_training(tmp_path, format_name, streaming):

@@ -63,6 +63,7 @@ def count_tokens(texts):
     return sum(text.count(" ") for text in texts)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("percent", [1, 5])
 def test_held_out_share_of_tokens_is_within_a_factor_of_two(percent):
     for seed in range(60):
@@ -80,6 +81,7 @@ def test_token_estimate_does_not_depend_on_the_order_of_files(tmp_path, seed):
         assert size.tokens == pytest.approx(count_tokens(texts), rel=0.04)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("row_format", ["chat", "p3"])
 @pytest.mark.parametrize("period", [2, 10, 34])
 def test_rows_fit_a_minority_of_examples_with_more_tokens_per_byte(tmp_path, period, row_format):

@@ -121,6 +121,7 @@ class Socks(socketserver.BaseRequestHandler):
                 other[ready].sendall(data)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("scheme, is_usable", [("socks", True), ("socks5h", True), ("socks4", False)])
 def test_a_socks_proxy_is_used_and_never_bypassed(hub, monkeypatch, scheme, is_usable):
     with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Socks) as proxy:

@@ -239,6 +239,7 @@ def test_gpt_j_on_a_laptop() -> None:
 REAL = {"hidden_size": 64, "num_attention_heads": 4, "vocab_size": 50, "bos_token_id": 1, "eos_token_id": 2}
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(("dropout", "halved"), [(0.0, False), (0.1, False), (0.0, True), (0.1, True)])
 @pytest.mark.parametrize("name", ["gptj", "gpt2", "gpt_neox", "llama", "qwen3", "opt"])
 def test_a_block_keeps_no_more_activations_than_planned(name: str, dropout: float, halved: bool) -> None:

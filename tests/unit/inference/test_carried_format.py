@@ -42,6 +42,7 @@ def test_hub_model_has_the_format_of_its_revision(export, tmp_path, monkeypatch)
             assert not opened.prompt_format.has_bidirectional_prompt and "assumed to be causal" in said[-1]
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     ("data", "settings", "advice"),
     [

@@ -36,6 +36,7 @@ def logits(path, **options):
         return target.model.next_logits(IDS)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     "options",
     [

@@ -40,6 +40,7 @@ def last(weights: GlobalWeights) -> str:
     return weights.run.phases[-1].objective
 
 
+@pytest.mark.repeats_in_ci
 def test_prompt_format_follows_the_last_phase(weights: GlobalWeights, export: Path, tmp_path: Path) -> None:
     make_home(tmp_path, weights)
     written = []
@@ -62,6 +63,7 @@ def test_prompt_format_follows_the_last_phase(weights: GlobalWeights, export: Pa
     assert written[0] == written[1] and max(written[0]) < 257, "a tokenizer that names the marks changes nothing"
 
 
+@pytest.mark.repeats_in_ci
 @torch.no_grad()
 def test_model_card_example_runs_with_plain_transformers(weights: GlobalWeights, export: Path) -> None:
     """The example in the card is run as it stands, but for the folder and the length."""

@@ -211,6 +211,7 @@ TOOLS = [{"type": "function", "function": {"name": "find"}}]
 CALL = '<tool_call>\n{"name": "find", "arguments": {"what": "key"}}\n</tool_call>'
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     ("written", "options", "expected"),
     [

@@ -163,6 +163,7 @@ def test_a_model_may_think_only_if_the_row_has_a_thought(thought):
     assert tokenizer.decode(list(example.prompt)).endswith("</think>\n\n") == (not thought)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("slowdown", [1, 10])
 def test_a_run_has_a_loss_in_each_tenth_and_a_score_in_each_quarter(tmp_path, weights, monkeypatch, slowdown):
     """At full speed, training takes ten minutes, a loss 5 s, the original's answers 14 s and later ones 7 s."""

@@ -118,6 +118,7 @@ def test_a_checkpoint_of_an_earlier_phase_is_never_the_best(tmp_path):
     assert note(tmp_path, weights, result(1000, 1.0), result(2000, 3.0), result(3000, 4.0)).best.swarm_tokens == 2000
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     ("run_format", "tokens", "last_loss", "expected"),
     [
@@ -151,6 +152,7 @@ def test_a_complete_run_leads_to_its_best_model(tmp_path, capsys, run_format, to
         assert chat.main([str(tmp_path / "out"), "--best"]) == 2
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(("has_tasks", "vocabulary"), [(False, 300), (True, 300), (True, 1024)])
 def test_a_peer_measures_the_loss_that_evaluate_reports(tmp_path, has_tasks, vocabulary):
     """From 1024 tokens on, logits are computed for targets only."""

@@ -16,6 +16,7 @@ SHORT_AND_FORKED = (
 )
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("family", ["gpt2", "gpt_neox", "gptj", "llama", "qwen3"])
 @pytest.mark.parametrize("attention", ["sdpa", "eager"])
 def test_logits_and_gradients_are_the_same(family, attention, monkeypatch):
@@ -43,6 +44,7 @@ def check_without_square_mask(model, segments):
     assert not inputs["attention_mask"].build.cache_info().currsize
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("family", ["gpt2", "gpt_neox", "llama", "qwen3"])
 @pytest.mark.parametrize("segments", [SEGMENTS, SHORT_AND_FORKED])
 def test_no_square_mask_is_built(family, segments, monkeypatch):

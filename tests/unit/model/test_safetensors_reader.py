@@ -64,6 +64,7 @@ class Counting:
         return File()
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("name", ["gptj", "gpt2", "gpt_neox", "opt", "mixtral"])
 @pytest.mark.parametrize("shards", [False, True])
 def test_each_byte_of_a_checkpoint_is_read_by_the_stage_that_needs_it(

@@ -16,6 +16,7 @@ from swarm.model.weight_init import init_weights, module_seed
 from tests.unit.model.parts_support import FAMILIES, family, run_with
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("name", FAMILIES)
 @pytest.mark.parametrize("tied", [True, False])
 def test_a_skeleton_is_cut_like_the_real_model(name: str, tied: bool) -> None:
@@ -113,6 +114,7 @@ def drawn(name: str, seed: int) -> dict[str, torch.Tensor]:
     return dict(named_tensors(model))
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("name", FAMILIES)
 def test_drawn_weights_are_distributed_as_the_librarys(name: str) -> None:
     """Each tensor has the mean and spread that transformers' own start has; constants and tables are the same."""

@@ -36,16 +36,19 @@ def some_slow(names: list[str]) -> list[Any]:
     return [name if name in EACH_TIME else slow(name) for name in names]
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("name", some_slow(FULL + CAUSAL))
 def test_a_chain_of_stages_is_the_whole_model(name: str) -> None:
     families.compare(name, families.EDGES)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("name", some_slow(FULL))
 def test_a_chain_is_the_whole_model_with_a_bidirectional_prefix(name: str) -> None:
     families.compare(name, families.EDGES, prefix=families.PREFIX)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("name", ["gptj", "llama", "gpt2", "gpt_neox", "mpt", "gemma2"])
 def test_a_chain_is_the_whole_model_with_packed_rows(name: str) -> None:
     """Masks and positions of segments, where positions are learnt, turned, or only distances (and then not told)."""
@@ -64,12 +67,14 @@ def test_a_chain_is_the_whole_model_with_packed_rows(name: str) -> None:
 CUTS = [(0, *inner, 4) for count in range(4) for inner in itertools.combinations((1, 2, 3), count)]
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("edges", CUTS)
 @pytest.mark.parametrize("name", ["gptj", slow("llama"), slow("gpt_neox")])
 def test_chain_equals_the_whole_model_for_any_cut(name: str, edges: tuple[int, ...]) -> None:
     families.compare(name, edges)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("name", ["gptj", "llama", "gpt2", "opt", "qwen3"])
 def test_stages_hold_the_parameters_of_their_fragments(name: str) -> None:
     whole = families.make(name)
@@ -123,6 +128,7 @@ OVERLAPS = [
 wherever it is quickest"""
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("steps", OVERLAPS)
 @pytest.mark.parametrize("name", some(["gptj", "opt", "gpt2", "bert", "qwen3_moe", "gemma2"], always=2))
 def test_overlapping_stages_are_entered_and_left_anywhere(name: str, steps: list[tuple[Span, Span]]) -> None:

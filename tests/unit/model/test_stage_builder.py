@@ -28,6 +28,7 @@ def together(stages: list[Any]) -> torch.Tensor:
     return values
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(("name", "tied"), TIED)
 def test_random_stage_equals_that_part_of_the_whole_model(name: str, tied: bool) -> None:
     run = run_with(family(name, tie_word_embeddings=tied), seed=5)
@@ -40,6 +41,7 @@ def test_random_stage_equals_that_part_of_the_whole_model(name: str, tied: bool)
     assert sorted(held) == sorted(key for key, _ in whole.named_parameters()), "every parameter in one stage"
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(("name", "tied"), TIED)
 def test_loaded_stage_equals_that_part_of_the_whole_model(name: str, tied: bool, tmp_path: Path) -> None:
     trained(name, tie_word_embeddings=tied).save_pretrained(tmp_path)
@@ -72,6 +74,7 @@ def test_sharded_half_precision_files_become_fp32(name: str, dtype: torch.dtype,
         assert_part_of(stage, whole)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("name", ["gptj", "gpt2", "llama", "opt"])
 def test_parts_in_a_row_compute_what_the_whole_does(name: str) -> None:
     run = run_with(family(name, tie_word_embeddings=True))
@@ -168,6 +171,7 @@ def test_a_folder_of_another_model_is_refused(tmp_path: Path) -> None:
             build_stage(run_with(config), (1, 2), weights_from=str(tmp_path))
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("name", some(FAMILIES, always=3))
 def test_stages_of_one_peer_join_and_part_without_a_copy(name: str) -> None:
     """Two that were built apart are one, in the same memory; what is trained in one is trained in the other."""

@@ -86,6 +86,7 @@ def test_a_small_swarm_is_one_record_and_one_read() -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("seed", [0, 1])
 def test_sequential_joins_keep_records_small(seed: int) -> None:
     async def scenario() -> None:

@@ -91,6 +91,7 @@ def export(draft):
     return found
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(("config", "dtype"), [(LLAMA, torch.bfloat16), (GPTJ, torch.float32)])
 def test_sentinels_get_distinct_rows_that_all_loaders_agree_on(config, dtype):
     base = save_base(config, dtype=dtype)
@@ -107,6 +108,7 @@ def test_sentinels_get_distinct_rows_that_all_loaders_agree_on(config, dtype):
     assert start({"source": "./export"}, tokenizer="./export", phases=UL2).run.model.new_rows == 0
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("config", [LLAMA, GPTJ])
 def test_lora_trains_every_new_row_and_both_exports_agree(config):
     save_base(config, added=SIGNS)

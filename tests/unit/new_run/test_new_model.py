@@ -135,6 +135,7 @@ def test_passes_follow_the_mixture_of_each_phase():
     assert warning.startswith("tales is read 20 times") and warning.endswith("by 4")
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     "command, advice",
     [

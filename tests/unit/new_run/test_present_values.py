@@ -65,6 +65,7 @@ def test_a_key_that_is_set_to_its_present_value_changes_nothing(asked, tmp_path,
     assert {key: changed for key, changed in changes.items() if changed is not None} == {}
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("total", [500_000, 100_000_000])
 def test_a_key_of_a_run_file_that_has_its_present_value_changes_nothing(tmp_path, total):
     def run_with(section, **values):

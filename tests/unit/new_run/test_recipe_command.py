@@ -48,6 +48,7 @@ def test_command_keeps_its_settings_and_finds_its_file_again(asked):
     assert "for p3" in choose_data(config).summary, "the question about sharing names all files"
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     ("words", "message"),
     [

@@ -71,6 +71,7 @@ def batches(run, folder, *, count, size, is_added=False):
     return found
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("is_added", [False, True])
 @pytest.mark.parametrize("kind", ["chat", "pairs"])
 def test_long_examples_stay_whole_and_short_ones_keep_their_rows(tmp_path, kind, is_added):

@@ -87,6 +87,7 @@ def test_losses_are_judged_against_the_best_one(losses, is_high):
     assert watched.is_high == is_high
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(("loss", "join"), [(math.nan, "open"), (9.0, "invite")])
 def test_collapse_is_rolled_back_to_the_last_good_checkpoint(tmp_path, loss, join):
     async def scenario(swarm):

@@ -149,6 +149,7 @@ def test_presets_differ_from_the_released_ones_only_by_the_newest_format(release
     assert dataclasses.replace(released, format=3).run_id == released_id
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("format", [1, 2, 3, SPOKEN_FORMATS[1] - 1])
 def test_command_resumes_the_demo_of_a_release(tmp_path, format):
     stored = as_released(complete_run(draft_run(None))[0], format)

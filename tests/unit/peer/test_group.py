@@ -169,6 +169,7 @@ def test_options_are_remembered_for_one_owner_only(invited, tmp_path):
     assert follow.main([*home, "--leave"]) == 0 and load_following(tmp_path / "ada") is None
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     "kind, options, message",
     [
@@ -260,6 +261,7 @@ def test_a_member_moves_to_each_new_run_retries_a_crash_and_stops_with_its_peer(
     assert {(config.data, config.reward) for config in member.started} == {(None, None)}
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("option, name", [("--max-download", "shared-text"), ("--max-disk", "checkpoints")])
 def test_a_member_leaves_a_run_that_exceeds_a_limit(invited, tmp_path, monkeypatch, option, name):
     member = Member(invited("--group"), tmp_path / "ada", monkeypatch, option, "100kB")

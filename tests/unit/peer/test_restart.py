@@ -66,6 +66,7 @@ def test_the_killed_one_is_started_again_and_resumes(tmp_path: Path) -> None:
     assert "killed by SIGKILL" in told and "exit code 1" in told and told.count("started again in") == 2
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     ("life", "code"),
     [

@@ -74,6 +74,7 @@ def slow_world(num_fragments, *, bits=8, adapts_bits=True, bytes_per_s=1000, del
     return world
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     ("options", "weight_std", "expected", "error"),
     [

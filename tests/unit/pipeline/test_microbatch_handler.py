@@ -29,6 +29,7 @@ CUTS = [
 ]
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("stages", [*CUTS, [(0, 3), (1, 4)], [(0, 2), (1, 3), (2, 4)], [(0, 4), (2, 4)]])
 def test_every_cut_has_the_gradients_of_one_process(stages: list[tuple[int, int]]) -> None:
     texts = microbatches(12, seed=1)
@@ -45,6 +46,7 @@ def test_every_cut_has_the_gradients_of_one_process(stages: list[tuple[int, int]
     play(scenario())
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("seed", seeds(12, always=3))
 def test_kills_freezes_delays_and_repeated_calls_lose_nothing_and_count_nothing_twice(seed: int) -> None:
     texts = [microbatches(40, seed=seed), microbatches(40, seed=100 + seed)]
@@ -114,6 +116,7 @@ def test_activations_cross_each_link_once_each_way() -> None:
     play(scenario())
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(("bits", "back_bits", "error"), [(8, 8, 0.02), (4, 8, 0.25), (32, 32, 1e-5)])
 def test_fewer_bits_forward_cost_little_and_carry_less(bits: Bits, back_bits: Bits, error: float) -> None:
     texts = microbatches(30, seed=14, sequences=8)

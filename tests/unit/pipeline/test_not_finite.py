@@ -50,6 +50,7 @@ def spoil(world: World, what: str, numbers: Collection[int]) -> list[int]:
     return seen
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     ("stages", "what"),
     [

@@ -131,6 +131,7 @@ async def train(first: SgdStage, batches: list[Batch]) -> list[tuple[float, int]
     return results
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     ("limits", "verdict_delay_s", "at_once"),
     [

@@ -36,6 +36,7 @@ def train(family, uses_trees, *, recompute=False):
     return (loss, first.gradients.take(0), last.gradients.take(1)), list(lengths.values())
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("family", sorted(TREE_FAMILIES))
 def test_trees_change_no_result(family):
     (wanted, _), (found, lengths) = train(family, (False, False)), train(family, (True, True))

@@ -45,6 +45,7 @@ def test_a_function_gets_its_arguments_and_may_print_and_import_its_neighbours(t
         assert reward.score(ANSWERS) == reward.score(ANSWERS) == [None, 10.0]
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     ("body", "message"),
     [
@@ -136,6 +137,7 @@ def sample(source, answers):
     return [rollout.reward for (rollout,) in groups], [text for text in warnings if "are cut off" not in text]
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     ("name", "good", "bad", "problem"),
     [

@@ -115,6 +115,7 @@ def taken(stages: list[StageCompute]) -> dict[str, torch.Tensor]:
     return found
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     ("base", "settings"),
     [

@@ -60,6 +60,7 @@ def error(gradient, lora=None):
     return float((gradient - exact).norm() / exact.norm())
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("step", [whole, in_stages])
 @pytest.mark.parametrize("lora", [None, LoraConfig()])
 @pytest.mark.parametrize(
@@ -117,6 +118,7 @@ def compiler(monkeypatch, backend, warn):
     )
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("step, recompute", [(whole, False), (in_stages, True)])
 def test_blocks_are_compiled(monkeypatch, step, recompute):
     graphs = []

@@ -129,6 +129,7 @@ def results_of(run):
     return {"run_id": run_id, "tokens": state.tokens, **digests}
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("case", RECORDED)
 def test_method_gives_its_released_results(case):
     assert results_of(run_of(case)) == RECORDED[case]

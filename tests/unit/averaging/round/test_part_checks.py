@@ -87,6 +87,7 @@ def history(peer):
     return peer.averager._fragments[0].applier.history
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("bits", [1, 2, 4, 32])
 def test_honest_results_come_out_the_same_with_their_feedback(make_world, bits):
     async def scenario():
@@ -130,6 +131,7 @@ def shows_nothing(reducer):
     reducer.archive.answer = refuse
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("lies", [weights_as_it_likes, invents_feedback, believes_two, shows_nothing])
 def test_reducer_that_invents_results_is_caught_and_excluded(make_world, lies):
     async def scenario():

@@ -198,6 +198,7 @@ def test_at_the_ends_what_is_in_no_block_starts_again(
     play(scenario())
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("seed", seeds(4, always=2))
 def test_peers_that_rebuild_at_the_same_moment_end_with_one_history(
     make_run: MakeRun, keys: list[Keypair], seed: int

@@ -62,6 +62,7 @@ def test_any_range_of_encoded_parts_has_the_bits_of_the_whole(bits):
             assert vector[span].numpy().tobytes() == torch.cat(whole)[span].numpy().tobytes()
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("in_files", [False, True])
 @pytest.mark.parametrize("name", released.SETTINGS)
 def test_outer_steps_by_window_give_the_released_digests(name, in_files, tmp_path):

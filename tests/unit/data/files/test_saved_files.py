@@ -62,6 +62,7 @@ def run_on(path, **keys):
     return RunConfig(name="a", model=model, data=data, format=6, train=TrainConfig(sequence_length=64))
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("encoding", ROWS)
 def test_encoding_is_detected_and_named(tmp_path, encoding):
     row = ROWS[encoding]

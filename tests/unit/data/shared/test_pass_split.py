@@ -32,6 +32,7 @@ def test_a_lone_peer_reads_whole_passes_in_new_orders_also_across_a_restart(text
     assert len({*passes, tuple(sorted(passes[0]))}) == 4
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     "speeds", [[1, 1, 1], [30, 1, 1], slow([1, 1, 30]), slow([4, 2, 1, 1]), slow([1] * 8), slow([1] * 16)], ids=str
 )

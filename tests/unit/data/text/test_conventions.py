@@ -142,6 +142,7 @@ def read(path, **source):
     return [json.loads(sample.text) if found.format == "chat" else sample.text for sample in samples], told
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("seed", seeds(40, always=2))
 def test_conventions_and_containers_give_the_same_tokens_and_targets(seed, tmp_path):
     def trained(name, convention):

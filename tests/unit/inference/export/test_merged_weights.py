@@ -43,6 +43,7 @@ def logits(folder):
     return found.load().model.eval()(input_ids=IDS).logits.detach()
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     ("is_large", "options", "dtype"),
     [
@@ -109,6 +110,7 @@ def test_an_export_that_is_larger_than_the_free_memory_is_announced(folder, monk
     assert len(said) == 1 and "read from disk for each token" in said[0]
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("as_peft", [False, True])
 def test_the_current_model_computes_what_was_trained(folder, logits, as_peft):
     model, tokenizer = load_current_model(folder / "home", as_peft=as_peft, dtype=torch.float32)

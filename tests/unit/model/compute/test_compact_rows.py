@@ -102,6 +102,7 @@ def in_blocks(monkeypatch):
     return calls
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("family", sorted(TREE_FAMILIES))
 def test_losses_and_gradients_are_those_of_the_full_rows(family, in_blocks):
     check_against_full_rows(small(family), *CHATS)

@@ -30,6 +30,7 @@ STORIES = {
 }
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("name", STORIES)
 def test_scenario_keeps_the_invariants(name: str) -> None:
     assert not outcome_of(STORIES[name][0]).problem

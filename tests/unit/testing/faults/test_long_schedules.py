@@ -100,6 +100,7 @@ def test_a_pause_at_any_moment_loses_no_token(steps: int) -> None:
     assert play(founded(Crash(10.0, 1, steps, 3.0, is_clean=True), peers=2)).tokens_lost == 0
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("seed", some(range(30), always=3))
 def test_drawn_schedules_hold(seed: int) -> None:
     liar = seed % 3 == 2

@@ -59,6 +59,7 @@ HARD = [
 ]
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(("seed", "places"), HARD)
 def test_previously_failing_seeds_pass(seed: int, places: int) -> None:
     outcome = outcome_of(draw(seed, places=places, format=1))
@@ -66,6 +67,7 @@ def test_previously_failing_seeds_pass(seed: int, places: int) -> None:
     check_figures(outcome)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     ("seed", "liar"),
     [

@@ -133,6 +133,7 @@ def vanished_embedding_row(tensors: dict[str, torch.Tensor]) -> None:
     tensors["model.embed_tokens.weight"][OPEN] *= 1e-3
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     ("change", "tokens"),
     [

@@ -56,6 +56,7 @@ def plans_for(name, gpu_gb, main_gb, *, is_long=False, lora=None):
     return found.holding_plans
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("is_long", [False, True])
 @pytest.mark.parametrize(
     "name, gpu_gb, main_gb, bits", [("GPT-J", 12, 32, 0), slow("SmolLM2-1.7B", 8, 12, 8), slow("Llama-3-8B", 24, 64, 8)]
@@ -101,6 +102,7 @@ def test_stages_stream_their_base_if_that_takes_fewer_machines():
     assert len(plans) <= 3 and all("layers streamed" in plan.description for plan in plans)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("optimizer", ["adamw", "muon"])
 @pytest.mark.parametrize("bits, widens_weights", [(32, False), (8, True), (0, True)])
 def test_the_plan_is_the_sum_of_the_live_tensors(optimizer, bits, widens_weights):

@@ -51,6 +51,7 @@ def test_a_stored_run_of_that_file_keeps_its_rules(tmp_path, number):
     assert started(tmp_path, format=None).run_id == earlier.run_id
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("chooses_batch", [True, False])
 @pytest.mark.parametrize("number", range(6, SPOKEN_FORMATS[1]))
 def test_a_long_run_of_an_earlier_release_resumes_from_its_file(tmp_path, chooses_batch, number):

@@ -94,6 +94,7 @@ def test_a_matrix_whose_gradients_have_ended_comes_to_rest(bits: int) -> None:
     assert torch.allclose(parameter, rested, atol=1e-5)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(("bits", "halved", "limit"), [(8, False, 0.02), (32, True, 0.02), (8, True, 0.02)])
 def test_rounded_steps_go_where_exact_ones_go(bits: int, halved: bool, limit: float) -> None:
     ours, theirs = ([torch.nn.Parameter(drawn(240, 200) * 0.1), torch.nn.Parameter(torch.zeros(64))] for _ in range(2))

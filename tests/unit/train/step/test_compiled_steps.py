@@ -108,6 +108,7 @@ def test_a_run_that_ends_soon_is_not_compiled(machine):
     assert not machine.calls and not machine.said
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("fault", ["no g++", "results differ", "fails later"])
 def test_after_a_fault_the_peer_trains_as_before_and_says_so_once(machine, fault):
     def compiler(function):
@@ -227,6 +228,7 @@ def test_tiny_models_short_runs_and_full_machines_do_not_try(vocabulary, long_ru
     assert not may_gain_from_compiling(on_mac, build_held_model(run))
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("way", support.WAYS)
 def test_every_way_of_training_compiles_by_trial(machine, way):
     trials = compile_trials.CompileTrials(CPU, machine.home, remaining_tokens=lambda: 10**9)
