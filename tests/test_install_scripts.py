@@ -217,7 +217,7 @@ def test_a_failed_installation_does_not_join(machine):
     assert "installing failed" in output and "hivemind" in output and "swarm join" not in output
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize("script", ["install", "setup"])
 def test_without_a_supported_python_the_advice_works(machine, script):
     machine.python.unlink()
@@ -263,6 +263,7 @@ def test_start_and_join_install_once_and_run_in_the_callers_folder(machine, comm
     assert ("datasets" in machine.installed) == bool(prefix)
 
 
+@pytest.mark.ci
 def test_setup_tries_the_gpu_build_again_until_its_index_has_it(machine):
     machine.add_cards([RADEON])
     assert "--torch default" in machine.run("install", "--torch", "rocm7.2", code=1)
@@ -273,7 +274,7 @@ def test_setup_tries_the_gpu_build_again_until_its_index_has_it(machine):
     assert machine.installed["torch"] == "2.13.0+rocm7.2" and machine.run("setup", "light") == ""
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize("place", [[], ["--venv", "venv"]])
 def test_installing_again_replaces_another_build_of_torch(machine, place):
     machine.publish("builds", "torch", "2.13.0+cpu")

@@ -29,7 +29,7 @@ for shard in find_shards(source):
 """
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("release", "arguments", "variables"),
     [

@@ -39,6 +39,7 @@ def test_released_names_are_there_and_take_the_same_arguments(request, release):
     assert len(scripts) > 8 and not found, "\n".join(found)
 
 
+@pytest.mark.ci
 def test_a_program_for_the_first_release_prints_the_same(released, tmp_path):
     assert run_in(ROOT, "-c", PROGRAM, str(tmp_path)) == run_in(released, "-c", PROGRAM, str(tmp_path))
 

@@ -87,6 +87,7 @@ def test_dialling_peer_checks_the_other_sides_ticket(nets):
     assert not friend.endpoint.linked_peers()
 
 
+@pytest.mark.ci
 def test_the_dht_answers_and_stores_for_people_of_the_run_only(nets):
     owner, friend = swarm(nets, "owner", "friend")
     assert owner.run(owner.dht.publish(KEY, "mine", ttl_s=60))
@@ -132,6 +133,7 @@ def test_removed_peer_is_refused_and_told_also_after_returning(nets, run):
     until(lambda: late.membership.is_removed(friend.peer_id), "the notice")
 
 
+@pytest.mark.ci
 def test_refusal_tells_a_peer_of_its_removal(nets):
     owner, friend = swarm(nets, "owner", "friend")
     owner.run(withdraw(owner, friend.peer_id))  # first, because both dial again as soon as a link ends

@@ -32,6 +32,7 @@ def test_records_are_found_by_others_under_their_signers(nets):
     assert one.run(one.dht.entries("nothing here")) == {}
 
 
+@pytest.mark.ci
 def test_a_record_that_has_expired_by_the_readers_clock_hides_no_other(nets):
     a = nets.start("a")
     b = nets.start("b", initial_peers=a.maddrs)

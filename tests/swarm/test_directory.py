@@ -159,6 +159,7 @@ def test_observers_see_everybody_and_are_never_counted(nets):
     assert watcher.peer_id not in a.run(a.dht.statuses(RUN.run_id))
 
 
+@pytest.mark.ci
 def test_a_dead_peer_is_not_counted_from_the_moment_its_link_ends(nets, monkeypatch):
     monkeypatch.setattr(peer_table, "ALIVE_S", 3600.0)  # silence alone would not do it
     a, b = nets.swarm("a", "b")
@@ -231,6 +232,7 @@ def test_one_stranger_cannot_flood_the_directory(nets, monkeypatch):
     until(lambda: d.peer_id in alive(a), "who speaks takes the place of hearsay")
 
 
+@pytest.mark.ci
 def test_gossiped_address_is_dialled_only_once(nets):
     """Six messages made a peer knock hundreds of times, at any address."""
     a, b = nets.start("a"), nets.start("b")

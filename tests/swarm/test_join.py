@@ -74,6 +74,7 @@ def test_a_joiner_learns_whom_its_initial_peers_trusted(nets):
     assert ids == [[founder], [], [], []]
 
 
+@pytest.mark.ci
 def test_initial_peers_in_two_runs_need_a_choice(nets):
     one, two = in_a_run(nets, "one"), in_a_run(nets, "two", OTHER_RUN)
     joiner = nets.start("joiner", initial_peers=[*one.maddrs, *two.maddrs])
@@ -150,6 +151,7 @@ def test_a_swarm_that_comes_back_goes_on_alone_when_nobody_answers(nets, tmp_pat
     assert one.run(one.dht.entries(KEY)) == {one.peer_id: "alone"}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("off_s", "word"), [(10, "ahead of"), slow(-10, "behind")])
 def test_a_clock_that_is_10_s_off_is_named(nets, off_s, word):
     peers = nets.start("first"), nets.start("second")
@@ -199,6 +201,7 @@ def test_a_run_of_a_later_release_asks_for_an_update_whatever_keys_it_has(nets):
     assert "update swarm" in caught.value.do
 
 
+@pytest.mark.ci
 def test_a_tampered_run_config_is_refused_and_an_honest_copy_still_found(nets):
     evil, honest = nets.start("evil"), None
     tampered = canonical_json(RUN).replace(b'"seed":0', b'"seed":1').decode()

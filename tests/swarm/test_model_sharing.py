@@ -54,12 +54,14 @@ def test_a_friend_needs_no_copy_of_the_model_and_passes_it_on(make, folder, base
     assert (folder / "out" / "tokenizer.json").is_file()
 
 
+@pytest.mark.ci
 def test_a_peer_with_a_part_gets_only_that(make, folder):
     friend = make(folder / "friend", initial_peers=start(make, folder).maddrs, fragments="1:2")
     friend.join()
     assert [file.name for file in (folder / "friend").rglob("base-*")] == ["base-001.safetensors"]
 
 
+@pytest.mark.ci
 def test_another_base_is_not_kept(make, folder):
     first = start(make, folder)
     for _, tensor in frozen_tensors(first.participant.role.held.model):

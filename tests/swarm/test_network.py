@@ -342,6 +342,7 @@ def test_the_death_of_a_peer_ends_its_calls_at_once_and_is_told(nets):
     assert one.endpoint.bytes_sent > 0  # of closed links too
 
 
+@pytest.mark.ci
 def test_a_second_process_with_the_same_identity_is_refused_until_the_first_is_gone(nets):
     rendezvous, first = nets.start("rendezvous"), nets.start("twin")
     first.run(first.endpoint.link_to(rendezvous.peer_id, maddrs=rendezvous.maddrs))
@@ -435,6 +436,7 @@ def test_slow_greeting_widens_the_clock_uncertainty(theirs, unsure_s, skew_s):
     asyncio.run(test())
 
 
+@pytest.mark.ci
 def test_one_peer_gets_few_links_and_a_crowd_leaves_no_trace(nets, monkeypatch):
     one, two = nets.start("one"), nets.start("two")
     links = [open_stream(one, two) for _ in range(places.MAX_LINKS_OF_ONE_PEER + 2)]

@@ -82,6 +82,7 @@ def test_every_method_has_a_rate_limit(halves: list[InProcessPeer]) -> None:
         assert 0 < method.rate.per_s <= 2000 and 0 < method.rate.burst <= 2000, name
 
 
+@pytest.mark.ci
 def test_each_fragment_s_row_counts_its_holders(
     halves: list[InProcessPeer], capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -212,6 +212,7 @@ def test_peer_life_cycle_from_first_start_to_sigkill(folder: Path) -> None:
             left.assert_gone()
 
 
+@pytest.mark.ci
 def test_a_peer_trains_to_its_goal_and_leaves(run_peer: RunPeer, tmp_path: Path) -> None:
     run = write_run(tmp_path, averaging=QUICK)
     started = run_peer(

@@ -159,6 +159,7 @@ def test_a_damaged_newest_checkpoint_costs_its_rounds_and_no_more(tmp_path: Path
         wait_for_rounds([peer])
 
 
+@pytest.mark.ci
 def test_a_checkpoint_that_cannot_be_written_is_a_warning_and_training_goes_on(tmp_path: Path) -> None:
     with peers_in_process() as make:
         [peer] = start_swarm(make, tmp_path, 1)
@@ -175,6 +176,7 @@ def test_a_checkpoint_that_cannot_be_written_is_a_warning_and_training_goes_on(t
         assert len(list(folder.iterdir())) == 1, "the next one is written"
 
 
+@pytest.mark.ci
 def test_a_full_disk_is_a_warning_and_training_goes_on(tmp_path: Path) -> None:
     home = tmp_path / "0"
     home.mkdir()

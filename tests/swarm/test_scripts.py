@@ -126,6 +126,7 @@ def test_monitor_without_addresses_shows_the_run_of_a_home_folder(pair, capsys):
     assert code == 0 and view["run_id"] == pair.run_id and view["peers"] == 2
 
 
+@pytest.mark.ci
 def test_monitor_ends_with_1_where_there_are_too_few(pair, capsys, monkeypatch):
     monkeypatch.setattr(Observer.ask_everybody, "__kwdefaults__", {"at_least": 1, "wait_s": 1.5})
     code, view, err = watch(capsys, "--initial-peers", *pair.maddrs, "--min-peers", "3")

@@ -63,6 +63,7 @@ def test_rounds_wait_for_a_late_member_that_they_need(swarm_of, count, queue_s, 
     play(scenario())
 
 
+@pytest.mark.ci
 def test_one_busy_uplink_does_not_hold_up_seven_peers(swarm_of):
     async def scenario():
         first, *_, late = await swarm_of(8)

@@ -91,6 +91,7 @@ def check_rounds_since_moved(world: World, mover: Peer) -> None:
     mover.events = kept
 
 
+@pytest.mark.ci
 def test_the_rounds_of_the_other_fragments_go_on_meanwhile(make_run: MakeRun, keys: list[Keypair]) -> None:
     async def scenario() -> None:
         world = make_world(make_run, keys, ((0, 1), (0, 1), (1, 2), (2,)), seed=2)
@@ -117,6 +118,7 @@ def test_the_rounds_of_the_other_fragments_go_on_meanwhile(make_run: MakeRun, ke
     play(scenario())
 
 
+@pytest.mark.ci
 def test_a_fragment_is_not_served_before_it_is_there(make_run: MakeRun, keys: list[Keypair]) -> None:
     async def scenario() -> None:
         world = make_world(make_run, keys, seed=3)
@@ -144,6 +146,7 @@ def test_a_fragment_is_not_served_before_it_is_there(make_run: MakeRun, keys: li
     play(scenario())
 
 
+@pytest.mark.ci
 def test_unavailable_fragment_is_not_added(make_run: MakeRun, keys: list[Keypair]) -> None:
     """Nobody holds it; or everybody who does is cut off in the middle of it."""
 
@@ -169,6 +172,7 @@ def test_unavailable_fragment_is_not_added(make_run: MakeRun, keys: list[Keypair
     play(scenario())
 
 
+@pytest.mark.ci
 def test_a_kept_copy_brings_a_fragment_back_that_nobody_holds(make_run: MakeRun, keys: list[Keypair]) -> None:
     async def scenario() -> None:
         world = make_world(make_run, keys, ((0,), (0, 1), (1, 2)), seed=5)
@@ -305,6 +309,7 @@ def test_a_fragment_skips_nothing_of_its_life_and_never_comes_back(
     play(scenario())
 
 
+@pytest.mark.ci
 def test_a_peer_that_has_moved_still_believes_its_earlier_colleagues(make_run, keys):
     async def scenario():
         world = make_world(make_run, keys, ((0, 1), (0, 2), (2,)), seed=0)

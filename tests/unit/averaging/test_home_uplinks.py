@@ -38,6 +38,7 @@ async def rounds(swarm, count):
     return owner.interval_s(began), (sum(owner.uplink.sent.values()) - sent) / (swarm.now - began)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("lacks_memory", [False, pytest.param(True, marks=pytest.mark.ci)])
 def test_fragments_take_turns_and_leave_half_of_the_uplink(eager, lacks_memory):
     async def story(swarm):

@@ -49,6 +49,7 @@ def test_a_key_without_tokens_reduces_nothing():
     play_live(scenario)
 
 
+@pytest.mark.ci
 def test_a_wrong_result_of_a_contributor_is_refused_by_all_and_rounds_go_on(monkeypatch):
     async def scenario(swarm):
         *honest, faulty = await swarm.begin(4)
@@ -63,7 +64,7 @@ def test_a_wrong_result_of_a_contributor_is_refused_by_all_and_rounds_go_on(monk
     play_live(scenario)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize(("honest_count", "keys", "tokens"), [(3, 1, 16 * ROUND_TOKENS), (1, 1, 5000), (3, 3, 100)])
 def test_tokens_that_come_with_zeros_count_for_nothing(honest_count, keys, tokens):
     async def scenario(swarm):
@@ -78,6 +79,7 @@ def test_tokens_that_come_with_zeros_count_for_nothing(honest_count, keys, token
     play_live(scenario, total_tokens=100_000)
 
 
+@pytest.mark.ci
 def test_one_token_contributors_neither_outvote_nor_displace_others():
     async def scenario(swarm):
         honest = await swarm.begin()
@@ -141,6 +143,7 @@ def test_sizes_do_not_depend_on_the_order_of_the_blocks_and_a_minority_cannot_ra
     assert 1e28 < result_size.size_of(blocks.view(-1)) < math.inf
 
 
+@pytest.mark.ci
 def test_tokens_that_come_with_zeros_soon_bring_on_no_more_rounds():
     async def scenario(swarm):
         [first, *_] = await swarm.begin(2, seconds=25)

@@ -92,7 +92,7 @@ def test_without_faults_each_fragment_averages_among_all_its_holders(
     play(scenario())
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(8, always=2))
 def test_lost_and_late_messages_lose_nothing(make_run: MakeRun, keys: list[Keypair], seed: int) -> None:
     async def scenario() -> None:
@@ -141,7 +141,7 @@ def test_the_death_of_a_holder_takes_no_more_than_what_it_held(
     play(scenario())
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(8, always=2))
 def test_a_parted_swarm_comes_together_and_loses_nothing(make_run: MakeRun, keys: list[Keypair], seed: int) -> None:
     """Some fragments are then held on both sides, and some on one."""
@@ -188,6 +188,7 @@ def test_a_newcomer_takes_over_the_fragments_that_it_holds_and_no_others(
     play(scenario())
 
 
+@pytest.mark.ci
 def test_a_fragment_with_one_holder_commits_alone_and_goes_on_with_a_second(
     make_run: MakeRun, keys: list[Keypair]
 ) -> None:
@@ -230,6 +231,7 @@ def test_fragment_without_holder_is_reported_and_others_continue(make_run: MakeR
     play(scenario())
 
 
+@pytest.mark.ci
 def test_when_the_last_holder_dies_the_others_remember_how_far_it_was(make_run: MakeRun, keys: list[Keypair]) -> None:
     """Or the learning rate of everybody would go back to that of the run's start."""
 

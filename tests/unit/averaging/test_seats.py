@@ -151,6 +151,7 @@ def test_a_small_fragment_waits_for_the_first_roster_of_a_large_one():
     play_seats(scenario, 14, values=(64_000, 640), seed=1, uplink_bytes_per_s=50_000)
 
 
+@pytest.mark.ci
 def test_the_first_round_of_a_crowd_on_thin_lines_needs_one_opener():
     async def scenario(loop):
         swarm = LargeSwarm(loop, 40, seats=32, founders=40, uplink_bytes_per_s=14_000)

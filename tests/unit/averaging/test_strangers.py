@@ -231,6 +231,7 @@ def test_a_stranger_opens_no_round_where_others_have_trained(begin: Begin, keys:
     play(scenario())
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("count", some([20, 200], always=1))
 def test_idle_peers_keep_nobody_out_of_the_rounds(begin: Begin, count: int) -> None:
     """They say that they hold the fragment, and answer nothing. There are places for 64."""

@@ -171,6 +171,7 @@ def test_kept_shares_are_signed_and_must_fit_the_round(make_peers, layout):
     play(scenario())
 
 
+@pytest.mark.ci
 def test_four_peers_that_open_their_own_rounds_finish_three_times_sooner(make_peers):
     async def scenario():
         clock, seconds = asyncio.get_running_loop().time, []

@@ -106,6 +106,7 @@ def test_memory_does_not_limit_resident_stages_of_gpt_jt(capsys, without_turns, 
     assert machine["outlook"]["tokens_per_s"] >= share * machine["outlook"][f"{bound}_tokens_per_s"]
 
 
+@pytest.mark.ci
 def test_a_small_gpu_holds_gpt_j_with_adapters(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The promise: nf4, adapters only, 6 GB of GPU memory."""
     lora = document(lora={"rank": 16})["model"]
@@ -287,6 +288,7 @@ def test_a_topology_has_lines_too_and_as_many_peers(tmp_path: Path, capsys: pyte
     assert planned("--run", file, "--memory", "2GB", "--topology", str(mine), capsys=capsys)["replicas"] == 3
 
 
+@pytest.mark.ci
 def test_gpt_jt_beside_what_others_send(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     found = planned(
         "--run", run_file(tmp_path), "--memory", "8GB+16GB", "24GB+56GB", "--line", "1000/1000/80ms", capsys=capsys
@@ -301,6 +303,7 @@ def test_gpt_jt_beside_what_others_send(tmp_path: Path, capsys: pytest.CaptureFi
     assert larger["tokens_per_s"] > large["tokens_per_s"] and large["num_rounds"] >= 541
 
 
+@pytest.mark.ci
 def test_text_report_names_the_bottleneck(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = run_file(tmp_path, averaging={"tokens_per_round": 6_553_600, "outer_momentum": 0.5, "max_round_s": 3600.0})
     arguments = ["--memory", "4GB+12GB", "24GB+16GB", "--line", "40/100/30ms"]
@@ -354,6 +357,7 @@ def test_sync_runs_have_no_rounds_to_hide(tmp_path: Path, capsys: pytest.Capture
     assert "with 2 bits" not in capsys.readouterr().out
 
 
+@pytest.mark.ci
 def test_room_for_four_microbatches_takes_more_machines(tmp_path, capsys, without_turns):
     [machine] = planned("--run", run_file(tmp_path), "--memory", "24GB+56GB", "--microbatches", "4", capsys=capsys)[
         "machines"

@@ -121,6 +121,7 @@ def test_the_small_run_finds_its_data_in_the_published_formats(small):
     }
 
 
+@pytest.mark.ci
 def test_the_small_run_trains_on_all_of_it_in_both_phases(small):
     tokens = [0]
     mixture = open_mixture(

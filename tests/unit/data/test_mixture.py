@@ -267,6 +267,7 @@ def test_hanging_source_is_skipped_after_a_timeout(world):
     mixture.close()
 
 
+@pytest.mark.ci
 def test_a_stall_at_the_start_does_not_keep_the_others_from_training(world):
     one = world({"a": 0.9, "b": 0.1})
     one["b"].error = NetworkError("the hub is down")

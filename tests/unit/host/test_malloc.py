@@ -7,6 +7,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import pytest
 import torch
 
 from swarm.host.hardware.malloc import LARGE_BYTES, keep_freed_memory, return_freed_memory, trim_heaps
@@ -35,6 +36,7 @@ def free_every_other(arguments: list[str]) -> int:
     return len(kept) - 10
 
 
+@pytest.mark.ci
 def test_freed_heap_memory_is_returned() -> None:
     if sys.platform != "linux":
         assert not return_freed_memory()

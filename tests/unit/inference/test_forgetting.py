@@ -45,7 +45,7 @@ def test_first_validation_that_shows_forgetting_warns_until_the_model_recovers(t
     assert "general_loss" not in {*stored["best"], *stored["details"]["0"]}, "release 0.7 would refuse the file"
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize(("noise", "warns"), [(0.001, False), (1.0, True)])
 def test_scorecard_has_the_general_loss(tmp_path, weights, noise, warns):
     peer = Peer(tmp_path, weights)

@@ -212,6 +212,7 @@ def no_samples(monkeypatch):
     monkeypatch.setattr(Validator, "_samples", lambda *_, **__: [])
 
 
+@pytest.mark.ci
 def test_even_the_quickest_run_is_measured_after_each_tenth_and_overfitting_is_told_once(
     tmp_path, no_samples, monkeypatch
 ):
@@ -241,6 +242,7 @@ def test_the_model_is_measured_if_and_only_if_the_plan_has_room_for_it(tmp_path,
     assert not tokens and any(isinstance(event, Check) and "no memory" in event.text for event in events)
 
 
+@pytest.mark.ci
 def test_the_best_checkpoint_survives_a_restart_and_a_change_of_the_text(tmp_path, no_samples):
     weights = make_weights(tmp_path)
     Peer(tmp_path, weights).train((10_000, 0.0), (20_000, 1.0))

@@ -157,6 +157,7 @@ def test_every_answer_that_the_file_accepts_is_right(tmp_path, monkeypatch, cell
         assert [one.reward for one in measured.answers.values()] == [reward] * 5
 
 
+@pytest.mark.ci
 def test_held_out_chats_are_searched_without_keeping_them(tmp_path):
     """The emoji makes Python store each answer in 80 kB, and all held-out ones in over 10 MB."""
     rows = [{"question": f"{number}?", "answer": "word " * 4_000 + "\U0001f642"} for number in range(400)]

@@ -86,7 +86,7 @@ def test_a_subset_and_a_split_are_chosen(start, hub, revision):
     assert size.documents == 70 and run.sources["data"].format == "chat" and not run.sources["data"].streaming
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize("kind", ["text", "chat"])
 def test_a_new_model_gets_its_tokenizer_from_a_data_set(asked, hub, kind):
     write_corpus(hub.add("datasets", "ada/rows"), kind, ".jsonl", files=2, rows=3000, chars=400)

@@ -64,6 +64,7 @@ def test_a_small_text_limits_the_size_and_the_length(plan):
     assert parameters < 1e6 and tokens == 5e6 and "ends early" in notes
 
 
+@pytest.mark.ci
 def test_a_text_with_long_tokens_gets_a_smaller_model(asked, monkeypatch):
     monkeypatch.setattr(pace, "measure_tokens_per_s", lambda *_: 1e5)
     Path("long.txt").write_text(" повідомлення програми" * 40_000, encoding="utf-8")

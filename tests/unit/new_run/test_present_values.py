@@ -36,6 +36,7 @@ def changed_keys(run, other):
     return {key for key, value in values_of(other).items() if before.get(key) != value}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "command",
     [
@@ -82,6 +83,7 @@ def test_a_key_of_a_run_file_that_has_its_present_value_changes_nothing(tmp_path
             assert changed_keys(run, run_with(section, **{key: value})) <= {"format"}, key
 
 
+@pytest.mark.ci
 def test_check_names_the_method(asked):
     lines = preview_run(start_config(["model", "letters", "--from-scratch", "--no-share-text", "--check"]))
     text = " ".join(" ".join(lines).split())

@@ -110,6 +110,7 @@ def test_clean_stop_exits_with_zero(tmp_path: Path) -> None:
     assert forked.wait(END_S) == 0
 
 
+@pytest.mark.ci
 def test_supervisor_stops_between_restarts(tmp_path: Path) -> None:
     """Who fails at once again and again has long pauses; Ctrl+C need not wait for their end."""
     forked = Forked(scripted, [str(tmp_path / "lives"), "ready,1", "1"])

@@ -173,6 +173,7 @@ def test_work_is_dropped_after_a_while_however_often_somebody_looks(make_world, 
     play(scenario())
 
 
+@pytest.mark.ci
 def test_a_part_of_all_results_is_checked(make_world, monkeypatch):
     monkeypatch.setattr(part_checks, "CHECKED", 0.1)
 

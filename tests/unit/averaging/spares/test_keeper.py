@@ -279,6 +279,7 @@ def test_the_last_holder_that_leaves_finds_its_newest_state_on_others_disks_soon
     play(scenario())
 
 
+@pytest.mark.ci
 def test_a_keeper_that_dies_is_replaced_and_a_short_silence_moves_nothing(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -340,6 +341,7 @@ def test_disks_are_never_fuller_than_they_may_be(
     play(scenario())
 
 
+@pytest.mark.ci
 def test_a_full_disk_for_one_makes_room_for_what_has_fewer_copies(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path
 ) -> None:

@@ -43,7 +43,7 @@ def logits(folder):
     return found.load().model.eval()(input_ids=IDS).logits.detach()
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("is_large", "options", "dtype"),
     [
@@ -137,6 +137,7 @@ def test_the_peft_model_of_a_multimodal_checkpoint_has_its_adapters(tmp_path):
     torch.testing.assert_close(model(input_ids=IDS).logits, wanted, rtol=1e-4, atol=1e-4)
 
 
+@pytest.mark.ci
 def test_a_large_export_is_evaluated_and_sampled_like_a_small_one(folder, logits, tmp_path, monkeypatch, capsys):
     def evaluate(name):
         words = [str(tmp_path / name), "--home", str(folder / "home"), "--dtype=bf16", "--evaluate", "--json"]

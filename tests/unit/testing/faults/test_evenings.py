@@ -8,7 +8,7 @@ from swarm.testing.faults.evening import play_evening
 from tests.seeds import seeds
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(24, always=3))
 def test_the_run_completes_and_each_text_gets_its_epochs(seed):
     outcome = play_evening(seed)

@@ -26,6 +26,7 @@ def test_invariants_hold_under_every_schedule(group: int) -> None:
         check_figures(outcome)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("group", seeds(CROWD_GROUPS, always=1))
 def test_invariants_hold_with_two_places_per_round(group: int) -> None:
     """So that most swarms are crowds, and members bring others along (party.py)."""

@@ -106,6 +106,7 @@ def test_buffers_and_dtype_of_a_folder_are_there_without_it(tmp_path: Path) -> N
         build_held_model(run)
 
 
+@pytest.mark.ci
 def test_a_stored_run_without_details_goes_on_and_a_new_one_gets_them(tmp_path: Path) -> None:
     file = write_run(tmp_path, GLM, lora={"rank": 4})
     released = dataclasses.replace(complete_run(draft_run(str(file)))[0], format=1)

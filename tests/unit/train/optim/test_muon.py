@@ -79,6 +79,7 @@ def test_weights_decay_and_momentum_goes_on() -> None:
     assert torch.nn.functional.cosine_similarity(moved.view(-1), orthogonal(gradient).view(-1), dim=0) > 0.99
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("bits", [8, slow(32)])
 def test_a_matrix_whose_gradients_have_ended_comes_to_rest(bits: int) -> None:
     """An expert that no token goes to any more: its momentum fades through all that fp32 can hold."""
