@@ -97,7 +97,8 @@ def bottom(tab, place):
 
 
 @pytest.mark.parametrize("count", [2, 40])
-def test_the_result_the_friends_and_an_invitation_fit_a_laptop(browser, tmp_path, count):
+def test_the_result_the_friends_and_an_invitation_fit_a_laptop(browser, tmp_path, monkeypatch, count):
+    monkeypatch.setattr("swarm.host.libraries.installation._origin", lambda: "")  # the invitation has an attachment
     folder, run = make_home(tmp_path / "home")
     run = dataclasses.replace(run, data=DataConfig(files=["notes"]))  # unshared text has the longest note
     names = {f"12D3KooW{number}": f"friend {number}" for number in range(count)}
