@@ -182,6 +182,7 @@ def test_install_uses_the_pins_of_its_source_and_joins(machine, kind):
     assert machine.installed == {"swarm_train": "1.0", "hivemind": "1.0", "torch": "2.13.0+cpu", "pip": "2.0"}
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     "source, url",
     [

@@ -21,6 +21,7 @@ with LocalSwarm(sys.argv[1]) as swarm:
 """
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("release", [*RELEASES, "fourth_release", "fifth_release", "sixth_release", "seventh_release"])
 def test_released_names_are_there_and_take_the_same_arguments(request, release):
     found = []

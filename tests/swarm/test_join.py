@@ -123,6 +123,7 @@ def test_a_joiner_whose_first_contact_with_the_dht_failed_tries_again(nets):
     assert table.uid_to_peer_id
 
 
+@pytest.mark.ci
 def test_when_nobody_answers_each_address_has_its_own_reason(nets, monkeypatch):
     monkeypatch.setattr(join, "FIRST_TRY_S", 1.0)
     with socket.create_server(("127.0.0.1", 0)) as mute:

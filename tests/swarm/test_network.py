@@ -64,6 +64,7 @@ def test_the_port_of_another_daemon_is_in_use_too(nets):
         nets.start("two", listen=[f"/ip4/{host}/tcp/{port}"])
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     "maddr", ["/ip4/127.0.0.1/tcp/99999", "/ip4/127.0.0.1/tcp/x", "/ip4/8.8.8.8/tcp/31337", "nonsense"]
 )
@@ -377,6 +378,7 @@ def test_calls_before_hello_are_refused(nets):
     one.call_soon(link.close)
 
 
+@pytest.mark.ci
 def test_link_without_hello_is_closed(nets, monkeypatch):
     monkeypatch.setattr(endpoints, "HELLO_S", 0.3)
     one, two = nets.start("one"), nets.start("two")

@@ -122,6 +122,7 @@ def test_a_partial_checkpoint_is_not_a_model(
     assert [state.fragment for state in fetched.states] == [0, 1], "a home folder leads to the other stages"
 
 
+@pytest.mark.ci
 def test_a_whole_newcomer_takes_each_fragment_from_its_holder(halves: list[InProcessPeer], tmp_path: Path) -> None:
     with peers_in_process() as make:
         newcomer = make(tmp_path / "new", initial_peers=halves[0].maddrs)

@@ -80,6 +80,7 @@ def test_bad_flags_are_usage_errors(run_peer: RunPeer, tmp_path: Path, arguments
     assert_stated(err)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(("text", "said"), [
     (None, "cannot read"),
     ("name: [", "is not YAML"),

@@ -111,6 +111,7 @@ def test_public_page_of_a_live_swarm_has_no_addresses_or_ids(pair, capsys, tmp_p
         assert private not in page
 
 
+@pytest.mark.ci
 def test_monitor_finds_all_through_any_peer_and_is_not_counted(pair, capsys):
     with Observer(pair.peers[1].maddrs) as other:
         other.ask_everybody(at_least=2)
@@ -148,7 +149,7 @@ def test_monitor_refreshes_until_ctrl_c(pair, capsys, monkeypatch):
     assert "first?[2J" in out and "\x1b" not in out  # a name must not be able to rewrite the screen
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize("arguments", [["--run-id", "other-0123456789ab"], []])
 def test_monitor_says_what_is_wrong(pair, capsys, arguments):
     peers = pair.maddrs if arguments else [NOBODY]

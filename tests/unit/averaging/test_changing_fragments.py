@@ -263,6 +263,7 @@ def test_last_fragment_can_be_dropped(make_run: MakeRun, keys: list[Keypair]) ->
     play(scenario())
 
 
+@pytest.mark.ci
 def test_others_hear_at_once_who_holds_what(make_run: MakeRun, keys: list[Keypair]) -> None:
     async def scenario() -> None:
         world = make_world(make_run, keys, seed=10)

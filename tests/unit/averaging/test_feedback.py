@@ -82,6 +82,7 @@ def test_reducer_feedback_transmits_the_whole_average_eventually(bits: int) -> N
     assert float((true - told).norm() / true.norm()) < {1: 14e-3, 2: 9e-3}.get(bits, 3e-3)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("bits", [2, 4])
 def test_feedback_on_both_sides_loses_nothing(bits: int) -> None:
     """Three senders and a reducer, few bits each way, as in a round: the sum of the averages is the true one."""

@@ -73,6 +73,7 @@ def test_all_levels_reach_the_same_state(method, monkeypatch):
     play_live(scenario, **method)
 
 
+@pytest.mark.repeats_in_ci
 @LEVELS
 def test_lookahead_trains_ahead_of_the_global_weights(keep):
     async def scenario(swarm):
@@ -88,6 +89,7 @@ def test_lookahead_trains_ahead_of_the_global_weights(keep):
     play_live(scenario, **LOOKAHEAD)
 
 
+@pytest.mark.repeats_in_ci
 @LEVELS
 @pytest.mark.parametrize("value", [torch.nan, torch.inf, 1e35])
 def test_a_drift_that_cannot_be_encoded_is_discarded_with_a_warning(keep, value):

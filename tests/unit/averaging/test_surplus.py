@@ -58,6 +58,7 @@ async def wait_until(condition):
             await asyncio.sleep(0.5)
 
 
+@pytest.mark.ci
 def test_surplus_peers_hand_in_their_work_leave_the_rounds_and_notice_the_end():
     async def scenario(swarm):
         peer = surplus_peers(swarm)[0]
@@ -102,7 +103,7 @@ def test_surplus_peer_warns_if_the_trainers_vanish_with_newer_weights():
     play_run(scenario)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize("apart_s", [5, 100], ids=["during the run", "after its end"])
 def test_trainers_who_were_cut_off_reunite_with_their_replacement(apart_s):
     async def scenario(swarm):

@@ -190,7 +190,7 @@ def test_the_death_of_one_takes_no_more_than_what_it_held(
     play(scenario())
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(16, always=2))
 def test_a_parted_swarm_comes_together_and_loses_nothing(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], seed: int
@@ -210,6 +210,7 @@ def test_a_parted_swarm_comes_together_and_loses_nothing(
     play(scenario())
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(16, always=1))
 def test_every_peer_has_credit_for_what_it_has_trained_and_all_agree(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], seed: int
@@ -327,6 +328,7 @@ def test_surplus_peers_contribute_through_subgroups(
     play(scenario())
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("claimed", [0, 10**8])
 def test_the_schedule_follows_what_all_have_trained_since_the_last_round(make_run, layout, keys, claimed):
     async def scenario():

@@ -117,6 +117,7 @@ def test_a_diverged_peer_is_left_out_even_if_invited_and_then_starts_again(make_
     play(scenario())
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     ("steps", "tokens", "counted"),
     [

@@ -111,6 +111,7 @@ def test_invalid_options_are_usage_errors(
     assert caught.value.code == 2 and says in capsys.readouterr().err
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [

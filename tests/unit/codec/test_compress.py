@@ -62,6 +62,7 @@ def test_compression_never_exceeds_the_plain_size(bits: int) -> None:
     assert len(data) <= compress.max_size(0, 600, bits)
 
 
+@pytest.mark.repeats_in_ci
 @squeezed_bits
 def test_malformed_part_is_refused(bits: int) -> None:
     data, _ = compress.compress_and_dequantise(normal(6), 2, bits)

@@ -112,6 +112,7 @@ def test_a_block_of_sorted_text_mixes_dozens_of_places(tmp_path):
     assert sum(row - 1 not in rows for row in rows) > 2 * block_layout.BUNDLE_SECTIONS
 
 
+@pytest.mark.ci
 def test_bad_lines_and_damaged_files_are_reported(tmp_path):
     (tmp_path / "a.jsonl").write_text(f"{LINES}\n" + "not JSON\n" * 500)
     warnings = []
@@ -134,6 +135,7 @@ def test_peers_that_come_and_go_read_distinct_rows(tmp_path, kind, ending, files
     assert len(set(read)) >= 0.98 * len(read)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("row_format", ["chat", "p3"])
 def test_a_pass_has_all_rows_of_many_files_except_the_held_out_ones(tmp_path, row_format):
     write_corpus(tmp_path / "corpus", row_format, ".parquet", files=20, rows=1000)
@@ -146,6 +148,7 @@ def test_a_pass_has_all_rows_of_many_files_except_the_held_out_ones(tmp_path, ro
     assert held and read == [number for number in range(1000) if f"<{number}>" not in held_text]
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("kind", ["streamed", "memory", "data"])
 def test_a_restart_continues_at_the_next_row(tmp_path, kind):
     write_corpus(tmp_path / "corpus", "text", ".jsonl.gz", files=3, rows=400, chars=100)
@@ -159,6 +162,7 @@ def test_a_restart_continues_at_the_next_row(tmp_path, kind):
         assert numbers_in(readers.streams["ada"].next_batch(100)) == expected
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("kind", ["streamed", "memory", "data"])
 def test_copies_are_recognized_by_content(tmp_path, kind):
     run = run_with(kind, tmp_path / "ada")
@@ -171,6 +175,7 @@ def test_copies_are_recognized_by_content(tmp_path, kind):
     assert ada == ben != eve
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("kind", ["streamed", "data"])
 def test_friends_who_take_turns_through_a_mailbox_share_a_pass(tmp_path, kind):
     write_corpus(tmp_path / "corpus", "text", ".jsonl", files=1, rows=600)

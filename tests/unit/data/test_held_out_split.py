@@ -330,6 +330,7 @@ def test_hub_dataset_is_loaded(local_hub: str, home: Path, tmp_path: Path) -> No
     assert (tmp_path / "cache").is_dir() and not list(home.iterdir())
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     ("changes", "says"),
     [

@@ -67,6 +67,7 @@ def test_a_hub_that_is_busy_is_asked_again_and_then_named(kind: str, hub: SmallH
     assert len(hub.waits) >= 5 and min(hub.waits) >= 30, "it is asked again when it says, and not earlier"
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("status", [500, 503])
 @pytest.mark.parametrize("kind", READERS)
 def test_a_hub_that_is_out_of_order_is_not_a_wrong_name(kind: str, status: int, hub: SmallHub) -> None:
@@ -172,6 +173,7 @@ def test_a_source_that_is_out_of_order_is_made_up_for_when_it_is_back(hub: Small
         mixture.close()
 
 
+@pytest.mark.ci
 def test_every_source_of_the_recipe_draws_its_share(hub: SmallHub) -> None:
     """Its data sets are laid out as on the hub's pages, with other columns in some tasks of P3."""
     pile, flan = hub.add("datasets", "EleutherAI/the_pile_deduplicated"), hub.add("datasets", "Open-Orca/FLAN")

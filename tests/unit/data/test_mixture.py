@@ -360,6 +360,7 @@ def opened(run, reader, tokens=0, state=None):
     return mixture
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("tokens", [0, 500])
 def test_from_files_the_cursor_is_all_there_is(tokens, run):
     one, same, other = (opened(run, reader, tokens) for reader in ("anna", "anna", "bert"))

@@ -73,6 +73,7 @@ def test_held_out_share_of_tokens_is_within_a_factor_of_two(percent):
         assert held == held_out(texts[::-1], percent)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 7, 13))])
 def test_token_estimate_does_not_depend_on_the_order_of_files(tmp_path, seed):
     texts = documents(seed)
@@ -157,6 +158,7 @@ def held_out_questions(folder, rows, run_format=6):
     return held
 
 
+@pytest.mark.ci
 def test_long_chat_is_trained_on_if_it_exceeds_the_held_out_share(tmp_path):
     questions = [f"Question {number}" for number in range(200)]
     first, *others = held_out_questions(tmp_path, [chat_row(one, 5) for one in questions])

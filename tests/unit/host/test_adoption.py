@@ -123,6 +123,7 @@ def replace_with_another_model(path):
     write_weights(path.parent, RUN, 1000, numel=5).rename(path)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("group", ["checkpoint", "best"])
 @pytest.mark.parametrize(
     "damage",

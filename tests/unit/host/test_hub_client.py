@@ -52,6 +52,7 @@ def test_windows_without_links_stores_each_file_once(tmp_path, monkeypatch):
     assert list(tmp_path.glob("cache/*/snapshots/*/*.safetensors")) and not list(tmp_path.glob("cache/*/blobs/*"))
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("status", [503, 429])
 def test_a_failing_hub_is_asked_once(hub, capsys, status):
     hub.answers[MODEL] = (status, {})

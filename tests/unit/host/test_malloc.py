@@ -69,6 +69,7 @@ def count_page_faults(arguments):
     return 0
 
 
+@pytest.mark.ci
 def test_the_next_step_of_a_thread_finds_its_pages_again():
     if sys.platform != "linux":
         assert not keep_freed_memory()

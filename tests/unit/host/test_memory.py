@@ -275,6 +275,7 @@ def test_a_block_keeps_no_more_activations_than_planned(name: str, dropout: floa
     assert 0.15 * planned < measured <= planned
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(("name", "attention"), [("gptj", "eager"), ("llama", "eager"), ("llama", "sdpa")])
 @pytest.mark.parametrize("halved", [False, True])
 def test_masks_take_no_more_than_planned(name: str, attention: str, halved: bool) -> None:

@@ -143,6 +143,7 @@ def report(capsys, *words):
     return json.loads(capsys.readouterr().out)
 
 
+@pytest.mark.ci
 def test_another_file_is_scored_whole_and_a_copy_of_the_training_file_is_not(folder, tmp_path, capsys):
     export, answers = folder / "export", tmp_path / "answers.jsonl"
     other = write_rows(tmp_path / "train.jsonl", ROWS[200:] + ROWS[200:202])

@@ -29,6 +29,7 @@ def weights(tmp_path):
     return make_weights(tmp_path, tokenizer=str(tmp_path / "tokenizer"))
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("no_samples")
 def test_first_validation_that_shows_forgetting_warns_until_the_model_recovers(tmp_path, weights, monkeypatch):
     monkeypatch.setattr("swarm.evaluation.online.validator.BACKLOG_S", math.inf)
@@ -56,6 +57,7 @@ def test_scorecard_has_the_general_loss(tmp_path, weights, noise, warns):
     assert "| general loss |" in card and ("is forgetting" in card) == warns
 
 
+@pytest.mark.ci
 def test_owner_of_stages_measures_it_fragment_by_fragment(tmp_path, monkeypatch):
     base = str(tmp_path / "base")
     weights = make_weights(tmp_path, **adapted(tmp_path / "base"), tokenizer=base)

@@ -39,6 +39,7 @@ def test_logits_and_loss_are_those_of_fp32(tmp_path, family):
         assert opened.model.loss(Batch(IDS))[0] == pytest.approx(wanted.loss.item(), rel=1e-5)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float32])
 def test_no_matrix_is_copied(tmp_path, monkeypatch, dtype):
     save(tmp_path, dtype=dtype, max_shard_size="30KB")

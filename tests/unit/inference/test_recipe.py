@@ -113,6 +113,7 @@ def test_loss_of_each_source_under_each_objective(weights: GlobalWeights) -> Non
     assert set(one) == {("pile", "causal"), ("p3", "causal")}
 
 
+@pytest.mark.repeats_in_ci
 def test_the_command_asks_tasks_and_objectives(
     weights: GlobalWeights, export: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -65,6 +65,7 @@ def client(parrot):
         yield client
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     ("options", "text", "reason"),
     [

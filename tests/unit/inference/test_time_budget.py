@@ -119,6 +119,7 @@ def test_a_measurement_on_the_training_thread_waits_while_the_peer_stops_trainin
     assert rows[:6] == [0, 1, 1, 1, 1, 2]
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("may_compile", [False, True])
 def test_spare_cores_validate_beside_the_training_unless_it_may_compile(tmp_path, monkeypatch, may_compile):
     monkeypatch.setattr("torch.get_num_threads", lambda: 0)

@@ -292,6 +292,7 @@ def test_a_model_of_which_one_fragment_is_trained_is_not_reported_as_the_start(t
     assert [one.swarm_tokens for one in peer.train((100_000,))] == [100_000]
 
 
+@pytest.mark.ci
 def test_large_best_checkpoints_are_spread_over_the_run(tmp_path, no_samples, monkeypatch):
     monkeypatch.setattr("swarm.evaluation.online.validator.BACKLOG_S", math.inf)
     weights = make_weights(tmp_path)

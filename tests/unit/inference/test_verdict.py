@@ -137,6 +137,7 @@ def test_there_is_no_verdict_without_the_original():
     assert trend_of(results) == "" and score_fields(results)[0] == "since 5 tokens"
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     ("cells", "reward"),
     [

@@ -42,6 +42,7 @@ def small(family):
     ).eval()
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("family", sorted(LINEAR_LM_HEADS))
 @pytest.mark.parametrize("chunk", [5, 100])
 def test_loss_and_gradients_are_those_of_transformers(family, chunk, monkeypatch):

@@ -220,6 +220,7 @@ def test_a_damaged_partial_file_never_enters_the_cache(hub: Hub, tmp_path: Path,
     assert not list(partial.parent.iterdir())
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("method", ["do_HEAD", "do_GET"])
 @pytest.mark.parametrize("status", [503, None])
 def test_a_download_outlasts_an_outage_of_minutes(hub, tmp_path, monkeypatch, capsys, method, status):

@@ -48,6 +48,7 @@ def adapted(run: RunConfig) -> Any:
     return build_stage(run, (0, BLOCKS)).model
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("name", ["gptj", "llama", "gpt_neox", "opt"])
 def test_at_the_start_the_model_is_its_base(name: str) -> None:
     run = lora_run(name, base="fp32")

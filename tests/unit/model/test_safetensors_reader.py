@@ -233,6 +233,7 @@ def test_a_broken_file_is_a_stated_error(damage: str, tmp_path: Path) -> None:
     assert caught.value.why and caught.value.do
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     "text", ["", "[]", "{}", '{"weight_map": 3}', '{"weight_map": {"a": 3}}', '{"weight_map": {"a": "../../secret"}}']
 )

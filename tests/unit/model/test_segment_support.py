@@ -18,6 +18,7 @@ def test_the_manual_lists_what_the_package_reads() -> None:
     assert families.PAGE.read_text() == families.page(results)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("name", ["gptj", "gpt_neox", "gpt2", "llama", "mpt", "falcon", "qwen3", "gemma2"])
 def test_a_listed_family_computes_segments_as_each_alone(name: str) -> None:
     assert name in packed_families()

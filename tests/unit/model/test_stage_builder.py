@@ -134,6 +134,7 @@ def test_only_held_tensors_are_allocated() -> None:
     assert sum(made) == sum(tensor.numel() for _, tensor in named_tensors(stage.model))
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("blocks", [(0, 0), (3, 2), (-1, 2), (2, 5)])
 @pytest.mark.parametrize("from_file", [True, False])
 def test_invalid_block_range_is_refused(blocks: tuple[int, int], from_file: bool, tmp_path: Path) -> None:
@@ -143,6 +144,7 @@ def test_invalid_block_range_is_refused(blocks: tuple[int, int], from_file: bool
         build_stage(run, blocks)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("blocks", [(0, 1), (1, 2), (1, 3), (2, 4)])
 def test_a_part_of_a_bidirectional_model_is_refused_unless_it_is_a_decoder(blocks: tuple[int, int]) -> None:
     bert = {"model_type": "bert", "num_hidden_layers": 4, "hidden_size": 16, "num_attention_heads": 2,

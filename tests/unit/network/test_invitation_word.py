@@ -66,6 +66,7 @@ def test_the_question_whether_to_follow_names_the_sender(name, sender, asked, mo
     assert join.main([word]) == 0 and questions[0].startswith(f"Follow {asked}")
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     "pasted",
     [

@@ -61,6 +61,7 @@ def test_a_data_set_is_pinned_streamed_and_measured_from_a_sample(start, hub, tm
     assert load_run(newer).sources["data"].commit == "1" * 40
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("revision", ["main", PARQUET])
 def test_a_subset_and_a_split_are_chosen(start, hub, revision):
     top = hub.add("datasets", "ada/rows", revision)

@@ -168,6 +168,7 @@ def test_stored_run_keeps_its_model_and_exports_the_tokenizer_of_its_training():
             assert tokenizer.encode(SIGNS[0]) == list(SIGNS[0].encode())
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     ("source", "changes", "rotary"),
     [

@@ -46,6 +46,7 @@ def plan(monkeypatch):
     return plan
 
 
+@pytest.mark.ci
 def test_time_and_friends_give_a_larger_model(plan):
     alone, longer, together = plan("20min"), plan("3 hours"), plan("20min", friends=7)
     assert alone[0] < longer[0] and alone[0] < together[0]
@@ -178,6 +179,7 @@ def test_a_config_without_a_tokenizer_gets_advice_that_works(asked):
     assert "uses 257 of 1,024 rows" in " ".join(plan_warnings(run_from_model(config)[0], config, {}))
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     "options",
     ["--home h", "--listen /ip4/127.0.0.1/tcp/0 /ip6/::1/tcp/0", "--report-to wandb tensorboard", "--column prompt=a"],

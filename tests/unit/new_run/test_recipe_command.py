@@ -27,6 +27,7 @@ def parse(options):
     return start.start_config(f"model letters {RECIPE} {options}".split())
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(("tokens", "length"), [(10_000, 512), (3_540_000_000, 2048)])
 def test_schedule_follows_the_length(tokens, length):
     preset = load_run(run_file("gpt-jt"))

@@ -81,6 +81,7 @@ def test_long_examples_stay_whole_and_short_ones_keep_their_rows(tmp_path, kind,
     assert any(batch.numel() == LENGTH for batch in found)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("kind", ["chat", "pairs"])
 def test_rows_of_different_lengths_have_the_same_loss_in_one_batch(tmp_path, kind):
     run = make_run(tmp_path, kind)

@@ -113,6 +113,7 @@ def test_collapse_is_rolled_back_to_the_last_good_checkpoint(tmp_path, loss, joi
     play_live(scenario, join=join)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(("count", "faulty"), [(3, 0), (3, 1), (2, 0)])
 def test_faulty_peer_pauses_alone_even_if_it_owns_the_run(tmp_path, count, faulty):
     async def scenario(swarm):
@@ -157,6 +158,7 @@ def test_friends_wait_for_a_sleeping_owner_who_then_uses_their_newer_checkpoint(
     play_live(scenario, join="invite")
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("owners_fragment", [0, 1])
 def test_stages_are_rolled_back_from_their_own_checkpoints(tmp_path, owners_fragment):
     async def scenario(swarm):

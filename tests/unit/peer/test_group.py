@@ -196,6 +196,7 @@ def test_the_service_of_a_member_follows(invited, tmp_path, monkeypatch):
     assert (config.hours, following.consent.max_disk) == ("1-2", 10**9)
 
 
+@pytest.mark.ci
 def test_a_member_has_neither_torch_nor_the_hub_login(tmp_path):
     (tmp_path / "token").write_text("hf_stored")
     environ = {"HF_HOME": str(tmp_path), "HF_TOKEN": "hf_given", "SWARM_REWARD": "mine.py:score"}

@@ -127,6 +127,7 @@ def stopped_early(arguments: list[str]) -> int:
     return restart.supervise(PeerConfig(restart=True), lambda config, ready: ready() or print("lives", flush=True) or 1)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_supervisor_stops_while_loading_libraries(tmp_path: Path, number: signal.Signals) -> None:
     """Libraries take seconds to load, and nobody is there to whom the signal could be passed on."""

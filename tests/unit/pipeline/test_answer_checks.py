@@ -97,6 +97,7 @@ def test_a_trusted_peer_that_begins_to_invent_gradients_is_caught(num_fragments:
     play(scenario())
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("sends_numbers", [True, False])
 def test_a_new_peer_that_invents_gradients_is_caught_at_once(sends_numbers: bool) -> None:
     async def scenario() -> None:

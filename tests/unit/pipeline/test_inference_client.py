@@ -24,6 +24,7 @@ def in_one(tokens: torch.Tensor, *, positions: int) -> torch.Tensor:
         return Toy(4)(tokens, start=0, end=4)[:, -positions:]
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     "stages",
     [

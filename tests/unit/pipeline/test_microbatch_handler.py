@@ -46,7 +46,7 @@ def test_every_cut_has_the_gradients_of_one_process(stages: list[tuple[int, int]
     play(scenario())
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(12, always=3))
 def test_kills_freezes_delays_and_repeated_calls_lose_nothing_and_count_nothing_twice(seed: int) -> None:
     texts = [microbatches(40, seed=seed), microbatches(40, seed=100 + seed)]

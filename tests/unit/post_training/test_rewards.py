@@ -113,6 +113,7 @@ def test_functions_written_for_trl_run_unchanged_and_a_list_of_them_is_summed(tm
         assert [reward.score(ANSWERS, step=step, steps=4) for step in (1, 2)] == [[110.25, 110], [110.5, 110]]
 
 
+@pytest.mark.ci
 def test_a_comparison_that_hangs_earns_nothing_and_the_next_one_works():
     texts = ["a" * 60 + "!", "aa"]
     with contextlib.closing(Reward(RewardSource("regex"), timeout_s=1.0)) as reward:

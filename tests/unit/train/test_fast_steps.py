@@ -98,6 +98,7 @@ def test_a_recomputed_block_goes_forward_twice_for_each_part(monkeypatch):
     assert forward.count == 2 * len(BATCH)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("fails_at, passes", [(2, 3), (5, 2)], ids=["forward", "backward"])
 def test_graphs_that_do_not_fit_together_are_made_one_by_one(monkeypatch, fails_at, passes):
     forward = Counted(fails_at)

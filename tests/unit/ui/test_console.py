@@ -287,6 +287,7 @@ class Paused(io.StringIO):
         return super().write(text)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("kind", ["plain", "json"])
 def test_a_paused_terminal_holds_up_nobody(run, kind):
     stream = Paused()

@@ -263,6 +263,7 @@ def test_a_holder_that_has_less_than_a_copy_moves_over_to_it_and_keeps_what_it_h
     play(scenario())
 
 
+@pytest.mark.ci
 def test_the_last_holder_that_leaves_finds_its_newest_state_on_others_disks_soon(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path
 ) -> None:
@@ -323,6 +324,7 @@ def test_a_copy_that_another_peer_should_keep_now_stays_until_that_one_has_it(
     play(scenario())
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("room", [1, slow(0), slow(2)])
 def test_disks_are_never_fuller_than_they_may_be(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path, room: int

@@ -198,7 +198,7 @@ def test_at_the_ends_what_is_in_no_block_starts_again(
     play(scenario())
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(4, always=2))
 def test_peers_that_rebuild_at_the_same_moment_end_with_one_history(
     make_run: MakeRun, keys: list[Keypair], seed: int
@@ -250,6 +250,7 @@ def test_rebuild_waits_for_a_holder_that_returns_in_time(make_run: MakeRun, keys
     play(scenario())
 
 
+@pytest.mark.ci
 def test_the_old_state_wins_when_it_comes_back_with_more_tokens(make_run: MakeRun, keys: list[Keypair]) -> None:
     async def scenario() -> None:
         world, peers = make_swarm(make_run, keys, ((0,), (1,), (2,)), seed=6)

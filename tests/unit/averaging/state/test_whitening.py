@@ -65,6 +65,7 @@ def in_fp64(tall):
     return (left * (even * singular.norm() / even.norm()) @ right).float()
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     "matrix",
     [

@@ -149,6 +149,7 @@ def test_implausible_text_is_noticed():
     assert "unknown" in why_implausible("a\ue001b " * 50)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("num_lines", [60, 2000])
 def test_documents_beside_chats_are_trained_and_validated(tmp_path, num_lines):
     folder = tmp_path / "text"

@@ -68,6 +68,7 @@ def ollama(home, monkeypatch):
         server.shutdown()
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("family", ["llama", "qwen2", "qwen3"])
 def test_a_gguf_file_gives_the_same_logits(tmp_path, family):
     rope = {"rope_type": "default", "rope_theta": 500.0}
@@ -78,6 +79,7 @@ def test_a_gguf_file_gives_the_same_logits(tmp_path, family):
     torch.testing.assert_close(loaded(ids).logits, model(ids).logits)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     "kind, dtype, error", [("Q8_0", torch.bfloat16, 0.01), ("Q8_0", torch.float32, 0.01), ("Q4_0", torch.float16, 0.12)]
 )
@@ -139,6 +141,7 @@ def test_ollama_gets_the_file_and_its_settings_and_a_different_answer_is_shown(c
     assert created["template"] == go_template(letter_tokenizer())[0] and "copy" not in ollama
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("version", ["0.24.0", "0.30.1"])
 def test_a_newer_ollama_runs_the_original_template_and_the_earlier_model_is_kept(command, ollama, tmp_path, version):
     ollama["state"] = {"version": version, "models": [{"model": "mine:latest"}]}
@@ -189,6 +192,7 @@ def install(tmp_path, name, script):
     program.chmod(0o755)
 
 
+@pytest.mark.ci
 def test_llama_cpp_quantizes_if_it_is_installed_and_otherwise_swarm(command, ollama, home, tmp_path, monkeypatch):
     monkeypatch.delenv("TMPDIR", raising=False)
     assert "closer with --quantize 8" in command("--ollama", "mine", "--quantize", 4, "--compare", 2)[1]
@@ -204,6 +208,7 @@ def test_llama_cpp_quantizes_if_it_is_installed_and_otherwise_swarm(command, oll
     assert code == 1 and "unknown tensor" in said and not list(tmp_path.glob("*gguf*"))
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     ("words", "free"), [(["out"], 100_000), (["--gguf"], 100_000), (["--ollama", "mine", "--quantize", 8], 100_000)]
 )

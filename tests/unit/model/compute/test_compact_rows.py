@@ -207,6 +207,7 @@ def test_a_tree_whose_masks_exceed_the_plan_gives_way_to_full_rows(monkeypatch, 
     assert compact_hidden_states(model, *CHATS, positions_of(*CHATS)) is None
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("family", sorted(TREE_FAMILIES))
 def test_families_that_the_plan_gives_no_square_mask_build_none(family, monkeypatch):
     monkeypatch.setattr(packed_mask, "GROUP_TOKENS", 8)

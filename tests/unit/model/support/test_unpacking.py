@@ -25,6 +25,7 @@ def prepared(name: str, **changes: Any) -> Any:
     return model
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     ("name", "changes"),
     [

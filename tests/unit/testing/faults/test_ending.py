@@ -24,6 +24,7 @@ def test_endings_terminate_with_one_model(count):
     assert counts.keys() == {"crash", "absent owner", *(action.name for action in Action)} - {"REJOIN"}
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     ("owner", "name", "rule", "problem"),
     [

@@ -60,6 +60,7 @@ def movers(outcome: Outcome) -> set[str]:
     return {line.split()[1][:2] for line in outcome.log if " moves from " in line and "leaves 0 " not in line}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("kept_commits", "away_s"), [(KEPT_COMMITS, 15.0), slow(RELEASED_KEPT_COMMITS, 300.0)])
 def test_a_founder_that_starts_before_its_network_rolls_nobody_back(kept_commits: int, away_s: float) -> None:
     outcome = play(

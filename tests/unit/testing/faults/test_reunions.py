@@ -48,6 +48,7 @@ BOTH_FINISH = friends(Cut(12.0, (0,), 45.0), run_s=20.0)
 AWAY_DURING_A_ROLLBACK = friends(Cut(14.0, (0,), 40.0), Amend(20.0, "rollback"), every_s=(1.0, 0.2))
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("absence", ABSENCES)
 @pytest.mark.parametrize("number", [*map(slow, range(*SPOKEN_FORMATS)), SPOKEN_FORMATS[1]])
 def test_stale_work_is_discarded_with_one_warning(absence, number):
@@ -86,6 +87,7 @@ def test_the_owner_can_continue_a_complete_run():
     assert continued.versions > complete.versions
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     ("name", "schedule", "problem"),
     [

@@ -94,6 +94,7 @@ def start(tmp_path, folder, said):
     return start
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     ("base", "dtype"),
     [

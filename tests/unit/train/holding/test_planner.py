@@ -119,6 +119,7 @@ def test_fewer_microbatches_come_before_fewer_fragments() -> None:
     assert 1 <= chosen.max_in_flight < MAX_IN_FLIGHT and chosen.memory_plan.fits
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     ("others", "gap"),
     [

@@ -44,6 +44,7 @@ def test_the_start_lists_the_filled_settings_and_its_advice_keeps_the_file(tmp_p
     assert run_to_start(load_run(file), file, tmp_path, folder=None, files=LocalFiles(), emit=print) == load_run(file)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("number", [3, 5])
 def test_a_stored_run_of_that_file_keeps_its_rules(tmp_path, number):
     earlier = started(tmp_path, format=number)

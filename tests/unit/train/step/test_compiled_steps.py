@@ -92,6 +92,7 @@ def machine(tmp_path, monkeypatch):
         yield found
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("extra_s, verdict, steps", [(-0.1, "times as fast", 2), (0.1, "no faster", 0)])
 def test_blocks_loss_and_optimizer_stay_compiled_only_if_that_is_faster(machine, extra_s, verdict, steps):
     machine.extra_s = extra_s
@@ -216,6 +217,7 @@ def test_traced_steps_learn_the_same_and_other_texts_need_no_new_graph(machine, 
     assert losses == pytest.approx(losses_of(batches), rel=1e-4)
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     "vocabulary, long_run, free_bytes, expected",
     [(20_000, True, 2**30, True), (1024, True, 2**30, False), (20_000, False, 2**30, False), (20_000, True, 0, False)],

@@ -119,6 +119,7 @@ def test_a_kill_while_writing_leaves_nothing_that_counts(folder: Path) -> None:
     assert same(load(folder), saved(3))
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize(
     "damage",
     [
@@ -349,6 +350,7 @@ def write_on_a_full_disk(arguments: list[str]) -> int:
     return 7
 
 
+@pytest.mark.repeats_in_ci
 @pytest.mark.parametrize("room", [0, 2500])
 def test_on_a_full_disk_the_newest_checkpoint_stays(folder: Path, room: int) -> None:
     """At once, and after the first file."""
