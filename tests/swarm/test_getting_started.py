@@ -28,6 +28,7 @@ class Shell:
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
             "PYTHONPATH": str(ROOT),
             "SWARM_HOME": str(folder / "home"),
+            "SWARM_MDNS": "off",
         }
 
     def run(self, command):
