@@ -17,6 +17,7 @@ def run_peer(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
     """`python -m swarm.peer` in this process: its exit code and what it wrote to stderr."""
     for name in [name for name in os.environ if name.startswith("SWARM_")]:
         monkeypatch.delenv(name)
+    monkeypatch.setenv("SWARM_MDNS", "off")
     handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
 
     def run(*arguments: object) -> tuple[int, str]:

@@ -39,7 +39,7 @@ async def rounds(swarm, count):
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("lacks_memory", [False, pytest.param(True, marks=pytest.mark.ci)])
+@pytest.mark.parametrize("lacks_memory", [False, True])
 def test_fragments_take_turns_and_leave_half_of_the_uplink(eager, lacks_memory):
     async def story(swarm):
         owner, _, _ = (swarm.add(10) for _ in range(3))
