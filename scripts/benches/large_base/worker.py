@@ -180,7 +180,7 @@ def train(job: Job, *, may_stream: bool = True) -> dict[str, Any]:
         home.replace_key(bytes(KEY_BYTES))  # the peer id seeds the order of the text, and losses are compared
 
     with (
-        mock.patch.object(mode_selector, "memory_modes", lambda *_, **__: iter([mode])),
+        mock.patch.object(mode_selector, "memory_levels", lambda *_, **__: iter([[mode]])),
         measured() as row,
         Home.open(config.home) as home,
         contextlib.ExitStack() as stack,

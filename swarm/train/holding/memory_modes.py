@@ -173,7 +173,12 @@ class MemoryMode:
         return ", ".join(words)
 
 
-def memory_modes(
+def memory_modes(run: RunConfig, config: PeerConfig, device: torch.device, **options: Any) -> Iterator[MemoryMode]:
+    """The modes of `memory_levels`, one by one."""
+    return itertools.chain.from_iterable(memory_levels(run, config, device, **options))
+
+
+def memory_levels(
     run: RunConfig,
     config: PeerConfig,
     device: torch.device,
@@ -181,9 +186,10 @@ def memory_modes(
     round_bytes: int,
     problem: Callable[..., str] | None = None,
     fast_bf16: bool | None = None,
-) -> Iterator[MemoryMode]:
-    """The modes that this machine can use, from the fastest to the one that takes least memory. Raises ConfigError
-    if `config` asks for one that it cannot use.
+) -> Iterator[list[MemoryMode]]:
+    """The modes that this machine can use, from the fastest to the one that takes least memory. Those of one *level*
+    have the same precision and recomputation, and are about equally fast. Raises ConfigError if `config` asks for a
+    mode that the machine cannot use.
 
     `round_bytes`: the results of one round of the largest fragment, which must be kept until they are applied.
     `problem(device, halved=, bits=)`: why a device cannot use a precision, or "". By default it is tried, but only when
@@ -235,7 +241,7 @@ def memory_modes(
                 uses_fp16=autocast and half == torch.float16,
                 may_use_eight_bits=bits == 32 and any(other == 8 for _, other in precisions),
             )
-            yield from _with_forward_sizes(mode, run, device, round_bytes=round_bytes)
+            yield list(_with_forward_sizes(mode, run, device, round_bytes=round_bytes))
 
 
 def _with_forward_sizes(

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import cached_property, partial
-from itertools import count, groupby
+from itertools import chain, count
 
 import torch
 
@@ -21,7 +21,7 @@ from swarm.model.compute.flash_attention import has_flash_attention
 from swarm.placement.placement_snapshot import (
     StageSpan,
 )
-from swarm.train.holding.memory_modes import memory_modes, precision_problem
+from swarm.train.holding.memory_modes import memory_levels, precision_problem
 from swarm.train.holding.memory_planner import HoldingPlan, MemoryPlanner, encoded_result_bytes
 from swarm.train.holding.microbatches import (
     STAGE_IN_FLIGHT,
@@ -43,13 +43,13 @@ class MemoryModeSelector:
         problem: Callable[..., str] | None = None,
         fast_bf16: bool | None = None,
     ) -> None:
-        """`planner`: its own memory mode does not matter. `problem`, `fast_bf16`: as in `memory_modes`."""
+        """`planner`: its own memory mode does not matter. `problem`, `fast_bf16`: as in `memory_levels`."""
         run = planner.run
         has_flash = has_flash_attention(device) if fast_bf16 is None else fast_bf16
         self._planner = replace(planner, device_type=device.type, has_flash_attention=has_flash)
         largest = max(size.num_parameters for size in planner.sizes)
         round_bytes = encoded_result_bytes(run, largest)
-        self._modes = memory_modes(run, config, device, round_bytes=round_bytes, problem=problem, fast_bf16=fast_bf16)
+        self._modes = memory_levels(run, config, device, round_bytes=round_bytes, problem=problem, fast_bf16=fast_bf16)
         self._turn_modes = partial(
             turn_modes,
             run=run,
@@ -59,7 +59,7 @@ class MemoryModeSelector:
             round_bytes=round_bytes,
             problem=problem or precision_problem,
         )
-        self._known: list[MemoryPlanner] = []
+        self._known_levels: list[list[MemoryPlanner]] = []
         # the compiler can trace neither streaming nor panels, and Apple's GPU has no memory of its own to save
         self._may_stream = device.type in ("cuda", "xpu") and bool(planner.base.blocks) and not config.compile
         self._may_add_panels = device.type == "cpu" and bool(planner.base.panel_bytes) and not config.compile
@@ -116,7 +116,7 @@ class MemoryModeSelector:
         offloading = self._offloading_stages()
         in_flight = own_in_flight(self._planner.run, STAGE_IN_FLIGHT)
         yield from (one for one in offloading if one.memory_of(held, in_flight).fits)
-        yield from offloading or self._known[-1:]
+        yield from offloading or self._known_levels[-1][-1:]
 
     def _for_whole_model(self) -> Iterator[tuple[MemoryPlanner, int]]:
         """The same, each with its microbatches in flight. Room for one is worth a slower mode only if a peer that
@@ -145,18 +145,14 @@ class MemoryModeSelector:
                         yield streaming, least
 
     def _levels(self) -> Iterator[list[MemoryPlanner]]:
-        """All planners, grouped by precision and recomputation. Those of one group are about equally fast."""
-
-        def level(planner: MemoryPlanner) -> tuple[bool, int, bool]:
-            return planner.memory_mode.uses_bf16, planner.memory_mode.optimizer_bits, planner.memory_mode.recompute
-
-        return (list(group) for _, group in groupby(self._all(), level))
+        """The planners of each level. A level is tried only when it is needed: 8-bit moments load a large library."""
+        for number in count():
+            if number == len(self._known_levels):
+                modes = next(self._modes, None)
+                if modes is None:
+                    return
+                self._known_levels.append([replace(self._planner, memory_mode=mode) for mode in modes])
+            yield self._known_levels[number]
 
     def _all(self) -> Iterator[MemoryPlanner]:
-        for number in count():
-            if number == len(self._known):
-                mode = next(self._modes, None)
-                if mode is None:
-                    return
-                self._known.append(replace(self._planner, memory_mode=mode))
-            yield self._known[number]
+        return chain.from_iterable(self._levels())

@@ -378,6 +378,14 @@ def test_a_frozen_base_is_planned_for_in_its_own_bits() -> None:
     assert trained == "weights (147k parameters)", "of six layers: rank times (in + out)"
 
 
+@pytest.mark.parametrize("config", [{}, {"fragments": "0:3"}, {"weights": "fp32"}])
+def test_with_enough_memory_the_library_for_8_bit_moments_is_not_loaded(monkeypatch, config) -> None:
+    tried = []
+    monkeypatch.setattr("swarm.train.holding.memory_modes.eight_bit_problem", lambda device: tried.append(device) or "")
+    assert place(**config).planner.memory_mode.optimizer_bits == 32
+    assert not tried
+
+
 def test_with_adapters_more_of_a_model_fits() -> None:
     def longest(run: RunConfig) -> int:
         planner = planner_of(run, on_gpu=False, main_bytes=PROGRAM_BYTES + 450 * MB, gpu_bytes=0)
