@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import math
 import re
 import types
@@ -151,12 +152,18 @@ def dataclass_from_dict(cls: Any, document: Any, *, origin: str, at: str) -> Any
     ]
     if missing:
         raise ConfigError(f"{origin}: missing key {', '.join(repr(f'{at}{key}') for key in missing)}")
-    hints = typing.get_type_hints(cls)
+    hints = _field_types(cls)
     values = {key: convert(hints[key], value, origin=origin, at=f"{at}{key}") for key, value in document.items()}
     try:
         return cls(**values)
     except ConfigError as error:
         raise ConfigError(f"{origin}: {error.what}", why=error.why, do=error.do) from None
+
+
+@functools.cache
+def _field_types(cls: Any) -> dict[str, Any]:
+    """Cached, because each call compiles the annotations."""
+    return typing.get_type_hints(cls)
 
 
 def convert(hint: Any, value: Any, *, origin: str, at: str) -> Any:
