@@ -68,9 +68,14 @@ def pytest_collection_modifyitems(items):
     rotation.mark_share(items, rotation.current_share())
 
 
+def pytest_collectstart():
+    gc.disable()  # the imports create a million objects, and little garbage
+
+
 def pytest_collection_finish():
     gc.freeze()  # libraries and tests are there to the end: the collector need not go through them again and again
     gc.set_threshold(20_000)  # most objects of a test are freed without it
+    gc.enable()
 
 
 @pytest.fixture(autouse=True)

@@ -20,7 +20,12 @@ import sys
 import threading
 import types
 
-LIBRARIES = ("hivemind", "transformers.models.auto.modeling_auto", "transformers.models.gptj.modeling_gptj")
+LIBRARIES = (
+    "hivemind",
+    "transformers.models.auto.modeling_auto",
+    "transformers.models.gptj.modeling_gptj",
+    "scipy.stats",
+)
 QUIET = {"TRANSFORMERS_VERBOSITY": "error", "HIVEMIND_LOGLEVEL": "CRITICAL", "HF_HUB_DISABLE_PROGRESS_BARS": "1"}
 """Each release sets these before it imports the libraries"""
 MAX_REQUEST_BYTES = 2**20

@@ -21,7 +21,7 @@ from multiprocessing.connection import Connection
 from swarm.peer.supervision.restart import PRELOADED_MODULES
 
 _TINY_MODEL_MODULES = ["transformers.models.auto.modeling_auto", "transformers.models.gptj.modeling_gptj"]
-LOADED = ["swarm.peer.process", *PRELOADED_MODULES, *_TINY_MODEL_MODULES]
+LOADED = ["swarm.peer.process", *PRELOADED_MODULES, *_TINY_MODEL_MODULES, "scipy.stats"]
 
 _context = get_context("forkserver")
 _context.set_forkserver_preload(LOADED)

@@ -8,6 +8,11 @@ import sys
 import time
 from pathlib import Path
 
+from swarm.network.transport.without_torch import skip_hivemind_init
+
+skip_hivemind_init()
+
+# ruff: noqa: E402
 from hivemind.p2p import PeerID
 
 from swarm.network.discovery.peer_table import HEARSAY_S

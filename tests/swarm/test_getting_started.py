@@ -5,6 +5,7 @@ Only the installation is left out: the commands use the environment of the tests
 import contextlib
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -14,16 +15,21 @@ from pathlib import Path
 import httpx
 import pytest
 
+from swarm.host.program import installed_script
+
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs" / "getting-started.md").read_text()
 BLOCKS = re.findall(r"^```(?:ba)?sh\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
+SWARM_COMMAND = re.compile(r"(?<!\S)swarm(?= )")
 WAIT_S = 900
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(2 * WAIT_S)]
 
 
 class Shell:
-    def __init__(self, folder):
+    def __init__(self, folder, python=None):
+        """`python` runs the `swarm` command instead of the installed script's own interpreter."""
         self.folder = folder
+        self.swarm = shlex.join([python, str(installed_script("swarm"))]) if python else "swarm"
         self.environ = {name: value for name, value in os.environ.items() if not name.startswith("SWARM_")} | {
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
             "PYTHONPATH": str(ROOT),
@@ -32,6 +38,7 @@ class Shell:
         }
 
     def run(self, command):
+        command = SWARM_COMMAND.sub(self.swarm, command, count=1)
         done = subprocess.run(command, shell=True, cwd=self.folder, env=self.environ, capture_output=True, text=True)
         assert done.returncode == 0, f"{command}\n{done.stdout}{done.stderr}"
         return done.stdout
@@ -39,6 +46,7 @@ class Shell:
     @contextlib.contextmanager
     def peer(self, command, name, exit_code=0):
         """Runs a peer, yields a function that waits for a pattern in its output, and then presses Ctrl+C."""
+        command = SWARM_COMMAND.sub(self.swarm, command, count=1)
         log = self.folder / f"{name}.log"
         with log.open("w") as output:
             process = subprocess.Popen(

@@ -18,7 +18,7 @@ COMMANDS = "".join(re.findall(r"^```sh\n(.*?)^```$", PAGE, re.MULTILINE | re.DOT
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(2 * WAIT_S)]
 
 
-def test_a_folder_of_texts_becomes_a_chat_model(folder, monkeypatch, capsys):
+def test_a_folder_of_texts_becomes_a_chat_model(folder, monkeypatch, capsys, warm_executable):
     check, start, invite, status, stop, export_base, prompt, tune, export_chat, chat = COMMANDS
     (folder / "examples").symlink_to(ROOT / "examples")
     (folder / "novels").mkdir()
@@ -27,7 +27,7 @@ def test_a_folder_of_texts_becomes_a_chat_model(folder, monkeypatch, capsys):
     monkeypatch.chdir(folder)
     monkeypatch.setenv("HOME", str(folder))
     monkeypatch.setenv("SWARM_HOME", str(folder / "home"))
-    shell = Shell(folder)
+    shell = Shell(folder, warm_executable)
 
     def run_here(command):
         """Saves the seconds in which a new process imports torch."""

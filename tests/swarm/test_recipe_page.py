@@ -56,7 +56,7 @@ def test_check_plans_a_duration_on_the_data_of_the_hub(folder, monkeypatch, run_
     assert "private" in shown and "warning" not in shown
 
 
-def test_local_files_are_trained_and_scored(folder, run_here):
+def test_local_files_are_trained_and_scored(folder, run_here, warm_executable):
     save_base(folder="my-model")
     (folder / "books").mkdir()
     for number in range(20):
@@ -70,7 +70,8 @@ def test_local_files_are_trained_and_scored(folder, run_here):
     (folder / "natural-instructions/tasks/task1.json").write_text(json.dumps(task))
     write_csv(folder / "raft", "ade_corpus_v2", made_up("ade_corpus_v2")[:5])
 
-    shown = Shell(folder).run(START.replace("100M", "10k") + " --listen /ip4/127.0.0.1/tcp/0 --relay off --mdns off")
+    shell = Shell(folder, warm_executable)
+    shown = shell.run(START.replace("100M", "10k") + " --listen /ip4/127.0.0.1/tcp/0 --relay off --mdns off")
     assert "is complete" in shown and re.search(r"commonest label +my-model +\w+\n +ade_corpus_v2", shown)
     run_here(EXPORT)
     card = (folder / "my-jt/README.md").read_text()

@@ -34,7 +34,8 @@ def install_wheel(folder):
 
 
 class User:
-    def __init__(self, folder, site):
+    def __init__(self, folder, site, python):
+        self.python = python
         self.program = str(site / "bin" / "swarm")
         environ = {name: value for name, value in os.environ.items() if not name.startswith("SWARM_")}
         environ["SWARM_MDNS"] = "off"
@@ -42,7 +43,7 @@ class User:
         self.options = {"cwd": folder, "env": environ | terminal | {"PYTHONPATH": str(site), "HOME": str(folder)}}
 
     def swarm(self, command):
-        words = [self.program, *command.split()]
+        words = [self.python, self.program, *command.split()]
         done = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, text=True, **self.options)
         assert done.returncode == 0, f"swarm {command}\n{done.stdout}{done.stderr}"
         return done.stdout
@@ -74,12 +75,13 @@ def write_rows(file, answer):
     file.write_text("".join(json.dumps(row) + "\n" for row in rows))
 
 
-def test_from_a_first_start_to_a_second_experiment(tmp_path):
+def test_from_a_first_start_to_a_second_experiment(tmp_path, warm_executable):
     site, folder = install_wheel(tmp_path), tmp_path / "user"
     adapted(folder / "tiny")
-    user = User(folder, site)
-    where = subprocess.check_output([sys.executable, "-c", "import swarm; print(swarm.__file__)"], **user.options)
-    assert where.decode().startswith(str(site))
+    user = User(folder, site, warm_executable)
+    for python in (sys.executable, warm_executable):
+        where = subprocess.check_output([python, "-c", "import swarm; print(swarm.__file__)"], **user.options)
+        assert where.decode().startswith(str(site))
 
     write_rows(folder / "colors.jsonl", "red")
     screens = list(user.screens(START, answer="y\n"))

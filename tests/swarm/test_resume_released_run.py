@@ -38,7 +38,7 @@ def summary(output):
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("run_peer")
+@pytest.mark.usefixtures("run_peer", "warm_python")
 def test_a_released_run_is_resumed_and_a_changed_one_can_go_on_from_its_weights(tmp_path, capsys, monkeypatch):
     monkeypatch.chdir(tmp_path)
     adapted(tmp_path / "model")
