@@ -366,7 +366,7 @@ class Member:
             self._was_broken = True
             self._context.emit(
                 Warning(
-                    f"this peer's work on fragment {self._fragment} has diverged to values that are not finite; it is"
+                    f"training has diverged: this peer's work on fragment {self._fragment} is not finite. It is"
                     " discarded, and training continues from the swarm's weights. If this happens again, lower the"
                     " learning rate or test this computer's memory"
                 )
