@@ -72,8 +72,11 @@ def _read(status: int, headers: Any, default_code: str) -> HubAnswer | None:
         return HubAnswer(f"the hub answers {status}: it is unavailable", "try again in a few minutes", may_pass=True)
     if (refusal := REFUSALS.get(headers.get("X-Error-Code", default_code))) is not None:
         return HubAnswer(*refusal, may_pass=False)
-    if status in (401, 403):
-        return HubAnswer(f"the hub answers {status}: it does not accept your token", LOG_IN, may_pass=False)
+    if status == 401:
+        return HubAnswer("the hub answers 401: it does not accept your token", LOG_IN, may_pass=False)
+    if status == 403:
+        do = f"check that no proxy or mirror (HF_ENDPOINT) blocks it; if it needs a token with access, {LOG_IN}"
+        return HubAnswer("the hub answers 403: access is denied", do, may_pass=False)
     return None
 
 

@@ -96,6 +96,15 @@ def test_a_bare_401_means_a_wrong_name(kind: str, hub: SmallHub, monkeypatch: py
     assert "does not accept your token" in refusal(kind, "some/typo").why
 
 
+@pytest.mark.repeats_in_ci
+@pytest.mark.parametrize("kind", READERS)
+def test_a_bare_403_may_come_from_a_proxy_or_mirror(kind: str, hub: SmallHub) -> None:
+    hub.answers["some/blocked"] = (403, {})
+    error = refusal(kind, "some/blocked")
+    assert isinstance(error, ConfigError) and "403: access is denied" in error.why
+    assert "proxy" in error.do and "hf auth login" in error.do
+
+
 def test_a_token_opens_what_is_private(hub: SmallHub, monkeypatch: pytest.MonkeyPatch) -> None:
     model, rows = hub.add("models", "my/model"), hub.add("datasets", "my/letters")
     byte_tokenizer().save_pretrained(model)
