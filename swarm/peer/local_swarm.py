@@ -183,15 +183,17 @@ class LocalSwarm:
 
     def _read(self, peer: LocalPeer) -> None:
         assert peer.process.stdout is not None
-        for line in peer.process.stdout:
-            with contextlib.suppress(ValueError):
-                self._events.put((peer, json.loads(line)))
+        with peer.process.stdout as lines:
+            for line in lines:
+                with contextlib.suppress(ValueError):
+                    self._events.put((peer, json.loads(line)))
 
     def _read_errors(self, peer: LocalPeer) -> None:
         assert peer.process.stderr is not None
-        for line in peer.process.stderr:
-            peer.stderr.append(line)
-            del peer.stderr[:-200]
+        with peer.process.stderr as lines:
+            for line in lines:
+                peer.stderr.append(line)
+                del peer.stderr[:-200]
 
 
 def environment() -> dict[str, str]:
