@@ -219,15 +219,16 @@ def test_a_diverged_loop_continues_from_the_swarms_weights(folder, capsys):
 @pytest.mark.parametrize("value", [torch.nan, torch.inf])
 @pytest.mark.parametrize("finder", ["loop", "round"])
 def test_divergence_is_reported_and_repaired_whichever_check_finds_it_first(folder, capsys, monkeypatch, finder, value):
-    # The loop then checks its weights after steps 1, 2, 4 and 8, and the first round is due after step 6.
+    # The loop then checks its weights after steps 1, 2, 4 and 8. The first rounds of the two fragments are
+    # staggered: they are due after steps 6 and 12.
     monkeypatch.setattr("swarm.api.loop.loop_peer.VALUES_CHECK_S", 3600)
-    script = Script(folder, steps=100, steps_per_round=6)
+    script = Script(folder, steps=100, steps_per_round=12)
     with script.optimizer:
-        ledgers = script.optimizer._peer.participant.rounds.ledgers().values()
+        ledger = script.optimizer._peer.participant.rounds.ledgers()[0]
         script.train(2 if finder == "loop" else 4)
         script.model[0].weight.data.fill_(value)
         script.train(2)
-        wait_until(lambda: all(ledger.num_discards for ledger in ledgers), timeout_s=60, what="the discarded work")
+        wait_until(lambda: ledger.num_discards > 0, timeout_s=60, what="the discarded work")
         script.train()
     warning = next(line for line in capsys.readouterr().err.splitlines() if "not finite" in line)
     assert "training has diverged" in warning
