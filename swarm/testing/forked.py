@@ -27,11 +27,16 @@ _context = get_context("forkserver")
 _context.set_forkserver_preload(LOADED)
 
 
+def _new_session() -> None:
+    os.setsid()
+    signal.signal(signal.SIGHUP, signal.SIG_DFL)  # if the tests run under nohup, the peer would ignore it too
+
+
 class Forked:
     """The part of the interface of `subprocess.Popen` that tests and benchmarks use."""
 
     def __init__(
-        self, main: Callable[[list[str]], int], arguments: Sequence[str], *, enter: Callable[[], object] = os.setsid
+        self, main: Callable[[list[str]], int], arguments: Sequence[str], *, enter: Callable[[], object] = _new_session
     ) -> None:
         """`main`: what runs with `arguments` and returns an exit code. `enter`: what is done in the new process
         before."""

@@ -38,6 +38,14 @@ def test_the_first_signal_asks_and_the_second_ends(stop: Stop, number: signal.Si
         signal.raise_signal(number)
 
 
+@pytest.mark.parametrize(("inherited", "stops"), [(signal.SIG_DFL, True), (signal.SIG_IGN, False)])
+def test_a_closed_terminal_stops_a_peer_unless_it_runs_under_nohup(stop, inherited, stops):
+    signal.signal(signal.SIGHUP, inherited)
+    stop.install()
+    signal.raise_signal(signal.SIGHUP)
+    assert stop.asked == stops
+
+
 def test_forwarded_duplicate_signal_counts_once(monkeypatch: pytest.MonkeyPatch, stop: Stop) -> None:
     now = [100.0]
     monkeypatch.setattr(time, "monotonic", lambda: now[0])
