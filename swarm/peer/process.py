@@ -280,9 +280,10 @@ class Peer:
 
         stack.enter_context(announcing(participant, self._home, config, bus.emit))
         self._dashboard.recall_validations(participant.entry.folder)
-        if config.ui != "json" and len(curve := self._dashboard.state.validations) > 1:
+        if config.ui != "json" and (curve := self._dashboard.state.validations):
             self._screen(curve[0])  # so that a resumed run keeps its baseline
-            self._screen(curve[-1])
+            if len(curve) > 1:
+                self._screen(curve[-1])
         self._dashboard.watch(participant)
         self._serve_descriptions(participant)
         for name in dict.fromkeys(config.report_to):

@@ -9,11 +9,17 @@ import signal
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from swarm.averaging.catch_up.patience import Patience
+from swarm.events import Validation
+from swarm.host.saved_run import saved_runs
+from swarm.host.store.run_store import RunStore
+from swarm.peer import process
 from swarm.peer.local_swarm import LocalPeer
+from swarm.train.storage.validation_record import ValidationRecord, write_validations
 from tests.seeds import slow
 from tests.swarm.support import QUICK, InProcessPeer, Swarm, peers_in_process, wait_until, write_run
 
@@ -243,3 +249,24 @@ def kill_when_chunks_arrive(victim: LocalPeer, monkeypatch: pytest.MonkeyPatch) 
             victim.process.kill()
 
     monkeypatch.setattr(Patience, "on_progress", on_progress)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("ui", "stored", "shown"),
+    [("plain", [0], [0]), ("live", [0, 200], [0, 200]), ("plain", [0, 100, 200], [0, 200]), ("json", [0, 200], [])],
+)
+def test_a_resumed_peer_shows_the_first_and_the_newest_validation(run_peer, tmp_path, monkeypatch, ui, stored, shown):
+    """The first result is the baseline on the screen, even if the peer was stopped before it had a second."""
+    home = tmp_path / "home"
+    options = ["--home", home, "--listen", "/ip4/127.0.0.1/tcp/0", "--no-validation", "--until-tokens", 1]
+    assert run_peer("--new-swarm", "--run", write_run(tmp_path), *options)[0] == 0
+    [run] = saved_runs(home)
+    curve = tuple(Validation(tokens, 5.0, held_out="text") for tokens in stored)
+    write_validations(RunStore.of(home, run.run_id), ValidationRecord("text", curve[0], curve[-1], curve[-1], curve))
+
+    screen = mock.Mock()
+    monkeypatch.setattr(process, "make_ui", lambda *_, **__: screen)
+    assert run_peer("--ui", ui, *options)[0] == 0
+    events = [call.args[0] for call in screen.call_args_list]
+    assert [event.swarm_tokens for event in events if isinstance(event, Validation)] == shown
