@@ -62,8 +62,24 @@ def pytest_report_header():
     return f"share of the slow tests in CI: {rotation.SHARE_VARIABLE}={'all' if share is None else share}"
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector):
+    """The second worker imports the files in reverse, so that each finds half of them compiled by the other."""
+    report = yield
+    if isinstance(collector, pytest.Directory) and worker_of(collector.config) == "gw1":
+        report.result.reverse()
+    return report
+
+
+def worker_of(config):
+    return getattr(config, "workerinput", {}).get("workerid")
+
+
 @pytest.hookimpl(tryfirst=True)  # before -m deselects
-def pytest_collection_modifyitems(items):
+def pytest_collection_modifyitems(config, items):
+    if worker_of(config):
+        # All workers need the same order. If the tests that fork are adjacent, only one worker starts a fork server.
+        items.sort(key=lambda item: (not hasattr(item.module, "Forked"), item.path))
     rotation.mark_repeats(items)
     rotation.mark_share(items, rotation.current_share())
 
@@ -115,6 +131,13 @@ def slow_bfloat16():
 def public_remote():
     """Invitations must not depend on the remote of this clone. Without one, each would also archive the package."""
     with mock.patch("swarm.host.libraries.installation._origin", lambda: "https://git.example/swarm"):
+        yield
+
+
+@pytest.fixture(autouse=True, scope="session")
+def no_fsync():
+    """Its effect shows only after a loss of power. Real peers in other processes still call it."""
+    with mock.patch("os.fsync", os.fstat):  # which also fails for a closed file
         yield
 
 

@@ -66,9 +66,22 @@ def trees():
     return {path: ast.parse(text) for path, text in PACKAGE.items()}
 
 
+def trees_with(pattern):
+    """Searching the text is much faster than walking every tree."""
+    return {path: tree for path, tree in trees().items() if re.search(pattern, PACKAGE[path])}
+
+
+def statements_of(node):
+    """Like `ast.walk`, but skips expressions, which are most of a tree."""
+    yield node
+    for child in ast.iter_child_nodes(node):
+        if not isinstance(child, ast.expr):
+            yield from statements_of(child)
+
+
 def imports_of(tree, path):
     """Every absolute module that is imported anywhere in the file, also inside functions."""
-    for node in ast.walk(tree):
+    for node in statements_of(tree):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -138,12 +151,13 @@ def test_methods_use_only_modules_that_do_not_ask_the_method():
 
 def test_only_the_config_and_the_methods_read_the_keys_that_select_a_method():
     """Others ask for the traits in `averaging.method` and `averaging.pace`, which a new method has too."""
+    keys = ("mode", "adaptive", "long_run", "whiten", "optimizer")
     readers = {
         name_of(path)
-        for path, tree in trees().items()
+        for path, tree in trees_with(rf"\.({'|'.join(keys)})\b").items()
         if path.parent.name not in ("config", "methods")
         for node in ast.walk(tree)
-        if isinstance(node, ast.Attribute) and node.attr in ("mode", "adaptive", "long_run", "whiten", "optimizer")
+        if isinstance(node, ast.Attribute) and node.attr in keys
         if ast.unparse(node.value).endswith(("averaging", "train"))
     }
     assert readers == {
@@ -292,5 +306,7 @@ def stored_names_in(tree):
 def test_only_the_store_names_the_files_of_a_run():
     examples = ast.parse('a / "best"; glob(f"{b}/run.json"); FOLDER = "spares"; state == "paused"')
     assert set(stored_names_in(examples)) == {"best", "run.json", "spares"}
-    outside = {path: tree for path, tree in trees().items() if path.parent != ROOT / "swarm/host/store"}
+    names = "|".join(re.escape(entry.name) for entry in RunStore.entries())
+    found = trees_with(rf"""["'/}}]({names})["'/{{]""")
+    outside = {path: tree for path, tree in found.items() if path.parent != ROOT / "swarm/host/store"}
     assert [(name_of(path), name) for path, tree in outside.items() for name in stored_names_in(tree)] == []

@@ -2,6 +2,7 @@
 
 tests/swarm/test_getting_started.py runs the commands of the tutorial."""
 
+import functools
 import importlib
 import importlib.util
 import os
@@ -55,12 +56,14 @@ def parser_of(words):
             return None
         if name in ("monitor", "export", "quickstart", "local_swarm"):  # ways in to the package's own
             name = {"quickstart": "swarm.demo", "local_swarm": "swarm.peer.local_swarm"}.get(name, f"swarm.{name}")
-    if name == "swarm.peer":
-        from swarm.peer.options.peer_options import make_parser
+    parser = module_parser("swarm.peer.options.peer_options" if name == "swarm.peer" else name)
+    return (parser, arguments) if parser else None
 
-        return make_parser(), arguments
+
+@functools.cache
+def module_parser(name):
     module = importlib.import_module(name) if importlib.util.find_spec(name) else None
-    return (module.make_parser(), arguments) if hasattr(module, "make_parser") else None
+    return module.make_parser() if hasattr(module, "make_parser") else None
 
 
 @pytest.mark.parametrize("command", commands())
