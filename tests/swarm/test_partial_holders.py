@@ -17,6 +17,8 @@ from tests.swarm.support import QUICK, InProcessPeer, peers_in_process, wait_unt
 
 ROUND_S = 60.0
 
+pytestmark = pytest.mark.ci
+
 
 def averager(peer: InProcessPeer):  # type: ignore[no-untyped-def]
     assert peer.participant.averager is not None
@@ -82,7 +84,6 @@ def test_every_method_has_a_rate_limit(halves: list[InProcessPeer]) -> None:
         assert 0 < method.rate.per_s <= 2000 and 0 < method.rate.burst <= 2000, name
 
 
-@pytest.mark.ci
 def test_each_fragment_s_row_counts_its_holders(
     halves: list[InProcessPeer], capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -122,7 +123,6 @@ def test_a_partial_checkpoint_is_not_a_model(
     assert [state.fragment for state in fetched.states] == [0, 1], "a home folder leads to the other stages"
 
 
-@pytest.mark.ci
 def test_a_whole_newcomer_takes_each_fragment_from_its_holder(halves: list[InProcessPeer], tmp_path: Path) -> None:
     with peers_in_process() as make:
         newcomer = make(tmp_path / "new", initial_peers=halves[0].maddrs)

@@ -135,6 +135,7 @@ def test_a_whole_swarm_that_was_switched_off_comes_back(tmp_path: Path, together
         assert all(now > then for now, then in zip(versions(again[0]), newest, strict=True)), "from the newest head on"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("damage", ["truncated", slow("flipped")])
 def test_a_damaged_newest_checkpoint_costs_its_rounds_and_no_more(tmp_path: Path, damage: str) -> None:
     with peers_in_process() as make:

@@ -82,6 +82,7 @@ def test_one_busy_uplink_does_not_hold_up_seven_peers(swarm_of):
     play(scenario())
 
 
+@pytest.mark.ci
 def test_a_member_whose_line_stays_slow_contributes_again(swarm_of, monkeypatch):
     async def scenario():
         first, _, late = await swarm_of(3)

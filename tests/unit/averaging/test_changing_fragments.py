@@ -55,7 +55,7 @@ async def remove(peer: Peer, index: int, *, deadline_s: float = 60.0) -> int:
     return await peer.averager.remove(index, deadline_s=deadline_s)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(6, always=2))
 def test_a_peer_moves_from_one_fragment_to_another_and_nothing_is_lost(
     make_run: MakeRun, keys: list[Keypair], seed: int

@@ -56,7 +56,7 @@ def own_only(peer: Peer, fragment: int, others: list[Peer]) -> int:
     return peer.averager.pending()[fragment] + sum(unseen)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "stages",
     [

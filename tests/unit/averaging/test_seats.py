@@ -142,6 +142,7 @@ def test_all_fragments_seat_the_same_peers():
     play_seats(scenario, 20, seats=6, values=(640, 640, 640))
 
 
+@pytest.mark.ci
 def test_a_small_fragment_waits_for_the_first_roster_of_a_large_one():
     async def scenario(swarm):
         while swarm.roster(1) is None:

@@ -54,7 +54,7 @@ def load(folder):
     return found.states[0]
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize("method", [PLAIN, FINE_TUNE, LOOKAHEAD], ids=["plain", "fine_tune", "lookahead"])
 def test_all_levels_reach_the_same_state(method, monkeypatch):
     monkeypatch.setattr("swarm.averaging.commits.context.ROUND_BUFFER_BYTES", 100)

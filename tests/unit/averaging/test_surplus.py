@@ -76,6 +76,7 @@ def test_surplus_peers_hand_in_their_work_leave_the_rounds_and_notice_the_end():
     play_run(scenario)
 
 
+@pytest.mark.ci
 def test_one_surplus_peer_catches_up_and_replaces_an_owner_who_is_gone():
     async def scenario(swarm):
         first, *others = sorted(surplus_peers(swarm), key=lambda peer: peer.id)
@@ -89,6 +90,7 @@ def test_one_surplus_peer_catches_up_and_replaces_an_owner_who_is_gone():
     play_run(scenario)
 
 
+@pytest.mark.ci
 def test_surplus_peer_warns_if_the_trainers_vanish_with_newer_weights():
     async def scenario(swarm):
         first = min(surplus_peers(swarm), key=lambda peer: peer.id)

@@ -135,7 +135,7 @@ def test_peers_that_come_and_go_read_distinct_rows(tmp_path, kind, ending, files
     assert len(set(read)) >= 0.98 * len(read)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize("row_format", ["chat", "p3"])
 def test_a_pass_has_all_rows_of_many_files_except_the_held_out_ones(tmp_path, row_format):
     write_corpus(tmp_path / "corpus", row_format, ".parquet", files=20, rows=1000)

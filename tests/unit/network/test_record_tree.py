@@ -86,7 +86,7 @@ def test_a_small_swarm_is_one_record_and_one_read() -> None:
     asyncio.run(scenario())
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", [0, 1])
 def test_sequential_joins_keep_records_small(seed: int) -> None:
     async def scenario() -> None:
@@ -169,6 +169,7 @@ def test_lone_peer_stays_at_the_root() -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.ci
 def test_strays_at_the_root_find_the_others_by_and_by() -> None:
     async def scenario() -> None:
         swarm = Swarm()

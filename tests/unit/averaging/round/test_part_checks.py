@@ -131,7 +131,7 @@ def shows_nothing(reducer):
     reducer.archive.answer = refuse
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize("lies", [weights_as_it_likes, invents_feedback, believes_two, shows_nothing])
 def test_reducer_that_invents_results_is_caught_and_excluded(make_world, lies):
     async def scenario():

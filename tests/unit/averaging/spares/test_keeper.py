@@ -418,6 +418,7 @@ def test_a_peer_that_lets_go_of_a_fragment_may_become_its_keeper(
     play(scenario())
 
 
+@pytest.mark.ci
 def test_large_copies_are_renewed_within_the_write_budget(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

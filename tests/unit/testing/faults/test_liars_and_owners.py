@@ -81,6 +81,7 @@ def test_a_rollback_that_was_signed_during_a_partition_holds_on_both_sides_of_an
     assert {line.split()[1][:2] for line in outcome.log if "discards its drift" in line} == {"p0", "p1", "p2"}
 
 
+@pytest.mark.ci
 def test_solo_training_after_a_crash_is_kept_despite_higher_credit_elsewhere() -> None:
     outcome = outcome_of(newest(Crash(16.5, 0, 0, 80.0), Cut(95.0, (0,), 10.0), peers=3, round_s=1.0))
     assert not outcome.problem and outcome.left_histories == 1

@@ -70,6 +70,7 @@ def test_a_founder_that_starts_before_its_network_rolls_nobody_back(kept_commits
     assert outcome.versions > kept_commits + AWAY_AT_S
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("kept_commits", "apart_s"), [(KEPT_COMMITS, 45.0), slow(RELEASED_KEPT_COMMITS, 850.0)])
 def test_both_sides_of_a_long_partition_come_together(kept_commits: int, apart_s: float) -> None:
     schedule = founded(Cut(AWAY_AT_S, (0,), apart_s), peers=3, kept_commits=kept_commits)

@@ -18,6 +18,7 @@ CROWDS, CROWD_GROUPS = 150, 10
 OLDER_FORMATS = range(*SPOKEN_FORMATS)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("group", seeds(GROUPS, always=1))
 def test_invariants_hold_under_every_schedule(group: int) -> None:
     for seed in range(group, COUNT, GROUPS):
