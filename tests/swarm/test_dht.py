@@ -41,6 +41,7 @@ def test_a_record_that_has_expired_by_the_readers_clock_hides_no_other(nets):
     assert ahead.run(ahead.dht.entries("key")) == {b.peer_id: "lasting"}
 
 
+@pytest.mark.ci
 def test_a_renewal_replaces_and_an_observer_only_reads(nets):
     ahead_s = 0
     one = nets.start("one", clock=lambda: time.time() + ahead_s)

@@ -79,6 +79,7 @@ def test_a_dht_whose_calls_have_all_timed_out_gives_no_count_and_recovers(nets, 
     until(lambda: counted() == 2, "one DHT again")
 
 
+@pytest.mark.ci
 def test_a_look_up_that_asked_nobody_has_no_answer_although_a_neighbour_appears(nets, monkeypatch):
     a = nets.start("a")
     get = a.dht._node.get
@@ -193,6 +194,7 @@ def test_peers_of_another_run_are_not_counted(nets):
     assert alive(a) == alive(b) == {} and b.peer_id not in a.directory._known
 
 
+@pytest.mark.ci
 def test_a_malformed_status_is_refused_and_changes_nothing(nets):
     a, b = nets.start("a"), nets.start("b")
     start_directory(a)

@@ -53,6 +53,7 @@ def in_a_run(nets, name, run=RUN, **more):
     return network
 
 
+@pytest.mark.ci
 def test_a_joiner_asks_its_initial_peers_whatever_strangers_have_written(nets):
     first = in_a_run(nets, "first")
     soon = time.time() + 60.5
@@ -161,6 +162,7 @@ def test_a_clock_that_is_10_s_off_is_named(nets, off_s, word):
     assert "timedatectl" in caught.value.do
 
 
+@pytest.mark.ci
 def test_clock_error_between_two_peers_blames_neither(nets, caplog):
     """One peer with a wrong clock keeps nobody out who finds its run. Who does not is told why that may be."""
     first = in_a_run(nets, "first", clock=lambda: time.time() - 3600)
@@ -184,6 +186,7 @@ def test_one_wrong_clock_among_others_is_outvoted(skews_s, accepted):
         join.check_clock(skews_s, is_last=True)
 
 
+@pytest.mark.ci
 def test_no_run_is_an_error_and_never_a_start(nets):
     first = nets.start("first")
     joiner = nets.start("joiner", initial_peers=first.maddrs)
@@ -326,6 +329,7 @@ def reach(network, peers, port):
     return network.run(reachability.ask(network.endpoint, peers, port=port)).reach
 
 
+@pytest.mark.ci
 def test_a_peer_that_listens_is_reachable(nets):
     one = nets.start("one")
     two = nets.start("two", initial_peers=one.maddrs)

@@ -117,6 +117,7 @@ def test_the_secret_key_does_not_stay_on_the_disk(nets, folder):
     assert [path for path in folder.rglob("*") if path.name == "key"] == []
 
 
+@pytest.mark.ci
 def test_a_daemon_that_dies_is_noticed_and_stop_still_works(nets, folder, caplog):
     network = nets.start("one")
     kill_daemon(network)
@@ -205,6 +206,7 @@ def test_many_callers_at_once_dial_once(nets):
     assert one.endpoint._dialling == {}
 
 
+@pytest.mark.ci
 def test_both_may_dial_at_the_same_time(nets):
     one, two = nets.start("one"), nets.start("two")
     for _ in range(3):
@@ -315,6 +317,7 @@ def test_a_peer_does_not_dial_itself(nets):
         one.run(one.endpoint.link_to(one.peer_id, maddrs=one.maddrs))
 
 
+@pytest.mark.ci
 def test_another_peer_at_the_address_is_not_taken_for_the_one_we_want(nets):
     one, two = nets.start("one"), nets.start("two")
     wanted = key("three").peer_id
@@ -322,6 +325,7 @@ def test_another_peer_at_the_address_is_not_taken_for_the_one_we_want(nets):
         one.run(one.endpoint.link_to(wanted, maddrs=[two.maddrs[0].replace(two.peer_id, wanted)]))
 
 
+@pytest.mark.ci
 def test_the_death_of_a_peer_ends_its_calls_at_once_and_is_told(nets):
     one, two = nets.start("one"), nets.start("two")
     closed, asked = [], []

@@ -102,6 +102,7 @@ def test_a_bad_run_file_is_named_before_anything_starts(
 # -- stated errors: the world is not as it should be --------------------------------------------------------------
 
 
+@pytest.mark.ci
 def test_unreachable_initial_peers_each_have_their_own_reason(run_peer: RunPeer, tmp_path: Path) -> None:
     file = tmp_path / "peer.yaml"
     file.write_text("join-timeout-s: 1\n")
@@ -152,6 +153,7 @@ def test_a_home_that_cannot_be_written(run_peer: RunPeer, tmp_path: Path, home: 
     assert (tmp_path / "file").read_text() == "mine"
 
 
+@pytest.mark.ci
 def test_a_home_in_use(run_peer: RunPeer, running: InProcessPeer) -> None:
     code, err = run_peer("--initial-peers", *running.maddrs, "--home", running.home.path)
     assert code == 1 and "is in use" in err and str(os.getpid()) in err

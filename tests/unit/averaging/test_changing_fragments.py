@@ -207,6 +207,7 @@ def test_a_kept_copy_that_is_old_is_brought_level(make_run: MakeRun, keys: list[
     play(scenario())
 
 
+@pytest.mark.ci
 def test_the_last_drift_of_a_fragment_goes_into_a_round_before_it_is_due(
     make_run: MakeRun, keys: list[Keypair]
 ) -> None:

@@ -82,7 +82,7 @@ def test_reducer_feedback_transmits_the_whole_average_eventually(bits: int) -> N
     assert float((true - told).norm() / true.norm()) < {1: 14e-3, 2: 9e-3}.get(bits, 3e-3)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize("bits", [2, 4])
 def test_feedback_on_both_sides_loses_nothing(bits: int) -> None:
     """Three senders and a reducer, few bits each way, as in a round: the sum of the averages is the true one."""
@@ -127,6 +127,7 @@ def test_the_reducer_keeps_the_old_feedback_until_it_is_told_otherwise() -> None
     assert one[0] == again[0] and torch.equal(one[1], again[1])
 
 
+@pytest.mark.ci
 def test_two_bits_both_ways_with_feedback_as_it_is_kept() -> None:
     """In a byte a value, at both sides (`QuantisedVector`). Of blocks of very different size, in a part with fine
     ones: what the averages say in all is within a round's worth of the truth after few rounds, and no further after

@@ -98,6 +98,7 @@ async def one_round(peers: list[Peer]) -> Commit | None:
     return commit
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("count", "values", "format"),
     [

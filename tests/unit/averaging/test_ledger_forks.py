@@ -93,6 +93,7 @@ def test_a_common_history_takes_nothing_back() -> None:
     assert peer.ledger.recent() == {"opening": 1}, "but there may be a third side"
 
 
+@pytest.mark.ci
 def test_ledger_keeps_a_bounded_number_of_commits() -> None:
     peer = Peer()
     for number in range(MAX_OWN_CONTRIBUTIONS + 5):

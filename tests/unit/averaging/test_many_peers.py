@@ -150,6 +150,7 @@ def test_fp32_and_a_plain_average_is_the_weighted_mean_of_the_working_weights(
             assert peer.ledger.pending_tokens == 0
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("bits", [4, slow(8)])
 def test_quantization_in_both_directions_loses_no_update(
     make_run: Callable[..., RunConfig], swarm_of: Callable[[int], list[Peer]], bits: int

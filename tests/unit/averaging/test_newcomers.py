@@ -35,6 +35,7 @@ def reducers_since(peer, version):
     return {commit.proposal.reducer_of(part) for commit in commits for part in commit.proposal.parts}
 
 
+@pytest.mark.ci
 def test_a_key_without_tokens_reduces_nothing():
     async def scenario(swarm):
         honest = await swarm.begin()
@@ -95,7 +96,7 @@ def test_one_token_contributors_neither_outvote_nor_displace_others():
     play_live(scenario)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize("join", ["open", "invite"])
 def test_a_lone_peer_is_joined_by_a_fast_one_and_slow_ones(join):
     async def scenario(swarm):

@@ -91,7 +91,7 @@ def held_by(peer: Peer, others: list[Peer]) -> int:
     return peer.averager.pending()[0] + sum(own)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(4, always=2))
 def test_two_that_stop_at_the_same_moment_make_one_version_of_what_they_have_left(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], seed: int
@@ -138,7 +138,7 @@ def test_without_faults_every_round_is_of_all(
     play(scenario())
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(21, always=3))
 def test_lost_and_late_messages_lose_nothing(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], seed: int
@@ -161,7 +161,7 @@ def test_lost_and_late_messages_lose_nothing(
     play(scenario())
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(24, always=4))
 def test_the_death_of_one_takes_no_more_than_what_it_held(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], seed: int
@@ -242,6 +242,7 @@ def test_every_peer_has_credit_for_what_it_has_trained_and_all_agree(
     play(scenario())
 
 
+@pytest.mark.ci
 def test_a_simulated_swarm_is_the_same_each_time(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair]
 ) -> None:

@@ -77,7 +77,7 @@ def write_file(path):
             file.write(content)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "names",
     [

@@ -214,6 +214,7 @@ def test_unreadable_file_is_explained(tmp_path: Path) -> None:
 # --- what is held out
 
 
+@pytest.mark.ci
 def test_held_out_is_disjoint_stable_and_of_the_right_size(tmp_path: Path) -> None:
     write_jsonl(tmp_path / "a.jsonl", [{"text": f"row {i}"} for i in range(5000)])
     data = DataConfig(files=[str(tmp_path / "a.jsonl")], held_out_percent=4.0)

@@ -160,7 +160,7 @@ def topics_in(texts):
     return set(re.findall("[A-P]", "".join(texts)))
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize("ending", [".jsonl.gz", ".jsonl", ".parquet"])
 def test_every_block_and_the_validation_data_mix_large_shards(tmp_path, monkeypatch, ending):
     monkeypatch.setattr(block_layout, "BLOCK_BYTES", 2**14)

@@ -107,7 +107,7 @@ def test_warnings_about_skipped_rows_back_off(tmp_path: Path) -> None:
     assert [text.partition(": ")[0] for text in warnings] == ["left out 1 of 20 rows", "left out 10 of 200 rows"]
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize("streaming", [False, True])
 @pytest.mark.parametrize("damage", ["cut", "page", "schema"])
 def test_one_bad_file_does_not_stop_the_others(damage: str, streaming: bool, tmp_path: Path) -> None:

@@ -154,7 +154,7 @@ def check_agreement(home, store, run):
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("count", [30, pytest.param(500, marks=pytest.mark.ci)])
+@pytest.mark.parametrize("count", [30, 500])
 def test_status_runs_export_start_and_the_mailbox_agree_on_random_folders(weights, tmp_path, monkeypatch, count):
     monkeypatch.setattr(global_weights, "_unloaded", lambda *_, **__: weights.held)  # building it takes longest
     seen = collections.Counter()

@@ -84,6 +84,7 @@ def test_a_model_that_is_loaded_a_fragment_at_a_time_has_the_same_losses():
     assert [score.name for score in card.scores] == ["answers right", "pairs ranked right", "loss"]
 
 
+@pytest.mark.ci
 def test_short_rows_share_forward_passes_and_keep_their_own_losses():
     model, dataset = LocalModel(trained_model(run_of("dpo")).model), dataset_of(pairs(12))
     passes = []

@@ -262,6 +262,7 @@ def test_the_best_checkpoint_survives_a_restart_and_a_change_of_the_text(tmp_pat
     assert after.held_out != before.held_out and [one.swarm_tokens for one in after.curve] == [10_000, 40_000]
 
 
+@pytest.mark.ci
 def test_after_ctrl_c_in_the_last_measurement_close_waits_for_its_thread(tmp_path, monkeypatch):
     """A process that exits while a thread is inside torch aborts."""
     steps = []

@@ -110,6 +110,7 @@ def test_sequential_joins_keep_records_small(seed: int) -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.ci
 def test_many_at_the_same_moment_spread_out_by_themselves() -> None:
     async def scenario() -> None:
         swarm = Swarm()
@@ -123,6 +124,7 @@ def test_many_at_the_same_moment_spread_out_by_themselves() -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.ci
 def test_a_newcomer_finds_its_neighbours_under_an_empty_root() -> None:
     async def scenario() -> None:
         swarm = Swarm()
@@ -140,6 +142,7 @@ def test_a_newcomer_finds_its_neighbours_under_an_empty_root() -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.ci
 def test_records_merge_when_the_swarm_shrinks() -> None:
     async def scenario() -> None:
         swarm = Swarm()

@@ -112,6 +112,7 @@ def test_a_new_peer_that_invents_gradients_is_caught_at_once(sends_numbers: bool
     play(scenario())
 
 
+@pytest.mark.ci
 def test_the_gradients_of_checks_do_not_count() -> None:
     texts = microbatches(30, seed=2)
     wanted, _ = in_one_process(3, texts)

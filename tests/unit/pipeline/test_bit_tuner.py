@@ -102,6 +102,7 @@ def test_stages_choose_their_bits(wide_toy, monkeypatch, options, weight_std, ex
     play(scenario())
 
 
+@pytest.mark.ci
 def test_spot_checks_catch_only_the_liar_with_four_bits(wide_toy):
     async def scenario():
         world = slow_world(2)

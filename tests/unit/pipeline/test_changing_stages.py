@@ -46,7 +46,7 @@ async def go_to(peer: Peer, first: int, end: int) -> None:
     say(peer, first, end)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(6, always=2))
 def test_peers_that_move_all_the_time_lose_nothing_and_count_nothing_twice(seed: int) -> None:
     """Every fragment has a holder that stays, as placement sees to; three others never rest."""

@@ -116,7 +116,7 @@ def test_activations_cross_each_link_once_each_way() -> None:
     play(scenario())
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize(("bits", "back_bits", "error"), [(8, 8, 0.02), (4, 8, 0.25), (32, 32, 1e-5)])
 def test_fewer_bits_forward_cost_little_and_carry_less(bits: Bits, back_bits: Bits, error: float) -> None:
     texts = microbatches(30, seed=14, sequences=8)

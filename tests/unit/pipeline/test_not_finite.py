@@ -88,6 +88,7 @@ def test_non_finite_microbatch_is_skipped_by_all_stages(stages: Stages, what: st
     play(scenario())
 
 
+@pytest.mark.ci
 def test_origin_warns_at_intervals() -> None:
     async def scenario() -> None:
         world = World(4, seed=2)

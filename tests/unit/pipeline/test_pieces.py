@@ -184,6 +184,7 @@ def test_gradients_wait_for_a_slow_origin_until_it_begins_another_step(monkeypat
     play(scenario())
 
 
+@pytest.mark.ci
 def test_two_holders_of_a_stage_step_only_between_the_steps_of_the_origin(monkeypatch) -> None:
     monkeypatch.setattr(chains, "Toy", Looking)
 

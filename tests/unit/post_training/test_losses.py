@@ -154,7 +154,7 @@ def test_a_model_without_positions_is_refused():
         TrainingStep(held.stage, held.fragments, run)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize("config", [LLAMA, GPTJ, *OTHER_KINDS], ids=family)
 @pytest.mark.parametrize("prompts", [PROMPTS, PROMPTS[:3], PROMPTS[:1]], ids=["different", "shared", "one"])
 def test_cached_sampling_has_the_probabilities_of_the_plain_model(config, prompts):

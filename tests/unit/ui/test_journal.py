@@ -131,6 +131,7 @@ def test_a_line_is_valid_json_whatever_the_numbers_and_names(run):
     assert json.loads(line)["text"] == run.EVIL + "\u2028"
 
 
+@pytest.mark.ci
 def test_journal_stays_within_its_limit_and_covers_the_whole_run(tmp_path, run, warnings, monkeypatch):
     monkeypatch.setattr(journal_module, "MAX_JOURNAL_BYTES", 100_000)
     path, seconds = tmp_path / "events.jsonl", itertools.count()

@@ -92,6 +92,7 @@ def test_a_peer_with_long_inner_steps_is_in_rounds_though_all_others_are_quick(r
     run_scenario(scenario)
 
 
+@pytest.mark.ci
 def test_silent_peer_does_not_extend_the_deadline(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         await rounds(peers, 4)
@@ -107,6 +108,7 @@ def test_silent_peer_does_not_extend_the_deadline(run_scenario: RunScenario) -> 
     run_scenario(scenario)
 
 
+@pytest.mark.ci
 def test_broken_promises_extend_the_deadline_only_a_few_times(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         await rounds(peers, 4)

@@ -151,6 +151,7 @@ async def settled(peers: list[Peer]) -> None:
     await asyncio.sleep(30)
 
 
+@pytest.mark.ci
 def test_middle_fragment_is_rebuilt_with_a_warning(make_run: MakeRun, keys: list[Keypair]) -> None:
     async def scenario() -> None:
         world, peers = make_swarm(make_run, keys, ((0,), (1,), (2,)), seed=1)

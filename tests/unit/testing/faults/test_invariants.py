@@ -39,6 +39,7 @@ PARTED = Schedule(**{**vars(CALM), "faults": (Cut(4.0, (0,), 30.0),)})
 TWICE = Schedule(**{**vars(CALM), "twice": 0.5, "delay_s": 0.5, "every_s": (0.2,) * 3})
 
 
+@pytest.mark.ci
 def test_without_a_bug_all_holds() -> None:
     for schedule in (CALM, PARTED, TWICE):
         outcome = outcome_of(schedule)

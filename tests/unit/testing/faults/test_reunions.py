@@ -68,6 +68,7 @@ def test_a_short_absence_loses_nothing():
     assert outcome.tokens_lost == 0 and not outcome.warnings
 
 
+@pytest.mark.ci
 def test_the_larger_side_takes_a_finished_model_unchanged():
     assert movers(play(FINISHED_BY_A_FRIEND)) == {"p1", "p2", "p3"}
 

@@ -101,6 +101,7 @@ def check_figures(outcome: Outcome) -> None:
     assert outcome.tokens_lost <= outcome.tokens_stale or deadly or parted or outcome.left_histories
 
 
+@pytest.mark.ci
 def test_outcome_is_deterministic_for_a_seed() -> None:
     one, other = (outcome_of(draw(38)) for _ in range(2))
     assert one.log == other.log and len(one.log) > 10

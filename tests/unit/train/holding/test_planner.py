@@ -105,6 +105,7 @@ def test_requested_fragments_that_do_not_fit_are_refused() -> None:
     assert "global weights and momentum" in caught.value.why and "--max-memory" in caught.value.do
 
 
+@pytest.mark.ci
 def test_with_little_room_it_takes_as_many_as_fit_and_never_more_than_its_memory() -> None:
     counts = []
     for megabytes in (140, 170, 200, 250, 1000):
@@ -147,6 +148,7 @@ def test_statuses_that_make_no_sense_do_not_count() -> None:
     assert first <= 0 < end
 
 
+@pytest.mark.ci
 def test_arriving_peers_count_and_leaving_peers_do_not() -> None:
     coming = holding(0, 0).model_copy(update={"serving": None, "target": [0, 3]})
     first, end = place({"coming": coming, "a": holding(3, 4), "b": holding(4, 5)}, **with_room(170)).fragment_span
@@ -234,6 +236,7 @@ def test_precision_is_reduced_last() -> None:
     assert seen[0] == (False, 32, -2) and seen[2][:2] == (False, 32)
 
 
+@pytest.mark.ci
 def test_fewer_bits_where_only_they_fit(monkeypatch) -> None:
     """A model of so many parameters that a byte each matters more than bitsandbytes' own memory."""
     wide = RunConfig(

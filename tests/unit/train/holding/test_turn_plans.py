@@ -56,7 +56,7 @@ def plans_for(name, gpu_gb, main_gb, *, is_long=False, lora=None):
     return found.holding_plans
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.ci
 @pytest.mark.parametrize("is_long", [False, True])
 @pytest.mark.parametrize(
     "name, gpu_gb, main_gb, bits", [("GPT-J", 12, 32, 0), slow("SmolLM2-1.7B", 8, 12, 8), slow("Llama-3-8B", 24, 64, 8)]

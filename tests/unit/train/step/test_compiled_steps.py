@@ -136,6 +136,7 @@ def test_a_wrong_gradient_of_queries_or_keys_is_found(machine, monkeypatch, fact
     assert "in one matrix" in machine.said[-1].text
 
 
+@pytest.mark.ci
 def test_dense_and_lazy_masks_each_get_a_trial(machine):
     machine.train(batches=[PACKED[0], Batch(TOKENS, (((0, 16),) * 32,))] * 2)
     assert [text.split()[0] for text in machine.said if "microbatches" in text] == ["packed", "masked"]
