@@ -47,7 +47,10 @@ def plan_disk(
     bits = policy.round_bits(run, 0, alone=num_peers == 1)
     results = [layout.usual_bytes(bits) for layout in layouts]
     feedback = values // num_peers if num_peers > 1 else 0
-    lasting = max(0.0, sum(results) + feedback - retention.kept_bytes_per_value * values)
+    # During a round, the buffer holds both the previous and the new copy of what is kept for that fragment.
+    in_round = max((layout.numel for layout in layouts), default=0) / max(1, values)
+    buffered = retention.kept_bytes_per_value * values / (1 + in_round)
+    lasting = max(0.0, sum(results) + feedback - buffered)
     # A round also holds its results as they arrive, and the others' contributions to this peer's parts.
     transient = [max(0.0, size * (2 - 1 / num_peers) - ROUND_BUFFER_BYTES) for size in results]
     intervals = 2 if num_peers > 1 else 1  # see averaging/state/common_versions.py

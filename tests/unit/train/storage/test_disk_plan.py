@@ -24,6 +24,16 @@ def test_gpt_j_writes_at_most_300_gb_a_day_at_20_mbit(method, peers):
     assert plan_disk(run, GPT_J, BUFFERED_FILE_RETENTION, rounds_per_day=rounds, num_peers=peers).daily_bytes < 300e9
 
 
+@pytest.mark.parametrize(("num_fragments", "saved_per_value"), [(1, 0.375), (2, 0.5), (4, 0.6)])
+def test_the_fragment_in_a_round_takes_twice_its_share_of_the_buffer(num_fragments, saved_per_value):
+    layouts = GPT_J[1 : 1 + num_fragments]
+    unbuffered, buffered = (
+        plan_disk(run_of("fine_tune@8"), layouts, retention, rounds_per_day=1, num_peers=2).daily_bytes
+        for retention in (FILE_RETENTION, BUFFERED_FILE_RETENTION)
+    )
+    assert unbuffered - buffered == pytest.approx(saved_per_value * sum(layout.numel for layout in layouts))
+
+
 def test_a_small_model_writes_only_its_checkpoints():
     assert plan_disk(run_of("lookahead@8"), GPT_J[1:2], FULL_RETENTION, rounds_per_day=1000).daily_bytes == 20e9
 
