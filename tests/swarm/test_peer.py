@@ -254,7 +254,8 @@ def test_until_tokens_all_leave_with_the_same_weights(folder: Path) -> None:
         swarm.start_peer("--new-swarm", "--run", str(run), "--listen", place, *until)
         for _ in range(2):
             swarm.start_peer("--initial-peers", f"{place}/p2p/{peer_id}", *until)
-        swarm.wait_for(lambda: not swarm.running(), timeout_s=2 * START_S, what="60,000 tokens")
+        # Training and three final validations keep two idle cores busy for most of a minute.
+        swarm.wait_for(lambda: not swarm.running(), timeout_s=4 * START_S, what="60,000 tokens")
         while swarm.pump():
             pass
         assert [peer.process.returncode for peer in swarm.peers] == [0, 0, 0]
