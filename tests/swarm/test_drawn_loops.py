@@ -54,7 +54,9 @@ def test_two_peers_end_with_equal_models(seed, folder):
     owner, friend = Loop(draw(seed)), Loop(draw(seed))
     untrained = owner.loss()
     with owner.wrap(folder / "a") as first, friend.wrap(folder / "b", join=first.invite()) as second:
-        train_in_rounds([owner, friend], [12, 24])
+        # Steps that miss a round are added to the next one. Twelve of them would repeat most of this task's descent,
+        # so that the final loss would depend on the timing of the rounds.
+        train_in_rounds([owner, friend], range(4, 25, 4))
         # accelerate's state is global, so only one thread may train
         with ThreadPoolExecutor() as pool:
             waiting = pool.submit(second.finish, wait=True)
