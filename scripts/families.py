@@ -1,15 +1,17 @@
 #!/usr/bin/env python3
 """What works with which model family: tries every causal LM that transformers has, in a tiny config.
 
-    scripts/families.py                     writes swarm/model/families.json and docs/reference/model-families.md
+    scripts/families.py                     writes scripts/families.json and docs/reference/model-families.md
     scripts/families.py NAME ...            tries some, and says why something does not work
     scripts/families.py --update NAME ...   also writes the results of these
+    scripts/families.py --published [NAME ...]
+                                            the same for published configs, with real peers
 
-scripts/family_trials.py has the trials of full training, LoRA, chats, stages and export, and needs PEFT. The checks
-here find out what a family computes under a mask. It works if three chained stages give the logits and gradients of the
-whole model to the last bit, and so does one stage that is entered and left at the same blocks. With a prefix: also
-under a 4D mask that lets the first tokens see each other. Packed: with masks and positions of segments, each is
-computed as it would be alone.
+scripts/family_trials.py has the trials of full training, LoRA, chats, stages and export, and needs PEFT. Those of
+published configs are in scripts/published_trials.py. The checks here find out what a family computes under a mask.
+It works if three chained stages give the logits and gradients of the whole model to the last bit, and so does one stage
+that is entered and left at the same blocks. With a prefix: also under a 4D mask that lets the first tokens see each
+other. Packed: with masks and positions of segments, each is computed as it would be alone.
 """
 
 from __future__ import annotations
@@ -24,8 +26,10 @@ import warnings
 from pathlib import Path
 from typing import Any
 
+import published_configs
+
 ROOT = Path(__file__).resolve().parent.parent
-RESULTS = ROOT / "swarm" / "model" / "families.json"
+RESULTS = ROOT / "scripts" / "families.json"
 PAGE = ROOT / "docs" / "reference" / "model-families.md"
 
 BLOCKS = 4
@@ -40,6 +44,7 @@ SUPPORT = {
 }
 """what a family supports, as in families.json -> what is printed; each includes those after it"""
 TRIALS, UNTRIED = ("full", "lora", "chats", "stages", "export"), "untried"
+PUBLISHED_TRIALS = ("whole", "turns", "stages", "peer")
 MAX_PARAMETERS = 20_000_000
 SIZES: dict[str, Any] = {
     **dict.fromkeys(("num_hidden_layers", "n_layer", "n_layers", "num_layers"), BLOCKS),
@@ -291,18 +296,32 @@ def failed_trials(name: str) -> dict[str, str]:
     """Trial -> its error, of those in `TRIALS` that the family fails; only `UNTRIED` if it has no tiny checkpoint."""
     import family_trials
 
-    failed = {}
     with tempfile.TemporaryDirectory() as folder:
         try:
             model = make_checkpoint(name, vocab_size=family_trials.VOCABULARY, **PUBLISHED.get(name, {}))
             trials = family_trials.Trials(model, Path(folder))
         except Exception as error:
             return {UNTRIED: f"{type(error).__name__}: {error}"}
-        for trial in TRIALS:
-            try:
-                getattr(trials, trial)()
-            except Exception as error:
-                failed[trial] = f"{type(error).__name__}: {getattr(error, 'summary', error)}"
+        return _failures(trials, TRIALS)
+
+
+def failed_published_trials(name: str, other_transformers: str | None = None) -> dict[str, str]:
+    """The same for a published config, with `PUBLISHED_TRIALS`."""
+    from published_trials import PublishedTrials
+
+    with tempfile.TemporaryDirectory() as folder:
+        options = {"is_full": name in published_configs.TRAINED_IN_FULL, "other_transformers": other_transformers}
+        trials = PublishedTrials(published_configs.PUBLISHED[name], Path(folder), **options)
+        return _failures(trials, PUBLISHED_TRIALS)
+
+
+def _failures(trials: Any, names: tuple[str, ...]) -> dict[str, str]:
+    failed = {}
+    for trial in names:
+        try:
+            getattr(trials, trial)()
+        except Exception as error:
+            failed[trial] = f"{type(error).__name__}: {getattr(error, 'summary', error)}"
     return failed
 
 
@@ -310,6 +329,10 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("names", nargs="*", metavar="NAME", help="as in config.json's model_type (all)")
     parser.add_argument("--update", action="store_true", help="write the results of the named families")
+    parser.add_argument("--published", action="store_true", help="try the configs of scripts/published_configs.py")
+    parser.add_argument(
+        "--transformers", metavar="DIR", help="with --published: a folder with another release, which reads the exports"
+    )
     options = parser.parse_args()
     warnings.simplefilter("ignore")
     import transformers
@@ -317,14 +340,19 @@ def main() -> int:
 
     logging.set_verbosity_error()
     logging.disable_progress_bar()
-    results = {"failed": {}, **json.loads(RESULTS.read_text(encoding="utf-8"))}
+    results = {"failed": {}, "published": {}, **json.loads(RESULTS.read_text(encoding="utf-8"))}
     results["transformers"], is_written = transformers.__version__, options.update or not options.names
     for key in ("support", "failed"):
         results[key] = {name: results[key][name] for name in names() if name in results[key]}
-    for name in options.names or names():
-        (support, why), failed = verdict(name), failed_trials(name)
-        results["support"][name], results["failed"][name] = support, " ".join(failed)
-        print(f"{name}: {SUPPORT[support]}" + (f" ({' '.join(why.split())[:160]})" if why else ""), flush=True)
+    for name in options.names or (published_configs.PUBLISHED if options.published else names()):
+        if options.published:
+            failed = failed_published_trials(name, options.transformers)
+            results["published"][name] = " ".join(failed)
+            print(f"{name}: {len(PUBLISHED_TRIALS) - len(failed)} of {len(PUBLISHED_TRIALS)} trials", flush=True)
+        else:
+            (support, why), failed = verdict(name), failed_trials(name)
+            results["support"][name], results["failed"][name] = support, " ".join(failed)
+            print(f"{name}: {SUPPORT[support]}" + (f" ({' '.join(why.split())[:160]})" if why else ""), flush=True)
         for trial, error in failed.items():
             print(f"  {trial}: {' '.join(error.split())[:200]}", flush=True)
         if is_written:  # after each, so that --update can finish what was interrupted
@@ -339,22 +367,54 @@ def page(results: dict[str, Any]) -> str:
     """The page of the manual."""
     failed = {name: trials.split() for name, trials in sorted(results["failed"].items())}
     listed = [name for name, trials in failed.items() if not {UNTRIED, "full"} & set(trials)]
+    families_of = {
+        model: (values["model_type"], values.get("text_config", values)["model_type"])
+        for model, values in published_configs.PUBLISHED.items()
+        if model in results["published"]
+    }
 
     def row(name: str) -> str:
         is_packed = results["support"][name] == "packed" and name not in PUBLISHED
         cells = {trial: "no" if trial in failed[name] else "yes" for trial in TRIALS}
         if cells["chats"] == "yes" and not is_packed:
             cells["chats"] = "unpacked"
-        return f"| `{name}` | {' | '.join(cells.values())} | {'yes' if is_packed else 'no'} |"
+        models = ", ".join(model for model, types in families_of.items() if name in types)
+        return f"| `{name}` | {' | '.join(cells.values())} | {'yes' if is_packed else 'no'} | {models} |"
+
+    def published_row(model: str) -> str:
+        cells = ("no" if trial in results["published"][model].split() else "yes" for trial in PUBLISHED_TRIALS)
+        trained = "all weights" if model in published_configs.TRAINED_IN_FULL else "LoRA"
+        return f"| {model} | `{families_of[model][0]}` | {' | '.join(cells)} | {trained} |"
 
     def named(trial: str) -> str:
         return ", ".join(f"`{name}`" for name, trials in failed.items() if trial in trials) or "none"
 
     rows, complete = "\n".join(map(row, listed)), sum(not failed[name] for name in listed)
+    published_rows = "\n".join(map(published_row, families_of))
     return f"""# Model families
 
-`scripts/families.py` writes this page. It tries the {len(failed)} causal language models of transformers \
-{results["transformers"]} in a tiny size:
+`scripts/families.py` writes this page.
+
+## Published configs
+
+These configs were tried with their real depth, multipliers, towers and storage format, in a narrow size and with random
+weights (`--published`). Plain transformers in fp32 is the reference, and the tolerance is 1e-3.
+
+| column | trial |
+|---|---|
+| whole, turns, stages | A training step on packed texts has the reference's logits, loss and gradients |
+| peer | A real peer starts, validates, resumes and exports. The export has the loss that the peer reported |
+
+A model whose layers share keys and values, as those of Gemma 4 E2B do, cannot be cut, so it cannot take turns either.
+
+| model | `model_type` | whole | turns | stages | peer | the peer trained |
+|---|---|---|---|---|---|---|
+{published_rows}
+
+## All families
+
+The script tries the {len(failed)} causal language models of transformers \
+{results["transformers"]} in a tiny default config, without real peers:
 {len(listed)} can be trained, and {complete} pass all trials.
 
 | column | trial, with a relative tolerance of 1e-4 in fp32 |
@@ -365,13 +425,14 @@ def page(results: dict[str, Any]) -> str:
 | stages | Two stages, each read by itself, give the logits and the loss of the whole model |
 | export | A peer without the model's folder exports the untrained run, with the logits and all values of its base |
 | prefixes | The tokens of a prompt can see each other, which the objectives `prefix`, `ul2` and `ul2r` need |
+| published | The configs of this family that were tried above, with real peers |
 
 A config can need more than its family's tiny one. With convolutional or linear-attention layers, or with a sliding
 window shorter than a row, texts are unpacked and prefixes are refused. So each new run begins with a
 [trial step](../run-config.md#pretrained-models-and-lora) of its own architecture.
 
-| `model_type` | full | LoRA | chats | stages | export | prefixes |
-|---|---|---|---|---|---|---|
+| `model_type` | full | LoRA | chats | stages | export | prefixes | published |
+|---|---|---|---|---|---|---|---|
 {rows}
 
 These fail the trial of full training: {named("full")}.

@@ -131,6 +131,8 @@ class Progress(Event):
     daily_bytes: int = 0
     """Bytes sent per day, as measured after 30 minutes with other peers. Until then, a forecast for the rounds of four
     peers like this one"""
+    phase: str = ""
+    """Such as `phase 1 of 2: ul2r`; empty in a run with one phase"""
 
 
 @dataclass(frozen=True)

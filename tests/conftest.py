@@ -1,11 +1,11 @@
 """For all tests: one torch thread a worker, and nothing that a test started outlives it (I7)."""
 
+import collections
 import functools
 import gc
 import logging
 import os
 import signal
-import subprocess
 import sys
 import tempfile
 import time
@@ -13,6 +13,7 @@ from pathlib import Path
 from unittest import mock
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # before torch is imported: several workers share the cores
+os.environ.update(GOMAXPROCS="1", GOGC="400")  # saves a third of the second that each p2pd takes to start
 os.environ["SWARM_MDNS"] = "off"  # multicast must not leave this machine; the lab turns it on in its namespaces
 # Printed commands depend on whether the environment is active.
 os.environ["PATH"] = os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path()])
@@ -21,8 +22,7 @@ import psutil
 import pytest
 
 import swarm.network  # noqa: F401  # on Windows, tests can import hivemind only after this
-from tests import rotation
-from tests.warm_python import serving
+from tests.warm_python import serving, warm_starts
 
 OURS = ("p2pd", "watchdog.py")
 GONE_S = 10.0
@@ -51,15 +51,20 @@ def pytest_configure(config):
     # A script's background job ignores SIGINT, and so would the commands in which tests press Ctrl+C.
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
-    config.addinivalue_line("markers", "repeats_in_ci: the first case is a quick test, and the others are marked ci")
-    config.addinivalue_line("markers", "rotating: a slow test or an experiment that has no fixed case in CI")
-    config.addinivalue_line("markers", "current_share: a rotating case that CI runs for this commit")
-    config.addinivalue_line("markers", "other_share: one that CI runs for other commits (tests/rotation.py)")
 
 
-def pytest_report_header():
-    share = rotation.current_share()
-    return f"share of the slow tests in CI: {rotation.SHARE_VARIABLE}={'all' if share is None else share}"
+def pytest_terminal_summary(terminalreporter, config):
+    """`--durations` also lists the slowest files."""
+    if not config.option.durations:
+        return
+    seconds = collections.Counter()
+    for reports in terminalreporter.stats.values():
+        for report in reports:
+            if isinstance(report, pytest.TestReport):
+                seconds[report.fspath] += report.duration
+    terminalreporter.section("slowest files")
+    for path, taken_s in seconds.most_common(config.option.durations):
+        terminalreporter.line(f"{taken_s:.0f}s {path}")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -80,8 +85,13 @@ def pytest_collection_modifyitems(config, items):
     if worker_of(config):
         # All workers need the same order. If the tests that fork are adjacent, only one worker starts a fork server.
         items.sort(key=lambda item: (not hasattr(item.module, "Forked"), item.path))
-    rotation.mark_repeats(items)
-    rotation.mark_share(items, rotation.current_share())
+    has_quick_case = set()
+    for item in items:
+        if item.get_closest_marker("slow_repeats") and not item.get_closest_marker("slow"):
+            function = item.nodeid.partition("[")[0]
+            if function in has_quick_case:
+                item.add_marker("slow")
+            has_quick_case.add(function)
 
 
 def pytest_collectstart():
@@ -166,17 +176,10 @@ def warm_executable():
         yield executable
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def warm_python(warm_executable):
-    """The modules, programs and scripts that these tests start need not import torch (tests/warm_python.py)."""
-    start = subprocess.Popen.__init__
-
-    def start_warm(process, args, *more, **options):
-        if args[0] == sys.executable and (args[1] in ("-m", "-c") or str(args[1]).endswith(".py")):
-            options["executable"] = warm_executable
-        start(process, args, *more, **options)
-
-    with mock.patch.object(subprocess.Popen, "__init__", start_warm):
+    """The modules, programs and scripts that this test starts need not import torch (tests/warm_python.py)."""
+    with warm_starts(warm_executable):
         yield
 
 

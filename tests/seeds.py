@@ -1,18 +1,13 @@
-"""What a test is tried with: a few seeds and values for each run of the tests, all for the run that takes its time."""
+"""Marks single cases of a test as slow."""
 
 import pytest
 
 
 def slow(*values):
-    """One set of parameters that is left to the slow run."""
+    """One set of parameters that the quick tests leave out."""
     return pytest.param(*values, marks=pytest.mark.slow)
 
 
 def some(values, *, always):
-    """Of a parameter: the first `always` values for each run, the others for the slow one."""
+    """Of a parameter: the first `always` values are quick tests, and the others slow ones."""
     return [value if number < always else slow(value) for number, value in enumerate(values)]
-
-
-def seeds(count, *, always):
-    """0 to `count` - 1; from `always` on they are marked slow."""
-    return some(range(count), always=always)

@@ -224,7 +224,7 @@ print(optimizer.position, sorted({"transformers", "peft", "datasets"} & set(sys.
 """
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_plain_loop_completes_a_run_without_importing_transformers(tmp_path):
     done = subprocess.run([sys.executable, "-c", PLAIN_LOOP, tmp_path], capture_output=True, text=True, cwd=ROOT)
     assert done.stdout == "8 []\n", done.stderr
@@ -310,3 +310,11 @@ def test_only_the_store_names_the_files_of_a_run():
     found = trees_with(rf"""["'/}}]({names})["'/{{]""")
     outside = {path: tree for path, tree in found.items() if path.parent != ROOT / "swarm/host/store"}
     assert [(name_of(path), name) for path, tree in outside.items() for name in stored_names_in(tree)] == []
+
+
+def test_simulated_code_has_neither_a_clock_nor_randomness_of_its_own():
+    """Otherwise a seed would not fix the outcome of a simulation. Use the loop's time and `Context.chance`."""
+    folders = [ROOT / "swarm" / name for name in ("averaging", "testing/faults", "testing/large", "testing/week")]
+    leak = re.compile(r"^(?:import|from) (?:time|datetime)\b|\brandom\.(?:[a-z]+\(|Random\(\))", re.MULTILINE)
+    texts = {path: text for path, text in PACKAGE.items() if any(map(path.is_relative_to, folders))}
+    assert [(name_of(path), found) for path, text in texts.items() for found in leak.findall(text)] == []

@@ -135,7 +135,8 @@ def test_the_examples_are_run_configs():
     wholes = [document for document in documents if "name" in document]
     assert [document["name"] for document in wholes] == ["letters", "assistant", "tasks-and-text"]
     for document in documents:  # one without a name is a part
-        run = run_from_dict({"format": 3, **({} if "name" in document else wholes[0]), **document}, origin="docs")
+        oldest = 9 if "fill_rows" in str(document) else 3
+        run = run_from_dict({"format": oldest, **({} if "name" in document else wholes[0]), **document}, origin="docs")
         assert run.run_id.startswith(f"{run.name}-")
 
 

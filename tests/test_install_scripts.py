@@ -160,7 +160,7 @@ def test_unsupported_systems_are_refused(machine, system, words):
     assert words in machine.run("install", code=1) and not machine.installed
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("command", [("install", "--light"), ("setup", "light")])
 def test_apple_silicon_gets_the_default_build_and_bitsandbytes(machine, command):
     machine.program("uname", "echo Darwin")
@@ -170,7 +170,7 @@ def test_apple_silicon_gets_the_default_build_and_bitsandbytes(machine, command)
     assert machine.installed["torch"] == "2.13.0" and "bitsandbytes" in machine.installed
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("kind", ["folder", "wheel", "git"])
 def test_install_uses_the_pins_of_its_source_and_joins(machine, kind):
     if kind == "git":
@@ -182,7 +182,7 @@ def test_install_uses_the_pins_of_its_source_and_joins(machine, kind):
     assert machine.installed == {"swarm_train": "1.0", "hivemind": "1.0", "torch": "2.13.0+cpu", "pip": "2.0"}
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     "source, url",
     [
@@ -218,7 +218,7 @@ def test_a_failed_installation_does_not_join(machine):
     assert "installing failed" in output and "hivemind" in output and "swarm join" not in output
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("script", ["install", "setup"])
 def test_without_a_supported_python_the_advice_works(machine, script):
     machine.python.unlink()
@@ -244,7 +244,7 @@ def test_the_configuration_of_pip_is_used(machine):
     assert machine.installed == expected
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("before, after", [("2.14.1+own", "2.14.1+own"), ("2.12.0+own", "2.13.0+rocm7.2")])
 def test_setup_chooses_the_build_again_only_if_the_installed_version_is_not_allowed(machine, before, after):
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", machine.home / "venv"], check=True)
@@ -256,7 +256,7 @@ def test_setup_chooses_the_build_again_only_if_the_installed_version_is_not_allo
     assert machine.installed["torch"] == after and "bitsandbytes" in machine.installed
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("command, prefix", [("start", []), ("join", ["all"])])
 def test_start_and_join_install_once_and_run_in_the_callers_folder(machine, command, prefix):
     first, second = (machine.run(command, *prefix, "--name", "ada") for _ in range(2))
@@ -264,7 +264,7 @@ def test_start_and_join_install_once_and_run_in_the_callers_folder(machine, comm
     assert ("datasets" in machine.installed) == bool(prefix)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_setup_tries_the_gpu_build_again_until_its_index_has_it(machine):
     machine.add_cards([RADEON])
     assert "--torch default" in machine.run("install", "--torch", "rocm7.2", code=1)
@@ -275,7 +275,7 @@ def test_setup_tries_the_gpu_build_again_until_its_index_has_it(machine):
     assert machine.installed["torch"] == "2.13.0+rocm7.2" and machine.run("setup", "light") == ""
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("place", [[], ["--venv", "venv"]])
 def test_installing_again_replaces_another_build_of_torch(machine, place):
     machine.publish("builds", "torch", "2.13.0+cpu")
@@ -284,7 +284,7 @@ def test_installing_again_replaces_another_build_of_torch(machine, place):
         assert machine.installed["torch"] == version
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("script", ["install", "setup"])
 def test_llguidance_is_the_newest_wheel_up_to_its_pin(machine, script):
     make_wheel(machine.home / "index/hivemind", "hivemind", "1.0", metadata="Requires-Dist: llguidance\n")

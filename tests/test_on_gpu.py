@@ -13,11 +13,10 @@ pytestmark = pytest.mark.skipif(bool(why_unavailable()), reason=why_unavailable(
 
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("kind", ["cuda", "mps", "xpu"])
-@pytest.mark.ci
-@pytest.mark.current_share  # the process selects its own part of each share
+@pytest.mark.slow
 def test_gpu_tests_pass_on_the_stand_in(kind):
     done = subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-m", "not other_share", "tests/gpu"],
+        [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-m", "", "tests/gpu"],
         cwd=Path(__file__).parent.parent,
         env=StandIn(kind).environment(),
         capture_output=True,

@@ -8,7 +8,7 @@ import pytest
 from tests.compat.released import run_in
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("warm_python")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("warm_python")]
 
 
 @pytest.mark.parametrize("arguments", [["-m", "swarm"], ["-c", "import swarm.__main__"], ["swarm/__main__.py"]])

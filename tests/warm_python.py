@@ -2,8 +2,9 @@
 
 These imports take longer than most programs that tests start. A server imports them once, and forks each program. The
 process that the test has started passes its streams, environment and signals to the fork, and exits with its code.
-Unlike swarm/testing/forked.py, the server imports nothing of swarm, so it can run any release. It does not suit tests
-of imports, of the variables that these libraries read, or of a process's memory or children.
+Unlike swarm/testing/forked.py, the server imports nothing of swarm, so it can run any release. The programs
+that a fork starts are forks too. It does not suit tests of imports, of the variables that these libraries read, or of
+a process's memory or children.
 """
 
 import contextlib
@@ -24,7 +25,10 @@ LIBRARIES = (
     "hivemind",
     "transformers.models.auto.modeling_auto",
     "transformers.models.gptj.modeling_gptj",
+    "transformers.models.llama.modeling_llama",
     "scipy.stats",
+    "ollama",
+    "unittest.mock",
 )
 QUIET = {"TRANSFORMERS_VERBOSITY": "error", "HIVEMIND_LOGLEVEL": "CRITICAL", "HF_HUB_DISABLE_PROGRESS_BARS": "1"}
 """Each release sets these before it imports the libraries"""
@@ -41,12 +45,28 @@ def serving(folder):
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
         listener.bind(address)
         listener.listen()
-        server = subprocess.Popen([sys.executable, "-P", __file__], stdin=listener, env=os.environ | QUIET)
+        server = subprocess.Popen(
+            [sys.executable, "-P", __file__, str(program)], stdin=listener, env=os.environ | QUIET
+        )
     try:
         yield str(program)
     finally:
         server.kill()
         server.wait()
+
+
+def warm_starts(executable):
+    """A patch with which `subprocess` runs modules, programs and scripts in the replacement."""
+    from unittest import mock  # not at the top, where each start of the replacement would pay for it
+
+    start = subprocess.Popen.__init__
+
+    def start_warm(process, args, *more, **options):
+        if args[0] == sys.executable and (args[1] in ("-m", "-c") or str(args[1]).endswith(".py")):
+            options["executable"] = executable
+        start(process, args, *more, **options)
+
+    return mock.patch.object(subprocess.Popen, "__init__", start_warm)
 
 
 def request_run(address, *arguments):
@@ -100,11 +120,13 @@ def supervise(pid, connection):
     os._exit(0)
 
 
-def run(arguments, folder, environment):
+def run(executable, arguments, folder, environment):
     os.setsid()
     os.chdir(folder)
     os.environ.clear()
     os.environ.update(environment)
+    os.environ.pop("SWARM_PARENT_PID", None)  # a peer would not find that parent. It ends with its requester instead
+    warm_starts(executable).start()
     sys.modules["torch"].seed()
     sys.modules["numpy"].random.seed()
     sys.path[:0] = filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))
@@ -126,6 +148,6 @@ def run(arguments, folder, environment):
 
 
 if __name__ == "__main__":
-    if sys.argv[1:]:
+    if sys.argv[2:]:
         sys.exit(request_run(*sys.argv[1:]))
-    run(*serve())
+    run(sys.argv[1], *serve())

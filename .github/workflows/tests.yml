@@ -30,7 +30,7 @@ jobs:
       - name: Move to the newest allowed versions
         if: github.event_name == 'schedule'
         run: pip install uv && scripts/lock --upgrade
-      - run: scripts/test -m "not lab and not other_share"
+      - run: scripts/test -m "not lab"
       - run: scripts/lock --check
 
   install:

@@ -24,7 +24,7 @@ model:
 
 tokenizer: data/gpt-jt-small/tokenizer  # a token is a word of the tasks, or less of any other text
 fragments: 4
-format: 8
+format: 9
 seed: 0
 
 sources:

@@ -25,7 +25,7 @@ model:
 
 tokenizer: EleutherAI/gpt-j-6b
 fragments: 28  # one block each
-format: 8
+format: 9
 seed: 0
 
 sources:
@@ -34,30 +34,32 @@ sources:
     streaming: true
   p3:
     format: p3
-    hub: bigscience/P3  # had a script: this revision has each task's rows as parquet
-    revision: refs/convert/parquet
-    files: ["*/train/*.parquet"]
+    hub: bigscience/P3
+    files: ["*/train-*.parquet", "*/train/*.parquet"]  # the layouts of main and of its conversion
     streaming: true
-    shots: 16  # solved examples before the one that is asked, at most, and as a row has room for
+    fill_rows: true  # tasks are drawn uniformly, and a row has many examples of one
+    shots: 16  # in validation
     # hub: togethercomputer/RedPajama-Data-Instruct  # P3 without what is in HELM and RAFT, to measure those cleanly
     # files: [data/P3_decontaminated.jsonl.zst]
   ni:
     format: natural-instructions
     hub: Muennighoff/natural-instructions
-    revision: refs/convert/parquet
     streaming: true
+    fill_rows: true
+    classification_share: 0.3
     shots: 16
-    # files: [natural-instructions]  # in place of hub and revision: a clone of allenai/natural-instructions
+    # files: [natural-instructions]  # in place of hub: a clone of allenai/natural-instructions
   cot:
     format: cot
     hub: Open-Orca/FLAN
     files: ["cot_fsopt_data/*", "cot_zsopt_data/*"]
     streaming: true
+    fill_rows: true
     # files: [mmlu-cot.json]  # in place of hub: what GPT-JT had, 218 kB of DS3Lab/CocktailSGD, seen some 750 times
 
 phases:
   - tokens: 2_620_000_000
-    objective: ul2  # seven denoisers. ul2r: half prefix-LM, as the paper that the card cites for going on with a model
+    objective: ul2r  # half prefix-LM and half masked spans, as in Together's code. ul2 has seven denoisers
     mixture: {pile: 1}
   - tokens: 920_000_000
     objective: prefix  # bidirectional over the prompt, as the card says of the model. causal, ul2r: the code allows both

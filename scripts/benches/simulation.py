@@ -173,7 +173,6 @@ class Simulation(contextlib.ExitStack):
         self.around = peer.Environment(clock, network, self.run, *fragments, rng, lambda one: None)
 
     def __enter__(self) -> Self:
-        random.seed(self.run.seed)  # the scheduler draws the delays of its retries
         self.enter_context(shortcuts(cached_results=4 * len(self.plans)))
         gc.enable()
         self.callback(loop.finish, self.around.loop)

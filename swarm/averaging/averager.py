@@ -295,12 +295,17 @@ class Averager:
         return max(estimate, min(expected, default=0))
 
     def phase_tokens(self) -> int:
-        """The progress that selects the phase. Unlike an estimate it never falls, which would reopen old sources."""
+        """The progress that selects the phase in the run config. Unlike an estimate it never falls, which would reopen
+        old sources. In a shortened run it is scaled to the planned length."""
         run = self.context.run
-        if len(run.phases) < 2 or run.averaging.method.is_lockstep or not rules_of(run).follows_pending_work:
-            return self.swarm_tokens()
-        self._phase_tokens = max(self._phase_tokens, self.estimated_tokens())
-        return self._phase_tokens
+        tokens = self.swarm_tokens()
+        if len(run.phases) < 2:
+            return tokens
+        if rules_of(run).follows_pending_work and not run.averaging.method.is_lockstep:
+            tokens = self._phase_tokens = max(self._phase_tokens, self.estimated_tokens())
+        if rules_of(run).moves_phases:
+            return max(tokens, tokens * run.train.total_tokens // self.total_tokens())
+        return tokens
 
     def learning_rate(self) -> float:
         """The learning rate of this peer's next inner step."""
@@ -362,7 +367,7 @@ class Averager:
     async def announce(self) -> None:
         """Notify the next openers immediately that there is something to average. Peers do so in `sync` runs, and when
         they leave."""
-        openers = self._scheduler.first_openers() - {self.context.keypair.peer_id}
+        openers = sorted(self._scheduler.first_openers() - {self.context.keypair.peer_id})
         await asyncio.gather(*(self.context.directory.exchange_status(peer_id) for peer_id in openers))
 
     # -- which fragments --------------------------------------------------------------------------------------------
@@ -429,10 +434,12 @@ class Averager:
     def _size_buffers(self) -> None:
         """With states in files, the memory plan allows buffers in proportion to the held fragments."""
         keep = self.context.retention
-        if keep.in_files:
-            states = [fragment.ledger.state for fragment in self._fragments.values()]
-            self.context.lasting.memory_bytes = keep.kept_bytes_per_value * sum(one.weights.numel() for one in states)
+        states = [fragment.ledger.state for fragment in self._fragments.values()]
+        if keep.in_files and states:
+            numels = [state.weights.numel() for state in states]
+            self.context.lasting.memory_bytes = keep.kept_bytes_per_value * sum(numels)
             self.context.state_cache.max_bytes = int(keep.cached_share * sum(one.num_bytes for one in states))
+            self.context.shifts.max_bytes = keep.shift_bytes(sum(numels), max(numels), len(numels))
 
     def _may_go(self, fragment: FragmentAverager) -> bool:
         if fragment.ledger.pending_tokens or self._scheduler.is_in_round(fragment):

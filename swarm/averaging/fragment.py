@@ -71,17 +71,16 @@ class FragmentAverager:
     ) -> None:
         """`parameters` are the working weights. `on_commit` is called with each applied commit. `start_is_valid` means
         that `state` is the run's initial state or a committed version."""
-        work_type = Drift if context.run.averaging.method.has_inner_steps else GradientAccumulator
-        self.work = work_type(layout, parameters, lambda: context.before_write(index))
-        self.index, self._amendments = index, context.amendments
         averaging = context.run.averaging
-        self.ledger = Ledger(
-            state,
-            self.work,
-            context.retention,
-            partial(outer_step.merge_base, context.run, layout),
-            has_feedback_in_drift=averaging.method.has_feedback_in_drift and averaging.error_feedback == 1,
-        )
+        before_write = partial(context.before_write, index)
+        self.work: Drift | GradientAccumulator
+        if averaging.method.has_inner_steps:
+            self.work = Drift(layout, parameters, before_write)
+        else:
+            keeps_error = averaging.bits < 32 and averaging.error_feedback > 0
+            self.work = GradientAccumulator(layout, parameters, before_write, keeps_error=keeps_error)
+        self.index, self._amendments = index, context.amendments
+        self.ledger = Ledger(state, self.work, context.retention, partial(outer_step.merge_base, context.run, layout))
         self.applier = Applier(
             context,
             fragment=index,

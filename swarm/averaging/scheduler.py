@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import random
 import statistics
 from collections import deque
 from collections.abc import Callable, Mapping
@@ -558,7 +557,7 @@ class RoundScheduler:
             if commit is None:
                 # at random: two peers with room for one round each would otherwise refuse each other's for ever
                 spread_s = (
-                    OPENING_RETRY_S * random.random() * 4
+                    OPENING_RETRY_S * self._context.chance.random() * 4
                     if self._context.retention.max_rounds < len(self._fragments)
                     else 0.0
                 )

@@ -69,11 +69,14 @@ def run(options: argparse.Namespace) -> int:
             asked.prompt_format, temperature=temperature, top_k=options.top_k, seed=options.seed
         )
         usual_tokens = CHAT_ANSWER_TOKENS if asked.prompt_format.is_chat else DEFAULT_ANSWER_TOKENS
+        stop_at_newline = options.stop_at_newline
+        if stop_at_newline is None:
+            stop_at_newline = asked.prompt_format.ends_at_newline
         conversation = Conversation(
             asked,
             choose=choose,
             max_tokens=options.max_tokens or usual_tokens,
-            stop_at_newline=options.stop_at_newline,
+            stop_at_newline=stop_at_newline,
             context_length=options.context_length,
             warn=print_stderr,
         )
@@ -205,7 +208,11 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--context-length", type=positive, metavar="N", help="tokens of prompt and answer (the model's)"
     )
-    parser.add_argument("--stop-at-newline", action="store_true", help="end each answer at its first newline")
+    parser.add_argument(
+        "--stop-at-newline",
+        action=argparse.BooleanOptionalAction,
+        help="end each answer at its first newline (default: for a model of --recipe)",
+    )
     parser.add_argument(
         "--temperature", type=at_least_zero, metavar="T", help="0 is greedy (0.8; 0 for a task with right answers)"
     )

@@ -27,6 +27,7 @@ from swarm.units import format_bytes
 from swarm.version import VERSION
 
 PACKAGES = ("torch", "transformers", "hivemind", "datasets", "bitsandbytes")
+SHOWN_VERDICTS = 3
 REACH_WORDS = {
     "public": "others can connect",
     "punched": "behind a router; others connect after an introduction",
@@ -41,7 +42,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def run(options: argparse.Namespace) -> int:
     home = options.home.expanduser().absolute()
-    for findings in (_machine(home), _network(home), _device(benchmark=options.benchmark)):
+    for findings in (_machine(home), _network(home), _precision(home), _device(benchmark=options.benchmark)):
         for name, text in findings:
             print(textwrap.fill(text, 80, initial_indent=f"{name:<11}", subsequent_indent=" " * 11), flush=True)
     return 0
@@ -73,6 +74,13 @@ def _network(home: Path) -> Iterator[tuple[str, str]]:
     unknown = "unknown: no other peer is connected"
     yield "reachable", REACH_WORDS.get(status.get("reach", ""), unknown)
     yield "clock", unknown if skew_s is None else f"{abs(skew_s):.1f} s from the other peers' (3 s are allowed)"
+
+
+def _precision(home: Path) -> Iterator[tuple[str, str]]:
+    from swarm.train.holding.precision_verdict import stored_verdicts  # imports pydantic, which --help need not
+
+    for verdict in stored_verdicts(home)[:SHOWN_VERDICTS]:
+        yield "precision", f"{verdict.subject}: {verdict}"
 
 
 def _device(*, benchmark: bool) -> Iterator[tuple[str, str]]:

@@ -32,7 +32,17 @@ from swarm.host.program import CommandParser, default_home, guarded, print_stder
 
 DEFAULT_SEQUENCES = 256
 EXAMPLES = 100
-ADDED_OPTIONS = ("eval_data", "compare", "reward", "max_tokens", "answers", "prompt_field", "text_field", "encoding")
+ADDED_OPTIONS = (
+    "eval_data",
+    "compare",
+    "reward",
+    "max_tokens",
+    "answers",
+    "prompt_field",
+    "text_field",
+    "encoding",
+    "labels",
+)
 """Callers that build their own options may lack these"""
 
 if TYPE_CHECKING:
@@ -43,9 +53,10 @@ if TYPE_CHECKING:
     from swarm.inference.opened_model import OpenedModel
 
 
-def main(argv: Sequence[str] | None = None) -> int:
+def main(argv: Sequence[str] | None = None, *, labels: Sequence[str] | None = None) -> int:
+    """`labels` name the model of --compare and the target in the report."""
     parser = make_parser()
-    options = parser.parse_args(argv)
+    options = parser.parse_args(argv, argparse.Namespace(labels=labels))
     if options.target is None and not options.initial_peers:
         options.target = options.home
     check_options(parser, options)
@@ -349,7 +360,9 @@ def open_compared(asked: OpenedModel, options: argparse.Namespace) -> Iterator[t
             do="name its folder: --compare FOLDER",
         )
     other, labels = Path(options.compare or str(original)), ["original", "trained"]
-    if options.compare:
+    if options.labels:
+        labels = list(options.labels)
+    elif options.compare:
         labels = [other.name, options.target.name if options.target else "swarm"]
         labels = labels if len({label[:11] for label in labels} - {""}) == 2 else ["other", "this"]
     revision = None

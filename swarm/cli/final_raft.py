@@ -7,22 +7,37 @@ import contextlib
 import gc
 import shlex
 import signal
+import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
 from swarm.cli import evaluate
 from swarm.config import PeerConfig
+from swarm.config.data import TASK_FORMATS
 from swarm.errors import ConfigError
 from swarm.host.home import Home
 from swarm.host.libraries.installation import require
-from swarm.host.program import print_stderr, start_words
+from swarm.host.program import can_ask, print_stderr, start_words
 from swarm.host.saved_run import saved_run
+from swarm.new_run.chosen_text import choose_data
+from swarm.new_run.from_model import find_run_file
 
 ON_HUB = "ought/raft"
 SKIP = "none"
+LABELS = ("original", "trained")
 COMPARED_ROWS = "16"
 """Of each source. Few, since the run's own scorecard has compared the models on them already"""
+READ_S = 120.0
+_READ_RAFT = """
+import sys
+from swarm.errors import SwarmError
+from swarm.evaluation.offline.raft_benchmark_files import read_tasks
+try:
+    read_tasks(sys.argv[1], say=print)
+except SwarmError as error:
+    sys.exit(error.summary)
+"""
 
 
 def add_raft_option(parser: argparse.ArgumentParser) -> None:
@@ -47,7 +62,30 @@ def checked_raft_source(config: PeerConfig, source: str | None) -> str | None:
     require("datasets", "RAFT")
     if source is not None and source != ON_HUB and not Path(source).expanduser().exists():
         raise ConfigError(f"there is no file or folder {source}", do=f"check --raft, or skip the score: --raft {SKIP}")
-    return source or ON_HUB
+    source = source or ON_HUB
+    print_stderr("reading RAFT, with which the run ends ...")
+    if problem := _problem_of(source):
+        do = f"name its files with --raft FOLDER, or skip the score: --raft {SKIP}"
+        if can_ask() and _is_new_run(config):
+            raise ConfigError("the run ends with RAFT, which cannot be read", why=problem, do=do)
+        print_stderr(f"warning: the run ends with RAFT, which cannot be read: {problem}. To avoid that, {do}")
+    return source
+
+
+def _problem_of(source: str) -> str:
+    """Empty if RAFT can be read. Another process tries it, since this one must not start threads before it forks."""
+    command = [sys.executable, "-c", _READ_RAFT, source]
+    try:
+        done = subprocess.run(command, capture_output=True, text=True, timeout=READ_S, check=False)
+    except subprocess.TimeoutExpired:
+        return "the hub does not answer"
+    return done.stderr.strip().rpartition("\n")[2] if done.returncode else ""
+
+
+def _is_new_run(config: PeerConfig) -> bool:
+    home = Path(config.home).expanduser().absolute()
+    file, _ = find_run_file(config, home, choose_data(config))
+    return file is None or not file.has_run(home)
 
 
 def score_complete_run(config: PeerConfig, source: str) -> None:
@@ -56,7 +94,8 @@ def score_complete_run(config: PeerConfig, source: str) -> None:
     if home.last_run_id is None:
         return
     run = saved_run(home, None)
-    if not run.objective.has_prefix or not home.run_store(run.run_id).progress(run, is_quick=True).is_complete:
+    is_recipe = any(source.format in TASK_FORMATS for source in run.sources.values()) or run.objective.has_prefix
+    if not is_recipe or not home.run_store(run.run_id).progress(run, is_quick=True).is_complete:
         return
     original = [] if run.model.source else [str(config.model)]
     words = [str(home.path), "--raft", source, "--compare", *original, "--no-held-out"]
@@ -70,4 +109,4 @@ def score_complete_run(config: PeerConfig, source: str) -> None:
         signal.signal(number, signal.default_int_handler)
     gc.collect()  # the trainer's tensors
     with contextlib.redirect_stdout(sys.stderr if config.ui == "json" else sys.stdout):
-        evaluate.main(words)
+        evaluate.main(words, labels=LABELS)

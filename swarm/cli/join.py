@@ -24,6 +24,7 @@ from swarm.host.pasted import note_altered_line
 from swarm.host.program import confirm, guarded, print_stderr
 from swarm.peer.management.preparation import download_model
 from swarm.peer.management.spoken_code import add_wormhole_option, is_spoken_code, receive_by_code
+from swarm.peer.options.last_limits import with_last_limits
 from swarm.peer.options.peer_options import parse_peer_config
 from swarm.peer.options.verbs import line_arguments, split_operands, verb_parser
 from swarm.peer.process import launch
@@ -53,7 +54,8 @@ def _join(arguments: Sequence[str]) -> int:
     line, options, follows = _read(arguments)
     invitation = [] if line is None else line_arguments(line)
     if not follows and not is_for_group(invitation):
-        return launch(parse_peer_config([*invitation, *options], os.environ, command="join"))
+        config = parse_peer_config([*invitation, *options], os.environ, command="join")
+        return launch(with_last_limits(config, arguments))
     if not follows and sys.stdin.isatty() and sys.stderr.isatty():
         from swarm.network.access.invitation_word import sender_in  # slow for --help
 

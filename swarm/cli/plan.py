@@ -91,10 +91,12 @@ def plan(options: argparse.Namespace) -> dict[str, Any]:
     from swarm.model.architecture import is_folder
     from swarm.model.source_config import with_file_config
     from swarm.train.holding.memory_planner import planner_of
+    from swarm.train.holding.model_details import planned_run
     from swarm.train.optim.long_run_defaults import with_file_defaults
 
     model = with_file_config(run.model, lambda text: print_wrapped(f"warning: {text}"))
     run = dataclasses.replace(run, model=model, format=SPOKEN_FORMATS[1] if model.new_rows else run.format)
+    run = planned_run(run, run_file(options.run), lambda text: print_wrapped(f"note: {text}"))
     run = with_file_defaults(run, run_file(options.run))
     if found is not None and run.averaging.method.is_lockstep:
         raise ConfigError(
@@ -309,23 +311,28 @@ def describe_forecast(
 ) -> dict[str, Any] | None:
     """The forecast as plain data; None if such machines alone cannot hold the model. `found`: one line per chain."""
     from swarm.averaging.state import outer_step
-    from swarm.forecast.outlook import forecast_run
+    from swarm.forecast.outlook import RunForecast, forecast_run
 
     if need.too_large or not need.holding_plans:
         return None
-    result = forecast_run(
-        costs,
-        need.holding_plans,
-        computer,
-        found,
-        run.averaging,
-        buffers=outer_step.num_buffers(run),
-        cores=options.cores,
-    )
+
+    def forecast(hardware: HardwareSpec) -> RunForecast:
+        buffers = outer_step.num_buffers(run)
+        plans = need.holding_plans
+        return forecast_run(costs, plans, hardware, found, run.averaging, buffers=buffers, cores=options.cores)
+
+    result = forecast(computer)
     slowest = min(result.chains, key=lambda chain: chain.tokens_per_s)
     longest = max(result.rounds, key=lambda one: one.total_s)
     fullest = min(need.holding_plans, key=lambda holding: holding.slots)
     halved = need.holding_plans[0].planner.memory_mode.uses_bf16
+    at_best = None
+    if computer.at_best is not None:
+        best = forecast(computer.at_best)
+        at_best = {
+            "flop_per_s": computer.at_best.flop_per_s(halved=halved),
+            **{key: getattr(best, key) for key in ("tokens_per_s", "period_s", "num_rounds", "seconds", "kwh")},
+        }
     return {
         "machines": result.machines, "computer": computer.name, "flop_per_s": computer.flop_per_s(halved=halved),
         "watts": computer.watts, "tokens_per_s": result.tokens_per_s,
@@ -340,7 +347,7 @@ def describe_forecast(
         "due_s": result.due_s, "wanted_s": result.wanted_s, "period_s": result.period_s,
         "num_rounds": result.num_rounds, "opened_by_time": result.opened_by_time, "round_share": result.round_share,
         "core_share": result.core_share, "hidden": result.hidden, "sent_bytes": result.sent_bytes,
-        "seconds": result.seconds, "kwh": result.kwh,
+        "seconds": result.seconds, "kwh": result.kwh, "at_best": at_best,
         "electricity": result.price(per_kwh=options.price_kwh), "rent": result.price(per_hour=options.price_gpu_hour),
     }  # fmt: skip
 

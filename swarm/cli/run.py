@@ -173,6 +173,9 @@ def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: R
         before = load_amendment(store)  # the owner's peer may have signed another one meanwhile
         amendment = amend(before)
         save_amendment(store, amendment)
+    stopped_tokens = survey.certain_tokens(store, config) if amendment.changes.is_stopped else 0
+    if stopped_tokens:  # so that the owner does not sign an earlier model, even if the checkpoints get lost
+        store.save_stopped_tokens(stopped_tokens)
     print(f"{config.run_id}: {amendment.changes.describe(before.changes if before else NO_CHANGES)}")
     if replaced is not None:
         print(f"The model after {kept[-1].tokens:,} tokens is kept: {runnable(export_command(replaced))}")
@@ -184,7 +187,7 @@ def _amend(options: argparse.Namespace, home: Home, config: RunConfig, survey: R
     elif rollback is None and survey.observer and (told := _tell_peers(survey.observer, amendment)):
         print(f"Notified {told} peer{'s' * (told != 1)}; the change takes effect with the next round")
         if amendment.changes.is_stopped:
-            store.save_stopped_tokens(survey.live_tokens)
+            store.save_stopped_tokens(max(stopped_tokens, survey.live_tokens))
             print(f"They have trained about {survey.live_tokens:,} tokens. To fetch that model, run: {resume}")
     else:
         print(f"It takes effect when you start your peer: {resume}")
@@ -212,8 +215,14 @@ def _offer_decay(
 ) -> int | None:
     """The run's new length if the owner wants a short decay, and None for an immediate stop."""
     from swarm.averaging.state.finality import total_tokens
-    from swarm.peer.management.run_length import decayed_length
+    from swarm.config.data import TASK_FORMATS
+    from swarm.peer.management.run_length import decayed_length, untrained_sources
 
+    untrained = untrained_sources(config, changes, tokens=tokens)
+    if untrained and not options.decay:
+        tasks = {name for name, source in config.sources.items() if source.format in TASK_FORMATS}
+        what = "no task" if tasks and tasks.issubset(untrained) else "not every source"
+        print_wrapped(f"warning: {what} has been trained yet: the phase with {', '.join(untrained)} has not begun")
     if options.decay is False:
         return None
     try:
@@ -226,7 +235,10 @@ def _offer_decay(
     if seconds_left:
         share = (length - tokens) / (total_tokens(config, changes) - tokens)
         cost += f", or about {format_time_left(share * seconds_left)}"
-    print_wrapped(f"A short decay of the learning rate usually improves the model. It takes {cost}.")
+    if untrained:
+        print_wrapped(f"A decay of the learning rate trains the last phase now. It takes {cost}.")
+    else:
+        print_wrapped(f"A short decay of the learning rate usually improves the model. It takes {cost}.")
     if options.decay:
         return length
     if can_ask() and not options.check:

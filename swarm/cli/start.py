@@ -14,6 +14,7 @@ on this machine unless you agree to share it. Ctrl+C stops the peer, and the sam
 from __future__ import annotations
 
 import argparse
+import contextlib
 import dataclasses
 import os
 import shlex
@@ -25,6 +26,7 @@ from pathlib import Path
 from swarm.cli.final_raft import add_raft_option, checked_raft_source, score_complete_run, take_raft_option
 from swarm.config import PeerConfig
 from swarm.config.peer import MODEL_OPTIONS
+from swarm.config.reader import load_yaml
 from swarm.errors import ConfigError
 from swarm.host.presets import run_file
 from swarm.host.program import confirm, guarded, print_stderr, start_words
@@ -36,12 +38,13 @@ from swarm.new_run.label_column import with_label_column
 from swarm.new_run.moved_text import run_of_moved_text
 from swarm.new_run.new_model.request import is_model_folder, is_new_model
 from swarm.new_run.run_files import list_run_files, options_of
+from swarm.peer.options.last_limits import with_last_limits
 from swarm.peer.options.peer_options import parse_peer_config
 from swarm.peer.options.verbs import split_operands, verb_parser
 from swarm.peer.process import launch
 
 THE_PILE = "hf://datasets/EleutherAI/the_pile_deduplicated"
-_RARE = ("encoding", "lora", "chat", "expected_peers", "expected_upload")
+_RARE = ("encoding", "recipe_form", "lora", "chat", "expected_peers", "expected_upload")
 _SHOWN = ("check", *(key for key in MODEL_OPTIONS if key not in _RARE), "share_text", "reward", "name", "home")
 _OPPOSITES = {
     "--no-share-text": ("--share-text", "keep the text on this machine, without asking; friends bring their own"),
@@ -73,11 +76,12 @@ def start_config(arguments: Sequence[str]) -> PeerConfig:
     flags = {option.partition("=")[0] for option in options}
     words = [option for option in options if option not in _OPPOSITES]
     if not operands and not flags & {"--model", *_OPPOSITES}:
-        return parse_peer_config(words, os.environ, command="start")
+        return with_last_limits(parse_peer_config(words, os.environ, command="start"), arguments)
     missing = [flag for flag in ("--model", "--data") if flag not in flags]
     if "--model" in missing:
         _check_first_operand(operands)
-    if "--recipe" in flags and "--data" in missing and len(operands) == len(missing) - 1:
+    is_recipe = "--recipe" in flags or _config_file_has_recipe(words)
+    if is_recipe and "--data" in missing and len(operands) == len(missing) - 1:
         operands.append(THE_PILE)
     if len(operands) != len(missing):
         raise ConfigError(
@@ -86,7 +90,7 @@ def start_config(arguments: Sequence[str]) -> PeerConfig:
             do="swarm start MODEL DATA. For several files, name their folder, or put a pattern in quotes: 'texts/*.md'",
         )
     words += ["--new-swarm", *map("=".join, zip(missing, operands, strict=True))]
-    if "--from-scratch" in flags or ("--recipe" in flags and "--lora" not in flags):
+    if "--from-scratch" in flags or (is_recipe and "--lora" not in flags):
         flags.add("--full")
     words += [_OPPOSITES[flag][0] for flag in ("--full", "--open") if flag not in flags]
     config = parse_peer_config(words, os.environ, command="start")
@@ -97,6 +101,16 @@ def start_config(arguments: Sequence[str]) -> PeerConfig:
     config = with_label_column(with_encoding(config))
     shares = "--no-share-text" not in flags and (config.share_text or _agrees_to_share(config))
     return dataclasses.replace(config, share_text=shares)
+
+
+def _config_file_has_recipe(words: Sequence[str]) -> bool:
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    parser.add_argument("--config", nargs="?")
+    file = parser.parse_known_args(words)[0].config
+    with contextlib.suppress(ConfigError):  # the parser of all options reports it
+        document = load_yaml(Path(file).expanduser()) if file else None
+        return isinstance(document, dict) and bool(document.get("recipe"))
+    return False
 
 
 def _check_first_operand(operands: Sequence[str]) -> None:

@@ -27,6 +27,7 @@ from swarm.codec.rotation import rotate, rotate_back
 from swarm.codec.row_packing import MAX_WIDTH, pack_rows, unpack_rows
 from swarm.codec.transfer import to_device
 from swarm.errors import BadMessage, PeerRefused
+from swarm.host.hardware.device_faults import STAGE_CODEC, fault_of
 
 MIN_CHANNELS = 64
 """With fewer channels, the scale and width of a token take too much of a message"""
@@ -75,6 +76,8 @@ def encode(values: torch.Tensor, bits: int) -> bytes:
     """Encode fp32 `values` [..., channels] on their device. Raises PeerRefused if one is not finite."""
     size = encoded_bytes(values.shape, bits)
     tokens = values.detach().reshape(-1, values.shape[-1])
+    if fault_of(tokens.device, STAGE_CODEC):
+        tokens = tokens.cpu()
     unit = float(torch.maximum(tokens.amax(), -tokens.amin()))
     if not unit < MAX_MAGNITUDE:  # true for NaN too
         raise PeerRefused("values that are not finite cannot be encoded")
@@ -103,6 +106,8 @@ def encode(values: torch.Tensor, bits: int) -> bytes:
 
 def decode(data: bytes, shape: tuple[int, ...], bits: int, *, device: torch.device = CPU_DEVICE) -> torch.Tensor:
     """Return finite fp32 values of this shape, decoded on `device`. Raises BadMessage."""
+    if fault_of(device, STAGE_CODEC):
+        return decode(data, shape, bits).to(device)
     header = _read_header(data, shape, bits)
     packed = torch.frombuffer(bytearray(memoryview(data)[header.num_bytes :]), dtype=torch.uint8)
     tokens = unpack_rows(to_device(packed, device), header.widths, shape[-1])

@@ -24,12 +24,14 @@ measures the speed.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 
+import numpy as np
 import torch
 
-from swarm.codec.packing import EIGHT, FOUR, TWO, Width, pack_ints, unpack_ints
+from swarm.codec.compiled import arithmetic_for
+from swarm.codec.packing import EIGHT, FOUR, TWO, Width
 from swarm.codec.transfer import to_device, to_host
 from swarm.errors import BadMessage, PeerRefused
 from swarm.host.blobs import Blob
@@ -102,26 +104,31 @@ def quantise_values(values: torch.Tensor, num_fine: int, bits: int) -> bytes:
     Raises NotFinite if a value is not finite or far too large: this peer has nothing to contribute then, and the
     others continue without it.
     """
-    return _encode(values.contiguous(), num_fine, bits, None)
+    return _encode(values.contiguous(), num_fine, bits, subtracts=False)
 
 
 def quantise_and_dequantise(values: torch.Tensor, num_fine: int, bits: int) -> tuple[bytes, torch.Tensor]:
     """(encoded bytes, values fp32 [num_blocks * 256] that the receiver will decode), for error feedback."""
-    values = values.contiguous()
-    decoded = values if bits == 32 else torch.empty_like(values)
-
-    def keep(span: slice, said: torch.Tensor) -> None:
-        decoded.view(-1, BLOCK_VALUES)[span] = said
-
-    return _encode(values, num_fine, bits, keep), decoded
+    data = quantise_values(values, num_fine, bits)
+    return data, dequantise_values(data, values.numel() // BLOCK_VALUES, num_fine, bits, device=values.device)
 
 
 def quantise_and_subtract(values: torch.Tensor, num_fine: int, bits: int) -> bytes:
     """Encode contiguous `values`, and replace them by what the receiver will miss: their quantisation error."""
-    data = _encode(values, num_fine, bits, lambda span, said: values.view(-1, BLOCK_VALUES)[span].sub_(said))
+    data = _encode(values, num_fine, bits, subtracts=True)
     if bits == 32:
         values.zero_()
     return data
+
+
+def check_encoded(data: bytes, num_blocks: int, num_fine: int, bits: int) -> None:
+    """Raises BadMessage if the size is wrong, if a scale is not finite or larger than the unit, or if an fp32 value is
+    not finite or too large. So all values are bounded."""
+    _check_size(data, num_blocks, num_fine, bits)
+    if bits < 32:
+        decode_scales(data, num_blocks)
+    elif not np.abs(np.frombuffer(data, np.float32)).max(initial=0) < MAX_MAGNITUDE:  # true for NaN too
+        raise BadMessage("an encoded part with values that are not finite")
 
 
 def dequantise_values(
@@ -134,57 +141,79 @@ def dequantise_values(
     out: torch.Tensor | None = None,
 ) -> torch.Tensor:
     """The fp32 values [num_blocks * 256] of an encoded part, decoded on `device`, and into `out` if it is given. Raises
-    BadMessage if the size is wrong, if a scale is not finite or larger than the unit, or if an fp32 value is not finite
-    or too large. So all values are bounded."""
-    wanted = encoded_bytes(num_fine, num_blocks - num_fine, bits)
-    if len(data) != wanted:
-        raise BadMessage("an encoded part has the wrong size", why=f"{len(data)} bytes, expected {wanted}")
+    as `check_encoded` does."""
+    _check_size(data, num_blocks, num_fine, bits)
     if num_blocks == 0:
         return torch.zeros(0, device=device)
     if bits == 32:
+        check_encoded(data, num_blocks, num_fine, bits)
         values = torch.frombuffer(bytearray(data), dtype=torch.float32)
-        if not max(float(values.max()), -float(values.min())) < MAX_MAGNITUDE:  # true for NaN too
-            raise BadMessage("an encoded part with values that are not finite")
         return to_device(values, device) if out is None else out.copy_(values)
     values = torch.empty(num_blocks, BLOCK_VALUES, device=device) if out is None else out.view(-1, BLOCK_VALUES)
-    for span, packed, scales, width in _encoded_strides(data, num_blocks, num_fine, bits, device):
-        unpack_ints(packed, width, values[span])
-        values[span].mul_(scales)
+    scales = to_device(decode_scales(data, num_blocks), device)
+    body = memoryview(data)[UNIT_BYTES + num_blocks * SCALE_BYTES :]
+    for span, place, rounding in _strides(num_blocks, num_fine, bits, device):
+        arithmetic_for(values).unpack(body[place], scales[span], rounding.width, values[span])
     return values.view(-1)
 
 
-def dequantise_range(data: Blob, start: int, end: int, num_blocks: int, num_fine: int, bits: int) -> torch.Tensor:
-    """The values [start, end) of `dequantise_values`, which must be whole blocks. It reads only their bytes."""
+def dequantise_range(data: Blob, scales: torch.Tensor, start: int, end: int, num_fine: int, bits: int) -> torch.Tensor:
+    """The values [start, end) of `dequantise_values`, which must be whole blocks, for fewer than 32 bits. It reads only
+    their bytes. `scales`: `decode_scales` of the part."""
     first = start // BLOCK_VALUES
     last = end // BLOCK_VALUES
+    values = torch.empty(last - first, BLOCK_VALUES)
+    unpack = arithmetic_for(values).unpack
+    edge = min(max(first, num_fine), last)
+    for low, high, rounding in ((first, edge, FINE[bits]), (edge, last, COARSE[bits])):
+        if low < high:
+            packed = data[_offset_of(low, len(scales), num_fine, bits) : _offset_of(high, len(scales), num_fine, bits)]
+            unpack(memoryview(packed), scales[low:high], rounding.width, values[low - first : high - first])
+    return values.view(-1)
+
+
+def excerpt(data: Blob, first: int, last: int, num_blocks: int, num_fine: int, bits: int) -> bytes:
+    """The blocks [first, last) of an encoded part, as an encoded part."""
     if bits == 32:
-        return dequantise_values(data[4 * start : 4 * end], last - first, 0, bits)
-
-    def offset_of(block: int) -> int:
-        fine = min(block, num_fine)
-        return encoded_bytes(fine, block - fine, bits) + (num_blocks - block) * SCALE_BYTES
-
+        return data[4 * BLOCK_VALUES * first : 4 * BLOCK_VALUES * last]
     scales = data[UNIT_BYTES + first * SCALE_BYTES : UNIT_BYTES + last * SCALE_BYTES]
-    excerpt = data[:UNIT_BYTES] + scales + data[offset_of(first) : offset_of(last)]
-    return dequantise_values(excerpt, last - first, max(0, min(last, num_fine) - first), bits)
+    packed = data[_offset_of(first, num_blocks, num_fine, bits) : _offset_of(last, num_blocks, num_fine, bits)]
+    return b"".join((data[:UNIT_BYTES], scales, packed))
 
 
-def _encoded_strides(
-    data: bytes, num_blocks: int, num_fine: int, bits: int, device: torch.device
-) -> Iterator[tuple[slice, torch.Tensor, torch.Tensor, Width]]:
-    """(blocks, their packed integers, their scales [blocks, 1], their width) on `device`. Raises BadMessage."""
-    header = bytearray(memoryview(data)[: UNIT_BYTES + num_blocks * SCALE_BYTES])  # torch needs writable memory
-    unit = float(torch.frombuffer(header, dtype=torch.float32, count=1)[0])
-    relative = torch.frombuffer(header, dtype=torch.float16, offset=UNIT_BYTES).to(torch.float32)
+def _offset_of(block: int, num_blocks: int, num_fine: int, bits: int) -> int:
+    fine = min(block, num_fine)
+    return encoded_bytes(fine, block - fine, bits) + (num_blocks - block) * SCALE_BYTES
+
+
+def encoded_peaks(data: bytes, num_blocks: int, num_fine: int, bits: int) -> torch.Tensor:
+    """The largest magnitude in each block of `dequantise_values`, without decoding the values. Raises as that does."""
+    if bits == 32:
+        return dequantise_values(data, num_blocks, num_fine, bits).view(-1, BLOCK_VALUES).abs_().amax(dim=1)
+    _check_size(data, num_blocks, num_fine, bits)
+    peaks = decode_scales(data, num_blocks).abs_()
+    body = memoryview(data)[UNIT_BYTES + num_blocks * SCALE_BYTES :]
+    for span, place, rounding in _strides(num_blocks, num_fine, bits, CPU_DEVICE):
+        peaks[span].mul_(arithmetic_for(peaks).largest_codes(body[place], span.stop - span.start, rounding.width))
+    return peaks
+
+
+def _check_size(data: bytes, num_blocks: int, num_fine: int, bits: int) -> None:
+    wanted = encoded_bytes(num_fine, num_blocks - num_fine, bits)
+    if len(data) != wanted:
+        raise BadMessage("an encoded part has the wrong size", why=f"{len(data)} bytes, expected {wanted}")
+
+
+def decode_scales(data: Blob, num_blocks: int) -> torch.Tensor:
+    """The scale of each block. Raises BadMessage."""
+    header = data[: UNIT_BYTES + num_blocks * SCALE_BYTES]
+    unit = np.frombuffer(header, np.float32, 1)[0]
+    relative = np.frombuffer(header, np.float16, num_blocks, UNIT_BYTES).astype(np.float32)
     if not 0 <= unit < MAX_MAGNITUDE:  # true for NaN too
         raise BadMessage("an encoded part with an impossible unit")
-    if not bool((relative.abs() <= 1).all()):  # false for NaN too
+    if not np.abs(relative).max(initial=0) <= 1:  # true for NaN too
         raise BadMessage("an encoded part with an impossible scale")
-    scales = to_device(relative * unit, device).unsqueeze(1)
-    body = memoryview(data)[len(header) :]
-    for span, place, rounding in _strides(num_blocks, num_fine, bits, device):
-        packed = to_device(torch.frombuffer(bytearray(body[place]), dtype=torch.uint8), device)
-        yield span, packed.view(-1, BLOCK_VALUES // rounding.width.per_byte), scales[span], rounding.width
+    return torch.from_numpy(relative * unit)
 
 
 @dataclass(frozen=True)
@@ -206,56 +235,34 @@ class QuantisedVector:
         """fp32 [numel]"""
         return dequantise_values(self.data[:], self.numel // BLOCK_VALUES, 0, 8)
 
-    def read_range(self, start: int, end: int) -> torch.Tensor:
-        return dequantise_range(self.data, start, end, self.numel // BLOCK_VALUES, 0, 8)
 
-    def add_to(self, values: torch.Tensor, share: float) -> torch.Tensor:
-        """Add this share of the vector to `values`, fp32 [numel] on the CPU, without decoding all of it at once."""
-        blocks = values.view(-1, BLOCK_VALUES)
-        work = torch.empty(min(STRIDE_BLOCKS, len(blocks)), BLOCK_VALUES)
-        for span, packed, scales, width in _encoded_strides(self.data[:], len(blocks), 0, 8, CPU_DEVICE):
-            unpack_ints(packed, width, whole := work[: len(packed)])
-            blocks[span].add_(whole.mul_(scales), alpha=share)
-        return values
-
-
-def _encode(
-    values: torch.Tensor, num_fine: int, bits: int, on_decoded: Callable[[slice, torch.Tensor], object] | None
-) -> bytes:
-    """Below 32 bits, `on_decoded(blocks, values)` gets each stride as `dequantise_values` will return it."""
-    blocks = values.view(-1, BLOCK_VALUES)
+def _encode(values: torch.Tensor, num_fine: int, bits: int, *, subtracts: bool) -> bytes:
+    blocks = values.detach().view(-1, BLOCK_VALUES)
     if bits == 32:
         if len(blocks) and not max(float(values.max()), -float(values.min())) < MAX_MAGNITUDE:  # true for NaN too
             raise NotFinite("values that are not finite cannot be averaged")
         return values.cpu().numpy().tobytes()
-    header, exact = _scales(blocks, num_fine, bits)
-    divisor = torch.where(exact != 0, exact, torch.inf)  # a block whose scale was rounded to zero becomes zero
+    header, scales = _scales(blocks, num_fine, bits)
     body = torch.empty(encoded_bytes(num_fine, len(blocks) - num_fine, bits) - len(header), dtype=torch.uint8)
     packed = body if values.device == CPU_DEVICE else torch.empty_like(body, device=values.device)
-    work = torch.empty(min(_stride_blocks(values.device), len(blocks)), BLOCK_VALUES, device=values.device)
+    pack = arithmetic_for(values).pack
     for span, place, rounding in _strides(len(blocks), num_fine, bits, values.device):
-        width = rounding.width
-        whole = torch.div(blocks[span], divisor[span], out=work[: span.stop - span.start])
-        if rounding.dead_zone:
-            whole = torch.nn.functional.softshrink(whole, rounding.dead_zone)
-        whole.round_().clamp_(width.lowest, width.highest)
-        pack_ints(whole, width, packed[place].view(-1, BLOCK_VALUES // width.per_byte))
-        if on_decoded is not None:
-            on_decoded(span, whole.mul_(exact[span]))
+        out = packed[place].view(-1, BLOCK_VALUES // rounding.width.per_byte)
+        pack(blocks[span], scales[span], rounding.width, rounding.dead_zone, out, subtracts=subtracts)
     if packed is not body:
         to_host(packed, body)
     return b"".join((header, body.numpy().data))
 
 
 def _scales(blocks: torch.Tensor, num_fine: int, bits: int) -> tuple[bytes, torch.Tensor]:
-    """(unit and scales as bytes, the scale [num_blocks, 1] with which the receiver multiplies each block)"""
+    """(unit and scales as bytes, the scale [num_blocks] with which the receiver multiplies each block)"""
+    arithmetic = arithmetic_for(blocks)
     scales = torch.empty(len(blocks), device=blocks.device)
     for span, _, rounding in _strides(len(blocks), num_fine, bits, blocks.device):
-        most, least = blocks[span].amax(dim=1), blocks[span].amin(dim=1)
-        largest = torch.where(most >= -least, most, least)
+        largest = arithmetic.largest_values(blocks[span])
         torch.div(largest, rounding.reach, out=scales[span])
         if rounding.spread:
-            spread = torch.linalg.vector_norm(blocks[span], ord=1, dim=1).mul_(rounding.spread / BLOCK_VALUES)
+            spread = arithmetic.magnitude_sums(blocks[span]) * (rounding.spread / BLOCK_VALUES)
             spread = torch.minimum(torch.maximum(scales[span].abs(), spread), largest.abs())  # or equal values are lost
             torch.copysign(spread, largest, out=scales[span])
     unit = float(scales.abs().max()) if len(blocks) else 0.0
@@ -265,7 +272,7 @@ def _scales(blocks: torch.Tensor, num_fine: int, bits: int) -> tuple[bytes, torc
     if bits in SHORT_SCALES:
         relative.view(torch.int16).add_(128).bitwise_and_(-256)
     header = torch.tensor([unit], dtype=torch.float32).numpy().tobytes() + relative.cpu().numpy().tobytes()
-    return header, (relative.to(torch.float32) * unit).unsqueeze(1)
+    return header, relative.to(torch.float32) * unit
 
 
 def _stride_blocks(device: torch.device) -> int:

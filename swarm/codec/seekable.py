@@ -1,6 +1,10 @@
-"""A form of an encoded part from which any range can be decoded, for parts that stay at one peer.
+"""The forms in which a peer keeps the encoded parts of a round.
 
-On the wire, a part is a single zstandard frame (compress.py). Here, the same quantized bytes are in many small frames:
+    EncodedPart     quantized bytes, from which any range can be decoded
+    WirePart        as it travels: a single zstandard frame (compress.py), which must be decompressed as a whole
+    SeekablePart    a result that stays on disk: the quantized bytes in many small frames
+
+A seekable part consists of
 
     blocks, fine blocks, bits (uint32 each) | offset of each frame, and of the end (uint32 each) | frames
 """
@@ -11,6 +15,7 @@ import errno
 import itertools
 import struct
 import threading
+from collections.abc import Callable
 from typing import NamedTuple
 
 import numpy as np
@@ -18,10 +23,14 @@ import torch
 import zstandard
 
 from swarm.codec import compress, quantise
+from swarm.codec.quantise import BLOCK_VALUES
 from swarm.host.blobs import Blob, LazyBytes
 
 FRAME_BYTES = 16 * 1024
+READ_AHEAD_VALUES = 3 * 2**19
 _HEADER = struct.Struct("<III")
+_FEW_MATCHES = zstandard.ZstdCompressionParameters.from_level(1, hash_log=6, min_match=7, write_checksum=1)
+"""Apart from runs of zeros, quantized values repeat only by chance, and such matches cost time and bytes"""
 
 
 class _PerThread(threading.local):
@@ -42,10 +51,52 @@ class PartShape(NamedTuple):
         return quantise.encoded_bytes(self.num_fine, self.num_blocks - self.num_fine, self.bits)
 
 
-def to_seekable(wire: bytes, shape: PartShape) -> bytes:
+class EncodedPart:
+    def __init__(self, quantised: Blob, shape: PartShape) -> None:
+        self.quantised = quantised
+        self.shape = shape
+        self._scales: torch.Tensor | None = None
+
+    def open(self) -> EncodedPart:
+        return self
+
+    def stored(self, keep: Callable[[Blob], Blob]) -> EncodedPart:
+        """The same part, with its bytes where `keep` puts them."""
+        return EncodedPart(keep(self.quantised), self.shape)
+
+    def decode(self, start: int, end: int) -> torch.Tensor:
+        """The values [start, end), which must be whole blocks. Raises BadMessage."""
+        num_blocks, num_fine, bits = self.shape
+        if bits == 32:
+            return quantise.dequantise_values(self.quantised[4 * start : 4 * end], (end - start) // BLOCK_VALUES, 0, 32)
+        if self._scales is None:
+            self._scales = quantise.decode_scales(self.quantised, num_blocks)
+        return quantise.dequantise_range(self.quantised, self._scales, start, end, num_fine, bits)
+
+    def peaks(self) -> torch.Tensor:
+        """See `quantise.encoded_peaks`."""
+        return quantise.encoded_peaks(self.quantised[:], *self.shape)
+
+
+class WirePart(NamedTuple):
+    wire: Blob
+    shape: PartShape
+
+    def open(self) -> EncodedPart:
+        """Raises BadMessage if it has another size."""
+        if self.shape.bits == 32 and len(self.wire) == self.shape.quantised_bytes:  # it is not compressed
+            return EncodedPart(self.wire, self.shape)
+        return EncodedPart(compress.from_wire(self.wire[:], *self.shape), self.shape)
+
+    def check(self) -> None:
+        """Raises BadMessage unless all of it can be decoded."""
+        quantise.check_encoded(self.open().quantised[:], *self.shape)
+
+
+def to_seekable(wire: Blob, shape: PartShape) -> bytes:
     """Raises BadMessage if `wire` has another size."""
-    raw = memoryview(compress.from_wire(wire, *shape))
-    compressor = zstandard.ZstdCompressor(level=1, write_checksum=True)
+    raw = memoryview(compress.from_wire(wire[:], *shape))
+    compressor = zstandard.ZstdCompressor(compression_params=_FEW_MATCHES)
     frames = [compressor.compress(raw[start : start + FRAME_BYTES]) for start in range(0, len(raw), FRAME_BYTES)]
     offsets = np.cumsum([_HEADER.size + 4 * (len(frames) + 1), *map(len, frames)], dtype=np.uint32)
     return b"".join([_HEADER.pack(*shape), offsets.tobytes(), *frames])
@@ -63,10 +114,28 @@ class SeekablePart:
         except (struct.error, KeyError, ValueError):
             raise _damaged() from None
         self._unit = self._decompress(quantise.UNIT_BYTES, 0)  # every range needs it
+        self._ahead: tuple[int, int, EncodedPart | None] = 0, 0, None
+        """A range of values, and its bytes until its end is read. It is replaced as a whole, since threads share it"""
+
+    def open(self) -> SeekablePart:
+        return self
 
     def decode(self, start: int, end: int) -> torch.Tensor:
-        """See `quantise.dequantise_range`."""
-        return quantise.dequantise_range(self._quantised(), start, end, *self.shape)
+        """As `EncodedPart.decode`. A read that continues the last one reads ahead, since each has a high fixed cost."""
+        first, last, excerpt = self._ahead
+        if excerpt is None or not first <= start <= end <= last:
+            ahead = READ_AHEAD_VALUES if start == last else 0
+            first = start
+            last = min(max(end, start + ahead), self.shape.num_blocks * BLOCK_VALUES)
+            low = first // BLOCK_VALUES
+            high = last // BLOCK_VALUES
+            shape = PartShape(high - low, max(0, min(high, self.shape.num_fine) - low), self.shape.bits)
+            excerpt = EncodedPart(quantise.excerpt(self._quantised(), low, high, *self.shape), shape)
+        self._ahead = first, last, None if end == last else excerpt
+        return excerpt.decode(start - first, end - first)
+
+    def peaks(self) -> torch.Tensor:
+        return quantise.encoded_peaks(self._quantised()[:], *self.shape)
 
     def to_wire(self) -> bytes:
         """The original bytes, unless a version of zstandard that compresses differently has made them."""
@@ -90,6 +159,9 @@ class SeekablePart:
         except (zstandard.ZstdError, MemoryError):
             raise _damaged() from None
         return b"".join(frames)[skipped : skipped + size]
+
+
+KeptPart = EncodedPart | WirePart | SeekablePart
 
 
 def _damaged() -> OSError:

@@ -4,7 +4,7 @@ A plain copy waits in the stream of the training kernels, and later kernels wait
 stream for each direction, and go through pinned memory, which the device reads and writes by itself. torch keeps pinned
 buffers for reuse and never returns them to the system, so they are small.
 
-On any other device each function makes an ordinary copy on the calling thread.
+On any other device, and on a card that has failed their check, each function makes an ordinary copy.
 """
 
 from __future__ import annotations
@@ -16,6 +16,8 @@ from contextlib import contextmanager
 from typing import Literal, TypeVar
 
 import torch
+
+from swarm.host.hardware.device_faults import COPY_STREAMS, fault_of
 
 T = TypeVar("T")
 
@@ -116,7 +118,7 @@ def _on_reading_stream(device: torch.device) -> Iterator[torch.Stream]:
 
 
 def _has_streams(device: torch.device) -> bool:
-    return device.type in ("cuda", "xpu")
+    return device.type in ("cuda", "xpu") and not fault_of(device, COPY_STREAMS)
 
 
 @functools.cache

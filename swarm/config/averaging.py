@@ -30,7 +30,7 @@ class AveragingMethod:
     is_long: bool = False
     """it reads far more text than the model can memorize, with a weight decay that suits the run's length"""
     has_feedback_in_drift: bool = False
-    """with full error feedback, a contribution's quantization error stays in the working weights, not in a buffer"""
+    """it has no effect, since every method keeps a contribution's quantization error in the working weights"""
     takes_turns: bool = False
     """fragments are small, and take turns on a limiting uplink even in a run that is too short for rests (turns.py)"""
     wire_bits: Mapping[int, WireBits] = field(default_factory=lambda: {4: (4, 8), 8: (8, 8), 32: (32, 32)})
@@ -61,7 +61,6 @@ LOOKAHEAD = AveragingMethod(
     "lookahead:Lookahead",
     first_format=7,
     is_long=True,
-    has_feedback_in_drift=True,
     takes_turns=True,
 )
 AVERAGING_METHODS = {

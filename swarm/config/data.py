@@ -47,6 +47,7 @@ FORMATS = {
 .parquet files and from data sets on the Hugging Face hub. If it also has .json files of its own structure, add a
 function that reads them to `JSON_READERS` in data/files/task_files.py. Name the format in `SourceConfig.format` below,
 which the manual shows."""
+TASK_FORMATS = tuple(name for name, one in FORMATS.items() if one.prompt_and_answer)
 CHAT_FORMATS = ("chat", "pairs", "prompts")
 POST_TRAINING_FORMATS = {name: spec.row_format for name, spec in OBJECTIVE_SPECS.items() if spec.row_format}
 CAUSAL_OBJECTIVES = tuple(name for name, spec in OBJECTIVE_SPECS.items() if not spec.has_prefix)
@@ -163,6 +164,11 @@ class SourceConfig:
     files_digest: str = ""
     """Identifies the files of a hub data set's conversion to parquet, whose `commit` the hub may delete. Filled in by
     the peer that starts the run. Needs format 7"""
+    fill_rows: bool = False
+    """For tasks: draw them uniformly, [fill each row](run-config.md#rows-of-tasks) with examples of one task, and
+    learn many of its answers. `shots` then applies only to validation. Needs format 9"""
+    classification_share: float = 0.0
+    """With `fill_rows`: share of the rows that are drawn only among the tasks with few different answers"""
 
     rules = FORMAT_RULES[max(FORMAT_RULES)]  # not a key: the reading rules, see `source_to_read`
     is_legacy = False  # not a key: see `LegacySource`
@@ -175,6 +181,16 @@ class SourceConfig:
 
 class ConcatenatedSource(SourceConfig):
     """The `data` of a run without phases. Its documents are joined in the order of their names, over all patterns."""
+
+
+class Format8Source(SourceConfig):
+    """A source of a run of format 8."""
+
+    rules = FORMAT_RULES[8]
+
+
+class Format8ConcatenatedSource(ConcatenatedSource, Format8Source):
+    pass
 
 
 class Format7Source(SourceConfig):
@@ -236,6 +252,7 @@ def source_to_read(source: DataConfig | SourceConfig, *, run_format: int, is_con
         5: (Format5Source, Format5ConcatenatedSource),
         6: (Format6Source, Format6ConcatenatedSource),
         7: (Format7Source, Format7ConcatenatedSource),
+        8: (Format8Source, Format8ConcatenatedSource),
     }
     return kinds.get(max(3, run_format), (SourceConfig, ConcatenatedSource))[is_concatenated](**vars(source))
 
@@ -286,6 +303,10 @@ def check_later_keys(sources: dict[str, SourceConfig]) -> None:
         need(source.rules.reads_corpora or not source.files_digest, f"files_digest of {name} needs format 7")
         for key in LAYOUT_KEYS:
             need(source.rules.detects_layouts or not getattr(source, key), f"{key} of {name} needs format 6")
+        need(source.rules.fills_task_rows or not source.fill_rows, f"fill_rows of {name} needs format 9")
+        need(source.format in TASK_FORMATS or not source.fill_rows, f"fill_rows of {name} needs a format of tasks")
+        need(source.fill_rows or not source.classification_share, f"classification_share of {name} needs fill_rows")
+        need(0 <= source.classification_share <= 1, f"classification_share of {name} must be 0 to 1")
         need(source.format == "chat" or not source.documents, f"documents of {name} needs format: chat")
         check_encoding(source.encoding)
         is_local = source.hub is None and not source.stdlib

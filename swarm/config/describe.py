@@ -52,7 +52,7 @@ def data_names(run: RunConfig) -> list[str]:
 
 def differing_settings(runs: Sequence[RunConfig]) -> list[dict[str, Any]]:
     """For each run, its values of the keys on which the runs do not all agree. A key that it lacks has None."""
-    settings = [dict(_flattened(dataclasses.asdict(run), "")) for run in runs]
+    settings = [dict(flattened(dataclasses.asdict(run))) for run in runs]
     keys = dict.fromkeys(key for one in settings for key in one if key not in ("nonce", "access.owner"))
     differing = [key for key in keys if any(one.get(key) != settings[0].get(key) for one in settings)]
     return [{key: one.get(key) for key in differing} for one in settings]
@@ -63,9 +63,10 @@ def format_setting(value: object) -> str:
     return text if len(text) <= 40 else f"...{text[-37:]}"
 
 
-def _flattened(document: dict[str, Any], at: str) -> Iterator[tuple[str, Any]]:
+def flattened(document: dict[str, Any], at: str = "") -> Iterator[tuple[str, Any]]:
     for key, value in document.items():
-        if isinstance(value, dict) and at + key not in DERIVED_KEYS:
-            yield from _flattened(value, f"{at}{key}.")
+        name = f"{at}{key}"
+        if isinstance(value, dict) and name not in DERIVED_KEYS:
+            yield from flattened(value, f"{name}.")
         else:
-            yield at + key, value
+            yield name, value

@@ -84,6 +84,18 @@ class FormatRules:
     """after a split of invited peers, all large fragments rank alike (averaging/commits/fork_choice.py)"""
     cuts_by_work: bool = False
     """the fragments of a small frozen base have equal arithmetic instead of equal memory (model/fragments.py)"""
+    cuts_scaled_inputs: bool = False
+    """only the first stage applies a multiplier of the embeddings, so Granite can be cut (model/stage.py)"""
+    leaves_out_towers: bool = False
+    """the vision and audio towers of a multimodal model are extras, and in no fragment (model/wrappers.py)"""
+    fills_task_rows: bool = False
+    """a source may have `fill_rows` and `classification_share` (data/examples/task_rows.py)"""
+    finds_task_columns: bool = False
+    """tasks are also read from the layouts of chats, and from a text with its label (data/text/row_formats.py)"""
+    prefers_main: bool = False
+    """a hub source without a revision is read from `main`, or else from its conversion to parquet (hub_files.py)"""
+    moves_phases: bool = False
+    """the phases keep their shares of a run that the owner shortens (control.py)"""
 
 
 FORMAT_RULES = {
@@ -135,6 +147,15 @@ FORMAT_RULES[8] = replace(
     rounds_momentum=True,
     ranks_whole_models=True,
     cuts_by_work=True,
+)
+FORMAT_RULES[9] = replace(
+    FORMAT_RULES[8],
+    cuts_scaled_inputs=True,
+    leaves_out_towers=True,
+    fills_task_rows=True,
+    finds_task_columns=True,
+    prefers_main=True,
+    moves_phases=True,
 )
 
 

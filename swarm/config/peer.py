@@ -262,10 +262,12 @@ class PeerConfig:
     no_compile: bool = option(False, MACHINE)
     """do not try torch.compile, which a long run otherwise uses where it is faster"""
     recipe: str | None = option(None, MODEL, choice("NAME", "gpt-jt"))
-    """gpt-jt: train all weights with UL2 on the text, and then on a mixture of tasks and the text"""
+    """gpt-jt: train all weights on tasks and the text, so that the model learns from examples in its prompt"""
     tasks: list[str] = option([], MODEL, _TASKS)
     """with --recipe: local files in place of the hub's p3, ni or cot, such as ni=natural-instructions; p3=none leaves
     that one out"""
+    recipe_form: str | None = option(None, MODEL, choice("FORM", "short", "long"))
+    """with --recipe: short stays causal and trains mostly on tasks; long begins with UL2 (default: by the length)"""
 
     def without_model(self) -> PeerConfig:
         """Without the options that a new run file is made from."""

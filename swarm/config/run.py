@@ -46,7 +46,7 @@ MAX_RUN_CONFIG_BYTES = 8_000
 """a run config travels in one DHT record, and records over 10 kB break the DHT"""
 MAX_EXTRAS_BYTES = 2**34
 
-SPOKEN_FORMATS = (1, 8)
+SPOKEN_FORMATS = (1, 9)
 """The oldest and the newest format that this version speaks. A format is everything that peers must do alike: messages,
 codec, outer step and the rules of a round. Rounds use the newest one that all holders of a fragment speak, but
 formats from 3 on only in runs that require them"""

@@ -35,22 +35,22 @@ def compare(before: Measurement, after: Measurement, subset: Subset, run: RunCon
     used = Subset(common.losses or own.losses, common.answers or own.answers)
     old, new = row_scores(before, common), row_scores(after, used)
     rewards = {*old["reward"], *new["reward"]}
-    scores = _score("answers right" if rewards <= {0, 1, None} else "reward", old, new, "reward")
-    scores += _score("pairs ranked right", old, new, "ranking")
+    scores = compared_score("answers right" if rewards <= {0, 1, None} else "reward", old, new, "reward")
+    scores += compared_score("pairs ranked right", old, new, "ranking")
     sequences = [[one.dataset.examples[index].sequences[0] for index in used.losses] for one in (before, after)]
     targets = [[row.num_targets for row in rows] for rows in sequences]
     in_bits = []
     if targets[0] == targets[1]:
-        scores += _score("loss", old, new, "loss", [*map(sum, targets)])
+        scores += compared_score("loss", old, new, "loss", [*map(sum, targets)])
         if num_bytes := plain_text_bytes(after, used):
-            in_bits = _score("bits per byte", old, new, "loss", [num_bytes * math.log(2)] * 2)
+            in_bits = compared_score("bits per byte", old, new, "loss", [num_bytes * math.log(2)] * 2)
     else:  # losses per token cannot be compared between tokenizers
         both = zip((before.dataset.tokenizer, after.dataset.tokenizer), sequences, strict=True)
         sizes = [sum(target_bytes(row, tokenizer) for row in rows) for tokenizer, rows in both]
-        scores += _score("loss per byte", old, new, "loss", sizes)
+        scores += compared_score("loss per byte", old, new, "loss", sizes)
     if run is not None and (loss := loss_of(run)) != CROSS_ENTROPY and common.losses and targets[0] == targets[1]:
         old, new = row_scores(before, common, loss, before), row_scores(after, used, loss, before)
-        scores += _score(
+        scores += compared_score(
             f"{run.all_phases()[-1].objective} loss", old, new, "loss", [loss_terms(after, used, loss)] * 2
         )
     warnings = _degeneration(before, after, common.answers)
@@ -67,7 +67,9 @@ def compare(before: Measurement, after: Measurement, subset: Subset, run: RunCon
     )
 
 
-def _score(name: str, old: RowScores, new: RowScores, metric: str, totals: Sequence[float] = ()) -> list[ComparedScore]:
+def compared_score(
+    name: str, old: RowScores, new: RowScores, metric: str, totals: Sequence[float] = ()
+) -> list[ComparedScore]:
     """Empty without finite values. `totals`: what the sums of both models are divided by; by default the rows."""
     values = paired(old if old[metric] else new, new, metric)
     rows, is_share = len(values[1]), not totals and name != "reward"

@@ -19,6 +19,7 @@ from swarm.config import DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.data.base.batch import Batch
 from swarm.errors import one_line
 from swarm.host.hardware.device import has_own_memory, is_out_of_memory, release_cached_memory
+from swarm.host.hardware.device_faults import faults_of
 from swarm.model.architecture import architecture
 from swarm.model.compute.autocast import fast_half_dtype
 from swarm.train.holding.device_check import check_device, fastest_mode, measure_precision, training_step_on
@@ -41,6 +42,8 @@ def benchmark_device(device: torch.device) -> Iterator[tuple[str, str]]:
     check = check_device(device)
     agrees = f"a step agrees with fp32 on the CPU; its gradient differs by {check.gradient_error:.2%}"
     yield "correct", f"NO: {check.problem}" if check.problem else f"yes: {agrees}"
+    for feature, problem in faults_of(device).items():
+        yield "avoided", f"{feature}: {problem}"
     run = _run_of(*BENCHMARK_SHAPES["cpu" if device.type == "cpu" else "gpu"])
     config, train = architecture(run), run.train
     shape = f"Llama with {config.num_hidden_layers} layers of width {config.hidden_size}"

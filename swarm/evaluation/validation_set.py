@@ -54,6 +54,7 @@ class ValidationSet:
     ) -> None:
         """`is_packed`: chats are packed into sequences, as a pipeline needs. Raises SwarmError if this machine has no
         held-out text."""
+        run = replace(run, sources=dict(sorted(run.sources.items())))  # as after a restart, and at other peers
         config, length, total = architecture(run), run.train.sequence_length, run.train.total_tokens
         vocabulary, has_reward = config.get_text_config().vocab_size, run.objective.samples_answers
         tokenizer = load_tokenizer(run, rows=vocabulary, base=base)

@@ -62,8 +62,16 @@ def _round_s(costs: Costs, members: int, upload_bytes_per_s: float) -> float:
     return max(sum(one.line_s for one in rounds), *(one.total_s for one in rounds))
 
 
-def describe_gain(run: RunConfig, costs: Costs, *, tokens_per_s: float, upload_bytes_per_s: float) -> str:
-    """What one friend and three friends would gain, and what they risk, for a person."""
+def describe_gain(
+    run: RunConfig,
+    costs: Costs,
+    *,
+    tokens_per_s: float,
+    upload_bytes_per_s: float,
+    text_passes: float = 1.0,
+) -> str:
+    """What one friend and three friends would gain, and what they risk, for a person. `text_passes`: how often one peer
+    would read the text."""
     sooner = functools.partial(times_sooner, tokens_per_s=tokens_per_s, upload_bytes_per_s=upload_bytes_per_s)
     all_train = not trainer_count.limits_trainers(run)
     two, four = (sooner(run, costs, peers=peers, all_train=all_train) for peers in (2, 4))
@@ -78,7 +86,8 @@ def describe_gain(run: RunConfig, costs: Costs, *, tokens_per_s: float, upload_b
         peers = fastest_peers(run, costs, tokens_per_s=tokens_per_s, upload_bytes_per_s=upload_bytes_per_s)
         if peers < COMPARED_PEERS:
             gain += f". Invite at most {peers - 1}: more would not end it sooner"
-    if (passes := 4 / max(1.0, sooner(run, costs, peers=4, all_train=True))) < RISKY_PASSES:
+    passes = 4 / max(1.0, sooner(run, costs, peers=4, all_train=True))
+    if passes * min(1.0, text_passes) < RISKY_PASSES:
         return gain
     risk = f"the text is read {passes:.1f} times as often as alone, which can cause overfitting"
     return f"{gain}. If three train with you, {risk}"

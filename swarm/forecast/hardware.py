@@ -15,6 +15,9 @@ from swarm.errors import ConfigError
 UTILISATION = 0.3
 """Assumed model FLOPs utilisation (MFU) in training. INTELLECT-1 reached 0.36 to 0.41 on H100 (arXiv
 2412.01152); code that is not tuned for one card reaches less."""
+BEST_UTILISATION = 0.7
+"""What a wide model may reach. Counting the kernels of GPT-J's step gives 28 to 33 s on an RTX 3090, against 77 s at
+`UTILISATION`"""
 LAUNCH_S = 20e-6
 """Assumed time that Python and the driver take for each kernel launch"""
 REST_WATTS = 100.0
@@ -39,6 +42,11 @@ class HardwareSpec:
     def flop_per_s(self, *, halved: bool) -> float:
         """The FLOP/s reached in training. `halved`: with matrix products in bfloat16."""
         return self.utilisation * (self.bf16_flops if halved else self.fp32_flops)
+
+    @property
+    def at_best(self) -> HardwareSpec | None:
+        """The upper end of the range of a GPU whose speed is assumed; None if its speed was given."""
+        return replace(self, utilisation=BEST_UTILISATION) if self.utilisation == UTILISATION else None
 
     def tokens_per_s(self, *, flop: float, launches: float, halved: bool) -> float:
         """`flop`, `launches`: per token. The host launches kernels while the GPU computes, so the slower one counts."""

@@ -9,7 +9,8 @@ The forecast is for K identical chains (pipelines). A chain is a set of machines
     memory         the microbatches that a stage can keep in flight, divided by the time until their gradients return
 
 A round is opened when a fragment has enough tokens, or earlier after `max_round_s`, and runs beside training. Where
-lines cannot keep up, rounds come later and cover more tokens. Several peers of an adaptive run train further tokens.
+lines cannot keep up, or a peer has memory for few rounds at a time, rounds come later and cover more tokens. Several
+peers of an adaptive run train further tokens.
 Not counted: peers that join and leave, the smaller rounds at the start of a run, and the reading of text.
 """
 
@@ -28,6 +29,7 @@ from swarm.forecast.hardware import HardwareSpec
 from swarm.forecast.needs import Costs
 from swarm.forecast.round_time import TCP_OVER_PAYLOAD, RoundTime, round_time
 from swarm.forecast.topology import Line, LineTopology
+from swarm.host.hardware.write_budget import MAX_APPENDED_ROUNDS, WriteBudget
 from swarm.pipeline.origin import IDLE
 from swarm.train.holding.memory_planner import HoldingPlan
 from swarm.train.holding.microbatches import own_in_flight
@@ -130,13 +132,15 @@ def forecast_run(
 ) -> RunForecast:
     """`plans`: one per machine of a chain; `lines`: one per chain. `buffers`, `cores`: see `round_time`.
     `pieces`: of a step in an adaptive run; by default as many as fit."""
-    rounds = tuple(
-        round_time(lines, round_bytes=size, num_values=values, buffers=buffers, cores=cores)
-        for size, values in zip(costs.round_bytes, costs.round_values, strict=True)
-    )
+
+    def round_times(replayed_steps: float | None) -> tuple[RoundTime, ...]:
+        estimate = functools.partial(round_time, lines, buffers=buffers, cores=cores, replayed_steps=replayed_steps)
+        sizes = zip(costs.round_bytes, costs.round_values, strict=True)
+        return tuple(estimate(round_bytes=size, num_values=values) for size, values in sizes)
+
+    rounds = round_times(None)
     stages = [forecast_stage(costs, plan, computer) for plan in plans]
     line_s = max(sum(one.line_s for one in rounds[slice(*stage.fragment_span)]) for stage in stages)
-    cpu_s = max(sum(one.cpu_s for one in rounds[slice(*stage.fragment_span)]) for stage in stages)
 
     step_tokens, microbatch_tokens = 0, costs.microbatch_tokens
     if averaging.pace.needs_fresh_gradients:
@@ -172,7 +176,12 @@ def forecast_run(
     chains, due = chains_at(speed), due_s(speed)
     seconds, wanted_s = costs.total_tokens / speed, min(due, averaging.max_round_s)
     rested_s = line_s if averaging.method.is_lockstep else shortest_interval_s(line_s, seconds)
-    period_s = max(wanted_s, rested_s, cpu_s, *(one.total_s for one in rounds))
+    period_s = max(wanted_s, rested_s, *(_shortest_period_s(plan, rounds) for plan in plans))
+    in_files = [plan for plan in plans if plan.planner.memory_mode.retention.in_files]
+    if in_files:
+        rounds = round_times(max(_replayed_steps(costs, plan, buffers, period_s) for plan in in_files))
+    cpu_s = max(sum(one.cpu_s for one in rounds[slice(*stage.fragment_span)]) for stage in stages)
+    period_s = max(period_s, cpu_s, *(_shortest_period_s(plan, rounds) for plan in plans))
     seconds /= method_of(plans[0].planner.run).pace.efficiency([chain.tokens_per_s * period_s for chain in chains])
     num_rounds = math.ceil(seconds / period_s - 1e-6)
     sent = max(
@@ -195,6 +204,20 @@ def forecast_run(
         seconds=seconds,
         kwh=machines * computer.watts * seconds / KWH_JOULES,
     )
+
+
+def _shortest_period_s(plan: HoldingPlan, rounds: Sequence[RoundTime]) -> float:
+    """The time that one round of each held fragment takes, with as many at a time as the peer has memory for."""
+    seconds = [one.total_s for one in rounds[slice(*plan.fragment_span)]]
+    return max(*seconds, sum(seconds) / plan.planner.memory_mode.retention.max_rounds)
+
+
+def _replayed_steps(costs: Costs, plan: HoldingPlan, buffers: int, period_s: float) -> float:
+    """The outer steps that a round repeats, as a mean over the rounds between two checkpoints."""
+    state_bytes = 4 * (1 + buffers) * sum(costs.round_values[slice(*plan.fragment_span)])
+    checkpoint_s = WriteBudget.for_checkpoints(0.0, in_files=True).steady_interval_s(state_bytes)
+    appended_rounds = min(MAX_APPENDED_ROUNDS, checkpoint_s / period_s)
+    return plan.planner.memory_mode.retention.replays * appended_rounds / 2
 
 
 def forecast_stage(

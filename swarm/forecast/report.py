@@ -95,7 +95,8 @@ def _outlooks(result: dict[str, Any]) -> list[str]:
             f"  {machine['machine']}: {_count(outlook['machines'], 'machine')}, {outlook['computer']} at "
             f"{outlook['flop_per_s'] / 1e12:.3g} TFLOP/s"
         )
-        found += [f"    {line}" for line in (*_speed(outlook), *_rounds(outlook), _cost(outlook, result["prices"]))]
+        lines = [*_speed(outlook), *_rounds(outlook), _cost(outlook, result["prices"]), *_at_best(outlook)]
+        found += [f"    {line}" for line in lines]
     if any(machine["outlook"] for machine in result["machines"]):
         found.append("  assumed unless given: the GPU and its speed, watts, the price per kWh")
     return [*found, ""]
@@ -134,13 +135,24 @@ def _rounds(outlook: dict[str, Any]) -> list[str]:
 
 
 def _cost(outlook: dict[str, Any], prices: dict[str, float]) -> str:
-    seconds = outlook["seconds"]
-    lasts = format_seconds(seconds) if seconds < 2 * DAY_S else f"{seconds / DAY_S:,.1f} days"
+    lasts = _duration(outlook["seconds"])
     rent = f", {_sum(outlook['rent'])} for rent at {prices['gpu_hour']:g} per GPU-hour" if prices["gpu_hour"] else ""
     return (
         f"{lasts}; a machine sends {format_bytes(outlook['sent_bytes'])}; {_sum(outlook['kwh'])} kWh, "
         f"{_sum(outlook['electricity'])} at {prices['kwh']:g} per kWh{rent}"
     )
+
+
+def _at_best(outlook: dict[str, Any]) -> list[str]:
+    best = outlook.get("at_best")  # the JSON of earlier releases lacks it
+    if best is None or best["seconds"] > 0.95 * outlook["seconds"]:
+        return []
+    speed = f"{best['flop_per_s'] / 1e12:.3g} TFLOP/s: {_rate(best['tokens_per_s'])} tokens/s"
+    return [f"at best, with {speed}, {_duration(best['seconds'])}, {_count(best['num_rounds'], 'round')}"]
+
+
+def _duration(seconds: float) -> str:
+    return format_seconds(seconds) if seconds < 2 * DAY_S else f"{seconds / DAY_S:,.1f} days"
 
 
 def _traffic(result: dict[str, Any]) -> list[str]:

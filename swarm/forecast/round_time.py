@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from swarm.averaging.state import policy
 from swarm.codec.quantise import BLOCK_VALUES
 from swarm.forecast.topology import Line, LineTopology
+from swarm.host.hardware.averaging_memory import FEWEST_KERNEL_VALUES
 
 LEGS = 4
 """proposal, push, result and commit"""
@@ -35,6 +36,11 @@ CONTRIBUTE_NS, ENCODE_NS, REDUCE_NS, DECODE_NS = 10.0, 11.0, 12.0, 4.0
 the error; decode, compare, add up and encode all members' values of this member's own parts; decode the results"""
 APPLY_NS, BUFFER_NS = 16.0, 8.5
 """the outer step with its hash and the update of the working weights; and more for each vector of outer momentum"""
+KERNEL_SHARE = 1 / 3
+"""Of these times, for a fragment that is large enough for the compiled kernels"""
+FILE_NS = 10.0
+REPLAY_NS = 2.0
+"""Further time for a state in files: to read and write, and for each earlier outer step that is repeated"""
 
 
 @dataclass(frozen=True)
@@ -58,13 +64,24 @@ class RoundTime:
 
 
 def round_time(
-    lines: LineTopology, *, round_bytes: int, num_values: int, buffers: int = 1, cores: float = 1.0
+    lines: LineTopology,
+    *,
+    round_bytes: int,
+    num_values: int,
+    buffers: int = 1,
+    cores: float = 1.0,
+    replayed_steps: float | None = None,
 ) -> RoundTime:
     """Estimate a round of a fragment with `num_values` values, encoded in `round_bytes`, with one member per line.
-    `buffers`: number of outer momentum vectors. `cores`: CPU cores available for rounds; at most one is used."""
-    count, slow = len(lines), 1e-9 * num_values / min(1.0, cores)
+    `buffers`: number of outer momentum vectors. `cores`: CPU cores available for rounds; at most one is used.
+    `replayed_steps`: the outer steps that a round repeats if the state is in files."""
+    count = len(lines)
+    s_per_ns = 1e-9 * num_values / min(1.0, cores)
+    slow = s_per_ns * (KERNEL_SHARE if num_values >= FEWEST_KERNEL_VALUES else 1.0)
     before = (CONTRIBUTE_NS + ENCODE_NS + REDUCE_NS) * slow
     after = (DECODE_NS + APPLY_NS + BUFFER_NS * buffers) * slow
+    if replayed_steps is not None:
+        after += (FILE_NS + REPLAY_NS * replayed_steps) * s_per_ns
     cpu_s = (before + after) * min(1.0, cores)
     if count < 2:
         return RoundTime(0.0, 0.0, 0.0, before + after, 0.0, cpu_s)

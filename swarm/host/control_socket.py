@@ -14,6 +14,7 @@ import contextlib
 import json
 import os
 import secrets
+import selectors
 import socket
 import socketserver
 import struct
@@ -30,6 +31,9 @@ from swarm.host.home import atomic_write
 
 SOCKET_FILE = "control.sock"
 MAX_COMMAND_BYTES, COMMAND_S = 65_536, 30.0
+CHECKPOINT_STALL_S = 600.0
+"""A slow disk can take minutes to sync a large file, during which no file grows"""
+CHECKPOINT_POLL_S = 1.0
 LOOPBACK = "127.0.0.1"
 SECRET_BYTES = 16
 _ADDRESS = struct.Struct(f"!H{SECRET_BYTES}s{SECRET_BYTES}s")
@@ -99,12 +103,14 @@ class _Request(socketserver.StreamRequestHandler):
 
 
 def ask_peer(home: Path, command: str, **arguments: Any) -> dict[str, Any]:
-    """Send a command to the peer of this home folder, and return its status. Raises NotRunning, or its SwarmError."""
+    """Send a command to the peer of this home folder, and return its status. Raises NotRunning, or its SwarmError.
+
+    The answer to `checkpoint` is awaited for as long as that checkpoint advances."""
     try:
         is_on_loopback = system.IS_WINDOWS or (home.expanduser() / SOCKET_FILE).is_file()
         exchange = _exchange_on_loopback if is_on_loopback else _exchange_on_unix_socket
         request = json.dumps({"command": command, **arguments}).encode() + b"\n"
-        answer: dict[str, Any] = json.loads(exchange(home.expanduser(), request))
+        answer: dict[str, Any] = json.loads(exchange(home.expanduser(), request, command == "checkpoint"))
     except (FileNotFoundError, ConnectionError, ValueError, struct.error):
         has_run = os.path.isdir(home.expanduser() / "runs")
         start = "resume it with swarm start" if has_run else "start a run first with swarm start MODEL DATA"
@@ -168,19 +174,45 @@ def can_hold_socket(folder: Path) -> bool:
     return True
 
 
-def _exchange_on_unix_socket(home: Path, request: bytes) -> bytes:
+def _await_checkpoint(home: Path, link: socket.socket) -> None:
+    """Return when the answer arrives. Raises TimeoutError."""
+    written = _unfinished_bytes(home)
+    deadline = time.monotonic() + CHECKPOINT_STALL_S
+    with selectors.DefaultSelector() as selector:
+        selector.register(link, selectors.EVENT_READ)
+        while not selector.select(CHECKPOINT_POLL_S):
+            if (now := _unfinished_bytes(home)) != written:
+                written = now
+                deadline = time.monotonic() + CHECKPOINT_STALL_S
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"its checkpoint has not advanced for {CHECKPOINT_STALL_S:.0f} s")
+
+
+def _unfinished_bytes(home: Path) -> int:
+    from swarm.host.store.run_store import RunStore  # it would slow every other command
+
+    with contextlib.suppress(OSError):  # a checkpoint has just been completed
+        return sum(file.stat().st_size for one in RunStore.all_in(home) for file in one.checkpoints.glob(".*.tmp/*"))
+    return 0
+
+
+def _exchange_on_unix_socket(home: Path, request: bytes, writes_checkpoint: bool) -> bytes:
     with socket.socket(socket.AF_UNIX) as link, _short_path(home) as path:
         link.settimeout(COMMAND_S)
         link.connect(path)
         link.sendall(request)
+        if writes_checkpoint:
+            _await_checkpoint(home, link)
         with link.makefile("rb") as lines:
             return lines.readline()
 
 
-def _exchange_on_loopback(home: Path, request: bytes) -> bytes:
+def _exchange_on_loopback(home: Path, request: bytes, writes_checkpoint: bool) -> bytes:
     port, request_secret, answer_secret = _ADDRESS.unpack(read_file(home / SOCKET_FILE))
     with socket.create_connection((LOOPBACK, port), COMMAND_S) as link, link.makefile("rb") as lines:
         link.sendall(request_secret + request)
+        if writes_checkpoint:
+            _await_checkpoint(home, link)
         if not secrets.compare_digest(lines.read(SECRET_BYTES), answer_secret):
             raise ConnectionRefusedError("another program has the peer's port")
         return lines.readline()

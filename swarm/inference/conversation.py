@@ -57,7 +57,9 @@ class Conversation:
 
     def reply(self, line: str, *, goes_on: bool = False) -> Iterator[str]:
         """Yields the whole answer so far after each token. It is added to the history even if the caller stops early.
-        `goes_on`: a model without a chat template continues the line itself instead of starting a new one."""
+        `goes_on`: a model without a chat template continues the line itself instead of starting a new one. One that
+        has learned tasks always does."""
+        goes_on = goes_on or self._format.continues_lines
         asked = line if goes_on or self._template is not None else line + "\n"
         self.ids = []
         self.thought = self.cut_reason = text = ""

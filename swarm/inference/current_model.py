@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from transformers import AutoModelForImageTextToText, PreTrainedTokenizerBase
+from transformers import PreTrainedTokenizerBase
 
 from swarm.host.hardware.device import choose_device
 from swarm.host.libraries.bitsandbytes_import import import_peft
@@ -20,7 +20,7 @@ from swarm.inference.global_weights import Which
 from swarm.inference.merged_weights import original_dtype
 from swarm.inference.model_placement import explained_memory_errors
 from swarm.inference.opened_model import load_export
-from swarm.model.architecture import architecture
+from swarm.model.pretrained import load_pretrained
 from swarm.model.support.extras import composite_prefixes
 
 
@@ -49,8 +49,8 @@ def load_current_model(
         run_export.export_run(found, folder, dtype=dtype or original_dtype(found), with_adapters=not as_peft, say=say)
         model: Any
         model, tokenizer = load_export(folder)
-        if as_peft and composite_prefixes(architecture(found.run)):  # the adapters are named for the multimodal model
-            model = AutoModelForImageTextToText.from_pretrained(folder)
+        if as_peft and composite_prefixes(found.run):  # the adapters are named for the multimodal model
+            model = load_pretrained(str(folder), with_towers=True)
         model.name_or_path = model.config.name_or_path = found.run.model.source or ""
         if as_peft:
             run_export.export_adapter(found, adapters)

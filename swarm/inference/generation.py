@@ -57,6 +57,10 @@ class PromptFormat:
     """the system message of chats that have none"""
     stops: frozenset[int] = frozenset()
     """further tokens at which generation ends, such as those of the model's generation config"""
+    continues_lines: bool = False
+    """whether the model has learned tasks, whose answer follows the question on the same line"""
+    ends_at_newline: bool = False
+    """whether it has learned to begin the next example after an answer, instead of ending the text"""
 
 
 def generate_tokens(

@@ -366,8 +366,8 @@ def _saved(
     if saved is None:
         raise StateError(
             f"there is no checkpoint of {run.run_id} in {folder}",
-            why="a peer writes one each minute and when it leaves",
-            do="try again in a minute, or give the address of a live peer with --initial-peers",
+            why="a peer writes one from time to time, and when it leaves",
+            do="start your peer and try again, or give the address of a live peer with --initial-peers",
         )
     own_digests = {state.digest for state in saved.states}
     if which in ("newest", "auto") and (len(saved.states) < run.fragments or store.result_signature() is None):

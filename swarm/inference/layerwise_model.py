@@ -20,12 +20,12 @@ from swarm.config import RunConfig
 from swarm.data.base.batch import Batch
 from swarm.host.hardware.reading_memory import HEAD_SLICE_ROWS, HEAD_TARGETS, pass_tokens
 from swarm.inference.local_model import LocalModel
-from swarm.model.chunked_loss import LINEAR_LM_HEADS
+from swarm.model.chunked_loss import capped
 from swarm.model.compute.segment_attention import IGNORED, attention_inputs, targets_of
 from swarm.model.fragments import find_blocks
-from swarm.model.segment_support import staged_families
 from swarm.model.skeleton import build_skeleton, share_tensors
 from swarm.model.stage import Stage
+from swarm.model.structure import structure_of
 from swarm.model.weight_slices import ReadValues, read_into
 
 EMBEDDING_GROUP_ROWS = 128
@@ -68,10 +68,10 @@ class LayerwiseModel(LocalModel):
         self._unread = {one: name for name, one in model.named_parameters() if name in trained}
         prefix, num_blocks = find_blocks(model)
         self._blocks = model.get_submodule(prefix)
-        self._is_staged = run.fragments > 1 and model.config.model_type in staged_families()
+        self._is_staged = run.fragments > 1 and structure_of(model).has_stages
         self._stage = Stage(model, 0, num_blocks)
         self._lm_head = model.get_output_embeddings()
-        self._skips_lm_head = False
+        self._lm_head_form = structure_of(model).lm_head
         self._read_on_demand()
 
     def predict(self, batches: Sequence[Batch], num_tokens: int, between: Callable[[], None]) -> Predicted:
@@ -80,28 +80,24 @@ class LayerwiseModel(LocalModel):
         earlier_read_s = self._total_read_s
         device = self._absent.device
         following = [targets_of(batch.tokens, batch.segments)[:, 1:].to(device) for batch in batches]
-        is_linear = self._model.config.model_type in LINEAR_LM_HEADS
+        form = self._lm_head_form
         hidden = []
         found = []
-        self._skips_lm_head = is_linear
-        try:
-            for ids, outputs in zip(following, self._outputs(batches, between), strict=True):
-                outputs = outputs[:, :-1][ids != IGNORED]
-                if is_linear:
-                    hidden.append(outputs.to(self._absent.dtype))
-                else:  # the family scales or caps its logits
-                    found.append(_Softmax(ids[ids != IGNORED], num_tokens))
-                    found[-1].add(0, outputs)
-        finally:
-            self._skips_lm_head = False
-        if is_linear:
+        for ids, outputs in zip(following, self._outputs(batches, between), strict=True):
+            outputs = outputs[:, :-1][ids != IGNORED]
+            if form is not None:
+                hidden.append(outputs.to(self._absent.dtype) * form.scale)
+            else:
+                found.append(_Softmax(ids[ids != IGNORED], num_tokens))
+                found[-1].add(0, outputs)
+        if form is not None:
             targets = torch.cat([ids[ids != IGNORED] for ids in following])
             found = [_Softmax(ids, num_tokens) for ids in torch.split(targets, HEAD_TARGETS)]
             hidden = [*torch.split(torch.cat(hidden), HEAD_TARGETS)]
             for start, weight, bias in self._lm_head_slices():
                 between()
                 for softmax, inputs in zip(found, hidden, strict=True):
-                    softmax.add(start, functional.linear(inputs, weight, bias))
+                    softmax.add(start, capped(functional.linear(inputs, weight, bias), form.cap))
         self.read_s = self._total_read_s - earlier_read_s
         return Predicted(
             torch.cat([one.right - one.total for one in found]).cpu(), torch.cat([one.greedy for one in found]).cpu()
@@ -117,6 +113,7 @@ class LayerwiseModel(LocalModel):
                 for batch in batches:
                     between()
                     inputs = attention_inputs(batch.segments, dtype=self._absent.dtype, device=device)
+                    inputs["skips_lm_head"] = self._lm_head_form is not None
                     with torch.no_grad():
                         values.append(self._stage(values.pop(0), start=start, end=start + stride, **inputs))
                     if start + stride == len(self._blocks):
@@ -173,8 +170,6 @@ class LayerwiseModel(LocalModel):
             weight.data = absent
 
     def _logits(self, hidden: torch.Tensor) -> torch.Tensor:
-        if self._skips_lm_head:
-            return hidden
         return torch.cat([functional.linear(hidden, weight, bias) for _, weight, bias in self._lm_head_slices()], -1)
 
     def _lm_head_slices(self) -> Iterator[tuple[int, torch.Tensor, torch.Tensor | None]]:

@@ -16,18 +16,21 @@ import torch
 from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, AutoConfig, PreTrainedModel
 from transformers.utils.hub import cached_file
 
-from swarm.model.base.tables import COMPACT_FAMILIES
 from swarm.model.export.shard_writer import SAFETENSORS_DTYPES
 from swarm.model.safetensors_reader import INDEX, ONE, read_index
+from swarm.model.structure import structure_of
 
 _DTYPES = {name: dtype for dtype, name in SAFETENSORS_DTYPES.items()}
 
 
 def load_mapped(source: str, revision: str | None = None) -> PreTrainedModel | None:
     """The model of a folder or hub id. Writing to its matrices would crash the process, so this returns None unless the
-    family is known not to, and for other formats than plain safetensors. Raises as `from_pretrained` does."""
+    trial shows that it does not, and for other formats than plain safetensors. Raises as `from_pretrained` does."""
     config = AutoConfig.from_pretrained(source, revision=revision, trust_remote_code=False)
-    if config.model_type not in COMPACT_FAMILIES or hasattr(config, "quantization_config"):
+    if hasattr(config, "quantization_config"):
+        return None
+    structure = structure_of(config)
+    if not (structure.keeps_loaded_weights and structure.takes_compact_tables):
         return None
     tensors = {name: tensor for file in _weight_files(source, revision) for name, tensor in _map_file(file).items()}
     family: Any = MODEL_FOR_CAUSAL_LM_MAPPING[type(config)]

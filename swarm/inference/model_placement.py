@@ -17,6 +17,7 @@ import torch
 from transformers import PreTrainedModel
 
 from swarm.config import LoraConfig
+from swarm.data.text.general_text import is_pretrained
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.hardware.device import (
     available_bytes,
@@ -29,11 +30,14 @@ from swarm.inference.global_weights import GlobalWeights, Say
 from swarm.model.adapters.experts import adapt_experts, fused_names
 from swarm.model.adapters.linear import LoraLinear, is_linear
 from swarm.model.base.tables import keep_large_tables_compact
-from swarm.model.compute.autocast import fast_half_dtype, has_fast_bf16
+from swarm.model.compute.autocast import fast_half_dtype
 from swarm.model.fragments import find_blocks, frozen_counts
 from swarm.model.lora import cast_frozen_parameters, merge_adapters, use_kernel_layout
+from swarm.model.stage import Stage
 from swarm.train.holding.base_placement import BaseSizes, stream_layers
 from swarm.train.holding.held_model import CPU, build_held_model
+from swarm.train.holding.memory_modes import MemoryMode
+from swarm.train.holding.precision_check import PrecisionCheck
 from swarm.units import format_bytes
 
 MAX_FP32_BYTES, FP32_MEMORY_SHARE = 1_000_000_000, 0.5
@@ -47,6 +51,8 @@ class Placement(NamedTuple):
     say: Say
     needs_fp32: bool = False
     """the GPU has failed its check in 16 bits"""
+    home: str | None = None
+    """the folder that has the verdicts of the precision check"""
 
 
 ModelBuilder = Callable[[Placement], PreTrainedModel]
@@ -78,10 +84,11 @@ def checkpoint_model(found: GlobalWeights, placement: Placement) -> PreTrainedMo
             found.run, weights_from=found.base, device=device, cache=found.cache, streamed_layers=layers
         )
         found = replace(found, held=held)
-    model = found.load(device).model
+    held = found.load(device)
+    model = held.model
     use_kernel_layout(model, device)
     if lora.base != "fp32" and device.type != "cpu":  # a CPU's precision was timed for training only
-        _use_fast_precision(model, device)
+        _use_fast_precision(found, held.stage, placement)
     return model
 
 
@@ -158,11 +165,19 @@ def _freeze(model: Any) -> bool:
     return True
 
 
-def _use_fast_precision(model: Any, device: torch.device) -> None:
+def _use_fast_precision(found: GlobalWeights, stage: Stage, placement: Placement) -> None:
     """As in training: bfloat16 throughout, or only the products in float16, in which hidden states could overflow."""
-    if has_fast_bf16(device):
+    model: Any = stage.model
+    device = placement.device
+    if (half := fast_half_dtype(device)) is None:
+        return
+    is_bf16 = half == torch.bfloat16
+    if is_bf16:
         cast_frozen_parameters(model, torch.bfloat16)
-    elif (half := fast_half_dtype(device)) is not None:
+    if is_pretrained(found.run):
+        mode = MemoryMode(is_bf16, autocast=True, uses_fp16=not is_bf16, adapters=True, home=placement.home)
+        PrecisionCheck(found.run, mode, device).check_first_stage(stage, found.base)
+    if not is_bf16:
         for module in (model, model.base_model):  # losses are computed from the latter
             module.forward = torch.autocast(device.type, half)(module.forward)
 

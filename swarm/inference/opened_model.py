@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedModel, PreTrainedTokenizerBase
+from transformers import AutoTokenizer, PreTrainedModel, PreTrainedTokenizerBase
 
 from swarm.config import DataConfig, ModelConfig, PeerConfig, RunConfig
 from swarm.data.files.local_files import FilesBelow, LocalFiles
@@ -41,6 +41,7 @@ from swarm.model.architecture import architecture, hub_error, max_positions
 from swarm.model.export.exported_run import run_of_export, run_of_model
 from swarm.model.export.peft_adapter import CONFIG_FILE
 from swarm.model.fragments import embedding_rows
+from swarm.model.pretrained import load_pretrained
 from swarm.model.safetensors_reader import download_weights
 from swarm.observer import Observer
 from swarm.train.holding.device_check import choose_checked_device
@@ -175,9 +176,10 @@ def _placer(device: str, say: Callable[[str], None], home: Path | None = None) -
         if isinstance(event, Warning):
             say(event.text)
 
-    chosen, _, config = choose_checked_device(PeerConfig(device=device), home or default_home().expanduser(), warn)
+    home = home or default_home().expanduser()
+    chosen, _, config = choose_checked_device(PeerConfig(device=device), home, warn)
     return partial(
-        place_model, placement=Placement(chosen, say, config.weights == "fp32"), may_use_cpu=device == "auto"
+        place_model, placement=Placement(chosen, say, config.weights == "fp32", str(home)), may_use_cpu=device == "auto"
     )
 
 
@@ -305,7 +307,7 @@ def _load_model(
 ) -> PreTrainedModel:
     try:
         mapped = load_mapped(source, revision) if may_map else None
-        return mapped or AutoModelForCausalLM.from_pretrained(source, revision=revision, trust_remote_code=False)
+        return mapped or load_pretrained(source, revision=revision)
     except LOAD_ERRORS as error:
         raise explain(error) from None
 

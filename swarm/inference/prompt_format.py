@@ -13,7 +13,7 @@ from typing import Any
 from transformers import PreTrainedTokenizerBase
 
 from swarm.config import RunConfig
-from swarm.config.data import CHAT_FORMATS, PhaseConfig
+from swarm.config.data import CHAT_FORMATS, TASK_FORMATS, PhaseConfig
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.text.chat_template import ChatTemplate
 from swarm.data.text.special_tokens import SpecialTokens, document_separator
@@ -60,15 +60,22 @@ def prompt_format_of_run(
 ) -> PromptFormat:
     """The prompt format after the run's last phase. `files`: its text, which may have a system prompt."""
     phase = run.all_phases()[-1]
+    sources = [source for name, source in run.sources.items() if name in phase.mixture]
+    fills_rows = any(source.fill_rows for source in sources)
     found = make_prompt_format(
         tokenizer,
         sequence_length=run.train.sequence_length,
         objective=phase.objective,
         vocabulary=vocabulary,
-        is_chat=knows_template(run) and not phase.spec.has_prefix,
+        is_chat=knows_template(run) and not (phase.spec.has_prefix or fills_rows),
         system_prompt=system_prompt_of(run, files),
     )
-    return replace(found, stops=found.stops | separators_of_run(run, tokenizer))
+    return replace(
+        found,
+        stops=found.stops | separators_of_run(run, tokenizer),
+        continues_lines=any(source.format in TASK_FORMATS for source in sources),
+        ends_at_newline=fills_rows,
+    )
 
 
 def knows_template(run: RunConfig) -> bool:

@@ -25,16 +25,19 @@ from swarm.inference.merged_weights import default_dtype, plain_weights
 from swarm.inference.prompt_format import prompt_format_of_run, separators_of_run
 from swarm.inference.system_prompt import system_prompt_of, with_default_system
 from swarm.inference.trained_template import with_trained_template
-from swarm.model.architecture import architecture
+from swarm.model.architecture import checkpoint_config
 from swarm.model.export import export_settings, model_card
 from swarm.model.export.disk_space import check_disk_space
 from swarm.model.export.hf_folder import MAX_SHARD_BYTES, RUN_FILE, export, new_folder
+from swarm.model.export.other_programs import expect_tied_lm_head
 from swarm.model.export.peft_adapter import adapter_files
 from swarm.model.export.replaced_exports import keep_replaced
 from swarm.model.fragments import embedding_rows
 from swarm.model.model_builder import CausalModel
+from swarm.model.new_rows import further_token_tables
 from swarm.model.received_base import is_received
-from swarm.model.support.extras import is_multimodal, open_extras
+from swarm.model.support.extras import open_extras
+from swarm.model.wrappers import is_multimodal, lacks_causal_class
 from swarm.train.storage.scorecard import Scorecard, exported_scores
 from swarm.ui.contributors import contributor_rows
 from swarm.ui.scorecard_text import scorecard_markdown
@@ -64,7 +67,7 @@ def export_run(
         say(extras.warning)
         limits.append(extras.warning)
     facts = dataclasses.replace(
-        model_card_facts(found, model, tokenizer, limits=limits),
+        model_card_facts(found, model, tokenizer, has_towers=bool(extras.towers), limits=limits),
         parameters=weights.num_parameters,
         dtype=str(dtype).removeprefix("torch."),
     )
@@ -111,7 +114,7 @@ def export_adapter(found: GlobalWeights, out: Path, *, say: Say = lambda text: N
             " base_model_name_or_path. Set it to a copy of that model, or export without --adapter"
         )
     files = {
-        **adapter_files(found.parameters(), run, base=base),
+        **adapter_files(found.parameters(), run, base=base, frozen_rows=_new_frozen_rows(found)),
         **exported_scores(found.scorecard),
         RUN_FILE: canonical_json(run),
         model_card.FILE: model_card.render_model_card(facts).encode(),
@@ -121,6 +124,16 @@ def export_adapter(found: GlobalWeights, out: Path, *, say: Say = lambda text: N
         export_settings.for_use(folder, tokenizer, {})
         for name, content in files.items():
             (folder / name).write_bytes(content)
+
+
+def _new_frozen_rows(found: GlobalWeights) -> dict[str, torch.Tensor]:
+    """The new rows of the tables that have no trained ones. PEFT would otherwise draw them."""
+    count = found.run.model.new_rows
+    names = further_token_tables(found.held.model) if count else []
+    if not names:
+        return {}
+    model = (found.held if found.is_loaded else found.initial_part((0, 1))).model
+    return {name: model.get_parameter(f"{name}.weight")[-count:] for name in names}
 
 
 def _keep_earlier_export(folder: Path, *, say: Say) -> None:
@@ -137,6 +150,7 @@ def model_card_facts(
     tokenizer: PreTrainedTokenizerBase,
     *,
     is_adapter: bool = False,
+    has_towers: bool = False,
     limits: Sequence[str] = (),
 ) -> model_card.ModelCardFacts:
     run, prompt_format = found.run, prompt_format_of_run(found.run, tokenizer, embedding_rows(model))
@@ -151,19 +165,22 @@ def model_card_facts(
         mean_credit([state.credit for state in found.states]), found.chosen_names
     )
     weights = found.parameters().values() if is_adapter else model.parameters()
-    sources = model_card.trained_part(run, found.tokens).named_sources()
+    amended = found.states[0].control.changes.applied_to(run)
+    sources = model_card.trained_part(amended, found.tokens).named_sources()
+    config = checkpoint_config(run)
     return model_card.ModelCardFacts(
         run,
         parameters=sum(tensor.numel() for tensor in weights),
         tokens=found.tokens,
-        phases=[(phase.tokens, phase.objective, phase.mixture) for phase in run.all_phases()],
+        phases=[(phase.tokens, phase.objective, phase.mixture) for phase in amended.all_phases()],
         tips=[(state.version, state.tokens, state.digest) for state in found.states],
         names=found.names,
         contributors=[(row["name"] if row["peer_id"] else None, row["tokens"]) for row in contributors],
         has_bidirectional_prompt=prompt_format.has_bidirectional_prompt,
         leading_ids=prompt_format.leading_ids,
         datasets=[source.hub for source in sources.values() if source.hub is not None],
-        is_multimodal=is_multimodal(architecture(run)),
+        is_multimodal=is_multimodal(config),
+        needs_wrapper=lacks_causal_class(config) and (is_adapter or has_towers),
         is_adapter=is_adapter,
         limits=limits,
         amendments=found.states[0].control.described_amendments(),
@@ -184,10 +201,10 @@ def limits_elsewhere(run: RunConfig, model: CausalModel, *, is_tied: bool) -> li
             "llama.cpp cannot convert it to GGUF: its converter knows byte tokens only in Llama and Mistral models with"
             " a `vocab_size` of 257."
         )
-    if family.startswith("gemma") and not is_tied:
+    if expect_tied_lm_head(model.config) and not is_tied:
         found.append(
-            "Its LM head is not tied to the embedding. llama.cpp and vLLM expect tied weights in Gemma models, and"
-            " ignore the trained LM head. Use transformers."
+            "Its LM head is not tied to the embedding. llama.cpp and vLLM expect tied weights in Gemma models and"
+            " those of Cohere, and ignore the trained LM head. Use transformers."
         )
     return found
 

@@ -10,15 +10,20 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+import torch
 from huggingface_hub.errors import StrictDataclassError
-from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, AutoConfig, PreTrainedConfig
+from transformers import AutoConfig, PreTrainedConfig
 
 from swarm.config import RunConfig
+from swarm.config.formats import rules_of_format
 from swarm.config.loop import own_loop_error
 from swarm.errors import ConfigError, SwarmError, one_line
 from swarm.host.hub.gated_models import local_copy_or
 from swarm.host.hub.hub_answer import HubAnswer, find_hub_answer
 from swarm.host.hub.hub_client import install_hub_client
+from swarm.model.hub_kernels import forbid_kernel_probes
+from swarm.model.quantized_weights import DECODED_METHODS, quantization_method
+from swarm.model.wrappers import is_wrapper, lacks_causal_class, language_config
 from swarm.units import is_path
 
 INVALID = (
@@ -31,13 +36,31 @@ INVALID = (
     ZeroDivisionError,
 )
 """The errors that transformers raises for invalid sizes."""
+VOCABULARY_KEYS = ("vocab_size", "vocab_size_per_layer_input", "unpadded_vocab_size")
+"""Keys that give the rows of a table of tokens"""
 
 install_hub_client()
+forbid_kernel_probes()
 
 
 def architecture(run: RunConfig, *, dequantizes: str = "") -> PreTrainedConfig:
-    """The config of the run's model, with the defaults of `transformers`. `dequantizes`: a quantization method that the
-    caller can undo.
+    """The config of the model that the run trains: of a wrapper only the language model, and with decoded weights. The
+    arguments and errors are those of `checkpoint_config`."""
+    config = checkpoint_config(run, dequantizes=dequantizes)
+    if quantization_method(config) in DECODED_METHODS:
+        del config.quantization_config
+    return language_config(config) if is_wrapper(config) and not trains_towers(config, run.format) else config
+
+
+def trains_towers(config: PreTrainedConfig, run_format: int) -> bool:
+    """Whether the fragments of a run of this format include the towers of a checkpoint."""
+    is_built_whole = is_wrapper(config) and not lacks_causal_class(config)
+    return is_built_whole and not rules_of_format(run_format).leaves_out_towers
+
+
+def checkpoint_config(run: RunConfig, *, dequantizes: str = "") -> PreTrainedConfig:
+    """The config of the run's model as it is published, with the defaults of `transformers` and the run's new rows.
+    `dequantizes`: a further quantization method that the caller can undo.
 
     Raises ConfigError for a folder or hub id that does not exist, an unknown model_type, impossible sizes, and models
     that are quantised, not causal language models, or need code from the hub; NetworkError if the hub is unreachable.
@@ -57,17 +80,21 @@ def architecture(run: RunConfig, *, dequantizes: str = "") -> PreTrainedConfig:
         raise hub_error(source, error) from None
     except INVALID as error:
         raise invalid_config_error(error) from None
-    if type(config) not in MODEL_FOR_CAUSAL_LM_MAPPING:
+    if lacks_causal_class(config) and not is_wrapper(config):
         raise ConfigError(
             f"model_type {config.model_type!r} is not a causal language model",
             why="a swarm trains models that predict the next token",
             do="use a decoder such as gptj, gpt_neox, llama or qwen3",
         )
-    quantization = getattr(config, "quantization_config", None)
-    if quantization is not None and not (dequantizes and quantization.get("quant_method") == dequantizes):
+    method = quantization_method(config)
+    if method not in (None, dequantizes, *DECODED_METHODS):
         raise ConfigError(
-            "the model's weights are quantised", why="they cannot be trained", do="start from its original weights"
+            "the model's weights are quantised",
+            why=f"swarm decodes {' and '.join(DECODED_METHODS)}, but not {method}",
+            do="start from its original weights",
         )
+    if method in DECODED_METHODS and config.dtype is None:
+        config.dtype = torch.bfloat16
     assert isinstance(config, PreTrainedConfig)
     if any("/" in str(part._attn_implementation) for part in (config, config.get_text_config())):
         raise ConfigError(
@@ -76,8 +103,17 @@ def architecture(run: RunConfig, *, dequantizes: str = "") -> PreTrainedConfig:
             do="leave attn_implementation out of model.config, or use sdpa or eager",
         )
     if run.model.new_rows:
-        config.get_text_config().vocab_size += run.model.new_rows
+        _grow_vocabulary(config, run.model.new_rows)
     return config
+
+
+def _grow_vocabulary(config: PreTrainedConfig, count: int) -> None:
+    text = config.get_text_config()
+    rows = text.vocab_size
+    for part in (config, text):
+        for key in VOCABULARY_KEYS:
+            if getattr(part, key, None) == rows:
+                setattr(part, key, rows + count)
 
 
 def max_positions(config: PreTrainedConfig) -> int | None:
@@ -149,6 +185,8 @@ def match_folder(source: str, config: PreTrainedConfig) -> None:
     """
     stored = read_config(Path(source).expanduser())
     theirs = from_values(stored) if stored["model_type"] == config.model_type else None
+    if theirs is None and "text_config" in stored and is_wrapper(wrapper := from_values(stored)):
+        theirs = language_config(wrapper) if wrapper.get_text_config().model_type == config.model_type else None
     text = config.get_text_config()
     if theirs is None or theirs.get_text_config().num_hidden_layers != text.num_hidden_layers:
         layers = "" if theirs is None else f" with {theirs.get_text_config().num_hidden_layers} layers"

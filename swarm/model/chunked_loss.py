@@ -1,8 +1,8 @@
 """The training loss of a model with a large vocabulary, without materializing the logits of a whole microbatch.
 
 Logits and their gradients are computed together, for targets only and one chunk at a time, so nothing is computed
-twice. This requires logits that are a linear function of the last hidden states. Models that scale or cap their logits,
-or add an auxiliary loss, compute the loss themselves.
+twice. This requires logits that are a linear function of the last hidden states, except for a cap (`LmHead`). Other
+models compute the loss themselves.
 """
 
 from __future__ import annotations
@@ -18,41 +18,24 @@ from swarm.model.adapters.token_rows import logit_shift
 from swarm.model.compute import compiled
 from swarm.model.compute.autocast import product_dtype
 from swarm.model.compute.compact_rows import compact_hidden_states
+from swarm.model.compute.fp32_parts import precision_of
 from swarm.model.compute.segment_attention import IGNORED, BatchLike, model_inputs, targets_of
 from swarm.model.compute.sliced_head import has_sliced_lm_head, sliced_log_probs
 from swarm.model.frozen_matrix import input_gradient, plain_matrix, product
+from swarm.model.structure import LmHead, structure_of
 
 PADDED_SHARE = 0.9
-LINEAR_LM_HEADS = frozenset(
-    {
-        "bloom",
-        "falcon",
-        "gemma",
-        "gpt2",
-        "gpt_neox",
-        "gptj",
-        "llama",
-        "mistral",
-        "olmo",
-        "olmo2",
-        "opt",
-        "phi",
-        "phi3",
-        "qwen2",
-        "qwen3",
-        "smollm3",
-        "stablelm",
-        "starcoder2",
-    }
-)
-"""families for which the tests show that the chunked loss equals the model's own"""
 LARGE_VOCABULARY = 1024
 CHUNK_TARGETS = 256
 """targets per chunk; enough for matrix products to run at full speed"""
 
 
 def has_chunked_loss(model: Any) -> bool:
-    return model.config.model_type in LINEAR_LM_HEADS and model.config.vocab_size >= LARGE_VOCABULARY
+    return model.config.get_text_config().vocab_size >= LARGE_VOCABULARY and structure_of(model).lm_head is not None
+
+
+def is_capped(model: Any) -> bool:
+    return (structure_of(model).lm_head or LmHead()).cap is not None
 
 
 def set_chunk_targets(model: Any, targets: int) -> None:
@@ -68,7 +51,7 @@ def chunked_loss(model: Any, targets: torch.Tensor, **inputs: Any) -> torch.Tens
 
 
 def target_states(model: Any, batch: BatchLike) -> tuple[torch.Tensor, torch.Tensor]:
-    """(input of the head [targets, width], ids of the targets) of a whole model, for a batch on the CPU."""
+    """(final hidden states [targets, width], ids of the targets) of a whole model, for a batch on the CPU."""
     rows, ids = _predicting_rows(targets_of(batch.tokens, batch.segments))
     hidden = compact_hidden_states(model, batch.tokens, batch.segments, rows)
     if hidden is None:
@@ -81,14 +64,20 @@ def target_states(model: Any, batch: BatchLike) -> tuple[torch.Tensor, torch.Ten
 
 
 def lm_head_loss(model: Any, hidden: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
-    """The mean loss of the targets `ids`, from the input of the head [targets, width]."""
+    """The mean loss of the targets `ids`, from the final hidden states [targets, width]."""
+    with precision_of(model.get_output_embeddings(), hidden) as inputs:
+        return _mean_loss(model, inputs, ids)
+
+
+def _mean_loss(model: Any, hidden: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
     lm_head = model.get_output_embeddings()
-    if has_sliced_lm_head(lm_head, hidden):
+    hidden, cap = _scaled_with_cap(model, hidden)
+    if cap is None and has_sliced_lm_head(lm_head, hidden):
         return sliced_log_probs(lm_head, hidden, ids).sum() / -max(1, len(ids))
     columns, shift = logit_shift(lm_head, hidden)
     chunk = vars(model).get("chunk_targets") or CHUNK_TARGETS
     loss: torch.Tensor = _LmHeadLoss.apply(  # type: ignore[no-untyped-call]
-        hidden, lm_head.weight, lm_head.bias, shift, columns, ids, torch.is_grad_enabled(), chunk
+        hidden, lm_head.weight, lm_head.bias, shift, columns, ids, torch.is_grad_enabled(), chunk, cap
     )
     return loss / max(1, len(ids))
 
@@ -102,18 +91,29 @@ def target_log_probs(model: Any, targets: torch.Tensor, **inputs: Any) -> torch.
 
 
 def lm_head_log_probs(model: Any, hidden: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
-    """The log-probabilities of the targets `ids`, from the input of the head [targets, width].
+    """The log-probabilities of the targets `ids`, from the final hidden states [targets, width].
 
     Their gradients are not known yet, so the logits of all chunks but the last are computed again in the backward."""
     lm_head = model.get_output_embeddings()
-    if has_sliced_lm_head(lm_head, hidden):
+    hidden, cap = _scaled_with_cap(model, hidden)
+    if cap is None and has_sliced_lm_head(lm_head, hidden):
         return sliced_log_probs(lm_head, hidden, ids)
 
     def of_chunk(hidden: torch.Tensor, chunk_ids: torch.Tensor) -> torch.Tensor:
-        return _log_probs(lm_head(hidden), chunk_ids)
+        return _log_probs(capped(lm_head(hidden), cap), chunk_ids)
 
     *chunks, last = zip(torch.split(hidden, CHUNK_TARGETS), torch.split(ids, CHUNK_TARGETS), strict=True)
     return torch.cat([*(checkpoint(of_chunk, *chunk, use_reentrant=False) for chunk in chunks), of_chunk(*last)])
+
+
+def capped(logits: torch.Tensor, cap: float | None) -> torch.Tensor:
+    return logits if cap is None else cap * torch.tanh(logits / cap)
+
+
+def _scaled_with_cap(model: Any, hidden: torch.Tensor) -> tuple[torch.Tensor, float | None]:
+    """(the input of the head, the cap of its logits)."""
+    scale, cap = structure_of(model).lm_head or LmHead()
+    return hidden if scale == 1 else hidden * scale, cap
 
 
 def _predicting_rows(targets: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
@@ -125,7 +125,7 @@ def _predicting_rows(targets: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]
 
 
 def _hidden_states(model: Any, rows: torch.Tensor, inputs: dict[str, Any]) -> torch.Tensor:
-    """The input of the head at these flat positions, [rows, width]."""
+    """The final hidden states at these flat positions, [rows, width]."""
     hidden: torch.Tensor = model.base_model(**inputs)[0].flatten(0, 1)
     return hidden.index_select(0, rows)
 
@@ -149,6 +149,7 @@ class _LmHeadLoss(torch.autograd.Function):
         ids: torch.Tensor,
         learns: bool,
         chunk: int,
+        cap: float | None,
     ) -> torch.Tensor:
         dtype, needed = product_dtype(hidden), [learns and is_needed for is_needed in ctx.needs_input_grad[:4]]
         # The head's gradient from a single chunk is computed in the backward pass, from scaled inputs. That saves
@@ -171,7 +172,7 @@ class _LmHeadLoss(torch.autograd.Function):
             if shift is not None and columns is not None:
                 logits[:count].index_add_(1, columns, shift[span].to(logits.dtype))
             differentiate = compiled.if_enabled(_loss_and_gradient) if is_static else _loss_and_gradient
-            log_probs, of_logits = differentiate(logits, _padded(ids[span, None], rows))
+            log_probs, of_logits = differentiate(logits, _padded(ids[span, None], rows), cap)
             del logits
             of_logits = of_logits[:count]
             total -= log_probs[:count].sum()
@@ -195,17 +196,22 @@ class _LmHeadLoss(torch.autograd.Function):
             of_logits, hidden = ctx.deferred
             found[1] = of_logits.T @ (hidden * gradients[0])
         ctx.gradients = ctx.deferred = None
-        return *found, None, None, None, None
+        return *found, None, None, None, None, None
 
 
-def _loss_and_gradient(logits: torch.Tensor, ids: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+def _loss_and_gradient(logits: torch.Tensor, ids: torch.Tensor, cap: float | None) -> tuple[torch.Tensor, torch.Tensor]:
     """The log-probabilities of `ids` [targets, 1], and the cross-entropy's gradient, which may overwrite the logits."""
+    if cap is not None:
+        logits.div_(cap).tanh_().mul_(cap)
     log_probs = logits.log_softmax(1, dtype=torch.float32)
     right = log_probs.gather(1, ids)
     if torch.compiler.is_compiling():  # a comparison fuses with the other operations, unlike a scatter
         is_target = torch.arange(logits.shape[1], device=logits.device) == ids
-        return right, (log_probs.exp() - is_target.float()).to(logits.dtype)
+        gradient = log_probs.exp() - is_target.float()
+        return right, (gradient if cap is None else gradient * (1 - (logits / cap).square())).to(logits.dtype)
     gradient = log_probs.exp_().scatter_(1, ids, right.expm1())
+    if cap is not None:
+        gradient.mul_(logits.div_(cap).square_().neg_().add_(1))
     return right, gradient if gradient.dtype == logits.dtype else logits.copy_(gradient)
 
 

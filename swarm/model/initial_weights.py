@@ -16,16 +16,15 @@ import torch
 from swarm.config import RunConfig
 from swarm.errors import ConfigError
 from swarm.model.architecture import architecture, is_folder, match_folder
-from swarm.model.chunked_loss import LINEAR_LM_HEADS
 from swarm.model.drawn_tensor import drawn_tensors
 from swarm.model.fragments import find_blocks
 from swarm.model.model_builder import CausalModel, build_model
 from swarm.model.received_base import is_received
 from swarm.model.safetensors_reader import SafetensorsCheckpoint, download_weights, locate_tensors, read_tensors
-from swarm.model.segment_support import staged_families
 from swarm.model.skeleton import Skeleton, named_tensors, set_tensors, skeleton_from_config
 from swarm.model.stage import Stage
 from swarm.model.stage_builder import build_stage, complete_tensors
+from swarm.model.structure import structure_of
 from swarm.model.support.extras import persistent_buffers, restore_buffers
 
 SMALL_MODEL_VALUES = 2**24
@@ -62,11 +61,13 @@ def open_initial_weights(
 
 
 def is_sliceable(skeleton: CausalModel) -> bool:
-    """Whether the family's checkpoints are known to give the same model without the library's loader."""
-    family = skeleton.config.model_type
-    is_causal = family in LINEAR_LM_HEADS or getattr(skeleton.config, "is_decoder", None) is not False
+    """Whether its checkpoints give the same model without the library's loader."""
+    structure = structure_of(skeleton)
     # that loader makes all parameters trainable, which changes the fragments
-    return family in staged_families() and is_causal and all(one.requires_grad for one in skeleton.parameters())
+    is_trained = all(one.requires_grad for one in skeleton.parameters())
+    ties_only_lm_head = len(skeleton._tied_weights_keys or ()) <= 1  # the reader knows no other ties
+    is_plain = is_trained and ties_only_lm_head and structure.keeps_loaded_weights
+    return structure.has_stages and structure.is_causal and is_plain
 
 
 def _open(run: RunConfig, blocks: tuple[int, int] | None, folder: str | None, *, readable: bool) -> InitialWeights:

@@ -28,6 +28,7 @@ from swarm.errors import ConfigError, one_line
 from swarm.model.architecture import (
     INVALID,
     architecture,
+    checkpoint_config,
     hub_error,
     is_folder,
     match_folder,
@@ -35,8 +36,17 @@ from swarm.model.architecture import (
     weights_mismatch_error,
 )
 from swarm.model.new_rows import with_new_rows
-from swarm.model.safetensors_reader import download_weights
-from swarm.model.skeleton import allocate, named_tensors, never_set, ready_to_train, skeleton_from_config, untie
+from swarm.model.quantized_weights import quantization_method
+from swarm.model.safetensors_reader import SafetensorsCheckpoint, download_weights, read_tensors
+from swarm.model.skeleton import (
+    allocate,
+    named_tensors,
+    never_set,
+    ready_to_train,
+    set_tensors,
+    skeleton_from_config,
+    untie,
+)
 from swarm.model.weight_init import init_weights
 
 _auto: Any = AutoModelForCausalLM  # its methods have no types
@@ -79,23 +89,40 @@ def build_model(run: RunConfig, *, weights_from: str | None = None) -> PreTraine
     """
     source = weights_from or run.model.source
     config = architecture(run)
+    published = checkpoint_config(run)
+    revision = None if weights_from else run.model.revision
     if source is None:
         model = _initialise(config, run.seed)
+    elif published.model_type != config.model_type or quantization_method(published):
+        model = _read(source, config, revision=revision, new_rows=run.model.new_rows)
     else:
         stored = architecture(dataclasses.replace(run, model=dataclasses.replace(run.model, new_rows=0)))
-        model = _load(source, stored, revision=None if weights_from else run.model.revision)
+        model = _load(source, stored, revision=revision)
         if run.model.new_rows:
             _add_rows(model, run.model.new_rows)
+        untie(model)
+        ready_to_train(model)
+        skeleton = skeleton_from_config(config).model
+        _check_shapes(model, skeleton)
         if run.extras_digest:  # loading makes all parameters trainable, also those that the extras have as buffers
-            for name, like in skeleton_from_config(architecture(run)).model.named_parameters():
+            for name, like in skeleton.named_parameters():
                 model.get_parameter(name).requires_grad_(like.requires_grad)
-    untie(model)
-    ready_to_train(model)
     if getattr(config, "is_decoder", None) is False:
         call: Any = model
         check_causal(lambda ids: call(input_ids=ids).logits, model)
         model.train()
     return model
+
+
+def _check_shapes(model: PreTrainedModel, skeleton: PreTrainedModel) -> None:
+    """Other peers and the export know only the skeleton, and could not read the checkpoints of another model."""
+    built, planned = ({(name, tensor.shape) for name, tensor in one.state_dict().items()} for one in (model, skeleton))
+    if different := built ^ planned:
+        raise ConfigError(
+            f"this {model.config.model_type} model does not have the shapes that its config describes",
+            why=f"{min(different)[0]} differs once the weights are loaded and the vocabulary has grown",
+            do="grow the model with transformers' resize_token_embeddings, save it, and start from that folder",
+        )
 
 
 def _add_rows(model: Any, count: int) -> None:
@@ -126,6 +153,23 @@ def _construct(config: PreTrainedConfig, seed: int) -> PreTrainedModel:
     with torch.random.fork_rng(devices=[]), torch.device("cpu"):
         torch.default_generator.manual_seed(seed)
         model: PreTrainedModel = _auto.from_config(config, dtype=torch.float32, trust_remote_code=False)
+    untie(model)
+    ready_to_train(model)
+    return model
+
+
+def _read(source: str, config: PreTrainedConfig, *, revision: str | None, new_rows: int) -> PreTrainedModel:
+    """Load what the library's loader would not give as a plain language model: a wrapper, or quantized weights."""
+    if is_folder(source):
+        match_folder(source, config)
+    download_weights(source, revision=revision)
+    model, tied = skeleton_from_config(config)
+    checkpoint = SafetensorsCheckpoint(source, revision=revision, new_rows=new_rows)
+    set_tensors(model, read_tensors(checkpoint, model, model.state_dict().keys(), tied=tied))
+    filled = allocate(model)
+    init_weights(model, 0)
+    if missing := never_set(model, filled):
+        raise weights_mismatch_error(source, missing)
     return model
 
 

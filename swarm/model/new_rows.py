@@ -13,12 +13,24 @@ from collections.abc import Callable
 
 import numpy as np
 import torch
+from torch import nn
+from transformers import PreTrainedModel
 
 from swarm.model.stored_tensor import StoredTensor
 
+GROWTH_FORMAT = 8
+"""The first format with new rows. A run that needs them gets no later one, so that its file still resumes it"""
 MIXED_ROWS = 8
 ROW_MULTIPLE = 64
 """GPUs multiply matrices faster if their sizes are multiples of this"""
+
+
+def further_token_tables(model: PreTrainedModel) -> list[str]:
+    """The names of the tables besides the embedding that have a row for each token, such as that of Gemma 4 E2B."""
+    first = model.get_input_embeddings()
+    rows = model.config.get_text_config().vocab_size
+    tables = ((name, one) for name, one in model.named_modules() if isinstance(one, nn.Embedding) and one is not first)
+    return [name for name, table in tables if len(table.weight) == rows]
 
 
 def with_new_rows(table: torch.Tensor, count: int) -> torch.Tensor:

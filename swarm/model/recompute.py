@@ -10,8 +10,9 @@ have others by then.
 
 from __future__ import annotations
 
+import contextlib
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -38,7 +39,23 @@ def _switched_forward(block: nn.Module, *args: Any, **kwargs: Any) -> Any:
 
 def recompute_blocks(model: PreTrainedModel) -> None:
     """Use recomputation for all blocks that this model, or a stage's model, holds. A second call changes nothing."""
-    _train_blocks_with(model, functools.partial(_checkpointed, _switched_forward))
+    _train_blocks_with(model, functools.partial(checkpointed, _switched_forward))
+
+
+@contextlib.contextmanager
+def recomputing(model: PreTrainedModel) -> Iterator[None]:
+    """Use recomputation for the forward passes within the context."""
+    blocks = model.get_submodule(find_blocks(model)[0]).children()
+    before = {block: vars(block).get("forward") for block in blocks if any(True for _ in block.parameters())}
+    try:
+        for block in before:
+            block.forward = functools.partial(_when_learning, functools.partial(checkpointed, plain_forward), block)
+        yield
+    finally:
+        for block, forward in before.items():
+            del block.forward
+            if forward is not None:
+                block.forward = forward
 
 
 def make_blocks_compilable(model: PreTrainedModel) -> None:
@@ -66,13 +83,22 @@ def _when_learning(forward: BlockForward, block: nn.Module, *args: Any, **kwargs
     return (forward if block.training and torch.is_grad_enabled() else plain_forward)(block, *args, **kwargs)
 
 
-def _checkpointed(forward: BlockForward, block: nn.Module, *args: Any, **kwargs: Any) -> Any:
-    seen: dict[str, torch.Tensor] = {f"block.{name}": tensor for name, tensor in block.named_parameters()}
+def checkpointed(forward: BlockForward, block: nn.Module, *args: Any, **kwargs: Any) -> Any:
+    seen = dict(block.named_parameters())
 
     def again(*inputs: Any, **more: Any) -> Any:
-        return functional_call(_Unhooked(block, forward), seen, inputs, more)
+        return call_with_weights(forward, block, seen, inputs, more)
 
     return checkpoint(again, *args, use_reentrant=False, **kwargs)
+
+
+def call_with_weights(
+    forward: BlockForward, block: nn.Module, weights: Mapping[str, torch.Tensor], args: Any, kwargs: dict[str, Any]
+) -> Any:
+    """`forward(block, *args, **kwargs)`, with `weights` in place of the parameters that have their names."""
+    return functional_call(
+        _Unhooked(block, forward), {f"block.{name}": weights[name] for name in weights}, args, kwargs
+    )
 
 
 class _Unhooked(nn.Module):

@@ -4,7 +4,8 @@ A checkpoint is in safetensors and Hugging Face layout: one file, or several wit
 Names in the files can differ from those in the model (GPT-NeoX calls the head `embed_out`), and some families store a
 tensor in several parts (one for each expert). Both are converted with the library's own mapping, as its loader does.
 From the hub only the files with needed tensors are downloaded, and of large ones only these tensors
-(`hub_tensors.py`). Values become fp32, except those of a frozen base.
+(`hub_tensors.py`). Quantized tensors are decoded (`quantized_weights.py`), and the language model is taken out of a
+wrapper (`wrappers.py`). Values become fp32, except those of a frozen base.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from __future__ import annotations
 import copy
 import json
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -22,18 +23,20 @@ import torch
 from huggingface_hub import get_hf_file_metadata, hf_hub_download, hf_hub_url, try_to_load_from_cache
 from huggingface_hub.errors import EntryNotFoundError, LocalEntryNotFoundError
 from safetensors import SafetensorError, safe_open
-from transformers import PreTrainedModel
+from transformers import PreTrainedConfig, PreTrainedModel
 from transformers.conversion_mapping import get_model_conversion_mapping
 from transformers.core_model_loading import WeightConverter, WeightRenaming, dot_natural_key, rename_source_key
 
 from swarm.errors import ConfigError, SwarmError, one_line
 from swarm.host.hub.hub_answer import HubAnswer, find_hub_answer
 from swarm.host.remote_paths import is_file_name
-from swarm.model.architecture import hub_error, is_folder, weights_mismatch_error
+from swarm.model.architecture import from_values, hub_error, is_folder, read_config, weights_mismatch_error
 from swarm.model.hub_download import prefetch_files
 from swarm.model.hub_tensors import HubFile, open_large
 from swarm.model.new_rows import with_new_rows, with_new_stored_rows
+from swarm.model.quantized_weights import Mxfp4Tensor, decode, group_stored_names
 from swarm.model.stored_tensor import StoredTensor, float_tensors
+from swarm.model.wrappers import is_wrapper, unwrapped_names
 
 ONE, INDEX = "model.safetensors", "model.safetensors.index.json"
 CONVERT = (
@@ -100,6 +103,24 @@ class SafetensorsCheckpoint:
             raise self._not_found(
                 f"{source} cannot be read in parts", why=f"it has neither {ONE} nor {INDEX}", do=CONVERT
             )
+        self.groups = group_stored_names(self.file_of)
+        """Maps the name of a tensor to those of the stored ones, which are several if it is quantized."""
+        self._parts: dict[tuple[str, ...], dict[str, _Part]] = {}
+
+    def parts(self, whole: PreTrainedModel) -> dict[str, _Part]:
+        """Name in the model -> stored tensors. `whole`: the model's skeleton. Raises SwarmError."""
+        stored = whole.state_dict(keep_vars=True)
+        if (names := tuple(stored)) not in self._parts:  # converted tensors are read one by one
+            parts = _match_parts({key: key for key in self.groups}, whole, stored)
+            has_decoder = any(name.startswith(f"{whole.base_model_prefix}.") for name in parts)
+            if not has_decoder and (config := self._config()) is not None and is_wrapper(config):
+                parts = _match_parts(unwrapped_names(self.groups, config, whole), whole, stored)
+            self._parts[names] = parts
+        return self._parts[names]
+
+    def _config(self) -> PreTrainedConfig | None:
+        path = self._find("config.json")
+        return None if path is None else from_values(read_config(path.parent))
 
     def open(self, name: str, stack: ExitStack) -> Any:
         """Open the file `name`. From a large file on the hub, only the requested tensors are downloaded. Raises
@@ -112,8 +133,21 @@ class SafetensorsCheckpoint:
             )  # fmt: skip
         return stack.enter_context(opened)
 
-    def locate(self, keys: Collection[str]) -> dict[str, StoredTensor]:
-        """Download these tensors if necessary, and find the floating-point ones on disk. Raises SwarmError."""
+    def locate(self, names: Collection[str]) -> dict[str, StoredTensor | Mxfp4Tensor]:
+        """Download these tensors if necessary, and find those that can be read in slices. Raises SwarmError."""
+        on_disk = self._locate_stored({key for name in names for key in self.groups[name]})
+        found: dict[str, StoredTensor | Mxfp4Tensor] = {}
+        for name in names:
+            if all(key in on_disk for key in self.groups[name]):
+                values, *scales = (on_disk[key] for key in self.groups[name])
+                if not scales:
+                    found[name] = values
+                elif values.dtype == torch.uint8:
+                    with suppress(ValueError):  # `read_tensors` reports it
+                        found[name] = Mxfp4Tensor(values, scales[0])
+        return found
+
+    def _locate_stored(self, keys: Collection[str]) -> dict[str, StoredTensor]:
         found: dict[str, StoredTensor] = {}
         for name in sorted({self.file_of[key] for key in keys}):
             with ExitStack() as stack:
@@ -191,7 +225,7 @@ def read_tensors(
     keep_dtype: bool = False,
 ) -> dict[str, torch.Tensor]:
     """The values of these tensors of a model by name, in fp32 (integers keep their type). With `keep_dtype`, parameters
-    that are stored in 16 bits stay so.
+    that are stored in 16 bits stay so, and quantized ones become bfloat16.
 
     `whole`: the skeleton of the whole model. `tied`: see `Skeleton`; if one of the two is missing, the other is read
     for it. Tensors that the library does not store, or that it allows to be missing, are left out. Raises ConfigError
@@ -199,11 +233,11 @@ def read_tensors(
     """
     stored: dict[str, torch.Tensor] = whole.state_dict(keep_vars=True)
     aliases = _aliases(stored, tied)
-    part_of = _parts(checkpoint.file_of, whole, stored)
+    part_of = checkpoint.parts(whole)
     may_miss = [re.compile(pattern) for pattern in whole._keys_to_ignore_on_load_missing or ()]
     found: dict[str, torch.Tensor] = {}
     wrong = []
-    wanted = {key for name in names if name in part_of for key, _ in part_of[name].keys}
+    wanted = {key for name in names if name in part_of for key in _stored_keys(checkpoint, part_of[name])}
     with ExitStack() as stack:
         files: dict[str, Any] = {}
         for name in sorted(set(names) & stored.keys(), key=dot_natural_key):
@@ -212,7 +246,7 @@ def read_tensors(
             at = next((alias for alias in [name, *aliases[name]] if alias in part_of), None)
             if at is not None:
                 part = part_of[at]
-                for file in {checkpoint.file_of[key] for key, _ in part.keys} - files.keys():
+                for file in {checkpoint.file_of[key] for key in _stored_keys(checkpoint, part)} - files.keys():
                     files[file] = checkpoint.open(file, stack)
                     if isinstance(files[file], HubFile):
                         files[file].download(wanted)
@@ -235,18 +269,19 @@ def read_tensors(
 
 def locate_tensors(
     checkpoint: SafetensorsCheckpoint, whole: PreTrainedModel, names: Collection[str], *, tied: tuple[str, str] | None
-) -> tuple[dict[str, StoredTensor], list[str]]:
+) -> tuple[dict[str, StoredTensor | Mxfp4Tensor], list[str]]:
     """Those of these tensors that are stored as the model has them, and the names of the missing ones. The rest need
     `read_tensors`, which has the same arguments. Raises SwarmError."""
     stored: dict[str, torch.Tensor] = whole.state_dict(keep_vars=True)
     aliases = _aliases(stored, tied)
-    part_of = _parts(checkpoint.file_of, whole, stored)
+    part_of = checkpoint.parts(whole)
     parts = {name: next((part_of[one] for one in [name, *aliases[name]] if one in part_of), None) for name in names}
     on_disk = checkpoint.locate({key for part in parts.values() if part for key, _ in part.keys})
     plain = {name: on_disk.get(part.keys[0][0]) for name, part in parts.items() if part and part.converter is None}
     located = {name: tensor for name, tensor in plain.items() if tensor and tensor.shape == stored[name].shape}
     for name, table in plain.items():
-        if table and len(table.shape) == 2 and _lacks_rows(table.shape, stored[name], checkpoint.new_rows):
+        is_short = table is not None and _lacks_rows(table.shape, stored[name], checkpoint.new_rows)
+        if is_short and isinstance(table, StoredTensor) and len(table.shape) == 2:
             located[name] = with_new_stored_rows(table, checkpoint.new_rows)
     return located, [name for name, part in parts.items() if part is None]
 
@@ -257,18 +292,20 @@ def _lacks_rows(shape: tuple[int, ...], wanted: torch.Tensor, count: int) -> boo
 
 def stored_names(checkpoint: SafetensorsCheckpoint, whole: PreTrainedModel) -> dict[str, list[str]]:
     """Name in the model -> names of the stored tensors that it is made of. `whole`: the model's skeleton."""
-    parts = _parts(checkpoint.file_of, whole, whole.state_dict(keep_vars=True))
+    parts = checkpoint.parts(whole)
     return {name: [key for key, _ in part.keys] for name, part in parts.items()}
 
 
 def read_stored(checkpoint: SafetensorsCheckpoint, key: str, rows: slice | None = None) -> torch.Tensor:
-    """A tensor, or some of its rows, by its name in the files and in its own type. Raises ConfigError and
-    NetworkError."""
+    """A tensor, or some rows of one that is not quantized, by its name in the files and in its own type. Raises
+    ConfigError and NetworkError."""
     with ExitStack() as stack:
-        file = checkpoint.open(checkpoint.file_of[key], stack)
+        files = {one: checkpoint.open(checkpoint.file_of[one], stack) for one in checkpoint.groups[key]}
         try:
-            tensor: torch.Tensor = file.get_tensor(key) if rows is None else file.get_slice(key)[rows]
-        except (OSError, SafetensorError) as error:
+            if rows is None:
+                return decode([file.get_tensor(one) for one, file in files.items()], torch.bfloat16)
+            tensor: torch.Tensor = files[key].get_slice(key)[rows]
+        except (OSError, ValueError, SafetensorError) as error:
             raise _broken(checkpoint.source, error) from None
     return tensor
 
@@ -283,7 +320,13 @@ def _values(
     keep_dtype: bool,
 ) -> dict[str, torch.Tensor]:
     def fetch(key: str) -> torch.Tensor:
-        tensor: torch.Tensor = files[checkpoint.file_of[key]].get_tensor(key)
+        stored = [files[checkpoint.file_of[one]].get_tensor(one) for one in checkpoint.groups[key]]
+        try:
+            tensor = decode(stored, torch.bfloat16 if keep_dtype else torch.float32)
+        except ValueError as error:
+            raise ConfigError(
+                f"cannot decode {key} of {checkpoint.source}", why=str(error), do="start from its original weights"
+            ) from None
         return tensor.float() if tensor.is_floating_point() and not (keep_dtype and tensor.itemsize == 2) else tensor
 
     try:
@@ -295,6 +338,8 @@ def _values(
         made = converter.convert(part.first_name, model=whole, config=whole.config)
     except (OSError, SafetensorError) as error:
         raise _broken(checkpoint.source, error) from None
+    except SwarmError:
+        raise
     except Exception as error:  # the library's conversions raise errors of any type
         raise ConfigError(
             f"a {whole.config.model_type} checkpoint cannot be read in parts",
@@ -304,8 +349,12 @@ def _values(
     return {key: values[0] if isinstance(values, list) else values for key, values in made.items()}
 
 
-def _parts(keys: Iterable[str], whole: PreTrainedModel, stored: dict[str, torch.Tensor]) -> dict[str, _Part]:
-    """Name in the model -> stored tensors. Follows the library's convert_and_load_state_dict_in_model."""
+def _stored_keys(checkpoint: SafetensorsCheckpoint, part: _Part) -> list[str]:
+    return [key for name, _ in part.keys for key in checkpoint.groups[name]]
+
+
+def _match_parts(keys: Mapping[str, str], whole: PreTrainedModel, stored: dict[str, torch.Tensor]) -> dict[str, _Part]:
+    """Follows the library's convert_and_load_state_dict_in_model. `keys`: stored name -> that without a wrapper."""
     mapping = get_model_conversion_mapping(whole)
     renamings = [entry for entry in mapping if isinstance(entry, WeightRenaming)]
     converters = [entry for entry in mapping if isinstance(entry, WeightConverter)]
@@ -313,9 +362,9 @@ def _parts(keys: Iterable[str], whole: PreTrainedModel, stored: dict[str, torch.
     prefix = whole.base_model_prefix
     parts: dict[str, _Part] = {}
     for key in sorted(keys, key=dot_natural_key):  # the order matters to renamings that depend on each other
-        name, pattern = rename_source_key(key, renamings, converters, prefix, stored)
-        if name not in stored and key in stored:
-            name, pattern = rename_source_key(key, [], [], base_model_prefix=prefix, meta_state_dict=stored)
+        name, pattern = rename_source_key(keys[key], renamings, converters, prefix, stored)
+        if name not in stored and keys[key] in stored:
+            name, pattern = rename_source_key(keys[key], [], [], base_model_prefix=prefix, meta_state_dict=stored)
         if name not in stored:
             continue
         if pattern is None:

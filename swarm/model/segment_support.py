@@ -7,27 +7,24 @@ they are to predict. So their texts are computed separately (`support/unpacking.
 
 from __future__ import annotations
 
-import json
-from functools import cache
-from pathlib import Path
+from typing import Any
 
 from transformers import PreTrainedConfig
 
 from swarm.config import RunConfig
 from swarm.errors import ConfigError
+from swarm.model.structure import structure_of
 
-FAMILIES = Path(__file__).with_name("families.json")
-"""Written by scripts/families.py, which tries every family."""
 ATTENTION = {"full_attention", "sliding_attention", "chunked_attention"}
 """Layer types that obey a mask. Others (convolutions, state-space layers) carry a state along the row."""
 
 
-def longest_packed_row(config: PreTrainedConfig) -> int | None:
-    """The longest row whose segments a mask can separate. None: no limit; 0: a mask cannot separate them."""
-    text = config.get_text_config()
+def longest_packed_row(model: Any) -> int | None:
+    """The longest row whose segments a mask can separate, for a model or a config. None: no limit; 0: a mask cannot
+    separate them."""
+    text = (model if isinstance(model, PreTrainedConfig) else model.config).get_text_config()
     kinds = set(getattr(text, "layer_types", None) or ())
-    is_listed = bool({config.model_type, text.model_type} & packed_families())
-    if not is_listed or kinds - ATTENTION or getattr(text, "alibi", False):
+    if kinds - ATTENTION or not structure_of(model).obeys_masks:
         return 0
     return _attention_window(text, kinds) or None
 
@@ -62,17 +59,3 @@ def _attention_window(text: PreTrainedConfig, kinds: set[str]) -> int:
         return 0
     found = [getattr(text, name, None) for name in ("sliding_window", "attention_chunk_size")]
     return min((size for size in found if isinstance(size, int) and size), default=0)
-
-
-@cache
-def staged_families() -> frozenset[str]:
-    """The model_type of each family whose blocks are known to load and compute correctly on their own."""
-    failed: dict[str, str] = json.loads(FAMILIES.read_text(encoding="utf-8"))["failed"]
-    return frozenset(name for name, trials in failed.items() if not {"stages", "untried"} & set(trials.split()))
-
-
-@cache
-def packed_families() -> frozenset[str]:
-    """The model_type of each family that supports packed texts."""
-    support: dict[str, str] = json.loads(FAMILIES.read_text(encoding="utf-8"))["support"]
-    return frozenset(name for name, level in support.items() if level == "packed")

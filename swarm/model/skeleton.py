@@ -20,6 +20,7 @@ from swarm.model.compute.rms_norm import use_fast_rms_norm
 from swarm.model.lora import adapt
 from swarm.model.support.balancing import record_routers
 from swarm.model.support.unpacking import unpack_when_needed
+from swarm.model.wrappers import lacks_causal_class, language_config
 
 _auto: Any = AutoModelForCausalLM  # its methods have no types
 
@@ -42,6 +43,8 @@ def build_skeleton(run: RunConfig) -> PreTrainedModel:
 
 def skeleton_from_config(config: PreTrainedConfig) -> Skeleton:
     """A model of this architecture on the meta device. Raises ConfigError for impossible sizes."""
+    if lacks_causal_class(config):
+        config = language_config(config)
     try:
         with torch.device("meta"):
             model: PreTrainedModel = _auto.from_config(config, dtype=torch.float32, trust_remote_code=False)

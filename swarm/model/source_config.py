@@ -12,6 +12,7 @@ import torch
 from huggingface_hub import hf_hub_download
 
 from swarm.config import ModelConfig
+from swarm.config.describe import flattened, format_setting
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.hub.gated_models import local_copy_or
 from swarm.model.architecture import from_values, hub_error, is_folder, read_config
@@ -67,6 +68,14 @@ def with_file_config(model: ModelConfig, warn: Callable[[str], object]) -> Model
         used = "The folder's config" if is_local else "model.config"
         warn(f"{error.summary}. {used} is used. Remove model.config to train the model as it is")
         return replace(model, config=None) if is_local else model
+
+
+def changed_keys(model: ModelConfig) -> list[str]:
+    """How the merged `model.config` differs from that of the source, such as `hidden_act silu -> gelu`."""
+    original = dict(flattened(from_values(source_values(model)).to_dict()))
+    merged = dict(flattened(from_values(model.config or {}).to_dict()))
+    changed = [key for key in merged if merged[key] != original.get(key)]
+    return [f"{key} {format_setting(original.get(key))} -> {format_setting(merged[key])}" for key in changed]
 
 
 def _merge(original: dict[str, Any], given: dict[str, Any]) -> dict[str, Any]:

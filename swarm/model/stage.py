@@ -2,9 +2,9 @@
 
 The model keeps its own forward, and modules that the stage does not hold are replaced by others that pass their input
 on. So masks, rotary tables, window patterns and scalings are the library's, and a chain of stages computes exactly what
-the whole model does. families.json lists the families for which this is tested (`scripts/families.py`).
+the whole model does. The trial of a config finds whether that holds for it (`support/trial.py`).
 
-    embedding          first stage only; the others get hidden states as `inputs_embeds`
+    embedding          first stage only; the others give their hidden states directly to their first block
     blocks             those that the stage holds; the others pass their input on. They keep their numbers, since some
                        models have different layers by number
     final norm, head   last stage only
@@ -15,7 +15,7 @@ A stage can be cut on the meta device and filled later, so it never needs memory
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -30,6 +30,9 @@ from swarm.model.fragments import find_blocks, runs_after
 
 class Stage(nn.Module):
     """Blocks [start, end) of a model. Parameters keep the names that they have in the whole model."""
+
+    _decoder: nn.Module
+    _blocks: nn.ModuleList
 
     def __init__(self, model: PreTrainedModel, start: int, end: int) -> None:
         """Turns `model` into the stage, in place. Raises ConfigError if it has no such blocks."""
@@ -47,6 +50,9 @@ class Stage(nn.Module):
             swap.table[swap.key] = swap.replacement
         for index in range(start, end):  # each can be the first of a call
             blocks[index].register_forward_pre_hook(_unwrap_input, with_kwargs=True)
+        owners = (module for module in model.modules() if isinstance(module, PreTrainedModel))
+        vars(self)["_decoder"] = [one for one in owners if blocks in one.modules()][-1]  # not as submodules
+        vars(self)["_blocks"] = blocks
         self._takes_positions = takes_positions(model)
         self.model = model
 
@@ -72,10 +78,12 @@ class Stage(nn.Module):
         position_ids: torch.Tensor | None = None,
         targets: torch.Tensor | None = None,
         per_target: bool = False,
+        skips_lm_head: bool = False,
     ) -> torch.Tensor:
         """`values`: token ids [batch, length] if `start` is 0, otherwise hidden states [batch, length, hidden]. Returns
         logits [batch, length, vocabulary] if `end` is the end of the model, otherwise hidden states. With `targets`
         [batch, length], the last stage returns their mean loss instead, or with `per_target` their log-probabilities.
+        With `skips_lm_head` it returns the final hidden states.
 
         `start`, `end`: compute only blocks [start, end) of those that the stage holds (default: all). Modules are
         replaced during the call, so there can be only one call at a time.
@@ -91,15 +99,16 @@ class Stage(nn.Module):
             inputs["attention_mask"] = attention_mask
         if position_ids is not None and self._takes_positions:
             inputs["position_ids"] = position_ids
-        is_last = end == self.num_blocks
-        whole: Any = self.model if is_last else self.model.base_model
-        with _swapped(self._left_out(start, end)):
+        has_logits = end == self.num_blocks and not skips_lm_head
+        whole: Any = self.model if has_logits else self.model.base_model
+        entrance = _given_directly(self._decoder, self._blocks[start]) if start else nullcontext()
+        with _swapped(self._left_out(start, end)), entrance:
             if targets is not None and per_target:
                 return target_log_probs(whole, targets, **inputs, use_cache=False)
             if targets is not None and has_chunked_loss(whole):
                 return chunked_loss(whole, targets, **inputs, use_cache=False)
             found = whole(**inputs, use_cache=False, return_dict=True)
-        outputs = _first(found.logits if is_last else found[0])
+        outputs = _first(found.logits if has_logits else found[0])
         return outputs if targets is None else self.mean_loss(outputs, targets)
 
     def mean_loss(self, logits: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
@@ -147,6 +156,25 @@ def _swapped(swaps: Iterable[_Swap]) -> Iterator[None]:
     finally:
         for swap, held in before:
             swap.table[swap.key] = held
+
+
+@contextmanager
+def _given_directly(decoder: nn.Module, block: nn.Module) -> Iterator[None]:
+    """The block gets the decoder's `inputs_embeds` as they are. What a model does to its embeddings, such as Granite's
+    multiplier, has been done by the first stage. Trees and unpacking rearrange the rows before that."""
+    hidden: list[torch.Tensor] = []
+
+    def remember(_: nn.Module, __: Any, kwargs: dict[str, Any]) -> None:
+        hidden[:] = [kwargs["inputs_embeds"]]
+
+    def enter(_: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        return ((hidden[0], *args[1:]), kwargs) if args else (args, {**kwargs, "hidden_states": hidden[0]})
+
+    with (
+        decoder.register_forward_pre_hook(remember, with_kwargs=True),
+        block.register_forward_pre_hook(enter, with_kwargs=True),
+    ):
+        yield
 
 
 class _Skipped(nn.Module):

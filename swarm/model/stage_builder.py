@@ -4,7 +4,7 @@ The whole model is created without memory (`skeleton.py`). The tensors of the st
 (`safetensors_reader.py`) or drawn from the run's seed (`weight_init.py`), and the rest is removed (`stage.py`). The
 result has the same bits as those blocks of `build_model`.
 
-Of the families that can be cut (families.json), openai-gpt, apertus and (with a head of its own) data2vec-text cannot
+Of the families that can be cut, openai-gpt, apertus and (with a head of its own) data2vec-text cannot
 start from random weights in parts: transformers sets some of their values only when it makes the whole model. The
 checkpoints of all can be read in parts. One differs from `build_model`: transformers' loader sets the padding row of
 youtu's embedding to zero, whatever the file says.

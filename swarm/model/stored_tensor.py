@@ -14,7 +14,7 @@ import torch
 
 from swarm.errors import ConfigError, one_line
 
-_FLOAT_DTYPES = {"F64": torch.float64, "F32": torch.float32, "BF16": torch.bfloat16, "F16": torch.float16}
+_DTYPES = {"F64": torch.float64, "F32": torch.float32, "BF16": torch.bfloat16, "F16": torch.float16, "U8": torch.uint8}
 
 
 class StoredTensor(NamedTuple):
@@ -44,12 +44,12 @@ class StoredTensor(NamedTuple):
 
 
 def float_tensors(path: Path) -> dict[str, StoredTensor]:
-    """The floating-point tensors of a file whose header the library has validated. Raises OSError."""
+    """The floating-point tensors and the bytes of a file whose header the library has validated. Raises OSError."""
     with path.open("rb") as file:
         header = json.loads(file.read(int.from_bytes(file.read(8), "little")))
         begin = file.tell()
     return {
-        key: StoredTensor(path, begin + entry["data_offsets"][0], _FLOAT_DTYPES[entry["dtype"]], tuple(entry["shape"]))
+        key: StoredTensor(path, begin + entry["data_offsets"][0], _DTYPES[entry["dtype"]], tuple(entry["shape"]))
         for key, entry in header.items()
-        if key != "__metadata__" and entry["dtype"] in _FLOAT_DTYPES
+        if key != "__metadata__" and entry["dtype"] in _DTYPES
     }

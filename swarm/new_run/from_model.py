@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from swarm.config import AccessConfig, PeerConfig, RunConfig, load_run
+from swarm.data.files.local_files import LocalFiles
 from swarm.data.sources.hub_commits import current_commits, with_commits
 from swarm.errors import ConfigError
 from swarm.events import Check, Warning
@@ -60,7 +61,8 @@ def write_run_file(config: PeerConfig, home: Home, emit: Callable[[Check | Warni
                 warnings += plan_warnings(run, config, dict.fromkeys(run.named_sources(), tokens))
             remark = f"{format_ratio(run.train.total_tokens / max(1, tokens))} times your text"
             if config.recipe:
-                remark = f"in the {len(run.phases)} phases of {config.recipe}"
+                remark = f"of the recipe {config.recipe}"
+                _describe_recipe(run, emit)
         if config.new_data:  # without a nonce of its own, the file would resume an earlier run with the same settings
             run = dataclasses.replace(run, nonce=secrets.token_hex(8))
         file = add_run_file(
@@ -78,6 +80,18 @@ def write_run_file(config: PeerConfig, home: Home, emit: Callable[[Check | Warni
     for warning in warnings:
         emit(Warning(warning))
     return dataclasses.replace(config.without_model(), run=str(file.path), data=None)
+
+
+def _describe_recipe(run: RunConfig, emit: Callable[[Check | Warning], object]) -> None:
+    from swarm.new_run.pretraining_advice import repetition_warnings  # these import torch
+    from swarm.new_run.recipe_notes import recipe_notes
+    from swarm.new_run.source_samples import source_sizes
+
+    sizes = source_sizes(run, LocalFiles())
+    for note in recipe_notes(run, LocalFiles()):
+        emit(note)
+    for warning in repetition_warnings(run, {name: size.tokens for name, size in sizes.items()}):
+        emit(Warning(warning))
 
 
 def find_run_file(config: PeerConfig, home: Path, text: ChosenText) -> tuple[RunFile | None, list[str]]:
@@ -145,7 +159,7 @@ def run_from_model(
     if config.share_model and not config.check:  # a preview does not need the weights
         revision = given_settings(config).get("model.revision")
         model = shared_model_folder(model, revision, Path(config.home), say, with_weights=not config.from_scratch)
-    if config.recipe:  # its length does not depend on its text, which is therefore not measured
+    if config.recipe:  # its length does not depend on its text
         return _for_peers(recipe_run(config, text, model, upload), config), TextSize(0, 0, 0)
     run, size = choose_settings(
         text,

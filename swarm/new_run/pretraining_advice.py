@@ -46,6 +46,8 @@ def passes_by_source(run: RunConfig, text_tokens: Mapping[str, int]) -> dict[str
 def plan_warnings(run: RunConfig, config: PeerConfig, text_tokens: Mapping[str, int]) -> Iterator[str]:
     """For a run as its file has it. `text_tokens`: the size of each source, where it is known."""
     if run.model.source is not None or run.model.config is None:
+        if config.recipe:
+            yield from repetition_warnings(run, text_tokens)
         return
     parameters = _count_parameters(run)
     total = run.train.total_tokens
@@ -54,14 +56,7 @@ def plan_warnings(run: RunConfig, config: PeerConfig, text_tokens: Mapping[str, 
             f"{format_ratio(total / parameters)} tokens per parameter are too few for a useful model: this one needs "
             f"about {format_count(USUAL_TOKENS_PER_PARAMETER * parameters)} tokens. {_better_plan(config)}"
         )
-    for name, passes in passes_by_source(run, text_tokens).items():
-        if passes > MEMORIZING_PASSES:
-            risk = f"is read {format_ratio(passes)} times, so the model may memorize it"
-            excess = passes / USUAL_PASSES
-            if len(run.sources) > 1:
-                yield f"{name} {risk}. Divide its share of the mixture by {format_ratio(excess)}"
-            else:
-                yield f"the text {risk}. Add text, or train only {format_count(total / excess)} tokens"
+    yield from repetition_warnings(run, text_tokens)
     rows = architecture(run).get_text_config().vocab_size
     if "tokenizer" in given_settings(config) and 2 * (needed := len(load_tokenizer(run))) < rows:
         yield f"the tokenizer uses {needed:,} of {rows:,} rows. To train faster: --set model.config.vocab_size={needed}"
@@ -72,6 +67,20 @@ def plan_warnings(run: RunConfig, config: PeerConfig, text_tokens: Mapping[str, 
             "your text is not shared, but everyone who joins receives the tokenizer, which reveals its frequent words "
             "and names. To avoid that: --set tokenizer=bytes"
         )
+
+
+def repetition_warnings(run: RunConfig, text_tokens: Mapping[str, int]) -> Iterator[str]:
+    for name, passes in passes_by_source(run, text_tokens).items():
+        if passes > MEMORIZING_PASSES:
+            risk = f"is read {format_ratio(passes)} times, so the model may memorize it"
+            excess = passes / USUAL_PASSES
+            shorter = f"Add text, or train only {format_count(run.train.total_tokens / excess)} tokens"
+            if len(run.sources) <= 1:
+                yield f"the text {risk}. {shorter}"
+            elif run.model.source is not None:
+                yield f"{name} {risk}. {shorter}"
+            else:
+                yield f"{name} {risk}. Divide its share of the mixture by {format_ratio(excess)}"
 
 
 def _better_plan(config: PeerConfig) -> str:

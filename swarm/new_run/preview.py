@@ -6,7 +6,7 @@ from __future__ import annotations
 import contextlib
 import tempfile
 import textwrap
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -23,32 +23,36 @@ from swarm.data.sources.found_format import with_found_formats
 from swarm.data.sources.hub_commits import describe_hub_source
 from swarm.data.sources.left_out import MAX_SHOWN
 from swarm.data.sources.shards import find_eval_shards, find_shards
-from swarm.data.sources.text_size import TextSize, measure_text
+from swarm.data.sources.text_size import TextSize
+from swarm.data.stream.prefetcher import reason
 from swarm.data.stream.readable_samples import format_files, format_samples
+from swarm.data.text.special_tokens import SpecialTokens
 from swarm.data.text.tokenizer import trained_tokenizer
-from swarm.errors import NetworkError
+from swarm.errors import NetworkError, SwarmError
 from swarm.events import Check, Warning
 from swarm.forecast.friends import describe_gain, home_line
 from swarm.forecast.measured import SCORING_SHARE, measure_loading_s, measure_tokens_per_s
 from swarm.forecast.needs import Costs, MachineMemory, costs_of, fewest_machines, usual_rounds_per_day
 from swarm.host.presets import run_file
 from swarm.host.program import runnable
-from swarm.model.architecture import architecture
-from swarm.model.export.gguf_file import GGUF_FAMILIES
 from swarm.new_run.chosen_text import choose_data
 from swarm.new_run.from_model import find_run_file, run_from_model
 from swarm.new_run.post_training import format_groups, format_pairs
+from swarm.new_run.precision_preview import preview_precision
 from swarm.new_run.pretraining_advice import describe_model, passes_by_source, plan_warnings
+from swarm.new_run.recipe_notes import recipe_notes
 from swarm.new_run.settings import USUAL_SWARM
+from swarm.new_run.source_samples import first_rows, sample_rows, source_sizes
 from swarm.new_run.start_notes import describe_access
 from swarm.participant.post_training import describe_objective, find_reward
-from swarm.participant.text.training_text import open_text
+from swarm.participant.text.training_text import vocabulary_of
 from swarm.train.holding.device_check import check_for_forecast
 from swarm.train.holding.disk_needs import disk_needs, disk_shortage, free_disk_bytes, without_cached
 from swarm.train.holding.memory_planner import DoesNotFit, HoldingPlan, planner_of
 from swarm.train.holding.model_details import previewed_run
 from swarm.train.holding.model_growth import with_grown_model
 from swarm.train.holding.planner import plan_chain, plan_holding
+from swarm.train.holding.run_warnings import new_cut_warnings, wrong_model_warnings
 from swarm.train.step.grpo import NO_SIGNAL_WARNING
 from swarm.units import format_bytes, format_count, format_ratio, format_time_left, printable
 
@@ -89,46 +93,43 @@ def _preview(config: PeerConfig, scratch: Path) -> Iterator[str]:
     yield from _item("access", describe_access(run))
     if objective := describe_objective(run):
         yield from _item("learns", objective)
-    if len(run.phases) > 1 or run.objective.has_prefix:
+    if config.recipe:
+        for event in recipe_notes(run, files):
+            yield from _item("warning" if isinstance(event, Warning) else event.name, event.text)
+    if _has_several_parts(run) or run.objective.has_prefix:
         yield from _phases(run)
-    sizes = _source_sizes(run, files, config)
+    sizes = source_sizes(run, files, with_hub=config.model is not None and bool(run.sources))
     sample = yield from _text(run, files, config, sizes)
     for note in (*notes, describe_model(run)):
         yield from _item("model", note)
-    advice = list(plan_warnings(run, config, {name: size.tokens for name, size in sizes.items()}))
+    text_tokens = {name: size.tokens for name, size in sizes.items()}
+    advice = list(plan_warnings(run, config, text_tokens))
     run = previewed_run(run, config, given_file, files=files, emit=events.append)
     for event in events:
-        yield from _item("warning" if isinstance(event, Warning) else "model", event.text)
+        yield from _item("warning" if isinstance(event, Warning) else event.name, event.text)
+    for warning in (*wrong_model_warnings(run), *new_cut_warnings(run, config.fragment_span)):
+        yield from _item("warning", warning)
     yield from _item("method", _describe_method(run))
-    if run.model.source and architecture(run).model_type not in GGUF_FAMILIES:
-        yield from _item("export", "for Ollama and GGUF, this family needs llama.cpp's source (--converter)")
-    yield from _needs(run, config, sample)
+    yield from _needs(run, config, sample, max(passes_by_source(run, text_tokens).values(), default=1.0))
     for warning in advice:
         yield from _item("warning", runnable(warning))
+
+
+def _has_several_parts(run: RunConfig) -> bool:
+    return run.objective.is_supervised and (len(run.phases) > 1 or len(run.sources) > 1)
 
 
 def _phases(run: RunConfig) -> Iterator[str]:
     for number, (phase, tokens) in enumerate(zip(run.all_phases(), run.phase_lengths(), strict=True), start=1):
         shares = ", ".join(f"{name} {100 * share:.3g} %" for name, share in phase.mixture.items())
         yield from _item(f"phase {number}", f"{phase.objective} for {format_count(tokens)} tokens: {shares}")
+    yield from _item("rows", f"{run.train.sequence_length:,} tokens each")
 
 
 def _describe_method(run: RunConfig) -> str:
     train = run.train
     optimizer = f"{INNER_OPTIMIZERS[train.optimizer].name} at a learning rate of {train.learning_rate:g}"
     return f"{run.averaging.method.name}: {optimizer}, in steps of {train.step_tokens:,} tokens"
-
-
-def _source_sizes(run: RunConfig, files: LocalFiles, config: PeerConfig) -> dict[str, TextSize]:
-    tokenizer = trained_tokenizer(run)
-    if len(run.sources) <= 1:
-        size = measure_text(run, tokenizer, files, with_hub=config.model is not None and bool(run.sources))
-        return dict.fromkeys(run.named_sources(), size)
-    phases = [] if run.objective.is_supervised else [replace(run.phases[-1], mixture={})]
-    return {
-        name: measure_text(replace(run, sources={name: source}, phases=phases), tokenizer, files)
-        for name, source in run.sources.items()
-    }
 
 
 def _text(
@@ -159,27 +160,18 @@ def _text(
                 "held out", f"{'at least ' if source.hub else ''}{count:,} more in {names}, for validation"
             )
     unreadable = _read_all(run, files, warnings.append)
-    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as cache:  # Windows keeps open files
-        stream = open_text(
-            run,
-            reader="preview",
-            saved={},
-            cache=Path(cache),
-            swarm_tokens=lambda: 0,
-            warn=warnings.append,
-            files=files,
-        )
-        try:
-            batch = stream.next_batch(NUM_SAMPLES)
-        finally:
-            stream.close()
+    batch = first_rows(run, NUM_SAMPLES, files, warnings.append)
+    samples: Iterable[str]
     if reward is not None:
         groups = _sample(run, config, RolloutSampler(run, tokenizer, reward, warn=warnings.append), batch)
         warnings += [] if any(map(has_signal, groups)) else [f"in these samples {NO_SIGNAL_WARNING}"]
         samples = format_groups(groups, tokenizer, width=PREVIEW_WIDTH)
+    elif run.objective.compares_pairs:
+        samples = format_pairs(batch, tokenizer, width=PREVIEW_WIDTH)
+    elif _has_several_parts(run):
+        samples = list(_samples_of_each_source(run, files, warnings.append))
     else:
-        show = format_pairs if run.objective.compares_pairs else format_samples
-        samples = show(batch, tokenizer, width=PREVIEW_WIDTH)
+        samples = format_samples(batch, tokenizer, width=PREVIEW_WIDTH, names=_mark_names(run))
     for warning in dict.fromkeys(warnings):
         if not any(other.endswith(f": {warning}") for other in warnings):  # the stream repeats it with its source
             yield from _item("warning", runnable(printable(warning, max_chars=2000)))
@@ -189,6 +181,30 @@ def _text(
     yield ""
     yield from samples
     return batch
+
+
+def _samples_of_each_source(run: RunConfig, files: LocalFiles, warn: Callable[[str], None]) -> Iterator[str]:
+    tokenizer = trained_tokenizer(run)
+    names = _mark_names(run)
+    shown = 0
+    for number, phase in enumerate(run.all_phases(), start=1):
+        for name in phase.mixture:
+            try:
+                row = sample_rows(run, name, phase.objective, 1, files, warn)
+            except SwarmError as error:
+                warn(f"phase {number} needs the source {name!r}, which cannot be read: {reason(error)}")
+                continue
+            shown += 1
+            _, *lines = format_samples(row, tokenizer, width=PREVIEW_WIDTH, names=names)
+            yield from (f"sample {shown}, of {name} in phase {number}", *lines)
+
+
+def _mark_names(run: RunConfig) -> dict[int, str]:
+    """UL2's modes and sentinels, which would decode to nothing."""
+    if not any(phase.spec.has_sentinels for phase in run.phases):
+        return {}
+    special = SpecialTokens.of(trained_tokenizer(run), vocabulary_of(run))
+    return special.names | {token: f"<gap {number}>" for number, token in enumerate(special.sentinels, start=1)}
 
 
 def _sample(run: RunConfig, config: PeerConfig, sampler: RolloutSampler, batch: Batch) -> list[list[Rollout]]:
@@ -225,9 +241,9 @@ def _read_all(run: RunConfig, files: LocalFiles, warn: Callable[[str], None]) ->
     return empty
 
 
-def _needs(run: RunConfig, config: PeerConfig, sample: Batch) -> Iterator[str]:
-    device, reason, config = check_for_forecast(config)
-    yield from _item("device", f"{device}: {reason}")
+def _needs(run: RunConfig, config: PeerConfig, sample: Batch, text_passes: float) -> Iterator[str]:
+    device, why, config = check_for_forecast(config)
+    yield from _item("device", f"{device}: {why}")
     costs = costs_of(run)
     upload = config.expected_upload or USUAL_SWARM.upload_bytes_per_s
     plans: list[HoldingPlan] = []
@@ -240,10 +256,12 @@ def _needs(run: RunConfig, config: PeerConfig, sample: Batch) -> Iterator[str]:
         yield from _item("memory", "too little to train: this peer would serve the text and collect the result")
     else:
         yield from _memory(plan)
+        for event in preview_precision(plan, config, device):
+            yield from _item("warning" if isinstance(event, Warning) else "compute", runnable(event.text))
         plans = plan_chain(plan, config, device) or []
     if plans:
         speed = measure_tokens_per_s(plans, costs, sample, device, home_line(upload))
-        yield from _time(plans, costs, config, device, speed=speed, upload=upload)
+        yield from _time(plans, costs, config, device, speed=speed, upload=upload, text_passes=text_passes)
     else:
         speed = 0.0
         yield from _larger_friends(run)
@@ -283,7 +301,14 @@ def _traffic(run: RunConfig, costs: Costs, *, stages: int, speed: float, upload:
 
 
 def _time(
-    plans: list[HoldingPlan], costs: Costs, config: PeerConfig, device: torch.device, *, speed: float, upload: int
+    plans: list[HoldingPlan],
+    costs: Costs,
+    config: PeerConfig,
+    device: torch.device,
+    *,
+    speed: float,
+    upload: int,
+    text_passes: float,
 ) -> Iterator[str]:
     run = plans[0].planner.run
     friends = len(plans) - 1
@@ -295,7 +320,8 @@ def _time(
     if friends:
         yield from _item("friends", f"{friends} needed with a machine like this one, to hold the rest of the model")
     elif run.averaging.pace.follows_peers:
-        yield from _item("friends", describe_gain(run, costs, tokens_per_s=speed, upload_bytes_per_s=upload))
+        gain = describe_gain(run, costs, tokens_per_s=speed, upload_bytes_per_s=upload, text_passes=text_passes)
+        yield from _item("friends", gain)
 
 
 def _larger_friends(run: RunConfig) -> Iterator[str]:

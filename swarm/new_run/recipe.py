@@ -1,6 +1,7 @@
 """`--recipe`: applies the sources and phases of a preset to any pretrained model, at any length.
 
-The phases keep their shares of the run. Steps and rounds are those of a long run, so they follow the peers that join.
+In the long form, the phases keep their shares of the run, and steps and rounds are those of a long run. Bidirectional
+prompts first break a causal model, and a short run ends before it has recovered. So the short form stays causal.
 """
 
 from __future__ import annotations
@@ -11,7 +12,9 @@ from functools import partial
 from typing import Any
 
 from swarm.averaging.methods.fine_tune import choose_rate
-from swarm.config import SPOKEN_FORMATS, ModelConfig, PeerConfig, RunConfig, SourceConfig, load_run
+from swarm.config import SPOKEN_FORMATS, ModelConfig, PeerConfig, PhaseConfig, RunConfig, SourceConfig, load_run
+from swarm.config.formats import rules_of_format
+from swarm.config.gpt_jt import as_in_format_8
 from swarm.data.sources.found_format import with_found_format
 from swarm.data.sources.hub_commits import current_commits, with_commits
 from swarm.errors import ConfigError
@@ -28,6 +31,12 @@ from swarm.train.optim.long_run_defaults import with_long_run_defaults
 from swarm.units import parse_duration
 
 TEXT_SOURCE = "pile"
+LONG_FORM_TOKENS = 50_000_000
+"""A thousand times the length at which UL2 and prefixes were measured to harm. Where they begin to help is unknown"""
+SHORT_TASK_WEIGHTS = {"p3": 8, "ni": 8, "cot": 1}
+SHORT_TEXT_SHARE = 0.1
+SHORT_CLASSIFICATION_SHARE = 0.8
+"""A short run has time to learn one thing: to answer with one of the labels that its prompt shows"""
 USUAL_TASK_TOKENS = 256
 """Rows of a short run still have room for two tasks of this length"""
 FEWEST_PHASE_ROUNDS = 4
@@ -41,6 +50,11 @@ def recipe_run(config: PeerConfig, text: ChosenText, model: str, upload_bytes_pe
     if config.learning_rate:
         given.setdefault("train.learning_rate", config.learning_rate)
     preset = load_run(preset_path(f"runs/{config.recipe}.yaml"))
+    if not rules_of_format(given.get("format", SPOKEN_FORMATS[1])).fills_task_rows:
+        if config.recipe_form == "short":
+            raise ConfigError("the short form of the recipe needs format 9", do="leave out --set format")
+        preset = as_in_format_8(preset)
+        config = replace(config, recipe_form="long")
     revision = preset.model.revision if model.lower() == str(preset.model.source).lower() else None
     run = replace(
         _with_sources(preset, config, text, given),
@@ -50,12 +64,13 @@ def recipe_run(config: PeerConfig, text: ChosenText, model: str, upload_bytes_pe
         fragments=1,
         format=SPOKEN_FORMATS[1],
     )
-    run = with_changed_model(with_settings(run, given, without=("train", "averaging")), given)
+    run = with_settings(run, given, without=("train", "averaging"))
+    run = replace(run, model=with_changed_model(replace(run, phases=[]), given).model)  # only the long form needs UL2
     run = with_commits(run, current_commits(run))
     layers = architecture(run).get_text_config().num_hidden_layers
     run = replace(run, fragments=given.get("fragments") or choose_fragments(layers, costs_of(run).parameters))
     schedule = {key: value for key, value in given.items() if key.startswith(("train.", "averaging."))}
-    run_of_length = partial(_with_length, run, schedule, upload_bytes_per_s)
+    run_of_length = partial(_with_length, run, schedule, upload_bytes_per_s, config.recipe_form)
     if config.duration:
         return run_of_length(_tokens_in(config.duration, run_of_length, config, upload_bytes_per_s))
     return run_of_length(given["train.total_tokens"])
@@ -68,8 +83,8 @@ def _with_sources(preset: RunConfig, config: PeerConfig, text: ChosenText, given
     for name, files in choose_tasks(config).items():
         replaced = sources.pop(name)
         if files is not None:
-            sources[name] = SourceConfig(
-                replaced.format, files=[files.pattern], shots=replaced.shots, all_files=files.all_files
+            sources[name] = replace(
+                replaced, hub=None, revision=None, streaming=False, files=[files.pattern], all_files=files.all_files
             )
     phases = [
         replace(phase, mixture={name: share for name, share in phase.mixture.items() if name in sources})
@@ -91,20 +106,36 @@ def _text_source(config: PeerConfig, text: ChosenText, given: Mapping[str, Any])
     if source.format != "text":
         raise ConfigError(
             f"the recipe needs plain text, and {config.data} has the format {source.format}",
-            why="its first phase masks spans of documents",
+            why="it mixes documents with its tasks",
             do="name books or articles, and give rows with `inputs` and `targets` as --tasks p3=PATH",
         )
     return source
 
 
-def _with_length(run: RunConfig, given: Mapping[str, Any], upload_bytes_per_s: int, tokens: int) -> RunConfig:
-    """Scale `run`, which has the preset's schedule, to `tokens`."""
+def _with_length(
+    run: RunConfig, given: Mapping[str, Any], upload_bytes_per_s: int, form: str | None, tokens: int
+) -> RunConfig:
+    """Scale `run`, which has the preset's schedule, to `tokens`. Without a `form`, the length decides."""
+    is_long = form == "long" if form else tokens >= LONG_FORM_TOKENS
     model = architecture(run)
     longest = min(filter(None, [run.train.sequence_length, max_positions(model), longest_packed_row(model)]))
     steps = choose_steps(tokens, most=longest, longest_chat=USUAL_TASK_TOKENS, epochs=1)
     length = given.get("train.sequence_length", steps.sequence_length)
-    check_segments(model, sequence_length=length)
     shares = [one / run.train.total_tokens for one in run.phase_lengths()]
+    sizes = model.get_text_config()
+    chosen: dict[str, Any] = {
+        "train.optimizer": "adamw",
+        "train.learning_rate": choose_rate(layers=sizes.num_hidden_layers, width=sizes.hidden_size, lora=False),
+        "train.plateau": round(1 - shares[-1], 2),  # in the long form, the tasks begin at the full rate
+    }
+    if is_long:
+        check_segments(model, sequence_length=length)
+        run = with_changed_model(run, {})
+        chosen["averaging.long_run"] = True
+    else:
+        run = _short_form(run)
+        shares = [1.0]
+        chosen["train.batch_sequences"] = 1  # a step averages over its targets, of which a row of text has far more
     if tokens * min(shares) < FEWEST_PHASE_ROUNDS * length:
         raise ConfigError(
             f"{tokens:,} tokens are too few for the recipe",
@@ -113,19 +144,21 @@ def _with_length(run: RunConfig, given: Mapping[str, Any], upload_bytes_per_s: i
         )
     phases = [replace(phase, tokens=round(share * tokens)) for phase, share in zip(run.phases, shares, strict=True)]
     phases[-1] = replace(phases[-1], tokens=None)  # so that the owner can change the length
-    sizes = model.get_text_config()
-    chosen = {
-        "train.optimizer": "adamw",
-        "train.learning_rate": choose_rate(layers=sizes.num_hidden_layers, width=sizes.hidden_size, lora=False),
-        "train.plateau": round(1 - shares[-1], 2),  # the tasks begin at the full rate
-        "averaging.long_run": True,
-        **given,
-    }
+    chosen |= given
     run = replace(run, phases=phases, train=replace(steps, total_tokens=tokens, sequence_length=length))
     run = with_settings(replace(run, averaging=choose_rounds(run, upload_bytes_per_s)), chosen)
     run = with_long_run_defaults(run, chosen, is_pretrained=True)
     round_tokens = min(run.averaging.tokens_per_round, min(run.phase_lengths()) // FEWEST_PHASE_ROUNDS)
     return with_settings(run, {"averaging.tokens_per_round": round_tokens, **given})
+
+
+def _short_form(run: RunConfig) -> RunConfig:
+    weights = {name: weight for name, weight in SHORT_TASK_WEIGHTS.items() if name in run.sources}
+    task_share = (1 - SHORT_TEXT_SHARE) / max(1, sum(weights.values()))
+    mixture = {name: round(100 * task_share * weight, 1) for name, weight in weights.items()}
+    mixture[TEXT_SOURCE] = 100 * SHORT_TEXT_SHARE
+    tasks = {name: replace(run.sources[name], classification_share=SHORT_CLASSIFICATION_SHARE) for name in weights}
+    return replace(run, sources=run.sources | tasks, phases=[PhaseConfig(objective="answers", mixture=mixture)])
 
 
 def _tokens_in(duration: str, run_of_length: Callable[[int], RunConfig], config: PeerConfig, upload: int) -> int:

@@ -91,8 +91,7 @@ FULL_BITS, LORA_BITS, LONGEST_UPLOAD_S = 2, (4, 2), 60
 """Adapters use the highest of these precisions at which a peer can upload its share within this time, and at
 which rounds keep up with its GPU"""
 FEEDBACK_BITS = (1, 2, 3)
-"""With more bits, rounding adds about 1 % to the variance of a contribution, which is not worth the time that error
-feedback takes"""
+"""With more bits, rounding adds only about 1 % to the variance of a contribution"""
 UPLOAD_SHARE = 0.2
 """Maximum share of the time for which timer-triggered rounds may saturate a connection"""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import time
 from collections.abc import Callable, Iterable, Mapping
@@ -13,6 +14,7 @@ from swarm.averaging.averager import Averager
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.layout import fragment_layout
 from swarm.config import PeerConfig, RunConfig
+from swarm.errors import HomeError
 from swarm.events import Check, Event, Warning
 from swarm.host.home import Home
 from swarm.model.fragments import fragments_of
@@ -36,10 +38,16 @@ from swarm.train.holding.fragment_tensors import split_fragments
 from swarm.train.holding.held_model import HeldModel, slow_base_note
 from swarm.train.holding.memory_planner import HoldingPlan
 from swarm.train.holding.model_sharing import ModelReceiver
+from swarm.train.holding.run_warnings import new_cut_warnings, wrong_model_warnings
 from swarm.train.loop.trainer import Trainer
 from swarm.train.storage.checkpoint import Checkpoint, load_newest
+from swarm.version import VERSION
 
 SLOW_PANEL_BYTES = 10**9
+PLAN_HAS_GROWN = (
+    "this version plans {} for the layers that this peer has held, which exceeds its memory limit. It keeps them, "
+    "so that the run goes on. Raise --max-memory, or hold fewer with --max-fragments"
+)
 
 
 class PartBuilder:
@@ -118,6 +126,8 @@ class PartBuilder:
     def build(self, plan: HoldingPlan, held: HeldModel | None, device: torch.device) -> tuple[HoldingPlan, HeldModel]:
         """Build the planned part, or the first fragment of it. `held`: the part that a new run has built already."""
         entry, network = self._entry, self._network
+        for warning in (*wrong_model_warnings(entry.run), *new_cut_warnings(entry.run, self._config.fragment_span)):
+            self._emit(Warning(warning))
         if plan.fragment_span[0] > 0 and has_own_text(entry.run, entry.files):
             self._emit(Warning(NOT_READ))
         if held is None:
@@ -134,6 +144,11 @@ class PartBuilder:
             self._say(note)
         text = f"{plan.description}; {plan.memory_summary}\n{plan.memory_plan.table()}"
         self._emit(Check("memory", text, round(time.monotonic() - self._began, 1)))
+        if plan.memory_plan.fits:
+            with contextlib.suppress(HomeError):  # a full disk is reported with the weights
+                entry.store.fitted_version.write(VERSION)
+        else:
+            self._emit(Warning(PLAN_HAS_GROWN.format(plan.memory_plan.summary)))
         if plan.planner.memory_mode.has_panels and plan.planner.base.panel_bytes > SLOW_PANEL_BYTES:
             self._say("rearranging the frozen base for faster products on this CPU, which can take a minute")
         plan.planner.memory_mode.prepare_model(held.model, device)

@@ -27,9 +27,12 @@ from swarm.averaging.catch_up.tips import attested_tokens
 from swarm.averaging.commits.context import Context
 from swarm.averaging.state.credit import Credit
 from swarm.averaging.state.layout import fragment_layout
+from swarm.averaging.state.vectors import SMALL_VALUES
+from swarm.codec.compiled import use_kernels
 from swarm.config import SPOKEN_FORMATS, PeerConfig
 from swarm.errors import HomeError, NetworkError, SwarmError
 from swarm.events import Activity, Bus, Check, Warning
+from swarm.host.hardware.averaging_memory import FEWEST_KERNEL_VALUES
 from swarm.host.hardware.device import available_bytes
 from swarm.host.hardware.retention import FULL_RETENTION, Retention
 from swarm.host.home import Home
@@ -191,7 +194,10 @@ class BaseParticipant(ABC):
     def restore(self, weights: LocalWeights, *, spare_disk: int | None, retention: Retention) -> dict[str, Any]:
         """Bring `weights` to the swarm's newest state. Returns the saved position in the training data."""
         began, context = time.monotonic(), self.context(retention)
-        if any(retention.works_in_parts(fragment_layout(fragment).numel) for fragment in weights.fragments):
+        numels = [fragment_layout(fragment).numel for fragment in weights.fragments]
+        if sum(numels) >= FEWEST_KERNEL_VALUES:
+            use_kernels()
+        if max(numels, default=0) > SMALL_VALUES:
             context.at_boundary = self._at_boundary_in_thread
         restored = restore_state(weights, context, self.network, self.entry.store, spare_disk=spare_disk)
         self._paused = restored.paused

@@ -65,6 +65,7 @@ from swarm.train.holding.device_check import choose_checked_device
 from swarm.train.holding.held_model import CPU, HeldModel, matches_start, start_from_hub
 from swarm.train.holding.memory_planner import DoesNotFit, HoldingPlan
 from swarm.train.holding.model_sharing import ModelSender, tensors_of
+from swarm.train.holding.precision_check import PrecisionCheck
 from swarm.train.loop.trainer import Trainer
 
 
@@ -248,6 +249,10 @@ class Participant(BaseParticipant):
         position = self.restore(weights, spare_disk=disk, retention=plan.planner.memory_mode.retention)
         if text.shared is not None and self.averager is not None:
             text.shared.follow_additions(self.averager)
+        may_widen = self.config.weights != "bf16"
+        precision = PrecisionCheck(run, plan.planner.memory_mode, self._device, may_widen=may_widen, emit=self.bus.emit)
+        precision.check_first_stage(held.stage, self.entry.base_folder)
+        plan = dataclasses.replace(plan, precision=precision)
         stream = LazyText(lambda: text.open(position, is_whole_model=is_whole, longest_row=plan.longest_row))
         self.role = Ready(role.inputs, plan, role.held_tensors, stream, held, builder)
         if held.fragments[0].index == 0:

@@ -17,8 +17,8 @@ from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError
 from swarm.events import Warning
 from swarm.host.store.run_store import RunStore
+from swarm.participant.entry.first_part import plan_part
 from swarm.participant.text.training_text import vocabulary_of
-from swarm.train.holding.planner import plan_holding
 
 
 def describe_objective(run: RunConfig) -> str:
@@ -44,7 +44,7 @@ def prepare_reward(run: RunConfig, config: PeerConfig, store: RunStore, device: 
     if source is None:
         return None
     if not config.new_swarm:  # the starter's model is in memory already
-        plan_holding(run, config, device=device, statuses={}, peer_id="")
+        plan_part(run, config, device, statuses={}, peer_id="", store=store)
     if source.path is not None:
         with contextlib.closing(Reward(source)) as reward:
             reward.start()

@@ -39,6 +39,7 @@ from swarm.peer.ending.run_ending import RunEnding, save_last_checkpoint, text_t
 from swarm.peer.joining import join_swarm, watch_first_contact
 from swarm.peer.options import peer_options
 from swarm.peer.options.kept_invitation import with_kept_invitation
+from swarm.peer.options.last_limits import store_limits
 from swarm.peer.options.mdns_choice import with_mdns_choice
 from swarm.peer.options.stored_role import store_role
 from swarm.peer.pause_notice import PauseNotice
@@ -198,6 +199,8 @@ class Peer:
             bus.listen(listener)
         self._stack.enter_context(redirect_download_progress(self._show_download))
         self._log = open_log_and_socket(self._stack, home, bus, self._handle_command)
+        if note := store_limits(config):
+            bus.emit(Check("limits", note, 0.0))
         if config.page_port != 0:
             key = page_key(home.path)
             page = Page(config.page_port, self._dashboard, on_command=self._handle_command, key=key, phone=config.phone)

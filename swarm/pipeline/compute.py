@@ -12,7 +12,7 @@ forward as further rows after the microbatch's own, and have no gradient.
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 
 import torch
@@ -61,6 +61,8 @@ class StageCompute:
         self.gradients = MicrobatchGradients(fragments)
         self.spans = spans or SpanCompute(next(iter(parameters.values())).device, hidden_dtype(stage.model))
         self.device = self.spans.device
+        self.before_pass: Callable[[Stage, range, Microbatch], None] = lambda stage, layers, microbatch: None
+        """Called when a microbatch arrives, with the layers that it will pass"""
 
     @property
     def stage(self) -> Stage:
@@ -189,6 +191,7 @@ class StageCompute:
 
     def _graph(self, start: int, end: int, microbatch: Microbatch, *, tokens: int) -> MicrobatchGraph:
         fragments = self._served(start, end)
+        self.before_pass(self.stage, range(fragments[start].blocks[0], fragments[end - 1].blocks[1]), microbatch)
         if microbatch.trains:
             self.graphs.make_room(microbatch.batch.numel(), self.gradients)
         return MicrobatchGraph(fragments, microbatch, self.graphs.current_weights(), tokens)

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 
 import torch
 
+from swarm.model.compute.split_bf16 import parameter_alias
 from swarm.model.stage import Stage
 from swarm.pipeline.gradients import MicrobatchGradients
 from swarm.pipeline.graphs import GraphWeights, MicrobatchGraph
@@ -66,7 +67,7 @@ class GraphStore:
         if self._weights is None:
             # not detach(): the result would share autograd's counter of writes even after it has memory of its own
             names = [name for name, _ in self.stage.held() if name in self._parameters]  # the others are not trained
-            leaves = {name: self._parameters[name].data.requires_grad_() for name in names}
+            leaves: dict[str, torch.Tensor] = {name: parameter_alias(self._parameters[name]) for name in names}
             self._weights = GraphWeights(self.stage, leaves)
         return self._weights
 

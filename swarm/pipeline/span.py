@@ -18,6 +18,7 @@ from torch.func import functional_call
 
 from swarm.data.base.batch import Batch
 from swarm.host.hardware.device import copies_async, is_out_of_memory
+from swarm.host.hardware.memory import LARGE_TABLE_VALUES
 from swarm.model.compute import compiled
 from swarm.model.compute.compact_rows import as_trees
 from swarm.model.compute.compile_trials import CompileTrials
@@ -229,6 +230,15 @@ def sum_gradients_in_fp32(weights: Mapping[str, torch.Tensor]) -> None:
     for weight in weights.values():
         if weight.dtype == torch.bfloat16:
             weight.grad_dtype = torch.float32
+
+
+def add_to_large_gradients_in_place(weights: Mapping[str, torch.Tensor]) -> None:
+    """Call it after `sum_gradients_in_fp32`. A GPU then adds each pass's gradient of a large table to the sum without
+    converting it first, which would take 2.5 GB for a vocabulary of 250,000 tokens at a width of 2,560."""
+    for weight in weights.values():
+        if weight.dtype == torch.bfloat16 and weight.requires_grad and weight.numel() > LARGE_TABLE_VALUES:
+            weight.grad_dtype = None
+            weight.grad = torch.zeros_like(weight, dtype=torch.float32)
 
 
 def _kind_of(span: Span, batch: Batch, device: torch.device) -> str:

@@ -20,8 +20,16 @@ from multiprocessing.connection import Connection
 
 from swarm.peer.supervision.restart import PRELOADED_MODULES
 
-_TINY_MODEL_MODULES = ["transformers.models.auto.modeling_auto", "transformers.models.gptj.modeling_gptj"]
-LOADED = ["swarm.peer.process", *PRELOADED_MODULES, *_TINY_MODEL_MODULES, "scipy.stats"]
+_TINY_MODEL_MODULES = [f"transformers.models.{name}.modeling_{name}" for name in ("auto", "gptj", "llama")]
+_LATE_MODULES = [
+    "swarm.inference.runtimes.gguf_export",
+    "swarm.new_run.start_notes",
+    "scipy.stats",
+    "netaddr",
+    "wakepy",
+]
+"""A peer imports them only when it needs them"""
+LOADED = ["swarm.peer.process", *PRELOADED_MODULES, *_TINY_MODEL_MODULES, *_LATE_MODULES]
 
 _context = get_context("forkserver")
 _context.set_forkserver_preload(LOADED)

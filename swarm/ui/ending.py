@@ -35,9 +35,10 @@ def ending_of(
     stays: bool = False,
     notes: Sequence[str] = (),
     scorecard: Scorecard | None = None,
+    ollama_options: str | None = "",
 ) -> Complete:
     """`swarm`: addresses to fetch the model from, if this peer holds only a part. `stays`: it keeps serving.
-    `notes`: further lines of the summary."""
+    `notes`: further lines of the summary. `ollama_options`: what that export needs, or None if it cannot work."""
     from swarm.train.storage.result_file import load_result  # imports torch, which a paused peer has not loaded
     from swarm.ui.scorecard_text import scorecard_lines
 
@@ -62,10 +63,12 @@ def ending_of(
         "export it": f"{start_words('export')} {out}{source}",
         "try it": f"{start_words('chat')} {out}",
         "serve it": f"{start_words('serve')} {out}",
-        "in Ollama": f"{start_words('export')} --ollama {out}{source}",
+        "in Ollama": f"{start_words('export')} --ollama {out}{ollama_options}{source}",
         "share it": f"{hf_command()} upload --private {out} {out}",
         "train on": f"{start_words('start')} {out} FOLDER{where}",
     }
+    if ollama_options is None:
+        del steps["in Ollama"]
     if swarm:
         summary.append("This peer holds a part of the model. An export needs a running peer for each part.")
         steps = steps if stays else {"offer it": f"{start_words('peer')} --stay{where}", **steps}

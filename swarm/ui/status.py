@@ -180,7 +180,7 @@ def outlook_fields(status: UiState) -> list[str]:
     if now is None or not now.total_tokens:
         return []
     left = [f"about {format_time_left(now.seconds_left)} left"] if now.seconds_left else []
-    return [f"{min(100, 100 * now.swarm_tokens // now.total_tokens)} % done", *left]
+    return [f"{min(100, 100 * now.swarm_tokens // now.total_tokens)} % done", *left, *filter(None, [now.phase])]
 
 
 def validation_line(result: Validation) -> str:

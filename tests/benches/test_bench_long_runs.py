@@ -44,7 +44,7 @@ def test_an_interrupted_run_fails():
     assert judge(log_of()[:-2])[1].passed is False
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_zeros_get_next_to_no_credit_and_copies_get_their_share():
     options = argparse.Namespace(quick=True, honest=3, liars=1, ways=["zeros", "copies"])
     result = liars.measure(options)

@@ -12,7 +12,6 @@ from tests.unit.inference.support import adapted
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_a_slow_friend_lengthens_the_run_and_is_not_clipped(tmp_path):
     rows = [[(f"{word} number {number}", word) for number in range(40)] for word in ("river", "garden", "bird")]
     tasks, options = [Task(one, one[:2]) for one in rows], argparse.Namespace(model=bench.MODEL, real=None)

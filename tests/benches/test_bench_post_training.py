@@ -15,7 +15,7 @@ def test_the_time_to_a_gain_is_interpolated():
     assert post_training.seconds_to_gain(curve, 60) is None
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(("objective", "systems"), [("dpo", ["3", "trl"]), ("grpo", ["2", "shuffled"])])
 def test_swarms_are_trained_and_scored(tmp_path, objective, systems):
     (tmp_path / "gsm8k").mkdir()

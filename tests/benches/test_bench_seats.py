@@ -9,7 +9,7 @@ from benches.scale import seats
 from swarm.errors import ConfigError
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_small_version_has_one_history_and_loses_nothing() -> None:
     result = seats.measure(bench.make_parser().parse_args(["seats", "--quick"]))
     [row] = result["rows"]

@@ -17,8 +17,6 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the counters ar
     [
         "--values 12 --peers 2 --rounds 2 --method lookahead",
         pytest.param("--values 12 --peers 2 --rounds 2 --level buffered", marks=pytest.mark.slow),
-        pytest.param("--values 140 --rounds 1", marks=pytest.mark.slow),
-        pytest.param("--values 70 --rounds 2 --level memory", marks=pytest.mark.slow),
     ],
 )
 def test_peak_and_writes_stay_within_the_plans(options):

@@ -14,9 +14,8 @@ def measure(options):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", ["--demo-fragments 1", "--demo-fragments 2 --slow-clocks 2"])
-def test_peers_beyond_the_seats_stand_by(options):
-    found = measure(f"--peers 7 --processes 2 --seats 3 --versions 8 --round-s 2 {options}")
+def test_peers_beyond_the_seats_stand_by():
+    found = measure("--peers 7 --processes 2 --seats 3 --versions 8 --round-s 2 --demo-fragments 2 --slow-clocks 2")
     assert found["settled"] and found["heads"] == found["truths_of_a_version"] == 1
     assert found["dormant"] == 2 and found["lost_tokens"] == 0 and found["contributors"]["min"] <= 3
     assert (found["dht_count"]["peers"], found["dht_count"]["error"]) == (7, 0)

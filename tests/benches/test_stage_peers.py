@@ -78,7 +78,7 @@ def specs(*parts: tuple[int, int]) -> list[StageSpec]:
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
+@pytest.mark.usefixtures("warm_python")
 def test_completed_microbatch_is_accumulated_once_by_each_peer(tmp_path: Path) -> None:
     with swarm(tmp_path, Stages(specs((0, 1), (1, 3)), emulate=False)) as peers:
         wait_until(lambda: len(peers[0].of("done")) >= 12, timeout_s=LIMIT_S, what="microbatches")
@@ -99,7 +99,7 @@ def test_completed_microbatch_is_accumulated_once_by_each_peer(tmp_path: Path) -
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
+@pytest.mark.usefixtures("warm_python")
 def test_a_hub_drives_each_stage_itself_and_tries_several_numbers_in_flight(tmp_path: Path) -> None:
     system = Stages(specs((0, 1), (1, 2), (2, 3)), emulate=True, hub=[2, 5], each_s=2.0)
     longer = {"train": {"sequence_length": LONG}, "averaging": {"tokens_per_round": 100_000}}

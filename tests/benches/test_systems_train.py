@@ -108,6 +108,7 @@ def setup_of(tmp_path: Path, *, peers: int, until_tokens: int | None) -> Setup:
     return Setup(run, peers, until_tokens, tmp_path / "swarm", seed=3)
 
 
+@pytest.mark.usefixtures("warm_python")
 def test_alone_counts_its_own_tokens(tmp_path: Path) -> None:
     with Peers("alone", setup_of(tmp_path, peers=1, until_tokens=6_400)) as peers:
         peers.finish()
@@ -117,7 +118,7 @@ def test_alone_counts_its_own_tokens(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
+@pytest.mark.usefixtures("warm_python")
 def test_ddp_peers_end_with_equal_weights(tmp_path: Path) -> None:
     with Peers("ddp-bf16", setup_of(tmp_path, peers=2, until_tokens=12_800)) as peers:
         peers.finish()
@@ -127,7 +128,7 @@ def test_ddp_peers_end_with_equal_weights(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
+@pytest.mark.usefixtures("warm_python")
 def test_ddp_peers_that_are_asked_to_leave_end_after_the_same_step(tmp_path: Path) -> None:
     with Peers("ddp-fp32", setup_of(tmp_path, peers=2, until_tokens=None)) as peers:
         peers.wait_until(peers.trained, "steps")
@@ -139,7 +140,6 @@ def test_ddp_peers_that_are_asked_to_leave_end_after_the_same_step(tmp_path: Pat
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_hivemind_really_averages_and_ends_its_children(tmp_path: Path) -> None:
     with Peers("hivemind", setup_of(tmp_path, peers=2, until_tokens=20_000)) as peers:
         peers.finish()

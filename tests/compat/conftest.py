@@ -7,17 +7,21 @@ import tarfile
 import pytest
 
 from tests.compat.released import ROOT
+from tests.warm_python import warm_starts
 
 FIRST_RELEASE, SECOND_RELEASE, THIRD_RELEASE = "025c8e6", "866728e", "39046dd"
 FOURTH_RELEASE = "f63b8fa"
 FIFTH_RELEASE = "c1c89aa7"
 SIXTH_RELEASE = "be4fa35f"
 SEVENTH_RELEASE = "d487cd53"
+EIGHTH_RELEASE = "70b60b49"
 
 
 @pytest.fixture(autouse=True, scope="module")
-def quick_starts(warm_python):
-    """Most of these tests start several programs."""
+def quick_starts(warm_executable):
+    """Most of these tests and of their fixtures start several programs."""
+    with warm_starts(warm_executable):
+        yield
 
 
 @pytest.fixture(scope="session")
@@ -60,6 +64,12 @@ def sixth_release(tmp_path_factory):
 def seventh_release(tmp_path_factory):
     """The same for the seventh release, which has format 7, lookahead and new models."""
     return checkout(SEVENTH_RELEASE, tmp_path_factory.mktemp("seventh-release"))
+
+
+@pytest.fixture(scope="session")
+def eighth_release(tmp_path_factory):
+    """The same for the eighth release, which has format 8, states in files and GPT-JT's recipe."""
+    return checkout(EIGHTH_RELEASE, tmp_path_factory.mktemp("eighth-release"))
 
 
 def checkout(commit, folder):

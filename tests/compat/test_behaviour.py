@@ -11,7 +11,7 @@ from tests.compat.conftest import checkout
 from tests.compat.released import ROOT
 from tests.swarm.support import QUICK, write_run
 
-pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 def swarm(release, home, *words):
@@ -44,7 +44,6 @@ def facts(release, home, command, run):
     return found | {"join: " + events["ready"]["join"].partition(" /")[0]}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("commit", "run_format", "command", "expected"),
     [

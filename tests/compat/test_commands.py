@@ -56,7 +56,7 @@ def settings(folder, *calls):
     ]
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("program", PROGRAMS, ids=lambda program: program[-1])
 def test_every_released_flag_is_there(released, program):
     old, new = (
@@ -66,7 +66,7 @@ def test_every_released_flag_is_there(released, program):
     assert not old - new, f"flags that {program[-1]} has lost"
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_flags_variables_and_config_keys_mean_the_same(released, tmp_path):
     calls = [([], {}), (STARTING, {}), (JOINING, {})]
     for number, asked in enumerate(settings(released, *calls)[1:]):

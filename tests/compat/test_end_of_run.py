@@ -11,7 +11,7 @@ from tests.swarm.support import peers_in_process, write_run
 PATIENCE_S, TOTAL_TOKENS = 240.0, 60_000
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_peer_of_format_3_ends_with_the_same_weights_as_one_of_today(tmp_path):
     (folder := tmp_path / "released").mkdir()
     run = write_run(tmp_path, format=3, train={"total_tokens": TOTAL_TOKENS, "warmup_tokens": 0})

@@ -28,7 +28,7 @@ def train_to_the_end(swarm, *arguments):
     return peer.home
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_a_home_folder_is_read_adopted_and_continued_and_the_release_still_exports_it(fifth_release, tmp_path):
     file = write_run(tmp_path, format=5, access={"join": "invite"}, share_text=True, train={"total_tokens": 8000})

@@ -8,7 +8,6 @@ from swarm.session.local_swarm import ALL_FILES, LocalSwarm
 from tests.compat import test_python
 from tests.compat.released import run_in
 from tests.compat.test_peers import PATIENCE_S
-from tests.seeds import slow
 from tests.swarm.support import Swarm, write_run
 
 
@@ -17,9 +16,9 @@ def test_released_names_and_modules_are_there(request):
     test_python.test_every_module_of_a_later_release_can_be_imported(request, "fourth_release")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("released_starts", [True, slow(False)])
+@pytest.mark.parametrize("released_starts", [True, False])
 def test_both_versions_train_together_and_export_the_same_result(fourth_release, tmp_path, released_starts):
     run = write_run(tmp_path, format=4, averaging={"tokens_per_round": 1000, "adaptive": True, "max_round_s": 5.0})
 

@@ -16,7 +16,6 @@ from tests.unit.train.holding.test_base_loader import write_model
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
-@pytest.mark.rotating
 def test_a_base_goes_from_the_release_to_this_version_and_back(second_release, tmp_path, monkeypatch):
     monkeypatch.setattr(tables, "COMPACT_TABLE_VALUES", 0)  # as in a large model
     model = write_model(tmp_path / "model")

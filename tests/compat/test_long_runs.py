@@ -13,10 +13,10 @@ from tests.compat.test_peers import PATIENCE_S, rounds, shared_rounds
 from tests.swarm.support import peers_in_process, write_run
 
 TOTAL_TOKENS = 300_000
-FORMATS = {"sixth_release": 6, "seventh_release": 7}
+FORMATS = {"sixth_release": 6, "seventh_release": 7, "eighth_release": 8}
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("name", FORMATS)
 def test_released_names_and_modules_are_there(request, name):
     release = request.getfixturevalue(name)
@@ -27,7 +27,7 @@ def test_released_names_and_modules_are_there(request, name):
             importlib.import_module(test_python.module_name(release, path))
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", FORMATS)
 def test_a_half_finished_long_run_resumes_and_trains_with_a_peer_of_its_release(request, name, tmp_path):

@@ -18,7 +18,7 @@ with swarm.Optimizer(model, inner, steps=20, home={home!r}, listen="/ip4/127.0.0
 """
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_same_script_completes_its_run_of_format_4(fourth_release, folder):
     script, names = SCRIPT.format(home=str(folder)), {}
     run_in(fourth_release, "-c", script)

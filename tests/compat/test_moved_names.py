@@ -23,7 +23,7 @@ print(chat.MAX_TOKENS, evaluate.SEQUENCES, evaluate.progress(60)("rows", 1, 2))
 """
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_program_for_the_first_release_prints_the_same(released):
     assert run_in(ROOT, "-c", PROGRAM) == run_in(released, "-c", PROGRAM)
 

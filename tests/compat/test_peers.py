@@ -16,7 +16,6 @@ from swarm.errors import ConfigError
 from swarm.session.local_swarm import ALL_FILES, LocalPeer, LocalSwarm, agree
 from swarm.train.storage import state_file
 from tests.compat.released import run_in
-from tests.seeds import slow
 from tests.swarm.support import InProcessPeer, peers_in_process, wait_until, write_run
 
 pytestmark = pytest.mark.timeout(600)
@@ -108,8 +107,8 @@ def run_id(events: list[dict[str, Any]]) -> str:
     return next(event["run_id"] for event in events if event["event"] == "ready")
 
 
-@pytest.mark.parametrize("who", ["joined", slow("started")])
-@pytest.mark.ci
+@pytest.mark.parametrize("who", ["joined", "started"])
+@pytest.mark.slow
 def test_a_released_peer_and_one_of_today_make_the_same_rounds(who, request):
     meeting = request.getfixturevalue(who)
     released, today = rounds(meeting.released_events), rounds(meeting.events)
@@ -120,7 +119,6 @@ def test_a_released_peer_and_one_of_today_make_the_same_rounds(who, request):
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_two_of_each_train_together_and_the_new_ones_go_on_in_the_new_format(released, tmp_path):
     whole: dict[tuple[int, int], int] = {}
     """(fragment, version) -> peers that say that four have contributed"""
@@ -130,7 +128,7 @@ def test_two_of_each_train_together_and_the_new_ones_go_on_in_the_new_format(rel
             key = event["fragment"], event["version"]
             whole[key] = whole.get(key, 0) + 1
 
-    run = write_run(tmp_path, format=None, averaging={"tokens_per_round": 8000})
+    run = write_run(tmp_path, format=None, averaging={"tokens_per_round": 2000})
     with (
         LocalSwarm(tmp_path / "released", folder=released, on_event=hear) as old,
         LocalSwarm(tmp_path / "today", on_event=hear) as today,
@@ -179,13 +177,11 @@ def test_two_of_each_train_together_and_the_new_ones_go_on_in_the_new_format(rel
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_a_run_has_the_same_id_whichever_program_starts_it(joined, started):
     assert run_id(joined.released_events) == run_id(started.events)
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_json_events_keep_their_keys(started):
     keys = {event["event"]: set(event) for event in started.events}
     released = {event["event"]: set(event) for event in started.released_events}
@@ -195,7 +191,6 @@ def test_json_events_keep_their_keys(started):
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_a_released_home_folder_is_resumed(started, tmp_path):
     home = Path(shutil.copytree(started.home, tmp_path / "home"))
     version, digest = started.peer.tips[0]
@@ -223,7 +218,6 @@ def test_a_released_home_folder_is_resumed(started, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_a_released_home_folder_and_a_released_export_are_read(released, joined, tmp_path, capsys):
     old, new = tmp_path / "old", tmp_path / "new"
     arguments = ["--home", str(joined.home), "--json"]

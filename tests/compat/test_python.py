@@ -89,7 +89,7 @@ def call_problems(where, node, now):
     return found
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("release", RELEASES)
 def test_released_names_are_there_and_take_the_same_arguments(request, release):
     found, count = [], 0
@@ -104,7 +104,7 @@ def test_released_names_are_there_and_take_the_same_arguments(request, release):
     assert count > 100 and not found, "\n".join(found)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("release", RELEASES[1:])
 def test_every_module_of_a_later_release_can_be_imported(request, release):
     folder = request.getfixturevalue(release)

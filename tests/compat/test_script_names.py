@@ -21,7 +21,7 @@ with LocalSwarm(sys.argv[1]) as swarm:
 """
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("release", [*RELEASES, "fourth_release", "fifth_release", "sixth_release", "seventh_release"])
 def test_released_names_are_there_and_take_the_same_arguments(request, release):
     found = []
@@ -40,7 +40,7 @@ def test_released_names_are_there_and_take_the_same_arguments(request, release):
     assert len(scripts) > 8 and not found, "\n".join(found)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_program_for_the_first_release_prints_the_same(released, tmp_path):
     assert run_in(ROOT, "-c", PROGRAM, str(tmp_path)) == run_in(released, "-c", PROGRAM, str(tmp_path))
 

@@ -38,7 +38,7 @@ def test_deaths_cost_survivors_no_tokens(seed: int) -> None:
     assert figures["contributors"] > 5
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_largest_crowd_gets_a_commit_while_some_die(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.undo()  # all 64 places
     figures = crowd.Crowd(448, dying=0.05, seed=0).play()

@@ -108,6 +108,7 @@ def test_holders_of_a_stage_share_the_microbatches_and_agree_after_a_round(
             assert states[0].tokens == swarm.tokens, "the last round has all of it"
             assert all(holder.ledgers()[index].pending_tokens == 0 for holder in stage)
             assert torch.allclose(weights[index], states[0].weights, atol=1e-6)
+            assert torch.allclose(stage[0].working()[index], weights[index], atol=5e-4), "the quantization error"
         assert all(holder.compute.in_flight == 0 for holder in stage)
 
 

@@ -280,7 +280,6 @@ def test_small_benchmark_completes_and_reuses_its_cache(
     assert json.loads(out.read_text())["result"] == result
 
 
-@pytest.mark.rotating
 def test_parallel_and_sequential_runs_agree(tmp_path: Path) -> None:
     tiny(tmp_path)
     words = ["loss", "--case", "checkpoint", "--quick", "--run", str(tmp_path / "run.yaml"), "--peers", "2"]

@@ -24,7 +24,7 @@ collect_ignore_glob = {
 def unmeasured(monkeypatch):
     """The precision that one test's device check has chosen does not apply to the next test."""
     monkeypatch.setattr("swarm.model.compute.autocast._measured", {})
-    monkeypatch.setattr("swarm.model.compute.flash_attention._failed_devices", set())
+    monkeypatch.setattr("swarm.host.hardware.device_faults._problems", {})
 
 
 @pytest.fixture(autouse=True)

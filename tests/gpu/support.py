@@ -1,6 +1,7 @@
 """Tiny models and real peers on the stand-in GPU."""
 
 import threading
+from unittest import mock
 
 import torch
 
@@ -12,8 +13,10 @@ from swarm.evaluation.online.evaluator import Evaluator
 from swarm.evaluation.online.validator import Validator
 from swarm.events import Round, Validation, Warning
 from swarm.model.lora import is_frozen_matrix_name
+from swarm.train.holding import device_check
 from swarm.train.holding.held_model import build_held_model
 from swarm.train.holding.memory_modes import memory_modes
+from swarm.train.optim.moments import SMALLEST_SECOND_MOMENT, EightBitMoments
 from swarm.train.step.training_step import TrainingStep
 from tests.swarm.support import peers_in_process, wait_until, write_run
 
@@ -78,9 +81,14 @@ def wait_for_rounds(peer, count):
     wait_until(is_done, timeout_s=200, what=f"{count} rounds")
 
 
+def short_device_check():
+    """The long rows of its third case would take most of a peer's time. test_device_choice.py has them."""
+    return mock.patch.object(device_check, "CHECK_CASES", device_check.CHECK_CASES[:1])
+
+
 def train_alone(folder, device, *, lora, is_streamed=False):
     """Start, train, validate, leave, score, and resume. Returns the first peer's events."""
-    with peers_in_process() as make:
+    with peers_in_process() as make, short_device_check():
         peer = make(folder / "home", new_swarm=True, run=run_file(folder, lora=lora), device=device)
         peer.join()
         for name, tensor in peer.participant.tensors(0).items():
@@ -107,7 +115,7 @@ def train_alone(folder, device, *, lora, is_streamed=False):
 
 
 def train_in_stages(folder, first_device, second_device):
-    with peers_in_process() as make:
+    with peers_in_process() as make, short_device_check():
         first = make(folder / "first", new_swarm=True, run=run_file(folder), device=first_device, fragments="0:1")
         first.join()
         first.participant.start_averaging()
@@ -129,3 +137,15 @@ def check_activation_codec(device):
     assert (decoded.cpu() - values).norm() < 0.01 * values.norm()
     assert torch.allclose(decoded.cpu(), activations.decode(data, values.shape, 7), atol=1e-2)
     assert activations.error_variance_along(data, decoded, 7) > 0
+
+
+def check_second_moment_floor(device):
+    """One channel is far larger than the others of its block, and the last block is not full."""
+    second = torch.full((4100,), 1e-10)
+    second[::256] = 1.0
+    found = []
+    for values in (second, second.to(device)):
+        moments = EightBitMoments(values)
+        moments.write(0, values, values)
+        found.append(moments.read(0, len(values))[1].cpu())
+    assert found[1].min() >= 0.9 * SMALLEST_SECOND_MOMENT and torch.allclose(*found, atol=0)

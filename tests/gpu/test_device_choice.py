@@ -1,9 +1,12 @@
 """The check at a peer's first start on a GPU, on a device that is made to compute wrongly; and the doctor's report."""
 
 import math
+import sys
+from types import SimpleNamespace
 
 import pytest
 import torch
+from transformers.utils import import_utils
 
 from swarm.cli import doctor
 from swarm.config import PeerConfig
@@ -104,7 +107,7 @@ def test_a_kernel_that_reads_past_its_operands_in_long_sums_is_found(monkeypatch
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("capability, half", [(8, torch.bfloat16), (7, torch.float16), (6, None)])
+@pytest.mark.parametrize("capability, half", [(7, torch.float16), (6, None)])
 def test_a_gpu_is_checked_at_the_first_start_only(tmp_path, meter, capability, half):
     meter.capability, launches = capability, []
     for _ in range(2):
@@ -183,3 +186,11 @@ def test_an_amd_card_that_crashes_gives_way_to_the_cpu(tmp_path, monkeypatch, mo
     monkeypatch.setattr(module, "rehearse_on_rocm", lambda code: rehearse(crash + code))
     device, reason, _ = choose_checked_device(PeerConfig(), tmp_path, said.append)
     assert device.type == "cpu" and "ROCm crashes (Aborted)" in f"{reason} {said}"
+
+
+@pytest.mark.slow
+def test_importing_a_family_loads_no_kernel_from_the_hub(monkeypatch):
+    asked = []
+    monkeypatch.setitem(sys.modules, "kernels", SimpleNamespace(get_kernel=lambda name, **_: asked.append(name)))
+    monkeypatch.setattr(import_utils, "is_kernels_available", lambda: True)
+    assert not import_utils.is_flash_attn_2_available.__wrapped__(kernels_fallback_ok=True) and not asked

@@ -168,8 +168,7 @@ def answer(place, device, say=print):
         return logits, opened.model.loss(Batch(torch.tensor([[84, 104, 101]])))[0]
 
 
-@pytest.mark.parametrize("half", [torch.bfloat16, torch.float16, None])
-@pytest.mark.parametrize("place", ["home", "export"])
+@pytest.mark.parametrize(("place", "half"), [("home", torch.bfloat16), ("export", torch.float16), ("home", None)])
 def test_layers_that_do_not_fit_are_streamed_with_the_same_result(meter, deep, place, half):
     set_fast_half_dtype(GPU, half)
     said = []

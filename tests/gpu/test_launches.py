@@ -60,11 +60,10 @@ def test_a_round_waits_for_each_bucket_and_not_for_each_adapter(meter, monkeypat
     split_parameters(inner.parameters.values() if is_split else [])
     layout = held.layouts[0]
     drift = Drift(layout, inner.parameters)
-    before = torch.zeros(layout.numel)
     change = torch.linspace(-1, 1, layout.numel)
     with meter.measure() as used:
-        drift.snapshot(before)
-        drift.absorb(change, 1)
+        before = drift.read(0, layout.numel)
+        drift.move(before, before + change, change.clone())
         drift.write_pending_updates()
     assert used.waits.total() == waits, used.waits
     torch.testing.assert_close(before, held.states[0].weights, rtol=0, atol=1e-4)

@@ -20,12 +20,10 @@ def test_a_peer_trains_validates_and_resumes(folder, meter, capability, lora):
     train_alone(folder, "cuda", lora=lora)
 
 
-@pytest.mark.rotating
 def test_two_stages_train(folder, meter):
     train_in_stages(folder, "cuda", "cuda")
 
 
-@pytest.mark.rotating
 def test_a_peer_pauses_and_resumes_and_its_model_answers_and_is_exported(folder):
     def swarm_command(*words):
         environ = StandIn(report=str(folder / f"{words[0]}.json")).environment()

@@ -3,6 +3,9 @@
 import pytest
 import torch
 from torch.nn.functional import scaled_dot_product_attention
+from transformers import AutoConfig, AutoModelForCausalLM
+
+from tests.gpu.support import LLAMA, error, flat
 
 
 def test_values_and_gradients_are_those_of_the_cpu():
@@ -66,3 +69,22 @@ def test_grouped_attention_is_fused_only_by_flash_attention(meter, dtype, keeps_
     before = meter.allocated_bytes
     result = scaled_dot_product_attention(query, key, key, is_causal=True, enable_gqa=True)
     assert result.requires_grad and (meter.allocated_bytes - before > 4 * 128 * 128) == keeps_scores
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "family, options",
+    [
+        ("qwen3_moe", {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 32}),
+        ("lfm2", {"layer_types": ["conv", "full_attention"]}),
+    ],
+)
+def test_experts_and_convolutions_have_the_gradients_of_the_cpu(family, options):
+    sizes = {key: value for key, value in LLAMA.items() if key != "model_type"}
+    model = AutoModelForCausalLM.from_config(AutoConfig.for_model(family, **sizes, **options))
+    gradients = []
+    for device in ("cpu", "cuda"):
+        ids = torch.arange(8, device=device)[None]
+        loss = model.to(device)(input_ids=ids, labels=ids, use_cache=False).loss
+        gradients.append(flat(torch.autograd.grad(loss, list(model.parameters()))))
+    assert error(*gradients) < 1e-4

@@ -7,14 +7,14 @@ import torch
 
 from swarm.data.base.batch import Batch
 from swarm.host.hardware.device import limit_device_memory
-from swarm.model.chunked_loss import LINEAR_LM_HEADS
 from swarm.model.compute import loss_scale
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.graph_store import GraphBudget
 from swarm.testing.gpu import kernels
 from swarm.train.holding.memory_modes import NextMode
-from tests.gpu.support import BATCH, LLAMA, error, flat, gradient_of, prepared, tiny_run
+from tests.gpu.support import BATCH, LLAMA, check_second_moment_floor, error, flat, gradient_of, prepared, tiny_run
 from tests.seeds import slow
+from tests.unit.model.parts_support import COMMON_FAMILIES
 
 
 def exact_gradient(run):
@@ -68,7 +68,7 @@ def test_grouped_attention_is_fused_on_each_generation_of_cards(meter, capabilit
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("family", sorted(LINEAR_LM_HEADS))
+@pytest.mark.parametrize("family", sorted(COMMON_FAMILIES))
 def test_each_family_gives_the_gradient_of_the_cpu(meter, family):
     meter.capability = 6
     sizes = {"rotary_dim": 4} if family == "gptj" else {"pad_token_id": 0}
@@ -210,3 +210,7 @@ def test_max_memory_is_enforced_by_the_allocator(meter):
     torch.ones(1000, device="cuda")
     with pytest.raises(torch.OutOfMemoryError):
         torch.ones(3000, device="cuda")
+
+
+def test_8_bit_second_moments_have_the_floor_of_the_cpu():
+    check_second_moment_floor("cuda")

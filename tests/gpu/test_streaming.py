@@ -119,7 +119,6 @@ def test_the_slots_are_freed_with_the_tensors(meter):
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_a_peer_trains_validates_is_scored_and_resumes(tmp_path, monkeypatch):
     def only_streaming(selector):
         yield next(one for one in selector._all() if one.memory_mode.recompute).with_mode(streamed_layers=2), 0
@@ -128,5 +127,5 @@ def test_a_peer_trains_validates_is_scored_and_resumes(tmp_path, monkeypatch):
     monkeypatch.setattr(streaming, "stream_blocks", lambda *args: counts.append(len(args[0])) or stream_blocks(*args))
     monkeypatch.setattr(mode_selector.MemoryModeSelector, "_for_whole_model", only_streaming)
     events = train_alone(tmp_path, "cuda", lora=True, is_streamed=True)
-    assert counts == [3, 3, 2, 2]  # the first two are from the check of the device
+    assert counts == [2, 2]
     assert any("2 layers streamed" in one.text for one in events if isinstance(one, Check))

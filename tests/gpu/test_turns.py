@@ -8,8 +8,11 @@ import pytest
 import torch
 
 from swarm.codec import transfer
+from swarm.data.base.batch import Batch
 from swarm.model.compute import loss_scale
 from swarm.model.lora import frozen_tensors, is_frozen_matrix_name
+from swarm.train.holding.memory_modes import MemoryMode, NextMode
+from swarm.train.step.held_fragment import OffloadedFragment
 from tests.seeds import slow
 from tests.unit.train.step.cases import CASES, LLAMA, PLAIN, run_of
 from tests.unit.train.step.support import WAYS, Holder, losses_of
@@ -66,6 +69,28 @@ def test_copies_run_beside_the_step_and_write_only_under_the_lock(monkeypatch):
     assert threading.current_thread() not in threads and max(sizes) == 2**14
 
 
+@pytest.mark.slow
+def test_the_gradient_of_a_large_table_is_summed_without_a_copy_in_fp32(meter, monkeypatch):
+    run = run_of(WIDE | {"vocab_size": 8192})
+    table_values = 8192 * 128
+    peaks = []
+    gradients = []
+    for threshold in (table_values, table_values - 1):
+        monkeypatch.setattr("swarm.pipeline.span.LARGE_TABLE_VALUES", threshold)
+        holder = Holder(run, device=GPU, takes_turns=True, uses_bf16=True, optimizer_bits=0, forward_sequences=1)
+        before = meter.allocated_bytes
+        with monkeypatch.context() as patch, meter.measure() as used:
+            patch.setattr(OffloadedFragment, "step", lambda fragment, *_: gradients.append(gradients_of(fragment)))
+            holder.updates.train(holder.step, PLAIN)
+        peaks.append(used.peak_bytes - before)
+    assert peaks[0] - peaks[1] > 2 * table_values
+    torch.testing.assert_close(gradients[: run.fragments], gradients[run.fragments :], rtol=0, atol=0)
+
+
+def gradients_of(fragment):
+    return [weight.grad.cpu() for weight in fragment.weights.values()]
+
+
 def test_the_peak_on_the_gpu_does_not_grow_with_the_layers(meter):
     peaks = []
     for layers in (4, 8):
@@ -77,6 +102,24 @@ def test_the_peak_on_the_gpu_does_not_grow_with_the_layers(meter):
         peaks.append(used.peak_bytes - before)
     # The next fragment may or may not have arrived at the moment of the peak.
     assert abs(peaks[1] - peaks[0]) < 1.1 * sum(one.nbytes for one in holder.step.fragments[1].state())
+
+
+@pytest.mark.slow
+def test_inputs_move_to_main_memory_if_the_gpu_gets_fuller(meter):
+    run = replace(run_of(LLAMA | {"num_hidden_layers": 8}), fragments=8)
+    batch = Batch(torch.randint(64, (4, 256), generator=torch.Generator().manual_seed(0)))
+    holder = Holder(run, device=GPU, takes_turns=True, optimizer_bits=0, forward_sequences=1)
+    step = holder.step
+    step.compute.oom_splitter.next_mode = NextMode(
+        MemoryMode(takes_turns=True), lambda: step.stage.model, step.fragments
+    )
+    before = meter.allocated_bytes
+    with meter.measure() as used:
+        loss = step.run(batch, lambda complete: None).loss
+    two_layers_bytes = 2 * batch.numel() * LLAMA["hidden_size"] * 4
+    with meter.limited(used.peak_bytes - before - two_layers_bytes):
+        assert step.run(batch, lambda complete: None).loss == loss
+    assert holder.warnings == ["out of memory: continuing with the inputs of the layers in main memory"]
 
 
 def test_stages_stream_their_base(meter):

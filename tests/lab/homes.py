@@ -9,9 +9,10 @@ import os
 import subprocess
 import time
 
-from swarm.peer.local_swarm import ALL_FILES, LocalSwarm
-from swarm.testing.forked import Forked, peer
-from tests.swarm.support import write_run
+from swarm.peer.local_swarm import ALL_FILES
+from swarm.testing.forked import Forked
+from tests.cheap_peers import cheap_peer
+from tests.swarm.support import PatientSwarm, write_run
 
 HOSTS = ("home", "router", "friend")
 IPV4 = ("192.168.1.23/24", "192.168.1.1/24", "11.0.0.1/24", "11.0.0.2/24")
@@ -24,7 +25,7 @@ def enter(namespace):
         assert ctypes.CDLL(None).setns(file.fileno(), 0) == 0
 
 
-class Homes(LocalSwarm):
+class Homes(PatientSwarm):
     def __enter__(self):
         self.names = {host: f"homes{os.getpid()}-{host}" for host in HOSTS}
         for host, name in self.names.items():
@@ -92,5 +93,5 @@ class Homes(LocalSwarm):
     def _launch(self, arguments):
         at = arguments.index("--listen")
         return Forked(
-            peer, arguments[:at] + arguments[at + 2 :], enter=functools.partial(enter, self.names[self._host])
+            cheap_peer, arguments[:at] + arguments[at + 2 :], enter=functools.partial(enter, self.names[self._host])
         )

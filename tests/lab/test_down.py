@@ -18,7 +18,7 @@ from swarm.errors import SwarmError
 from tests.lab import lab_support as support
 from tests.lab.lab_support import Lab, load, machine, namespaces, parse, pings, program, running
 
-pytestmark = support.needs_a_lab
+pytestmark = [*support.needs_a_lab, pytest.mark.alone]
 NAME = f"{support.NAME}d"
 WANLAB = Path(__file__).parents[2] / "scripts" / "wanlab"
 SMALL = {"defaults": {"latency": "1ms"}, "hosts": {"a": None, "b": {"nat": "cone"}}}

@@ -12,12 +12,13 @@ import pytest
 
 from swarm.cli import invite
 from swarm.cli import run as run_command
-from swarm.peer.local_swarm import LocalSwarm, environment
-from swarm.testing.forked import Forked, peer
+from swarm.peer.local_swarm import environment
+from swarm.testing.forked import Forked
+from tests.cheap_peers import cheap_peer
 from tests.lab import lab_support
 from tests.lab.homes import enter
 from tests.lab.lab_support import Lab, parse
-from tests.swarm.support import write_run
+from tests.swarm.support import PatientSwarm, write_run
 
 pytestmark = [*lab_support.needs_a_lab, pytest.mark.timeout(600)]
 HOSTS = {"public": {}, "stranger": {}, "owner": {"nat": "cone"}, "ada": {"nat": "cone"}, "bo": {"nat": "symmetric"}}
@@ -25,7 +26,7 @@ TOPOLOGY = {"network": "192.52.193.0/24", "defaults": {"up": "20mbit", "latency"
 WATCHED_S = 15.0
 
 
-class Friends(LocalSwarm):
+class Friends(PatientSwarm):
     """Each host has one home folder. Members are real commands; other peers are forked, which saves their imports."""
 
     def __init__(self, lab, folder):
@@ -40,7 +41,7 @@ class Friends(LocalSwarm):
         at = arguments.index("--listen")
         common, own = arguments[:at] + arguments[at + 2 : at + 4], arguments[at + 4 :]
         if own[0].startswith("--"):
-            return Forked(peer, common + own, enter=self.entering(self._host))
+            return Forked(cheap_peer, common + own, enter=self.entering(self._host))
         return subprocess.Popen(
             self.command(self._host, *own, *common),
             stdout=subprocess.PIPE,

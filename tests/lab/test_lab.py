@@ -11,7 +11,7 @@ import pytest
 from tests.lab import lab_support as support
 from tests.lab.lab_support import Lab, Topology, parse, pings, program, running, same
 
-pytestmark = support.needs_a_lab
+pytestmark = [*support.needs_a_lab, pytest.mark.alone]
 LOSSY = 0.1
 DATAGRAMS = 60_000
 """the loss measured of these has a standard deviation of 1.2 % of 10 %, so 5 % are four of them"""

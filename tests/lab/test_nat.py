@@ -16,7 +16,7 @@ from tests.swarm.support import write_run
 from benches.labrun import LabSwarm  # isort: skip # on the path since lab_support
 from benches.systems import SYSTEMS, Setup  # isort: skip
 
-pytestmark = [*support.needs_a_lab, pytest.mark.timeout(400)]
+pytestmark = [*support.needs_a_lab, pytest.mark.alone, pytest.mark.timeout(400)]
 PUBLIC, CONE, SYMMETRIC = ("p1", "p2", "p3"), ("c1", "c2"), ("s1",)
 
 

@@ -18,8 +18,9 @@ from swarm.testing.forked import Forked
 from tests.lab import lab_support
 from tests.lab.lab_support import Lab
 from tests.lab.test_group import Friends
+from tests.waiting import PATIENCE
 
-pytestmark = [*lab_support.needs_a_lab, pytest.mark.timeout(600)]
+pytestmark = [*lab_support.needs_a_lab, pytest.mark.timeout(900)]
 SCRIPT = """
 import json, select, sys, torch, swarm
 model, options = torch.nn.Linear(4, 4), json.loads(sys.argv[1])
@@ -49,7 +50,7 @@ class Households(Friends):
     def type(self, host, command, home, *words):
         """The exit code, output and errors of a command."""
         process = Forked(command.main, [*words, "--home", str(home)], enter=self.entering(host))
-        return process.wait(120), process.stdout.read(), process.stderr.read()
+        return process.wait(PATIENCE * 120), process.stdout.read(), process.stderr.read()
 
     def together(self, *peers):
         for one in peers:
@@ -76,7 +77,7 @@ def test_a_run_outlasts_a_move_of_its_owner_and_a_restart_of_the_relay(people):
         people.together(owner, ada)
         for_bo = people.invitation(owner)
         owner.process.terminate()
-        assert owner.process.wait(60) == 0
+        assert owner.process.wait(PATIENCE * 60) == 0
         bo = people.start("bo", *line_arguments(for_bo))
         people.together(ada, bo)
     with running_relay(people.lab, "relay"):
@@ -109,7 +110,7 @@ def test_the_relay_needs_consent_and_admits_only_members(people, folder):
         code, _, errors = people.type("elsewhere", join, folder / "stranger", address)
         assert code == NotAdmitted.exit_code and not list(folder.glob("stranger/runs/*/*")), errors
         ada.process.terminate()
-        assert ada.process.wait(120) == 0
+        assert ada.process.wait(PATIENCE * 120) == 0
 
         people.together(owner, people.start("owner", *line_arguments(local), person="bo"))
     assert "this machine cannot reach the relay" in fails_to_join(address, "--relay", url)
@@ -132,7 +133,7 @@ def test_training_scripts_meet_through_the_relay(people, folder):
         owner = script("owner", relay=url)
         ada = script("ada", join=next(line for line in owner.stdout if line.startswith("swarm join")))
         assert any("2 peers train together" in line for line in ada.stdout)
-        assert "Traceback" not in ada.communicate(timeout=120)[0] and ada.returncode == 0
+        assert "Traceback" not in ada.communicate(timeout=PATIENCE * 120)[0] and ada.returncode == 0
         owner.kill()
         owner.communicate()
 

@@ -6,18 +6,19 @@ import time
 import pytest
 
 from swarm.cli import run as run_command
-from swarm.peer.local_swarm import ALL_FILES, LocalSwarm, agree
-from swarm.testing.forked import Forked, peer
+from swarm.peer.local_swarm import ALL_FILES, agree
+from swarm.testing.forked import Forked
+from tests.cheap_peers import cheap_peer
 from tests.lab import lab_support as support
 from tests.lab.homes import enter
 from tests.lab.test_nat import established
-from tests.swarm.support import write_run
+from tests.swarm.support import PatientSwarm, write_run
 
-pytestmark = [*support.needs_a_lab, pytest.mark.timeout(400)]
+pytestmark = [*support.needs_a_lab, pytest.mark.timeout(900)]
 IN_ROUNDS_S = 60.0
 
 
-class HomesWithRendezvous(LocalSwarm):
+class HomesWithRendezvous(PatientSwarm):
     """Peers get no flag for addresses. Each one runs on the next host."""
 
     def __init__(self, lab, folder):
@@ -31,7 +32,7 @@ class HomesWithRendezvous(LocalSwarm):
     def _launch(self, arguments):
         at, host = arguments.index("--listen"), self._lab.hosts[len(self.peers)]
         namespace = f"{self._lab.name}.{host}"
-        return Forked(peer, arguments[:at] + arguments[at + 2 :], enter=functools.partial(enter, namespace))
+        return Forked(cheap_peer, arguments[:at] + arguments[at + 2 :], enter=functools.partial(enter, namespace))
 
     def line_of(self, one):
         """The options of the command that this peer prints for others."""

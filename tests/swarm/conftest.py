@@ -9,6 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from swarm import peer
+from tests.cheap_peers import cheap_peers
 from tests.swarm.support import RunPeer
 
 
@@ -21,7 +22,8 @@ def run_peer(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
     handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
 
     def run(*arguments: object) -> tuple[int, str]:
-        code = peer.main([str(argument) for argument in arguments])
+        with cheap_peers():
+            code = peer.main([str(argument) for argument in arguments])
         return code, capsys.readouterr().err
 
     yield run

@@ -16,7 +16,9 @@ from swarm.events import Bus, Event
 from swarm.host.home import Home
 from swarm.participant.participant import Participant
 from swarm.peer.local_swarm import ALL_FILES, LocalPeer, LocalSwarm
-from swarm.testing.forked import Forked, peer
+from swarm.testing.forked import Forked
+from tests.cheap_peers import cheap_peer, cheap_peers
+from tests.waiting import PATIENCE
 from tests.waiting import wait_until as wait_until
 
 TEXT = "The quick brown fox jumps over the lazy dog, and the dog does not mind at all. "
@@ -56,7 +58,7 @@ def write_run(folder: Path, **changes: object) -> Path:
         "fragments": 2,
         "data": {"files": [str(text)]},
         "train": {"sequence_length": 32, "batch_sequences": 4, "total_tokens": 100_000_000, "learning_rate": 0.002},
-        "averaging": {"tokens_per_round": 4_000, "max_round_s": 20.0},
+        "averaging": {"tokens_per_round": 2_000, "max_round_s": 20.0},
     }
     for key, value in changes.items():
         old = document.get(key)
@@ -72,7 +74,12 @@ def own_ports() -> int:
     return 20_000 + os.getpid() % 1_000 * 10
 
 
-class Swarm(LocalSwarm):
+class PatientSwarm(LocalSwarm):
+    def wait_for(self, condition: Callable[[], bool], *, timeout_s: float, what: str) -> None:
+        super().wait_for(condition, timeout_s=PATIENCE * timeout_s, what=what)
+
+
+class Swarm(PatientSwarm):
     """Peers that are ready give way to those that start, which took several times as long while the others trained as
     fast as they can. `autogroup`: Linux shares the processor between sessions first, and each peer is one, so
     priorities of its threads mean nothing to other peers."""
@@ -104,7 +111,7 @@ class Swarm(LocalSwarm):
     def _launch(self, arguments: list[str]) -> subprocess.Popen[str]:
         if not self._forked:
             return super()._launch(arguments)
-        forked: Any = Forked(peer, arguments)
+        forked: Any = Forked(cheap_peer, arguments)
         return forked
 
     def _give_way(self, peer: LocalPeer) -> None:
@@ -157,7 +164,8 @@ def peers_in_process() -> Iterator[Callable[..., InProcessPeer]]:
         return made[-1]
 
     try:
-        yield make
+        with cheap_peers():
+            yield make
     finally:
         for one in made:
             one.close()

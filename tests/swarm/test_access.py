@@ -87,7 +87,7 @@ def test_dialling_peer_checks_the_other_sides_ticket(nets):
     assert not friend.endpoint.linked_peers()
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_dht_answers_and_stores_for_people_of_the_run_only(nets):
     owner, friend = swarm(nets, "owner", "friend")
     assert owner.run(owner.dht.publish(KEY, "mine", ttl_s=60))
@@ -113,7 +113,7 @@ def test_the_dht_answers_and_stores_for_people_of_the_run_only(nets):
 @pytest.mark.parametrize(
     "run", [INVITED_RUN, dataclasses.replace(RUN, access=AccessConfig(owner=OWNER.peer_id))], ids=["invite", "open"]
 )
-@pytest.mark.ci
+@pytest.mark.slow
 def test_removed_peer_is_refused_and_told_also_after_returning(nets, run):
     owner, friend, other = swarm(nets, "owner", "friend", "other", run=run)
     assert owner.run(owner.notices.remove(OWNER, friend.peer_id)) >= 1
@@ -133,7 +133,7 @@ def test_removed_peer_is_refused_and_told_also_after_returning(nets, run):
     until(lambda: late.membership.is_removed(friend.peer_id), "the notice")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_refusal_tells_a_peer_of_its_removal(nets):
     owner, friend = swarm(nets, "owner", "friend")
     owner.run(withdraw(owner, friend.peer_id))  # first, because both dial again as soon as a link ends

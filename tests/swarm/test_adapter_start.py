@@ -14,7 +14,7 @@ from tests.unit.inference.export.chat_models import chat_model, chat_rows
 from tests.unit.inference.test_peft_folders import IDS, peft_adapter
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_friend_trains_on_from_the_adapted_model(folder):
     chat_model(folder / "base", tie_word_embeddings=True)
     expected = peft_adapter(folder / "adapter", folder / "base")

@@ -33,7 +33,8 @@ def start(folder, **options):
     return swarm.start(folder / "model", ROWS, lora=True, home=folder / "me", **LOCAL, **options)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
+@pytest.mark.usefixtures("warm_python")
 def test_a_run_is_trained_to_its_end_and_used(tmp_path, capsys):
     before = handlers()
     with start(tmp_path, epochs=1, report_to="tensorboard") as peer:
@@ -53,7 +54,7 @@ def test_a_run_is_trained_to_its_end_and_used(tmp_path, capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
+@pytest.mark.usefixtures("warm_python")
 def test_a_friend_joins_a_private_run_and_a_pause_survives_the_handle(tmp_path):
     options = {"epochs": 1000, "private": True, "share_text": True, "progress": False}
     with start(tmp_path, **options) as peer:
@@ -70,6 +71,7 @@ def test_a_friend_joins_a_private_run_and_a_pause_survives_the_handle(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("warm_python")
 def test_an_error_of_the_peer_is_raised_with_its_class(tmp_path):
     with pytest.raises(NobodyAnswers) as caught:
         swarm.join(f"/ip4/127.0.0.1/tcp/1{EXAMPLE_PEER}", home=tmp_path, join_timeout_s=2, progress=False, **LOCAL)
@@ -92,7 +94,8 @@ def test_the_peer_finishes_when_its_program_is_killed(tmp_path):
     assert list(tmp_path.glob("runs/*/checkpoints/*")), "it left cleanly"
 
 
-@pytest.mark.ci
+@pytest.mark.slow
+@pytest.mark.usefixtures("warm_python")
 def test_a_new_model_is_made_from_rows(tmp_path):
     rows = [{"text": f"Line {number} of a text that is easy to learn. " * 5} for number in range(300)]
     with swarm.start("new", rows, size=150_000, epochs=3, home=tmp_path, progress=False, **LOCAL) as peer:

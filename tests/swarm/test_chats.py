@@ -49,7 +49,7 @@ def run_file(tmp_path: Path) -> Path:
         return Path(str(write_run_file(asked, home, lambda check: None).run))
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_file_of_chats_becomes_a_model_that_answers(
     run_peer: RunPeer, run_file: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

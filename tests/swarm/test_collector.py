@@ -15,7 +15,7 @@ from tests.swarm.support import Swarm, peers_in_process, wait_until
 from tests.swarm.test_taking_turns import WAIT_S, invitation_of, train, warnings, write_private_run
 from tests.unit.inference.support import adapted
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 def exported_digests(home, capsys, *source):

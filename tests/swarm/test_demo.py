@@ -24,7 +24,7 @@ STEPS = [
 ]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_demo_shows_stages_a_kill_and_a_takeover(tmp_path, monkeypatch, capfd):
     loaded = []
@@ -53,9 +53,8 @@ def test_demo_shows_stages_a_kill_and_a_takeover(tmp_path, monkeypatch, capfd):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("limit", [["--until-tokens", "1"], ["--max-seconds", "0"]], ids=["tokens", "seconds"])
-@pytest.mark.rotating
-def test_demo_that_ends_before_the_takeover_exports_all_stages(tmp_path, monkeypatch, capfd, limit):
+def test_demo_that_ends_before_the_takeover_exports_all_stages(tmp_path, monkeypatch, capfd):
+    limit = ["--until-tokens", "1"]
     monkeypatch.setattr(demo, "LocalSwarm", Swarm)
     assert demo.main(["--home", str(tmp_path / "home"), "--run", str(four_fragments(tmp_path)), *limit]) == 0
     assert "too short to show a takeover" in capfd.readouterr().out

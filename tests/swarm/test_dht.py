@@ -32,7 +32,7 @@ def test_records_are_found_by_others_under_their_signers(nets):
     assert one.run(one.dht.entries("nothing here")) == {}
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_record_that_has_expired_by_the_readers_clock_hides_no_other(nets):
     a = nets.start("a")
     b = nets.start("b", initial_peers=a.maddrs)
@@ -41,7 +41,7 @@ def test_a_record_that_has_expired_by_the_readers_clock_hides_no_other(nets):
     assert ahead.run(ahead.dht.entries("key")) == {b.peer_id: "lasting"}
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_renewal_replaces_and_an_observer_only_reads(nets):
     ahead_s = 0
     one = nets.start("one", clock=lambda: time.time() + ahead_s)

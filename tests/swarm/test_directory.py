@@ -25,7 +25,7 @@ from tests.swarm.network_support import (
 )  # fmt: skip
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_peers_learn_of_each_other_through_those_between_them(nets):
     """C has met B only, and B tells it of A (the DHT is not asked)."""
     a, b, c = nets.start("a"), nets.start("b"), nets.start("c")
@@ -58,7 +58,7 @@ def test_separate_dhts_merge_when_their_peers_meet(nets):
         assert network.run(network.dht.entries(name)) == {other.peer_id: "here"}
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_dht_whose_calls_have_all_timed_out_gives_no_count_and_recovers(nets, monkeypatch):
     monkeypatch.setattr(directories, "DHT_TTL_S", 2.0)
     a, b = nets.start("a"), nets.start("b")
@@ -79,7 +79,7 @@ def test_a_dht_whose_calls_have_all_timed_out_gives_no_count_and_recovers(nets, 
     until(lambda: counted() == 2, "one DHT again")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_look_up_that_asked_nobody_has_no_answer_although_a_neighbour_appears(nets, monkeypatch):
     a = nets.start("a")
     get = a.dht._node.get
@@ -160,7 +160,7 @@ def test_observers_see_everybody_and_are_never_counted(nets):
     assert watcher.peer_id not in a.run(a.dht.statuses(RUN.run_id))
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_dead_peer_is_not_counted_from_the_moment_its_link_ends(nets, monkeypatch):
     monkeypatch.setattr(peer_table, "ALIVE_S", 3600.0)  # silence alone would not do it
     a, b = nets.swarm("a", "b")
@@ -194,7 +194,7 @@ def test_peers_of_another_run_are_not_counted(nets):
     assert alive(a) == alive(b) == {} and b.peer_id not in a.directory._known
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_malformed_status_is_refused_and_changes_nothing(nets):
     a, b = nets.start("a"), nets.start("b")
     start_directory(a)
@@ -212,7 +212,7 @@ def contacts(prefix, count):
     return [{"peer_id": key_of(f"{prefix} {n}"), "maddrs": ["/ip4/127.0.0.1/tcp/1"]} for n in range(count)]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_one_stranger_cannot_flood_the_directory(nets, monkeypatch):
     monkeypatch.setattr(peer_table, "MAX_HEARSAY", 20)
     a, b, c = nets.start("a"), nets.start("b"), nets.start("c")
@@ -234,7 +234,7 @@ def test_one_stranger_cannot_flood_the_directory(nets, monkeypatch):
     until(lambda: d.peer_id in alive(a), "who speaks takes the place of hearsay")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_gossiped_address_is_dialled_only_once(nets):
     """Six messages made a peer knock hundreds of times, at any address."""
     a, b = nets.start("a"), nets.start("b")

@@ -10,7 +10,7 @@ from swarm.errors import ConfigError
 from tests.swarm.loop_support import OPTIMIZERS, SCHEDULES, STEPS, Loop, Recipe
 from tests.swarm.support import wait_until
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 def draw(seed):
@@ -25,8 +25,10 @@ def draw(seed):
     )
 
 
-SEEDS = range(24)
-SHARED_SEEDS = [seed for seed in SEEDS if draw(seed).freezing != "at first"][:10]
+SEEDS = (0, 1, 7, 10, 12, 13, 14, 20)
+"""Together they draw every value"""
+SHARED_SEEDS = (3, 7, 10, 12)
+"""The same for accumulation, dtypes and the kinds of freezing that two peers allow"""
 
 
 def train_in_rounds(loops, until):

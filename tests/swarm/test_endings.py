@@ -20,13 +20,14 @@ from swarm.pipeline.span import SpanCompute
 from swarm.testing import forked
 from swarm.train.loop.trainer import Trainer
 from swarm.train.storage.paused import PausedState
+from tests.cheap_peers import cheap_peer
 from tests.swarm.support import GPTJ, QUICK, Swarm, write_run
 from tests.swarm.test_result import digests, exported, wait_for, wait_for_exit
 
 TOTAL_TOKENS = 3_000
-ENDINGS = int(os.environ.get("ENDINGS", "1"))
+ENDINGS = int(os.environ.get("ENDINGS", "0"))
 """Repetitions of the usual ending, to find rare hangs"""
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 def peer_with_a_stuck_task(arguments):
@@ -36,12 +37,12 @@ def peer_with_a_stuck_task(arguments):
                 await asyncio.sleep(1)
 
     SpareKeeper.poll_forever = ignore_cancellation
-    return forked.peer(arguments)
+    return cheap_peer(arguments)
 
 
 def peer_with_a_stuck_trainer(arguments):
     Trainer.stop = lambda self: threading.Event().wait()
-    return forked.peer(arguments)
+    return cheap_peer(arguments)
 
 
 def stuck_peer_with_a_short_deadline(arguments):
@@ -73,7 +74,7 @@ def peer_with_a_slow_shutdown(arguments):
     SpanCompute.backward = slow_backward
     PausedState._write = slow_write
     Participant.close = close_much_later
-    return forked.peer(arguments)
+    return cheap_peer(arguments)
 
 
 def start_stages(swarm, folder, mains):
@@ -89,11 +90,10 @@ def start_stages(swarm, folder, mains):
     return swarm.peers
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("last", [*[forked.peer] * ENDINGS, peer_with_a_stuck_task])
+@pytest.mark.parametrize("last", [*[cheap_peer] * ENDINGS, peer_with_a_stuck_task])
 def test_four_stages_end_with_the_same_model(tmp_path, last):
     with Swarm(tmp_path) as swarm:
-        peers = start_stages(swarm, tmp_path, [*[forked.peer] * 3, last])
+        peers = start_stages(swarm, tmp_path, [*[cheap_peer] * 3, last])
         wait_for_exit(swarm, *peers)
     assert len({tuple(digests(peer)) for peer in peers}) == 1 and exported(peers[0]).tokens >= TOTAL_TOKENS
 
@@ -103,7 +103,7 @@ def test_the_owner_gets_the_fragment_of_a_stage_that_never_proposes_a_result(tmp
         return any(json.loads(file.read_text()).get("signature") for file in owner.home.glob("runs/*/result.json"))
 
     with Swarm(tmp_path) as swarm:
-        owner, stuck = start_stages(swarm, tmp_path, [forked.peer, peer_with_a_stuck_trainer])
+        owner, stuck = start_stages(swarm, tmp_path, [cheap_peer, peer_with_a_stuck_trainer])
         wait_for(swarm, is_signed)
         assert digests(owner)[1] == stuck.tips[1][1] and exported(owner).tokens >= TOTAL_TOKENS
 

@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 ANSWER = "After 512 comes 513."
-pytestmark = [pytest.mark.ci, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 
 def pip(*arguments):
@@ -38,15 +39,22 @@ def test_the_script_runs_from_a_wheel(tmp_path):
     assert ANSWER in run_installed(wheel, tmp_path, ROOT / "examples" / "finetune.py")
 
 
-@pytest.mark.slow
-@pytest.mark.rotating
 def test_the_notebook_runs_from_an_installation_with_git(tmp_path):
+    """It makes the calls of the script, whose test shows that they teach the answer. So a tiny model is enough."""
+    written = (ROOT / "examples" / "finetune.ipynb").read_text()
+    assert MODEL in written and MODEL in (ROOT / "examples" / "finetune.py").read_text()
+    # A tiny model could complete two epochs before the friend has started, so this run lasts until they have a round.
+    together = "next(one for one in peer.events() if getattr(one, 'contributors', 0) == 2); peer.finish()"
+    for old, new in ((MODEL, "EleutherAI/pythia-14m"), ("epochs=2", "epochs=100"), ("peer.wait()", together)):
+        assert old in written
+        written = written.replace(old, new)
+    (tmp_path / "finetune.ipynb").write_text(written)
     program = (
         "import sys, nbclient, nbformat; notebook = nbformat.read(sys.argv[1], 4); nbclient.execute(notebook); "
         "print([cell.get('outputs') for cell in notebook.cells])"
     )
-    output = run_installed(f"git+file://{ROOT}", tmp_path, "-c", program, ROOT / "examples" / "finetune.ipynb")
-    assert ANSWER in output and (tmp_path / "empty" / "my-model" / "config.json").is_file()
+    output = run_installed(f"git+file://{ROOT}", tmp_path, "-c", program, tmp_path / "finetune.ipynb")
+    assert "What comes after 512?" in output and (tmp_path / "empty" / "my-model" / "config.json").is_file()
 
 
 def run_example(folder, name, *arguments, python=sys.executable):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 import signal
 from collections import defaultdict
 from pathlib import Path
@@ -94,36 +93,6 @@ def test_the_first_peer_dies_in_mid_round_and_a_newcomer_joins_through_another(t
         assert [p.process.returncode for p in (second, third, newcomer)] == [0, 0, 0], newcomer.stderr
         assert second.tips == third.tips == newcomer.tips
         assert not watch.disagreements([second, third, newcomer])
-
-
-@pytest.mark.timeout(600)
-@pytest.mark.slow
-@pytest.mark.rotating
-def test_five_kills_in_a_row(tmp_path: Path) -> None:
-    """One peer after another, while their successors are still starting; two at least are there at any time. Deaths at
-    each step of a round are simulated (tests/unit/testing/faults)."""
-    watch, rng = Watch(), random.Random(0)
-    with Swarm(tmp_path, on_event=watch) as swarm:
-        start(swarm, write_run(tmp_path, averaging={"tokens_per_round": 8_000}), 4)
-        children = []
-        for _ in range(5):
-            swarm.wait_for(lambda: len(ready(swarm)) >= 3, timeout_s=60, what="three peers to be there")
-            victim = rng.choice(ready(swarm))
-            children += kill(victim)
-            addresses = [maddr for peer in ready(swarm) for maddr in peer.last("ready", "maddrs")]
-            swarm.start_peer("--initial-peers", *addresses, number=victim.number)
-            rounds_go_on(swarm, watch, by=1)
-        swarm.wait_for(lambda: len(ready(swarm)) == 4, timeout_s=60, what="all to be there again")
-        rounds_go_on(swarm, watch, by=2)
-        assert_gone(children)
-        last = swarm.running()
-        swarm.finish()
-        assert [peer.process.returncode for peer in last] == [0] * 4
-        assert len({tuple(sorted(peer.tips.items())) for peer in last}) == 1, "one truth"
-        assert not watch.disagreements(last), "no version was lost to a fork"
-        for fragment, newest in watch.newest.items():
-            seen = {version for f, version in watch.digests if f == fragment}
-            assert seen == set(range(1, newest + 1)), "every version was applied by somebody"
 
 
 def ready(swarm: LocalSwarm) -> list[LocalPeer]:

@@ -22,7 +22,7 @@ PAGE = (ROOT / "docs" / "getting-started.md").read_text()
 BLOCKS = re.findall(r"^```(?:ba)?sh\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
 SWARM_COMMAND = re.compile(r"(?<!\S)swarm(?= )")
 WAIT_S = 900
-pytestmark = [pytest.mark.ci, pytest.mark.timeout(2 * WAIT_S)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * WAIT_S)]
 
 
 class Shell:

@@ -10,7 +10,7 @@ from tests.hub_support import small_hub
 from tests.swarm.support import peers_in_process, wait_until, write_run
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("fragments", ["auto", "0:1"])
 def test_training_and_validation_wait_for_the_hub(tmp_path, monkeypatch, fragments):
     monkeypatch.setattr("swarm.data.stream.prefetcher.MAX_BACKOFF_S", 1.0)

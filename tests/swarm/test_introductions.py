@@ -59,7 +59,7 @@ def test_a_peer_that_was_dialled_in_vain_can_still_be_introduced(nets, introduce
             one.run(one._find_maddrs("x", []))
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_hole_punched_connection_is_passed_to_the_daemon(nets):
     """The knocking end dials, and yet behaves as if it had listened: libp2p's greeting comes from it."""
     third, one, _ = three(nets)
@@ -97,7 +97,7 @@ PLACES = [
 ]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_hole_punching_refuses_invalid_addresses(nets):
     third, one, _ = three(nets)
     for place in PLACES:
@@ -126,7 +126,7 @@ def test_stranger_cannot_direct_dials_into_the_local_network(host, seen, allowed
     assert reaches_as_far(host, seen=None) is (host == "198.41.0.4")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_number_of_knocks_is_bounded(nets, monkeypatch):
     monkeypatch.setattr(hole_punching, "MAX_FORWARDED", 2)
     third, one, _ = three(nets)

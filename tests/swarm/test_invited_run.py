@@ -41,7 +41,7 @@ def printed(capsys, command, *arguments):
     return capsys.readouterr().out
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_invite_join_remove(make, owner, tmp_path, capsys, monkeypatch):
     line = printed(capsys, invite, "--home", owner.home.path)
     config = join_config([line.strip()])

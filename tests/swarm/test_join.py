@@ -13,7 +13,6 @@ from swarm.errors import JoinError, PeerRefused
 from swarm.network.discovery import join
 from swarm.network.nat import reachability
 from swarm.network.wire.maddr import host_and_port
-from tests.seeds import slow
 from tests.swarm.network_support import (
     DEAD,
     KEY,
@@ -53,7 +52,7 @@ def in_a_run(nets, name, run=RUN, **more):
     return network
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_joiner_asks_its_initial_peers_whatever_strangers_have_written(nets):
     first = in_a_run(nets, "first")
     soon = time.time() + 60.5
@@ -64,7 +63,7 @@ def test_a_joiner_asks_its_initial_peers_whatever_strangers_have_written(nets):
     assert find(joiner, deadline_s=0.1) == find(joiner, RUN.run_id, deadline_s=0.1) == RUN
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_joiner_learns_whom_its_initial_peers_trusted(nets):
     founder, ids = "12D3KooW" + "a" * 44, []
     for trusted in ([founder], [founder, "no peer's id"], [founder] * 17, "x"):
@@ -75,7 +74,7 @@ def test_a_joiner_learns_whom_its_initial_peers_trusted(nets):
     assert ids == [[founder], [], [], []]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_initial_peers_in_two_runs_need_a_choice(nets):
     one, two = in_a_run(nets, "one"), in_a_run(nets, "two", OTHER_RUN)
     joiner = nets.start("joiner", initial_peers=[*one.maddrs, *two.maddrs])
@@ -124,7 +123,7 @@ def test_a_joiner_whose_first_contact_with_the_dht_failed_tries_again(nets):
     assert table.uid_to_peer_id
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_when_nobody_answers_each_address_has_its_own_reason(nets, monkeypatch):
     monkeypatch.setattr(join, "FIRST_TRY_S", 1.0)
     with socket.create_server(("127.0.0.1", 0)) as mute:
@@ -153,8 +152,8 @@ def test_a_swarm_that_comes_back_goes_on_alone_when_nobody_answers(nets, tmp_pat
     assert one.run(one.dht.entries(KEY)) == {one.peer_id: "alone"}
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize(("off_s", "word"), [(10, "ahead of"), slow(-10, "behind")])
+@pytest.mark.slow
+@pytest.mark.parametrize(("off_s", "word"), [(10, "ahead of"), (-10, "behind")])
 def test_a_clock_that_is_10_s_off_is_named(nets, off_s, word):
     peers = nets.start("first"), nets.start("second")
     with pytest.raises(JoinError, match=f"clock is 10 s {word} the swarm's") as caught:
@@ -162,7 +161,7 @@ def test_a_clock_that_is_10_s_off_is_named(nets, off_s, word):
     assert "timedatectl" in caught.value.do
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_clock_error_between_two_peers_blames_neither(nets, caplog):
     """One peer with a wrong clock keeps nobody out who finds its run. Who does not is told why that may be."""
     first = in_a_run(nets, "first", clock=lambda: time.time() - 3600)
@@ -186,7 +185,7 @@ def test_one_wrong_clock_among_others_is_outvoted(skews_s, accepted):
         join.check_clock(skews_s, is_last=True)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_no_run_is_an_error_and_never_a_start(nets):
     first = nets.start("first")
     joiner = nets.start("joiner", initial_peers=first.maddrs)
@@ -205,7 +204,7 @@ def test_a_run_of_a_later_release_asks_for_an_update_whatever_keys_it_has(nets):
     assert "update swarm" in caught.value.do
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_tampered_run_config_is_refused_and_an_honest_copy_still_found(nets):
     evil, honest = nets.start("evil"), None
     tampered = canonical_json(RUN).replace(b'"seed":0', b'"seed":1').decode()
@@ -293,7 +292,7 @@ def test_three_peers_that_start_at_the_same_moment_are_one_swarm(nets):
         until(lambda network=network: set(alive(network)) == everybody - {network.peer_id}, "one swarm")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_first_peer_may_go_and_a_newcomer_joins_through_another(nets):
     first, second, third = nets.swarm("first", "second", "third")
     until(lambda: all(len(alive(network)) == 2 for network in (first, second, third)))
@@ -329,7 +328,7 @@ def reach(network, peers, port):
     return network.run(reachability.ask(network.endpoint, peers, port=port)).reach
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_peer_that_listens_is_reachable(nets):
     one = nets.start("one")
     two = nets.start("two", initial_peers=one.maddrs)

@@ -90,7 +90,7 @@ def test_the_first_peer_may_start_at_that_moment_too(tmp_path: Path) -> None:
         assert len({peer.participant.run.run_id for peer in everybody}) == 1
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_new_swarm_in_an_old_home_starts_alone(tmp_path: Path) -> None:
     """Or its joiners would find two runs on its network."""
     run = write_run(tmp_path, averaging=QUICK)

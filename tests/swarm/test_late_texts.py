@@ -33,7 +33,6 @@ def join_after_the_end(swarm, folder, capsys, *, epochs):
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_a_complete_run_continues_for_an_invited_friend(tmp_path, capsys):
     with Swarm(tmp_path) as swarm:
         owner, ada = join_after_the_end(swarm, tmp_path, capsys, epochs=0.2)
@@ -41,7 +40,7 @@ def test_a_complete_run_continues_for_an_invited_friend(tmp_path, capsys):
         swarm.wait_for(lambda: "has not learned" not in summary(owner), timeout_s=WAIT_S, what="the new summary")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_run_of_a_chosen_length_offers_the_command_that_continues_it(tmp_path, capsys):
     with Swarm(tmp_path) as swarm:
         owner, ada = join_after_the_end(swarm, tmp_path, capsys, epochs=0.0)
@@ -51,7 +50,7 @@ def test_a_run_of_a_chosen_length_offers_the_command_that_continues_it(tmp_path,
         assert list(ada.home.glob("runs/*/late-text"))
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("fragments", ["0:2", "0:1"])
 def test_longer_examples_are_trained_whole_or_the_owner_is_told(tmp_path, monkeypatch, fragments):
     monkeypatch.setattr(text_messages, "WARN_S", 0.0)

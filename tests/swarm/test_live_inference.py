@@ -18,7 +18,7 @@ from swarm.pipeline import inference_client
 from tests.swarm.support import GPTJ, InProcessPeer, peers_in_process, wait_until, write_run
 from tests.unit.inference.support import greedy_text
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 PATIENCE_S = 200.0
 """longer than chain.FORGET_S: on a busy machine a peer may be given up and keep what it did for that long"""
@@ -129,7 +129,6 @@ def test_live_swarm_and_export_generate_the_same_text(
     assert (found["text"], found["tokens"]) == (wanted, 16) and len(wanted) > 4
 
 
-@pytest.mark.slow
 def test_seed_determines_the_generated_text(exact: list[InProcessPeer], capsys: pytest.CaptureFixture[str]) -> None:
     how = ["--initial-peers", *exact[2].maddrs, "--max-tokens", "12", "--top-k", "20"]
     drawn = [asked(capsys, chat, "--prompt", PROMPT, *how, "--seed", seed)["text"] for seed in ("1", "1", "2")]
@@ -167,21 +166,20 @@ def test_chat_and_evaluate_report_a_fragment_without_holder(
         assert out == "" and "Traceback" not in err
 
 
-@pytest.mark.slow
-@pytest.mark.rotating
 def test_eight_bit_inference_during_training_is_close(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with peers_in_process() as make:
         peers = swarm(make, tmp_path, ["0:2", "2:4"], bits=8)
-        busy = asked(capsys, evaluate, *ALL_FILES, "--initial-peers", *peers[0].maddrs, "--sequences", "64")
+        busy = asked(capsys, evaluate, *ALL_FILES, "--initial-peers", *peers[0].maddrs, "--sequences", "16")
         tokens = peers[0].participant.swarm_tokens()
         wait_until(lambda: peers[0].participant.swarm_tokens() > tokens, timeout_s=PATIENCE_S, what="training goes on")
         calm(peers)
         out = tmp_path / "model"
         assert export.main([str(out), "--initial-peers", *peers[0].maddrs]) == 0
         capsys.readouterr()
-        found = asked(capsys, evaluate, *ALL_FILES, "--initial-peers", *peers[0].maddrs)
+        found = asked(capsys, evaluate, *ALL_FILES, "--initial-peers", *peers[0].maddrs, "--sequences", "16")
         model, tokenizer = export.reload(out)
-        wanted = export.evaluate_held_out(peers[0].participant.run, model, tokenizer)["nats_per_token"]
+        run = peers[0].participant.run
+        wanted = held_out_report(run, LocalModel(model), tokenizer, vocabulary=257, sequences=16)["nats_per_token"]
         assert found["nats_per_token"] == pytest.approx(wanted, rel=0.005)
         assert wanted - 0.1 < busy["nats_per_token"] < 5.5, "it was asked before the end"
 

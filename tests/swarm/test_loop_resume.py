@@ -8,7 +8,7 @@ import swarm
 from swarm.errors import ConfigError
 from tests.swarm.loop_support import INPUTS, LOOPBACK, STEPS, TARGETS, Loop, Recipe, assert_same_weights
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 def run_until(step, folder, loop, **options):

@@ -31,14 +31,14 @@ class Friends(LocalSwarm):
         return Forked(partial(gated_start, self.home / "go"), arguments)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     "method, options",
     [
         ("fine-tune", ["--full", "--lr=0.005"]),
         ("long run with lookahead", ["--from-scratch"]),
-        pytest.param("bold", ["--from-scratch", "--set=mode=bold"], marks=pytest.mark.ci),
+        pytest.param("bold", ["--from-scratch", "--set=mode=bold"], marks=pytest.mark.slow),
     ],
 )
 def test_two_peers_train_a_model_that_has_learned_the_text(tmp_path, method, options):

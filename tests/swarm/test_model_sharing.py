@@ -36,7 +36,7 @@ def start(make, folder, *, base="nf4", format=SPOKEN_FORMATS[1], **options):
 
 
 @pytest.mark.parametrize("base", ["nf4", "fp32"])
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_friend_needs_no_copy_of_the_model_and_passes_it_on(make, folder, base):
     first = start(make, folder, base=base)
     run, ids = first.participant.run, torch.arange(20)[None]
@@ -54,14 +54,14 @@ def test_a_friend_needs_no_copy_of_the_model_and_passes_it_on(make, folder, base
     assert (folder / "out" / "tokenizer.json").is_file()
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_peer_with_a_part_gets_only_that(make, folder):
     friend = make(folder / "friend", initial_peers=start(make, folder).maddrs, fragments="1:2")
     friend.join()
     assert [file.name for file in (folder / "friend").rglob("base-*")] == ["base-001.safetensors"]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_another_base_is_not_kept(make, folder):
     first = start(make, folder)
     for _, tensor in frozen_tensors(first.participant.role.held.model):
@@ -73,7 +73,7 @@ def test_another_base_is_not_kept(make, folder):
     assert not list((folder / "friend").rglob("base-*"))
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(("method", "name"), [("base", "lm_head.weight"), ("tokenizer", "tokenizer.json")])
 def test_a_run_of_the_first_format_gives_nothing_away(make, folder, nets, method, name):
     first = start(make, folder, format=1)
@@ -93,7 +93,7 @@ def test_a_tokenizer_that_has_changed_is_refused(make, folder):
         load_tokenizer(run)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_starter_sends_the_fragments_that_it_does_not_hold(make, folder):
     first = start(make, folder, fragments="0:1")
     shutil.rmtree(folder / "model")
@@ -102,7 +102,7 @@ def test_a_starter_sends_the_fragments_that_it_does_not_hold(make, folder):
     assert list(friend.participant.role.held.base_digests.values()) == first.participant.run.base_digests
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("is_old_home", [False, True])
 def test_a_run_outlives_the_folder_of_its_model(make, folder, is_old_home):
     first, home = start(make, folder), ["--home", str(folder / "first")]
@@ -124,7 +124,7 @@ def test_a_run_outlives_the_folder_of_its_model(make, folder, is_old_home):
     make(folder / "first").join()
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_starter_without_room_for_a_copy_is_warned(make, folder, monkeypatch):
     monkeypatch.setattr(kept_model, "free_bytes", lambda folder: 0)
     first = start(make, folder)
@@ -132,7 +132,7 @@ def test_a_starter_without_room_for_a_copy_is_warned(make, folder, monkeypatch):
     make(folder / "friend", initial_peers=first.maddrs).join()
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_runs_share_the_undamaged_fragments_of_a_base_until_the_last_is_deleted(make, folder):
     changes, runs = adapted(folder / "model"), []
     for name in ("one", "two"):
@@ -154,7 +154,7 @@ def test_runs_share_the_undamaged_fragments_of_a_base_until_the_last_is_deleted(
     assert folder_bytes(runs[1:], exclusive=True) == size
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_starter_reads_the_other_fragments_again_only_if_their_folder_has_changed(make, folder):
     def restart():
         peer = make(folder / "first", new_swarm=True, run=str(folder / "run.yaml"), fragments="0:1")

@@ -64,7 +64,7 @@ def test_the_port_of_another_daemon_is_in_use_too(nets):
         nets.start("two", listen=[f"/ip4/{host}/tcp/{port}"])
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     "maddr", ["/ip4/127.0.0.1/tcp/99999", "/ip4/127.0.0.1/tcp/x", "/ip4/8.8.8.8/tcp/31337", "nonsense"]
 )
@@ -117,7 +117,7 @@ def test_the_secret_key_does_not_stay_on_the_disk(nets, folder):
     assert [path for path in folder.rglob("*") if path.name == "key"] == []
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_daemon_that_dies_is_noticed_and_stop_still_works(nets, folder, caplog):
     network = nets.start("one")
     kill_daemon(network)
@@ -206,7 +206,7 @@ def test_many_callers_at_once_dial_once(nets):
     assert one.endpoint._dialling == {}
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_both_may_dial_at_the_same_time(nets):
     one, two = nets.start("one"), nets.start("two")
     for _ in range(3):
@@ -219,7 +219,7 @@ def test_both_may_dial_at_the_same_time(nets):
         close_links(one, two)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("known", [False, True])
 def test_callers_wait_while_dials_cross_but_not_for_ever(nets, monkeypatch, known):
     """Real dials cross only by chance here; tests/lab/test_crossed_dials.py has lines on which they always do."""
@@ -317,7 +317,7 @@ def test_a_peer_does_not_dial_itself(nets):
         one.run(one.endpoint.link_to(one.peer_id, maddrs=one.maddrs))
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_another_peer_at_the_address_is_not_taken_for_the_one_we_want(nets):
     one, two = nets.start("one"), nets.start("two")
     wanted = key("three").peer_id
@@ -325,7 +325,7 @@ def test_another_peer_at_the_address_is_not_taken_for_the_one_we_want(nets):
         one.run(one.endpoint.link_to(wanted, maddrs=[two.maddrs[0].replace(two.peer_id, wanted)]))
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_death_of_a_peer_ends_its_calls_at_once_and_is_told(nets):
     one, two = nets.start("one"), nets.start("two")
     closed, asked = [], []
@@ -347,7 +347,7 @@ def test_the_death_of_a_peer_ends_its_calls_at_once_and_is_told(nets):
     assert one.endpoint.bytes_sent > 0  # of closed links too
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_second_process_with_the_same_identity_is_refused_until_the_first_is_gone(nets):
     rendezvous, first = nets.start("rendezvous"), nets.start("twin")
     first.run(first.endpoint.link_to(rendezvous.peer_id, maddrs=rendezvous.maddrs))
@@ -382,7 +382,7 @@ def test_calls_before_hello_are_refused(nets):
     one.call_soon(link.close)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_link_without_hello_is_closed(nets, monkeypatch):
     monkeypatch.setattr(endpoints, "HELLO_S", 0.3)
     one, two = nets.start("one"), nets.start("two")
@@ -442,7 +442,7 @@ def test_slow_greeting_widens_the_clock_uncertainty(theirs, unsure_s, skew_s):
     asyncio.run(test())
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_one_peer_gets_few_links_and_a_crowd_leaves_no_trace(nets, monkeypatch):
     one, two = nets.start("one"), nets.start("two")
     links = [open_stream(one, two) for _ in range(places.MAX_LINKS_OF_ONE_PEER + 2)]

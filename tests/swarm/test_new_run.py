@@ -40,7 +40,7 @@ def test_a_model_and_a_folder_are_enough(run_peer: RunPeer, tmp_path: Path) -> N
     assert (folder / "data.txt").read_text() == "started here", "the next start reads the same text"
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_friend_without_the_text_hears_it_before_the_state_is_downloaded(tmp_path: Path) -> None:
     (tmp_path / "empty").mkdir()
     with peers_in_process() as make:

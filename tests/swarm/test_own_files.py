@@ -30,7 +30,7 @@ def hear(event: str, arguments: tuple[Any, ...]) -> None:
         opened.extend(name for name in FILES if str(arguments[0]).endswith(name))
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_run_from_elsewhere_reads_only_the_folder_that_its_newcomer_names(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -76,7 +76,7 @@ def test_a_run_from_elsewhere_reads_only_the_folder_that_its_newcomer_names(
         newcomer.close()  # first, because it would wait for the other
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("fragments", ["0:1", "1:2"])
 def test_an_owner_without_fragment_0_is_warned_before_training(tmp_path: Path, fragments: str) -> None:
     with peers_in_process() as make:

@@ -22,7 +22,7 @@ from swarm.host.home import Home
 from tests.conftest import daemons
 from tests.swarm.support import GPTJ, wait_until
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
 PATTERNS = torch.randn(10, 1, 8, 8, generator=torch.Generator().manual_seed(0))
@@ -262,6 +262,7 @@ assert not optimizer.is_finished
 """
 
 
+@pytest.mark.usefixtures("warm_python")
 def test_a_script_that_ends_without_finish_hands_over_its_steps(folder):
     variables = {**os.environ, "SWARM_HOME": str(folder), "SWARM_LISTEN": LOOPBACK}
     root = Path(__file__).parents[2]

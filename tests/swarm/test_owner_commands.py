@@ -16,7 +16,7 @@ from swarm.peer.group.owned_group import OwnedGroup
 from swarm.peer.taking_turns import deposit_work
 from tests.swarm.test_taking_turns import friends, train, warnings, write_private_run  # noqa: F401
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from tests.swarm.support import QUICK, InProcessPeer, peers_in_process, wait_unt
 
 ROUND_S = 60.0
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 def averager(peer: InProcessPeer):  # type: ignore[no-untyped-def]

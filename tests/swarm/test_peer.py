@@ -128,7 +128,6 @@ def start_twin(home: Path, *arguments: str) -> subprocess.Popen[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_peer_life_cycle_from_first_start_to_sigkill(folder: Path) -> None:
     ears = Ears()
     with Swarm(folder, on_event=ears, forked=False) as swarm:
@@ -212,7 +211,7 @@ def test_peer_life_cycle_from_first_start_to_sigkill(folder: Path) -> None:
             left.assert_gone()
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_peer_trains_to_its_goal_and_leaves(run_peer: RunPeer, tmp_path: Path) -> None:
     run = write_run(tmp_path, averaging=QUICK)
     started = run_peer(
@@ -241,20 +240,17 @@ def test_a_peer_trains_to_its_goal_and_leaves(run_peer: RunPeer, tmp_path: Path)
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_until_tokens_all_leave_with_the_same_weights(folder: Path) -> None:
     with Home.open(folder / "peer-0") as home:
         peer_id = Keypair(home.key_bytes()).peer_id
     with socket.create_server(("127.0.0.1", 0)) as probe:
         place = f"/ip4/127.0.0.1/tcp/{probe.getsockname()[1]}"
     run = write_run(folder)
-    run.write_text(run.read_text().replace("n_embd: 48", "n_embd: 256"))  # slow, or one could get there alone
-    until = ["--until-tokens", "60k"]
+    until = ["--until-tokens", "60k"]  # at its pace, one peer would need much longer than the others need to join
     with Swarm(folder) as swarm:
         swarm.start_peer("--new-swarm", "--run", str(run), "--listen", place, *until)
         for _ in range(2):
             swarm.start_peer("--initial-peers", f"{place}/p2p/{peer_id}", *until)
-        # Training and three final validations keep two idle cores busy for most of a minute.
         swarm.wait_for(lambda: not swarm.running(), timeout_s=4 * START_S, what="60,000 tokens")
         while swarm.pump():
             pass
@@ -265,11 +261,11 @@ def test_until_tokens_all_leave_with_the_same_weights(folder: Path) -> None:
         assert min(entry["tokens"] for entry in checkpoint_of(swarm.peers[0])) >= 60_000
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("arguments", [["--help"], ["--print-config"]])
 def test_informational_options_are_quick_and_create_no_home(arguments: list[str], tmp_path: Path) -> None:
-    began = time.monotonic()
     command = [sys.executable, "-m", "swarm.peer", "--home", str(tmp_path / "home"), *arguments]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=30)
+    began_s = os.times().children_user
+    done = subprocess.run(command, capture_output=True, text=True, timeout=STOP_S)
     assert done.returncode == 0 and "home" in done.stdout and not done.stderr
-    assert time.monotonic() - began < 5 and not (tmp_path / "home").exists()
+    assert os.times().children_user - began_s < 5 and not (tmp_path / "home").exists()

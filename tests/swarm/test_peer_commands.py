@@ -20,10 +20,9 @@ from swarm.host.control_socket import ask_peer
 from swarm.peer.options.peer_options import EXAMPLE_PEER, parse_peer_config
 from swarm.peer.supervision import every_gpu
 from swarm.testing.forked import Forked
-from tests.seeds import slow
 from tests.swarm.support import QUICK, Swarm, wait_until, write_run
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 STEP_S = 90.0
 
@@ -36,7 +35,7 @@ def other_hours():
     return f"{format_minute(minute_of_day() + 120)}-{format_minute(minute_of_day() + 180)}"
 
 
-@pytest.mark.parametrize("flags", ["", slow("--restart")])
+@pytest.mark.parametrize("flags", ["", "--restart"])
 def test_pause_resume_limits_and_finish(tmp_path, capsys, flags):
     with Swarm(tmp_path, forked=not flags) as swarm:
         run, hours = write_run(tmp_path, averaging=QUICK), other_hours()
@@ -159,8 +158,6 @@ def on_two_devices(arguments):
     return every_gpu.run_on_each(parse_peer_config(arguments, {}), ["cpu", "cpu"])
 
 
-@pytest.mark.slow
-@pytest.mark.rotating
 def test_one_command_starts_pauses_and_ends_a_peer_on_each_device(tmp_path):
     def second_says(text):
         with contextlib.suppress(SwarmError):

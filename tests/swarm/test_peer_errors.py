@@ -80,7 +80,7 @@ def test_bad_flags_are_usage_errors(run_peer: RunPeer, tmp_path: Path, arguments
     assert_stated(err)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(("text", "said"), [
     (None, "cannot read"),
     ("name: [", "is not YAML"),
@@ -102,7 +102,7 @@ def test_a_bad_run_file_is_named_before_anything_starts(
 # -- stated errors: the world is not as it should be --------------------------------------------------------------
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_unreachable_initial_peers_each_have_their_own_reason(run_peer: RunPeer, tmp_path: Path) -> None:
     file = tmp_path / "peer.yaml"
     file.write_text("join-timeout-s: 1\n")
@@ -153,7 +153,7 @@ def test_a_home_that_cannot_be_written(run_peer: RunPeer, tmp_path: Path, home: 
     assert (tmp_path / "file").read_text() == "mine"
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_home_in_use(run_peer: RunPeer, running: InProcessPeer) -> None:
     code, err = run_peer("--initial-peers", *running.maddrs, "--home", running.home.path)
     assert code == 1 and "is in use" in err and str(os.getpid()) in err
@@ -200,7 +200,7 @@ def test_a_damaged_run_file_in_the_home_folder(run_peer: RunPeer, running: InPro
     assert_stated(err)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("off_s", [10, -10])
 def test_a_clock_that_is_10_s_off(
     running: InProcessPeer, tmp_path: Path, off_s: int, monkeypatch: pytest.MonkeyPatch

@@ -45,7 +45,6 @@ def reward(tmp_path):
 
 
 @pytest.mark.parametrize("has_reward", [False, True])
-@pytest.mark.rotating
 def test_one_peer_improves_on_held_out_rows(run_peer, tmp_path, reward, has_reward, capsys):
     options = {"reward": reward, "learning_rate": 0.01, "epochs": 1} if has_reward else {"epochs": 1}
     home, flags = tmp_path / "first", ["--reward", reward] if has_reward else []
@@ -64,7 +63,6 @@ def test_one_peer_improves_on_held_out_rows(run_peer, tmp_path, reward, has_rewa
     assert "text" in json.loads(capsys.readouterr().out)
 
 
-@pytest.mark.rotating
 def test_two_stages_learn_from_shared_pairs(tmp_path):
     losses = []
     with peers_in_process() as make:

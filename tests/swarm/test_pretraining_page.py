@@ -15,7 +15,7 @@ from tests.swarm.test_getting_started import ROOT, WAIT_S, Shell
 
 PAGE = (ROOT / "docs" / "pretraining.md").read_text()
 COMMANDS = "".join(re.findall(r"^```sh\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)).splitlines()
-pytestmark = [pytest.mark.ci, pytest.mark.timeout(2 * WAIT_S)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * WAIT_S)]
 
 
 def test_a_folder_of_texts_becomes_a_chat_model(folder, monkeypatch, capsys, warm_executable):

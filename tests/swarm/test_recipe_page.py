@@ -9,6 +9,7 @@ import pyarrow.parquet
 import pytest
 
 from swarm.cli import command_module
+from swarm.evaluation.offline.raft_benchmark import TASKS as TASKS_OF_RAFT
 from tests.hub_support import small_hub
 from tests.swarm.test_getting_started import ROOT, WAIT_S, Shell
 from tests.unit.data.raft_support import made_up, write_csv
@@ -19,7 +20,7 @@ from tests.unit.post_training.support import write_rows
 PAGE = (ROOT / "docs" / "gpt-jt.md").read_text()
 CHECK, START, EXPORT, CHAT = "".join(re.findall(r"^```sh\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)).splitlines()
 TASKS = [{"inputs": f"Is {number} even?", "targets": "no" if number % 2 else "yes"} for number in range(300)]
-pytestmark = [pytest.mark.ci, pytest.mark.timeout(2 * WAIT_S)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * WAIT_S)]
 
 
 @pytest.fixture
@@ -27,7 +28,8 @@ def run_here(folder, monkeypatch, capsys):
     def run(command):
         _, name, *arguments = shlex.split(command)
         assert command_module(name).main(arguments) == 0
-        return " ".join(capsys.readouterr().out.split())
+        shown, run.errors = capsys.readouterr()
+        return " ".join(shown.split())
 
     monkeypatch.chdir(folder)
     monkeypatch.setenv("HOME", str(folder))
@@ -51,9 +53,15 @@ def test_check_plans_a_duration_on_the_data_of_the_hub(folder, monkeypatch, run_
             path = hub.folder / "datasets" / f"{name}.parquet"
             path.parent.mkdir(parents=True)
             pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), path)
+        for task in TASKS_OF_RAFT:
+            write_csv(hub.add("datasets", "ought/raft") / "data", task, made_up(task)[:5])
+        monkeypatch.setenv("HF_ENDPOINT", hub.address)  # another process reads RAFT
+        monkeypatch.setenv("HF_HUB_CACHE", str(folder / "cache"))
         shown = run_here(CHECK)
-    assert "phase 1 ul2 for" in shown and "cot 5 %, p3 20 %, ni 20 %, pile 55 %" in shown
-    assert "private" in shown and "warning" not in shown
+        errors = run_here.errors
+    assert "long form" in shown and "phase 1 ul2r for" in shown and "cot 5 %, p3 20 %, ni 20 %, pile 55 %" in shown
+    assert all(f"of {name} in phase 2" in shown for name in ("cot", "p3", "ni", "pile"))
+    assert "private" in shown and "warning" not in shown + errors
 
 
 def test_local_files_are_trained_and_scored(folder, run_here, warm_executable):
@@ -71,9 +79,11 @@ def test_local_files_are_trained_and_scored(folder, run_here, warm_executable):
     write_csv(folder / "raft", "ade_corpus_v2", made_up("ade_corpus_v2")[:5])
 
     shell = Shell(folder, warm_executable)
-    shown = shell.run(START.replace("100M", "10k") + " --listen /ip4/127.0.0.1/tcp/0 --relay off --mdns off")
-    assert "is complete" in shown and re.search(r"commonest label +my-model +\w+\n +ade_corpus_v2", shown)
+    shown = shell.run(START.replace("5M", "10k") + " --listen /ip4/127.0.0.1/tcp/0 --relay off --mdns off")
+    assert "is complete" in shown and re.search(r"commonest label +original +trained\n +ade_corpus_v2", shown)
     run_here(EXPORT)
     card = (folder / "my-jt/README.md").read_text()
-    assert "| 1 | ul2 | pile | 7,401 |" in card and "| 2 | prefix | ni |" in card and "| cot |" not in card
-    assert "text" in json.loads(run_here(f"{CHAT} --json"))
+    tokens = {name: int(count.replace(",", "")) for name, count in re.findall(r"\| answers \| (\w+) \| ([\d,]+)", card)}
+    shares = {name: count / sum(tokens.values()) for name, count in tokens.items()}
+    assert shares == pytest.approx({"pile": 0.1, "ni": 0.45, "p3": 0.45}, abs=0.001)
+    assert "text" in json.loads(run_here(f"{CHAT} --json".replace("$'", "'")))

@@ -20,7 +20,7 @@ from swarm.peer.options.kept_invitation import with_kept_invitation
 from tests.swarm.support import QUICK, own_ports, peers_in_process, wait_until, write_run
 
 WAIT_S = 60.0
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 def started(peer, *, trains=True):
@@ -48,7 +48,7 @@ def warnings(peer, topic):
     return [event for event in peer.events if event.kind == "warning" and event.topic == topic]
 
 
-@pytest.mark.parametrize("access", ["invite", pytest.param("open", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("access", ["invite", "open"])
 def test_the_first_commands_resume_through_any_known_peer(tmp_path, access, capsys):
     with peers_in_process() as make:
         start = owner_options(tmp_path, access)

@@ -24,7 +24,6 @@ def alive(peer: InProcessPeer) -> set[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_trainers_meet_at_a_rendezvous_peer_that_never_contributes(tmp_path: Path) -> None:
     with peers_in_process() as make:
 

@@ -21,7 +21,7 @@ from tests.unit.inference.support import adapted
 ROOT = Path(__file__).parents[2]
 WAIT_S = 300
 START = "start ./tiny colors.jsonl --rank 8 --lr 0.02 --epochs 4 --threads 1 --listen /ip4/127.0.0.1/tcp/0"
-pytestmark = [pytest.mark.ci, pytest.mark.timeout(3 * WAIT_S)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(3 * WAIT_S)]
 
 
 def install_wheel(folder):

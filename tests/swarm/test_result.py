@@ -10,7 +10,7 @@ from swarm.inference.global_weights import from_home
 from swarm.train.storage.amendment_file import load_amendment, next_amendment
 from tests.swarm.support import QUICK, Swarm, own_ports, peers_in_process, write_run
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 def wait_for(swarm, condition):
@@ -69,8 +69,6 @@ def test_an_owner_who_stops_the_run_is_told_of_the_newer_model_and_gets_it(tmp_p
     assert digests(owner) == digests(friend) and exported(owner).missing_tokens == 0
 
 
-@pytest.mark.slow
-@pytest.mark.rotating
 def test_a_stop_of_an_open_run_does_not_replace_the_further_work_of_an_absent_friend(tmp_path):
     with Swarm(tmp_path) as swarm:
         owner, friend = leave_friend_alone(swarm, tmp_path)
@@ -96,8 +94,6 @@ def test_a_stop_of_an_open_run_does_not_replace_the_further_work_of_an_absent_fr
     assert digests(owner) == digests(friend) == further
 
 
-@pytest.mark.slow
-@pytest.mark.rotating
 def test_a_waiting_friend_unloads_the_model_and_trains_again_if_the_run_is_extended(tmp_path):
     checks = []
 

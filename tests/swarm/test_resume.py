@@ -20,7 +20,6 @@ from swarm.host.store.run_store import RunStore
 from swarm.peer import process
 from swarm.peer.local_swarm import LocalPeer
 from swarm.train.storage.validation_record import ValidationRecord, write_validations
-from tests.seeds import slow
 from tests.swarm.support import QUICK, InProcessPeer, Swarm, peers_in_process, wait_until, write_run
 
 ROUND_S = 60.0
@@ -79,7 +78,7 @@ def texts(peer: InProcessPeer, kind: str, word: str = "") -> list[str]:
     return [e.text for e in peer.events if e.kind == kind and word in (e.text, getattr(e, "name", ""), "")]  # type: ignore[attr-defined]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_peer_comes_back_alone_and_to_the_others(tmp_path: Path) -> None:
     with peers_in_process() as make:
         first, second = start_swarm(make, tmp_path, 2)
@@ -106,7 +105,6 @@ def test_a_peer_comes_back_alone_and_to_the_others(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("together", [False, True], ids=["one-after-the-other", "at-the-same-moment"])
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_a_whole_swarm_that_was_switched_off_comes_back(tmp_path: Path, together: bool) -> None:
     with peers_in_process() as make:
         peers = start_swarm(make, tmp_path, 3)
@@ -135,8 +133,8 @@ def test_a_whole_swarm_that_was_switched_off_comes_back(tmp_path: Path, together
         assert all(now > then for now, then in zip(versions(again[0]), newest, strict=True)), "from the newest head on"
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("damage", ["truncated", slow("flipped")])
+@pytest.mark.slow
+@pytest.mark.parametrize("damage", ["truncated", "flipped"])
 def test_a_damaged_newest_checkpoint_costs_its_rounds_and_no_more(tmp_path: Path, damage: str) -> None:
     with peers_in_process() as make:
         [peer] = start_swarm(make, tmp_path, 1)
@@ -166,7 +164,7 @@ def test_a_damaged_newest_checkpoint_costs_its_rounds_and_no_more(tmp_path: Path
         wait_for_rounds([peer])
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_checkpoint_that_cannot_be_written_is_a_warning_and_training_goes_on(tmp_path: Path) -> None:
     with peers_in_process() as make:
         [peer] = start_swarm(make, tmp_path, 1)
@@ -183,7 +181,7 @@ def test_a_checkpoint_that_cannot_be_written_is_a_warning_and_training_goes_on(t
         assert len(list(folder.iterdir())) == 1, "the next one is written"
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_full_disk_is_a_warning_and_training_goes_on(tmp_path: Path) -> None:
     home = tmp_path / "0"
     home.mkdir()
@@ -252,7 +250,7 @@ def kill_when_chunks_arrive(victim: LocalPeer, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(Patience, "on_progress", on_progress)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ui", "stored", "shown"),
     [("plain", [0], [0]), ("live", [0, 200], [0, 200]), ("plain", [0, 100, 200], [0, 200]), ("json", [0, 200], [])],

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.usefixtures("warm_python")
     ("lora", "parts"),
     [
         pytest.param(False, ("0:2", "0:2"), marks=pytest.mark.slow, id="a late friend"),
-        pytest.param(True, ("0:1", "1:2"), marks=pytest.mark.ci, id="stages"),
+        pytest.param(True, ("0:1", "1:2"), marks=pytest.mark.slow, id="stages"),
         pytest.param(False, ("0:1", "1:2"), marks=pytest.mark.slow, id="all weights in stages"),
     ],
 )

@@ -111,7 +111,7 @@ def test_public_page_of_a_live_swarm_has_no_addresses_or_ids(pair, capsys, tmp_p
         assert private not in page
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_monitor_finds_all_through_any_peer_and_is_not_counted(pair, capsys):
     with Observer(pair.peers[1].maddrs) as other:
         other.ask_everybody(at_least=2)
@@ -127,7 +127,7 @@ def test_monitor_without_addresses_shows_the_run_of_a_home_folder(pair, capsys):
     assert code == 0 and view["run_id"] == pair.run_id and view["peers"] == 2
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_monitor_ends_with_1_where_there_are_too_few(pair, capsys, monkeypatch):
     monkeypatch.setattr(Observer.ask_everybody, "__kwdefaults__", {"at_least": 1, "wait_s": 1.5})
     code, view, err = watch(capsys, "--initial-peers", *pair.maddrs, "--min-peers", "3")
@@ -149,7 +149,7 @@ def test_monitor_refreshes_until_ctrl_c(pair, capsys, monkeypatch):
     assert "first?[2J" in out and "\x1b" not in out  # a name must not be able to rewrite the screen
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("arguments", [["--run-id", "other-0123456789ab"], []])
 def test_monitor_says_what_is_wrong(pair, capsys, arguments):
     peers = pair.maddrs if arguments else [NOBODY]
@@ -324,7 +324,7 @@ PROBLEMS = {
 }  # fmt: skip
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("problem", sorted(PROBLEMS))
 def test_export_says_what_is_wrong_and_writes_nothing(pair, capsys, tmp_path, problem):
     out, home = tmp_path / "out", tmp_path / "home"
@@ -354,7 +354,7 @@ def test_model_output_cannot_control_the_terminal():
     assert export.quoted("def f():\n\tx\x1b[2J\r\n \n") == ["  | def f():", "  |         x?[2J"]
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("name", ["monitor.py", "export.py", "quickstart.py", "local_swarm.py"])
 def test_script_runs_the_packages_command(name):
     done = subprocess.run(
@@ -369,7 +369,7 @@ def test_script_runs_the_packages_command(name):
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
+@pytest.mark.usefixtures("warm_python")
 def test_the_demo_trains_exports_and_says_what_comes_next(capfd, tmp_path, monkeypatch):
     run = write_run(tmp_path, averaging={"tokens_per_round": 16_000})
     stale = tmp_path / "home" / "peer-0" / "stale"

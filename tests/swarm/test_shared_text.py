@@ -56,7 +56,7 @@ def train(peer, tokens=1):
     wait_until(lambda: peer.participant.trainer.tokens >= tokens, timeout_s=WAIT_S, what="training")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_friend_needs_no_text_and_passes_it_on_after_the_starter_has_left(make, tmp_path, monkeypatch):
     monkeypatch.setattr(shared_text, "EARLY_TEXT_BYTES", 0)
     first = start(make, tmp_path)
@@ -89,7 +89,6 @@ def reading_seen_by(peer):
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_real_peers_divide_a_pass_and_a_newcomer_goes_on_where_they_are(make, tmp_path, monkeypatch):
     drawn, draw = [], SplitReader.next_row
 
@@ -153,7 +152,6 @@ def test_a_wrong_chunk_is_refused_and_fetched_from_another_peer(make, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_a_restart_fetches_only_what_is_missing_or_damaged(make, tmp_path):
     first = start(make, tmp_path)
     friend = join(make, tmp_path / "friend", first)
@@ -172,7 +170,6 @@ def test_a_restart_fetches_only_what_is_missing_or_damaged(make, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_a_peer_with_little_disk_reads_all_of_the_text_in_turn(make, tmp_path, monkeypatch):
     monkeypatch.setattr(chunk_writer, "PIECE_CHARS", 2_000)
     monkeypatch.setattr(chunk_writer, "TEXT_CHUNK_BYTES", 10_000)

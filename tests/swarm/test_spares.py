@@ -55,9 +55,7 @@ def spares(peer: LocalPeer) -> dict[int, Tip]:
     return dict(state_file.read_tip(path) for path in spare_files(peer))
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_the_only_holder_of_the_middle_is_killed_and_a_newcomer_with_an_empty_home_goes_on(tmp_path: Path) -> None:
     watch = Words()
     with Swarm(tmp_path, on_event=watch) as swarm:
@@ -87,9 +85,7 @@ def test_the_only_holder_of_the_middle_is_killed_and_a_newcomer_with_an_empty_ho
         assert not watch.disagreements([first, last, newcomer])
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_fragment_without_spare_copies_is_reported_as_lost(tmp_path: Path) -> None:
     watch = Words()
     with Swarm(tmp_path, on_event=watch) as swarm:

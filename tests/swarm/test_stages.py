@@ -39,9 +39,7 @@ def held_everywhere_alike(peers: list[LocalPeer]) -> set[int]:
     return shared
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_three_stages_with_two_holders_each_learn_and_outlive_their_peers(tmp_path: Path) -> None:
     """A middle holder, a last one and the first peer of all are killed, one by one; others take their place."""
     watch = Watch()
@@ -70,9 +68,7 @@ def test_three_stages_with_two_holders_each_learn_and_outlive_their_peers(tmp_pa
         assert not watch.disagreements(last)
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_a_peer_that_fits_the_first_fragment_trains_through_whole_peers(tmp_path: Path) -> None:
     watch = Watch()
     with Swarm(tmp_path, on_event=watch) as swarm:

@@ -9,7 +9,8 @@ import pytest
 
 from swarm.host.hardware.retention import FILE_RETENTION
 from swarm.host.store.checkpoints import intact_checkpoints
-from swarm.testing.forked import Forked, peer
+from swarm.testing.forked import Forked
+from tests.cheap_peers import cheap_peer
 from tests.swarm.support import Swarm, write_run
 
 WAIT_S = 180
@@ -34,7 +35,7 @@ def peer_in_files(arguments):
     memory_modes.RETENTION_LEVELS = (FILE_RETENTION,)
     memory_modes.FEWEST_FILE_ROUND_BYTES = 0
     autosave.MAX_APPENDED_ROUNDS = 3
-    return peer([*arguments, "--no-validation"])
+    return cheap_peer([*arguments, "--no-validation"])
 
 
 class SwarmInFiles(Swarm):
@@ -47,7 +48,7 @@ def stored_digests(one):
     return newest and [state.digest for state in newest.states]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_peer_joins_late_is_killed_while_it_saves_and_returns(tmp_path):
     with SwarmInFiles(tmp_path) as swarm:
         wait_for = partial(swarm.wait_for, timeout_s=WAIT_S)

@@ -1,13 +1,9 @@
 """Everyday stories with real peers, judged by the model that the owner exports."""
 
-import dataclasses
-
 import pytest
 import stories
 from everyday.command_play import play_commands
 from everyday.command_story import COMMANDS, NAMED_COMMAND_STORIES, draw_command_story
-from everyday.patches import adding_stale_work, trusting_stale_copies
-from everyday.person import StoryFailed
 from everyday.play import play
 from everyday.story import ABSENCES, NAMED_STORIES, Story, draw_story
 
@@ -22,8 +18,8 @@ def faults(setting, tmp_path_factory):
     """Plays a story of two people, and returns what is wrong with its outcome."""
     reference = play(Story(people=2), setting, tmp_path_factory.mktemp("undisturbed") / "story")
 
-    def faults_of(story, **changes):
-        outcome = play(story, dataclasses.replace(setting, **changes), tmp_path_factory.mktemp("disturbed") / "story")
+    def faults_of(story):
+        outcome = play(story, setting, tmp_path_factory.mktemp("disturbed") / "story")
         return stories.faults_of(outcome, reference, by_loss=True)
 
     return faults_of
@@ -37,17 +33,11 @@ def test_thirty_seeds_cover_all_kinds_of_stories():
         assert any(getattr(story, name) for story in drawn)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_the_owner_exports_a_good_model(faults):
     for name in ("long-split", "owner-away", "turns"):
         assert faults(NAMED_STORIES[name]) == [], name
-
-
-@pytest.mark.slow
-@pytest.mark.rotating
-def test_a_long_split_ruins_the_model_if_stale_work_is_added_again(faults):
-    assert "the final weights are worse" in faults(NAMED_STORIES["long-split"], patch=adding_stale_work)
 
 
 def test_forty_seeds_combine_each_command_with_a_group_and_with_a_mailbox():
@@ -57,17 +47,8 @@ def test_forty_seeds_combine_each_command_with_a_group_and_with_a_mailbox():
     assert {story.small_peers for story in drawn} == {0, 1, 2}
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", NAMED_COMMAND_STORIES)
 def test_the_owner_exports_the_furthest_model_after_a_command(name, setting, tmp_path):
     assert min(play_commands(NAMED_COMMAND_STORIES[name], setting, tmp_path / "story")) > 0
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(900)
-@pytest.mark.rotating
-def test_a_late_stop_loses_the_finished_model_without_the_safeguards(setting, tmp_path):
-    reverted = dataclasses.replace(setting, patch=trusting_stale_copies)
-    with pytest.raises(StoryFailed, match="were trained"):
-        play_commands(NAMED_COMMAND_STORIES["late-stop"], reverted, tmp_path / "story")

@@ -22,7 +22,6 @@ from swarm.network.wire.records import Status
 from swarm.observer import Observer
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.messages import MicrobatchRequest
-from tests.seeds import some
 from tests.swarm.network_support import OFTEN, key_of, sealed, store
 from tests.swarm.support import GPTJ, peers_in_process, wait_until, write_run
 
@@ -100,8 +99,8 @@ class IdleKeys:
             self._network.call_soon(link.close)
 
 
-@pytest.mark.parametrize("count", some([10, 200], always=1))
-@pytest.mark.ci
+@pytest.mark.parametrize("count", [10, 200])
+@pytest.mark.slow
 def test_a_friend_joins_among_idle_keys(tmp_path: Path, count: int) -> None:
     run = write_run(tmp_path, format=2)
     with peers_in_process() as make:

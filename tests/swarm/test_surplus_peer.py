@@ -15,7 +15,7 @@ from tests.join_support import join_config
 from tests.swarm.support import GPTJ, peers_in_process, wait_until, write_run
 from tests.swarm.test_invited_run import printed
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 WAIT_S = 120
 
 

@@ -17,7 +17,6 @@ from swarm.data.stream.concatenated_stream import ConcatenatedStream
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.model.compute.segment_attention import model_inputs, targets_of
 from swarm.model.model_builder import build_model
-from tests.seeds import slow
 from tests.swarm.support import GPTJ, InProcessPeer, peers_in_process, wait_until, write_run
 
 STEPS = 6
@@ -117,8 +116,8 @@ def sync_run(folder: Path, stages: list[str], **changes: object) -> Path:
     )
 
 
-@pytest.mark.parametrize("peers", [2, slow(3)])
-@pytest.mark.ci
+@pytest.mark.parametrize("peers", [2, 3])
+@pytest.mark.slow
 def test_a_sync_swarm_equals_one_process(tmp_path: Path, peers: int) -> None:
     whole = ["auto"] * peers
     losses, run, tips = train_together(tmp_path, sync_run(tmp_path, whole), whole)
@@ -142,8 +141,8 @@ def in_segments(stream: ConcatenatedStream, num_sequences: int) -> Batch:
 STAGES = [["0:1", "1:2", "2:3", "3:4"], ["0:1", "0:2", "1:4", "2:4"], ["0:2", "auto"]]
 
 
-@pytest.mark.parametrize("stages", [STAGES[0], slow(STAGES[1]), slow(STAGES[2])], ids=" ".join)
-@pytest.mark.ci
+@pytest.mark.parametrize("stages", [STAGES[0], STAGES[1], STAGES[2]], ids=" ".join)
+@pytest.mark.slow
 def test_a_model_in_stages_equals_one_process(
     tmp_path: Path, stages: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

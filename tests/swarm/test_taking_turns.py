@@ -22,7 +22,7 @@ from tests.unit.inference.support import adapted
 
 WAIT_S = 120.0
 TOTAL_TOKENS = 80_000
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 def write_private_run(folder, changes=(), **train):

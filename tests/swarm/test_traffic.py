@@ -41,7 +41,6 @@ def tcp_bytes(peers: list[InProcessPeer]) -> int:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the kernel's count of written bytes is read from /proc")
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_four_peers_agree_and_send_no_more_than_the_codec_says(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(part_checks, "CHECKED", 0.0)  # a random spot check weighs too much in so few rounds
     run = write_run(

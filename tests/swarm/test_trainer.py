@@ -45,7 +45,7 @@ def warnings_of(peer):
     return " ".join(event.text for event in peer.events if isinstance(event, Warning))
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("spans", [WHOLE, STAGES], ids=["whole", "stages"])
 def test_a_slow_peer_of_a_long_run_takes_partial_steps_and_tries_to_compile(tmp_path, monkeypatch, spans):
     rates = defaultdict(list)
@@ -63,7 +63,7 @@ def test_a_slow_peer_of_a_long_run_takes_partial_steps_and_tries_to_compile(tmp_
     assert len(compiling) == len(spans)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("spans", [WHOLE, STAGES], ids=["whole", "stages"])
 def test_real_peers_learn_in_the_leanest_mode(tmp_path, monkeypatch, spans):
     monkeypatch.setattr(MemoryModeSelector, "best", lambda self, part, why: self._in_turns[-1].plan_span(part, why))

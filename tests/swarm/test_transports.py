@@ -36,7 +36,7 @@ from tests.swarm.network_support import (
 )
 
 pytestmark = [
-    pytest.mark.ci,
+    pytest.mark.slow,
     pytest.mark.skipif(sys.version_info >= (3, 14), reason="py-libp2p needs coincurve, which has no wheels for it"),
 ]
 PAIRS = [(P2PD, PY_LIBP2P), (PY_LIBP2P, P2PD), (PY_LIBP2P, PY_LIBP2P)]
@@ -142,8 +142,7 @@ def test_a_look_up_passes_through_several_peers(start, monkeypatch):
         chain[0].run(chain[0].endpoint.link_to(key_of("nobody")))
 
 
-@pytest.mark.slow
-@pytest.mark.rotating
+@pytest.mark.alone
 def test_the_monitor_counts_all_of_20_mixed_nodes(start, monkeypatch, folder):
     networks = []
     for number in range(20):

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from swarm import peer
 from swarm.testing.forked import Forked
+from tests.cheap_peers import cheap_peer
 from tests.swarm.support import QUICK, Swarm, wait_until, write_run
 from tests.swarm.test_peer_commands import STEP_S, wait_for
 
@@ -26,7 +26,7 @@ def on_an_odd_machine(arguments):
         os.environ.pop(name, None)
     right, jump = time.time, Path(arguments[arguments.index("--home") + 1]) / "jump"
     time.time = lambda: right() + 3600 * jump.exists()
-    return peer.main(arguments)
+    return cheap_peer(arguments)
 
 
 class OddSwarm(Swarm):

@@ -1,4 +1,4 @@
-"""Two real peers apply GPT-JT's recipe to a pretrained model, and then train the same mixture causally.
+"""Two real peers apply the long form of the recipe to a pretrained model, and then train the same mixture causally.
 
     python -m benches.gpt_jt.real_tasks DATA FOLDER
 
@@ -11,14 +11,13 @@ from __future__ import annotations
 import argparse
 import json
 import re
-import shutil
 from collections import Counter
 from pathlib import Path
 from statistics import fmean
 
 import torch
 
-from benches.tuning.all_weights import WatchedSwarm
+from benches.gpt_jt.few_shot import recipe_command, train, unseen_passages
 from swarm.data.base.batch import Batch
 from swarm.data.base.sample import Sample
 from swarm.data.files.task_files import read_task
@@ -26,24 +25,7 @@ from swarm.evaluation.dataset import spread
 from swarm.inference.generation import text_to_ids
 from swarm.inference.opened_model import OpenedModel, open_model
 
-UNSEEN_BOOKS = 3
 PROMPT_TOKENS = 480
-PASSAGE_CHARS = 1000
-
-
-def train(folder: Path, command: list[str]) -> None:
-    """The owner's export is `export-0` in the folder."""
-    if (folder / "export-0").exists():
-        return
-    folder.mkdir(exist_ok=True)
-    limit = ["--max-upload", "20mbit"]
-    with WatchedSwarm(folder, threads=1, timeout_s=3 * 3600) as swarm:
-        owner = swarm.start("the owner", 0, [*command, *limit])
-        swarm.start("the friend", 1, ["swarm.peer", "--initial-peers", owner.last("ready", "maddrs")[0], *limit])
-        swarm.until("both have left", lambda: not swarm.running())
-        swarm.export(0, "--newest")
-        for peer in swarm.peers:
-            print(f"peer {peer.number} trained {peer.last('progress', 'tokens'):,} tokens", *peer.warnings, sep="\n")
 
 
 def answer_loss(model: OpenedModel, sample: Sample, answer: str) -> tuple[float, int]:
@@ -76,11 +58,6 @@ def commonest_share(task: list[Sample], rows: int) -> float:
     return fmean(sample.text == label for sample in spread(task, rows))
 
 
-def passages_of(book: Path, count: int) -> list[str]:
-    text = book.read_text(encoding="utf-8")
-    return [text[start : start + PASSAGE_CHARS] for start in spread(range(0, len(text), PASSAGE_CHARS), count)]
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path, help="folder with the public data sets (docs/benchmarks.md)")
@@ -91,14 +68,8 @@ def main() -> None:
     options = parser.parse_args()
     data = options.data.resolve()
     folder = options.folder.resolve()
-    books = sorted((data / "litbank").glob("[0-9]*.txt"))
-    (folder / "books").mkdir(parents=True, exist_ok=True)
-    for book in books[UNSEEN_BOOKS:]:
-        shutil.copyfile(book, folder / "books" / book.name)
-
     instructions = data / "tasks" / "natural-instructions"
-    command = ["swarm", "start", options.model, str(folder / "books"), "--recipe", "gpt-jt", "--share-text", "--open"]
-    command += ["--tasks", f"ni={instructions}", f"cot={data}/tasks/cot/mmlu-cot.json", "p3=none", "--raft", "none"]
+    command = [*recipe_command(options.model, data, folder), "--recipe-form=long"]
     train(folder / "recipe", [*command, f"--set=total_tokens={options.tokens}"])
     [run_file] = (folder / "recipe").glob("peer-0/run-files/*.yaml")
     (folder / "causal.yaml").write_text(re.sub(r"objective: \w+", "objective: causal", run_file.read_text()))
@@ -106,7 +77,7 @@ def main() -> None:
 
     names = (instructions / "splits" / "default" / "test_tasks.txt").read_text().split()
     tasks = [list(read_task(instructions / "tasks" / f"{name}.json")) for name in names]
-    passages = [one for book in books[:UNSEEN_BOOKS] for one in passages_of(book, options.rows)]
+    passages = unseen_passages(data, options.rows)
     print(f"the commonest answer: {fmean(commonest_share(task, options.rows) for task in tasks):.1%} right")
     for path in (Path(options.model), folder / "recipe" / "export-0", folder / "causal" / "export-0"):
         with open_model(path, say=lambda text: None) as model:

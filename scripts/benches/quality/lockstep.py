@@ -17,14 +17,14 @@ from torch._inductor.runtime.cache_dir_utils import cache_dir
 
 from swarm.averaging.reduce.reduce import reduce_part
 from swarm.averaging.reduce.trust import Trust
+from swarm.averaging.round.in_parts import ContributionEncoder
 from swarm.averaging.state import contributor_history, outer_step, policy, result_size
 from swarm.averaging.state.contribution import KeptShare, KeptShares
 from swarm.averaging.state.drift import Drift
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.ledger import Ledger
 from swarm.averaging.state.rules import rules_of
-from swarm.codec import compress, quantise
-from swarm.codec.quantise import QuantisedVector
+from swarm.codec import compress
 from swarm.config import RunConfig
 from swarm.data.stream.concatenated_stream import ConcatenatedStream
 from swarm.events import Event, Warning
@@ -220,14 +220,12 @@ def average(run: RunConfig, index: int, holders: Sequence[Holder], *, names: Seq
     for number, (name, holder) in enumerate(zip(names, holders, strict=True)):
         contribution = holder.ledgers[index].contribute(proposal, version)
         counts[name] = contribution.tokens
-        offered = contribution.to_encode(run, layout)
+        encoder = ContributionEncoder(run, layout, contribution, bits, bytes)
         for part, (start, end, reducer) in enumerate(parts):
-            values = offered[start * quantise.BLOCK_VALUES : end * quantise.BLOCK_VALUES]
-            data, decoded[part][name] = compress.compress_and_dequantise(values, layout.fine_in(start, end), bits)
+            data = encoder.encode(start, end)[:]
+            decoded[part][name] = compress.decompress_values(data, *layout.part_shape(start, end, bits))
             sent += len(data) * (reducer != number)
-            if bits < 32:  # with 32, the decoded values are these ones
-                values.sub_(decoded[part][name])
-        holder.ledgers[index].mark_sent(proposal, _never_decoded, QuantisedVector.of(offered) if bits < 32 else None)
+        holder.ledgers[index].mark_sent(proposal, encoder.decoder())
     trust = Trust(run.averaging, fragment=index, emit=print, trusts=run.trusts)
     trust.record(counts, version=version)
     warm = contributor_history.warmth(state.contributor_history, counts, run)
@@ -237,7 +235,7 @@ def average(run: RunConfig, index: int, holders: Sequence[Holder], *, names: Seq
         fine = layout.fine_in(start, end)
         weighting = trust.judge(values, counts, warm, claimed=counts, plausible_below=plausible)
         feedbacks, key = holders[reducer].feedback, (index, start, end)
-        feedback = feedbacks.get(key, torch.zeros((end - start) * quantise.BLOCK_VALUES))
+        feedback = feedbacks.get(key)
         data, feedbacks[key], _ = reduce_part(values, counts, feedback, num_fine=fine, bits=bits, weighting=weighting)
         sent += len(data) * (len(holders) - 1)
         results.append(compress.decompress_values(data, end - start, fine, bits))
@@ -245,7 +243,3 @@ def average(run: RunConfig, index: int, holders: Sequence[Holder], *, names: Seq
             kept = {name: (*shares, KeptShare(start, end, weighting.kept[name])) for name, shares in kept.items()}
     new = outer_step.advance(run, state, counts, torch.cat(results), layout)
     return RoundResult(proposal, new, sent, kept)
-
-
-def _never_decoded() -> torch.Tensor:
-    raise AssertionError("there is one history, so nothing is ever taken back")

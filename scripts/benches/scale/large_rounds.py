@@ -25,6 +25,7 @@ import torch
 from swarm.averaging.state import outer_step, vectors
 from swarm.averaging.state.global_state import initial_state_from_parts
 from swarm.averaging.state.layout import fragment_layout
+from swarm.codec.compiled import use_kernels
 from swarm.config import SPOKEN_FORMATS, AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.host.hardware import retention
 from swarm.host.hardware.averaging_memory import averaging_rows
@@ -152,6 +153,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser.add_argument("--method", choices=METHODS, default="fine_tune")
     parser.add_argument("--level", choices=LEVELS, default="files", help="where the global state is")
     options = parser.parse_args(argv)
+    use_kernels()
     return_freed_memory()  # as a peer does that is short of memory
 
     async def report(loop: StepLoop) -> None:

@@ -39,6 +39,12 @@ MODELS = {
         32,
         MachineMemory("24+64", 64 * GB, 24 * GB),
     ),
+    "gemma-3-1b": (
+        {"model_type": "gemma3_text", "hidden_size": 1152, "intermediate_size": 6912, "vocab_size": 262144}
+        | {"num_attention_heads": 4, "num_key_value_heads": 1, "sliding_window": 512},
+        26,
+        MachineMemory("8+16", 16 * GB, 8 * GB),
+    ),
     "small": (
         LLAMA | {"hidden_size": 1024, "intermediate_size": 4096, "vocab_size": 16384},
         100,

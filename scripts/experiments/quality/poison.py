@@ -20,7 +20,6 @@ from benches.quality.lockstep import Peer, Simulation, average
 
 from swarm.averaging.state.contribution import OfferedContribution
 from swarm.averaging.state.drift import Drift
-from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
 from swarm.config import RunConfig
 from swarm.data.base.batch import Batch
@@ -59,13 +58,6 @@ ATTACKS: dict[str, Attack] = {
 }
 
 
-class Lie(OfferedContribution):
-    """A poisoner need not whiten."""
-
-    def to_encode(self, run: RunConfig, layout: FragmentLayout) -> torch.Tensor:
-        return self.values.clone()
-
-
 class PoisonedLedger:
     """A ledger that offers a falsified contribution."""
 
@@ -75,8 +67,15 @@ class PoisonedLedger:
 
     def contribute(self, proposal_id: str, version: int) -> OfferedContribution:
         contribution = self._ledger.contribute(proposal_id, version)
+        self._learnt = contribution.values[:]
         others = self._honest(self._ledger.state.weights)
-        return Lie(**vars(contribution) | {"values": self._attack(contribution.values, others)})
+        # as if in the last round, which is not whitened
+        return replace(contribution, values=self._attack(self._learnt, others), base_tokens=2**60, base_history=())
+
+    def mark_sent(self, proposal_id: str, decode_sent: object) -> None:
+        """A commit takes the real work off the drift, so that the poisoner's weights follow the swarm's."""
+        learnt = self._learnt
+        self._ledger.mark_sent(proposal_id, lambda: learnt)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._ledger, name)
@@ -119,7 +118,7 @@ class PoisonedSwarm(Simulation):
 
 def _drifts_of(peers: Sequence[Peer], fragment: int) -> Callable[[torch.Tensor], list[torch.Tensor]]:
     drifts = [Drift(peer.held.layouts[fragment], dict(peer.held.model.named_parameters())) for peer in peers]
-    return lambda weights: [drift.pseudo_gradient(weights) for drift in drifts]
+    return lambda weights: [weights - drift.read(0, len(weights)) for drift in drifts]
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

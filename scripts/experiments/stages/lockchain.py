@@ -193,7 +193,10 @@ class LockChain:
         self._apply()
         found: dict[int, torch.Tensor] = {}
         for stage in self.stages:
-            found |= stage[0].working()
+            if len(stage) == 1:
+                found |= stage[0].working()
+            else:  # working weights keep the quantization error
+                found |= {index: ledger.state.weights[:] for index, ledger in stage[0].ledgers().items()}
         return found
 
 

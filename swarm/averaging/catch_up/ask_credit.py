@@ -4,7 +4,6 @@ for people who watch a swarm. Peers of release 0.1 do not know the answer."""
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Mapping, Sequence
 
 from swarm.averaging.catch_up.tips import ASK_S
@@ -57,9 +56,10 @@ class SwarmCredit:
 
     async def refresh(self, own: Mapping[int, Credit]) -> None:
         """Ask the holders of all fragments that are not this peer's `own`, unless that was done a moment ago."""
-        if time.monotonic() - self._refreshed_at < ASK_AGAIN_S:
+        now = asyncio.get_running_loop().time()
+        if now - self._refreshed_at < ASK_AGAIN_S:
             return
-        self._refreshed_at = time.monotonic()
+        self._refreshed_at = now
         await asyncio.gather(*(self._ask(index) for index in range(self._num_fragments) if index not in own))
 
     async def _ask(self, fragment: int) -> None:

@@ -12,6 +12,8 @@ from collections.abc import Callable, Collection
 from dataclasses import replace
 from functools import partial
 
+import torch
+
 from swarm.averaging.commits import fork_choice
 from swarm.averaging.commits.amendments import amended_state
 from swarm.averaging.commits.context import Context, DiskUnusable
@@ -25,7 +27,7 @@ from swarm.averaging.commits.result_fetcher import OversizedResult, ResultFetche
 from swarm.averaging.commits.result_log import ResultLog
 from swarm.averaging.commits.stale_work import DriftAge
 from swarm.averaging.commits.voters import Candidate, make_voters
-from swarm.averaging.state import finality, outer_step, result_size
+from swarm.averaging.state import finality, outer_step, result_size, vectors
 from swarm.averaging.state.contribution import KeptShares
 from swarm.averaging.state.control import NO_CHANGES
 from swarm.averaging.state.global_state import GlobalState, Manifest, outranks
@@ -92,6 +94,8 @@ class Applier:
         result_log = ResultLog(context.spool, fragment, ledger.state.num_bytes, context.precautions)
         self.results = ResultFetcher(context, layout, result_log, gets_results_pushed)
         self.context, self._on_applied = context, on_applied
+        self.last_apply_s = 0.0
+        """From the arrival of the newest commit until it was applied"""
         self._worse = ""
         """hash of a commit that has as many tokens as the newest one and leads to a higher digest: it is not tried
         again"""
@@ -110,8 +114,8 @@ class Applier:
 
     @property
     def slowest_compute_s(self) -> float:
-        """How long a busy computer may take for the arithmetic of a round, if the fragment is large."""
-        return self.layout.numel / SLOW_VALUES_PER_S if self.ledger.works_in_parts else 0.0
+        """How long a busy computer may take for the arithmetic of a round, unless the fragment is small."""
+        return self.layout.numel / SLOW_VALUES_PER_S if self.layout.numel > vectors.SMALL_VALUES else 0.0
 
     def run_at(self, state: GlobalState) -> RunConfig:
         changes, run = self._amended
@@ -190,7 +194,9 @@ class Applier:
             replaces = base is not self.ledger.state
             encoded, earlier = await self._fetch(base, commit, source)
             async with self.context.applying:
-                state = await self._make_state(base, commit, encoded, earlier)
+                wants_shift = self.ledger.has_drift and not replaces
+                shift = self.context.shifts.allocate(self.layout.numel) if wants_shift else None
+                state = await self._make_state(base, commit, encoded, earlier, shift)
                 if makes is not None and state.digest != makes:
                     raise BadMessage("a commit that does not belong to the history that it came with")
                 if replaces and not self._prefers(base, Candidate(commit.signers, state.tokens, state.digest)):
@@ -198,11 +204,12 @@ class Applier:
                     return False
                 results = {result.hash: data for result, data in zip(commit.results, encoded, strict=True)}
                 await self.results.log.on_commit(commit, results)
-                kept = await self._install(commit, state, replaces=replaces)
+                kept = await self._install(commit, state, shift, replaces=replaces)
             if replaces:
                 self.voters.on_history_switched()
             self.history.add(commit, state.digest)
             self.roster_before = base.control.roster
+        self.last_apply_s = clock() - asked_at
         self._on_applied(commit, base)
         seconds = clock() - began_at
         self._emit_round(commit, seconds, counted=self._own_share.record(kept))
@@ -252,14 +259,26 @@ class Applier:
             raise
 
     async def _make_state(
-        self, base: GlobalState, commit: Commit, encoded: list[Blob], earlier: GlobalState | None
+        self,
+        base: GlobalState,
+        commit: Commit,
+        encoded: list[Blob],
+        earlier: GlobalState | None,
+        shift: torch.Tensor | None = None,
     ) -> GlobalState:
-        """Take the outer step. The ledger does not change yet."""
-        decode = self.results.lazy_average if self.ledger.works_in_parts else self.results.average
+        """Take the outer step, and write the move of the merge base to `shift`. The ledger does not change yet."""
+
+        def make() -> GlobalState:
+            new = self._step(base, commit, average, earlier)
+            if shift is not None:
+                outer_step.hash_with_shift(self.ledger.merge_base(base), self.ledger.merge_base(new), new, out=shift)
+            self._memory.record(new)  # this needs the digest, which is thus computed here in a worker thread
+            return new
+
         try:
             with self.context.using_disk():
-                average = await decode(commit.proposal, encoded)
-                state = await asyncio.to_thread(self._step, base, commit, average, earlier)
+                average = await self.results.average(commit.proposal, encoded)
+                state = await asyncio.to_thread(make)
         except DiskUnusable:
             await self._check_integrity(base)
             raise
@@ -296,7 +315,9 @@ class Applier:
         assert mine is not None
         return self.voters.prefers(base, Candidate(mine.signers, state.tokens, state.digest), other)
 
-    async def _install(self, commit: Commit, state: GlobalState, *, replaces: bool) -> KeptShares:
+    async def _install(
+        self, commit: Commit, state: GlobalState, shift: torch.Tensor | None, *, replaces: bool
+    ) -> KeptShares:
         """Move the ledger to the `state` that a commit has made. Returns the shares of this peer's contribution in
         it."""
         me, run = self.context.keypair.peer_id, self.run_at(state)
@@ -304,7 +325,7 @@ class Applier:
         kept = () if share is None else commit.kept_of(me)
         taken = self._own_share.leaving_drift(kept) if kept else ()
         abandoned: KeptShares = ()
-        if self.ledger.has_feedback_in_drift:  # taking off what was sent would leave its quantization error
+        if self.ledger.has_drift:  # taking off what was sent would leave its quantization error
             abandoned = tuple(part for part in kept if part not in taken)
             taken = kept
 
@@ -312,7 +333,7 @@ class Applier:
             if replaces:
                 self.ledger.undo_commit()
             proposal_id = commit.proposal.id if share is None else share.proposal_id
-            self.ledger.apply(state, proposal_id, included=bool(kept), kept=taken)
+            self.ledger.apply(state, proposal_id, included=bool(kept), kept=taken, shift=shift)
             if abandoned:
                 self.ledger.discard_parts(abandoned)
             return self._drift_age.on_commit(run, took_part=bool(kept) or me in commit.signers, replaces=replaces)
@@ -341,7 +362,6 @@ class Applier:
             new = replace(new, control=new.control.model_copy(update={"roster": roster}))
         if commit.proposal.amendment is not None:
             new = amended_state(new, commit.proposal.amendment, base=state, earlier=earlier)
-        self._memory.record(new)  # this also computes the digest, here in a worker thread
         return new
 
     async def _change(self, change: Callable[[], int]) -> None:

@@ -21,6 +21,7 @@ from swarm.averaging.commits.network import Directory, Messenger
 from swarm.averaging.commits.request_windows import RequestWindows
 from swarm.averaging.commits.stale_work import DiscardReport
 from swarm.averaging.commits.upload_meter import UploadMeter
+from swarm.averaging.state.drift import ShiftBuffers
 from swarm.averaging.state.roster import Roster
 from swarm.averaging.state.saved_states import SavedStates
 from swarm.averaging.state.state_source import WindowCache
@@ -71,7 +72,7 @@ class Context:
     nonce: Callable[[], str] = lambda: secrets.token_hex(8)
     """16 hex digits that make a proposal unlike any other"""
     chance: random.Random = field(default_factory=random.SystemRandom)
-    """decides what this peer checks, so it must be unpredictable"""
+    """All random decisions of this peer. They include what it checks, so they must be unpredictable"""
     lacks_text: Callable[[Collection[str]], bool] = lambda failed: False
     """whether a round without these peers would leave out a text that is due (averaging/texts/pacer.py)"""
     spool: Spool = field(default_factory=MemorySpool)
@@ -83,6 +84,7 @@ class Context:
     """Limits what is written only in case a missing peer returns"""
     windows: RequestWindows = field(init=False, default_factory=RequestWindows)
     state_cache: WindowCache = field(init=False, default_factory=WindowCache)
+    shifts: ShiftBuffers = field(init=False, default_factory=ShiftBuffers)
     results: ResultStore = field(init=False)
     amendments: KnownAmendments = field(init=False)
     colleagues: Colleagues = field(init=False, default_factory=Colleagues)

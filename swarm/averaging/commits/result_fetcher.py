@@ -20,7 +20,7 @@ from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.vectors import LazyVector
 from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES
-from swarm.codec.seekable import SeekablePart, to_seekable
+from swarm.codec.seekable import KeptPart, WirePart, to_seekable
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, NetworkError, PeerRefused
 from swarm.host.blobs import Blob, sha256_of
@@ -85,33 +85,19 @@ class ResultFetcher:
 
         await _all_or_none(spool_part(index, result.hash) for index, result in enumerate(commit.results))
 
-    async def average(self, proposal: RoundProposal, encoded: Sequence[Blob]) -> torch.Tensor:
-        """Decode what `gather` has returned, to fp32 [numel]."""
-        return await self._context.compute(partial(self._decode, proposal, encoded), num_values=self._layout.numel)
-
-    async def lazy_average(self, proposal: RoundProposal, encoded: Sequence[Blob]) -> LazyVector:
-        """The same values, which are decoded when they are read. Raises BadMessage and OSError."""
-
-        def convert(part: Part, data: Blob) -> bytes:
-            return to_seekable(data[:], self._layout.part_shape(part.start, part.end, proposal.bits))
-
-        parts = []
+    async def average(self, proposal: RoundProposal, encoded: Sequence[Blob]) -> LazyVector:
+        """The values of what `gather` has returned, which are decoded when they are read. Raises BadMessage and
+        OSError."""
+        parts: list[KeptPart] = []
         for part, data in zip(proposal.parts, encoded, strict=True):
-            seekable = await self._context.compute(partial(convert, part, data), num_values=self._layout.numel)
+            shape = self._layout.part_shape(part.start, part.end, proposal.bits)
+            compute = partial(self._context.compute, num_values=shape.num_blocks * BLOCK_VALUES)
             if self._context.retention.in_files:
+                seekable = await compute(partial(to_seekable, data, shape))
                 parts.append(await self.log.append(proposal.version, sha256_of(data), seekable))
             else:
-                parts.append(SeekablePart(seekable))
+                parts.append(await compute(WirePart(data, shape).open))
         return vectors.decoded(parts)
-
-    def _decode(self, proposal: RoundProposal, encoded: Sequence[Blob]) -> torch.Tensor:
-        """The parts of a valid proposal cover the fragment, so every value is written."""
-        average = torch.empty(self._layout.numel)
-        for part, data in zip(proposal.parts, encoded, strict=True):
-            out = average[part.start * BLOCK_VALUES : part.end * BLOCK_VALUES]
-            fine = self._layout.fine_in(part.start, part.end)
-            compress.decompress_values(data[:], part.end - part.start, fine, proposal.bits, out=out)
-        return average
 
     async def _await_pushed(self, result_hash: str, proposal: RoundProposal, part: Part, limit_s: float) -> None:
         """Wait for a result that its reducer pushes, instead of fetching it as well."""

@@ -96,13 +96,6 @@ class Method(ABC):
         """How a peer whitens its drift after a state with these tokens and contributors, if at all."""
         return None
 
-    def prepare(self, drift: Tensor, layout: FragmentLayout, tokens: int, history: ContributorHistory) -> Tensor:
-        """What a peer contributes for its drift, as a new tensor. For a large fragment, see round/in_parts.py."""
-        from swarm.averaging.state.whitening import whitened
-
-        settings = self.whitening(tokens, history)
-        return drift.clone() if settings is None else whitened(layout, drift, **settings._asdict())
-
     @abstractmethod
     def outer_step(self, state: GlobalState, result: RoundResult, layout: FragmentLayout) -> Stepped:
         """Compute the next version. It must not write to `state`, which another peer may be downloading."""

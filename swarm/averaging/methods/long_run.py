@@ -16,10 +16,11 @@ Contributions are not whitened, since Muon has whitened each step already. New r
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from swarm.averaging.methods.base import Method, NewRun, RoundResult, Stepped, descend
+from swarm.averaging.methods.base import Method, NewRun, RoundResult, Stepped
 from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.averaging.state.rules import rules_of
 from swarm.averaging.state.scaling import Limits
@@ -89,24 +90,43 @@ class LongRun(Method):
         return 1 - 1 / self.gain(speed_up)
 
     def outer_step(self, state: GlobalState, result: RoundResult, layout: FragmentLayout) -> Stepped:
-        beta = 0.0 if result.restart else self.momentum(state, result.trained)
-        velocity = (state.buffers[0][:] + result.average).mul_(beta)
-        change = self.add_velocity(result.average, velocity, layout)
-        weights = descend(state.weights, change)
-        if self.buffer_bytes == 1:
-            from swarm.codec import byte_floats
+        import torch
 
-            byte_floats.round_(velocity, noise=weights)
-        return weights, (velocity,)
+        from swarm.codec.compiled import arithmetic_for
+
+        beta = 0.0 if result.restart else self.momentum(state, result.trained)
+        weights, momentum = (vector[:] for vector in state.vectors)
+        average = result.average
+        velocity = torch.empty_like(average)
+        step = partial(arithmetic_for(average).nesterov_step, rounds_momentum=self.buffer_bytes == 1)
+        for span, share in self._velocity_shares(layout):
+            step(weights[span], momentum[span], average[span], beta, share, velocity[span])
+        return average, (velocity,)
 
     def add_velocity(self, values: Tensor, velocity: Tensor, layout: FragmentLayout, *, times: float = 1.0) -> Tensor:
-        """Add each tensor's share of `velocity` to `values`, in place."""
+        """`values` plus each tensor's share of `velocity`, as a new tensor."""
+        import torch
+
+        result = torch.empty_like(values)
+        for span, share in self._velocity_shares(layout):
+            factor = times * share
+            if math.frexp(abs(factor))[0] in (0.0, 0.5):  # the product is exact, so fusing it changes no bit (I1)
+                torch.add(values[span], velocity[span], alpha=factor, out=result[span])
+            else:
+                torch.add(values[span], velocity[span] * factor, out=result[span])
+        return result
+
+    def _velocity_shares(self, layout: FragmentLayout) -> Iterator[tuple[slice, float]]:
+        """Consecutive spans of the layout, and the share of the momentum's step that each takes."""
+        end = 0
         for slot in layout.slots:
-            span = slice(slot.start, slot.start + slot.numel)
-            factor = times * self.lm_head_share if slot.is_lm_head else times
             if len(slot.shape) >= 2:
-                values[span].add_(velocity[span] if factor == 1 else velocity[span] * factor)
-        return values
+                if end < slot.start:
+                    yield slice(end, slot.start), 0.0
+                end = slot.start + slot.numel
+                yield slice(slot.start, end), self.lm_head_share if slot.is_lm_head else 1.0
+        if end < layout.numel:
+            yield slice(end, layout.numel), 0.0
 
     def with_defaults(self, new: NewRun) -> RunConfig:
         """They describe one peer. `scripts/bench.py worth` measures the result."""

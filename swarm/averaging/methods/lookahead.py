@@ -1,8 +1,8 @@
 """The method of new long runs. With the outer step of long_run.py, it gives peers fresher weights for the same bytes.
 
-Rounds have one bit per value, and are more frequent. The larger quantization error stays in the working weights
-(`has_feedback_in_drift`), so a peer does not learn again what it has not sent yet. Fragments are smaller and
-travel one after the other (`takes_turns`), so a result is only a fraction of a round late.
+Rounds have one bit per value, and are more frequent. The larger quantization error stays in the working weights, so a
+peer does not learn again what it has not sent yet. Fragments are smaller and travel one after the other
+(`takes_turns`), so a result is only a fraction of a round late.
 
 Between two results, the global weights are already bound to move on by the outer momentum. A peer therefore trains
 where they will be on average, half of that step ahead. Moving there with each inner step would cost a GPU a copy of
@@ -28,4 +28,4 @@ class Lookahead(LongRun):
     rounds_ahead = 0.5
 
     def merge_base(self, state: GlobalState, layout: FragmentLayout) -> Tensor:
-        return self.add_velocity(state.weights[:].clone(), state.buffers[0][:], layout, times=-self.rounds_ahead)
+        return self.add_velocity(state.weights[:], state.buffers[0][:], layout, times=-self.rounds_ahead)

@@ -17,7 +17,7 @@ import torch
 from swarm.averaging.reduce import robust
 from swarm.averaging.reduce.robust import RobustWeighting
 from swarm.averaging.state import policy, result_size
-from swarm.averaging.state.vectors import Vector
+from swarm.averaging.state.vectors import Vector, windows
 from swarm.codec import compress
 
 MIN_LIMITED_SHARE = 0.01
@@ -31,18 +31,19 @@ def combine(
     default. It cannot be used again: the memory of its centre, which is as large as the part, becomes the mean."""
     weighting = weighting or robust.robust_weighting(contributions, tokens, policy.contribution_shares(tokens))
     first = next(iter(contributions.values()))
-    total = torch.zeros(first.numel()) if weighting.centre is None else weighting.centre.mul_(weighting.centre_factor)
+    total = torch.empty(first.numel()) if weighting.centre is None else weighting.centre
     included = [peer_id for peer_id in sorted(contributions) if weighting.factors[peer_id] > 0]
     for span in robust.cache_strides(first.numel(), 1):
+        window = total[span].zero_() if weighting.centre is None else total[span].mul_(weighting.centre_factor)
         for peer_id in included:
-            total[span].add_(contributions[peer_id][span], alpha=weighting.factors[peer_id])
+            window.add_(contributions[peer_id][span], alpha=weighting.factors[peer_id])
     return total
 
 
 def reduce_part(
     contributions: Mapping[str, Vector],
     tokens: Mapping[str, int],
-    feedback: torch.Tensor,
+    feedback: Vector | None,
     *,
     num_fine: int,
     bits: int,
@@ -58,5 +59,8 @@ def reduce_part(
         share = limit / size if limit / size >= MIN_LIMITED_SHARE else 0.0
         average.mul_(share)
         weighting = replace(weighting, kept={peer_id: share * kept for peer_id, kept in weighting.kept.items()})
-    data = compress.compress_and_subtract(average.add_(feedback), num_fine, bits)
+    if feedback is not None:
+        for start, end in windows(len(average)):
+            average[start:end].add_(feedback[start:end])
+    data = compress.compress_and_subtract(average, num_fine, bits)
     return data, average, weighting

@@ -33,7 +33,7 @@ import numpy as np
 import torch
 
 from swarm.averaging.reduce.median import median_
-from swarm.averaging.state.vectors import Vector
+from swarm.averaging.state.vectors import WINDOW_VALUES, Vector
 
 MIN_FOR_NORM, MIN_FOR_DIRECTION = 3, 4
 """contributors that are needed to compare norms, and directions"""
@@ -54,8 +54,8 @@ GROWTH_LIMIT = 3.0
 is a limit since peers report their own tokens"""
 MAX_PAIRWISE = 4
 """up to this many contributions, a dot product for each pair is faster than one matrix product"""
-STRIDE_VALUES, MIN_STRIDE = 1 << 18, 4096
-"""values of all rows that are processed together: a megabyte, which fits into the cache; and the
+STRIDE_VALUES, MIN_STRIDE = WINDOW_VALUES, 4096
+"""values of all rows that are processed together, which fit into the cache; and the
 fewest values of one row, so that calls do not cost more than arithmetic"""
 
 

@@ -1,62 +1,85 @@
-"""Encodes and reads the contributions to a large fragment, with at most one decoded part in memory.
+"""Encodes a contribution and reads those of others, part by part.
 
-Neither the drift nor its quantization error is copied. A commit takes off the drift what was sent, so the error stays
-in the working weights and enters the next round. If the method whitens, that is undone before the subtraction.
+Neither a large drift nor its quantization error is copied. A commit takes off the drift what was sent, so the error
+stays in the working weights and enters the next round. If the method whitens, that is undone before the subtraction.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import partial
 
-from swarm.averaging.commits.apply import Applier
-from swarm.averaging.commits.context import Context
-from swarm.averaging.commits.messages import RoundProposal
+import torch
+
 from swarm.averaging.methods import method_of
 from swarm.averaging.state import vectors, whitening
 from swarm.averaging.state.contribution import OfferedContribution
+from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.vectors import Vector
 from swarm.codec import compress, quantise
 from swarm.codec.quantise import BLOCK_VALUES
-from swarm.codec.seekable import PartShape, SeekablePart, to_seekable
-from swarm.host.blobs import Blob, LazyBytes, sha256_of
+from swarm.codec.seekable import EncodedPart, KeptPart, PartShape, WirePart
+from swarm.config import RunConfig
+from swarm.host.blobs import Blob
+
+KEPT_BITS = 8
+"""Of values that are kept to take more off the drift than was sent. What they miss stays in the drift"""
 
 
-def encode_contribution(
-    applier: Applier, proposal: RoundProposal, contribution: OfferedContribution
-) -> tuple[dict[int, Blob], Callable[[], Vector]]:
-    """The bytes of each part, and `decode_sent` for the ledger. Raises PeerRefused and OSError."""
-    layout = applier.layout
-    offered = contribution.values
-    transform = None
-    if settings := method_of(applier.run).whitening(contribution.base_tokens, contribution.base_history):
-        transform = whitening.Transform.fit(layout, offered, bound=settings.bound)
-        offered = transform.apply(offered)
-    kept = []
-    encoded: dict[int, Blob] = {}
-    for index, part in enumerate(proposal.parts):
-        shape = layout.part_shape(part.start, part.end, proposal.bits)
-        span = slice(part.start * BLOCK_VALUES, part.end * BLOCK_VALUES)
-        wire = compress.compress_values(offered[span], shape.num_fine, shape.bits)
-        kept.append(SeekablePart(applier.context.lasting.keep(to_seekable(wire, shape))))
-        encoded[index] = _as_wire(kept[-1], len(wire), sha256_of(wire))
-    sent = vectors.decoded(kept)
-    if transform is not None:
-        sent = transform.inverse(applier.context.lasting.keep).apply(sent)
-    return encoded, lambda: sent
+class ContributionEncoder:
+    """Its constructor and `encode` read the drift, and may raise PeerRefused and OSError."""
+
+    def __init__(
+        self,
+        run: RunConfig,
+        layout: FragmentLayout,
+        contribution: OfferedContribution,
+        bits: int,
+        keep: Callable[[bytes], Blob],
+    ) -> None:
+        """`keep` stores the bytes that are needed until a commit absorbs the contribution."""
+        self._layout = layout
+        self._bits = bits
+        self._keep = keep
+        self._feedback_share = run.averaging.error_feedback
+        self._offered = contribution.values
+        self._inverse: whitening.Transform | None = None
+        self._kept: dict[int, KeptPart] = {}
+        """By the first block"""
+        if settings := method_of(run).whitening(contribution.base_tokens, contribution.base_history):
+            transform, inverse = whitening.fit(layout, contribution.values, settings)
+            self._offered = transform.apply(contribution.values)
+            factors = keep(inverse.factors[:].numpy().tobytes())
+            self._inverse = replace(inverse, factors=vectors.stored(factors, 0, inverse.factors.numel()))
+
+    def encode(self, start: int, end: int) -> Blob:
+        """The bytes to send for the blocks [start, end). Raises NotFinite."""
+        shape = self._layout.part_shape(start, end, self._bits)
+        values = self._offered[start * BLOCK_VALUES : end * BLOCK_VALUES]
+        wire = self._keep(compress.compress_values(values, shape.num_fine, shape.bits))
+        part = self._kept[start] = WirePart(wire, shape)
+        if self._feedback_share < 1 and self._bits < KEPT_BITS:  # the rest of the error must leave the drift too
+            if self._feedback_share:
+                values = torch.lerp(values, vectors.decoded([part])[:], self._feedback_share)
+            kept = self._keep(quantise.quantise_values(values, 0, KEPT_BITS))
+            self._kept[start] = EncodedPart(kept, PartShape(shape.num_blocks, 0, KEPT_BITS))
+        return wire
+
+    def decoder(self) -> Callable[[], Vector]:
+        """`SentContribution.decode_sent`, once all parts are encoded. It keeps no decoded values alive."""
+        return partial(_decode_sent, [part for _, part in sorted(self._kept.items())], self._inverse)
 
 
-def check_part(data: Blob, shape: PartShape) -> None:
-    """Raises BadMessage unless `data` can be decoded."""
-    raw = compress.from_wire(data[:], *shape)
-    for start, end in vectors.windows(shape.num_blocks * BLOCK_VALUES):
-        quantise.dequantise_range(raw, start, end, *shape)
+def _decode_sent(parts: list[KeptPart], inverse: whitening.Transform | None) -> Vector:
+    sent = vectors.decoded(parts)
+    return sent if inverse is None else vectors.buffered(inverse.apply(sent))
 
 
-def open_part(context: Context, data: Blob, shape: PartShape) -> Vector:
-    """The values of a contribution, for a reducer that reads many short ranges in order."""
-    part = SeekablePart(context.transient.keep(to_seekable(data[:], shape)))
-    return vectors.buffered(vectors.decoded([part]))
-
-
-def _as_wire(part: SeekablePart, num_bytes: int, sha256: str) -> LazyBytes:
-    return LazyBytes(num_bytes, lambda size, offset: part.to_wire()[offset : offset + size], sha256)
+def open_contributions(sent: Mapping[str, Blob], shape: PartShape, keep: Callable[[Blob], Blob]) -> dict[str, Vector]:
+    """The values of each contribution to a part, for a reducer that reads them several times in order. `keep` stores
+    their quantized bytes meanwhile. Raises BadMessage and OSError."""
+    if len(sent) * shape.num_blocks * BLOCK_VALUES <= vectors.SMALL_VALUES // 8:
+        return {peer_id: compress.decompress_values(wire[:], *shape) for peer_id, wire in sent.items()}
+    parts = {peer_id: WirePart(wire, shape).open().stored(keep) for peer_id, wire in sent.items()}
+    return {peer_id: vectors.buffered(vectors.decoded([part])) for peer_id, part in parts.items()}

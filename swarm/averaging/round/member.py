@@ -10,7 +10,8 @@ import asyncio
 from collections import Counter, deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
+from itertools import chain
 from typing import Any, TypeVar
 
 import torch
@@ -26,8 +27,9 @@ from swarm.averaging.commits.messages import (
     member_message,
     push_message,
 )
-from swarm.averaging.round import admission, in_parts
+from swarm.averaging.round import admission
 from swarm.averaging.round.deadlines import OpenerPatience
+from swarm.averaging.round.in_parts import ContributionEncoder
 from swarm.averaging.round.reducer import ContributorTokens, PartReducer, contributors_of
 from swarm.averaging.round.stragglers import Stragglers
 from swarm.averaging.round.subgroup import SubgroupLeader
@@ -36,8 +38,7 @@ from swarm.averaging.state import finality, policy
 from swarm.averaging.state.contribution import OfferedContribution
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.shares import MAX_SHARE
-from swarm.codec import compress
-from swarm.codec.quantise import BLOCK_VALUES, NotFinite, QuantisedVector
+from swarm.codec.quantise import NotFinite
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
 from swarm.events import Warning
 from swarm.host.blobs import Blob, sha256_of
@@ -251,11 +252,6 @@ class Member:
             self.subgroup_leader.give_up()
             for proposal_id in proposal_ids:
                 self.reducer.drop_contributions(proposal_id)
-                self._context.spawn(self._set_aside(proposal_id))
-
-    async def _set_aside(self, proposal_id: str) -> None:
-        set_aside = partial(self._applier.ledger.set_aside, proposal_id)
-        await self._context.compute(set_aside, num_values=self._layout.numel)
 
     def _leave_current(self) -> None:
         if self._current is None:
@@ -334,14 +330,8 @@ class Member:
             self._push_all(current, proposal, 0, dict.fromkeys(range(len(proposal.parts)), b""))
             return 0
         try:
-            if ledger.works_in_parts:
-                tokens, encoded = await self._read_weights(partial(self._encode_in_parts, proposal, current))
-                if self._current is current:
-                    self._push_all(current, proposal, tokens, encoded)
-            else:
-                contribution = await self._read_weights(partial(self._copy_drift, proposal, current))
-                tokens = contribution.tokens
-                await self._encode_and_push(proposal, current, contribution)
+            contribution = await self._read_weights(partial(self._offer_drift, proposal, current))
+            await self._encode_and_push(proposal, current, contribution)
         except NotFinite:
             self._discard_broken_drift()
             raise
@@ -349,9 +339,7 @@ class Member:
             ledger.withdraw(proposal.id)
             raise
         self._was_broken = False
-        if self._current is not current:
-            await self._set_aside(proposal.id)
-        return tokens
+        return contribution.tokens
 
     async def _read_weights(self, read: Callable[[], T]) -> T:
         if self._applier.ledger.contributes_at_boundary:
@@ -372,39 +360,41 @@ class Member:
                 )
             )
 
-    def _encode_in_parts(self, proposal: RoundProposal, current: _Current) -> tuple[int, dict[int, Blob]]:
-        """Returns the tokens and the bytes of the contribution."""
-        contribution = self._copy_drift(proposal, current)
-        encoded, decode_sent = in_parts.encode_contribution(self._applier, proposal, contribution)
-        self._applier.ledger.mark_sent(proposal.id, decode_sent, None)
-        return contribution.tokens, encoded
-
     async def _encode_and_push(
         self, proposal: RoundProposal, current: _Current, contribution: OfferedContribution
     ) -> None:
         """Encode some parts while those before them are on their way. Raises PeerRefused where the proposal ends
         before all of them are encoded."""
-        prepare = partial(contribution.to_encode, self._applier.run, self._layout)
-        offered = await self._context.compute(prepare, num_values=self._layout.numel)
-        encoded: dict[int, bytes] = {}
+        ledger = self._applier.ledger
+        keep = self._context.lasting.keep
+        make_encoder = cache(
+            partial(ContributionEncoder, self._applier.run, self._layout, contribution, proposal.bits, keep)
+        )
         waves = policy.waves([part.reducer for part in proposal.parts])
+        is_at_boundary = ledger.contributes_at_boundary and not isinstance(contribution.values, torch.Tensor)
+        if is_at_boundary:  # each wave would wait for a microbatch
+            waves = [[*chain(*waves)]]
+
+        def encode(wave: list[int]) -> dict[int, Blob]:
+            encoder = make_encoder()
+            encoded = {index: encoder.encode(proposal.parts[index].start, proposal.parts[index].end) for index in wave}
+            if wave is waves[-1]:  # once all of it is sent, it may be in a commit at any moment
+                ledger.mark_sent(proposal.id, encoder.decoder())
+            return encoded
+
         for wave in waves:
             if self._current is not current:
                 raise PeerRefused(OVER)
-            size = sum(proposal.parts[index].end - proposal.parts[index].start for index in wave) * BLOCK_VALUES
-            done = await self._context.compute(partial(self._encode, proposal, wave, offered), num_values=size)
-            encoded.update(done)
-            if wave is waves[-1]:  # once all of it is sent, it may be in a commit at any moment
-                error, size = None, self._layout.numel
-                if self._keeps_error(proposal):
-                    error = await self._context.compute(partial(QuantisedVector.of, offered), num_values=size)
-                self._applier.ledger.mark_sent(proposal.id, partial(self._decode, proposal, encoded), error)
+            if is_at_boundary:
+                encoded = await self._read_weights(partial(encode, wave))
+            else:
+                encoded = await self._context.compute(partial(encode, wave), num_values=self._layout.numel)
             if self._current is current:  # another round may have come first
-                self._push_all(current, proposal, contribution.tokens, done)
+                self._push_all(current, proposal, contribution.tokens, encoded)
 
-    def _copy_drift(self, proposal: RoundProposal, current: _Current) -> OfferedContribution:
-        """Copy the drift from the ledger. Raises PeerRefused if the proposal has ended, or if this peer has moved to
-        another version, whose error feedback does not belong to this round."""
+    def _offer_drift(self, proposal: RoundProposal, current: _Current) -> OfferedContribution:
+        """Raises PeerRefused if the proposal has ended, or if this peer has moved to another version, whose drift does
+        not belong to this round."""
         ledger = self._applier.ledger
 
         def check() -> None:
@@ -413,31 +403,6 @@ class Member:
 
         limit = self._applier.max_claimed_tokens
         return ledger.contribute(proposal.id, proposal.version, max_tokens=limit, check=check)
-
-    def _encode(self, proposal: RoundProposal, wave: list[int], offered: torch.Tensor) -> dict[int, bytes]:
-        """Encode these parts of `offered`, fp32 [numel], and replace them by their quantisation error if it is kept."""
-        encode = compress.compress_and_subtract if self._keeps_error(proposal) else compress.compress_values
-        encoded = {}
-        for index in wave:
-            part = proposal.parts[index]
-            span = slice(part.start * BLOCK_VALUES, part.end * BLOCK_VALUES)
-            fine = self._layout.fine_in(part.start, part.end)
-            encoded[index] = encode(offered[span], fine, proposal.bits)
-        return encoded
-
-    def _keeps_error(self, proposal: RoundProposal) -> bool:
-        has_buffer = not self._applier.ledger.has_feedback_in_drift
-        return has_buffer and proposal.bits < 32 and self._context.run.averaging.error_feedback > 0
-
-    def _decode(self, proposal: RoundProposal, encoded: dict[int, bytes]) -> torch.Tensor:
-        return torch.cat(
-            [
-                compress.decompress_values(
-                    encoded[index], part.end - part.start, self._layout.fine_in(part.start, part.end), proposal.bits
-                )
-                for index, part in enumerate(proposal.parts)
-            ]
-        )
 
     def _push_all(
         self, current: _Current, proposal: RoundProposal, tokens: int, encoded: Mapping[int, Blob], *, peers: int = 1

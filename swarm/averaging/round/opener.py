@@ -86,7 +86,7 @@ class Opener:
                 self._applier.ledger.withdraw(proposal.id)
             if not failed or self.at_other_version:
                 return None
-            names = ", ".join(peer_id[-6:] for peer_id in failed)
+            names = ", ".join(peer_id[-6:] for peer_id in sorted(failed))
             log.info("fragment %d: opening the round again, with no parts for %s", self._fragment, names)
             # a live peer that failed is still invited: it may be at a newer version, and would say so
             gone = failed - set(self._context.directory.alive())

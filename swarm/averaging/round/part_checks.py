@@ -29,11 +29,10 @@ from swarm.averaging.reduce.reduce import reduce_part
 from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.round import in_parts
 from swarm.averaging.round.reducer import contributors_of
-from swarm.averaging.round.worksheet import MAX_FEEDBACK_VERSIONS, Worksheet, committed_result
-from swarm.averaging.state import contributor_history, policy, result_size
+from swarm.averaging.round.worksheet import KEPT_S, MAX_FEEDBACK_VERSIONS, Worksheet, committed_result
+from swarm.averaging.state import contributor_history, policy, result_size, vectors
 from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.averaging.state.rules import rules_of
-from swarm.averaging.state.vectors import Vector
 from swarm.codec import compress, quantise
 from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
 from swarm.codec.seekable import PartShape
@@ -119,6 +118,7 @@ class PartChecker:
 
     async def _check(self, commit: Commit, index: int, before: _Before) -> None:
         reducer, reputation = commit.proposal.reducer_of(commit.proposal.parts[index]), self._context.reputation
+        is_in_time = self._applier.last_apply_s < KEPT_S  # a faster reducer may have dropped its inputs otherwise
         try:
             if await self._is_made_again(commit, index, before):
                 reputation.passed(reducer)
@@ -130,7 +130,8 @@ class PartChecker:
         except NetworkError as error:
             log.info("fragment %d: %s does not provide its inputs: %s", self._applier.fragment, reducer[-6:], error)
             is_alive = not isinstance(error, PeerGone) or self._context.endpoint.is_responsive(reducer)
-            if is_alive and not self._context.run.trusts(reducer):  # a late answer looks like an evasion
+            # a late answer looks like an evasion
+            if is_alive and is_in_time and not self._context.run.trusts(reducer):
                 reputation.evaded(reducer, "results of rounds")
 
     async def _is_made_again(self, commit: Commit, index: int, before: _Before) -> bool:
@@ -149,16 +150,12 @@ class PartChecker:
         claimed = {proposal.members[member]: tokens for member, tokens in in_order}
         warm = {} if proposal.crowded else contributor_history.warmth(known, work.believed, self._context.run)
 
-        def decode(sent: Blob) -> Vector:
-            if self._applier.ledger.works_in_parts:
-                return in_parts.open_part(self._context, sent, PartShape(num_blocks, fine, bits))
-            return compress.decompress_values(sent[:], num_blocks, fine, bits)
-
         def is_same() -> bool:
-            values = {peer_id: decode(sent) for peer_id, sent in work.contributions.items()}
+            shape = PartShape(num_blocks, fine, bits)
+            values = in_parts.open_contributions(work.contributions, shape, self._context.transient.keep)
             bounds = before.empty_below, result_size.plausible_below(self._context.run, before.size_limit)
             weighting = self._trust.judge(values, work.believed, warm, work.peers, claimed, *bounds)
-            feedback = torch.zeros(num_blocks * BLOCK_VALUES) if work.feedback is None else work.feedback.read()
+            feedback = None if work.feedback is None else vectors.dequantised(work.feedback)
             made, left, weighting = reduce_part(
                 values, work.believed, feedback, num_fine=fine, bits=bits, weighting=weighting, limit=before.size_limit
             )

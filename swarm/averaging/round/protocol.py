@@ -110,7 +110,7 @@ class FragmentRounds:
             if proposal.has_roster and proposal.opener != self._me:  # a seat opens too few rounds to learn from its own
                 self.opener.deadlines.committed(seconds)
             self._measure_absent(commit)
+            self._checker.on_commit(commit)  # the reducers of a replayed commit have dropped its inputs
         self.opener.missing = set()
         self.opener.yield_to(proposal.id)
-        self._checker.on_commit(commit)
         self.member.on_commit(commit)

@@ -14,7 +14,6 @@ import contextlib
 import math
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field, replace
-from functools import partial
 from typing import Any
 
 import torch
@@ -35,12 +34,11 @@ from swarm.averaging.reduce.robust import RobustWeighting
 from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.round import in_parts
 from swarm.averaging.round.worksheet import Feedback, ShownWork, SignedContribution, WorkArchive, Worksheet
-from swarm.averaging.state import contributor_history, result_size
+from swarm.averaging.state import contributor_history, result_size, vectors
 from swarm.averaging.state.policy import MAX_SUBGROUP_PEERS, MAX_WAIT_S
 from swarm.averaging.state.rules import rules_of
-from swarm.averaging.state.vectors import Vector
-from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
+from swarm.codec.seekable import WirePart
 from swarm.errors import BadMessage, NetworkError, PeerRefused
 from swarm.host.blobs import Blob, sha256_of
 from swarm.network.wire import records
@@ -68,8 +66,7 @@ class Received:
 
     tokens: int
     """0: it has nothing to contribute"""
-    values: torch.Tensor | Blob = field(repr=False)
-    """decoded, fp32 [numel], or still encoded if the fragment is large"""
+    data: Blob = field(repr=False)
     peers: int = 1
     """number of peers that these values are the mean of: in a crowded round there may be several"""
     signed: SignedContribution | None = None
@@ -181,24 +178,17 @@ class PartReducer:
         signed = None
         if proposal.rules.signs_work:
             signed = _check_signature(proposal, part_index, sender, tokens, peers, data, signature)
-        values = await self._decode(gathered, part, data) if tokens else torch.zeros(0)
-        received[proposal.members.index(sender)] = Received(tokens, values, peers, signed)
+        if tokens:
+            sent = WirePart(data, self._layout.part_shape(part.start, part.end, proposal.bits))
+            async with gathered.checking:  # one at a time, since each is decompressed
+                await self._context.compute(sent.check, num_values=sent.shape.num_blocks * BLOCK_VALUES)
+        received[proposal.members.index(sender)] = Received(tokens, data, peers, signed)
         async with self._changed:
             self._changed.notify_all()
         if len(received) == len(proposal.members):
             contributors = contributors_of({member: one.tokens for member, one in received.items()})
             if contributors:
                 await self._reduce(gathered, part_index, contributors)
-
-    async def _decode(self, gathered: _Gathered, part: Part, data: Blob) -> torch.Tensor | Blob:
-        """Returns `Received.values`. Raises BadMessage."""
-        shape = self._layout.part_shape(part.start, part.end, gathered.proposal.bits)
-        size = shape.num_blocks * BLOCK_VALUES
-        if not self._applier.ledger.works_in_parts:
-            return await self._context.compute(lambda: compress.decompress_values(data[:], *shape), num_values=size)
-        async with gathered.checking:
-            await self._context.compute(partial(in_parts.check_part, data, shape), num_values=size)
-        return data
 
     # -- results ----------------------------------------------------------------------------------------------------
 
@@ -257,17 +247,23 @@ class PartReducer:
 
             def compute() -> tuple[Blob, QuantisedVector | None, RobustWeighting, list[str]]:
                 nonlocal before
-                values = {peer_id: self._values_of(one, part, proposal.bits) for peer_id, one in heard.items()}
-                feedback = torch.zeros(num_values) if before is None else before.values.read()
-                if limit < math.inf and result_size.size_of(feedback) > result_size.MAX_FEEDBACK_SHARE * limit:
-                    before, feedback = None, feedback.zero_()
-                fine = self._layout.fine_in(*span)
+                sent = {peer_id: one.data for peer_id, one in heard.items()}
+                shape = self._layout.part_shape(*span, proposal.bits)
+                values = in_parts.open_contributions(sent, shape, self._context.transient.keep)
+                feedback = None if before is None else vectors.dequantised(before.values)
+                if feedback is not None and result_size.size_of(feedback) > result_size.MAX_FEEDBACK_SHARE * limit:
+                    before = feedback = None
                 bounds = result_size.empty_below(state), result_size.plausible_below(run, max_size)
                 verdict = self.trust.judge(values, tokens, warm, peers, claimed, *bounds)
                 data, left, verdict = reduce_part(
-                    values, tokens, feedback, num_fine=fine, bits=proposal.bits, weighting=verdict, limit=limit
+                    values,
+                    tokens,
+                    feedback,
+                    num_fine=shape.num_fine,
+                    bits=proposal.bits,
+                    weighting=verdict,
+                    limit=limit,
                 )
-                del feedback
                 plausible = [p for p in verdict.too_large if result_size.size_of(values[p]) <= max_size < math.inf]
                 return self._context.transient.keep(data), self._next_feedback(proposal, left), verdict, plausible
 
@@ -295,14 +291,9 @@ class PartReducer:
                 gathered.sending.append(self._context.spawn(self._hand_over(peer_id, header, data)))
         return result
 
-    def _values_of(self, received: Received, part: Part, bits: int) -> Vector:
-        if isinstance(received.values, torch.Tensor):
-            return received.values
-        return in_parts.open_part(self._context, received.values, self._layout.part_shape(part.start, part.end, bits))
-
     def _next_feedback(self, proposal: RoundProposal, error: torch.Tensor) -> QuantisedVector | None:
-        """A single contribution is quantized already, so its result has too little error to be worth a large copy."""
-        if proposal.bits == 32 or (len(proposal.members) == 1 and self._applier.ledger.works_in_parts):
+        """A single contribution of 8 bits is quantized already, so its result has too little error to keep."""
+        if proposal.bits == 32 or (len(proposal.members) == 1 and proposal.bits == 8):
             return None
         feedback = QuantisedVector.of(error)
         return replace(feedback, data=self._context.lasting.keep(feedback.data))

@@ -1,8 +1,7 @@
 """What a peer contributes to one proposal. It is sent to the reducers of the parts, and a commit may absorb it.
 
 OfferedContribution     it is being encoded and sent, and cannot be committed yet
-SentContribution        all of it was sent: a commit may absorb it at any moment
-SetAsideContribution    only what was sent can be decoded again, and the bytes are an eighth of the values
+SentContribution        all of it was sent, and only its bytes are kept. A commit may absorb it at any moment
 """
 
 from __future__ import annotations
@@ -14,13 +13,10 @@ from typing import NamedTuple
 
 import torch
 
-from swarm.averaging.methods import method_of
 from swarm.averaging.state import vectors
 from swarm.averaging.state.contributor_history import ContributorHistory
-from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.vectors import LazyVector, Vector
-from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
-from swarm.config import RunConfig
+from swarm.codec.quantise import BLOCK_VALUES
 
 
 class KeptShare(NamedTuple):
@@ -69,10 +65,6 @@ class Contribution:
         """`absorbed_values` if all of the contribution is kept."""
         raise NotImplementedError
 
-    def set_aside(self) -> SetAsideContribution | None:
-        """The contribution without its values, or None if it was not sent in full and so cannot be committed."""
-        raise NotImplementedError
-
 
 @dataclass(frozen=True, eq=False)
 class OfferedContribution(Contribution):
@@ -82,62 +74,29 @@ class OfferedContribution(Contribution):
     """of the whole swarm, in that version"""
     values: Vector = field(repr=False)
     """d, fp32 [numel]"""
-    feedback: QuantisedVector | None = field(repr=False)
     base_history: ContributorHistory = field(default=(), repr=False)
     """of that version"""
 
-    def to_encode(self, run: RunConfig, layout: FragmentLayout) -> torch.Tensor:
-        """The values, as the method prepares them, plus the error feedback: a new tensor, fp32 [numel]. It needs no
-        lock, so training continues meanwhile."""
-        values = method_of(run).prepare(self.values[:], layout, self.base_tokens, self.base_history)
-        return values if self.feedback is None else self.feedback.add_to(values, run.averaging.error_feedback)
-
     def all_values(self) -> Vector:
         return self.values
-
-    def set_aside(self) -> None:
-        return None
 
 
 @dataclass(frozen=True, eq=False)
 class SentContribution(Contribution):
-    values: Vector = field(repr=False)
-    """d, fp32 [numel]"""
     decode_sent: Callable[[], Vector] = field(repr=False)
-    """decodes again what was sent, fp32 [numel]"""
-    quantisation_error: QuantisedVector | None = field(repr=False)
-    """the offered values minus the decoded ones: the next feedback, once this is in a commit"""
-    feedback: QuantisedVector | None = field(default=None, repr=False)
-    """the feedback that was added to the values before they were encoded"""
-
-    def all_values(self) -> Vector:
-        return self.values
-
-    def set_aside(self) -> SetAsideContribution:
-        return SetAsideContribution(self.proposal_id, self.version, self.tokens, self.decode_sent, kept=self.kept)
-
-
-@dataclass(frozen=True, eq=False)
-class SetAsideContribution(Contribution):
-    """A commit takes off the drift what was sent, and what quantising lost stays there."""
-
-    decode_sent: Callable[[], Vector] = field(repr=False)
+    """the part of the drift that the sent bytes stand for, fp32 [numel] (round/in_parts.py)"""
 
     def all_values(self) -> Vector:
         return self.decode_sent()
 
-    def set_aside(self) -> SetAsideContribution:
-        return self
-
 
 @dataclass(frozen=True, eq=False)
-class EstimatedContribution(SetAsideContribution):
+class EstimatedContribution(SentContribution):
     """One whose values were dropped to save memory. Its tokens are exact, and `decode_sent` returns an estimate."""
 
 
-def all_set_aside(contributions: Iterable[Contribution]) -> list[SetAsideContribution]:
-    """Those that were sent in full, without their values."""
-    return [aside for contribution in contributions if (aside := contribution.set_aside()) is not None]
+def all_sent(contributions: Iterable[Contribution]) -> list[SentContribution]:
+    return [one for one in contributions if isinstance(one, SentContribution)]
 
 
 class OpenContribution(NamedTuple):
@@ -157,14 +116,13 @@ class UnfinishedWork:
     tokens: int
     drift: Vector = field(repr=False)
     """global minus working weights, fp32 [numel]"""
-    feedback: QuantisedVector | None = field(repr=False)
     open_contributions: tuple[OpenContribution, ...]
 
-    def contributions(self) -> Iterator[SetAsideContribution]:
+    def contributions(self) -> Iterator[SentContribution]:
         """The open contributions, with exact tokens. Their values are not stored, and are taken to be their tokens'
         share of the drift: a peer stops training before it leaves, so the last one is usually all of it."""
         for one in self.open_contributions:
-            yield SetAsideContribution(*one, partial(vectors.scaled, self.drift, one.tokens / self.tokens))
+            yield SentContribution(*one, partial(vectors.scaled, self.drift, one.tokens / self.tokens))
 
 
 def open_contributions(

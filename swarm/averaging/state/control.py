@@ -16,7 +16,7 @@ from pydantic import Field
 
 from swarm.averaging.state.roster import Roster
 from swarm.averaging.state.rules import rules_of
-from swarm.config import MAX_FRAGMENTS, RunConfig, TrainConfig
+from swarm.config import MAX_FRAGMENTS, PhaseConfig, RunConfig, TrainConfig
 from swarm.errors import BadMessage, ConfigError
 from swarm.network.wire.keys import Keypair, verify
 from swarm.network.wire.records import (
@@ -105,7 +105,7 @@ class Changes(Strict):
             learning_rate=self.learning_rate or train.learning_rate,
             warmup_tokens=max(train.warmup_tokens, self.added_text.restart_tokens if self.added_text else 0),
         )
-        return dataclasses.replace(run, train=train)
+        return dataclasses.replace(run, train=train, phases=_phases_with_length(run, train.total_tokens))
 
     def describe(self, before: Changes) -> str:
         """What differs from `before`, for a person."""
@@ -133,6 +133,15 @@ def _with_length(run: RunConfig, total_tokens: int) -> TrainConfig:
         most = max(MAX_RESCALED_DECAY, train.weight_decay)
         train = dataclasses.replace(train, weight_decay=min(most, train.weight_decay * (planned / total_tokens)))
     return train
+
+
+def _phases_with_length(run: RunConfig, total_tokens: int) -> list[PhaseConfig]:
+    """The phases keep their shares of a shortened run. In an extended one, only the last phase grows."""
+    if len(run.phases) < 2 or not rules_of(run).moves_phases:
+        return run.phases
+    planned = run.train.total_tokens
+    lengths = [max(1, tokens * min(total_tokens, planned) // planned) for tokens in run.phase_lengths()[:-1]]
+    return [dataclasses.replace(one, tokens=tokens) for one, tokens in zip(run.phases, [*lengths, None], strict=True)]
 
 
 class Amendment(Strict):

@@ -5,11 +5,14 @@ seconds apart on a slow machine; until then the change is owed to them. They are
 was learnt before it can be read at any time. So rounds do not wait for training, and a peer whose microbatches take
 longer than a round is still in every round.
 
-Changes that are given as tensors are summed at once. Lazy ones (vectors.py) are computed when they are written.
+A commit usually comes with its shift as a tensor. What is owed is then summed in that tensor by the caller, a worker,
+and the training thread only adds it. Without one, the changes stay lazy (vectors.py) until they are written.
 """
 
 from __future__ import annotations
 
+import math
+import weakref
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
@@ -18,7 +21,7 @@ import torch
 
 from swarm.averaging.state import vectors
 from swarm.averaging.state.layout import FragmentLayout
-from swarm.averaging.state.vectors import LazyVector, Vector
+from swarm.averaging.state.vectors import Vector
 from swarm.host.hardware.device import is_single_threaded
 
 BeforeWrite = Callable[[], None]
@@ -39,7 +42,7 @@ class _Update:
     """Its last value belongs to `end - 1`"""
     move: tuple[Vector, Vector] | None = None
     """From the first to the second. Moves follow each other, so the versions between these need not be kept"""
-    terms: list[LazyVector] = field(default_factory=list)
+    terms: list[Vector] = field(default_factory=list)
     is_open: bool = False
     """Whether further changes may be added"""
 
@@ -52,6 +55,23 @@ class _Update:
             first = self.end - len(self.total)
             terms.append(self.total[start - first : end - first])
         return sum(terms[1:], terms[0])
+
+
+class ShiftBuffers:
+    """Limits the memory of the shifts that wait for the training thread, over all fragments."""
+
+    def __init__(self) -> None:
+        self.max_bytes = math.inf
+        self._in_use: list[weakref.ref[torch.Tensor]] = []
+
+    def allocate(self, numel: int) -> torch.Tensor | None:
+        """None if there is no room. The training thread then computes the change itself."""
+        alive = [buffer for reference in self._in_use if (buffer := reference()) is not None]
+        if sum(buffer.nbytes for buffer in alive) + 4 * numel > self.max_bytes:
+            return None
+        alive.append(torch.empty(numel))
+        self._in_use = [weakref.ref(buffer) for buffer in alive]
+        return alive[-1]
 
 
 class Drift:
@@ -69,35 +89,29 @@ class Drift:
 
     @property
     def needs_training_thread(self) -> bool:
-        """Whether `snapshot` must run at a boundary, because no other thread may use the device."""
+        """Whether `read` must run at a boundary, because no other thread may use the device."""
         return any(is_single_threaded(self._parameters[slot.name].device) for slot in self._layout.slots[:1])
 
-    def snapshot(self, out: torch.Tensor) -> None:
-        """Copy what an inner step changes to `out`, zeros in fp32 [numel]."""
-        self._layout.flatten(self._parameters, out)
-
-    def pseudo_gradient(self, global_weights: Vector, snapshot: torch.Tensor | None = None) -> torch.Tensor:
-        """The pseudo-gradient G - w, fp32 [numel] on the CPU, in the place of `snapshot`; without one, of the present
-        weights. What is owed to w counts as written."""
-        working = self._layout.flatten(self._parameters) if snapshot is None else snapshot
-        return torch.sub(global_weights[:], _updated(working, 0, self._owed), out=working)
-
-    def read(self, start: int, end: int, lock: AbstractContextManager[object]) -> torch.Tensor:
+    def read(self, start: int, end: int, lock: AbstractContextManager[object] = _NO_LOCK) -> torch.Tensor:
         """The working weights [start, end), with what is owed to them. `lock`: see `write_pending_updates`."""
         with lock:
             owed = [replace(update, terms=[*update.terms]) for update in self._owed]
         return _updated(self._layout.read(self._parameters, start, end), start, owed)
 
-    def move(self, old: Vector, new: Vector) -> None:
-        if isinstance(old, torch.Tensor) and isinstance(new, torch.Tensor):
-            self._owe(new - old)
+    def move(self, old: Vector, new: Vector, shift: torch.Tensor | None = None) -> None:
+        """`shift` is `new - old`, if the caller has it. It is modified."""
+        update = self._open_update()
+        if update.move is not None:
+            update.move = update.move[0], new
+        elif update.total is not None:
+            self._owe(vectors.difference(new, old) if shift is None else shift)
+        elif shift is not None:
+            update.total = shift
         else:
-            update = self._open_update()
-            update.move = (old if update.move is None else update.move[0]), new
+            update.move = old, new
 
     def absorb(self, values: Vector, tokens: int) -> None:
-        is_first = isinstance(values, torch.Tensor) and self._open_update().total is None
-        self._owe(values[:].clone() if is_first else values)
+        self._owe(values)
 
     def release(self, values: Vector, tokens: int) -> None:
         self._owe(vectors.scaled(values, -1.0))
@@ -147,10 +161,11 @@ class Drift:
 
     def _owe(self, change: Vector) -> None:
         update = self._open_update()
-        if isinstance(change, LazyVector):
+        if update.total is None:
             update.terms.append(change)
-        else:
-            update.total = change if update.total is None else update.total.add_(change)
+            return
+        for start, end in vectors.windows(update.end):
+            update.total[start:end].add_(change[start:end])
 
 
 def _updated(working: torch.Tensor, start: int, updates: list[_Update]) -> torch.Tensor:
@@ -173,8 +188,12 @@ class GradientAccumulator:
         layout: FragmentLayout,
         parameters: Mapping[str, torch.nn.Parameter],
         before_write: BeforeWrite = lambda: None,
+        *,
+        keeps_error: bool = False,
     ) -> None:
+        """With `keeps_error`, what a commit has not taken of the sum stays even if no tokens do."""
         self._layout, self._parameters, self._before_write = layout, parameters, before_write
+        self._keeps_error = keeps_error
         self._sum = torch.zeros(layout.numel)
         self._tokens = 0
 
@@ -183,13 +202,10 @@ class GradientAccumulator:
         self._sum += self._layout.flatten(gradients) * tokens
         self._tokens += tokens
 
-    def snapshot(self, out: torch.Tensor) -> None:
-        out.copy_(self._sum)
+    def mean(self) -> torch.Tensor:
+        return self._sum / max(1, self._tokens)
 
-    def pseudo_gradient(self, global_weights: Vector, snapshot: torch.Tensor | None = None) -> torch.Tensor:
-        return (self._sum.clone() if snapshot is None else snapshot).div_(max(1, self._tokens))
-
-    def move(self, old: Vector, new: Vector) -> None:
+    def move(self, old: Vector, new: Vector, shift: torch.Tensor | None = None) -> None:
         self._before_write()
         with torch.no_grad():
             for name, values in self._layout.views(new):
@@ -197,7 +213,10 @@ class GradientAccumulator:
 
     def absorb(self, values: Vector, tokens: int) -> None:
         self._tokens -= tokens
-        self._sum = self._sum - values[:] * tokens if self._tokens else torch.zeros_like(self._sum)
+        if self._tokens or self._keeps_error:
+            self._sum = self._sum - values[:] * tokens
+        else:
+            self._sum = torch.zeros_like(self._sum)
 
     def release(self, values: Vector, tokens: int) -> None:
         self._tokens += tokens
@@ -210,13 +229,7 @@ class GradientAccumulator:
 class NoDrift:
     """For a spare copy, which follows the rounds of its fragment and has no working weights."""
 
-    def snapshot(self, out: torch.Tensor) -> None:
-        pass
-
-    def pseudo_gradient(self, global_weights: Vector, snapshot: torch.Tensor) -> torch.Tensor:
-        return snapshot
-
-    def move(self, old: Vector, new: Vector) -> None:
+    def move(self, old: Vector, new: Vector, shift: torch.Tensor | None = None) -> None:
         pass
 
     def absorb(self, values: Vector, tokens: int) -> None:

@@ -10,8 +10,8 @@ Its vectors are tensors, or are read from files (state_source.py).
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from typing import Protocol
@@ -50,15 +50,22 @@ class GlobalState:
 
     @cached_property
     def chunk_hashes(self) -> bytes:
+        for _ in self.hashing_pass():
+            pass
+        return self.chunk_hashes
+
+    def hashing_pass(self) -> Iterator[tuple[int, int]]:
+        """Compute `chunk_hashes`. Each window is yielded before it is read, so that the caller can read it too while it
+        is in the cache."""
         hashes = [bytearray() for _ in self.vectors]
         chunk_values = STATE_CHUNK_BYTES // 4
         length = max(1, vectors.WINDOW_VALUES // chunk_values) * chunk_values
         for start in range(0, self.weights.numel(), length):
+            end = min(start + length, self.weights.numel())
+            yield start, end
             for vector, found in zip(self.vectors, hashes, strict=True):
-                data = bytes_of(vector[start : start + length])
-                for offset in range(0, len(data), STATE_CHUNK_BYTES):
-                    found += hash_chunk(data[offset : offset + STATE_CHUNK_BYTES], self.control)
-        return b"".join(hashes)
+                found += hash_chunks(bytes_of(vector[start:end]), self.control)
+        vars(self)["chunk_hashes"] = b"".join(hashes)
 
     @cached_property
     def digest(self) -> str:
@@ -84,7 +91,8 @@ class GlobalState:
         return self.weights.source if isinstance(self.weights, StateVector) else None
 
     def with_vectors(self, values: Sequence[Vector]) -> GlobalState:
-        return replace(self, weights=values[0], buffers=tuple(values[1:]))
+        unchanged = self.contributor_history, self.credit, self.control  # `replace` would take as long as a window
+        return GlobalState(self.fragment, self.version, self.tokens, values[0], tuple(values[1:]), *unchanged)
 
     def window(self, start: int, end: int) -> GlobalState:
         """This state with only the range [start, end) of each vector, as tensors."""
@@ -171,6 +179,11 @@ def state_in_files(fragment: int, stored: Sequence[Vector]) -> GlobalState:
 def hash_chunk(data: bytes | memoryview, control: ControlState) -> bytes:
     """The state names its hash function, so a stored one can be verified without its run config."""
     return chunk_digest(data, control.chunk_hash)
+
+
+def hash_chunks(data: memoryview, control: ControlState) -> bytes:
+    offsets = range(0, len(data), STATE_CHUNK_BYTES)
+    return b"".join(hash_chunk(data[offset : offset + STATE_CHUNK_BYTES], control) for offset in offsets)
 
 
 def digest_of(

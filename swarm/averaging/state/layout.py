@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import torch
 
@@ -74,14 +74,20 @@ class FragmentLayout:
         """The layout of the values [start, end), which are whole blocks. Slots keep the shapes of their tensors."""
         if (start, end) == (0, self.numel):
             return self
-        slots = (replace(slot, start=low - start, numel=high - low) for slot, low, high in self.overlaps(start, end))
+        slots = (
+            Slot(slot.name, slot.shape, low - start, high - low, slot.is_lm_head)
+            for slot, low, high in self.overlaps(start, end)
+        )
         num_fine = self.fine_in(start // BLOCK_VALUES, end // BLOCK_VALUES)
         return FragmentLayout(tuple(slots), num_fine, (end - start) // BLOCK_VALUES)
 
     def read(self, tensors: Mapping[str, torch.Tensor], start: int, end: int) -> torch.Tensor:
         """The range [start, end) of `flatten`."""
-        flat = torch.zeros(end - start)
+        if (start, end) == (0, self.numel):
+            return self.flatten(tensors)
         with self._pieces(tensors, start, end, writes=False) as pieces:
+            has_padding = sum(len(piece) for _, piece in pieces) < end - start
+            flat = torch.zeros(end - start) if has_padding else torch.empty(end - start)
             for offset, piece in pieces:
                 with reading_stream(piece.device):
                     copy_to_flat([(offset, piece)], flat)

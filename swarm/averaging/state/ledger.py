@@ -3,12 +3,13 @@
 With G the method's merge base, which is usually the global weights, w the working weights, s the working weights when
 the peer contributed and d = G - s:
 
-    contribute    offer d + feedback, remember (d, what quantising lost, tokens) under the proposal's id
-    commit        w += (G' - G) + (d if this peer is among the contributors, else 0)
+    contribute    send d, and remember (the part d' of it that the bytes stand for, tokens) under the proposal's id
+    commit        w += (G' - G) + (d' if this peer is among the contributors, else 0)
 
-So what a commit did not absorb stays in w - G, the drift, and nothing has to be restored. A commit can be replaced by a
-better one of the same version: then it is undone first, by the same lines read backwards. `sync` runs offer the mean
-gradient since the last commit instead, and their working weights are the global ones.
+So what a commit did not absorb stays in w - G, the drift, and nothing has to be restored. That includes the
+quantization error. A commit can be replaced by a better one of the same version: then it is undone first, by the same
+lines read backwards. `sync` runs offer the mean gradient since the last commit instead, and their working weights are
+the global ones.
 
 The ledger of a `local` run changes as soon as a commit can be applied. Its working weights change when the training
 thread pauses for `write_pending_updates` (drift.py). Any thread may call any method.
@@ -21,7 +22,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Concatenate, ParamSpec, TypeVar
 
 import torch
@@ -34,22 +35,21 @@ from swarm.averaging.state.contribution import (
     OfferedContribution,
     OpenContribution,
     SentContribution,
-    SetAsideContribution,
     UnfinishedWork,
-    all_set_aside,
+    all_sent,
     open_contributions,
 )
 from swarm.averaging.state.drift import Drift, GradientAccumulator, NoDrift
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.vectors import LazyVector, Vector
-from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
+from swarm.codec.quantise import BLOCK_VALUES
 from swarm.errors import PeerRefused
 from swarm.host.hardware.retention import FULL_RETENTION, Retention
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
-MIN_SET_ASIDE = 8
+MIN_OPEN_CONTRIBUTIONS = 8
 """contributions to failed proposals of one version that are kept at least; there are more where fragments are small"""
 MAX_UNSETTLED = 1024
 """contributions of which at least the tokens are remembered"""
@@ -62,7 +62,6 @@ class _Applied:
     proposal_id: str
     before: GlobalState
     contribution: Contribution | None
-    feedback_before: QuantisedVector | None = field(repr=False)
 
 
 def _alone(method: Callable[Concatenate[Ledger, P], T]) -> Callable[Concatenate[Ledger, P], T]:
@@ -83,15 +82,10 @@ class Ledger:
         work: Drift | GradientAccumulator | NoDrift,
         keep: Retention = FULL_RETENTION,
         merge_base: Callable[[GlobalState], Vector] = lambda state: state.weights,
-        *,
-        has_feedback_in_drift: bool = False,
     ) -> None:
         """The working weights of `work` begin as those of `state`. `merge_base`: see `Method.merge_base`."""
         self.state = state
-        self.works_in_parts = keep.works_in_parts(state.weights.numel()) and not isinstance(work, GradientAccumulator)
-        """Whether the fragment is too large to be copied, so that all of its vectors are lazy"""
-        self.has_feedback_in_drift = has_feedback_in_drift or self.works_in_parts
-        """a commit absorbs only what was sent of a contribution"""
+        self.has_drift = isinstance(work, Drift)
         self.pending_tokens = 0
         """trained here, and in no commit yet"""
         self.num_discards = 0
@@ -110,19 +104,17 @@ class Ledger:
         self._tokens_lock = threading.Lock()
         """separate from the ledger's lock, so that an inner step does not wait for its arithmetic"""
         self._work = work
-        self._base_of = merge_base
+        self.merge_base = merge_base
         if (base := merge_base(state)) is not state.weights:
-            work.move(vectors.lazy(state.weights), base)
+            work.move(state.weights, base)
         self._retention = keep
-        self._feedback: QuantisedVector | None = None
-        """what quantising lost of the newest contribution in a commit; None: nothing"""
         self._contributions: dict[str, Contribution] = {}
         self._applied: _Applied | None = None
         kept = keep.max_own_contributions(state.weights.numel())
-        self._set_aside = max(MIN_SET_ASIDE, kept)
-        self._absorbed: deque[SetAsideContribution] = deque(maxlen=kept)
+        self._max_open = max(MIN_OPEN_CONTRIBUTIONS, kept)
+        self._absorbed: deque[SentContribution] = deque(maxlen=kept)
         """contributions in commits of this history"""
-        self._passed_over: deque[SetAsideContribution] = deque(maxlen=kept)
+        self._passed_over: deque[SentContribution] = deque(maxlen=kept)
         """contributions to proposals that failed in this history. Others may have committed them after this peer was
         cut off from them"""
         self._unsettled: dict[str, OpenContribution] = {}
@@ -132,12 +124,6 @@ class Ledger:
     @property
     def previous(self) -> GlobalState | None:
         return self._applied.before if self._applied else None
-
-    def _merge_base(self, state: GlobalState) -> Vector:
-        return self._operand(self._base_of(state))
-
-    def _operand(self, values: Vector) -> Vector:
-        return vectors.lazy(values) if self.works_in_parts else values[:]
 
     def trained(self, tokens: int, gradients: Mapping[str, torch.Tensor] | None = None) -> None:
         """An inner step is done. A `sync` run gives the `gradients` of the mean loss over `tokens`."""
@@ -162,12 +148,11 @@ class Ledger:
     def contribute(
         self, proposal_id: str, version: int, *, max_tokens: int = 2**40, check: Callable[[], None] = lambda: None
     ) -> OfferedContribution:
-        """Copy what is pending. It stays pending until a commit absorbs it. One contribution claims at most
-        `max_tokens`; the next one claims the rest. `check` is called while weights and ledger are locked, and may
-        raise.
+        """Offer what is pending. It stays pending until a commit absorbs it. One contribution claims at most
+        `max_tokens`; the next one claims the rest. `check` is called while the ledger is locked, and may raise.
 
-        With `works_in_parts`, the values are read when they are needed, and may include later steps. That loses and
-        doubles nothing, since a commit then absorbs exactly what was sent.
+        The values of a large fragment are read when they are needed, and may include later steps. That loses and
+        doubles nothing, since a commit absorbs only what was sent.
         """
 
         def check_is_offered() -> None:
@@ -175,69 +160,62 @@ class Ledger:
             if proposal_id not in self._contributions:
                 raise PeerRefused("that contribution was discarded")
 
-        snapshot = None if self.works_in_parts else torch.zeros(self.state.weights.numel())
         with ExitStack() as stack:
             with self.weights_lock:  # the next inner step waits for this, so nothing but the copy is done here
                 stack.enter_context(self.lock)
                 check()
                 tokens = min(self.pending_tokens, max_tokens)
-                if snapshot is not None:
-                    self._work.snapshot(snapshot)
-            values: Vector
-            if snapshot is None:
-                values = self._lazy_drift(check_is_offered)
-            else:
-                values = self._work.pseudo_gradient(self._merge_base(self.state), snapshot)
+                copy = self._copy_if_small()
+            state = self.state
+            values = self._pending_values(copy, check_is_offered)
             contribution = OfferedContribution(
-                proposal_id,
-                version,
-                tokens,
-                self.state.digest,
-                self.state.tokens,
-                values,
-                self._feedback,
-                self.state.contributor_history,
+                proposal_id, version, tokens, state.digest, state.tokens, values, state.contributor_history
             )
             self._contributions[proposal_id] = contribution
             return contribution
 
-    def _lazy_drift(self, check: Callable[[], None] = lambda: None) -> LazyVector:
-        """The drift from the present state. `check` follows each read, and raises if it is no longer valid."""
+    def _copy_if_small(self) -> torch.Tensor | None:
+        numel = self.state.weights.numel()
+        return self._work.read(0, numel) if isinstance(self._work, Drift) and numel <= vectors.SMALL_VALUES else None
+
+    def _pending_values(self, copy: torch.Tensor | None, check: Callable[[], None] = lambda: None) -> Vector:
+        """The drift from the present state, in the place of a `copy` of the working weights. Without one it is lazy,
+        and each read is followed by `check`, which raises if it is no longer valid."""
         work = self._work
+        if isinstance(work, GradientAccumulator):
+            return work.mean()
         assert isinstance(work, Drift)
-        base = self._merge_base(self.state)
+        base = self.merge_base(self.state)
+
+        def subtract(working: torch.Tensor, start: int) -> torch.Tensor:
+            for low, high in vectors.windows(start + len(working), start):
+                window = working[low - start : high - start]
+                torch.sub(base[low:high], window, out=window)
+            return working
 
         def read(start: int, end: int) -> torch.Tensor:
             with self.weights_lock:
                 working = work.read(start, end, self.lock)
             with self.lock:
                 check()
-            for low, high in vectors.windows(end, start):
-                window = working[low - start : high - start]
-                torch.sub(base[low:high], window, out=window)
-            return working
+            return subtract(working, start)
 
-        return LazyVector(base.numel(), read, windows_at_once=vectors.LONG_READ_WINDOWS)
+        if copy is not None:
+            return subtract(copy, 0)
+        return LazyVector(base.numel(), read, windows_at_once=vectors.ANY_WINDOWS)
 
     @_alone
-    def mark_sent(
-        self, proposal_id: str, decode_sent: Callable[[], Vector], quantisation_error: QuantisedVector | None
-    ) -> None:
+    def mark_sent(self, proposal_id: str, decode_sent: Callable[[], Vector]) -> None:
         """From now on a commit may absorb the contribution. Does nothing where it was dropped with its version."""
         offered = self._contributions.get(proposal_id)
-        if isinstance(offered, OfferedContribution):
-            self._contributions[proposal_id] = SentContribution(
-                proposal_id,
-                offered.version,
-                offered.tokens,
-                offered.values,
-                decode_sent,
-                quantisation_error,
-                feedback=offered.feedback,
-            )
-            self._remember(offered)
-            if self.has_feedback_in_drift:
-                self.set_aside(proposal_id)
+        if not isinstance(offered, OfferedContribution):
+            return
+        self._contributions[proposal_id] = SentContribution(proposal_id, offered.version, offered.tokens, decode_sent)
+        self._remember(offered)
+        applied = self._applied.contribution if self._applied is not None else None
+        open_still = [one for one in all_sent(self._contributions.values()) if one is not applied]
+        for old in open_still[: -self._max_open]:  # rounds may fail for hours
+            del self._contributions[old.proposal_id]
 
     def _remember(self, contribution: Contribution) -> None:
         key = contribution.proposal_id
@@ -251,14 +229,14 @@ class Ledger:
         if lost is None or proposal_id in {*self._contributions, *(old.proposal_id for old in self._passed_over)}:
             return
         similar = min(
-            [*all_set_aside(self._contributions.values()), *self._passed_over, *self._absorbed],
+            [*all_sent(self._contributions.values()), *self._passed_over, *self._absorbed],
             default=None,
             key=lambda other: (abs(other.version - lost.version), abs(other.tokens - lost.tokens)),
         )
 
         def estimate() -> Vector:
             if similar is None:
-                return self._operand(vectors.zeros(self.state.weights.numel()))
+                return vectors.zeros(self.state.weights.numel())
             return vectors.scaled(similar.all_values(), lost.tokens / max(1, similar.tokens))
 
         self._contributions[proposal_id] = EstimatedContribution(*lost, estimate)
@@ -270,32 +248,25 @@ class Ledger:
         self._unsettled.pop(proposal_id, None)
 
     @_alone
-    def set_aside(self, proposal_id: str) -> None:
-        """Keep only what was sent of the contribution, as when its proposal has failed."""
-        contribution = self._contributions.get(proposal_id)
-        applied = self._applied.contribution if self._applied is not None else None
-        if isinstance(contribution, SentContribution) and contribution is not applied:
-            self._contributions[proposal_id] = contribution.set_aside()
-            aside = [
-                key
-                for key, other in self._contributions.items()
-                if isinstance(other, SetAsideContribution) and other is not applied
-            ]
-            for key in aside[: -self._set_aside]:  # rounds may fail for hours
-                del self._contributions[key]
-
-    @_alone
-    def apply(self, state: GlobalState, proposal_id: str, *, included: bool, kept: KeptShares = ()) -> None:
+    def apply(
+        self,
+        state: GlobalState,
+        proposal_id: str,
+        *,
+        included: bool,
+        kept: KeptShares = (),
+        shift: torch.Tensor | None = None,
+    ) -> None:
         """Move on to `state`, which the commit of `proposal_id` made. `included` says that it has this peer's
-        contribution, and `kept` how much of it: the rest stays in the drift."""
+        contribution, and `kept` how much of it: the rest stays in the drift. `shift`: see `Drift.move`."""
         contribution = self._contribution_to(proposal_id) if included else None
         if contribution is not None and kept != contribution.kept:
             contribution = self._contributions[proposal_id] = replace(contribution, kept=kept)
-        applied = _Applied(proposal_id, self.state, contribution, self._feedback)
-        self._work.move(self._merge_base(self.state), self._merge_base(state))
+        applied = _Applied(proposal_id, self.state, contribution)
+        self._work.move(self.merge_base(self.state), self.merge_base(state), shift)
         if contribution is not None:
             self._absorb(contribution)
-            self._absorbed.extend(all_set_aside([contribution]))
+            self._absorbed.extend(all_sent([contribution]))
         self.state, self._applied = state, applied if self._retention.keeps_previous else None
         # a proposal of this version may still replace the applied commit; older ones can only be in another history
         oldest = state.version if self._retention.keeps_previous else state.version + 1
@@ -304,7 +275,7 @@ class Ledger:
             if other.version < oldest:
                 del self._contributions[key]
                 if key not in absorbed:
-                    self._passed_over.extend(all_set_aside([other]))
+                    self._passed_over.extend(all_sent([other]))
         self._discard_after_rollback(applied.before)
 
     def _discard_after_rollback(self, before: GlobalState) -> None:
@@ -321,22 +292,21 @@ class Ledger:
     def discard_stale_work(self) -> int:
         """Give up all that is in no commit, and continue from the global weights. Returns its tokens."""
         tokens = self.pending_tokens
-        self._work.discard(self._merge_base(self.state))
+        self._work.discard(self.merge_base(self.state))
         self._count(-tokens)
-        self._feedback = None
         self._unsettled.clear()
         self._contributions.clear()
         self._absorbed.clear()
         self._passed_over.clear()
         if self._applied is not None:
-            self._applied = replace(self._applied, contribution=None, feedback_before=None)
+            self._applied = replace(self._applied, contribution=None)
         return tokens
 
     @_alone
     def discard_parts(self, parts: KeptShares) -> None:
         """Give up the drift in these blocks."""
         assert isinstance(self._work, Drift)
-        base = self._merge_base(self.state)
+        base = self.merge_base(self.state)
         for part in parts:
             self._work.discard_range(base, part.start * BLOCK_VALUES, part.end * BLOCK_VALUES)
 
@@ -347,22 +317,12 @@ class Ledger:
             self._passed_over.remove(old)
             self._contributions[proposal_id] = old
         self._recall(proposal_id)
-        return self._absorbable(proposal_id)
-
-    def _absorbable(self, proposal_id: str) -> Contribution | None:
-        """The contribution to a proposal, set aside if it contains the feedback of a commit that was undone since. That
-        error is in the drift again, so the commit must take off the drift all that was sent."""
-        contribution = self._contributions.get(proposal_id)
-        if isinstance(contribution, SentContribution) and contribution.feedback is not self._feedback:
-            contribution = self._contributions[proposal_id] = contribution.set_aside()
-        return contribution
+        return self._contributions.get(proposal_id)
 
     def _absorb(self, contribution: Contribution) -> None:
         self._work.absorb(contribution.absorbed_values(), contribution.tokens)
         self._count(-contribution.tokens)
         self._unsettled.pop(contribution.proposal_id, None)
-        if isinstance(contribution, SentContribution):
-            self._feedback = contribution.quantisation_error
 
     def _release(self, contribution: Contribution) -> None:
         self._work.release(contribution.absorbed_values(), contribution.tokens)
@@ -378,8 +338,7 @@ class Ledger:
             self._release(applied.contribution)
             if self._absorbed and self._absorbed[-1].proposal_id == applied.proposal_id:
                 self._absorbed.pop()
-        self._work.move(self._merge_base(self.state), self._merge_base(applied.before))
-        self._feedback = applied.feedback_before
+        self._work.move(self.merge_base(self.state), self.merge_base(applied.before))
         self.state, self._applied = applied.before, None
 
     @_alone
@@ -397,17 +356,17 @@ class Ledger:
         drift, unless the caller discards it as stale. `kept`: as in `apply`, by proposal."""
         kept = kept or {}
         if self._applied is not None and self._applied.proposal_id in lost:
-            self.undo_commit()  # the newest commit can be undone exactly, with its feedback
+            self.undo_commit()
         already = self._applied.contribution if self._applied else None
-        self._work.move(self._merge_base(self.state), self._merge_base(state))
+        self._work.move(self.merge_base(self.state), self.merge_base(state))
         newly, again = [], [old for old in self._absorbed if old.proposal_id in lost]
         for proposal_id in absorbed:
             self._recall(proposal_id)
             is_new = self._contributions.get(proposal_id) is not already
-            if is_new and (contribution := self._absorbable(proposal_id)) is not None:
+            if is_new and (contribution := self._contributions.get(proposal_id)) is not None:
                 contribution = replace(contribution, kept=kept.get(proposal_id, ()))
                 self._absorb(contribution)
-                newly += all_set_aside([contribution])
+                newly += all_sent([contribution])
         for old in self._passed_over:
             if old.proposal_id in absorbed:
                 newly.append(replace(old, kept=kept.get(old.proposal_id, ())))
@@ -417,7 +376,7 @@ class Ledger:
         # the swarm may still continue in a third history, or in the one that this peer leaves
         settled = [*(old for old in self._absorbed if old not in again), *newly]
         names = {old.proposal_id for old in settled}
-        open_still = [*again, *all_set_aside(self._contributions.values())]
+        open_still = [*again, *all_sent(self._contributions.values())]
         passed_over = {c.proposal_id: c for c in [*self._passed_over, *open_still] if c.proposal_id not in names}
         self._contributions.clear()
         self._absorbed.clear()
@@ -430,20 +389,15 @@ class Ledger:
     def unfinished(self) -> UnfinishedWork:
         """What is pending in a `local` run, for `resume` in another process. Call it once rounds have stopped."""
         with self.weights_lock, self.lock:
-            drift = self._lazy_drift() if self.works_in_parts else self._lazy_drift()[:]
+            drift = self._pending_values(self._copy_if_small())
             still_open = open_contributions(self._unsettled.values(), self._absorbed, self.pending_tokens)
-            return UnfinishedWork(self.state.digest, self.pending_tokens, drift, self._feedback, still_open)
+            return UnfinishedWork(self.state.digest, self.pending_tokens, drift, still_open)
 
     def resume(self, work: UnfinishedWork) -> None:
         """Continue with the `unfinished` work of an earlier process, before anything else is done with this ledger."""
         assert work.base == self.state.digest and not self.pending_tokens
-        work = replace(work, drift=self._operand(work.drift))
-        if work.feedback is not None and self.works_in_parts:  # the earlier process had more memory
-            self._work.release(LazyVector(work.feedback.numel, work.feedback.read_range), 0)
-            work = replace(work, feedback=None)
         self._work.release(work.drift, work.tokens)
         self._count(work.tokens)
-        self._feedback = work.feedback and replace(work.feedback, data=work.feedback.data[:])
         self._contributions = {contribution.proposal_id: contribution for contribution in work.contributions()}
         self._unsettled = {one.proposal_id: one for one in work.open_contributions}
         self.write_pending_updates()

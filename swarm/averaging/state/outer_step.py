@@ -14,7 +14,7 @@ from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.rules import rules_of
-from swarm.averaging.state.state_source import StateSource, Window, WindowCache
+from swarm.averaging.state.state_source import StateSource, Step, Window, WindowCache
 from swarm.averaging.state.vectors import LazyVector, Vector
 from swarm.config import RunConfig
 
@@ -47,7 +47,7 @@ def advance(
 ) -> GlobalState:
     """The next version. It may overwrite `average`. `contributions`: peer id -> tokens that count; `peaks`:
     `result_size.block_peaks(average)`, if the caller has them already. With `in_files`, the new state computes its
-    values from `state` and a lazy `average` whenever they are read."""
+    values from `state` and `average`, which must then be lazy, whenever they are read."""
     progress = progress_of_commit(run, contributions)
     version = state.version + 1
     tokens = state.tokens + sum(progress.values())
@@ -64,22 +64,21 @@ def advance(
     if rules_of(run).hashes_with_blake3:
         control = control.model_copy(update={"chunk_hash": "blake3"})
     method = method_of(run)
+    trained = list(contributions.values())
+    shell = state.with_vectors([torch.empty(0)])  # a step must not keep the vectors of its base alive
 
-    def step(base: GlobalState, values: Tensor, part: FragmentLayout) -> Window:
-        weights, buffers = method.outer_step(base, RoundResult(values, contributions.values(), tokens, restart), part)
+    def step(window: Window, start: int, end: int) -> Window:
+        result = RoundResult(average[start:end], trained, tokens, restart)
+        part = layout if end - start == average.numel() else layout.window(start, end)
+        weights, buffers = method.outer_step(shell.with_vectors(window), result, part)
         return weights, *buffers
 
-    def step_window(window: Window, start: int, end: int) -> Window:
-        return step(state.with_vectors(window), average[start:end], layout.window(start, end))
-
     stepped: Sequence[Vector]
-    if isinstance(average, Tensor):
-        stepped = step(state.window(0, len(average)), average, layout)
-    else:
-        source = (state.source or StateSource.of(state.vectors)).after(step_window, cache)
+    if in_files:
+        source = (state.source or StateSource.of(state.vectors)).after(step, cache)
         stepped = source.vectors(layout.numel, len(state.vectors))
-        if not in_files:
-            stepped = _in_memory(stepped)
+    else:
+        stepped = _in_memory(state, step)
     credited = credit.with_commit(state.credit, progress, history, tokens)
     return GlobalState(state.fragment, version, tokens, stepped[0], tuple(stepped[1:]), history, credited, control)
 
@@ -96,10 +95,20 @@ def merge_base(run: RunConfig, layout: FragmentLayout, state: GlobalState) -> Ve
     return LazyVector(layout.numel, read)
 
 
-def _in_memory(stepped: Sequence[Vector]) -> list[Tensor]:
-    """One outer step gives a window of all vectors, so they are read together."""
-    tensors = [torch.empty(vector.numel()) for vector in stepped]
-    for start, end in vectors.windows(len(tensors[0])):
-        for tensor, vector in zip(tensors, stepped, strict=True):
-            tensor[start:end] = vector[start:end]
+def hash_with_shift(old_base: Vector, new_base: Vector, new: GlobalState, *, out: Tensor) -> None:
+    """Compute the digest of `new`, and `new_base - old_base` in the same pass. A state in files would repeat its outer
+    steps for each of them."""
+    for start, end in new.hashing_pass():
+        old = old_base[start:end]  # first, since the new state follows from it
+        torch.sub(new_base[start:end], old, out=out[start:end])
+
+
+def _in_memory(state: GlobalState, step: Step) -> list[Tensor]:
+    numel = state.weights.numel()
+    tensors: list[Tensor] = []
+    for start, end in vectors.windows(numel):
+        stepped = step(tuple(vector[start:end] for vector in state.vectors), start, end)
+        tensors = tensors or [torch.empty(numel) for _ in stepped]
+        for tensor, values in zip(tensors, stepped, strict=True):
+            tensor[start:end] = values
     return tensors

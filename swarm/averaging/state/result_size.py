@@ -21,7 +21,8 @@ from swarm.averaging.methods import method_of
 from swarm.averaging.state import vectors
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.rules import rules_of
-from swarm.averaging.state.vectors import Vector
+from swarm.averaging.state.vectors import LazyVector, Vector
+from swarm.codec.compiled import arithmetic_for
 from swarm.codec.quantise import BLOCK_VALUES
 from swarm.config import RunConfig
 
@@ -84,10 +85,13 @@ def empty_below(state: GlobalState) -> float:
 
 
 def block_peaks(values: Vector) -> torch.Tensor:
-    """The largest magnitude in each block of `values`, fp32 [numel]. Each window is read again from the cache."""
-    length = math.gcd(values.numel(), BLOCK_VALUES)
-    peaks = torch.empty(values.numel() // length)
+    """The largest magnitude in each block of `values`, fp32 [numel]."""
+    if isinstance(values, LazyVector) and values.parts:
+        return torch.cat([part.open().peaks() for part in values.parts])
+    if values.numel() % BLOCK_VALUES:
+        return values[:].view(-1, math.gcd(values.numel(), BLOCK_VALUES)).abs().amax(dim=1)
+    peaks = torch.empty(values.numel() // BLOCK_VALUES)
     for start, end in vectors.windows(values.numel()):
-        blocks = values[start:end].view(-1, length)
-        torch.maximum(blocks.amax(dim=1), blocks.amin(dim=1).neg_(), out=peaks[start // length : end // length])
+        blocks = values[start:end].view(-1, BLOCK_VALUES)
+        torch.abs(arithmetic_for(blocks).largest_values(blocks), out=peaks[start // BLOCK_VALUES : end // BLOCK_VALUES])
     return peaks

@@ -50,8 +50,8 @@ class _Base:
 
 
 class WindowCache:
-    """Windows that took many steps to compute. A round reads its base three or four times, the last time while
-    training waits. Buffers are reused, since memory that one thread frees is of no use to the heap of another."""
+    """Windows that took many steps to compute. A round reads its base two or three times (`Retention.replays`).
+    Buffers are reused, since memory that one thread frees is of no use to the heap of another."""
 
     def __init__(self) -> None:
         self.max_bytes = 0

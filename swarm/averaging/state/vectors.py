@@ -10,20 +10,25 @@ import bisect
 import functools
 import itertools
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import torch
 from torch import Tensor
 
-from swarm.codec.quantise import BLOCK_VALUES
-from swarm.codec.seekable import SeekablePart
+from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
+from swarm.codec.seekable import EncodedPart, KeptPart, PartShape
 from swarm.host.blobs import Blob
+from swarm.host.hardware import averaging_memory
 
 WINDOW_VALUES = 3 * 2**16
 """Values that are processed together. A window consists of whole blocks, and of whole chunks of a state. It is
 below `malloc.LARGE_BYTES`, because clearing new pages would take several times as long as the arithmetic"""
 LONG_READ_WINDOWS = 16
-"""For reads with a high fixed cost, such as waiting for a GPU"""
+"""For reads with a high fixed cost"""
+ANY_WINDOWS = 2**20
+"""For a vector that reads any range at once, so that nothing is copied from window to window"""
+SMALL_VALUES = averaging_memory.SMALL_VALUES
+"""So few values are read at once and kept, instead of being read again by each pass"""
 
 
 @dataclass(frozen=True, eq=False)
@@ -32,6 +37,8 @@ class LazyVector:
     read: Callable[[int, int], Tensor]
     """Returns the values [start, end), which are whole blocks within `windows_at_once` windows. It may raise OSError"""
     windows_at_once: int = field(default=1, kw_only=True)
+    parts: Sequence[KeptPart] = field(default=(), kw_only=True)
+    """The encoded form of the values, if they have one"""
 
     def numel(self) -> int:
         return self.length
@@ -51,7 +58,7 @@ class LazyVector:
             values = torch.empty(last - first)
             for low, high in spans:
                 values[low - first : high - first] = self.read(low, high)
-        return values[start - first : end - first]
+        return values if (start, end) == (first, last) else values[start - first : end - first]
 
 
 Vector = Tensor | LazyVector
@@ -66,19 +73,16 @@ def windows(end: int, start: int = 0, at_once: int = 1) -> Iterator[tuple[int, i
         start = stop
 
 
-def lazy(vector: Vector) -> LazyVector:
-    """The same values, such that arithmetic on them is deferred."""
-    return LazyVector(vector.numel(), lambda start, end: vector[start:end])
-
-
 def zeros(numel: int) -> LazyVector:
     return LazyVector(numel, lambda start, end: torch.zeros(end - start))
 
 
-def scaled(vector: Vector, factor: float) -> Vector:
-    if isinstance(vector, Tensor):
-        return vector * factor
+def scaled(vector: Vector, factor: float) -> LazyVector:
     return LazyVector(vector.numel(), lambda start, end: vector[start:end] * factor)
+
+
+def difference(first: Vector, second: Vector) -> LazyVector:
+    return LazyVector(first.numel(), lambda start, end: first[start:end] - second[start:end])
 
 
 def stored(blob: Blob, offset: int, numel: int, dtype: torch.dtype = torch.float32) -> LazyVector:
@@ -91,29 +95,36 @@ def stored(blob: Blob, offset: int, numel: int, dtype: torch.dtype = torch.float
     return LazyVector(numel, read)
 
 
-def decoded(parts: Sequence[SeekablePart]) -> LazyVector:
-    """The values of consecutive parts. Each read returns a new tensor, which the caller may modify."""
+def decoded(parts: Sequence[KeptPart]) -> LazyVector:
+    """The values of consecutive parts, of which one at a time is open. Each read returns a new tensor, which the caller
+    may modify."""
     edges = [0, *itertools.accumulate(part.shape.num_blocks * BLOCK_VALUES for part in parts)]
+    opened = functools.lru_cache(maxsize=1)(lambda index: parts[index].open())
 
     def read(start: int, end: int) -> Tensor:
         pieces = [
-            parts[index].decode(max(0, start - edges[index]), min(end, edges[index + 1]) - edges[index])
+            opened(index).decode(max(0, start - edges[index]), min(end, edges[index + 1]) - edges[index])
             for index in range(bisect.bisect_right(edges, start) - 1, bisect.bisect_left(edges, end))
         ]
         return pieces[0] if len(pieces) == 1 else torch.cat(pieces)
 
-    return LazyVector(edges[-1], read)
+    return LazyVector(edges[-1], read, parts=parts)
+
+
+def dequantised(vector: QuantisedVector) -> LazyVector:
+    return decoded([EncodedPart(vector.data, PartShape(vector.numel // BLOCK_VALUES, 0, 8))])
 
 
 def buffered(vector: LazyVector) -> LazyVector:
-    """The same values, with the window that was last read in memory."""
-    window_at = functools.lru_cache(maxsize=1)(lambda first: vector[first : first + WINDOW_VALUES])
+    """The same values, with the windows that were last read together in memory."""
+    length = vector.windows_at_once * WINDOW_VALUES
+    values_at = functools.lru_cache(maxsize=1)(lambda first: vector[first : first + length])
 
     def read(start: int, end: int) -> Tensor:
-        first = start - start % WINDOW_VALUES
-        return window_at(first)[start - first : end - first]
+        first = start - start % length
+        return values_at(first)[start - first : end - first]
 
-    return LazyVector(vector.numel(), read)
+    return replace(vector, read=read)
 
 
 def bytes_of(values: Tensor) -> memoryview:

@@ -16,6 +16,7 @@ from swarm.data.examples.few_shot import SampleGroup, render_prompt_and_answer
 from swarm.data.examples.objectives import CausalObjective, make_objective
 from swarm.data.examples.post_training import PairRows, PromptRows
 from swarm.data.examples.row_packing import PackedRow
+from swarm.data.examples.task_rows import TaskRowExamples
 from swarm.data.text.special_tokens import SpecialTokens, document_separator
 from swarm.data.text.tokenizer import tokenise_answers, tokenise_texts, without_end
 
@@ -66,14 +67,14 @@ class WordedExamples:
 
 
 class MixedExamples:
-    """An ExampleMaker for chats, which may have documents among them."""
+    """An ExampleMaker for chats or tasks, which may have documents among them."""
 
-    def __init__(self, chats: ExampleMaker, documents: ExampleMaker) -> None:
-        self._chats = chats
+    def __init__(self, prompted: ExampleMaker, documents: ExampleMaker) -> None:
+        self._prompted = prompted
         self._documents = documents
 
     def make(self, groups: Sequence[SampleGroup], rng: np.random.RandomState) -> Iterator[TrainingExample | PackedRow]:
-        yield from self._chats.make([group for group in groups if group.samples[-1].prompt], rng)
+        yield from self._prompted.make([group for group in groups if group.samples[-1].prompt], rng)
         if documents := [group for group in groups if not group.samples[-1].prompt]:
             yield from self._documents.make(documents, rng)
 
@@ -89,9 +90,11 @@ def make_example_maker(
     train_on_inputs: bool = False,
     warn: Callable[[str], None] = lambda text: None,
     is_legacy: bool = False,
+    fill_rows: bool = False,
 ) -> ExampleMaker:
-    """`length` is the row length; `is_legacy`: that of the source. With a larger `longest_row`, chats, pairs and tasks
-    stay whole up to that length. Raises ConfigError if the length or the vocabulary does not suit the objective."""
+    """`length` is the row length; `is_legacy` and `fill_rows` are those of the source. With a larger `longest_row`,
+    chats, pairs and tasks stay whole up to that length. Raises ConfigError if the length or the vocabulary does not
+    suit the objective."""
     longest = length if format_name == "text" else max(length, longest_row)
     spec = OBJECTIVE_SPECS.get(objective)
     if spec and spec.compares_pairs:
@@ -108,4 +111,7 @@ def make_example_maker(
         return MixedExamples(
             chats, WordedExamples(causal, tokenizer, length=length, end=end, warn=warn, is_legacy=False)
         )
-    return WordedExamples(learnt, tokenizer, length=longest, end=special.end, warn=warn, is_legacy=is_legacy)
+    worded = WordedExamples(learnt, tokenizer, length=longest, end=special.end, warn=warn, is_legacy=is_legacy)
+    if fill_rows:
+        return MixedExamples(TaskRowExamples(learnt, tokenizer, length=length, end=special.end), worded)
+    return worded

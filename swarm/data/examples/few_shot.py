@@ -35,6 +35,46 @@ class SampleGroup(NamedTuple):
     """all answers of the task, sorted, if there are few"""
 
 
+class Template(NamedTuple):
+    """The layout of one prompt."""
+
+    between: str
+    before_answer: str
+    answer_word: str
+    input_word: str
+    has_definition: bool
+    has_labels: bool
+
+    @classmethod
+    def draw(cls, rng: np.random.RandomState) -> Template:
+        """Positions in stored runs depend on the order of these draws."""
+        return cls(
+            between=_one_of(BETWEEN_EXAMPLES, rng),
+            before_answer=_one_of(BEFORE_ANSWER, rng),
+            answer_word=_one_of(ANSWER_WORDS, rng),
+            input_word=_one_of(INPUT_WORDS, rng),
+            has_definition=rng.random_sample() < DEFINITIONS,
+            has_labels=rng.random_sample() < LABELS,
+        )
+
+    def lists_labels(self, group: SampleGroup) -> bool:
+        return self.has_labels and bool(group.labels and group.samples[-1].definition)
+
+    def preamble(self, group: SampleGroup) -> str:
+        """What comes before the examples; it may be empty."""
+        text = group.samples[-1].definition if self.has_definition else ""
+        if self.lists_labels(group):
+            text += "\nPossible labels:" + "".join(f"\n{n}. {label}" for n, label in enumerate(group.labels, 1))
+        return text.strip("\n")
+
+    def lead(self, sample: Sample) -> str:
+        """The question, up to its answer."""
+        if sample.definition:
+            return self.input_word + sample.prompt.rstrip() + self.before_answer + self.answer_word
+        question = sample.prompt.rstrip()
+        return question if question.endswith(":") else question + self.before_answer + self.answer_word
+
+
 def group_samples(
     samples: Sequence[Sample], rng: np.random.RandomState, *, shots: int, room_chars: int
 ) -> list[SampleGroup]:
@@ -58,9 +98,9 @@ def group_samples(
         for size in sizes:
             if first == len(members):
                 break
-            taken, chars = [members[order[first]]], _chars(members[order[first]])
+            taken, chars = [members[order[first]]], sample_chars(members[order[first]])
             for index in order[first + 1 : first + size]:
-                chars += _chars(members[index])
+                chars += sample_chars(members[index])
                 if chars > room:
                     break
                 taken.append(members[index])
@@ -69,12 +109,12 @@ def group_samples(
     return [made[index] for index in rng.permutation(len(made))]
 
 
-def labels_of(samples: Sequence[Sample]) -> tuple[str, ...]:
+def labels_of(samples: Sequence[Sample], *, most: int = MAX_LABELS) -> tuple[str, ...]:
     """The answers of a task, sorted, if it has only a few different ones; otherwise none."""
     seen: set[str] = set()
     for sample in samples:
         seen.add(sample.text)
-        if len(seen) > MAX_LABELS:
+        if len(seen) > most:
             return ()
     return tuple(sorted(seen)) if 2 <= len(seen) and len(seen) * EXAMPLES_A_LABEL <= len(samples) else ()
 
@@ -82,26 +122,16 @@ def labels_of(samples: Sequence[Sample]) -> tuple[str, ...]:
 def render_prompt_and_answer(group: SampleGroup, rng: np.random.RandomState) -> tuple[str, str]:
     """(prompt, answer), or ("", text) for plain text. The answer begins with its space, since tokenizers join the
     two."""
-    asked = group.samples[-1]
+    *solved, asked = group.samples
     if not asked.prompt:
         return "", asked.text
-    is_instruction = bool(asked.definition)
-    between, before = _one_of(BETWEEN_EXAMPLES, rng), _one_of(BEFORE_ANSWER, rng)
-    words, given = _one_of(ANSWER_WORDS, rng), _one_of(INPUT_WORDS, rng)
-    definition_drawn, labels_drawn = rng.random_sample() < DEFINITIONS, rng.random_sample() < LABELS
-    preamble = asked.definition if definition_drawn else ""
-    if is_instruction and group.labels and labels_drawn:
-        numbered = "".join(f"\n{number}. {label}" for number, label in enumerate(group.labels, 1))
-        preamble += f"\nPossible labels:{numbered}\n"
-    parts = [preamble.strip("\n")] if preamble else []
-    for sample in group.samples:
-        question = (given if is_instruction else "") + sample.prompt.rstrip()
-        lead = question if question.endswith(":") and not is_instruction else question + before + words
-        parts.append(lead if sample is asked else lead + _answer(sample.text))
-    return between.join(parts), _answer(asked.text)
+    template = Template.draw(rng)
+    examples = [template.lead(sample) + spaced_answer(sample.text) for sample in solved]
+    parts = filter(None, [template.preamble(group), *examples, template.lead(asked)])
+    return template.between.join(parts), spaced_answer(asked.text)
 
 
-def _answer(text: str) -> str:
+def spaced_answer(text: str) -> str:
     """Prefix the answer with a space, unless its first line is indented: code must keep its indentation."""
     first = text.rfind("\n", 0, len(text) - len(text.lstrip())) + 1
     answer = text[first:].rstrip()
@@ -112,5 +142,5 @@ def _one_of(choices: Sequence[str], rng: np.random.RandomState) -> str:
     return choices[rng.randint(len(choices))]
 
 
-def _chars(sample: Sample) -> int:
+def sample_chars(sample: Sample) -> int:
     return len(sample.prompt) + len(sample.text) + 16  # for the words between

@@ -53,10 +53,14 @@ HELD_OUT_BYTES = 2**20
 """Cap on a source's held-out text. A larger part is sampled, and its rest is neither shared nor trained on"""
 PIECE_CHARS = 2**16
 """longer documents are cut, so that they are spread over the chunks"""
+TASK_BUNDLE = 64
+"""Number of consecutive samples that stay in one chunk with `fill_rows`, since a row is filled from a single chunk"""
 
 
 def chunk_factor(run: RunConfig, source: str) -> int:
     """The size of a source's chunks, as a multiple of the usual one."""
+    if run.named_sources()[source].fill_rows:
+        return LONG_RUN_CHUNK_FACTOR
     is_plain_text = run.named_sources()[source].format == "text"
     return LONG_RUN_CHUNK_FACTOR if run.averaging.method.is_long and is_plain_text else 1
 
@@ -76,7 +80,16 @@ def write_shared_text(
         shards = find_shards(source, files=files, warn=warn)
         rule = HeldOutRule.of(source, files=files, warn=warn)
         key = f"{run.seed}/{name}"
-        found = _write_source(folder, shards, rule, key=key, factor=chunk_factor(run, name), on_file=on_file, warn=warn)
+        found = _write_source(
+            folder,
+            shards,
+            rule,
+            key=key,
+            factor=chunk_factor(run, name),
+            bundles=source.fill_rows,
+            on_file=on_file,
+            warn=warn,
+        )
         if found is None:
             raise empty_source(name)
         sources[name] = found
@@ -105,7 +118,7 @@ def write_own_text(run: RunConfig, folder: Path, shards: dict[str, list[Shard]],
             for sample, is_held_out, _ in split_samples([partial(_without, known, read) for read in new], rule):
                 (held_out if is_held_out else train).add(sample)
             if len(train):
-                chunks = train.write_chunks(key, chunk_factor(run, name))
+                chunks = train.write_chunks(key, chunk_factor(run, name), bundles=source.fill_rows)
                 sources[name] = SharedSource(train=chunks, held_out=held_out.write_sample(key), samples=len(train))
     return _write_manifest(folder, TextManifest(sources=sources))
 
@@ -121,6 +134,7 @@ def _write_source(
     *,
     key: str,
     factor: int,
+    bundles: bool,
     on_file: Callable[[str], None],
     warn: Callable[[str], None],
 ) -> SharedSource | None:
@@ -148,7 +162,7 @@ def _write_source(
         for shard in rule.eval_shards or ():
             on_file(shard.name)
         return SharedSource(
-            train=train.write_chunks(key, factor),
+            train=train.write_chunks(key, factor, bundles=bundles),
             held_out=held_out.write_sample(key),
             samples=len(train),
             files=sorted(set(digests.values()))[:MAX_FILE_DIGESTS],
@@ -229,17 +243,20 @@ class SampleSpool:
                 raise no_room_for_text(self._folder, error) from None
             self._ends.append(self._ends[-1] + len(line))
 
-    def write_chunks(self, key: str, factor: int) -> list[TextChunk]:
-        """All samples in a random order, in chunks of about equal size. `factor` is the `chunk_factor`."""
+    def write_chunks(self, key: str, factor: int, *, bundles: bool = False) -> list[TextChunk]:
+        """All samples in a random order, in chunks of about equal size. `factor` is the `chunk_factor`. With `bundles`,
+        each `TASK_BUNDLE` consecutive samples stay together."""
         count = math.ceil(self._ends[-1] / (factor * TEXT_CHUNK_BYTES))
         if count * factor > MAX_CHUNKS:
             raise _too_much_text()
         chunks, content, target = [], bytearray(), self._ends[-1] / count
-        for index in shuffled_numbers(len(self), seeded_rng(key, "chunks")):
-            content += self._line(int(index))
-            if len(content) >= target:
-                chunks.append(write_chunk(self._folder, bytes(content)))
-                content.clear()
+        size = TASK_BUNDLE if bundles else 1
+        for number in map(int, shuffled_numbers(math.ceil(len(self) / size), seeded_rng(key, "chunks"))):
+            for index in range(len(self))[number * size :][:size]:
+                content += self._line(index)
+                if len(content) >= target:
+                    chunks.append(write_chunk(self._folder, bytes(content)))
+                    content.clear()
         return [*chunks, write_chunk(self._folder, bytes(content))] if content else chunks
 
     def write_sample(self, key: str) -> TextChunk | None:

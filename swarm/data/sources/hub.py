@@ -45,7 +45,7 @@ REPLACED = {
     "the_pile": PILE,
     "eleutherai/the_pile": PILE,
     "eleutherai/pile": PILE,
-    "bigscience/p3": f"revision: {PARQUET}, with files: ['*/train/*.parquet'] for all of its tasks, or one subset",
+    "bigscience/p3": "files: ['*/train-*.parquet', '*/train/*.parquet'] for all of its tasks, or one subset",
     "muennighoff/p3": "its split train is one zip of 16.5 GB, which cannot be streamed: unpack it and name `files`",
     "muennighoff/natural-instructions": f"it loads as it is; or revision: {PARQUET}",
     "allenai/natural-instructions": "it is a repository of GitHub: clone it and name its folder in `files`",

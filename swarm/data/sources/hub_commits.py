@@ -16,6 +16,7 @@ class Pin(NamedTuple):
 
     commit: str
     files_digest: str
+    revision: str | None = None
 
 
 def current_commits(run: RunConfig, *, renew: bool = False) -> dict[str, Pin]:
@@ -29,15 +30,18 @@ def current_commits(run: RunConfig, *, renew: bool = False) -> dict[str, Pin]:
             require("datasets", f"the data set {source.hub}")
             from swarm.data.sources import hub, hub_files
 
-            if not hub.is_local(source.hub) and (commit := hub_files.find_commit(source.hub, source.revision)):
+            name_on_hub = source.hub
+            source = hub_files.with_readable_branch(source)
+            if not hub.is_local(name_on_hub) and (commit := hub_files.find_commit(name_on_hub, source.revision)):
                 digest = hub_files.conversion_digest(source, commit) if source.rules.reads_corpora else ""
                 is_unchanged = source.commit and digest and digest == source.files_digest
-                commits[name] = Pin(source.commit if is_unchanged else commit, digest)
+                commits[name] = Pin(source.commit if is_unchanged else commit, digest, source.revision)
     return commits
 
 
 def commits_of(run: RunConfig) -> dict[str, Pin]:
-    return {name: Pin(one.commit, one.files_digest) for name, one in run.named_sources().items() if one.commit}
+    sources = run.named_sources().items()
+    return {name: Pin(one.commit, one.files_digest, one.revision) for name, one in sources if one.commit}
 
 
 def with_commits(run: RunConfig, commits: Mapping[str, Pin]) -> RunConfig:

@@ -12,6 +12,7 @@ import math
 import posixpath
 import re
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import unquote
@@ -38,7 +39,7 @@ from swarm.data.sources.file_sections import (
 )
 from swarm.data.text.cell_values import Note
 from swarm.data.text.row_formats import is_scored_task
-from swarm.errors import ConfigError, NetworkError, one_line
+from swarm.errors import ConfigError, NetworkError, SwarmError, one_line
 from swarm.host.hub.hub_answer import HubAnswer, find_hub_answer
 from swarm.model.hub_download import stream_range
 from swarm.units import printable
@@ -158,6 +159,25 @@ def list_files(source: SourceConfig, cache: Path | None = None) -> ListedFiles:
     wanted = [file for file in found.files if source.format != "p3" or not is_scored_task(str(file))]
     has_other_types = not all(_is_readable(file.as_path(), source) for file in found.files)
     return ListedFiles(wanted or found.files, found.needs_library or has_other_types)
+
+
+def with_readable_branch(source: SourceConfig) -> SourceConfig:
+    """A source that states no revision is read from `main`, which its authors maintain. If that lacks its files or
+    needs a loading script, the result names the hub's conversion to parquet."""
+    is_undecided = source.rules.prefers_main and source.revision is None and not source.commit
+    if not is_undecided or constants.HF_HUB_OFFLINE or hub.is_local(str(source.hub)):
+        return source
+    converted = replace(source, revision=hub.PARQUET)
+    if not _is_listed(source) and _is_listed(converted):
+        return converted
+    return source
+
+
+def _is_listed(source: SourceConfig) -> bool:
+    try:
+        return bool(list_files(replace(source, split=source.split.partition("[")[0], streaming=True)).files)
+    except SwarmError:  # if neither branch is listed, reading `main` reports the reason
+        return False
 
 
 def _is_readable(path: Path, source: SourceConfig) -> bool:

@@ -18,6 +18,7 @@ T = TypeVar("T")
 
 def find_parts(source: SourceConfig, cache: Path | None, warn: Callable[[str], None]) -> list[HubPart]:
     """Raises SwarmError."""
+    source = hub_files.with_readable_branch(source)
     parts = _at_existing_commit(_find_parts, source, cache)
     if source.revision == hub.PARQUET and any("/partial-" in part.location for part in parts):
         warn(hub_files.PARTIAL)
@@ -26,7 +27,7 @@ def find_parts(source: SourceConfig, cache: Path | None, warn: Callable[[str], N
 
 def validation_split(source: SourceConfig, cache: Path | None) -> str | None:
     """The name of the data set's validation split, if it has one. Raises SwarmError."""
-    return _at_existing_commit(_validation_split, source, cache)
+    return _at_existing_commit(_validation_split, hub_files.with_readable_branch(source), cache)
 
 
 def _find_parts(source: SourceConfig, cache: Path | None) -> list[HubPart]:

@@ -64,6 +64,7 @@ class RowReader:
                 system_prompt=source.system_prompt,
                 is_legacy=source.is_legacy,
                 is_before_format_5=source.is_before_format_5,
+                finds_task_columns=source.rules.finds_task_columns,
             )
 
         self._columns = find()

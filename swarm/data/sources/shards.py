@@ -292,7 +292,7 @@ def _read_unfiltered(file: ShardFile, note: Note) -> Iterator[Sample | ConfigErr
 def cache_settings(source: SourceConfig) -> dict[str, object]:
     """What the caches of a source depend on. Those of an older run keep their names, since they can be large."""
     settings = {key: value for key, value in vars(source).items() if not (source.is_legacy and key in FORMAT_4_KEYS)}
-    optional = ("commit", "files_digest", *LAYOUT_KEYS)
+    optional = ("commit", "files_digest", "fill_rows", "classification_share", *LAYOUT_KEYS)
     settings = {key: value for key, value in settings.items() if value or key not in optional}
     if source.is_before_format_5:
         return settings
@@ -338,7 +338,7 @@ def _divided_files(
     splits = []
     for patterns in [source.files] if isinstance(source, ConcatenatedSource) else [[one] for one in source.files]:
         folder = files.find_folder(patterns[0]) if source.format == "natural-instructions" else None
-        if folder is not None:
+        if folder is not None and ((folder / "tasks").is_dir() or not source.rules.finds_task_columns):
             tasks = task_paths(folder, files.may_read)
             files.count(tasks)
             splits.append(SplitFiles([(path.stem, path) for path in tasks], [], []))

@@ -34,7 +34,7 @@ from swarm.data.stream.prefetcher import ChunkSource, Feed, Pause, Prefetcher, R
 from swarm.data.stream.row_source import RowSource, SampleSource
 from swarm.data.stream.sample_reader import ChunkCursor
 from swarm.data.text.special_tokens import SpecialTokens
-from swarm.errors import ConfigError
+from swarm.errors import ConfigError, SwarmError
 
 PREPARE = 0.9
 """Fraction of a phase after which the sources of the next phase are opened"""
@@ -111,9 +111,10 @@ class Mixture:
         """Open the sources of the current phase, and wait until each has rows or has failed.
 
         Raises ConfigError for a source that does not fit the run config. Other failures count as stalls, which
-        `next_batch` reports."""
+        `next_batch` reports. A source that only a later phase needs and that cannot be read gives a warning."""
+        number = self._phase_at(self._swarm_tokens())
         with self._changed:
-            phase = self._activate(self._phase_at(self._swarm_tokens()))
+            phase = self._activate(number)
             prefetchers = phase.prefetchers.values()
             while not all(prefetcher.has_row() or prefetcher.is_stalled() for prefetcher in prefetchers):
                 self._changed.wait(STALL_CHECK_S)
@@ -121,6 +122,7 @@ class Mixture:
             if isinstance(prefetcher.error, ConfigError):
                 self.close()
                 raise prefetcher.error
+        self._check_later_sources(number)
 
     def next_batch(self, num_sequences: int) -> Batch:
         tokens = self._swarm_tokens()
@@ -167,6 +169,17 @@ class Mixture:
             self._closed = True
             self._stop_prefetchers()
             self._changed.notify_all()
+
+    def _check_later_sources(self, current: int) -> None:
+        checked = set(self._phases[current].mixture)
+        for number in range(current + 1, len(self._phases)):
+            for name in sorted(self._phases[number].mixture.keys() - checked):
+                checked.add(name)
+                try:
+                    if isinstance(source := self._sources(number, name), RowSource):
+                        source.check_first_sample()
+                except SwarmError as error:
+                    self._warn(f"phase {number + 1} needs the source {name!r}, which cannot be read: {reason(error)}")
 
     # -- with the lock held -----------------------------------------------------------------------------------------
 

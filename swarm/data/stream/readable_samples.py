@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import textwrap
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import groupby
 from pathlib import Path
 
 from transformers import PreTrainedTokenizerBase
@@ -14,6 +15,7 @@ from swarm.units import format_bytes, printable
 
 SAMPLE_LINES = 6
 """Lines shown of each part; the middle of a longer part is omitted"""
+MAX_PARTS_SHOWN = 8
 MAX_FILES_LISTED = 15
 
 
@@ -28,17 +30,25 @@ def format_files(sizes: Mapping[Path, int], *, lists_all: bool = False) -> Itera
         yield f"  and {len(sizes) - len(listed):,} more; -v lists all files"
 
 
-def format_samples(batch: Batch, tokenizer: PreTrainedTokenizerBase, *, width: int) -> Iterator[str]:
-    """Lines with the first text of each row."""
+def format_samples(
+    batch: Batch, tokenizer: PreTrainedTokenizerBase, *, width: int, names: Mapping[int, str] | None = None
+) -> Iterator[str]:
+    """Lines with the first text of each row. `names` are shown for tokens that stand for no text."""
+    names = names or {}
     for row in range(len(batch)):
         segments = [(0, batch.tokens.shape[1])] if batch.segments is None else batch.segments[row]
         parts = parts_of_first(segments)
         yield f"sample {row + 1}, {sum(length for _, length in parts)} tokens"
         first = 0
-        for is_learnt, length in parts:
-            text = tokenizer.decode(batch.tokens[row, first : first + length].tolist())
-            yield from _marked(f"  {'learnt' if is_learnt else 'given':<6} | ", str(text), width)
+        for is_learnt, length in parts[:MAX_PARTS_SHOWN]:
+            text = ""
+            for is_named, group in groupby(batch.tokens[row, first : first + length].tolist(), names.__contains__):
+                ids = list(group)
+                text += "".join(names[one] for one in ids) if is_named else str(tokenizer.decode(ids))
+            yield from _marked(f"  {'learnt' if is_learnt else 'given':<6} | ", text, width)
             first += length
+        if hidden := sum(is_learnt for is_learnt, _ in parts[MAX_PARTS_SHOWN:]):
+            yield f"  and {hidden} more {'answer' if hidden == 1 else 'answers'}"
         yield ""
 
 

@@ -28,7 +28,7 @@ from swarm.data.shared.shared_files import SharedFiles
 from swarm.data.sources.held_out_split import HeldOutRule, SplitSample, split_samples
 from swarm.data.sources.interleaved import interleave_if_large
 from swarm.data.sources.shards import Shard, cache_settings, find_shards
-from swarm.data.stream.sample_blocks import SampleBlocks, ShuffledBlocks, StreamedBlocks
+from swarm.data.stream.sample_blocks import BLOCK_TASKS, SampleBlocks, ShuffledBlocks, StreamedBlocks, TaskBlocks
 from swarm.data.stream.sample_reader import (
     ChunkCursor,
     PartialTextReader,
@@ -95,9 +95,10 @@ class SampleSource:
         return self._rule
 
     def check_first_sample(self) -> None:
-        """Raises ConfigError if no sample fits the source's format, and the errors of `shards`."""
-        for shards in (self.shards(), self.rule().eval_shards or ()):
-            any(next(shard.samples(), None) for shard in shards)
+        """Raises ConfigError if the source is empty or no sample fits its format, and the errors of `shards`."""
+        if not any(sample.text for shard in self.shards() for sample in shard.samples()):
+            raise empty_source(self.name)
+        any(next(shard.samples(), None) for shard in self.rule().eval_shards or ())
 
     def train(self) -> list[Sample] | SampleFile | TextCopy:
         """The training samples of a source that is not streamed. Long text and many chats are kept in a cache file.
@@ -106,8 +107,8 @@ class SampleSource:
         with self._lock:
             if self._train is None or (isinstance(self._train, TextCopy) and self._train.has_failed()):
                 self._train = self._read()
-                if not len(self._train):
-                    raise empty_source(self.name)
+            if not len(self._train):
+                raise empty_source(self.name)
             return self._train
 
     def held_out(self) -> Iterator[Sample]:
@@ -136,6 +137,8 @@ class SampleSource:
         return ShuffledReader(text, key=key, settings=settings)
 
     def open_blocks(self, key: str, settings: ReadSettings) -> SampleBlocks:
+        if self.source.streaming and self.source.fill_rows and len(self.shards()) >= BLOCK_TASKS:
+            return TaskBlocks(self.shards(), self.rule(), key=key, settings=settings)
         if self.source.streaming:
             return StreamedBlocks(self.shards(), self.rule(), key=key, settings=settings)
         return ShuffledBlocks(self.train(), key=key, settings=settings)
@@ -199,6 +202,7 @@ class RowSource:
             warn=samples.warn,
             train_on_inputs=samples.source.train_on_inputs,
             is_legacy=samples.source.is_legacy,
+            fill_rows=samples.source.fill_rows,
         )
         self._settings = make_read_settings(run, samples.source, tokenizer)
         self._reader: SampleReader | None = None
@@ -215,6 +219,10 @@ class RowSource:
             raise
         return self._rows(found, cursor), after
 
+    def check_first_sample(self) -> None:
+        """See `SampleSource.check_first_sample`."""
+        self._samples.check_first_sample()
+
     def open_blocks(self) -> SampleBlocks:
         """Raises the errors of `read_chunk`."""
         return self._samples.open_blocks(self._key, self._settings)
@@ -229,11 +237,24 @@ class RowSource:
         return [rows[index] for index in rng.permutation(len(rows))]
 
 
+def check_hub_sources(run: RunConfig, files: LocalFiles) -> None:
+    """Read a sample of each source that is streamed from the hub. Raises SwarmError."""
+    for name, source in run.named_sources().items():
+        if source.hub is not None and source.streaming:
+            SampleSource(name, source, files=files).check_first_sample()
+        elif source.hub is not None:
+            find_shards(source, files=files)  # its download stays in the hub's cache
+
+
 def make_read_settings(run: RunConfig, source: SourceConfig, tokenizer: PreTrainedTokenizerBase) -> ReadSettings:
     """How to read a source for rows of the run's sequence length."""
     chars = 1 if is_byte_tokenizer(tokenizer) else CHARS_A_TOKEN
     settings = ReadSettings(
-        chunk_chars=CHUNK_TOKENS * chars, room_chars=run.train.sequence_length * chars, shots=source.shots
+        chunk_chars=CHUNK_TOKENS * chars,
+        room_chars=run.train.sequence_length * chars,
+        shots=source.shots,
+        fill_rows=source.fill_rows,
+        classification_share=source.classification_share,
     )
     if source.format == "text":
         return settings

@@ -10,8 +10,9 @@ from typing import Protocol
 
 from swarm.data.base.sample import Sample
 from swarm.data.base.seeded_rng import seeded_rng
-from swarm.data.examples.few_shot import SampleGroup, group_samples
-from swarm.data.sources.block_layout import BlockLayout, BlockReader
+from swarm.data.base.thread_map import thread_map
+from swarm.data.examples.few_shot import SampleGroup
+from swarm.data.sources.block_layout import BLOCK_BYTES, BlockLayout, BlockReader
 from swarm.data.sources.held_out_split import HeldOutRule
 from swarm.data.sources.shards import Shard
 from swarm.data.stream.sample_reader import ReadSettings, SampleFile, ShuffledReader, TextCopy
@@ -22,6 +23,7 @@ BYTES_AHEAD = 2**23
 """A fast GPU trains on this much text while the files of the next bundle are opened on the hub"""
 LARGEST_SHARE_AHEAD = 1 / 64
 """Another peer may take the blocks that this one has loaded"""
+BLOCK_TASKS = 16
 
 
 class SampleBlocks(Protocol):
@@ -71,10 +73,47 @@ class StreamedBlocks:
         samples = self._reader.read(self._layout.block(pass_number, number))
         trained = [piece for sample in samples for piece, is_held_out in self._rule.pieces(sample) if not is_held_out]
         rng = seeded_rng(self._key, pass_number, number)
-        return group_samples(trained, rng, shots=self._settings.shots, room_chars=self._settings.room_chars)
+        return self._settings.groups(trained, rng)
 
     def is_outdated(self) -> bool:
         return False
+
+
+class TaskBlocks:
+    """For streamed tasks that each have a file, as those of P3 do. A block reads a random place in each of a few files.
+    These are drawn uniformly, whereas `StreamedBlocks` would read little else than the largest tasks."""
+
+    def __init__(self, shards: Sequence[Shard], rule: HeldOutRule, *, key: str, settings: ReadSettings) -> None:
+        self._shards = shards
+        self._rule = rule
+        self._key = key
+        self._settings = settings
+        self._is_remote = any(shard.file is not None and shard.file.is_remote for shard in shards)
+        sizes = [shard.size for shard in shards]
+        self.num_blocks = math.ceil(max(sum(sizes) / BLOCK_BYTES, len(shards) / BLOCK_TASKS))
+        self.content: object = key, sizes
+        self.blocks_ahead = 2 if self._is_remote else 1
+
+    def is_costly_to_enter(self, pass_number: int, number: int) -> bool:
+        return False
+
+    def entries(self, pass_number: int) -> Sequence[int]:
+        return range(self.num_blocks)
+
+    def read(self, pass_number: int, number: int) -> list[SampleGroup]:
+        rng = seeded_rng(self._key, pass_number, number)
+        drawn = [(self._shards[index], rng.rand()) for index in rng.permutation(len(self._shards))[:BLOCK_TASKS]]
+        found = thread_map(lambda one: self._read_place(*one), drawn, is_parallel=self._is_remote)
+        return self._settings.groups([sample for samples in found for sample in samples], rng)
+
+    def is_outdated(self) -> bool:
+        return False
+
+    def _read_place(self, shard: Shard, place: float) -> list[Sample]:
+        assert shard.sample is not None
+        samples, _ = shard.sample([place], BLOCK_BYTES // BLOCK_TASKS)
+        pieces = (piece for sample in samples if sample.text for piece in self._rule.pieces(sample))
+        return [piece for piece, is_held_out in pieces if not is_held_out]
 
 
 class ShuffledBlocks:

@@ -25,6 +25,7 @@ import numpy as np
 from swarm.data.base.sample import CHAT, Sample
 from swarm.data.base.seeded_rng import seeded_rng, shuffled_numbers
 from swarm.data.examples.few_shot import SampleGroup, group_samples
+from swarm.data.examples.task_rows import draw_task_groups
 from swarm.data.files.text_cache import CachedFile
 from swarm.data.sources.held_out_split import HeldOutRule
 from swarm.data.sources.shards import FIRST_ROWS, Shard
@@ -95,6 +96,16 @@ class ReadSettings:
     window_rows: int = 2**62
     """Streamed: rows read from a shard per epoch, if there are more shards than `open_shards`. Each shard of a task set
     is one task, so visiting many tasks, with other rows in the next epoch, is better than exhausting a few"""
+    fill_rows: bool = False
+    classification_share: float = 0.0
+    """Both are keys of the source"""
+
+    def groups(self, samples: Sequence[Sample], rng: np.random.RandomState) -> list[SampleGroup]:
+        """The groups to train on, in random order."""
+        if self.fill_rows:
+            share = self.classification_share
+            return draw_task_groups(samples, rng, room_chars=self.room_chars, classification_share=share)
+        return group_samples(samples, rng, shots=self.shots, room_chars=self.room_chars)
 
 
 class ShuffledTexts:
@@ -121,13 +132,11 @@ class ShuffledReader:
 
     def groups_of(self, pass_number: int) -> list[SampleGroup] | ShuffledTexts:
         if pass_number != self._pass:
-            settings = self._settings
             rng = seeded_rng(self._key, pass_number)
-            self._groups = (
-                ShuffledTexts(self._samples, rng)
-                if isinstance(self._samples, SampleFile)
-                else group_samples(self._samples, rng, shots=settings.shots, room_chars=settings.room_chars)
-            )
+            if isinstance(self._samples, SampleFile):
+                self._groups = ShuffledTexts(self._samples, rng)
+            else:
+                self._groups = self._settings.groups(self._samples, rng)
             self._pass = pass_number
         return self._groups
 
@@ -178,7 +187,7 @@ class StreamingReader:
         else:
             after = ChunkCursor(cursor.pass_number + 1)
         rng = seeded_rng(self._key, *cursor)
-        return group_samples(samples, rng, shots=settings.shots, room_chars=settings.room_chars), after
+        return settings.groups(samples, rng), after
 
     def _opened(self, cursor: ChunkCursor) -> list[Iterator[Sample]]:
         rng = seeded_rng(self._key, cursor.pass_number)

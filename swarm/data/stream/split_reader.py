@@ -20,7 +20,6 @@ from swarm.data.base.sample import Sample
 from swarm.data.base.seeded_rng import seeded_rng
 from swarm.data.base.text_stream import TextClosed, empty_source
 from swarm.data.examples.example_maker import make_example_maker
-from swarm.data.examples.few_shot import group_samples
 from swarm.data.examples.row_packing import PackedRow
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.shared.manifest import SharedSource, TextChunk
@@ -99,6 +98,7 @@ class ChunkRows:
             warn=warn,
             train_on_inputs=source.train_on_inputs,
             is_legacy=source.is_legacy,
+            fill_rows=source.fill_rows,
         )
         self._source = source
         self._order: tuple[int, list[TextChunk]] = -1, []
@@ -133,7 +133,7 @@ class ChunkRows:
             return self._cache[key]
 
     def _packed(self, samples: list[Sample], rng: np.random.RandomState) -> list[PackedRow]:
-        groups = group_samples(samples, rng, shots=self._settings.shots, room_chars=self._settings.room_chars)
+        groups = self._settings.groups(samples, rng)
         rows = pack_rows(self._examples.make(groups, rng), length=self._length, pad=self._pad)
         return [rows[index] for index in rng.permutation(len(rows))]
 

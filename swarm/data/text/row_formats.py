@@ -3,6 +3,7 @@ formats there."""
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import json
 import re
@@ -11,12 +12,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from swarm.config.data import CHAT_FORMATS, FORMATS, TASK_COLUMNS, one_of
+from swarm.config.data import CHAT_FORMATS, FORMATS, TASK_COLUMNS, TASK_FORMATS, one_of
 from swarm.data.base.sample import CHAT, Sample
 from swarm.data.text.cell_values import Note, cell_text, ignore_note, normalise_key, parse_verdict
 from swarm.data.text.chat_columns import (
     CHATS,
     GEMINI_MESSAGES,
+    LABELS,
+    QUESTIONS,
     REJECTED,
     ChatColumns,
     FreeColumns,
@@ -37,6 +40,9 @@ from swarm.errors import ConfigError
 
 TASK_NAME_COLUMNS = ("task_name", "_task_name", "task", "dataset")
 """The first of these columns that a row has names its task."""
+LABEL_COLUMNS = ("label_text", "label_name", *LABELS, "category", "class", "intent", "sentiment")
+LABELLED_COLUMNS = ("text", "sentence", *QUESTIONS)
+"""Tasks can also be rows with one column of each of these two lists."""
 UNRANKED_PAIRS = (("response_a", "response_b"), ("response_0", "response_1"))
 MAX_FIELDS_SHOWN = 20
 _METADATA = re.compile(
@@ -134,6 +140,7 @@ def find_columns(
     system_prompt: str = "",
     is_legacy: bool = False,
     is_before_format_5: bool = False,
+    finds_task_columns: bool = False,
 ) -> Columns:
     """The columns to read of rows that have these `fields`. `where` names the file or row in errors. The keywords are
     those of a `SourceConfig`, whose `columns` are `named`.
@@ -142,7 +149,11 @@ def find_columns(
     if is_legacy:
         chat = find_legacy_columns(fields, format_name, text_field=text_field, prompt_field=prompt_field)
         columns = _find_columns(format_name, fields, where, text_field, prompt_field, chat)
+    elif finds_task_columns and format_name in TASK_FORMATS and not _has_usual_task_columns(fields):
+        columns = _find_task_columns(fields, where, text_field, prompt_field, named or {})
     else:
+        if finds_task_columns and format_name == "natural-instructions" and not find_field("definition", fields):
+            format_name = "p3"
         columns = _find_derived_columns(
             format_name, fields, where, text_field, prompt_field, named or {}, is_before_format_5
         )
@@ -152,6 +163,33 @@ def find_columns(
     used = columns.names()
     ignored = [name for name in fields if name not in used and f"{name}_pretokenized" not in used]
     return replace(columns, remark=_describe_ignored(ignored, columns, fields)) if ignored else columns
+
+
+def _has_usual_task_columns(fields: Sequence[str]) -> bool:
+    return any(all(find_field(name, fields) for name in pair) for pair in TASK_COLUMNS)
+
+
+def _find_task_columns(
+    fields: Sequence[str], where: str, text_field: str, prompt_field: str | None, named: Mapping[str, str]
+) -> Columns:
+    """Tasks in any layout of chats, or as a text with its label."""
+    task = FreeColumns(fields, {}).take(*TASK_NAME_COLUMNS)
+    definition = find_field("definition", fields)
+    with contextlib.suppress(ConfigError):
+        columns = _find_derived_columns("chat", fields, where, text_field, prompt_field, named, False)
+        if columns.chat is not None and (columns.chat.prompt or columns.chat.messages):
+            chat = replace(columns.chat, system="", history="", tools="")
+            return replace(columns, task=task, definition=definition, chat=chat, is_task=True)
+    free = FreeColumns(fields, {})
+    label = free.take(*LABEL_COLUMNS)
+    text = free.take(*LABELLED_COLUMNS)
+    if not (label and text):
+        raise ConfigError(
+            f"{where}: these are not tasks",
+            why=f"they need a question and its answer; {_fields_are(fields)}",
+            do="name the columns inputs and targets, prompt and completion, or text and label",
+        )
+    return Columns(label, text, task, definition)
 
 
 def _find_derived_columns(
@@ -322,7 +360,8 @@ def to_sample(
         chat = to_chat(columns.chat, row, where, note)
         if not columns.is_task:
             return Sample(name, chat, CHAT)
-        return _as_task(chat, name, clean_text(cell_text(row.get(columns.task)), where, columns.task) or task)
+        sample = _as_task(chat, name, clean_text(cell_text(row.get(columns.task)), where, columns.task) or task)
+        return sample._replace(definition=clean_text(cell_text(row.get(columns.definition)), where, columns.definition))
     if columns.is_correct and parse_verdict(row.get(columns.is_correct)) is False:
         note(f"answers that {columns.is_correct!r} marks as bad are left out")
         return Sample(name, "")

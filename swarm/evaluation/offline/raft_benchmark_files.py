@@ -6,11 +6,13 @@
     FOLDER/prompt_construction_settings.jsonl     instructions and order of fields, of oughtinc/raft-baselines
     (raft_benchmark.py)
 
-The data set has a loading script, which `datasets` does not run, so its parquet revision is read.
+The data set has a loading script, which `datasets` does not run. So the files of its branch `main` are downloaded
+directly, or else its parquet revision is read.
 """
 
 from __future__ import annotations
 
+import contextlib
 import csv
 import json
 from collections.abc import Callable, Mapping, Sequence
@@ -20,13 +22,18 @@ from typing import Any
 import pyarrow
 import pyarrow.parquet
 from datasets import load_dataset
+from huggingface_hub import hf_hub_download
 
+from swarm.data.files.csv_rows import read_csv
+from swarm.data.files.file_offsets import FilePosition
+from swarm.data.files.text_encoding import find_encoding
 from swarm.data.sources.hub import PARQUET, converted_files
 from swarm.errors import ConfigError, one_line
 from swarm.evaluation.offline.raft_benchmark import FIELDS, LABEL, TASKS, UNLABELLED, RaftRow, RaftTask, row_text
 from swarm.host.hub.hub_answer import HubAnswer, find_hub_answer
 
 HUB = "ought/raft"
+MAIN_FILES = ("train.csv", "task.json")
 SETTINGS = ("prompt_construction_settings.jsonl", "prompt_construction_settings.json")
 Table = tuple[list[dict[str, Any]], list[str]]
 """(rows, with their label as text; all labels, or none if the source does not list them)"""
@@ -115,13 +122,23 @@ def _from_folder(folder: Path, name: str) -> Table | None:
 
 def _csv(path: Path) -> list[dict[str, Any]]:
     try:
-        with path.open(encoding="utf-8-sig", newline="") as file:
-            rows = list(csv.DictReader(file))
-    except (OSError, UnicodeDecodeError, csv.Error) as error:
+        found = list(read_csv(path, _pick_all, FilePosition(), encoding=find_encoding(path)))
+    except (OSError, UnicodeError, csv.Error) as error:
         raise ConfigError(f"cannot read {path}", why=str(error), do="download it again") from None
-    if any(None in row or None in row.values() for row in rows):
-        raise ConfigError(f"{path} is not a table", why="its rows differ in length", do="download it again")
+    rows = []
+    for _, _, row in found:
+        if isinstance(row, ConfigError):
+            raise ConfigError(f"cannot read {path} as a table", why=row.summary, do="download it again")
+        rows.append(row)
     return rows
+
+
+def _pick_all(fields: Sequence[str], where: str) -> list[str]:
+    if LABEL not in fields:  # the reader then tries other separators
+        raise ConfigError(
+            f"{where} has no column {LABEL!r}", why=f"it has: {', '.join(fields)}", do="download it again"
+        )
+    return list(fields)
 
 
 def _listed(path: Path) -> list[str]:
@@ -150,6 +167,9 @@ def _parquet(path: Path) -> Table:
 
 
 def _from_hub(name: str) -> Table:
+    with contextlib.suppress(OSError, ValueError):  # the conversion may have the task, or its error explains more
+        table, labels = (hf_hub_download(HUB, f"data/{name}/{file}", repo_type="dataset") for file in MAIN_FILES)
+        return _csv(Path(table)), _listed(Path(labels))
     try:
         dataset = load_dataset(HUB, data_files=converted_files(name, "train"), split="train", revision=PARQUET)
     except (OSError, ValueError, RuntimeError) as error:

@@ -39,6 +39,8 @@ def keep_if_best(
     Nor does a checkpoint that the owner has rolled back."""
     if not math.isfinite(result.loss):
         return None
+    if states:
+        run = states[0].control.changes.applied_to(run)
     record = read_validations(store)
     if record is None or record.held_out != result.held_out:
         best, curve = None, extend_curve((), result)
@@ -62,8 +64,12 @@ def _stays_best(best: Validation, result: Validation, run: RunConfig) -> bool:
     return competes and is_better(best, result)
 
 
-def is_overfitting(record: ValidationRecord) -> bool:
-    """Whether the last two results are both clearly worse than the best one. A single one may be chance."""
+def is_overfitting(record: ValidationRecord, run: RunConfig | None = None) -> bool:
+    """Whether the last two results are both clearly worse than the best one. A single one may be chance. Validation
+    measures what the last phase of a `run` teaches, so before it only a collapse counts."""
+    is_early = run is not None and run.phase_at(record.newest.swarm_tokens - 1) < len(run.phases) - 1
+    if is_early and not is_collapsed(record.newest.loss, record.best.loss):
+        return False
     best, last = record.best, record.curve[-2:]
     is_worse = [one.swarm_tokens > best.swarm_tokens and record.is_worse_than_best(one) for one in last]
     return best.swarm_tokens > 0 and is_worse == [True, True]

@@ -23,7 +23,8 @@ from swarm.data.rewards.reward import Reward
 from swarm.errors import ConfigError, HomeError
 from swarm.evaluation.comparison import compare
 from swarm.evaluation.dataset import Subset
-from swarm.evaluation.forgetting import with_general_loss
+from swarm.evaluation.few_shot import rank_labels, trains_few_shot, with_few_shot_score
+from swarm.evaluation.forgetting import forgetting_advice, with_general_loss
 from swarm.evaluation.generation import CACHE_BYTES, FIRST_BATCH_ROWS, Answer
 from swarm.evaluation.measurement import Measurement
 from swarm.evaluation.metrics import validation_of
@@ -87,13 +88,17 @@ class Evaluator:
         self._is_by_layer = validates_by_layer(
             takes_turns=mode.takes_turns, in_files=mode.retention.in_files, adapters=mode.adapters
         )
-        self._layer_dtype = torch.bfloat16 if mode.uses_bf16 and self._device.type != "cpu" else torch.float32
+        precision = peer.plan.precision if peer.plan else None
+        may_halve = mode.uses_bf16 and self._device.type != "cpu" and precision is not None and precision.is_model_right
+        self._layer_dtype = torch.bfloat16 if may_halve else torch.float32
         self._read_s = 0.0
         """The time in which a `LayerwiseModel` has last read all weights"""
         self._has_skipped_generation = False
         self._trained = functools.lru_cache(KEPT_MEASUREMENTS)(lambda digests: Measurement(self.held_out.dataset))
         self._reward: Reward | None = None
         self._warnings: list[str] = []
+        self._few_shot_original: list[float | None] = []
+        self._few_shot_trained: list[float | None] = []
 
     @functools.cached_property
     def held_out(self) -> ValidationSet:
@@ -192,11 +197,19 @@ class Evaluator:
         if isinstance(model, LayerwiseModel):  # opening the original takes another pass over its weights
             is_late = budget.spent_s > end_s and any(self.original.covered(subset))
             is_known = is_late or self.original.covered(trained.covered(subset)) == trained.covered(subset)
-        if peer.run.model.lora is None and not is_known:
+        remaining_s = end_s - budget.spent_s
+        self._few_shot_trained = self._rank_labels(model, is_original=False)
+        if is_known and (self._few_shot_original or not self._few_shot_trained):
+            return
+        if peer.run.model.lora is None:
             del model
             model = self._open(stored, free_bytes, is_original=True)
-        if model is not None and not is_known:
-            self._fill(model, self.original, trained.covered(subset), end_s - budget.spent_s)
+        if model is None:
+            return
+        if not is_known:
+            self._fill(model, self.original, trained.covered(subset), remaining_s)
+        with adapters_off(model.module):
+            self._few_shot_original = self._rank_labels(model, is_original=True)
 
     def scorecard(self, states: Sequence[GlobalState]) -> Scorecard:
         """From whatever has been measured of these weights."""
@@ -206,8 +219,28 @@ class Evaluator:
         if not both[1].answers and both[1].word_for_word.keys() & subset.answers:
             both = [replace(one, answers=one.word_for_word) for one in both]
             warnings = [WORD_FOR_WORD]
-        card = with_general_loss(compare(both[0], both[1], subset, self._peer.run), both[0], both[1])
+        card = compare(both[0], both[1], subset, self._peer.run)
+        card = with_general_loss(card, both[0], both[1], forgetting_advice(self._peer.run))
+        card = with_few_shot_score(card, self._few_shot_original, self._few_shot_trained)
         return card.model_copy(update={"warnings": card.warnings + warnings})
+
+    def _rank_labels(self, model: LocalModel, *, is_original: bool) -> list[float | None]:
+        """The outcomes of `few_shot.py`, which has a time limit of its own. Empty for a run with another aim."""
+        if not trains_few_shot(self._peer.run):
+            return []
+        prompt_format = self.held_out.prompt_format
+        if is_original:  # bidirectional prompts would break it, so that any training would seem a gain
+            prompt_format = replace(prompt_format, has_bidirectional_prompt=False, leading_ids=())
+        end_s = self.budget.spent_s + self.budget.scorecard_s
+        with self.budget.spending("unseen tasks") as on_progress:
+
+            def check(done: int, total: int) -> None:
+                self.between()
+                on_progress(done, total)
+                if self.budget.spent_s > end_s:
+                    raise OutOfTime
+
+            return rank_labels(model, self.held_out.dataset.tokenizer, prompt_format, check)
 
     def _held_model(self, states: Sequence[GlobalState]) -> LocalModel:
         peer = self._peer
@@ -329,4 +362,6 @@ def model_with_states(peer: MeasuredPeer, states: Sequence[GlobalState]) -> Caus
         tensors = peer.tensors(fragment.index)
         trained = {name: view.to(tensors[name]) for name, view in fragment_layout(fragment).views(state.weights)}
         share_tensors(model, {**tensors, **trained})
+    if peer.plan and peer.plan.precision:
+        peer.plan.precision.widen(model)
     return model

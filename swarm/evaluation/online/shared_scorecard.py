@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from swarm.errors import HomeError, NetworkError, SwarmError, one_line
+from swarm.evaluation.few_shot import WORSE_AT_UNSEEN_TASKS
 from swarm.evaluation.online.evaluator import Evaluator
 from swarm.evaluation.online.measured_peer import ScoringPeer
 from swarm.evaluation.online.time_budget import QUIET_S
@@ -122,7 +123,9 @@ class SharedScorecard:
     def _keep_scores(self, found: Scorecard) -> None:
         known = {key: getattr(self.card, key) for key in ("tokens", "digests", "contributors")}
         known["own_rows"] = self._own_rows
-        warnings = found.warnings + [WORSE] * (found.verdict == "worse")
+        warnings = found.warnings
+        if found.verdict == "worse" and WORSE_AT_UNSEEN_TASKS not in warnings:
+            warnings = [*warnings, WORSE]
         self._keep(found.model_copy(update={**known, "warnings": warnings, "measured_by": self._peer.name}))
 
     def _contributors(self) -> list[Contributor]:

@@ -17,7 +17,7 @@ from dataclasses import replace
 
 from swarm.data.base.batch import Batch
 from swarm.errors import NetworkError, SwarmError, one_line
-from swarm.evaluation.forgetting import ForgettingWatch
+from swarm.evaluation.forgetting import ForgettingWatch, forgetting_advice
 from swarm.evaluation.measurement import Measurement
 from swarm.evaluation.metrics import validation_of
 from swarm.evaluation.online.best_checkpoint import RECOVERED, is_overfitting, overfitting_warning
@@ -50,7 +50,7 @@ class StageValidator:
         self._own_files = own_validation_files(peer.run, peer.entry.files)
         self._record: ValidationRecord | None = None
         self._is_overfitting = False
-        self._forgetting = ForgettingWatch(peer.bus.emit)
+        self._forgetting = ForgettingWatch(peer.bus.emit, forgetting_advice(peer.run))
         self._thread = threading.Thread(target=self._run, name="validation", daemon=True)
 
     def start(self) -> None:
@@ -167,6 +167,6 @@ class StageValidator:
         record = self._record or ValidationRecord(result.held_out, result, result, result)
         best = record.best if record.best.swarm_tokens and is_better(record.best, result) else result
         self._record = record = replace(record, best=best, newest=result, curve=extend_curve(record.curve, result))
-        if is_overfitting(record) != self._is_overfitting:
+        if is_overfitting(record, self._peer.run) != self._is_overfitting:
             self._is_overfitting = not self._is_overfitting
             self._peer.bus.emit(overfitting_warning(record, ADVICE) if self._is_overfitting else RECOVERED)

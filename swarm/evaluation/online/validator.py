@@ -19,7 +19,7 @@ from typing import NamedTuple
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import HomeError, NetworkError, SwarmError, one_line
 from swarm.evaluation.dataset import Subset
-from swarm.evaluation.forgetting import ForgettingWatch
+from swarm.evaluation.forgetting import ForgettingWatch, forgetting_advice
 from swarm.evaluation.measurement import Measurement
 from swarm.evaluation.metrics import is_loss_only
 from swarm.evaluation.online.best_checkpoint import (
@@ -116,7 +116,7 @@ class Validator:
         self._last_s = self._sampling_s = 0.0
         self._written_bytes = 0
         self._is_overfitting = False
-        self._forgetting = ForgettingWatch(peer.bus.emit)
+        self._forgetting = ForgettingWatch(peer.bus.emit, forgetting_advice(peer.run))
         self._had_room = True
         self._has_skipped_answers = False
         self._thread = threading.Thread(target=self._run, name="validation", daemon=True)
@@ -408,7 +408,7 @@ class Validator:
         if record.best is result:
             self._written_at = time.monotonic()
             self._written_bytes += _state_bytes(states or [])
-        if is_overfitting(record) != self._is_overfitting:
+        if is_overfitting(record, self._peer.run) != self._is_overfitting:
             self._is_overfitting = not self._is_overfitting
             has_other_texts = read_member_scores(self._peer.entry.store) and len(self._peer.contributors()[0]) > 1
             advice = OTHER_TEXTS if has_other_texts else KEPT

@@ -174,6 +174,8 @@ def _cpu() -> str:
 
 def device_name(device: torch.device) -> str:
     """The product name of a GPU."""
+    if device.type == "cpu":
+        return "CPU"
     return str(torch.get_device_module(device).get_device_name(device)) if has_own_memory(device) else "Apple GPU"
 
 

@@ -12,7 +12,7 @@ import math
 from dataclasses import dataclass, field, replace
 
 from swarm.errors import ConfigError
-from swarm.host.hardware.averaging_memory import averaging_rows
+from swarm.host.hardware.averaging_memory import FEWEST_KERNEL_VALUES, KERNEL_BYTES, averaging_rows
 from swarm.host.hardware.reading_memory import loading_bytes, validation_rows
 from swarm.host.hardware.retention import FULL_RETENTION, Retention
 from swarm.host.hardware.turn_memory import turn_rows
@@ -48,6 +48,8 @@ MUON_BYTES = 24
 """bytes per value of the matrix that Muon updates: gradient, momentum, two iterates and their squares"""
 GPU_STRIDE_VALUES, STRIDE_BYTES = 2**22, 32
 """values that AdamW converts at a time on a GPU, and its temporary bytes for each; on a CPU strides are short"""
+LARGE_TABLE_VALUES = 2**26
+"""in turns, the bfloat16 gradient of a larger tensor is added to its sum without being converted (pipeline/span.py)"""
 OPTIMIZER_LABELS = {32: "AdamW", 8: "AdamW, 8-bit", 0: "Adafactor"}
 FP32_BYTES, BF16_BYTES, EXTRA_BITS_BYTES = 4, 2, 1
 
@@ -312,6 +314,7 @@ def _lasting(size: StageSize, work: Workload) -> list[MemoryItem]:
     """The program, and the tensors that the fragments own."""
     on_gpu = work.on_gpu and not work.takes_turns
     libraries = (EIGHT_BIT_BYTES if work.optimizer_bits == 8 else 0) + (CUDA_BYTES if work.on_gpu else 0)
+    libraries += KERNEL_BYTES if size.num_parameters >= FEWEST_KERNEL_VALUES else 0
     base_bytes = size.base_bytes - (size.tied_bytes if work.batch_sequences else 0) - work.streamed.moved
     kind = ", bfloat16 and 8 further bits" if work.splits_weights else ""
     weights = f"weights ({format_count(size.num_parameters)} parameters{kind})"
@@ -426,7 +429,10 @@ def temporaries(size: StageSize, work: Workload) -> int:
 def _new_gradient(size: StageSize, work: Workload) -> int:
     """A new gradient exists beside the sum that it is added to, and in 16 bits as well if it is converted."""
     is_converted = work.autocast or work.gradient_bytes < work.sum_bytes
-    return size.largest_tensor * (work.sum_bytes + BF16_BYTES * is_converted)
+    value_bytes = work.sum_bytes + BF16_BYTES * is_converted
+    if work.takes_turns and work.on_gpu and work.gradient_bytes < work.sum_bytes:
+        return max(size.largest_tensor * BF16_BYTES, min(size.largest_tensor, LARGE_TABLE_VALUES) * value_bytes)
+    return size.largest_tensor * value_bytes
 
 
 def _optimizer_step(size: StageSize, work: Workload) -> int:

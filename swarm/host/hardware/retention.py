@@ -33,18 +33,30 @@ class Retention:
     results_bytes: int = 512 * 1024 * 1024
     """limit on the stored results of recent rounds, over all fragments"""
     max_rounds: int = 8
-    """limit on concurrent rounds (of different fragments); each takes seven times the memory of a fragment's weights"""
-    max_whole_values: int = 48_000_000
-    """A larger fragment is averaged part by part, because a round would take over 1.5 GB otherwise"""
+    """limit on concurrent rounds, of different fragments"""
     in_files: bool = False
     """Whether the global state is in files. That does not apply to `sync` runs, where it changes with every step"""
     kept_bytes_per_value: float = 0.0
     """With `in_files`, the memory for own contributions and a reducer's error feedback. The rest goes to files"""
     cached_share: float = 0.0
     """With `in_files`, the share of the state that stays in memory so that reads repeat fewer outer steps"""
+    has_shift_buffers: bool = False
+    """With `in_files`, whether a worker computes how a commit moves the working weights, as it does in memory"""
 
-    def works_in_parts(self, numel: int) -> bool:
-        return self.in_files or numel > self.max_whole_values
+    @property
+    def replays(self) -> int:
+        """How often a round repeats the outer steps since the checkpoint: to contribute, to hash the new state, and
+        without shift buffers to move the working weights. A cache saves one of these, and a full one all."""
+        if not self.in_files or self.cached_share >= 1:
+            return 0
+        return 3 - self.has_shift_buffers - bool(self.cached_share)
+
+    def shift_bytes(self, values: int, largest: int, num_fragments: int) -> int:
+        """The memory for the shifts that wait for the training thread (averaging/state/drift.py). In files that is the
+        largest fragment and an average one, since about two rounds end during a step of a large model."""
+        if not self.in_files:
+            return 4 * values
+        return 4 * min(values, largest + values // num_fragments) if self.has_shift_buffers else 0
 
     def max_own_contributions(self, numel: int) -> int:
         """Contributions to keep of a fragment with `numel` values."""
@@ -70,7 +82,9 @@ MINIMAL_RETENTION = Retention(
     name="little",
 )
 FILE_RETENTION = replace(MINIMAL_RETENTION, in_files=True)
-BUFFERED_FILE_RETENTION = replace(FILE_RETENTION, keeps_previous=True, kept_bytes_per_value=0.75)
+BUFFERED_FILE_RETENTION = replace(
+    FILE_RETENTION, keeps_previous=True, kept_bytes_per_value=0.75, has_shift_buffers=True
+)
 CACHED_FILE_RETENTION = replace(BUFFERED_FILE_RETENTION, cached_share=1 / 6)
 RETENTION_LEVELS = (
     FULL_RETENTION,
@@ -79,7 +93,8 @@ RETENTION_LEVELS = (
     replace(CACHED_FILE_RETENTION, cached_share=1.5),  # a version stays until the next one replaces it
     CACHED_FILE_RETENTION,
     BUFFERED_FILE_RETENTION,
-    replace(BUFFERED_FILE_RETENTION, kept_bytes_per_value=0.5),  # enough with many peers, or with fewer than 4 bits
+    # enough with many peers, or with fewer than 4 bits
+    replace(BUFFERED_FILE_RETENTION, kept_bytes_per_value=0.5, has_shift_buffers=False),
     FILE_RETENTION,
 )
 """in descending order of memory use"""

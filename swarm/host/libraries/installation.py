@@ -104,7 +104,7 @@ def installable_copy(folder: Path) -> Path | None:
         return None
     files = {name: project / name for name in _PROJECT_FILES}
     for file in [*CHECKOUT.glob("swarm/**/*"), *project.glob("peers/**/*.yaml")]:
-        if file.is_file() and file.suffix != ".pyc":
+        if file.is_file() and file.parent.name != "__pycache__":  # numba caches code for this CPU there too
             files[file.relative_to(CHECKOUT).as_posix().replace("swarm/presets/", "peers/")] = file
     with contextlib.suppress(OSError), tarfile.open(folder / ARCHIVE, "w:gz", compresslevel=1, dereference=True) as tar:
         for name, file in sorted(files.items()):

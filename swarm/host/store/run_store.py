@@ -40,6 +40,7 @@ class RunStore:
     result = File("result.json", "The final and best states of a complete run, signed by its owner", IGNORE)
     parameters = File("parameters.txt", "The size of the model, for invitations and monitors", REBUILD)
     round_bytes = File("round-bytes.txt", "The size of a contribution to the whole model, for invitations", REBUILD)
+    fitted_version = File("fitted-version.txt", "The version whose memory plan has last fitted the limits", IGNORE)
     provenance = File("provenance.json", "History, license and languages from the original model's card", IGNORE)
 
     # Weights

@@ -9,12 +9,14 @@ from pathlib import Path
 
 import torch
 
+from swarm.config import RunConfig
 from swarm.data.text.completion_template import GO_TEMPLATE
 from swarm.data.text.messages import REASONING
 from swarm.data.text.template_fitting import END_THINK
 from swarm.data.text.template_traits import TemplateTraits
-from swarm.errors import ConfigError, HomeError, one_line
-from swarm.inference.exported_tokenizer import exported_tokenizer
+from swarm.data.text.tokenizer import BYTES
+from swarm.errors import ConfigError, HomeError, SwarmError, one_line
+from swarm.inference.exported_tokenizer import exported_tokenizer, is_gguf_byte_model
 from swarm.inference.global_weights import GlobalWeights, Say
 from swarm.inference.prompt_format import prompt_format_of_run
 from swarm.inference.run_export import export_run
@@ -23,10 +25,11 @@ from swarm.inference.runtimes.ollama_template import go_template
 from swarm.inference.runtimes.quantization import choose_quantization, quantize_gguf
 from swarm.inference.system_prompt import chat_rows
 from swarm.inference.trained_template import with_trained_template
-from swarm.model.architecture import architecture
+from swarm.model.architecture import architecture, checkpoint_config
 from swarm.model.export.disk_space import check_disk_space
-from swarm.model.export.gguf_file import find_converter, write_gguf
+from swarm.model.export.gguf_file import find_converter, why_converter_is_needed, write_gguf
 from swarm.model.export.hf_folder import scratch_folder
+from swarm.model.export.other_programs import CAUSAL_ONLY, may_ignore_lm_head
 from swarm.model.export.replaced_exports import keep_replaced
 from swarm.model.skeleton import skeleton_from_config
 from swarm.train.storage.scorecard import prefers_greedy
@@ -39,6 +42,21 @@ def check_gguf_replaceable(file: Path) -> None:
             return
     if file.exists():
         raise ConfigError(f"{file} is not a GGUF file: not overwritten", do="choose another name")
+
+
+def ollama_options(run: RunConfig, base: str | None) -> str | None:
+    """The further options that `swarm export --ollama` needs, with a leading space. None if Ollama would not compute
+    the trained model. `base`: the model's folder."""
+    try:
+        config = checkpoint_config(run)
+        rows = config.get_text_config().vocab_size
+        tokenizer = exported_tokenizer(run, model_type=config.model_type, rows=rows, base=base)
+    except SwarmError:  # the export would fail in the same way
+        return None
+    has_unknown_bytes = run.tokenizer == BYTES and not is_gguf_byte_model(run, model_type=config.model_type, rows=rows)
+    if has_unknown_bytes or run.objective.has_prefix or may_ignore_lm_head(run, config):
+        return None
+    return " --converter LLAMA_CPP_FOLDER" if why_converter_is_needed(config, tokenizer) else ""
 
 
 class GgufExport:
@@ -58,16 +76,16 @@ class GgufExport:
         --converter. Raises ConfigError if the model cannot be converted."""
         self._file, self._place, self._dtype = file, file or scratch / "swarm.gguf", dtype or torch.float16
         self._quantization = None if bits is None else choose_quantization(bits)
-        config = architecture(found.run)
+        config = checkpoint_config(found.run)
         rows = config.get_text_config().vocab_size
         self._found, self._say = found, say
         self._tokenizer = exported_tokenizer(found.run, model_type=config.model_type, rows=rows, base=found.base)
         self._converter = find_converter(converter, config, self._tokenizer)
         self._format = prompt_format_of_run(found.run, self._tokenizer, rows, found.files)
         if self._format.has_bidirectional_prompt:
-            say("warning: this model reads its prompt in both directions, which llama.cpp and Ollama cannot do")
-        if config.model_type.startswith("gemma") and found.run.model.lora is None:
-            say("warning: llama.cpp and Ollama may ignore the trained LM head of a Gemma model")
+            say(f"warning: {CAUSAL_ONLY}")
+        if may_ignore_lm_head(found.run, config):
+            say("warning: llama.cpp and Ollama may ignore the trained LM head of this model")
 
     def check_space(self, ollama: OllamaModel | None) -> None:
         """Raises DiskFull if the conversion or Ollama would run out of disk space."""

@@ -17,13 +17,7 @@ import torch
 from huggingface_hub import hf_hub_download, snapshot_download, try_to_load_from_cache
 from huggingface_hub.errors import EntryNotFoundError
 from safetensors import SafetensorError, safe_open
-from transformers import (
-    AutoModelForCausalLM,
-    AutoModelForImageTextToText,
-    AutoTokenizer,
-    PreTrainedModel,
-    PreTrainedTokenizerBase,
-)
+from transformers import AutoTokenizer, PreTrainedModel, PreTrainedTokenizerBase
 
 from swarm.config import DataConfig, ModelConfig, RunConfig
 from swarm.errors import ConfigError, SwarmError, one_line
@@ -33,6 +27,7 @@ from swarm.host.store.run_store import RunStore
 from swarm.model.adapters.folder_kind import MODEL_WEIGHTS, is_whole_model
 from swarm.model.architecture import architecture, hub_error
 from swarm.model.export.peft_adapter import CONFIG_FILE, WEIGHTS_FILE
+from swarm.model.pretrained import load_pretrained
 from swarm.model.safetensors_reader import download_weights
 from swarm.model.support.extras import composite_prefixes
 from swarm.units import is_path
@@ -77,11 +72,11 @@ class PeftAdapter:
         try:
             with safe_open(self.folder / WEIGHTS_FILE, "pt") as tensors:
                 shapes = {name: tensors.get_slice(name).get_shape() for name in list(tensors.keys())}
-            is_composite = any(prefix in name for prefix in composite_prefixes(config).values() for name in shapes)
-            auto: Any = AutoModelForImageTextToText if is_composite else AutoModelForCausalLM
+            prefixes = composite_prefixes(run, dequantizes="bitsandbytes")
+            is_composite = any(new != old and new in name for old, new in prefixes.items() for name in shapes)
             download_weights(self.base, revision=self.revision)
-            base = auto.from_pretrained(
-                self.base, revision=self.revision, trust_remote_code=False, use_safetensors=True, device_map="cpu"
+            base: Any = load_pretrained(
+                self.base, with_towers=is_composite, revision=self.revision, use_safetensors=True, device_map="cpu"
             )
             base = base.dequantize() if is_quantized else base
             self._add_tokens(base, shapes)

@@ -14,6 +14,8 @@ import torch
 from torch import nn
 from torch.nn import functional
 
+from swarm.model.compute.fp32_parts import precision_of
+
 PARAMETER = "token_rows"
 
 
@@ -79,6 +81,7 @@ def _embed(layer: Any, inputs: tuple[torch.Tensor, ...], outputs: torch.Tensor) 
 def _predict(layer: Any, inputs: tuple[torch.Tensor, ...], logits: torch.Tensor) -> torch.Tensor:
     if (trained := trained_rows(layer)) is None:
         return logits
-    (ids, rows), hidden = trained, inputs[0]
-    bias = None if layer.bias is None else layer.bias[ids].to(hidden.dtype)
-    return logits.index_copy(-1, ids, functional.linear(hidden, rows.to(hidden.dtype), bias).to(logits.dtype))
+    ids, rows = trained
+    with precision_of(layer, inputs[0]) as hidden:
+        bias = None if layer.bias is None else layer.bias[ids].to(hidden.dtype)
+        return logits.index_copy(-1, ids, functional.linear(hidden, rows.to(hidden.dtype), bias).to(logits.dtype))

@@ -1,7 +1,7 @@
 """The embedding and LM head of a frozen base, whose values are rounded to bfloat16 unless the base is fp32.
 
-Small tables are stored in the peer's compute dtype. Large ones of `COMPACT_FAMILIES` stay in bfloat16, and only the
-rows in use are converted: the two tables of Llama-3-8B would take 4.2 GB in fp32, more than all of its NF4 matrices.
+Small tables are stored in the peer's compute dtype. Large ones stay in bfloat16, and only the rows in use are
+converted: the two tables of Llama-3-8B would take 4.2 GB in fp32, more than all of its NF4 matrices.
 They remain parameters of their own modules, so names, fragments and digests do not depend on this.
 """
 
@@ -19,56 +19,25 @@ from swarm.model import frozen_matrix
 from swarm.model.base.streaming import StreamableModule
 from swarm.model.compute.split_bf16 import value_ranges
 from swarm.model.fragments import find_blocks
+from swarm.model.structure import structure_of
 
 COMPACT_TABLE_VALUES = 2**25
 """a smaller table would save less than 67 MB, and is not worth a conversion in each step"""
-COMPACT_FAMILIES = frozenset(
-    {
-        "bloom",
-        "cohere",
-        "cohere2",
-        "falcon",
-        "gemma",
-        "gemma2",
-        "gemma3_text",
-        "glm",
-        "glm4",
-        "gpt2",
-        "gpt_neox",
-        "gptj",
-        "granite",
-        "llama",
-        "ministral",
-        "mistral",
-        "mixtral",
-        "olmo",
-        "olmo2",
-        "olmo3",
-        "opt",
-        "phi",
-        "phi3",
-        "qwen2",
-        "qwen2_moe",
-        "qwen3",
-        "qwen3_moe",
-        "smollm3",
-        "stablelm",
-        "starcoder2",
-    }
-)
-"""families for which the tests show that their code does not depend on the type of the tables"""
 
 
 def keep_large_tables_compact(model: Any) -> None:
-    """Keep the large tables of a model or stage in bfloat16, whatever dtype they compute in."""
-    if model.config.model_type not in COMPACT_FAMILIES:
-        return
+    """Keep the large tables of a model or stage in bfloat16, whatever dtype they compute in, if its family allows."""
     for table in (model.get_input_embeddings(), model.get_output_embeddings()):
-        if isinstance(table, (nn.Embedding, nn.Linear)) and table.weight.numel() >= COMPACT_TABLE_VALUES:
-            if isinstance(table, nn.Embedding):
-                vars(table)["first_block"] = model.get_submodule(find_blocks(model)[0])[0]  # not as a submodule
-            kind: type = type(table)
-            table.__class__ = _compact_class(kind)
+        is_large = isinstance(table, (nn.Embedding, nn.Linear)) and table.weight.numel() >= COMPACT_TABLE_VALUES
+        if is_large and structure_of(model).takes_compact_tables:
+            make_compact(model, table)
+
+
+def make_compact(model: Any, table: nn.Module) -> None:
+    if isinstance(table, nn.Embedding):
+        vars(table)["first_block"] = model.get_submodule(find_blocks(model)[0])[0]  # not as a submodule
+    kind: type = type(table)
+    table.__class__ = _compact_class(kind)
 
 
 def compact_weights(model: Any) -> set[torch.Tensor]:

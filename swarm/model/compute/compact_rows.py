@@ -17,35 +17,17 @@ from torch import nn
 
 from swarm.host.hardware.device import copies_async
 from swarm.model.base.tables import activation_dtype
+from swarm.model.compute.fp32_parts import is_fp32_part
 from swarm.model.compute.packed_mask import MASK_KEYS, are_causal_texts, takes_one_call
 from swarm.model.compute.segment_attention import IGNORED, Segments, has_forks, targets_of
 from swarm.model.compute.token_tree import TokenTree, build_token_tree, with_ancestors
 from swarm.model.compute.tree_attention import tree_mask
 from swarm.model.fragments import find_blocks
 from swarm.model.recompute import is_compiled
+from swarm.model.segment_support import longest_packed_row
+from swarm.model.structure import structure_of
+from swarm.model.support.balancing import is_balanced
 
-TREE_FAMILIES = frozenset(
-    {
-        "falcon",
-        "gemma",
-        "gpt2",
-        "gpt_neox",
-        "gptj",
-        "llama",
-        "mistral",
-        "olmo",
-        "olmo2",
-        "opt",
-        "phi",
-        "phi3",
-        "qwen2",
-        "qwen3",
-        "smollm3",
-        "stablelm",
-        "starcoder2",
-    }
-)
-"""families for which the tests show that trees give the same losses and gradients"""
 FULL_ROWS_SHARE = 0.8
 """if this share of the tokens is predicted, as in plain text, flash attention over full rows replaces trees"""
 GPU_LENGTH_MULTIPLE = 8
@@ -68,7 +50,8 @@ def compact_hidden_states(
     nodes = _flat_nodes(trees, inputs)
     block = model.get_submodule(find_blocks(model)[0])[-1]
     # a block that is recomputed would run again in the backward pass, without the hooks
-    is_trimmed = hasattr(block, "mlp") and "forward" not in vars(block) and model.device.type != "mps"
+    is_recomputed = "forward" in vars(block) or is_fp32_part(block)
+    is_trimmed = hasattr(block, "mlp") and not is_recomputed and model.device.type != "mps"
     with _only_at(block.mlp, _on_device(model.device, sorted(set(nodes)))) if is_trimmed else nullcontext():
         hidden: torch.Tensor = model.base_model(use_cache=False, **inputs)[0]
     return hidden.flatten(0, 1).index_select(0, _on_device(model.device, nodes))
@@ -133,7 +116,7 @@ def token_trees(
 
 def avoids_square_masks(model: Any) -> bool:
     """Whether the model passes a `PackedMask` to its attention as it is, for packed rows within its window."""
-    return model.config.model_type in TREE_FAMILIES and model.config._attn_implementation == "sdpa"
+    return structure_of(model).passes_masks_on and model.config._attn_implementation == "sdpa"
 
 
 def _flat_nodes(trees: list[TokenTree], inputs: dict[str, Any]) -> list[int]:
@@ -192,17 +175,18 @@ def _target_share(tokens: torch.Tensor, segments: Segments) -> float:
 
 
 def _takes_trees(model: Any, length: int) -> bool:
-    config = model.config
+    config = model.config.get_text_config()
     rope = getattr(config, "rope_parameters", None) or {}
     # these kinds of rotary tables change with the largest position in a batch, once that exceeds their original size
     is_rescaled = rope.get("rope_type") in ("dynamic", "longrope") and length > rope.get(
         "original_max_position_embeddings", config.max_position_embeddings
     )
+    longest = longest_packed_row(model)
     return (
-        config.model_type in TREE_FAMILIES
+        structure_of(model).takes_trees
         and not is_rescaled
-        and not getattr(config, "alibi", False)
-        and length <= (getattr(config, "sliding_window", None) or length)
+        and (longest is None or length <= longest)
+        and not is_balanced(model)  # its loss counts all tokens of each row
         and not is_compiled(model)  # each new length would be compiled again
         and not (model.training and _has_dropout(model))  # texts would share its random numbers
     )

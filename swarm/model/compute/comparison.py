@@ -6,6 +6,8 @@ from collections.abc import Sequence
 
 import torch
 
+HALF_TOLERANCE = 0.05
+"""The relative error that 16 bits may cause in a small model with random weights"""
 MATRIX_SLACK = 5
 """How many times the tolerance of the whole result a single matrix gets, since its rounding errors vary more"""
 

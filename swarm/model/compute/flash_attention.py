@@ -9,13 +9,12 @@ from typing import Any
 import torch
 
 from swarm.host.hardware.device import copies_async
+from swarm.host.hardware.device_faults import VARLEN_ATTENTION, fault_of
 from swarm.model.compute.autocast import has_fast_bf16, product_dtype
 
 HEAD_SIZES = range(8, 193, 8)
 """Those for which every card with flash attention has a backward kernel"""
 CAUSAL_WINDOW = (-1, 0)
-
-_failed_devices: set[str] = set()
 
 
 def has_flash_attention(device: torch.device) -> bool:
@@ -24,12 +23,7 @@ def has_flash_attention(device: torch.device) -> bool:
 
 
 def has_varlen_attention(device: torch.device) -> bool:
-    return has_flash_attention(device) and torch.version.hip is None and device.type not in _failed_devices
-
-
-def disable_varlen_attention(device: torch.device) -> None:
-    """For the rest of this process, because the device check has failed."""
-    _failed_devices.add(device.type)
+    return has_flash_attention(device) and torch.version.hip is None and not fault_of(device, VARLEN_ATTENTION)
 
 
 class VarlenAttention:

@@ -25,14 +25,20 @@ class FastGelu(NewGELUActivation):
     give bit-identical outputs."""
 
     def forward(self, values: torch.Tensor) -> torch.Tensor:
-        if not (self.training and values.requires_grad):
+        if not self.training:
             return super().forward(values)
         if not values.is_cpu or values.dtype != torch.float32:
             return functional.gelu(values, approximate="tanh")
         if torch.compiler.is_compiling():
             return values * torch.sigmoid(values * (_LINEAR + _CUBIC * values * values))
+        if not values.requires_grad:  # the first pass of a layer in turns, which must round as the second one does
+            return _gate(values).mul_(values)
         found: torch.Tensor = _SigmoidGelu.apply(values)  # type: ignore[no-untyped-call]
         return found
+
+
+def _gate(values: torch.Tensor) -> torch.Tensor:
+    return torch.addcmul(values.new_full((), _LINEAR), values, values, value=_CUBIC).mul_(values).sigmoid_()
 
 
 class _SigmoidGelu(torch.autograd.Function):
@@ -42,7 +48,7 @@ class _SigmoidGelu(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, values: torch.Tensor) -> torch.Tensor:
         linear = values.new_full((), _LINEAR)
-        gate = torch.addcmul(linear, values, values, value=_CUBIC).mul_(values).sigmoid_()
+        gate = _gate(values)
         slope = torch.addcmul(linear, values, values, value=3 * _CUBIC).mul_(gate).mul_(values)
         ctx.save_for_backward(slope.lerp_(values.new_ones(()), gate))  # slope (1 - gate) + gate
         return gate.mul_(values)

@@ -55,7 +55,8 @@ def packed_mask(
             return varlen(tensors, options)
         if isinstance(mask := fallback(), PackedMask):
             return mask.attend(tensors, options)
-        return scaled_dot_product_attention(tensors[0], tensors[1], tensors[2], attn_mask=mask, **options)
+        query, key, value = tensors
+        return scaled_dot_product_attention(query, key, value, attn_mask=widened_mask(mask, query), **options)
 
     shape = len(segments), _tokens(segments[0])
     return lazy_mask(shape, dtype, device, functools.partial(mask_of, segments), attend)
@@ -120,7 +121,7 @@ def lazy_mask(
 
 
 def widened_mask(mask: torch.Tensor | None, query: torch.Tensor) -> torch.Tensor | None:
-    """The mask of a bfloat16 model for a query in fp32 (cpu_attention.py). A `PackedMask` widens its own pieces."""
+    """The mask of a bfloat16 model for a query in fp32. A `PackedMask` widens its own pieces."""
     if mask is None or isinstance(mask, PackedMask) or mask.dtype != torch.bfloat16:
         return mask
     return mask.float() if product_dtype(query) == torch.float32 else mask

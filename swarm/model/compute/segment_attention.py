@@ -5,7 +5,7 @@ A segment is (prefix, length): its first `prefix` tokens see each other, as in p
 positions count from 0 in each, so that each text is computed as it would be alone. A segment with a negative prefix
 continues the text of the one before it: all of it is causal, and its first -prefix tokens are not predicted. After a
 fork, (keep, 0), it continues only the first `keep` tokens of that text. If each row is one causal text, no mask is
-made: models do that by themselves, and faster. families.json lists the models that obey the masks.
+made: models do that by themselves, and faster. `Structure.obeys_masks` says which models obey the masks.
 """
 
 from __future__ import annotations

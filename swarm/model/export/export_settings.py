@@ -31,7 +31,8 @@ def for_use(folder: Path, tokenizer: PreTrainedTokenizerBase, generation: Mappin
         if not path.exists():
             continue
         values = _read(path)
-        values["use_cache"] = True
+        for part in (values, values.get("text_config") or {}):
+            part["use_cache"] = True
         # documents end with the tokenizer's end token; with the default of the model class (50256 for GPT-J, whatever
         # the vocabulary) generate() would never stop. A list is kept: chat models stop at several tokens
         for key, token in (("eos_token_id", eos), ("bos_token_id", bos)):

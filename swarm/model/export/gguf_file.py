@@ -53,7 +53,7 @@ def find_converter(path: Path | None, config: PreTrainedConfig, tokenizer: PreTr
     """llama.cpp's converter at `path`, which is the script or its folder. None if there is no `path` and the model
     needs no converter. Raises ConfigError."""
     if path is None:
-        if reason := _why_converter_is_needed(config, tokenizer):
+        if reason := why_converter_is_needed(config, tokenizer):
             raise ConfigError("this model needs llama.cpp's converter", why=reason, do=GET_CONVERTER)
         return None
     path = path.expanduser()
@@ -88,7 +88,8 @@ def write_gguf(folder: Path, file: Path, *, name: str, dtype: torch.dtype, conve
         _write_tensors(writer, folder, config, dtype)
 
 
-def _why_converter_is_needed(config: Any, tokenizer: PreTrainedTokenizerBase) -> str:
+def why_converter_is_needed(config: Any, tokenizer: PreTrainedTokenizerBase) -> str:
+    """Empty if swarm itself can convert the model."""
     if config.model_type not in GGUF_FAMILIES:
         return f"it is a {config.model_type} model, and swarm itself converts {', '.join(GGUF_FAMILIES)}"
     rope = config.rope_parameters

@@ -1,7 +1,8 @@
 """Adds the keys of transformers 4 to a config.json.
 
 transformers 5 keeps all rotary settings in `rope_parameters`. Version 4, Ollama's import and mlx-lm do not read that
-key, and fall back to their defaults without an error.
+key, and fall back to their defaults without an error. Some families have also renamed their layers, or list sizes
+for each layer, which llama.cpp's converter and vLLM do not read either.
 """
 
 from __future__ import annotations
@@ -14,13 +15,19 @@ from swarm.model.architecture import from_values
 
 _NEOX_NAMES = {"rope_theta": "rotary_emb_base", "partial_rotary_factor": "rotary_pct"}
 _COUNT_EXPERTS_BY_OTHER_NAME = ("qwen3_moe", "qwen3_vl_moe_text")
+_GRANITE_LAYERS = {"linear_attention": "mamba", "full_attention": "attention"}
+_GLOBAL_LAYER_KEYS = {"head_dim": "global_head_dim", "num_key_value_heads": "num_global_key_value_heads"}
+_NO_TIME_STEP_LIMIT = [0.0, {"__float__": "Infinity"}]
+"""The default of Mamba 2 layers, in a spelling that version 4 cannot read"""
 _OWN_KEYS = ("rope_theta", "partial_rotary_factor")
 """In version 4 these are keys of the config itself, and all other rotary settings are in `rope_scaling`"""
 
 
 def with_legacy_keys(values: dict[str, Any]) -> dict[str, Any]:
     """`values` with the older keys beside the current ones."""
-    found = dict(values)
+    found = values | _layer_keys(values)
+    if found.get("time_step_limit") == _NO_TIME_STEP_LIMIT:
+        del found["time_step_limit"]
     if "dtype" in values:
         found["torch_dtype"] = values["dtype"]
     if "num_local_experts" in values and values.get("model_type") in _COUNT_EXPERTS_BY_OTHER_NAME:
@@ -32,6 +39,19 @@ def with_legacy_keys(values: dict[str, Any]) -> dict[str, Any]:
     extended = found | _rotary_keys(values["rope_parameters"], values.get("model_type", ""))
     # a family that version 4 does not have may give the older keys another meaning
     return extended if _rope_as_read(extended) == _rope_as_read(found) else found
+
+
+def _layer_keys(values: dict[str, Any]) -> dict[str, Any]:
+    family = values.get("model_type", "")
+    if family == "granitemoehybrid":
+        return {"layer_types": [_GRANITE_LAYERS.get(kind, kind) for kind in values["layer_types"]]}
+    if family == "nemotron_h":
+        config = from_values(copy.deepcopy(values))
+        return {key: getattr(config, key) for key in ("hybrid_override_pattern", "num_hidden_layers")}
+    if family.startswith("gemma4") and "layer_types" in values:
+        last = from_values(copy.deepcopy(values)).per_layer_config[-1]  # always a global layer
+        return {older: getattr(last, key) for key, older in _GLOBAL_LAYER_KEYS.items()}
+    return {}
 
 
 def _rotary_keys(rope: dict[str, Any], family: str) -> dict[str, Any]:

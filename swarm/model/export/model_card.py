@@ -72,6 +72,8 @@ class ModelCardFacts:
     """the folder has the adapters alone, in PEFT's layout"""
     is_multimodal: bool = False
     """the base has towers, and the adapters have the names of the model that includes them"""
+    needs_wrapper: bool = False
+    """`AutoModelForCausalLM` cannot load it"""
     limits: Sequence[str] = ()
     """what programs other than transformers cannot do with the model"""
     amendments: Sequence[tuple[int, int, str]] = ()
@@ -196,6 +198,8 @@ def _front_matter(facts: ModelCardFacts) -> str:
 
 def _use(facts: ModelCardFacts) -> str:
     auto = "AutoModelForImageTextToText" if facts.is_adapter and facts.is_multimodal else "AutoModelForCausalLM"
+    if facts.needs_wrapper:
+        auto = "AutoModelForMultimodalLM"
     lines = [
         "```python",
         *(["import torch"] if facts.leading_ids else []),

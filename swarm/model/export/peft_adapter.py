@@ -18,9 +18,9 @@ from swarm.config import RunConfig
 from swarm.model.adapters import token_rows
 from swarm.model.adapters.experts import LoraStack
 from swarm.model.adapters.linear import LoraLinear
-from swarm.model.architecture import architecture
 from swarm.model.skeleton import build_skeleton
-from swarm.model.support.extras import composite_prefixes, renamed
+from swarm.model.support.extras import composite_prefixes
+from swarm.model.wrappers import renamed
 
 CONFIG_FILE, WEIGHTS_FILE = "adapter_config.json", "adapter_model.safetensors"
 PREFIX = "base_model.model."
@@ -30,13 +30,17 @@ PEFT_ROWS = "token_adapter.trainable_tokens_delta"
 
 
 def adapter_files(
-    parameters: Mapping[str, torch.Tensor], run: RunConfig, *, base: str | None = None
+    parameters: Mapping[str, torch.Tensor],
+    run: RunConfig,
+    *,
+    base: str | None = None,
+    frozen_rows: Mapping[str, torch.Tensor] = {},
 ) -> dict[str, bytes]:
     """File name -> content. `parameters`: all trained tensors, by their names in the model. `base`: the folder of a
-    base model that is not on the hub."""
+    base model that is not on the hub. `frozen_rows`: the last rows of tables, which that base lacks."""
     lora, modules = run.model.lora, dict(build_skeleton(run).named_modules())
     assert lora is not None
-    prefixes, tensors = composite_prefixes(architecture(run)), dict[str, torch.Tensor]()
+    prefixes, tensors = composite_prefixes(run), dict[str, torch.Tensor]()
     trained = list(dict.fromkeys(name.rpartition(".")[0] for name in parameters))
     linears = [name for name in trained if isinstance(modules[name], LoraLinear)]
     stacks = [name for name in trained if isinstance(modules[name], LoraStack)]
@@ -70,6 +74,10 @@ def adapter_files(
         ids, rows = lora.token_ids, parameters[f"{table}.{token_rows.PARAMETER}"]
         config.setdefault("trainable_token_indices", {})[table.rpartition(".")[2]] = ids + ids[:repeats]
         tensors[f"{renamed(table, prefixes)}.{PEFT_ROWS}"] = torch.cat([rows, rows[:repeats]])
+    for table, rows in frozen_rows.items():
+        end = len(modules[table].get_parameter("weight"))
+        config.setdefault("trainable_token_indices", {})[table.rpartition(".")[2]] = list(range(end - len(rows), end))
+        tensors[f"{renamed(table, prefixes)}.{PEFT_ROWS}"] = rows.detach()
     stored_tensors = {PREFIX + name: one.to("cpu", torch.float32).contiguous().clone() for name, one in tensors.items()}
     return {
         CONFIG_FILE: (json.dumps(config, indent=2, sort_keys=True) + "\n").encode(),

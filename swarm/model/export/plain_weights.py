@@ -17,7 +17,6 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 from transformers import PreTrainedModel
-from transformers.core_model_loading import revert_weight_conversion
 
 from swarm.errors import ConfigError
 from swarm.model.base.tables import table_names
@@ -67,12 +66,8 @@ class PlainWeights(NamedTuple):
         a multimodal checkpoint, which are copied. Raises OSError, and ConfigError if a value is too large for `dtype`.
         """
         model: Any = self.model
-
-        def stored(tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-            return {extras.stored_name(name): one for name, one in revert_weight_conversion(model, tensors).items()}
-
         layout, towers = self._layout(dtype), {name: tensor.to("meta") for name, tensor in extras.tensors()}
-        in_files = stored(layout)
+        in_files = extras.as_stored(model, layout)
         writer = ShardWriter(folder, in_files | towers, max_shard_bytes=max_shard_bytes)
         unconverted = {like: key for key, like in in_files.items()}
         for name in self._read_names():
@@ -80,12 +75,15 @@ class PlainWeights(NamedTuple):
                 like = layout.pop(name)
                 writer.write_slices(unconverted[like], self._slices(name, like))
         for block in self._blocks(layout):
-            writer.write(stored(block).items())
+            writer.write(extras.as_stored(model, block).items())
             block.clear()
         writer.write(extras.tensors())
         writer.finish()
         config = copy.deepcopy(model.config)
-        config.dtype, config.architectures, config.tie_word_embeddings = dtype, [type(model).__name__], self.is_tied
+        config.architectures = [type(model).__name__]
+        for part in (config, config.get_text_config()):  # transformers 4 reads the inner keys, and version 5 the outer
+            part.dtype = dtype
+            part.tie_word_embeddings = self.is_tied
         config.save_pretrained(folder)
         values = extras.config(json.loads((folder / "config.json").read_bytes()))
         (folder / "config.json").write_text(json.dumps(values, indent=2, sort_keys=True) + "\n", encoding="utf-8")

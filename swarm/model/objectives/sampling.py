@@ -76,10 +76,12 @@ def _argmax(scores: torch.Tensor) -> torch.Tensor:
 
 def cache_values(config: Any) -> int:
     """Keys and values that the cache of a model holds for one token."""
-    text = config.get_text_config()
-    heads = getattr(text, "num_attention_heads", 1)
-    head_size = getattr(text, "head_dim", None) or text.hidden_size // heads
-    return int(2 * text.num_hidden_layers * (getattr(text, "num_key_value_heads", None) or heads) * head_size)
+    total = 0
+    for layer in config.get_text_config().per_layer_config:  # the global layers of Gemma 4 have larger heads
+        heads = getattr(layer, "num_attention_heads", 1)
+        head_size = getattr(layer, "head_dim", None) or layer.hidden_size // heads
+        total += 2 * (getattr(layer, "num_key_value_heads", None) or heads) * head_size
+    return total
 
 
 class _Decoder:

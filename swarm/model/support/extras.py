@@ -1,7 +1,7 @@
 """The extras of a checkpoint: everything in it except the weights that a run trains or adapts.
 
     buffers           persistent buffers of the model, such as the bias of a router. Every holder needs them
-    towers            the vision and audio weights of a checkpoint whose language model is trained alone (Qwen3.5)
+    towers            the vision and audio weights of a checkpoint whose language model is trained alone (wrappers.py)
     processor files   settings for pictures and sound. Only an export needs these two
 
 They are read from the hub or from the model's folder. For a run from a folder they are also packed into one file, which
@@ -22,13 +22,17 @@ from huggingface_hub import hf_hub_download
 from huggingface_hub.errors import EntryNotFoundError
 from safetensors import SafetensorError, safe_open
 from safetensors.torch import save
-from transformers import MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING, AutoModelForImageTextToText, PreTrainedConfig
+from transformers import MODEL_FOR_MULTIMODAL_LM_MAPPING, PreTrainedConfig, PreTrainedModel
+from transformers.core_model_loading import revert_weight_conversion
 
 from swarm.config import RunConfig
 from swarm.errors import ConfigError, StateError, one_line
-from swarm.model.architecture import architecture, hub_error, is_folder
+from swarm.model.architecture import architecture, checkpoint_config, hub_error, is_folder
 from swarm.model.safetensors_reader import SafetensorsCheckpoint, read_stored, read_tensors, stored_names
 from swarm.model.skeleton import skeleton_from_config
+from swarm.model.wrappers import is_multimodal as is_multimodal
+from swarm.model.wrappers import is_wrapper, module_prefixes, wrapper_skeleton
+from swarm.model.wrappers import renamed as renamed
 
 EXTRAS_FILE = "extras.safetensors"
 BUFFER, TOWER, FILE = "buffer/", "tower/", "file/"
@@ -57,9 +61,16 @@ class Extras:
     def tensors(self) -> Iterator[tuple[str, torch.Tensor]]:
         return ((name, read()) for name, read in self.towers.items())
 
-    def stored_name(self, name: str) -> str:
-        """The name in the export of a tensor that the language model alone would store as `name`."""
-        return name if self.composite is None else renamed(name, self._prefixes)
+    def as_stored(self, model: PreTrainedModel, tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+        """Tensors of the language `model` with the names and the layout that they have in the export."""
+        if self.composite is None:
+            return dict(revert_weight_conversion(model, tensors))
+        wrapper = self._wrapper
+        prefixes = module_prefixes(model, wrapper)
+        if is_wrapper(self.composite):
+            wrapped = {renamed(name, prefixes): one for name, one in tensors.items()}
+            return dict(revert_weight_conversion(wrapper, wrapped))
+        return {renamed(name, prefixes): one for name, one in revert_weight_conversion(model, tensors).items()}
 
     def config(self, values: dict[str, Any]) -> dict[str, Any]:
         """The export's config.json. `values`: that of the language model alone."""
@@ -67,44 +78,28 @@ class Extras:
             return values
         text = {key: value for key, value in values.items() if key not in ("architectures", "transformers_version")}
         shared: dict[str, Any] = {key: values[key] for key in ("dtype", "tie_word_embeddings") if key in values}
-        return {**self.composite.to_diff_dict(), **shared, "text_config": text}
+        published = {key: value for key, value in self.composite.to_diff_dict().items() if key != "quantization_config"}
+        return {"architectures": [type(self._wrapper).__name__], **published, **shared, "text_config": text}
 
     @functools.cached_property
-    def _prefixes(self) -> dict[str, str]:
+    def _wrapper(self) -> PreTrainedModel:
         assert self.composite is not None
-        return composite_prefixes(self.composite)
+        return wrapper_skeleton(self.composite)
 
 
-def is_multimodal(config: PreTrainedConfig) -> bool:
-    return config.get_text_config() is not config
-
-
-def composite_prefixes(config: PreTrainedConfig) -> dict[str, str]:
-    """Module of the model that a run trains -> its name in a multimodal checkpoint with this config, where transformers
-    builds the language model alone. Otherwise empty."""
-    if not is_multimodal(config) or type(config) not in MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING:
+def composite_prefixes(run: RunConfig, *, dequantizes: str = "") -> dict[str, str]:
+    """Module of the model that a run trains -> its name in the run's multimodal model. Empty if they are the same."""
+    config = checkpoint_config(run, dequantizes=dequantizes)
+    if not is_multimodal(config) or type(config) not in MODEL_FOR_MULTIMODAL_LM_MAPPING:
         return {}
-    text: Any = skeleton_from_config(type(config).from_dict(config.to_dict())).model
-    if is_multimodal(text.config):
-        return {}
-    with torch.device("meta"):
-        whole: Any = AutoModelForImageTextToText.from_config(config)  # type: ignore[no-untyped-call]
-
-    def ends(model: Any) -> tuple[str, str]:
-        names = {module: name for name, module in model.named_modules()}
-        return names[model.get_input_embeddings()].rpartition(".")[0], names[model.get_output_embeddings()]
-
-    return dict(zip(ends(text), ends(whole), strict=True))
-
-
-def renamed(name: str, prefixes: Mapping[str, str]) -> str:
-    return next((new + name[len(old) :] for old, new in prefixes.items() if f"{name}.".startswith(f"{old}.")), name)
+    trained = skeleton_from_config(architecture(run, dequantizes=dequantizes)).model
+    return {} if is_multimodal(trained.config) else module_prefixes(trained, wrapper_skeleton(config))
 
 
 def open_extras(run: RunConfig, base: str | None) -> Extras:
     """`base`: this machine's folder with the run's model, or with what it has received from peers. Raises ConfigError,
     NetworkError and StateError."""
-    config = architecture(run)
+    config = checkpoint_config(run)
     if not is_multimodal(config):
         return Extras()
     folder = None if base is None else Path(base).expanduser()
@@ -127,7 +122,7 @@ def open_extras(run: RunConfig, base: str | None) -> Extras:
 
 def pack_extras(run: RunConfig, folder: str) -> bytes:
     """The content of the extras file for the model in `folder`; empty if it has no extras. Raises ConfigError."""
-    config = architecture(run)
+    config = checkpoint_config(run)
     model = skeleton_from_config(architecture(run)).model
     tensors: dict[str, torch.Tensor] = {}
     if buffers := _constants(model, run):
@@ -189,7 +184,7 @@ def _of_source(run: RunConfig, source: str, revision: str | None) -> tuple[dict[
     if not is_multimodal(model.config):  # otherwise the towers are part of the model
         checkpoint = SafetensorsCheckpoint(source, revision=revision)
         used = {key for keys in stored_names(checkpoint, model).values() for key in keys}
-        towers = {key: functools.partial(read_stored, checkpoint, key) for key in checkpoint.file_of if key not in used}
+        towers = {key: functools.partial(read_stored, checkpoint, key) for key in checkpoint.groups if key not in used}
     paths = {name: _find(source, name, revision) for name in PROCESSOR_FILES}
     return towers, {name: path.read_bytes() for name, path in paths.items() if path is not None}
 

@@ -21,7 +21,7 @@ _UTILS = {
 }
 """names that the node imports from `hivemind.utils`, and the modules that define them"""
 TORCH_WITH_JIT = ("2.13.", "2.14.")
-"""hivemind's `__init__` calls `torch.jit.script`, which torch 2.16 lacks"""
+"""hivemind's `__init__` calls `torch.jit.script`. torch 2.16 lacks that, and 2.15 has not been tried"""
 
 
 def can_run_hivemind_init() -> bool:
@@ -44,11 +44,22 @@ def skip_init(name: str) -> types.ModuleType | None:
     return package
 
 
+def _from_whole_hivemind(name: str) -> object:
+    """Run the skipped `__init__` files when a user's script asks for one of hivemind's classes, such as `DHT`."""
+    if not name[:1].isupper():
+        raise AttributeError(f"module 'hivemind' has no attribute {name!r}")
+    del sys.modules["hivemind"].__getattr__
+    for package in ("hivemind.utils", "hivemind.dht", "hivemind"):
+        importlib.reload(sys.modules[package])
+    return getattr(sys.modules["hivemind"], name)
+
+
 def skip_hivemind_init() -> None:
     """Call it before anything imports hivemind."""
     os.environ.setdefault("HIVEMIND_LOGLEVEL", "CRITICAL")
-    if skip_init("hivemind") is None:
+    if (package := skip_init("hivemind")) is None:
         return
+    vars(package)["__getattr__"] = _from_whole_hivemind
     utils = skip_init("hivemind.utils")
     skip_init("hivemind.dht")
     for name, module in _UTILS.items():

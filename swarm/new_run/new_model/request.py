@@ -34,6 +34,8 @@ def check_request(config: PeerConfig, text: ChosenText) -> None:
         return
     if config.tasks:
         raise ConfigError("--tasks needs --recipe", why="it replaces a recipe's sources", do="add --recipe gpt-jt")
+    if config.recipe_form:
+        raise ConfigError("--recipe-form needs --recipe", do="add --recipe gpt-jt")
     if not is_new_model(config.model):
         _refuse_plan_options(config)
         return

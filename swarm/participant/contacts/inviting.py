@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import re
 import shlex
 import textwrap
 import time
@@ -25,6 +24,7 @@ from swarm.host.libraries.installation import (
     installable_copy,
     public_url,
 )
+from swarm.host.store.last_plan import needed_memory
 from swarm.host.store.run_store import RunStore
 from swarm.network.access.invitation_word import invitation_in, shortened
 from swarm.network.nat.relay_choice import relay_notice
@@ -116,7 +116,7 @@ def _request(folder: Path, run: RunConfig | None) -> str:
         home = Home.open(folder, exclusive=False)
         if home.join_maddrs:
             name = home.remembered_name(None) or friendly_name(Keypair(home.key_bytes()).peer_id)
-            memory = _planned_memory(home.run_store(run.run_id)) if run else ""
+            memory = needed_memory(home.run_store(run.run_id)) if run else ""
             request += f" My peer, {name}, needs {memory}." if memory else f" My peer is called {name}."
         progress = status_in_run(home.path, run.run_id).get("progress") if run else None
         if progress and (progress["seconds_left"] or 0) > 3600:  # a shorter time is outdated when the friend reads it
@@ -136,16 +136,6 @@ def describe_upload(run: RunConfig, store: RunStore, progress: dict[str, Any]) -
     if 0 < total < MOST_DAILY_BYTES:
         return f"about {format_bytes(total)} for the whole run"
     return f"up to {format_bytes(MOST_DAILY_BYTES)} a day at {8 * USUAL_UPLOAD_BYTES_PER_S / 1e6:g} Mbit/s"
-
-
-def _planned_memory(store: RunStore) -> str:
-    """What the peer needed at its last start in a run, such as `3.6 GB of memory`; empty if it is unknown."""
-    needed = ""
-    with contextlib.suppress(OSError), store.events.path.open(encoding="utf-8", errors="replace") as events:
-        for line in events:
-            if found := re.search(r'"name": "memory".*?[,;] needs ([0-9.]+ [kMGT]B)([\w. ]*)', line):
-                needed = f"{found[1]} of memory{found[2]}"
-    return needed
 
 
 def _install_steps(join: str, folder: Path, run: RunConfig | None = None) -> tuple[list[str], Path | None]:

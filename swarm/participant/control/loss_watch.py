@@ -7,6 +7,7 @@ import statistics
 from collections import deque
 from typing import NamedTuple
 
+from swarm.config.data import PhaseConfig
 from swarm.network.wire.records import LossRecord
 
 LOSS_WINDOW_STEPS = 9
@@ -18,6 +19,13 @@ LOWEST_COLLAPSED_LOSS = 6.0
 """Roughly the loss of guessing tokens by their frequency. Below it, a rise may only mean that the text is harder"""
 GOOD_NATS = 1.0
 """Weights are worth returning to if their loss is at most this far above the best one"""
+MIXED_ROWS = 32
+"""A mixture is judged by the mean of this many rows. A healthy model can have 3 nats on one kind of row, and 9 on
+another, such as the masked spans of UL2"""
+
+
+def rows_to_average(phase: PhaseConfig) -> int:
+    return MIXED_ROWS if len(phase.mixture) > 1 or phase.spec.has_sentinels else 1
 
 
 def is_collapsed(loss: float, best: float | None) -> bool:

@@ -25,8 +25,9 @@ from swarm.errors import HomeError, SwarmError
 from swarm.events import Warning
 from swarm.host.store.run_store import RunStore
 from swarm.network.wire.records import Health, LossRecord, LossVerdict, Status
-from swarm.participant.control.loss_watch import LossWatch, is_collapsed
+from swarm.participant.control.loss_watch import LossWatch, is_collapsed, rows_to_average
 from swarm.participant.control.rollback_choice import RollbackChoice
+from swarm.train.holding.microbatches import microbatch_sequences
 from swarm.train.storage.amendment_file import next_amendment
 
 RECOVERY_RATE_FACTOR = 0.25
@@ -81,6 +82,8 @@ class Recovery:
         self._save_at = -math.inf
         self._watch = LossWatch(self._saved)
         self._unseen: deque[tuple[float, int]] = deque()
+        self._group: list[tuple[float, int]] = []
+        """Steps that wait for further ones, with which they are averaged"""
         self._high_steps = 0
         self._high_microbatches = 0
         self._normal_steps = 0
@@ -93,7 +96,27 @@ class Recovery:
 
     def on_loss(self, loss: float) -> None:
         """Record the loss of an inner step; infinite if the step was skipped."""
-        self._unseen.append((loss, self._averager.swarm_tokens()))
+        tokens = self._averager.swarm_tokens()
+        if not math.isfinite(loss):
+            self._unseen.append((loss, tokens))
+            return
+        group = self._group  # `poll` may replace it
+        group.append((loss, tokens))
+        if len(group) * self._context.run.train.batch_sequences >= self._rows_to_average():
+            self._group = []
+            mean = statistics.fmean(loss for loss, _ in group)
+            self._unseen.extend((mean, tokens) for _, tokens in group)
+
+    def _rows_to_average(self) -> int:
+        run = self._context.run
+        return rows_to_average(run.all_phases()[run.phase_at(self._averager.phase_tokens())])
+
+    def _forget_unseen(self) -> None:
+        self._unseen.clear()
+        self._group = []
+
+    def _stage_microbatches(self) -> int:
+        return max(STAGE_MICROBATCHES, self._rows_to_average() // microbatch_sequences(self._context.run))
 
     def on_pipeline_loss(self, loss: float) -> None:
         """Record the loss of a microbatch that passed this stage, on the network's event loop. It does not wait for
@@ -102,14 +125,14 @@ class Recovery:
             self._high_microbatches = 0
             return
         self._high_microbatches += 1
-        if self._high_microbatches == STAGE_MICROBATCHES:
+        if self._high_microbatches == self._stage_microbatches():
             self._discard_drift()
             self._show(STAGE_TRYING)
 
     def poll(self, now: float) -> None:
         others = self._believed_statuses()
         if self._is_rollback_pending(others):  # the loss says nothing while only some layers are restored
-            self._unseen.clear()
+            self._forget_unseen()
             self.health = self._own_health().model_copy(update={"verdict": "none"})
             return
         self._follow_scope(others)
@@ -123,7 +146,7 @@ class Recovery:
             self._show(ALONE)
             if now >= self._retry_at:
                 self._high_steps = 1
-        elif self._high_microbatches >= STAGE_MICROBATCHES:
+        elif self._high_microbatches >= self._stage_microbatches():
             self._show(STAGE_TRYING)
         elif self._averager.rate_factor == 1:
             self._show("")
@@ -143,7 +166,7 @@ class Recovery:
         scope = hashlib.sha256(repr(parts).encode()).hexdigest()[:16]
         if scope != self._watch.record.scope:
             if self.health is not None:
-                self._unseen.clear()
+                self._forget_unseen()
             self._watch = LossWatch(LossRecord(scope=scope, good_tokens=self._watch.record.good_tokens))
             self._end_recovery()
         known = [status.health.record for peer_id, status in others.items() if status.health and run.trusts(peer_id)]
@@ -174,7 +197,7 @@ class Recovery:
         return self._high_steps > TRIAL_STEPS
 
     def _discard_drift(self) -> None:
-        self._unseen.clear()
+        self._forget_unseen()
         for ledger in self._averager.ledgers().values():
             ledger.discard_drift()
             self._context.schedule_at_boundary(ledger.write_pending_updates)

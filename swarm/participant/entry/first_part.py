@@ -12,6 +12,7 @@ from swarm.config import PeerConfig, RunConfig
 from swarm.host.hardware.device import limit_device_memory
 from swarm.host.hardware.malloc import keep_freed_memory, return_freed_memory
 from swarm.host.hardware.retention import MINIMAL_RETENTION
+from swarm.host.store.last_plan import limits_before_upgrade
 from swarm.host.store.run_store import RunStore
 from swarm.network.wire.records import Status
 from swarm.placement.placement_snapshot import NO_STAGE, PlacedPeer
@@ -46,6 +47,7 @@ def plan_part(
         statuses=statuses,
         peer_id=peer_id,
         previous=previous,
+        previous_limits=None if store is None else limits_before_upgrade(store),
         may_read_text=may_read_text,
         has_own_text=has_own_text,
     )

@@ -19,6 +19,7 @@ from swarm.config.run import PINNED_FORMAT
 from swarm.data.sources.hub_commits import commits_of, current_commits, with_commits
 from swarm.data.text.tokenizer import BYTES
 from swarm.host.hub.hub_answer import find_hub_answer
+from swarm.host.presets import is_preset
 from swarm.host.saved_run import saved_runs
 from swarm.host.store.run_store import RunStore
 from swarm.units import is_path
@@ -34,8 +35,7 @@ def _with_data_commits(run: RunConfig, file: Path, home: Path) -> RunConfig:
     if all(source.hub is None or source.commit for source in run.named_sources().values()):
         return run
     stored = [one for one in saved_runs(home) if one.name == run.name]
-    settings = load_run(file).run_id
-    if earlier := next((one for one in stored if _pinned_for(home, one) == settings), None):
+    if earlier := _pinned_earlier(run, file, home):
         commits = commits_of(earlier)
         return with_commits(replace(run, format=earlier.format), commits) if commits else run
     if any((one.named_sources(), one.train, one.seed) == (run.named_sources(), run.train, run.seed) for one in stored):
@@ -55,8 +55,9 @@ def _with_model_commits(run: RunConfig, file: Path, home: Path) -> RunConfig:
         run = replace(run, format=max(run.format, PINNED_FORMAT))
     if run.format < PINNED_FORMAT:
         return run
-    revision, tokenizer_revision, settings = run.model.revision, run.tokenizer_revision, load_run(file).run_id
-    if earlier := next((one for one in stored if _pinned_for(home, one) == settings), None):
+    revision = run.model.revision
+    tokenizer_revision = run.tokenizer_revision
+    if earlier := _pinned_earlier(run, file, home):
         revision, tokenizer_revision = earlier.model.revision, earlier.tokenizer_revision
     else:
         if pins_model:
@@ -84,8 +85,21 @@ def _may_be_older_start(stored: RunConfig, run: RunConfig) -> bool:
     return stored.format < PINNED_FORMAT and (stored.train, stored.seed) == (run.train, run.seed)
 
 
-def _pinned_for(home: Path, run: RunConfig) -> str | None:
-    return RunStore.of(home, run.run_id).pinned_for.read_text()
+def _pinned_earlier(run: RunConfig, file: Path, home: Path) -> RunConfig | None:
+    """The stored run whose commits were chosen for this file. The file of a preset changes with each release, so a run
+    of an earlier format is recognized by its settings."""
+    written = load_run(file)
+    is_earlier_preset = is_preset(file) and run.format < written.format
+    for stored in saved_runs(home):
+        pinned_for = RunStore.of(home, stored.run_id).pinned_for.read_text()
+        is_alike = (stored.format, stored.phases, stored.train) == (run.format, run.phases, run.train)
+        if (
+            stored.name == run.name
+            and pinned_for
+            and (pinned_for == written.run_id or (is_earlier_preset and is_alike))
+        ):
+            return stored
+    return None
 
 
 def _commit(kind: str, repository: str, revision: str | None, names: list[str]) -> str | None:

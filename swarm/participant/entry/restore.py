@@ -18,6 +18,7 @@ from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
 from swarm.averaging.state.saved_states import SNAPSHOT_PREFIX
+from swarm.config import RunConfig
 from swarm.events import Warning
 from swarm.host.hardware.stay_awake import stay_awake
 from swarm.host.spool import SCRATCH_PREFIX, DiskSpool
@@ -31,6 +32,7 @@ from swarm.train.storage.left_histories import keep_left_history
 from swarm.train.storage.paused import PausedState
 from swarm.train.storage.saved_files import SavedFiles
 from swarm.train.storage.spare_disk import SpareDisk, spare_budget_bytes
+from swarm.train.storage.state_file import file_bytes
 from swarm.units import format_count
 
 
@@ -65,6 +67,12 @@ class RestoredState:
     """None in `sync` runs, which have neither drift nor inner optimizers"""
 
 
+def _is_source_of_initial_states(run: RunConfig, peer_id: str) -> bool:
+    """Whether the run trains all weights of a model from this peer's folder, which no other peer can read."""
+    is_owner = run.access is not None and run.access.owner == peer_id
+    return is_owner and bool(run.extras_digest) and run.model.source is None and run.model.lora is None
+
+
 def restore_state(
     held: LocalWeights, context: Context, network: Network, store: RunStore, *, spare_disk: int | None
 ) -> RestoredState:
@@ -84,9 +92,13 @@ def restore_state(
         spool.remove(*spool.sizes(prefix))
     checkpoint.remove_unfinished(store.checkpoints)
     context = replace(context, spool=spool, saved=SavedFiles(store, spool))
+    room_bytes = spare_budget_bytes(spare_disk, store.folder)
+    if _is_source_of_initial_states(run, network.peer_id):
+        unheld = (file_bytes(numels[index], num_buffers) for index in numels if index not in held.states)
+        room_bytes = max(room_bytes, sum(unheld))
     disk = SpareDisk(
         store.spares,
-        room_bytes=spare_budget_bytes(spare_disk, store.folder),
+        room_bytes=room_bytes,
         numels=numels,
         num_buffers=num_buffers,
         warn=warn,

@@ -19,7 +19,7 @@ from swarm.averaging.state.global_state import GlobalState, initial_state_from_p
 from swarm.averaging.state.rules import rules_of
 from swarm.averaging.state.vectors import windows
 from swarm.config import SPOKEN_FORMATS, AccessConfig, PeerConfig, RunConfig, load_run
-from swarm.config.gpt_jt import PLAIN_AVERAGING, as_published
+from swarm.config.gpt_jt import PLAIN_AVERAGING, as_in_format_8, as_published
 from swarm.config.reader import load_yaml
 from swarm.data.files.local_files import FilesBelow, LocalFiles, no_such_folder
 from swarm.data.shared.manifest import file_sources
@@ -32,7 +32,7 @@ from swarm.host.home import Home
 from swarm.host.presets import is_preset, run_file
 from swarm.host.saved_run import saved_run, saved_runs
 from swarm.host.store.run_store import RunStore
-from swarm.model.architecture import architecture, check_positions, is_folder
+from swarm.model.architecture import architecture, check_positions, checkpoint_config, is_folder, trains_towers
 from swarm.model.export.provenance import store_provenance
 from swarm.model.fragments import fragments_of
 from swarm.model.initial_weights import is_sliceable
@@ -106,20 +106,23 @@ def choose_run(
     draft = dataclasses.replace(draft, run=with_owner(run, peer_id))
     config, file = dataclasses.replace(config, base=draft.base_folder), run_file(config.run)
     plan, held, others = None, None, list[GlobalState]()
+    is_only_source = draft.weights_from is not None and run.model.lora is None  # of the initial states
 
     def on_other(state: GlobalState) -> None:
         emit(Check("model", f"checked part {state.fragment + 1} of {run.fragments}, which others will hold", 0.0))
-        if plan is None or (config.rendezvous and run.is_private):  # a mailbox takes only whole checkpoints
+        # a mailbox takes only whole checkpoints
+        if plan is None or is_only_source or (config.rendezvous and run.is_private):
             others.append(_copied_to_file(state, home.path))
 
     if stored := _stored_with_same_weights(draft, home, file=file, peer_id=peer_id):
         run = stored
     else:
         cache = BaseCache(home.path, say=lambda text: emit(Check("model", text, 0.0)))
-        plan = _plan_start(draft.run, config, device, peer_id)
         similar = list(_with_same_settings(draft, home, file=file, peer_id=peer_id))
+        earlier = home.run_store(similar[0].run_id) if similar else None
+        plan = _plan_start(draft.run, config, device, peer_id, earlier)
         if plan is not None or is_needed_owner(draft.run, peer_id):
-            check_disk(draft.run, plan, config, home.run_store(similar[0].run_id) if similar else None, emit)
+            check_disk(draft.run, plan, config, earlier, emit)
         if plan is None:
             run = _with_digests(draft.run, _read_digests(draft, range(run.fragments), cache, on_other))
         elif plan.planner.memory_mode.retention.in_files and (
@@ -139,7 +142,7 @@ def choose_run(
     store_provenance(run, draft.weights_from, store)
     remember_hub_revisions(run, file, store)
     _keep_model(run, home, draft.base_folder, held, emit)
-    if others and is_needed_owner(run, peer_id) and not store.has_checkpoints():
+    if others and (is_only_source or is_needed_owner(run, peer_id)) and not store.has_checkpoints():
         states = sorted([*others, *(held.states.values() if held else ())], key=lambda state: state.fragment)
         write_checkpoint(store.checkpoints, Checkpoint(states, notes=NOT_HELD), num_fragments=run.fragments)
     if plan is not None and (kept := kept_base(run, store)):
@@ -147,13 +150,15 @@ def choose_run(
     return RunChoice(run, draft.base_folder, plan, held)
 
 
-def _plan_start(run: RunConfig, config: PeerConfig, device: torch.device, peer_id: str) -> HoldingPlan | None:
-    """None if the starter trains nothing."""
+def _plan_start(
+    run: RunConfig, config: PeerConfig, device: torch.device, peer_id: str, earlier: RunStore | None
+) -> HoldingPlan | None:
+    """None if the starter trains nothing. `earlier` has the run that it resumes if the weights are the same."""
     if config.role != "trainer":
         return None
     has_own_text = bool(file_sources(run)) and not run.share_text
     try:
-        return plan_part(run, config, device, statuses={}, peer_id=peer_id, has_own_text=has_own_text)
+        return plan_part(run, config, device, statuses={}, peer_id=peer_id, store=earlier, has_own_text=has_own_text)
     except DoesNotFit as error:
         if run.share_text or (run.has_common_text and is_needed_owner(run, peer_id)):
             return None
@@ -253,6 +258,8 @@ def _with_stored_format(preset: RunConfig, home: Path, peer_id: str) -> RunConfi
     for stored in saved_runs(home):
         is_own = stored.access in (None, AccessConfig(owner=peer_id))
         earlier = as_published(preset) if stored.averaging == PLAIN_AVERAGING else preset
+        if any(source.fill_rows for source in preset.sources.values()) and not rules_of(stored).fills_task_rows:
+            earlier = as_in_format_8(earlier)
         if is_own and all(getattr(stored, key) == getattr(earlier, key) for key in _KEYS_AS_WRITTEN):
             earlier = dataclasses.replace(earlier, format=stored.format)
             pinned = dataclasses.replace(earlier, tokenizer_revision=stored.tokenizer_revision)
@@ -274,12 +281,6 @@ def complete_run(
     holds: the fragments [first, end) of `part`, or all of them. `on_other` gets the initial states of the rest.
     `cache` is for a frozen base. Raises ConfigError."""
     run, folder = draft.run, draft.weights_from
-    if part not in (None, (0, run.fragments)) and folder is not None and run.model.lora is None:
-        raise ConfigError(
-            "a run from weights in a folder must be started by a peer that holds all of it",
-            why=f"no other peer could read the other fragments' weights from {folder}",
-            do="start it on a machine that fits it whole, without --fragments, or name a model of the hub",
-        )
     others = [index for index in range(run.fragments) if part is not None and index not in range(*part)]
     digests = _read_digests(draft, others, cache if folder else None, on_other)  # first, while memory is free
     held = (mode or MemoryMode()).build_model(run, device, part=part, weights_from=folder, cache=cache)
@@ -330,7 +331,11 @@ def as_started_here(run: RunConfig, home: Home, *, file: Path, peer_id: str) -> 
         forms = [dataclasses.replace(form, access=AccessConfig(owner=peer_id)) for form in forms]
     if not rules_of(forms[0]).is_protected:
         return run
-    return _stored_run(home, forms) or dataclasses.replace(forms[0], nonce=run.nonce or secrets.token_hex(8))
+    if stored := _stored_run(home, forms):
+        return stored
+    config = checkpoint_config(run)  # the digests were made with the towers or without them
+    newest = next(one for one in forms if trains_towers(config, one.format) == trains_towers(config, run.format))
+    return dataclasses.replace(newest, nonce=run.nonce or secrets.token_hex(8))
 
 
 def _stored_run(home: Home, forms: Sequence[RunConfig]) -> RunConfig | None:

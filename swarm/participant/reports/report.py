@@ -14,6 +14,7 @@ from swarm.averaging.methods import method_of
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.traffic import DailyTraffic, daily_round_bytes
 from swarm.config import RunConfig
+from swarm.config.data import TASK_FORMATS
 from swarm.events import Activity, Contributors, Event, Progress, Warning
 from swarm.network.network import Network
 from swarm.network.wire.keys import friendly_name
@@ -158,9 +159,19 @@ def with_outlook(progress: Progress, statuses: Sequence[Status], run: RunConfig,
         tokens_per_s=0.0 if is_stuck else progress.tokens_per_s,
         trained_tokens=trained,
         total_tokens=total,
+        phase=describe_phase(run, trained),
         seconds_left=round(max(0, total - trained) / progress_per_s, 1) if speed else None,
         memory_bytes=psutil.Process().memory_info().rss,
     )
+
+
+def describe_phase(run: RunConfig, tokens: int) -> str:
+    if len(run.phases) < 2:
+        return ""
+    number = run.phase_at(tokens)
+    phase = run.all_phases()[number]
+    has_tasks = any(run.named_sources()[name].format in TASK_FORMATS for name in phase.mixture)
+    return f"phase {number + 1} of {len(run.phases)}: {'tasks' if has_tasks else phase.objective}"
 
 
 class DataParallelTraffic:

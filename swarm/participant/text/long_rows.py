@@ -60,7 +60,8 @@ def plan_long_rows(plan: HoldingPlan, longest: int, plan_run: Callable[[RunConfi
         with contextlib.suppress(ConfigError, DoesNotFit):
             longer = plan_run(replace(run, train=replace(run.train, sequence_length=length)))
             is_free = longer.planner.memory_mode == plan.planner.memory_mode
-            if longer.fragment_span == plan.fragment_span and (is_free or longest > plan.longest_row):
+            fits = longer.fragment_span == plan.fragment_span and longer.memory_plan.fits
+            if fits and (is_free or longest > plan.longest_row):
                 return longer
         length = int(length / LENGTH_MARGIN)
     return plan

@@ -202,7 +202,8 @@ class RunEnding(PeerEffects):
                 Warning(
                     f"this peer is behind: it has the model after {agreement.result.tokens:,} tokens, and the run"
                     f" was stopped at about {agreement.stopped_tokens:,}. To get the newer model, run"
-                    f" `{self._command()}` again while a friend runs theirs with --stay"
+                    f" `{self._command()}` again while a friend runs theirs with --stay. To accept this one, use"
+                    f" `{start_words('run')} stop{home_option(self._home)}` again"
                 )
             )
 
@@ -255,7 +256,8 @@ class RunEnding(PeerEffects):
         return [lacks, f"To hand it over, run `{self._command()}` while their peer is running."]
 
     def _summary(self, notes: list[str], card: Scorecard | None = None) -> Complete:
-        from swarm.participant.result.whole_base import missing_base_fragments  # imports torch
+        from swarm.inference.runtimes.gguf_export import ollama_options  # imports torch
+        from swarm.participant.result.whole_base import missing_base_fragments
 
         peer = self._peer
         network = peer.network
@@ -267,7 +269,16 @@ class RunEnding(PeerEffects):
         if is_whole and missing_base_fragments(peer.entry):
             notes = [*notes, "This peer lacks a part of the frozen base: export with --adapter or --base FOLDER."]
         notes = [*notes, *self._late_texts.notes()]
-        return ending_of(peer.run, self._home, tokens=tokens, swarm=maddrs, stays=stays, notes=notes, scorecard=card)
+        return ending_of(
+            peer.run,
+            self._home,
+            tokens=tokens,
+            swarm=maddrs,
+            stays=stays,
+            notes=notes,
+            scorecard=card,
+            ollama_options=ollama_options(peer.run, peer.entry.base_folder),
+        )
 
     def _command(self) -> str:
         return start_words("peer") + home_option(self._home)

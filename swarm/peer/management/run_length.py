@@ -6,6 +6,7 @@ import math
 
 from swarm.averaging.state.control import Changes
 from swarm.averaging.state.finality import total_tokens
+from swarm.averaging.state.rules import rules_of
 from swarm.config import RunConfig
 from swarm.errors import ConfigError
 
@@ -28,11 +29,20 @@ def check_length(run: RunConfig, changes: Changes, length: int, *, tokens: int) 
 
 
 def decayed_length(run: RunConfig, changes: Changes, *, tokens: int) -> int:
-    """The length at which the run ends after a short decay of its learning rate. Raises ConfigError if it cannot."""
+    """The length at which the run ends after a short decay of its learning rate. A last phase that has not begun
+    begins now, and has its share of that length. Raises ConfigError if the run cannot decay."""
     length = tokens + max(math.ceil(DECAY_SHARE * tokens), FEWEST_DECAY_ROUNDS * run.averaging.tokens_per_round)
+    if rules_of(run).moves_phases and untrained_sources(run, changes, tokens=tokens):
+        length = max(length, tokens * run.train.total_tokens // sum(run.phase_lengths()[:-1]))
     if reason := _reason_against_decay(run, changes, tokens, length):
         raise ConfigError("this run cannot end with a short decay", why=reason, do="let it go on, or leave out --decay")
     return length
+
+
+def untrained_sources(run: RunConfig, changes: Changes, *, tokens: int) -> list[str]:
+    """The sources that only phases after `tokens` read."""
+    phases = run.all_phases()[: changes.applied_to(run).phase_at(tokens - 1) + 1]
+    return [name for name in run.sources if not any(name in phase.mixture for phase in phases)]
 
 
 def _reason_against_decay(run: RunConfig, changes: Changes, tokens: int, length: int) -> str:

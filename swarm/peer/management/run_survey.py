@@ -53,6 +53,16 @@ class RunSurvey:
             known.append(progress.swarm_tokens)
         return max(known)
 
+    def certain_tokens(self, store: RunStore, run: RunConfig) -> int:
+        """Tokens that the run's result must have. Unlike `furthest_tokens`, without rounds that a killed peer has lost
+        since its checkpoint, or that a rollback discards."""
+        stored = store.progress(run, is_quick=True)
+        if stored.awaits_rollback:
+            return 0
+        if not (stored.has_weights or self.is_running or store.schedule().rollback_number):
+            return self.furthest_tokens(store, run)
+        return stored.tokens if stored.is_whole else 0
+
 
 def is_running(home: Home, run: RunConfig) -> bool:
     """Whether the home folder's peer is in this run, or is starting and has not named its run yet."""

@@ -26,7 +26,7 @@ def check_variable_applies(key: str, config: PeerConfig) -> None:
     """Raises ConfigError for an option that the start would refuse later, when its source is no longer known."""
     from swarm.new_run.new_model.request import is_new_model  # slow for --help
 
-    if key == "recipe" or (key == "tasks" and not config.recipe):
+    if key == "recipe" or (key in ("tasks", "recipe_form") and not config.recipe):
         raise ConfigError("it needs --recipe on the command line")
     planning = ("size",) if config.recipe else ("duration", "friends", "size")
     if key in planning and not is_new_model(config.model):

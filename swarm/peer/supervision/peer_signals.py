@@ -27,6 +27,11 @@ def finish_with_parent() -> None:
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
 
 
+def _write_stacks(number: int, frame: FrameType | None) -> None:
+    """`faulthandler.register` would read the frames of running threads without the GIL, which can crash a busy peer."""
+    faulthandler.dump_traceback(file=2)
+
+
 class Interrupted(BaseException):
     """Raised by the first signal while the peer joins. Not an Exception, because libraries may suppress those."""
 
@@ -67,7 +72,7 @@ class Stop:
         on_stop_signals(self._on_signal)
         unblock_stops()  # they are blocked while a peer goes into a pause
         for number in STACK_SIGNALS:
-            faulthandler.register(number, file=2)  # works even when Python hangs
+            signal.signal(number, _write_stacks)
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         now = time.monotonic()

@@ -17,7 +17,7 @@ from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.timeouts import wait_for
 from swarm.testing.faults.loop import Process, StepLoop
 from swarm.testing.faults.network import Link, Network
-from swarm.testing.faults.uplink import Body
+from swarm.testing.faults.uplink import METADATA_METHODS, Body
 
 Answer = tuple[dict[str, Any], bytes]
 
@@ -93,7 +93,8 @@ class Endpoint:
             elif len(answer[1]) > max_answer:
                 waiting.set_exception(BadMessage("an answer that is too long"))
             else:
-                self.bytes_received += len(answer[1])
+                if method not in METADATA_METHODS:  # these are not scaled, and would outweigh the tensors
+                    self.bytes_received += len(answer[1])
                 waiting.set_result(answer)
 
         uplink = network.uplinks.get(peer_id)

@@ -38,21 +38,18 @@ from swarm.averaging.state.contribution import (
     EstimatedContribution,
     KeptShares,
     OfferedContribution,
-    SentContribution,
 )
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.ledger import Ledger
 from swarm.averaging.state.rules import rules_of
 from swarm.averaging.state.vectors import Vector
-from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
+from swarm.codec.quantise import BLOCK_VALUES
 from swarm.testing.faults.harm import Age, Broken, HarmChecker, check_move
 from swarm.testing.faults.loop import START_S
 from swarm.testing.faults.peer import STEP, Peer
 
 CLOSE = STEP / 3
-"""weights may be off by what rounding and 8-bit feedback lose, but by no inner step"""
-FEEDBACK_ERROR = 1 / 14 / 254
-"""of a contribution's largest value: 4 bits lose up to a 14th, which is kept in 8 bits. It adds up over the commits"""
+"""weights may be off by what rounding loses, but by no inner step"""
 
 
 @dataclass
@@ -145,10 +142,8 @@ class InvariantChecker:
             self.say(peer, f"offers {contribution.tokens} to {proposal_id[:6]} for version {version}")
             return contribution
 
-        def noted_sent(
-            proposal_id: str, decode_sent: Callable[[], Vector], quantisation_error: QuantisedVector | None
-        ) -> None:
-            mark_sent(proposal_id, decode_sent, quantisation_error)
+        def noted_sent(proposal_id: str, decode_sent: Callable[[], Vector]) -> None:
+            mark_sent(proposal_id, decode_sent)
             offer = self.offers[proposal_id, peer.id]
             offer.contribution = ledger._contributions.get(proposal_id, offer.contribution)
 
@@ -374,7 +369,7 @@ class InvariantChecker:
             data, _, _ = reduce_part(
                 values,
                 tokens,
-                torch.zeros(span.stop - span.start),
+                None,
                 num_fine=0,
                 bits=32,
                 weighting=robust.plain(policy.contribution_shares(tokens, {}, trusted)),
@@ -414,23 +409,15 @@ class InvariantChecker:
     def _check_weights(self, peer: Peer, fragment: int, step: Step | None) -> None:
         """What was learnt = what commits have said of it + what the next contribution would say."""
         held = peer.averager._fragments[fragment]
-        wanted = held.work.pseudo_gradient(held.ledger._merge_base(held.ledger.state))
-        quantised = torch.zeros_like(wanted)  # what reducers hold back is quantised again in the next round
-        if held.ledger._feedback is not None:
-            wanted += held.ledger._feedback.read()
+        wanted = held.ledger.unfinished().drift[:]
         for proposal_id in step.proposals.get(peer.account, ()) if step is not None else ():
             offer = self.offers[proposal_id, peer.id]
-            contribution = offer.contribution
+            wanted += offer.contribution.all_values()[:]
             if offer.held_back is not None:
                 wanted -= offer.held_back
-                quantised += offer.held_back.abs()
-            if isinstance(contribution, SentContribution):
-                wanted += contribution.decode_sent()[:]
-            else:
-                wanted += contribution.all_values()[:]
         learnt = peer.learns[fragment] * peer.steps[fragment]
         off = float((wanted - learnt).abs().max())
-        if off > CLOSE + FEEDBACK_ERROR * float((learnt + quantised).max()):
+        if off > CLOSE:
             raise Broken(
                 f"I2: {peer.process.name} has learnt {float(learnt[0]):.3f} of the first weight; its commits and its "
                 f"drift have {float(wanted[0]):.3f}, and are off by up to {off:.3f} elsewhere"

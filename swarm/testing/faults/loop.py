@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import heapq
+import itertools
 import random
 import weakref
 from collections import deque
@@ -49,6 +50,17 @@ class Step:
 
     def __lt__(self, other: Step) -> bool:
         return False  # timers of the same moment have no order
+
+
+class NumberedTask(asyncio.Task[Any]):
+    """Hashed by its number and not by its address, so that a set of tasks has the same order in every simulation."""
+
+    def __init__(self, number: int, coro: Any, **options: Any) -> None:
+        self._number = number
+        super().__init__(coro, **options)
+
+    def __hash__(self) -> int:
+        return self._number
 
 
 class Process:
@@ -106,6 +118,7 @@ class StepLoop(asyncio.BaseEventLoop):
         super().__init__()
         self._now = START_S
         self._rng = rng
+        self._task_numbers = itertools.count()
         self._due: deque[Step] = deque()
         self._timers: list[tuple[float, Step]] = []
         self.processes: list[Process] = []
@@ -149,7 +162,7 @@ class StepLoop(asyncio.BaseEventLoop):
         return step
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
-        task: asyncio.Task[Any] = asyncio.Task(coro, loop=self, **options)
+        task = NumberedTask(next(self._task_numbers), coro, loop=self, **options)
         self.tasks.add(task)
         if (process := _RUNNING.get()) is not None:
             process.tasks.append(task)

@@ -23,7 +23,7 @@ import torch
 from swarm.averaging.catch_up import replayer
 from swarm.averaging.commits import history
 from swarm.averaging.commits.messages import Commit
-from swarm.averaging.state import contributor_history, outer_step, policy
+from swarm.averaging.state import contributor_history, outer_step, policy, vectors
 from swarm.averaging.state.global_state import GlobalState
 from swarm.codec import compress
 from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
@@ -349,10 +349,12 @@ class Scenario:
         )
 
     async def advance_steadily(self) -> None:
-        """Peers abstain after a fault, which hides rounds that cannot get a majority."""
+        """Peers abstain after a fault, which hides rounds that cannot get a majority. Each fragment has its own goal,
+        since one that has had fewer rounds than another never makes up for them."""
 
-        def versions() -> list[int]:
-            return [state.version for peer in self.alive() for state in peer.averager.states()]
+        def versions(fragment: int) -> list[int]:
+            states = [state for peer in self.alive() for state in peer.averager.states()]
+            return [state.version for state in states if state.fragment == fragment]
 
         abstaining = {(peer, index) for peer in self.alive() for index in peer.holds}
 
@@ -361,11 +363,15 @@ class Scenario:
             return not abstaining
 
         await self.wait(all_have_voted, limit_s=GO_ON_S, what=lambda: "a vote")
-        goal = max(versions()) + self.schedule.steady_versions
+        fragments = range(self.around.run.fragments)
+        goals = [max(versions(fragment)) + self.schedule.steady_versions for fragment in fragments]
+
+        def all_have_advanced() -> bool:
+            is_complete = all(peer.averager.is_complete() for peer in self.alive())
+            return is_complete or all(min(versions(fragment)) >= goals[fragment] for fragment in fragments)
+
         await self.wait(
-            lambda: min(versions()) >= goal or all(peer.averager.is_complete() for peer in self.alive()),
-            limit_s=GO_ON_S,
-            what=lambda: f"version {goal}: {versions()}",
+            all_have_advanced, limit_s=GO_ON_S, what=lambda: f"versions {goals}: {list(map(versions, fragments))}"
         )
 
     async def stop_run(self) -> None:
@@ -480,6 +486,8 @@ def outcome_of(schedule: Schedule, *, notes: bool = False) -> Outcome:
         mock.patch.object(history, "KEPT_COMMITS", schedule.kept_commits),
         mock.patch.object(contributor_history, "MAX_ENTRIES", schedule.kept_contributors),
         mock.patch.object(retention, "MAX_OWN_CONTRIBUTIONS", schedule.kept_commits),
+        # states in files stand for large fragments, whose drift is read while training goes on
+        mock.patch.object(vectors, "SMALL_VALUES", 0 if schedule.in_files else vectors.SMALL_VALUES),
         mock.patch.object(replayer, "SMALL_STATE_CHUNKS", 0 if schedule.homes else replayer.SMALL_STATE_CHUNKS),
         wrong_reducers(),
         shortcuts(),

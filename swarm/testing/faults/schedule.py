@@ -138,7 +138,7 @@ class Schedule:
     upload_s: tuple[float, ...] = ()
     """the time in which each peer's uplink sends one contribution; empty if bytes take no time"""
     steady_versions: int = 0
-    """that must follow after the recovery, once all peers vote again"""
+    """of each fragment, that must follow after the recovery, once all peers vote again"""
     has_owner: bool = False
     ends_with_stop: bool = False
     """the owner stops the run once it has recovered from all faults"""

@@ -23,6 +23,8 @@ PRODUCTS, TILE = {"mm", "addmm", "addmm_", "bmm", ATTENTION, f"{ATTENTION}_backw
 INDEXING = {"index", "_index_put_impl_"}
 SPARSE = {*INDEXING, "gather", "scatter_", "index_select", "index_add_", "nll_loss_forward"}
 """they touch only the indexed part of their first operand"""
+SINGLE_KERNELS = {"copy_", "convolution", "convolution_backward"}
+"""torch would choose among kernels of the real device, which the CPU's build lacks"""
 OVERWRITING = {"copy_", "fill_", "zero_"}
 
 _C: Any = torch._C
@@ -41,7 +43,7 @@ def register_aten() -> None:
         name, _, overload = rest.partition(".")
         if space != "aten" or name == "set_" or _C._dispatch_has_kernel_for_dispatch_key(full_name, key):
             continue
-        is_one_kernel = rest == "copy_" or (name.startswith("_foreach_") and meter.kind != "mps")
+        is_one_kernel = rest in SINGLE_KERNELS or (name.startswith("_foreach_") and meter.kind != "mps")
         if is_one_kernel or _C._dispatch_has_kernel_for_dispatch_key(full_name, "CPU"):
             operator = getattr(getattr(torch.ops.aten, name), overload or "default")
             library.impl(operator, _kernel(operator, name), key)
@@ -99,14 +101,26 @@ def _kernel(operator: Any, name: str, on_cpu: Callable[..., Any] | None = None) 
 
 
 def _compute(operator: Any, name: str, args: list[Any], options: dict[str, Any]) -> Any:
-    """The CPU's kernel. Only CUDA's softmax converts between float16 and fp32 by itself."""
+    """The CPU's kernel. Only CUDA's softmax converts between float16 and fp32, and only its `histc` takes integers."""
     if name in ("_softmax", "_log_softmax") and args[2]:
         return operator(args[0].float(), args[1], False, **options)
     if name.endswith("softmax_backward_data") and args[0].dtype != args[3]:
         return operator(*args[:3], args[0].dtype, **options).to(args[3])
+    if name == "histc" and not args[0].is_floating_point():
+        return operator(args[0].double(), *args[1:], **options).to(args[0].dtype)
+    if name == "quantize_blockwise":
+        return _quantize_blockwise(*args)
     if name in PRODUCTS and "out" not in options and args[0].itemsize == 2:
         return _in_fp32(operator, name, args, options)
     return operator(*args, **options)
+
+
+def _quantize_blockwise(values: torch.Tensor, levels: torch.Tensor, block: int) -> tuple[torch.Tensor, torch.Tensor]:
+    """bitsandbytes takes the nearest level on CUDA, which may be zero. Its kernel for CPUs looks up a coarser table."""
+    blocks = torch.nn.functional.pad(values.flatten().float(), (0, -values.numel() % block)).view(-1, block)
+    scales = blocks.abs().amax(1)
+    relative = (blocks / scales[:, None]).nan_to_num().flatten()[: values.numel()]
+    return torch.bucketize(relative, (levels[1:] + levels[:-1]) / 2).to(torch.uint8).view(values.shape), scales
 
 
 def _in_fp32(operator: Any, name: str, args: list[Any], options: dict[str, Any]) -> Any:

@@ -17,6 +17,8 @@ from swarm.testing.gpu.launch import StandIn
 from swarm.testing.gpu.meter import meter
 
 NAME = "Stand-in GPU"
+MEMORY_BUS = {"memory_clock_rate": 9_751_000, "memory_bus_width": 384, "is_integrated": False}
+"""Those of an RTX 3090. transformers chooses the kernel for experts by them"""
 BITSANDBYTES_OPERATORS = ("quantize_blockwise", "dequantize_blockwise", "quantize_4bit", "dequantize_4bit", "gemm_4bit")
 
 _CpuGenerator = torch.Generator
@@ -89,7 +91,7 @@ def _product_seconds(device: torch.device, dtype: torch.dtype, features: int) ->
 
 def _install_card() -> None:
     def properties(device: Any = None) -> SimpleNamespace:
-        return SimpleNamespace(name=NAME, major=meter.capability, minor=5, total_memory=meter.total_bytes)
+        return SimpleNamespace(name=NAME, major=meter.capability, minor=5, total_memory=meter.total_bytes, **MEMORY_BUS)
 
     def memory_info(device: Any = None) -> tuple[int, int]:
         return meter.total_bytes - meter.allocated_bytes, meter.total_bytes

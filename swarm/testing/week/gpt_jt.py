@@ -2,7 +2,7 @@
 
 Two join late, one sleeps for eight hours, one loses its line for 35 minutes and one its power for ten, and the owner
 rolls back once. Two of the 28 fragments stand for all, so the day, the absences and the steps are 14 times shorter.
-The protocol's timeouts are not shortened, and the states are in memory.
+The protocol's timeouts are not shortened. The states are in files, as with 32 GB of main memory.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def play_gpt_jt_day(seed: int) -> DayOutcome:
         sources={name: replace(source, commit="0" * 40) for name, source in run.sources.items()},
         averaging=replace(run.averaging, max_round_s=run.averaging.max_round_s / SPEED_UP),
     )
-    size = ModelSize(4096, 16384, 28, SPEED_UP * TOKENS_PER_S, main_bytes=64 * 10**9, scale=8192)
+    size = ModelSize(4096, 16384, 28, SPEED_UP * TOKENS_PER_S, main_bytes=32 * 10**9, scale=8192)
     story = partial(_day, rng=random.Random(f"day {seed}"))
     return play(story, RealRun(size, run, values, BUFFERED_FILE_RETENTION), seed=seed, join="open")
 

@@ -9,7 +9,7 @@ import contextlib
 import functools
 import json
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -18,14 +18,17 @@ from unittest import mock
 import numpy as np
 import torch
 
-from swarm.averaging.commits import result_fetcher
+from swarm.averaging.commits import context, result_fetcher, result_log
 from swarm.averaging.round import part_checks
-from swarm.averaging.state import global_state, policy, trainer_count
+from swarm.averaging.state import global_state, policy, trainer_count, vectors
+from swarm.averaging.state.control import ControlState
 from swarm.cli.start import start_config
 from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES
+from swarm.codec.seekable import PartShape, WirePart
 from swarm.config import RunConfig
 from swarm.forecast.needs import MachineMemory, costs_of, fewest_machines
+from swarm.host.blobs import Blob
 from swarm.host.hardware.retention import Retention
 from swarm.new_run.from_model import run_from_model
 from swarm.train.holding.memory_planner import planner_of
@@ -34,12 +37,14 @@ GPU_BYTES = 24 * 10**9
 RUN_GPU_S = 2_400_000
 """A run takes four GPUs a week"""
 SCALED_CONSTANTS = (
+    (context, "ROUND_BUFFER_BYTES"),
     (global_state, "STATE_CHUNK_BYTES"),
     (policy, "MIN_PART_BLOCKS"),
     (policy, "MAX_PART_BLOCKS"),
     (result_fetcher, "SLOW_BYTES_PER_S"),
     (part_checks, "SLOWEST_BYTES_PER_S"),
     (trainer_count, "FEWEST_ROUND_BYTES"),
+    (vectors, "SMALL_VALUES"),
 )
 
 
@@ -109,24 +114,27 @@ def scaled(scale: int) -> Iterator[None]:
     def scaled_deadline_s(recent_s: Sequence[float], *, bytes_each: int, **options: float) -> float:
         return deadline_s(recent_s, bytes_each=scale * bytes_each, **options)
 
-    chunk_hashes = vars(global_state.GlobalState)["chunk_hashes"]
-    hash_chunks = chunk_hashes.func
+    hash_chunks = global_state.hash_chunks
     hashed: dict[object, bytes] = {}
 
-    def hash_once(state: global_state.GlobalState) -> bytes:
+    def hash_once(data: memoryview, control: ControlState) -> bytes:
         """All peers hash the same thousands of tiny chunks."""
-        key = state.control.chunk_hash, *(hash(one[:].numpy().tobytes()) for one in state.vectors)
+        key = control.chunk_hash, hash(bytes(data))
         if key not in hashed:
-            hashed[key] = hash_chunks(state)
+            hashed[key] = hash_chunks(data, control)
         return hashed[key]
 
     changes: list[tuple[Any, str, Any]] = [
         *((module, name, max(1, getattr(module, name) // scale)) for module, name in SCALED_CONSTANTS),
-        (chunk_hashes, "func", hash_once),
+        (global_state, "hash_chunks", hash_once),
         (policy, "deadline_s", scaled_deadline_s),
         (compress, "compress_values", _encode),
         (compress, "compress_and_subtract", functools.partial(_encode, subtracts=True)),
         (compress, "decompress_values", _decode),
+        (WirePart, "open", lambda part: _SignPart(_to_stored(part.wire, part.shape))),
+        (WirePart, "check", lambda part: None),
+        (result_fetcher, "to_seekable", _to_stored),
+        (result_log, "SeekablePart", _SignPart),
     ]
     with contextlib.ExitStack() as stack:
         for change in changes:
@@ -144,8 +152,34 @@ def _encode(values: torch.Tensor, num_fine: int, bits: int, *, subtracts: bool =
     return data.ljust(compress.usual_bytes(0, len(array) // BLOCK_VALUES, bits))
 
 
-def _decode(data: bytes, num_blocks: int, num_fine: int, bits: int, *, out: torch.Tensor | None = None) -> torch.Tensor:
+def _decode(data: bytes, num_blocks: int, num_fine: int, bits: int) -> torch.Tensor:
     magnitude = np.frombuffer(data, np.float32, 1)[0]
     signs = np.unpackbits(np.frombuffer(data, np.uint8, num_blocks * BLOCK_VALUES // 8, offset=4))
-    values = torch.from_numpy(magnitude - 2 * magnitude * signs)
-    return values if out is None else out.copy_(values)
+    return torch.from_numpy(magnitude - 2 * magnitude * signs)
+
+
+def _to_stored(wire: Blob, shape: PartShape) -> bytes:
+    return shape.num_blocks.to_bytes(2, "little") + wire[:]
+
+
+class _SignPart:
+    """Reads what `_to_stored` has returned, in the place of the parts of codec/seekable.py."""
+
+    def __init__(self, stored: Blob) -> None:
+        self.shape = PartShape(int.from_bytes(stored[:2], "little"), 0, 1)
+        self._stored = stored
+
+    def open(self) -> _SignPart:
+        return self
+
+    def stored(self, keep: Callable[[Blob], Blob]) -> _SignPart:
+        return _SignPart(keep(self._stored))
+
+    def to_wire(self) -> bytes:
+        return self._stored[2:]
+
+    def decode(self, start: int, end: int) -> torch.Tensor:
+        return _decode(self.to_wire(), *self.shape)[start:end]
+
+    def peaks(self) -> torch.Tensor:
+        return torch.full((self.shape.num_blocks,), float(np.frombuffer(self.to_wire(), np.float32, 1)[0]))

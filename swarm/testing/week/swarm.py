@@ -7,7 +7,8 @@ import gc
 import math
 import random
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import Any, TypeVar, cast
 from unittest import mock
@@ -15,14 +16,20 @@ from unittest import mock
 import torch
 
 from swarm.averaging import scheduler
+from swarm.averaging.commits.apply import Applier
+from swarm.averaging.commits.messages import Commit
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.common_versions import MOST_INTERVALS
+from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
 from swarm.codec.quantise import BLOCK_VALUES
 from swarm.config import AccessConfig
 from swarm.errors import StateError
 from swarm.events import Event, Round, Warning
+from swarm.forecast.round_time import round_time
+from swarm.forecast.topology import Line, LineTopology
 from swarm.host.hardware.retention import Retention
+from swarm.host.hardware.write_budget import MAX_APPENDED_ROUNDS
 from swarm.model.specs import FragmentSpec, TensorSpec
 from swarm.network.discovery.peer_directory import PeerDirectory
 from swarm.network.wire.keys import Keypair
@@ -107,6 +114,7 @@ class Friend(peer.Peer):
             self.kill()
             return
         self.averager.start()
+        self._spawn(self._save_long_chains_forever())
         while True:
             while not self._is_training():
                 await asyncio.sleep(TICK_S)
@@ -115,6 +123,18 @@ class Friend(peer.Peer):
             self.training_s += self._every_s
             for index in self.holds:
                 self._train(index)
+
+    async def _save_long_chains_forever(self) -> None:
+        """As train/storage/autosave.py does with states in files."""
+        while self.swarm.retention.in_files:
+            await asyncio.sleep(MINUTE)
+            if any(_appended_rounds(state) >= MAX_APPENDED_ROUNDS for state in self.averager.states()):
+                self._save_and_count()
+
+    def _save_and_count(self, states: Sequence[GlobalState] = ()) -> None:
+        self.save(states)
+        size = sum(state.num_bytes for state in self.averager.states())
+        self.disk.spool.written["checkpoint"] += self.swarm.real.size.scale * size
 
     def _train(self, fragment: int) -> None:
         weights = self._weights[fragment]
@@ -153,9 +173,7 @@ class Friend(peer.Peer):
                 common.on_saved(seconds)
                 await self.swarm.until(lambda: common.due, MOST_INTERVALS * seconds)
                 if self.averager.is_serving:
-                    self.save(common.due)
-                    size = sum(state.num_bytes for state in self.averager.states())
-                    self.disk.spool.written["checkpoint"] += self.swarm.real.size.scale * size
+                    self._save_and_count(common.due)
 
         self.process.begin(save_forever())
 
@@ -225,7 +243,6 @@ class HomeSwarm:
         scale = real.size.scale
         self.retention = replace(
             real.retention,
-            in_files=False,  # the stand-in codec cannot be read by range
             results_bytes=real.retention.results_bytes // scale,
             own_contribution_values=real.retention.own_contribution_values // scale,
         )
@@ -274,6 +291,32 @@ class HomeSwarm:
         return bool(condition())
 
 
+def _appended_rounds(state: GlobalState) -> int:
+    return 0 if state.source is None else state.source.num_steps
+
+
+def _charged_arithmetic(real: RealRun) -> AbstractContextManager[object]:
+    """Before each outer step, wait for as long as the forecast says that a real round computes without sending."""
+    make_state = Applier._make_state
+    lines = LineTopology((Line("a"), Line("b")))
+    keep = real.retention
+
+    async def make_state_slowly(applier: Applier, base: GlobalState, commit: Commit, *others: Any) -> GlobalState:
+        is_member = applier.context.keypair.peer_id in commit.contributions
+        replays = keep.replays if is_member else 1
+        cost = round_time(
+            lines,
+            round_bytes=0,
+            num_values=real.size.scale * base.weights.numel(),
+            buffers=len(base.buffers),
+            replayed_steps=replays * _appended_rounds(base) if keep.in_files else None,
+        )
+        await asyncio.sleep(cost.arithmetic_s)
+        return await make_state(applier, base, commit, *others)
+
+    return mock.patch.object(Applier, "_make_state", make_state_slowly)
+
+
 def play(story: Callable[[HomeSwarm], Awaitable[T]], real: RealRun, *, seed: int = 0, join: str = "invite") -> T:
     """Returns the result of `story`, which adds the friends. Raises AssertionError if a task of a peer has failed."""
     results = []
@@ -281,10 +324,10 @@ def play(story: Callable[[HomeSwarm], Awaitable[T]], real: RealRun, *, seed: int
     async def scenario(clock: loop.StepLoop) -> None:
         results.append(await story(HomeSwarm(clock, real, seed, join=join)))
 
-    random.seed(seed)  # the scheduler draws the delays of its retries
     with (
         shortcuts(),
         scaled(real.size.scale),
+        _charged_arithmetic(real),
         mock.patch.object(scheduler, "TICK_S", TICK_S),
         mock.patch.object(peer, "HEARTBEAT_S", HEARTBEAT_S),
     ):

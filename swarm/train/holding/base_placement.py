@@ -14,7 +14,7 @@ from swarm.host.hardware.memory import StreamedBytes
 from swarm.model.adapters.linear import FrozenLayer, LoraLinear
 from swarm.model.base import cpu_panels, streaming
 from swarm.model.base.tables import compact_weights
-from swarm.model.chunked_loss import has_chunked_loss
+from swarm.model.chunked_loss import has_chunked_loss, is_capped
 from swarm.model.compute.sliced_head import SLICE_ROWS, is_frozen_head
 from swarm.model.fragments import find_blocks
 from swarm.model.frozen_matrix import Matrix, plain_matrix, values_of
@@ -112,5 +112,6 @@ def _for_panels(model: Any) -> Iterator[tuple[Matrix, int | None]]:
         if isinstance(layer, LoraLinear) and cpu_panels.gains_from_panels(layer.matrix.shape):
             yield layer.matrix, None
     lm_head = model.get_output_embeddings()
-    if has_chunked_loss(model) and is_frozen_head(lm_head) and cpu_panels.gains_from_panels(lm_head.weight.shape):
+    is_sliced = has_chunked_loss(model) and not is_capped(model) and is_frozen_head(lm_head)
+    if is_sliced and cpu_panels.gains_from_panels(lm_head.weight.shape):
         yield plain_matrix(lm_head.weight), SLICE_ROWS

@@ -1,19 +1,23 @@
-"""Measures the memory that one block takes for a sequence, by running its forward and backward on the meta device.
+"""Measures the memory that a block takes for a sequence, by running each kind of block on the meta device.
 
-That takes no memory and a fraction of a second, and works for any family whose control flow does not depend on values.
-The sequence has a prime number of tokens, so the size of a tensor tells whether it grows with the tokens, with their
-square, or not at all. The last kind, such as gradients and copies of weights, is planned separately
-(host/hardware/memory.py).
+That takes no memory and little time, and works for any block whose shapes do not depend on values, and for routed
+experts. The sequence has a prime number of tokens, so the size of a tensor tells whether it grows with the tokens, with
+their square, or not at all. The last kind, such as gradients and copies of weights, is planned separately
+(host/hardware/memory.py). Recurrent layers also allocate tensors for each chunk of a sequence. These are told from
+weights by a prime number of rows.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
+import itertools
 import logging
 import math
 import weakref
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -28,11 +32,15 @@ from swarm.model.compute.grouped_attention import repeat_heads
 from swarm.model.compute.segment_attention import takes_positions
 from swarm.model.fragments import find_blocks
 from swarm.model.lora import is_adapted
+from swarm.model.segment_support import longest_packed_row
+from swarm.model.structure import structure_of
 
 HALF_FUNCTIONS = {"linear", "matmul", "__matmul__", "bmm", "baddbmm", "addmm", "scaled_dot_product_attention"}
 FP32_FUNCTIONS = {"layer_norm", "softmax", "pow", "rsqrt"}
 """the part of CUDA's autocast rules that transformers' blocks use"""
-SHORTEST_PRIME = 11
+SMALLEST_PRIME = 11
+RECURRENT_TOKENS = 64
+"""A recurrent layer loops over its sequence, so it is measured on one of little more than this, or on a few chunks"""
 
 log = logging.getLogger(__name__)
 
@@ -57,9 +65,13 @@ class BlockMeter:
         self._model = skeleton
         self._known: dict[BlockSetting, BlockBytes | None] = {}
 
+    @property
+    def pads_to_chunks(self) -> bool:
+        """Then no estimate from the number of tokens is an upper bound."""
+        return longest_packed_row(self._model) == 0 and structure_of(self._model).chunk_tokens > 1
+
     def measure(self, setting: BlockSetting) -> BlockBytes | None:
-        """None if the blocks differ from each other or do not run on the meta device, as with routed experts, and with
-        families whose rows are unpacked (model/support/unpacking.py)."""
+        """The most that any kind of block takes. None if one does not run on the meta device."""
         if setting not in self._known:
             try:
                 self._known[setting] = self._measure(setting)
@@ -68,92 +80,176 @@ class BlockMeter:
                 self._known[setting] = None
         return self._known[setting]
 
-    def _measure(self, setting: BlockSetting) -> BlockBytes | None:
+    def _measure(self, setting: BlockSetting) -> BlockBytes:
         model, config = self._model, self._model.config.get_text_config()
-        blocks = model.get_submodule(find_blocks(model)[0])
-        shapes = {tuple(parameter.shape for parameter in block.parameters()) for block in blocks}
-        length = _prime_length(setting.sequence_length, blocks[0])
-        if len(shapes) > 1 or length is None:
-            return None
+        longest = longest_packed_row(model)
+        is_unpacked = setting.is_packed and longest is not None and longest < setting.sequence_length
         has_window = (getattr(config, "sliding_window", None) or math.inf) <= setting.sequence_length
-        masks = [torch.float32] * setting.is_packed + [torch.bool] * has_window
-        cases: list[torch.dtype | None] = [*masks] or [None]
-        found = [_trace(model, blocks[0], setting, length, mask) for mask in cases]
-        return BlockBytes(max(one.kept for one in found), max(one.peak for one in found))
+        masks: list[torch.dtype | None] = [torch.float32] if setting.is_packed and longest != 0 else []
+        if has_window:
+            masks.append(torch.bool)
+        found = [one for mask in masks or [None] for one in _trace(model, setting, mask)]
+        kept = max(one.kept for one in found)
+        peak = max(one.peak for one in found)
+        # beside the graphs of unpacked rows, their shortest texts are recomputed (model/support/unpacking.py)
+        return BlockBytes(kept, kept + peak if is_unpacked else peak)
 
 
-def _prime_length(length: int, block: nn.Module) -> int | None:
-    """The largest prime up to `length` that divides no dimension of the block's weights."""
-    sizes = {size for tensor in (*block.parameters(), *block.buffers()) for size in tensor.shape}
-    for number in range(length, SHORTEST_PRIME - 1, -1):
-        if all(number % other for other in range(2, math.isqrt(number) + 1)) and all(size % number for size in sizes):
-            return number
-    return None
+def _one_of_each_kind(model: Any) -> list[nn.Module]:
+    """Flags count too, such as that of a block which passes its keys and values on to later ones."""
+    blocks = model.get_submodule(find_blocks(model)[0])
+    types = getattr(model.config.get_text_config(), "layer_types", None) or [""] * len(blocks)
+    kinds: dict[object, nn.Module] = {}
+    for layer_type, block in zip(types, blocks, strict=False):
+        shapes = tuple(tensor.shape for tensor in (*block.parameters(), *block.buffers()))
+        flags = tuple(value for one in block.modules() for value in vars(one).values() if isinstance(value, bool))
+        kinds.setdefault((layer_type, shapes, flags), block)
+    return list(kinds.values())
 
 
-class _BlockDone(Exception):
-    """Ends the model's forward pass after the first block."""
+class _Batch(NamedTuple):
+    """The batch on which blocks are measured."""
+
+    rows: int
+    length: int
+    prime: int
+    """a factor of `length`"""
+    ratio: float
+    """of the real length to `length`"""
+
+    def row_bytes(self, num_bytes: int) -> int:
+        """What a storage of this size would take for one row of the real length."""
+        if num_bytes % (self.rows if self.rows > 1 else self.prime):
+            return 0
+        power = 1 if num_bytes % self.prime**2 else 2
+        return math.ceil(num_bytes / self.rows * self.ratio**power)
 
 
-def _trace(model: Any, block: nn.Module, setting: BlockSetting, length: int, mask: torch.dtype | None) -> BlockBytes:
-    dtype, body = torch.bfloat16 if setting.uses_bf16 else torch.float32, model.base_model
-    stays_fp32 = is_adapted(model)
-    weights = {
-        name: weight.detach().to(dtype).requires_grad_(weight.requires_grad)
-        for name, weight in body.named_parameters()
-        if setting.uses_bf16 and not (stays_fp32 and weight.requires_grad)
-    }
+def _batch_for(model: Any, blocks: list[nn.Module], length: int) -> _Batch:
+    tensors = (tensor for block in blocks for tensor in (*block.parameters(), *block.buffers()))
+    sizes = {size for tensor in tensors for size in tensor.shape if size}
+    if longest_packed_row(model) != 0:
+        prime = _first_prime(itertools.chain(range(length, SMALLEST_PRIME, -1), itertools.count(SMALLEST_PRIME)), sizes)
+        return _Batch(1, prime, prime, length / prime)
+    chunk = structure_of(model).chunk_tokens
+    chunks = math.ceil(length / chunk)
+    prime = _first_prime(itertools.count(max(SMALLEST_PRIME, RECURRENT_TOKENS // chunk)), sizes)
+    rows = _first_prime(itertools.count(SMALLEST_PRIME), sizes | {prime, length, chunk})
+    return _Batch(rows, length, prime, 1.0) if chunks <= prime else _Batch(rows, prime * chunk, prime, chunks / prime)
+
+
+def _first_prime(numbers: Iterable[int], sizes: set[int]) -> int:
+    """The first prime that divides none of the sizes."""
+    primes = (number for number in numbers if all(number % other for other in range(2, math.isqrt(number) + 1)))
+    return next(prime for prime in primes if all(size % prime for size in sizes))
+
+
+class _Call(NamedTuple):
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+
+
+class _CallsDone(Exception):
+    """Ends the model's forward pass at the last block of interest."""
+
+
+def _trace(model: Any, setting: BlockSetting, mask: torch.dtype | None) -> list[BlockBytes]:
+    dtype = torch.bfloat16 if setting.uses_bf16 else torch.float32
+    blocks = _one_of_each_kind(model)
+    batch = _batch_for(model, blocks, setting.sequence_length)
+    rows, length = batch.rows, batch.length
     width = model.get_input_embeddings().weight.shape[1]
-    hidden = torch.empty(1, length, width, dtype=dtype, device="meta", requires_grad=True)
-    scores = torch.empty(1, 1, length, length, dtype=torch.bool if mask == torch.bool else dtype, device="meta")
-    inputs = {"inputs_embeds": hidden, "attention_mask": scores, "use_cache": False}
+    inputs = {"inputs_embeds": torch.empty(rows, length, width, dtype=dtype, device="meta"), "use_cache": False}
+    if getattr(model.config.get_text_config(), "hidden_size_per_layer_input", 0):  # its blocks read the token ids
+        inputs = {"input_ids": torch.empty(rows, length, dtype=torch.long, device="meta"), "use_cache": False}
     if takes_positions(model):  # some models would derive them from the mask
         inputs["position_ids"] = torch.arange(length, device="meta")[None]
-    memory, outputs = _Allocations(length, setting.sequence_length / length), []
+    # without a mask, most models would read values. So it is removed only from the calls of the blocks
+    scores = torch.empty(rows, 1, length, length, dtype=torch.bool if mask == torch.bool else dtype, device="meta")
+    drops_mask = mask is None and model.config._attn_implementation == "sdpa"
 
-    def begin(_: nn.Module, args: Any, kwargs: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
-        memory.is_counting = True
-        # without a mask the model would read values, so it is removed only here
-        is_dropped = mask is None and "attention_mask" in kwargs and model.config._attn_implementation == "sdpa"
-        return args, {**kwargs, "attention_mask": None} if is_dropped else kwargs
+    def measure_all(attention_mask: torch.Tensor | None) -> list[BlockBytes]:
+        calls = _calls_of(blocks, model, setting, {**inputs, "attention_mask": attention_mask})
+        for call in calls.values():
+            if drops_mask and "attention_mask" in call.kwargs:
+                call.kwargs["attention_mask"] = None
+        return [_measure_call(model, block, calls[block], setting, batch) for block in blocks]
 
-    def end(_: nn.Module, __: Any, output: Any) -> None:
-        outputs.append(output[0] if isinstance(output, tuple) else output)
-        raise _BlockDone
+    try:
+        return measure_all(scores)
+    except Exception:  # some models take no such mask
+        return measure_all(None)
 
-    with (
-        block.register_forward_pre_hook(begin, with_kwargs=True),
-        block.register_forward_hook(end),
-        torch.enable_grad(),
-        memory,
-    ):
-        autocast = torch.autocast("cpu", torch.bfloat16, enabled=setting.autocast)
-        with contextlib.suppress(_BlockDone), autocast, _DeviceKernels(setting):
-            functional_call(body, weights, (), inputs)
+
+def _calls_of(
+    blocks: list[nn.Module], model: Any, setting: BlockSetting, inputs: dict[str, Any]
+) -> dict[nn.Module, _Call]:
+    """The arguments that the model gives to these blocks. No block is computed."""
+    calls: dict[nn.Module, _Call] = {}
+
+    def record(block: nn.Module, *args: Any, **kwargs: Any) -> torch.Tensor:
+        first = next(iter(calls.values()), _Call(args, kwargs))
+        hidden: torch.Tensor = first.args[0] if first.args else first.kwargs["hidden_states"]
+        calls[block] = _Call((hidden, *args[1:]), {key: kwargs[key] for key in kwargs if key != "hidden_states"})
+        if block is blocks[-1]:
+            raise _CallsDone
+        return hidden
+
+    body = model.base_model
+    with contextlib.ExitStack() as stack, torch.no_grad(), contextlib.suppress(_CallsDone), _on_device(setting):
+        for block in model.get_submodule(find_blocks(model)[0]):
+            vars(block)["forward"] = functools.partial(record, block)
+            stack.callback(vars(block).pop, "forward")
+        functional_call(body, _weights_of(body, model, setting), (), inputs)
+    return calls
+
+
+def _measure_call(model: Any, block: nn.Module, call: _Call, setting: BlockSetting, batch: _Batch) -> BlockBytes:
+    hidden = call.args[0].detach().requires_grad_()
+    weights = dict(block.named_parameters()) | _weights_of(block, model, setting)
+    leaves = [hidden, *(weight for weight in weights.values() if weight.requires_grad)]
+    with torch.enable_grad(), _Allocations(batch) as memory:
+        with _on_device(setting):
+            result = functional_call(block, weights, (hidden, *call.args[1:]), call.kwargs)
+        outputs = result[0] if isinstance(result, tuple) else result
+        del result
         kept = memory.live_bytes
-        torch.autograd.backward(outputs[0], torch.empty_like(outputs[0]))
-    body.zero_grad()
+        torch.autograd.grad(outputs, leaves, torch.empty_like(outputs), allow_unused=True)
     return BlockBytes(kept, memory.peak_bytes)
 
 
-class _Allocations(TorchDispatchMode):
-    """Counts the live storages whose size depends on the tokens, scaled by `ratio` to the real length."""
+def _weights_of(module: nn.Module, model: Any, setting: BlockSetting) -> dict[str, torch.Tensor]:
+    """The weights that are in bfloat16 in this setting. Adapters never are."""
+    stays_fp32 = is_adapted(model)
+    return {
+        name: weight.detach().to(torch.bfloat16).requires_grad_(weight.requires_grad)
+        for name, weight in module.named_parameters()
+        if setting.uses_bf16 and not (stays_fp32 and weight.requires_grad)
+    }
 
-    def __init__(self, length: int, ratio: float) -> None:
+
+@contextlib.contextmanager
+def _on_device(setting: BlockSetting) -> Iterator[None]:
+    with torch.autocast("cpu", torch.bfloat16, enabled=setting.autocast), _DeviceKernels(setting):
+        yield
+
+
+class _Allocations(TorchDispatchMode):
+    """Counts the live storages whose size depends on the tokens, for one row of the real length."""
+
+    def __init__(self, batch: _Batch) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self._length, self._ratio = length, ratio
-        self.is_counting, self.live_bytes, self.peak_bytes = False, 0, 0
+        self._batch = batch
+        self.live_bytes = 0
+        self.peak_bytes = 0
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
-        if self.is_counting:
-            known = _storages((args, kwargs))
-            for key, storage in _storages(result).items():
-                if key not in known and storage.nbytes() % self._length == 0:
-                    power = 1 if storage.nbytes() % self._length**2 else 2
-                    size = math.ceil(storage.nbytes() * self._ratio**power)
-                    self._add(size)
-                    weakref.finalize(storage, self._add, -size)
+        known = _storages((args, kwargs))
+        for key, storage in _storages(result).items():
+            if key not in known and (size := self._batch.row_bytes(storage.nbytes())):
+                self._add(size)
+                weakref.finalize(storage, self._add, -size)
         return result
 
     def _add(self, num_bytes: int) -> None:
@@ -167,7 +263,7 @@ def _storages(values: Any) -> dict[int, torch.UntypedStorage]:
 
 
 class _DeviceKernels(TorchFunctionMode):
-    """Gives meta tensors the autocast and the fused attention of the real device."""
+    """Gives meta tensors the autocast and the fused attention of the real device. All tokens go to the first expert."""
 
     def __init__(self, setting: BlockSetting) -> None:
         super().__init__()
@@ -181,6 +277,10 @@ class _DeviceKernels(TorchFunctionMode):
             args, options = [_cast(one, dtype) for one in args], {key: _cast(options[key], dtype) for key in options}
         if func is functional.scaled_dot_product_attention:
             return self._attention(*args, **options)
+        if name == "_grouped_mm":
+            return args[0] @ args[1][0]
+        if name == "bincount":
+            return functional.pad(torch.tensor([len(args[0])]), (0, options["minlength"] - 1))
         return func(*args, **options)
 
     def _attention(

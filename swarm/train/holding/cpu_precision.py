@@ -21,8 +21,9 @@ from swarm.model.architecture import architecture
 from swarm.model.base.cpu_panels import has_panel_kernel
 from swarm.model.chunked_loss import LARGE_VOCABULARY
 from swarm.model.compute.autocast import set_fast_half_dtype
+from swarm.model.compute.comparison import HALF_TOLERANCE
 from swarm.model.compute.cpu_attention import set_fp32_attention
-from swarm.train.holding.device_check import HALF_TOLERANCE, MIN_SPEEDUP, fastest_mode, training_step_on
+from swarm.train.holding.device_check import MIN_SPEEDUP, fastest_mode, training_step_on
 from swarm.train.holding.held_model import CPU
 from swarm.train.holding.memory_modes import cpu_bf16_slowdown
 

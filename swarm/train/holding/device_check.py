@@ -2,7 +2,8 @@
 
 The precision is the fastest in the products of a linear layer. The check then generates and takes two inner steps with
 a tiny model that has a real vocabulary, on the device and in fp32 on the CPU. This takes a few seconds, and finds
-drivers and builds of torch that fail in an operator or compute something else.
+drivers and builds of torch that fail in an operator or compute something else. What depends on the run's own weights
+is left to precision_check.py.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import hashlib
 import math
 import platform
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -22,6 +23,7 @@ import torch
 
 from swarm.config import DataConfig, LoraConfig, ModelConfig, PeerConfig, RunConfig, TrainConfig
 from swarm.data.base.batch import Batch
+from swarm.data.text.general_text import is_pretrained
 from swarm.errors import ConfigError, one_line
 from swarm.events import Event, Warning
 from swarm.host.hardware import sensors
@@ -32,13 +34,15 @@ from swarm.host.hardware.device import (
     rehearse_on_rocm,
     release_cached_memory,
 )
+from swarm.host.hardware.device_faults import COPY_STREAMS, avoid, fault_of, faults_of
 from swarm.host.hardware.device_timing import TIMED_FEATURES, product_seconds
 from swarm.host.system import IS_WINDOWS
 from swarm.model.compute.autocast import fast_half_dtype, half_autocast, has_bf16_tensor_cores, set_fast_half_dtype
-from swarm.model.compute.comparison import mismatch, relative_error
-from swarm.model.compute.flash_attention import VarlenAttention, disable_varlen_attention, has_varlen_attention
-from swarm.model.compute.segment_attention import segment_mask
+from swarm.model.compute.comparison import HALF_TOLERANCE, mismatch, relative_error
+from swarm.train.holding.feature_checks import check_features, check_varlen_attention
 from swarm.train.holding.memory_modes import MemoryMode, memory_modes
+from swarm.train.holding.precision_check import PrecisionCheck
+from swarm.train.holding.turn_modes import weight_formats
 from swarm.train.optim.muon import orthogonal
 from swarm.train.step.training_step import TrainingStep
 from swarm.version import VERSION
@@ -53,13 +57,22 @@ CHECK_MODEL = {
     "num_key_value_heads": 1,
     "vocab_size": CHECK_VOCABULARY,
 }
-CHECK_TEXTS = ((1, 190, 65), (129, 127))
-"""the lengths of the texts in each row, which cross the tiles of flash attention"""
+TURNS_MODEL = {
+    "model_type": "gptj",
+    "n_embd": 256,
+    "n_head": 1,
+    "n_inner": 256,
+    "rotary_dim": 64,
+    "vocab_size": 1024,
+    "bos_token_id": 0,
+    "eos_token_id": 0,
+}
+"""with the heads of GPT-J-6B, whose size takes other attention kernels"""
 CHECK_RATE = 1e-3
 MUON_SHAPES = ((2, 256, 192), (2, 128, 512))
 """In fp32, wide matrices take another path through the iteration"""
-FP32_TOLERANCE, HALF_TOLERANCE, PROGRESS_TOLERANCE = 1e-3, 0.05, 0.1
-"""relative errors: of the gradient and the logits in each precision, and of what one step takes off the loss"""
+FP32_TOLERANCE, PROGRESS_TOLERANCE = 1e-3, 0.1
+"""relative errors: of the gradient and the logits in fp32, and of what one step takes off the loss"""
 DIRTY_BYTES = (2**16, 2**19, 2**22, 2**25, 2**27)
 """sizes of the blocks that are filled with NaN, to cover the allocators' pools for small and large tensors"""
 MIN_SPEEDUP = 1.2
@@ -77,6 +90,7 @@ class _Case(NamedTuple):
     """the segments of each row"""
     shape: tuple[int, int] = (2, 64)
     streamed_layers: int = 0
+    takes_turns: bool = False
 
 
 CHECK_CASES = (
@@ -84,11 +98,13 @@ CHECK_CASES = (
     _Case(lora=True, texts=((1, 40), (8, 24))),
     # a causal text, short texts and a long prefix, which each take another path through attention
     _Case(lora=True, texts=((1, 2), (-590, 598), *[(60, 64)] * 8, (930, 936)), shape=(1, 2048), streamed_layers=3),
+    _Case(lora=False, texts=((1, 40), (8, 24)), takes_turns=True),
 )
 
 
 class _Outcome(NamedTuple):
     logits: torch.Tensor
+    """empty in turns, which do not generate"""
     gradients: list[torch.Tensor]
     progress: float
     """by how much the first step lowers the loss"""
@@ -102,26 +118,45 @@ class DeviceCheck(NamedTuple):
 
 
 def check_device(device: torch.device, *, weights: str = "auto") -> DeviceCheck:
-    """Compare the device with the CPU in each of the `CHECK_CASES`. `weights`: as in `PeerConfig`."""
+    """Compare the device with the CPU in each of the `CHECK_CASES`. `weights`: as in `PeerConfig`. Features that fail
+    are no problem, since this process does without them from now on (`faults_of`)."""
+    if device.type != "cpu":
+        check_features(device)
     largest = 0.0
     for case in CHECK_CASES:
-        exact = _on_cpu(case)
-        try:
-            mode = fastest_mode(_run_of(case), device, weights=weights)
-            if case.streamed_layers and has_own_memory(device):
-                mode = dataclasses.replace(mode, recompute=True, streamed_layers=case.streamed_layers)
-            found = _outcome(case, device, mode)
-        except Exception as error:  # each driver and operator fails in its own way
-            return DeviceCheck(f"a training step or generation fails: {one_line(error)}")
-        tolerance = HALF_TOLERANCE if mode.autocast or mode.uses_bf16 else FP32_TOLERANCE
-        if difference := mismatch(found.gradients, exact.gradients, tolerance):
-            return DeviceCheck(f"its gradient differs from the CPU's {difference}")
-        if difference := mismatch([found.logits], [exact.logits], tolerance):
-            return DeviceCheck(f"its logits in generation differ from the CPU's {difference}")
-        if not abs(found.progress / exact.progress - 1) <= PROGRESS_TOLERANCE:
-            return DeviceCheck(f"a step lowers the loss by {found.progress:.3g}, on the CPU by {exact.progress:.3g}")
-        largest = max(largest, relative_error(found.gradients, exact.gradients))
+        check = _check_case(case, device, weights)
+        if check.problem and case.takes_turns and has_own_memory(device) and not fault_of(device, COPY_STREAMS):
+            avoid(device, COPY_STREAMS, f"in turns {check.problem}")
+            check = _check_case(case, device, weights)
+        if check.problem:
+            return check
+        largest = max(largest, check.gradient_error)
     return DeviceCheck(_muon_problem(device), largest)
+
+
+def _check_case(case: _Case, device: torch.device, weights: str) -> DeviceCheck:
+    exact = _on_cpu(case)
+    try:
+        mode = fastest_mode(_run_of(case), device, weights=weights)
+        if case.streamed_layers and has_own_memory(device):
+            mode = dataclasses.replace(mode, recompute=True, streamed_layers=case.streamed_layers)
+        if case.takes_turns:
+            mode = dataclasses.replace(
+                weight_formats(mode, PeerConfig(weights=weights), device)[0], offloads_inputs=True
+            )
+        found = _outcome(case, device, mode)
+    except Exception as error:  # each driver and operator fails in its own way
+        return DeviceCheck(f"a training step or generation fails: {one_line(error)}")
+    tolerance = HALF_TOLERANCE if mode.autocast or mode.uses_bf16 else FP32_TOLERANCE
+    if len(found.gradients) != len(exact.gradients):
+        return DeviceCheck("its gradient differs from the CPU's: it is not finite")
+    if difference := mismatch(found.gradients, exact.gradients, tolerance):
+        return DeviceCheck(f"its gradient differs from the CPU's {difference}")
+    if difference := mismatch([found.logits], [exact.logits], tolerance):
+        return DeviceCheck(f"its logits in generation differ from the CPU's {difference}")
+    if not abs(found.progress / exact.progress - 1) <= PROGRESS_TOLERANCE:
+        return DeviceCheck(f"a step lowers the loss by {found.progress:.3g}, on the CPU by {exact.progress:.3g}")
+    return DeviceCheck("", relative_error(found.gradients, exact.gradients))
 
 
 def _muon_problem(device: torch.device) -> str:
@@ -133,28 +168,6 @@ def _muon_problem(device: torch.device) -> str:
         return f"Muon fails: {one_line(error)}"
     difference = mismatch(found, [orthogonal(one) for one in momenta], HALF_TOLERANCE)
     return difference and f"Muon's update differs from the CPU's {difference}"
-
-
-def varlen_problem(device: torch.device) -> str:
-    """Compare `VarlenAttention` and its gradients with the CPU's under a mask. Returns what is wrong, or ""."""
-    mask = segment_mask([[(0, length) for length in row] for row in CHECK_TEXTS])
-    shape = (4, len(CHECK_TEXTS), 2, sum(CHECK_TEXTS[0]), 64)
-    values = torch.randn(shape, generator=torch.Generator().manual_seed(0))
-
-    def outcome(values: torch.Tensor, attend: Callable[..., torch.Tensor]) -> torch.Tensor:
-        inputs = [one.detach().requires_grad_() for one in values[:3]]
-        with torch.enable_grad():
-            result = attend(*inputs)
-        return torch.stack([result.detach(), *torch.autograd.grad(result, inputs, values[3])]).to("cpu", torch.float32)
-
-    exact = outcome(values, functools.partial(torch.nn.functional.scaled_dot_product_attention, attn_mask=mask))
-    try:
-        varlen = VarlenAttention([length for row in CHECK_TEXTS for length in row], device)
-        found = outcome(values.to(device, torch.bfloat16), lambda *inputs: varlen(inputs, {}))
-    except Exception as error:  # each driver fails in its own way
-        return f"it fails: {one_line(error)}"
-    difference = mismatch(found.unbind(), exact.unbind(), HALF_TOLERANCE)
-    return difference and f"it differs from the CPU's result {difference}"
 
 
 def measure_precision(device: torch.device) -> dict[str, float]:
@@ -183,14 +196,22 @@ def training_step_on(run: RunConfig, device: torch.device, mode: MemoryMode) -> 
     """Builds the run's whole model on the device, as a peer in this mode trains it."""
     held = mode.build_model(run, device, with_states=False)
     mode.prepare_model(held.model, device)
-    return TrainingStep(held.stage, held.fragments, run, **mode.step_options(device))
+    step = TrainingStep(held.stage, held.fragments, run, **mode.step_options(device))
+    if run.model.source is not None and is_pretrained(run):
+        precision = PrecisionCheck(run, dataclasses.replace(mode, home=None), device)
+        precision.control(step.compute)
+        precision.check_first_stage(held.stage, mode.base)
+    return step
 
 
 def _run_of(case: _Case) -> RunConfig:
-    config = {**CHECK_MODEL, "num_hidden_layers": case.streamed_layers or 2}
+    if case.takes_turns:
+        config = {**TURNS_MODEL, "n_layer": 2}
+    else:
+        config = {**CHECK_MODEL, "num_hidden_layers": case.streamed_layers or 2}
     model = ModelConfig(config=config, lora=LoraConfig() if case.lora else None)
     train = TrainConfig(sequence_length=case.shape[1], batch_sequences=case.shape[0], ramp_steps=1)
-    return RunConfig("check", model, DataConfig(stdlib=True), fragments=1, train=train)
+    return RunConfig("check", model, DataConfig(stdlib=True), fragments=2 if case.takes_turns else 1, train=train)
 
 
 @functools.cache
@@ -199,17 +220,25 @@ def _on_cpu(case: _Case) -> _Outcome:
 
 
 def _outcome(case: _Case, device: torch.device, mode: MemoryMode) -> _Outcome:
-    tokens = torch.randint(CHECK_VOCABULARY, case.shape, generator=torch.Generator().manual_seed(0))
-    batch = Batch(tokens, None if case.texts is None else (case.texts,) * len(tokens))
     inner = training_step_on(_run_of(case), device, mode)
+    model: Any = inner.stage.model
+    tokens = torch.randint(model.config.vocab_size, case.shape, generator=torch.Generator().manual_seed(0))
+    batch = Batch(tokens, None if case.texts is None else (case.texts,) * len(tokens))
     with torch.no_grad(), half_autocast(device, mode.autocast):
-        logits = _decoded_logits(inner.stage.model, tokens[:, :8].to(device))
+        logits = torch.empty(0) if case.takes_turns else _decoded_logits(model, tokens[:, :8].to(device))
+    gradients: dict[str, torch.Tensor] = {}
+
+    def keep_and_step(complete: Collection[int]) -> None:
+        for index in complete:
+            for name, weight in inner.fragments[index].weights.items():
+                if weight.grad is not None:
+                    gradients[name] = weight.grad.to("cpu", torch.float32, copy=True)
+        inner.fragments.step(CHECK_RATE, complete)
+
     _dirty_memory(device)
-    before = inner.forward_backward(batch)
-    gradients = [parameter.grad for parameter in inner.parameters.values()]
-    copies = [one.to("cpu", torch.float32, copy=True) for one in gradients if one is not None]
-    inner.step(CHECK_RATE)
-    return _Outcome(logits, copies, before - inner.forward_backward(batch))
+    before = inner.run(batch, keep_and_step).loss
+    after = inner.run(batch, lambda complete: None).loss
+    return _Outcome(logits, [gradients[name] for name in sorted(gradients)], before - after)
 
 
 def _decoded_logits(model: Any, tokens: torch.Tensor) -> torch.Tensor:
@@ -248,9 +277,9 @@ def choose_checked_device(
             set_fast_half_dtype(device, None)
             return device, reason, dataclasses.replace(config, weights="fp32")
     if not problem:
-        if has_varlen_attention(device) and (problem := varlen_problem(device)):
-            disable_varlen_attention(device)
-            emit(Warning(f"{name} trains packed rows without flash attention, since {problem}. {REPORT_DEVICE}"))
+        check_varlen_attention(device)
+        for feature, fault in faults_of(device).items():
+            emit(Warning(f"{name} trains without {feature}, since {fault}. {REPORT_DEVICE}"))
         return device, reason, config
     if config.device != "auto":
         raise ConfigError(
@@ -284,7 +313,7 @@ def _problem(device: torch.device, weights: str, home: Path) -> str:
         return crash
     is_measured, problem = _measure_and_check(device, weights)
     half = fast_half_dtype(device)
-    if is_measured and not problem:
+    if is_measured and not problem and not faults_of(device):
         with contextlib.suppress(OSError):  # then the next start checks again
             home.mkdir(0o700, parents=True, exist_ok=True)
             passed.parent.mkdir(parents=True, exist_ok=True)

@@ -10,7 +10,6 @@ from collections import Counter
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-import torch
 from huggingface_hub import constants
 from huggingface_hub.file_download import repo_folder_name
 
@@ -21,8 +20,9 @@ from swarm.config import RunConfig
 from swarm.errors import DiskFull
 from swarm.host.hardware.disk_use import existing_folder, folder_bytes
 from swarm.host.hardware.write_budget import BEST_BYTES, DAILY_BYTES
-from swarm.model.architecture import architecture, is_folder
+from swarm.model.architecture import architecture, checkpoint_config, is_folder
 from swarm.model.fragments import block_of_each, fragments_of
+from swarm.model.quantized_weights import stored_value_bytes
 from swarm.model.skeleton import build_skeleton, skeleton_from_config
 from swarm.train.holding.memory_planner import HoldingPlan
 from swarm.train.storage.disk_plan import plan_disk
@@ -88,14 +88,14 @@ def disk_needs(
 
 
 def _checkpoint_bytes(run: RunConfig, blocks: range) -> int:
-    config = architecture(run)
-    value_bytes = 2 if config.dtype in (torch.bfloat16, torch.float16) else 4
-    model, tied = skeleton_from_config(config)
+    config = checkpoint_config(run)
+    model, tied = skeleton_from_config(architecture(run))
     block_of = block_of_each(model)
-    sizes = {name: one.numel() for name, one in model.named_parameters() if block_of[name] in blocks}
+    held = {name: one for name, one in model.named_parameters() if block_of[name] in blocks}
+    sizes = {name: one.numel() * stored_value_bytes(config, name, one) for name, one in held.items()}
     if tied is not None and sizes.keys() >= set(tied):
         del sizes[tied[0]]
-    return value_bytes * sum(sizes.values())
+    return round(sum(sizes.values()))
 
 
 def without_cached(needs: DiskNeeds, run: RunConfig) -> DiskNeeds:

@@ -22,10 +22,11 @@ import torch
 from swarm.config import PeerConfig, RunConfig
 from swarm.errors import ConfigError
 from swarm.host.hardware.device import has_own_memory
+from swarm.host.hardware.device_faults import fault_of, optimizer_feature
 from swarm.host.hardware.retention import FEWEST_FILE_ROUND_BYTES, FULL_RETENTION, RETENTION_LEVELS, Retention
 from swarm.host.system import thread_seconds
 from swarm.model.adapters.block_cast import cast_adapters_by_block
-from swarm.model.chunked_loss import LINEAR_LM_HEADS, set_chunk_targets
+from swarm.model.chunked_loss import set_chunk_targets
 from swarm.model.compute import split_bf16
 from swarm.model.compute.autocast import fast_half_dtype
 from swarm.model.compute.grouped_attention import fuse_grouped_attention
@@ -33,6 +34,7 @@ from swarm.model.compute.plain_positions import use_plain_positions
 from swarm.model.lora import cast_frozen_parameters, is_adapted, use_kernel_layout
 from swarm.model.model_builder import CausalModel
 from swarm.model.recompute import recompute_blocks
+from swarm.model.structure import structure_of
 from swarm.train.holding.base_placement import add_base_panels
 from swarm.train.holding.held_model import HeldModel, build_held_model, move_weights
 from swarm.train.holding.microbatches import GPU_FORWARD_TOKENS, forward_sizes, microbatch_sequences
@@ -144,7 +146,7 @@ class MemoryMode:
         set_chunk_targets(model, self.chunk_targets)
         if device.type != "cpu":
             fuse_grouped_attention()
-            if model.config.model_type in LINEAR_LM_HEADS:
+            if structure_of(model).obeys_masks:  # then its positions start at 0
                 use_plain_positions(model)
 
     @property
@@ -289,7 +291,8 @@ def _precisions(
 
 
 def precision_problem(device: torch.device, *, halved: bool, bits: int) -> str:
-    problem = eight_bit_problem(device) if bits == 8 else ""
+    problem = fault_of(device, optimizer_feature(splits_weights=halved, bits=bits))
+    problem = problem or (eight_bit_problem(device) if bits == 8 else "")
     return problem or (bfloat16_problem(device) if halved else "")
 
 
@@ -320,13 +323,22 @@ class NextMode:
 
     Recomputation comes first here, unlike in a plan, because a switch to 8-bit moments resets the optimizer."""
 
-    def __init__(self, mode: MemoryMode, model: Callable[[], CausalModel], fragments: FragmentSet) -> None:
-        """`model` returns the model that computes now; that of a stage is replaced when the peer moves."""
+    def __init__(
+        self,
+        mode: MemoryMode,
+        model: Callable[[], CausalModel],
+        fragments: FragmentSet,
+        *,
+        may_offload_inputs: bool = True,
+    ) -> None:
+        """`model` returns the model that computes now; that of a stage is replaced when the peer moves.
+        `may_offload_inputs`: main memory has room for the inputs of layers that take turns."""
         self._mode = mode
         self._model = model
         self._fragments = fragments
         self._recomputed = weakref.WeakSet[CausalModel]()
         self._may_use_eight_bits = mode.may_use_eight_bits
+        self._may_offload_inputs = may_offload_inputs and mode.takes_turns and has_own_memory(fragments.device)
 
     def __call__(self) -> str:
         """Switch, on the training thread, and describe the change. Returns "" if no mode is left."""
@@ -336,7 +348,10 @@ class NextMode:
             set_chunk_targets(model, 0)
             recompute_blocks(model)
             return "activation recomputation"
-        if self._may_use_eight_bits and not eight_bit_problem(model.device):
+        if self._may_offload_inputs and not self._fragments.offloads_inputs:
+            self._fragments.offloads_inputs = True
+            return "the inputs of the layers in main memory"
+        if self._may_use_eight_bits and not precision_problem(model.device, halved=self._mode.uses_bf16, bits=8):
             self._may_use_eight_bits = False
             self._fragments.use_eight_bits()
             return "8-bit moments"

@@ -58,6 +58,7 @@ from swarm.train.holding.microbatches import (
     microbatch_sequences,
     own_in_flight,
 )
+from swarm.train.holding.precision_check import PrecisionCheck
 from swarm.train.optim.matrix_optimizer import matrix_optimizer
 from swarm.units import format_layers
 
@@ -86,6 +87,8 @@ class HoldingPlan:
     """False: there is no memory left for spare copies of other fragments. They never make a stage smaller"""
     overflow: int = 0
     """Further microbatches in flight, of which the peer keeps only the inputs"""
+    precision: PrecisionCheck | None = None
+    """Set once the peer has the run's weights"""
 
     @property
     def slots(self) -> int:
@@ -370,7 +373,7 @@ class MemoryPlanner:
     def _block(self) -> BlockBytes | None:
         mode, work, blocks = self.memory_mode, self.work, sum(size.num_blocks for size in self.sizes)
         bound = work.block_bytes.kept * blocks * self.run.train.batch_sequences
-        if self.block_meter is None or bound < MEASURE_ABOVE_BYTES:
+        if self.block_meter is None or (bound < MEASURE_ABOVE_BYTES and not self.block_meter.pads_to_chunks):
             return None
         return self.block_meter.measure(
             BlockSetting(
@@ -437,7 +440,7 @@ def planner_of(run: RunConfig, *, on_gpu: bool, main_bytes: int, gpu_bytes: int)
 
 def _needs_square_masks(run: RunConfig, skeleton: Any) -> bool:
     has_forks = not run.objective.is_supervised
-    window = longest_packed_row(skeleton.config)
+    window = longest_packed_row(skeleton)
     return has_forks or not avoids_square_masks(skeleton) or (window is not None and window < run.train.sequence_length)
 
 

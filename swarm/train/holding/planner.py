@@ -3,6 +3,9 @@
 Otherwise the choices are the whole model in turns, and a stage where the swarm needs it most (placement/placement.py).
 The peer keeps what it held before. Failing that, it covers the most layers that nobody holds, since no pipeline trains
 without them. Among the remaining choices, it takes the fastest one on its line (speed_forecast.py).
+
+A new version can plan more memory for the same layers. A peer then exceeds its limit rather than give up layers that it
+has held within that limit, since the run would wait for a friend.
 """
 
 from __future__ import annotations
@@ -16,11 +19,15 @@ import torch
 
 from swarm.averaging.traffic import USUAL_UPLOAD_BYTES_PER_S
 from swarm.config import PeerConfig, RunConfig
+from swarm.config.formats import rules_of_format
 from swarm.errors import ConfigError
 from swarm.host.hardware.device import GPU_RESERVE, available_bytes, free_device_bytes, has_own_memory
 from swarm.host.hardware.memory import (
     check_fits,
 )
+from swarm.host.store.last_plan import MemoryLimits
+from swarm.model.architecture import architecture
+from swarm.model.structure import structure_of
 from swarm.network.wire.records import Status
 from swarm.placement.placement import choose_stage
 from swarm.placement.placement_snapshot import (
@@ -35,6 +42,7 @@ from swarm.train.holding.cpu_precision import fastest_cpu_precision
 from swarm.train.holding.memory_planner import DoesNotFit, HoldingPlan, MemoryPlanner, planner_of
 from swarm.train.holding.mode_selector import MemoryModeSelector
 from swarm.train.holding.speed_forecast import MachineSpeed, added_tokens_per_s
+from swarm.units import format_bytes, parse_bytes
 
 
 def plan_holding(
@@ -45,10 +53,12 @@ def plan_holding(
     statuses: Mapping[str, Status],
     peer_id: str,
     previous: StageSpan = NO_STAGE,
+    previous_limits: MemoryLimits | None = None,
     may_read_text: bool = True,
     has_own_text: bool = False,
 ) -> HoldingPlan:
-    """`previous`: as in `choose_stage`. Raises ConfigError if the requested fragments do not fit, and DoesNotFit."""
+    """`previous`: as in `choose_stage`. `previous_limits`: within which an earlier version has held those fragments.
+    Raises ConfigError if the requested fragments do not fit, and DoesNotFit."""
     if device.type == "cpu":
         fastest_cpu_precision(run, config.weights).apply()
     has_stages = any(0 < len(status.held()) < run.fragments for status in statuses.values())
@@ -56,6 +66,8 @@ def plan_holding(
     modes = MemoryModeSelector(base, config, device=device)
     everything = (0, run.fragments)
     _check_max_fragments(run, config)
+    if previous_limits is not None and (grown := _plan_grown(base, config, device, previous, previous_limits)):
+        return grown
     if run.objective.samples_answers:
         return _plan_for_sampling(modes, everything, asked=config.fragment_span)
     if config.fragment_span is not None:
@@ -105,6 +117,36 @@ def _check_max_fragments(run: RunConfig, config: PeerConfig) -> None:
         raise ConfigError(what, why="a peer needs the whole model to learn from rewards", do="leave it out")
 
 
+def _plan_grown(
+    base: MemoryPlanner, config: PeerConfig, device: torch.device, previous: StageSpan, limits: MemoryLimits
+) -> HoldingPlan | None:
+    """The smallest plan for the `previous` fragments, if it exceeds limits that the user has not lowered, and the
+    machine has that much memory free."""
+    if previous == NO_STAGE or config.fragment_span not in (None, previous):
+        return None
+    if len(range(*previous)) > base.max_fragments:
+        return None
+    if _rounded(base.main_bytes) < limits.main_bytes or _rounded(base.gpu_bytes) < limits.gpu_bytes:
+        return None
+    smallest = MemoryModeSelector(base, config, device=device).best(previous, "").memory_plan
+    if smallest.fits:
+        return None
+    free = _planner_here(base.run, replace(config, max_memory=None, max_gpu_memory=None), device)
+    if smallest.main_bytes > free.main_bytes or smallest.gpu_bytes > free.gpu_bytes:
+        return None
+    enough = replace(
+        base, main_bytes=max(base.main_bytes, smallest.main_bytes), gpu_bytes=max(base.gpu_bytes, smallest.gpu_bytes)
+    )
+    plan = MemoryModeSelector(enough, config, device=device).best(previous, "as at its last start")
+    # The table shows the user's limits, which the next start compares with its own.
+    memory_plan = replace(plan.memory_plan, main_limit_bytes=base.main_bytes, gpu_limit_bytes=base.gpu_bytes)
+    return replace(plan, memory_plan=memory_plan)
+
+
+def _rounded(num_bytes: int) -> int:
+    return parse_bytes(format_bytes(num_bytes))
+
+
 def _planner_here(run: RunConfig, config: PeerConfig, device: torch.device) -> MemoryPlanner:
     main_bytes = min(available_bytes(), config.max_memory or available_bytes())
     gpu_limit = config.max_gpu_memory or config.max_memory
@@ -140,17 +182,25 @@ def _choose_plan(
     plans = [] if whole is None else [whole]
     plans += [_plan_stage(modes, planner, snapshot, me, previous) for planner in planners if planner.stage_speeds]
     if not plans:
-        raise DoesNotFit(
-            "this model does not fit",
-            why="not even one fragment of it:\n" + modes.best((0, 1), "").memory_plan.table(),
-            do="use a machine with more memory, allow more (--max-memory), or cut the model into more fragments",
-        )
+        raise _does_not_fit(modes.best((0, 1), ""))
 
     def urgency(plan: HoldingPlan) -> tuple[bool, int]:
         return plan.fragment_span == previous, int(snapshot.gaps(me)[slice(*plan.fragment_span)].sum())
 
     urgent = [plan for plan in plans if urgency(plan) == max(map(urgency, plans))]
     return urgent[0] if len(urgent) == 1 else max(urgent, key=lambda plan: added_tokens_per_s(plan, speed()))
+
+
+def _does_not_fit(first_fragment: HoldingPlan) -> DoesNotFit:
+    run = first_fragment.planner.run
+    structure = structure_of(architecture(run))
+    is_cut_by_format = rules_of_format(run.format).cuts_scaled_inputs or not structure.scales_inputs
+    can_be_cut = structure.has_stages and is_cut_by_format
+    why = "not even one fragment of it" if can_be_cut or run.fragments > 1 else "this run cannot cut it into stages"
+    do = "use a machine with more memory, or allow more (--max-memory)"
+    if can_be_cut and any(size.num_blocks > 1 for size in first_fragment.planner.sizes):
+        do = "use a machine with more memory, allow more (--max-memory), or cut the model into more fragments"
+    return DoesNotFit("this model does not fit", why=f"{why}:\n{first_fragment.memory_plan.table()}", do=do)
 
 
 def _plan_stage(

@@ -1,4 +1,4 @@
-"""Warnings about a new run that is valid, but unlikely to do what its author intends."""
+"""Warnings about a run that is valid, but unlikely to do what its author intends."""
 
 from __future__ import annotations
 
@@ -6,7 +6,44 @@ from collections.abc import Iterator
 
 from swarm.config import RunConfig
 from swarm.config.data import CHAT_FORMATS
+from swarm.config.formats import rules_of_format
+from swarm.data.text.tokenizer import BYTES, load_tokenizer
+from swarm.events import Check, Warning
+from swarm.model.architecture import architecture, checkpoint_config
 from swarm.model.export.exported_run import run_of_model
+from swarm.model.export.gguf_file import why_converter_is_needed
+from swarm.model.export.other_programs import CAUSAL_ONLY, may_ignore_lm_head
+from swarm.model.structure import structure_of
+
+WRONG_STAGES = "in stages and in turns, releases before 0.9 apply this model's multiplier of the embeddings repeatedly"
+
+
+def wrong_model_warnings(run: RunConfig) -> Iterator[str]:
+    """Report a run that an earlier release has cut, although its stages did not compute the model."""
+    if run.fragments == 1 or rules_of_format(run.format).cuts_scaled_inputs:
+        return
+    structure = structure_of(architecture(run))
+    if not structure.has_stages:
+        yield (
+            f"this run has {run.fragments} fragments, but its model cannot be cut. A peer that holds a part of it or "
+            "takes turns computes the wrong model. If there has been such a peer, start a new run"
+        )
+    elif structure.scales_inputs:
+        yield (
+            f"this run may have trained the wrong model: {WRONG_STAGES}. This peer computes the right one. If such a "
+            "release has held a part of the model or has taken turns, start a new run. Otherwise update all peers"
+        )
+
+
+def new_cut_warnings(run: RunConfig, span: tuple[int, int] | None) -> Iterator[str]:
+    """Report `--fragments 0:1` for a model that was a single fragment in earlier releases."""
+    if span != (0, 1) or run.fragments == 1 or not rules_of_format(run.format).cuts_scaled_inputs:
+        return
+    if structure_of(architecture(run)).scales_inputs:
+        yield (
+            f"since release 0.9 this model is cut into {run.fragments} fragments, so --fragments 0:1 is only a part of "
+            f"it. To hold all of it, use --fragments 0:{run.fragments} or leave the option out"
+        )
 
 
 def schedule_warnings(run: RunConfig) -> Iterator[str]:
@@ -28,16 +65,41 @@ def schedule_warnings(run: RunConfig) -> Iterator[str]:
         )
 
 
+def export_limits(run: RunConfig) -> Iterator[Check | Warning]:
+    """Report what other programs will not be able to do with the result. Raises SwarmError."""
+    if run.tokenizer == BYTES:  # such a model is an experiment, and its model card names the limits
+        return
+    config = checkpoint_config(run)
+    if may_ignore_lm_head(run, config):
+        what = "all weights" if run.model.lora is None else "the rows of tokens"
+        instead = "train adapters" if run.model.lora is None else "add no tokens, and set model.lora.tokens to []"
+        yield Warning(
+            f"training {what} unties the LM head from the embedding. In this family, llama.cpp, Ollama and vLLM may"
+            f" ignore the trained head, and then answer worse than transformers. To use them, {instead}"
+        )
+    if run.objective.has_prefix:
+        yield Check("export", CAUSAL_ONLY, 0.0)
+    elif why_converter_is_needed(config, load_tokenizer(run)):
+        yield Check("export", "for Ollama and GGUF, this model needs llama.cpp's source (--converter)", 0.0)
+
+
 def prompt_format_warnings(run: RunConfig, folder: str | None) -> list[str]:
-    """Report that the run makes a bidirectional model causal. `folder` has its weights, unless the hub does."""
+    """Report what the run does with a bidirectional model. `folder` has its weights, unless the hub does."""
     warnings: list[str] = []
     source = folder or run.model.source
-    if source is None or run.objective.has_prefix:
+    earlier = None if source is None else run_of_model(source, run.model.revision, warnings.append)
+    if earlier is None or not earlier.objective.has_prefix:
         return warnings
-    earlier = run_of_model(source, run.model.revision, warnings.append)
-    if earlier is not None and earlier.objective.has_prefix:
-        advice = f"To keep its format, use the objective {earlier.phases[-1].objective}"
+    objective = earlier.phases[-1].objective
+    if not run.objective.has_prefix:
+        advice = f"To keep its format, use the objective {objective}"
         if any(one.format in CHAT_FORMATS for one in run.sources.values()):
             advice = "Chats are always causal. To keep its format, use rows with `inputs` and `targets`"
         warnings.append(f"this model reads its prompt in both directions, and this run makes it causal. {advice}")
+    elif [phase.objective for phase in run.phases] == [objective]:
+        causal = "causal" if all(one.format == "text" for one in run.sources.values()) else "answers"
+        warnings.append(
+            f"this model reads its prompt in both directions, and this run keeps its objective, {objective}. "
+            f"To make it causal, use the objective {causal}"
+        )
     return warnings

@@ -8,7 +8,7 @@ import re
 from dataclasses import replace
 from typing import Any
 
-from swarm.config import SPOKEN_FORMATS, RunConfig
+from swarm.config import RunConfig
 from swarm.config.data import CHAT_FORMATS
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.sources.shards import find_shards
@@ -19,6 +19,7 @@ from swarm.data.text.tokenizer import load_tokenizer, untrained_template
 from swarm.errors import ConfigError
 from swarm.model.architecture import architecture, match_folder
 from swarm.model.fragments import embedding_rows
+from swarm.model.new_rows import GROWTH_FORMAT
 from swarm.model.safetensors_reader import SafetensorsCheckpoint
 from swarm.model.skeleton import skeleton_from_config
 from swarm.model.support.untrained_rows import untrained_tail, untrained_tokens
@@ -50,7 +51,7 @@ def with_trained_tokens(
     names += f" and {len(found) - 5:,} more" * (len(found) > 5)
     note = f"the model has never learnt {names}, so their rows in the embedding and the head are trained too"
     if may_grow and len(found) > MAX_TOKEN_ROWS:
-        run = replace(run, format=SPOKEN_FORMATS[1])
+        run = replace(run, format=max(run.format, GROWTH_FORMAT))
         lora = replace(lora, tokens=None, token_ranges=covering_ranges(found))
     else:
         note += f" (the first {MAX_TOKEN_ROWS})" * (len(found) > MAX_TOKEN_ROWS)

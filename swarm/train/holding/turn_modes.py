@@ -10,6 +10,7 @@ import torch
 
 from swarm.config import PeerConfig, RunConfig
 from swarm.host.hardware.device import has_own_memory
+from swarm.host.hardware.device_faults import fault_of, optimizer_feature
 from swarm.train.holding.memory_modes import MemoryMode, with_each_retention
 from swarm.train.holding.microbatches import GPU_FORWARD_TOKENS, forward_sizes
 from swarm.train.optim.fragment_optimizer import NO_MOMENTS
@@ -41,7 +42,7 @@ def turn_modes(
     most_at_once = max(1, GPU_FORWARD_TOKENS // run.train.sequence_length)
     sizes = [size for size in forward_sizes(run, on_gpu=on_gpu) if size <= most_at_once]
     offloading = (False, True) if on_gpu else (False,)
-    formats = _weight_formats(fastest, config)
+    formats = weight_formats(fastest, config, device)
     # The moments are dropped last, since that is the only saving that costs some loss.
     for bits in (32, 8, NO_MOMENTS) if config.optimizer_bits == "auto" else (int(config.optimizer_bits),):
         if problem(device, halved=formats[0].uses_bf16, bits=bits):
@@ -51,15 +52,17 @@ def turn_modes(
             replace(mode, optimizer_bits=bits, retention=level.retention)
             for level in with_each_retention(fastest, run, round_bytes=round_bytes)
             for mode in formats
+            if not fault_of(device, optimizer_feature(splits_weights=mode.splits_weights, bits=bits))
         ]
         for kept, rows, offloads, size in itertools.product(stored, _step_sizes(run, width), offloading, sizes):
             at_once = size if size < run.train.batch_sequences else 0
             yield replace(kept, step_sequences=rows, offloads_inputs=offloads, forward_sequences=at_once)
 
 
-def _weight_formats(fastest: MemoryMode, config: PeerConfig) -> list[MemoryMode]:
+def weight_formats(fastest: MemoryMode, config: PeerConfig, device: torch.device) -> list[MemoryMode]:
     exact = replace(fastest, takes_turns=True, keeps_parts=False, chunk_targets=0, may_use_eight_bits=False)
-    if fastest.uses_bf16 or (fastest.autocast and not fastest.uses_fp16):
+    can_split = not fault_of(device, optimizer_feature(splits_weights=True, bits=32))
+    if fastest.uses_bf16 or (fastest.autocast and not fastest.uses_fp16 and can_split):
         return [replace(exact, uses_bf16=True, autocast=False)]  # which also halves the copies and the inputs
     if config.weights == "fp32":
         return [exact]

@@ -10,7 +10,6 @@ import torch
 from swarm.averaging.averager import Averager
 from swarm.data.rewards.rollouts import RolloutSampler
 from swarm.events import Warning
-from swarm.model.chunked_loss import LINEAR_LM_HEADS
 from swarm.model.compute.compile_trials import CompileTrials
 from swarm.train.holding.held_model import HeldModel
 from swarm.train.holding.memory_planner import HoldingPlan
@@ -50,13 +49,13 @@ def build_step(
 
 
 def may_gain_from_compiling(plan: HoldingPlan, held: HeldModel) -> bool:
-    """Other families have shapes that depend on the data, as with experts. The compiler for Metal is a prototype."""
+    """Experts and convolutional layers get shapes that depend on the data. The compiler for Metal is a prototype."""
     run = plan.planner.run
     return (
         run.averaging.method.is_long
         and run.model.lora is None
         and plan.planner.device_type != "mps"
-        and held.model.config.model_type in LINEAR_LM_HEADS
+        and all(weight.ndim <= 2 for weight in held.model.parameters())
         and sum(size.num_parameters for size in plan.planner.sizes) >= FEWEST_COMPILED_PARAMETERS
         and plan.needed.free_bytes(on_gpu=False) >= COMPILER_BYTES
     )

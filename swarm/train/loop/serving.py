@@ -7,6 +7,7 @@ peers with only the first fragments find the next stage.
 from __future__ import annotations
 
 import asyncio
+import functools
 import itertools
 import random
 import time
@@ -16,10 +17,14 @@ from dataclasses import dataclass
 from swarm.averaging.averager import Averager
 from swarm.averaging.state.rules import rules_of
 from swarm.config import RunConfig
+from swarm.config.formats import rules_of_format
 from swarm.data.base.text_stream import TextStream, next_batch_async
 from swarm.events import Warning
 from swarm.model.architecture import max_positions
+from swarm.model.model_builder import CausalModel
+from swarm.model.structure import structure_of
 from swarm.network.network import Network
+from swarm.network.wire.records import Status
 from swarm.pipeline import transport
 from swarm.pipeline.answer_checks import AnswerChecks
 from swarm.pipeline.compute import StageCompute
@@ -32,12 +37,14 @@ from swarm.pipeline.work_queue import WorkQueue
 from swarm.train.holding.memory_modes import NextMode
 from swarm.train.holding.memory_planner import HoldingPlan, MemoryPlanner
 from swarm.train.holding.microbatches import microbatch_sequences
+from swarm.train.holding.run_warnings import WRONG_STAGES
 from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.stage_steps import StageSteps, steps_class
 from swarm.train.loop.updates import Updates
 from swarm.train.optim.step_size import OwnStep
 from swarm.train.step.stage_in_turns import StageInTurns
 from swarm.train.step.training_step import TrainingStep
+from swarm.units import printable
 
 FORGET_EVERY_S = 10.0
 NUMBERS_A_MS = 1000
@@ -92,10 +99,17 @@ async def start_pipeline_service(
     end = max(step.fragments) + 1
     work = WorkQueue()
     compute = stage_compute(step, keeps_parts=mode.keeps_parts, uses_trees=run.averaging.pace.needs_fresh_gradients)
-    step.compute.oom_splitter.next_mode = NextMode(mode, lambda: compute.stage.model, step.fragments)
+    offloaded = plan.planner.with_mode(offloads_inputs=True).memory_of(range(*plan.fragment_span), 0)
+    step.compute.oom_splitter.next_mode = NextMode(
+        mode, lambda: compute.stage.model, step.fragments, may_offload_inputs=offloaded.fits
+    )
+    if plan.precision is not None:
+        plan.precision.control(step.compute)
+        compute.before_pass = plan.precision.before_pass
     averager.context.watch_writes(compute.before_write)
     link_calls = transport.LinkTransport(network.endpoint)
     config = step.stage.model.config.get_text_config()
+    usable = _correct_stages(run, step.stage.model, warn)
     bits, back_bits = run.wire_bits
     updates = Updates(
         run,
@@ -118,7 +132,7 @@ async def start_pipeline_service(
         ),
         first=first,
         end=end,
-        holders=lambda: transport.stage_peers(network.directory.alive()),
+        holders=lambda: transport.stage_peers(usable(network.directory.alive())),
         bits=bits,
         back_bits=back_bits,
         adapts_bits=rules_of(run).adapts_activation_bits,
@@ -160,6 +174,23 @@ async def start_pipeline_service(
     transport.register_handlers(chain, network.endpoint)
     averager.context.spawn(_forget_forever(chain))  # ends with the averager
     return service
+
+
+def _correct_stages(
+    run: RunConfig, model: CausalModel, warn: Callable[[str], None]
+) -> Callable[[dict[str, Status]], dict[str, Status]]:
+    """A filter for the statuses of other peers. It removes those whose release computes a later stage wrongly."""
+    if rules_of(run).cuts_scaled_inputs or not structure_of(model).scales_inputs:
+        return lambda statuses: statuses
+    warn_once = functools.cache(warn)
+
+    def is_correct(status: Status) -> bool:
+        if status.serving is None or rules_of_format(status.formats[1]).cuts_scaled_inputs:
+            return True
+        warn_once(f"{printable(status.name) or 'a peer'} gets no microbatches until it is updated: {WRONG_STAGES}")
+        return False
+
+    return lambda statuses: {peer_id: status for peer_id, status in statuses.items() if is_correct(status)}
 
 
 def stage_compute(step: TrainingStep, *, keeps_parts: bool = False, uses_trees: bool = False) -> StageCompute:

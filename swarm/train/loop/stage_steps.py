@@ -1,8 +1,9 @@
 """Decides when the microbatches of a pipeline make a step, and how a first stage sends its text.
 
 In a `local` run the peer's optimizer takes a step. A fragment of a stage does so when its microbatches have as many
-tokens as the batch of a peer with the whole model, with the gradient of the mean loss over all their targets. In a
-`sync` run each gradient goes to the averager instead, and the next step waits for the round.
+tokens as the batch of a peer with the whole model, with the gradient of the mean loss over all their targets. A step
+with fewer tokens has a lower learning rate (`OwnStep.scale_of`). In a `sync` run each gradient goes to the averager
+instead, and the next step waits for the round.
 """
 
 from __future__ import annotations
@@ -53,10 +54,8 @@ class StageSteps:
             return
         for fragment in self._compute.fragments:
             tokens = self._compute.gradients.tokens(fragment)
-            if self._fills_step(fragment, tokens):
+            if self._fills_step(fragment, tokens) or self._is_overdue(fragment, tokens):
                 self._step(fragment)
-            elif self._is_overdue(fragment, tokens):
-                self._step(fragment, self.size.scale_of(tokens))
 
     def step_rest(self, fragment: int | None = None) -> None:
         """Take a step with the remaining tokens, because this peer leaves or drops `fragment`."""
@@ -83,10 +82,10 @@ class StageSteps:
     def _is_overdue(self, fragment: int, tokens: int) -> bool:
         return self.size.is_overdue(tokens, time.monotonic() - self._stepped_at[fragment])
 
-    def _step(self, fragment: int, scale: float = 1.0) -> None:
+    def _step(self, fragment: int) -> None:
         targets = self._compute.gradients.targets(fragment)
         gradients, tokens = self._compute.gradients.take(fragment)
-        if self.updates.apply(fragment, gradients, tokens=tokens, targets=targets, scale=scale):
+        if self.updates.apply(fragment, gradients, tokens=tokens, targets=targets, scale=self.size.scale_of(tokens)):
             self.weighted_tokens += tokens / self._run.fragments
         self._stepped_at[fragment] = time.monotonic()
 

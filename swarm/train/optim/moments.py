@@ -12,6 +12,7 @@ from typing import Any, Protocol
 
 import torch
 
+from swarm.host.hardware.device import has_own_memory
 from swarm.host.libraries.bitsandbytes_import import import_bitsandbytes
 from swarm.host.libraries.installation import require
 
@@ -62,14 +63,9 @@ class EightBitMoments:
         self._scales = torch.zeros(2, -(-numel // MOMENTS_BLOCK), device=device)
 
     def read(self, start: int, end: int) -> tuple[torch.Tensor, torch.Tensor]:
+        blocks = slice(start // MOMENTS_BLOCK, -(-end // MOMENTS_BLOCK))
         first, second = (
-            _bitsandbytes().dequantize_blockwise(
-                self._codes[which, start:end],
-                absmax=self._scales[which, start // MOMENTS_BLOCK : -(-end // MOMENTS_BLOCK)],
-                code=_maps(self._codes.device)[which],
-                blocksize=MOMENTS_BLOCK,
-            )
-            for which in (0, 1)
+            _dequantize(self._codes[which, start:end], self._scales[which, blocks], which) for which in (0, 1)
         )
         return first, second
 
@@ -97,28 +93,52 @@ def eight_bit_problem(device: torch.device) -> str:
 
 
 def _quantize(values: torch.Tensor, which: int) -> tuple[torch.Tensor, torch.Tensor]:
-    """The codes and scales of a moment. On a CPU, a table is several times faster than bitsandbytes."""
-    if not values.is_cpu or len(values) % MOMENTS_BLOCK:
+    """The codes and scales of a moment. On a CPU, a table is several times faster than bitsandbytes. On Apple's GPU,
+    bitsandbytes would use torch.compile."""
+    if has_own_memory(values.device):
         code = _maps(values.device)[which]
         codes, state = _bitsandbytes().quantize_blockwise(values, code=code, blocksize=MOMENTS_BLOCK)
-        return codes, state.absmax
-    blocks = values.view(-1, MOMENTS_BLOCK)
+        return codes.clamp_(min=_smallest_second_code()) if which else codes, state.absmax
+    blocks = _as_blocks(values)
     scratch = blocks.abs()
     scales = scratch.amax(1)
     torch.div(blocks, scales.clamp(min=torch.finfo(torch.float32).tiny)[:, None], out=scratch)
     indices = scratch.view(-1).view(torch.int32).bitwise_right_shift_(32 - TABLE_BITS).add_(2 ** (TABLE_BITS - 1))
-    return _nearest_codes(which).index_select(0, indices), scales
+    return _nearest_codes(which, values.device).index_select(0, indices[: len(values)]), scales
+
+
+def _dequantize(codes: torch.Tensor, scales: torch.Tensor, which: int) -> torch.Tensor:
+    levels = _maps(codes.device)[which]
+    if codes.device.type == "mps":
+        return (_as_blocks(levels.index_select(0, codes.int())) * scales[:, None]).view(-1)[: len(codes)]
+    values: torch.Tensor = _bitsandbytes().dequantize_blockwise(
+        codes, absmax=scales, code=levels, blocksize=MOMENTS_BLOCK
+    )
+    return values
+
+
+def _as_blocks(values: torch.Tensor) -> torch.Tensor:
+    if missing := -len(values) % MOMENTS_BLOCK:
+        values = torch.nn.functional.pad(values, (0, missing))
+    return values.view(-1, MOMENTS_BLOCK)
 
 
 @functools.cache
-def _nearest_codes(which: int) -> torch.Tensor:
+def _nearest_codes(which: int, device: torch.device) -> torch.Tensor:
     """By the leading bits of an fp32 value, taken as a signed number and counted from the lowest."""
     leading = torch.arange(-(2 ** (TABLE_BITS - 1)), 2 ** (TABLE_BITS - 1), dtype=torch.int32)
-    middles = ((2 * leading + 1) << (31 - TABLE_BITS)).view(torch.float32)
-    if which:
-        middles.clamp_(min=SMALLEST_SECOND_MOMENT)
+    codes = _nearest(((2 * leading + 1) << (31 - TABLE_BITS)).view(torch.float32), which)
+    return (codes.clamp_(min=_smallest_second_code()) if which else codes).to(device)
+
+
+@functools.cache
+def _smallest_second_code() -> int:
+    return int(_nearest(torch.tensor(SMALLEST_SECOND_MOMENT), 1))
+
+
+def _nearest(values: torch.Tensor, which: int) -> torch.Tensor:
     levels = _maps(torch.device("cpu"))[which]
-    return torch.bucketize(middles, (levels[1:] + levels[:-1]) / 2).to(torch.uint8)
+    return torch.bucketize(values, (levels[1:] + levels[:-1]) / 2).to(torch.uint8)
 
 
 @functools.cache

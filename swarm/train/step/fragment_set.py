@@ -37,6 +37,9 @@ class FragmentSet(Mapping[int, HeldFragment]):
         self.specs: dict[int, FragmentSpec] = {}
         self.parameters: dict[str, torch.nn.Parameter] = {}
         """The working weights, by name in the whole model"""
+        self.device = device
+        self.offloads_inputs = False
+        """Whether the inputs of layers that take turns wait in main memory for the backward pass"""
         self._train = train
         self._copier = Copier(device)
         self._bits = bits
@@ -59,7 +62,7 @@ class FragmentSet(Mapping[int, HeldFragment]):
 
     def add(self, spec: FragmentSpec, tensors: Mapping[str, torch.Tensor]) -> None:
         """Add a fragment with a new optimizer. It is offloaded if its parameters are not on the device."""
-        if tensors[spec.tensors[0].name].device.type == self._copier.device.type:
+        if tensors[spec.tensors[0].name].device.type == self.device.type:
             fragment = HeldFragment(spec, tensors, self._train, self._bits)
         else:
             fragment = OffloadedFragment(spec, tensors, self._train, self._bits, self._copier)
@@ -151,7 +154,7 @@ class FragmentSet(Mapping[int, HeldFragment]):
             for index in indices:
                 self[index].step(learning_rate, within(index))
         self._steps += len(indices) / len(self)
-        if self._steps >= METAL_CACHE_STEPS and self._copier.device.type == "mps":
+        if self._steps >= METAL_CACHE_STEPS and self.device.type == "mps":
             self._steps = 0.0
             release_cached_memory()
         return True

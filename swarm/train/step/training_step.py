@@ -27,7 +27,7 @@ from swarm.model.objectives.training_loss import loss_of, prepare_for_loss
 from swarm.model.stage import Stage
 from swarm.pipeline.graphs import all_finite
 from swarm.pipeline.oom_splitter import OomSplitter
-from swarm.pipeline.span import Microbatch, Span, SpanCompute, sum_gradients_in_fp32
+from swarm.pipeline.span import Microbatch, Span, SpanCompute, add_to_large_gradients_in_place, sum_gradients_in_fp32
 from swarm.train.step.copier import Copier
 from swarm.train.step.fragment_set import FragmentSet
 from swarm.train.step.step_input import StepInput
@@ -85,7 +85,8 @@ class TrainingStep:
         for fragment in fragments:
             self.fragments.add(fragment, parameters)
         self.parameters = self.fragments.parameters
-        self._input_copier = Copier(device) if turns and turns.offloads_inputs else None
+        self.fragments.offloads_inputs = turns is not None and turns.offloads_inputs
+        self._input_copier = Copier(device)
 
     def run(self, batch: Batch, update: Update) -> StepResult:
         """Train the whole model on a batch. Raises the device's error if not even one row fits into memory."""
@@ -126,7 +127,7 @@ class TrainingStep:
         self.fragments.zero_grad()
 
         # Forward: keep only the inputs of each span.
-        kept = LayerInputs(self._input_copier)
+        kept = LayerInputs(self._input_copier if self.fragments.offloads_inputs else None)
         inputs = [part.microbatch.inputs for part in parts]
         for span in spans.all_but_last():
             kept.push(inputs)
@@ -165,12 +166,14 @@ class TrainingStep:
             # The remainder of a step changes its size with the speed of a slow peer.
             if len(values) == len(inputs[0]):
                 self.compute.try_compiling(span, part.with_inputs(values))
+        if len(parts) > 1 and self.turns is not None:
+            add_to_large_gradients_in_place(span.weights)
 
     def spans(self, stage: Stage, indices: Sequence[int], *, has_loss: bool, will_step: bool) -> Spans:
         fragments = [self.fragments[index] for index in indices]
         if self.turns is None:
             return OneSpan(stage, fragments)
-        return Turns(stage, fragments, self.turns.dtype, has_loss=has_loss, will_step=will_step)
+        return Turns(stage, fragments, self.compute.dtype, has_loss=has_loss, will_step=will_step)
 
     def close(self) -> None:
         """Abort work that may take long. Any thread may call it."""

@@ -41,7 +41,7 @@ def plan_disk(
     budget = WriteBudget.for_checkpoints(0.0, in_files=retention.in_files)
     checkpoints = DAY_S / max(AUTOSAVE_S, budget.steady_interval_s(state))
     if not retention.in_files:
-        paused = 5 * values + optimizer_bytes
+        paused = 4 * values + optimizer_bytes
         return DiskPlan(2 * state + paused, round(min(checkpoints, rounds_per_day * len(layouts)) * state))
     checkpoints = min(rounds_per_day, max(checkpoints, rounds_per_day / MAX_APPENDED_ROUNDS))
     bits = policy.round_bits(run, 0, alone=num_peers == 1)

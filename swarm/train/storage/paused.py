@@ -1,7 +1,7 @@
 """What a peer needs beside its checkpoint to continue after a pause or a clean exit as if it had not stopped: its
 drift, its inner optimizers and its position in the text.
 
-    runs/RUN_ID/paused/fragment-000.safetensors     drift, error feedback, tensors of the optimizer
+    runs/RUN_ID/paused/fragment-000.safetensors     drift, tensors of the optimizer
     runs/RUN_ID/paused/manifest.json                tokens, open contributions and hashes; written last
 
 The drift of a large fragment is stored in bfloat16, which is more precise than any round but an exact one.
@@ -130,8 +130,6 @@ class PausedState:
 
     def _write(self, index: int, work: UnfinishedWork, optimizer: FragmentOptimizer | None) -> _Fragment:
         tensors = {"drift": work.drift}
-        if work.feedback is not None:
-            tensors["feedback"] = torch.frombuffer(bytearray(work.feedback.data[:]), dtype=torch.uint8)
         if optimizer is not None and optimizer.steps:
             tensors |= {f"optimizer-{number}": tensor for number, tensor in enumerate(optimizer.state())}
         return _Fragment(
@@ -148,9 +146,11 @@ class PausedState:
                 raise SafetensorError("it does not match its hash")
             saved = state_file.stored_tensors(self._path(index))
             data, dtype, (numel,) = saved["drift"]
-            feedback = QuantisedVector(numel, saved["feedback"].data) if "feedback" in saved else None
             drift = vectors.stored(data, 0, numel, dtype)
-            return UnfinishedWork(entry.base, entry.tokens, drift, feedback, entry.open_contributions)
+            if "feedback" in saved:  # up to release 0.8, the quantization error was kept apart from the drift
+                error = vectors.dequantised(QuantisedVector(numel, saved["feedback"].data))
+                drift = vectors.difference(drift, vectors.scaled(error, -1.0))
+            return UnfinishedWork(entry.base, entry.tokens, drift, entry.open_contributions)
         return None
 
     @contextlib.contextmanager

@@ -9,8 +9,19 @@ from swarm.host.hardware.device import choose_device
 from swarm.pipeline.graphs import RandomState
 from swarm.testing.gpu import kernels
 from swarm.train.holding.device_check import measure_precision
+from swarm.train.optim import moments
 from swarm.train.step import fragment_set
-from tests.gpu.support import BATCH, error, gradient_of, prepared, run_file, tiny_run, train_alone, train_in_stages
+from tests.gpu.support import (
+    BATCH,
+    check_second_moment_floor,
+    error,
+    gradient_of,
+    prepared,
+    run_file,
+    tiny_run,
+    train_alone,
+    train_in_stages,
+)
 from tests.swarm.support import peers_in_process, wait_until
 from tests.unit.train.step.support import step_fragment
 
@@ -65,7 +76,6 @@ def test_a_stage_draws_the_same_dropout_masks_again():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lora", [False, True])
-@pytest.mark.rotating
 def test_a_peer_trains_validates_and_resumes(folder, meter, lora):
     with meter.measure() as used:
         train_alone(folder, "mps", lora=lora)
@@ -103,3 +113,9 @@ def test_running_out_of_memory_splits_the_batch(meter):
     with meter.limited(int(0.8 * (used.peak_bytes - meter.allocated_bytes))):
         assert error(gradient_of(inner, BATCH), exact) < 1e-5
     assert len(said) == 1 and "out of memory" in said[0]
+
+
+@pytest.mark.slow
+def test_8_bit_moments_have_their_floor_without_the_compiled_code_of_bitsandbytes(monkeypatch):
+    monkeypatch.setattr(moments._bitsandbytes(), "quantize_blockwise", pytest.fail)
+    check_second_moment_floor("mps")

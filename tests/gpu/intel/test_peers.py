@@ -30,6 +30,5 @@ def test_a_peer_trains_in_16_bits_validates_and_resumes(folder):
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_a_stage_trains(folder):
     train_in_stages(folder, "xpu", "cpu")

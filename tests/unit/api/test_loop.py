@@ -143,7 +143,7 @@ def test_a_model_that_differs_from_the_runs_is_refused():
         check_same_model(load_run(ROOT / "peers/runs/demo.yaml"), shared(model).config)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["fully_shard", "replica"])
 def test_a_model_of_several_processes_is_refused(kind):
     from torch.distributed.device_mesh import init_device_mesh

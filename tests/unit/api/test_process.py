@@ -43,7 +43,7 @@ def test_the_error_of_a_peer_keeps_its_class(monkeypatch):
         peer.raise_if_failed()
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_leaving_peer_is_killed_only_once_it_is_silent(monkeypatch):
     monkeypatch.setattr(process, "FINISH_TIMEOUT_S", 2.0)
     monkeypatch.setattr(process, "ask_to_finish", lambda *arguments: None)

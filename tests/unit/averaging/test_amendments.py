@@ -30,7 +30,7 @@ def roll_back(peer, state):
     peer.averager.context.amendments.earlier_states[0] = state
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_change_holds_from_one_version_and_reaches_a_peer_that_was_away(tmp_path):
     async def scenario(swarm):
         owner, other, away = await swarm.begin()
@@ -103,7 +103,7 @@ def test_a_complete_run_is_extended(adaptive):
     play_live(scenario, total_tokens=4000, adaptive=adaptive)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_rollback_gives_all_peers_the_earlier_weights_even_if_theirs_are_not_finite():
     async def scenario(swarm):
         owner, other, away = await swarm.begin()
@@ -136,7 +136,7 @@ def test_a_rollback_gives_all_peers_the_earlier_weights_even_if_theirs_are_not_f
     play_live(scenario)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_estimates_use_the_speed_up_of_the_extended_run():
     async def scenario(swarm):
         peers = await swarm.begin(4, seconds=20)

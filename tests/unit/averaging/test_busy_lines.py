@@ -13,7 +13,6 @@ from swarm.testing.faults.scenario import outcome_of
 from swarm.testing.faults.schedule import draw, with_busy_line
 from swarm.testing.faults.shortcuts import shortcuts
 from swarm.testing.simulated_swarm import Peer, World, play
-from tests.seeds import some
 
 ROUND_S = 3
 TOKENS_PER_S = 100
@@ -48,7 +47,7 @@ def warning_of(peer):
     return last.text if last else ""
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(("count", "queue_s", "has_own_texts"), [(2, 2.5, False), (2, 8.0, False), (3, 2.5, True)])
 def test_rounds_wait_for_a_late_member_that_they_need(swarm_of, count, queue_s, has_own_texts):
     async def scenario():
@@ -63,7 +62,7 @@ def test_rounds_wait_for_a_late_member_that_they_need(swarm_of, count, queue_s, 
     play(scenario())
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_one_busy_uplink_does_not_hold_up_seven_peers(swarm_of):
     async def scenario():
         first, *_, late = await swarm_of(8)
@@ -82,7 +81,7 @@ def test_one_busy_uplink_does_not_hold_up_seven_peers(swarm_of):
     play(scenario())
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_member_whose_line_stays_slow_contributes_again(swarm_of, monkeypatch):
     async def scenario():
         first, _, late = await swarm_of(3)
@@ -137,8 +136,8 @@ def test_the_first_stage_pauses_only_if_all_holders_of_a_later_one_are_stalled()
     assert not stalled.as_format_1().stalled
 
 
-@pytest.mark.repeats_in_ci
-@pytest.mark.parametrize("seed", some(range(8), always=2))
+@pytest.mark.slow_repeats
+@pytest.mark.parametrize("seed", range(3))
 def test_invariants_hold_with_a_busy_line_among_other_faults(seed):
     outcome = outcome_of(with_busy_line(draw(seed)))
     assert not outcome.problem, f"scripts/faults.py --busy-line --seed {seed}: {outcome.problem}"

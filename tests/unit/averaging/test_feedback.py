@@ -25,7 +25,7 @@ def most_left(bits: int, scale: float = 1e-4) -> float:
     return scale * {1: 1.5 * 5, 2: 1.5 * 5, 3: 5 / 2.5, 4: 5 / 7, 8: 5 / 127 + 0.3}[bits]
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("bits", [1, 2, 3, 4, 8])
 def test_sender_feedback_transmits_the_whole_update_eventually(bits: int) -> None:
     """The sum of what was decoded stays within one residual of the sum of what was true, however many rounds."""
@@ -65,7 +65,7 @@ def test_small_values_are_lost_without_feedback() -> None:
     assert torch.allclose(told[1:] / 100, values[1:], rtol=0.05)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("bits", [1, 2, 3, 4, 8])
 def test_reducer_feedback_transmits_the_whole_average_eventually(bits: int) -> None:
     feedback = torch.zeros(NUM_BLOCKS * BLOCK_VALUES)
@@ -82,7 +82,7 @@ def test_reducer_feedback_transmits_the_whole_average_eventually(bits: int) -> N
     assert float((true - told).norm() / true.norm()) < {1: 14e-3, 2: 9e-3}.get(bits, 3e-3)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", [2, 4])
 def test_feedback_on_both_sides_loses_nothing(bits: int) -> None:
     """Three senders and a reducer, few bits each way, as in a round: the sum of the averages is the true one."""
@@ -127,7 +127,7 @@ def test_the_reducer_keeps_the_old_feedback_until_it_is_told_otherwise() -> None
     assert one[0] == again[0] and torch.equal(one[1], again[1])
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_two_bits_both_ways_with_feedback_as_it_is_kept() -> None:
     """In a byte a value, at both sides (`QuantisedVector`). Of blocks of very different size, in a part with fine
     ones: what the averages say in all is within a round's worth of the truth after few rounds, and no further after

@@ -62,7 +62,7 @@ def test_a_fragment_that_is_not_held_is_refused_with_the_reason(
     run_scenario(scenario)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("method", BY_FRAGMENT)
 @pytest.mark.parametrize("index", [3, -1, 10**30, True, None, "1", 1.0])
 def test_a_fragment_that_the_run_does_not_have_is_malformed(

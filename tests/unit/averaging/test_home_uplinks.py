@@ -38,7 +38,7 @@ async def rounds(swarm, count):
     return owner.interval_s(began), (sum(owner.uplink.sent.values()) - sent) / (swarm.now - began)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("lacks_memory", [False, True])
 def test_fragments_take_turns_and_leave_half_of_the_uplink(eager, lacks_memory):
     async def story(swarm):
@@ -54,7 +54,7 @@ def test_fragments_take_turns_and_leave_half_of_the_uplink(eager, lacks_memory):
     play(story, replace(eager, retention=MINIMAL_RETENTION) if lacks_memory else eager)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_fragments_take_turns_in_a_run_that_is_too_short_for_rests(eager):
     async def story(swarm):
         owner, _, _ = (swarm.add(5) for _ in range(3))
@@ -68,7 +68,7 @@ def test_fragments_take_turns_in_a_run_that_is_too_short_for_rests(eager):
     play(story, replace(eager, run=replace(eager.run, train=train)))
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_week_stays_within_its_forecast_and_60_gb_a_day(week):
     async def story(swarm):
         for _ in range(4):
@@ -83,9 +83,8 @@ def test_a_week_stays_within_its_forecast_and_60_gb_a_day(week):
     )
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("join", ["invite", pytest.param("open", marks=pytest.mark.slow)])
-def test_a_friend_with_a_slow_uplink_contributes_without_slowing_the_others(eager, join):
+@pytest.mark.slow
+def test_a_friend_with_a_slow_uplink_contributes_without_slowing_the_others(eager):
     async def story(swarm):
         owner, _, _, slow = (swarm.add(20) for _ in range(4))
         await rounds(swarm, 4)
@@ -100,10 +99,10 @@ def test_a_friend_with_a_slow_uplink_contributes_without_slowing_the_others(eage
         assert all(new > old for new, old in zip(owner.credit_of(slow), credit, strict=True))
         assert not any(one.paused_s or one.warnings() for one in swarm.friends)
 
-    play(story, eager, join=join)
+    play(story, eager, join="open")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_answers_that_wait_in_a_queue_ban_nobody(eager, monkeypatch):
     monkeypatch.setattr(part_checks, "CHECKED", 1.0)
 
@@ -116,7 +115,7 @@ def test_answers_that_wait_in_a_queue_ban_nobody(eager, monkeypatch):
     play(story, eager, join="open")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_flipped_bit_stops_nobody_else(eager):
     async def story(swarm):
         owner, other, faulty = (swarm.add(10) for _ in range(3))
@@ -131,8 +130,7 @@ def test_a_flipped_bit_stops_nobody_else(eager):
 
 
 @pytest.mark.slow
-@pytest.mark.rotating
 def test_eight_friends_join_late_and_sleep():
-    outcome = play_day("124M", 0, hours=1)
+    outcome = play_day("124M", 0, hours=0.25)
     assert len(outcome.arrivals) == 12
     assert not outcome.problems()

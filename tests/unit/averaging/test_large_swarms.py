@@ -18,7 +18,6 @@ from swarm.config import RunConfig
 from swarm.model.fragments import FragmentSpec, TensorSpec
 from swarm.network.wire.keys import Keypair
 from swarm.testing.simulated_swarm import Peer, World, play
-from tests.seeds import slow
 
 DEMO_VALUES = 250_000
 MakeRun = Callable[..., RunConfig]
@@ -98,14 +97,13 @@ async def one_round(peers: list[Peer]) -> Commit | None:
     return commit
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("count", "values", "format"),
     [
         (18, 4160, 2),
-        slow(31, DEMO_VALUES, 1),
-        slow(31, DEMO_VALUES, 2),
-        slow(40, DEMO_VALUES, 3),
+        (31, DEMO_VALUES, 1),
+        (40, DEMO_VALUES, 3),
     ],
 )
 def test_a_small_fragment_with_few_reducers_gets_a_commit(

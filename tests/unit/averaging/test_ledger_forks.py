@@ -12,10 +12,8 @@ from swarm.averaging.state.global_state import GlobalState, initial_state, outra
 from swarm.averaging.state.layout import fragment_layout
 from swarm.averaging.state.ledger import Ledger
 from swarm.codec import quantise
-from swarm.codec.quantise import QuantisedVector
 from swarm.host.hardware.retention import MAX_OWN_CONTRIBUTIONS
 from swarm.model.fragments import FragmentSpec, TensorSpec
-from tests.unit.averaging.feedback import with_feedback
 
 LAYOUT = fragment_layout(FragmentSpec(0, (0, 1), (TensorSpec("w", (20, 30), False), TensorSpec("b", (30,), True))))
 BITS = 4
@@ -45,10 +43,10 @@ class Peer:
     def commit(self, key: str) -> torch.Tensor:
         """A round of which this peer's contribution is a part; returns what it told the others."""
         contribution = self.ledger.contribute(key, self.ledger.state.version + 1)
-        data = quantise.quantise_values(with_feedback(contribution), LAYOUT.num_fine_blocks, BITS)
+        data = quantise.quantise_values(contribution.values, LAYOUT.num_fine_blocks, BITS)
         said = quantise.dequantise_values(data, LAYOUT.num_blocks, LAYOUT.num_fine_blocks, BITS)
         decode_sent = partial(quantise.dequantise_values, data, LAYOUT.num_blocks, LAYOUT.num_fine_blocks, BITS)
-        self.ledger.mark_sent(key, decode_sent, QuantisedVector.of(with_feedback(contribution) - said))
+        self.ledger.mark_sent(key, decode_sent)
         self.ledger.apply(self.state(self.ledger.state.weights - said, contribution.tokens), key, included=True)
         return said.double()
 
@@ -59,7 +57,7 @@ class Peer:
     def offers(self) -> torch.Tensor:
         probe = self.ledger.contribute("probe", self.ledger.state.version + 1)
         self.ledger.withdraw("probe")
-        return with_feedback(probe).double()
+        return probe.values.double()
 
 
 def other_weights() -> torch.Tensor:
@@ -93,7 +91,7 @@ def test_a_common_history_takes_nothing_back() -> None:
     assert peer.ledger.recent() == {"opening": 1}, "but there may be a third side"
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_ledger_keeps_a_bounded_number_of_commits() -> None:
     peer = Peer()
     for number in range(MAX_OWN_CONTRIBUTIONS + 5):
@@ -108,9 +106,9 @@ def test_contribution_committed_by_the_other_side_is_not_offered_twice() -> None
     peer = Peer()
     peer.train(100)
     first = peer.ledger.contribute("theirs", 1)
-    data = quantise.quantise_values(with_feedback(first), LAYOUT.num_fine_blocks, BITS)
+    data = quantise.quantise_values(first.values, LAYOUT.num_fine_blocks, BITS)
     said = quantise.dequantise_values(data, LAYOUT.num_blocks, LAYOUT.num_fine_blocks, BITS)
-    peer.ledger.mark_sent("theirs", lambda: said, None)
+    peer.ledger.mark_sent("theirs", lambda: said)
     peer.train(30)
     peer.commit("mine 1")
     peer.train(30)
@@ -146,9 +144,9 @@ def test_commit_that_rejoins_a_history_can_be_undone() -> None:
     peer = Peer()
     peer.train(100)
     first = peer.ledger.contribute("theirs", 2)
-    data = quantise.quantise_values(with_feedback(first), LAYOUT.num_fine_blocks, BITS)
+    data = quantise.quantise_values(first.values, LAYOUT.num_fine_blocks, BITS)
     said = quantise.dequantise_values(data, LAYOUT.num_blocks, LAYOUT.num_fine_blocks, BITS)
-    peer.ledger.mark_sent("theirs", lambda: said, None)
+    peer.ledger.mark_sent("theirs", lambda: said)
     peer.ledger.adopt(peer.state(other_weights(), 10_000), absorbed=[], lost=[])
     start = peer.ledger.state
     peer.train(10)
@@ -165,7 +163,7 @@ def test_a_passed_over_contribution_that_nobody_has_is_still_in_the_drift() -> N
     peer = Peer()
     peer.train(100)
     peer.ledger.contribute("nobody's", 1)
-    peer.ledger.mark_sent("nobody's", lambda: torch.zeros(LAYOUT.numel), None)
+    peer.ledger.mark_sent("nobody's", lambda: torch.zeros(LAYOUT.numel))
     said = peer.commit("mine")
     peer.ledger.adopt(peer.state(other_weights(), 10_000), absorbed=[], lost=[])
     assert peer.ledger.pending_tokens == 0

@@ -8,7 +8,7 @@ from typing import Any
 from swarm.averaging.catch_up.replay import replay_commits
 from swarm.averaging.commits.history import COMMITS_AT_ONCE
 from swarm.averaging.progress import FORGET_HOLDER_S, HolderProgress
-from swarm.averaging.state.ledger import MIN_SET_ASIDE
+from swarm.averaging.state.ledger import MIN_OPEN_CONTRIBUTIONS
 from swarm.testing.simulated_swarm import Peer
 from tests.unit.averaging.four_peers import RunScenario, joined_through, learn, open_round, opener_of, stay_in_touch
 
@@ -31,8 +31,8 @@ def test_failed_proposals_do_not_displace_a_committed_contribution(run_scenario:
     async def scenario(peers: list[Peer]) -> None:
         late = await miss_the_commit(peers)
         fragment = late.averager._fragments[0]
-        fragment.ledger._set_aside = MIN_SET_ASIDE  # as for a large fragment
-        for _ in range(2 * MIN_SET_ASIDE):
+        fragment.ledger._max_open = MIN_OPEN_CONTRIBUTIONS  # as for a large fragment
+        for _ in range(2 * MIN_OPEN_CONTRIBUTIONS):
             stay_in_touch(peers)
             assert await opener_of(late).open([peers[0].id], [late.id]) is None
             await asyncio.sleep(1)

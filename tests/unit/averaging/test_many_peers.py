@@ -18,10 +18,8 @@ from swarm.averaging.state.global_state import GlobalState, initial_state
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
 from swarm.codec import compress
-from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
+from swarm.codec.quantise import BLOCK_VALUES
 from swarm.config import RunConfig
-from tests.seeds import slow
-from tests.unit.averaging.feedback import with_feedback
 
 
 class Peer:
@@ -65,7 +63,7 @@ def round_of(run: RunConfig, peers: list[Peer], contributors: list[Peer], propos
         received = {}
         for name, contribution in offered.items():
             data = compress.compress_and_dequantise(
-                with_feedback(contribution)[start * BLOCK_VALUES : end * BLOCK_VALUES], fine, bits
+                contribution.values[start * BLOCK_VALUES : end * BLOCK_VALUES], fine, bits
             )[0]
             received[name] = compress.decompress_values(data, end - start, fine, bits)
             said[name].append(received[name])
@@ -79,7 +77,7 @@ def round_of(run: RunConfig, peers: list[Peer], contributors: list[Peer], propos
         spans.append((start, end, fine))
     for peer in contributors:
         sent = torch.cat(said[peer.name])
-        peer.ledger.mark_sent(proposal, sent.clone, QuantisedVector.of(with_feedback(offered[peer.name]) - sent))
+        peer.ledger.mark_sent(proposal, sent.clone)
     tokens = sum(contribution.tokens for contribution in offered.values())
     for peer in peers:  # everyone on their own, from the same bytes
         average = torch.cat(
@@ -108,7 +106,7 @@ def swarm_of(layout: FragmentLayout) -> Callable[[int], list[Peer]]:
     return make
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("bits", [4, 8, 32])
 @pytest.mark.parametrize("count", [1, 2, 5])
 def test_digests_are_equal_and_no_token_is_lost_or_counted_twice(
@@ -150,8 +148,8 @@ def test_fp32_and_a_plain_average_is_the_weighted_mean_of_the_working_weights(
             assert peer.ledger.pending_tokens == 0
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("bits", [4, slow(8)])
+@pytest.mark.slow
+@pytest.mark.parametrize("bits", [4, 8])
 def test_quantization_in_both_directions_loses_no_update(
     make_run: Callable[..., RunConfig], swarm_of: Callable[[int], list[Peer]], bits: int
 ) -> None:
@@ -167,7 +165,7 @@ def test_quantization_in_both_directions_loses_no_update(
     wanted = start + sum(peer.learnt for peer in peers) / 4
     owed = torch.zeros(peers[0].layout.numel, dtype=torch.float64)
     for peer in peers:
-        owed += with_feedback(peer.ledger.contribute("probe", 99)).double() / 4
+        owed += peer.ledger.contribute("probe", 99).values.double() / 4
         for (first, end), values in peer.feedback.items():
             owed[first * BLOCK_VALUES : end * BLOCK_VALUES] += values.double()
     assert torch.allclose(reached - owed, wanted, atol=1e-5)

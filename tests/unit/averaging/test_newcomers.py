@@ -35,7 +35,7 @@ def reducers_since(peer, version):
     return {commit.proposal.reducer_of(part) for commit in commits for part in commit.proposal.parts}
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_key_without_tokens_reduces_nothing():
     async def scenario(swarm):
         honest = await swarm.begin()
@@ -50,7 +50,7 @@ def test_a_key_without_tokens_reduces_nothing():
     play_live(scenario)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_wrong_result_of_a_contributor_is_refused_by_all_and_rounds_go_on(monkeypatch):
     async def scenario(swarm):
         *honest, faulty = await swarm.begin(4)
@@ -65,7 +65,7 @@ def test_a_wrong_result_of_a_contributor_is_refused_by_all_and_rounds_go_on(monk
     play_live(scenario)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(("honest_count", "keys", "tokens"), [(3, 1, 16 * ROUND_TOKENS), (1, 1, 5000), (3, 3, 100)])
 def test_tokens_that_come_with_zeros_count_for_nothing(honest_count, keys, tokens):
     async def scenario(swarm):
@@ -80,7 +80,7 @@ def test_tokens_that_come_with_zeros_count_for_nothing(honest_count, keys, token
     play_live(scenario, total_tokens=100_000)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_one_token_contributors_neither_outvote_nor_displace_others():
     async def scenario(swarm):
         honest = await swarm.begin()
@@ -96,7 +96,7 @@ def test_one_token_contributors_neither_outvote_nor_displace_others():
     play_live(scenario)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("join", ["open", "invite"])
 def test_a_lone_peer_is_joined_by_a_fast_one_and_slow_ones(join):
     async def scenario(swarm):
@@ -144,7 +144,7 @@ def test_sizes_do_not_depend_on_the_order_of_the_blocks_and_a_minority_cannot_ra
     assert 1e28 < result_size.size_of(blocks.view(-1)) < math.inf
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_tokens_that_come_with_zeros_soon_bring_on_no_more_rounds():
     async def scenario(swarm):
         [first, *_] = await swarm.begin(2, seconds=25)

@@ -11,7 +11,8 @@ from swarm.testing.faults.loop import StepLoop
 from swarm.testing.simulated_swarm import Peer, World, play
 
 ARITHMETIC = [
-    (whitening, "whitened"),
+    (whitening, "fit"),
+    (compress, "compress_values"),
     (compress, "compress_and_subtract"),
     (compress, "decompress_values"),
     (quantise, "quantise_values"),

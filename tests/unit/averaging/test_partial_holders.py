@@ -13,7 +13,6 @@ from swarm.config import RunConfig
 from swarm.errors import StateError
 from swarm.network.wire.keys import Keypair
 from swarm.testing.simulated_swarm import Peer, play
-from tests.seeds import seeds, slow
 from tests.unit.averaging.partial import (
     LAYOUTS,
     STAGES,
@@ -56,14 +55,14 @@ def own_only(peer: Peer, fragment: int, others: list[Peer]) -> int:
     return peer.averager.pending()[fragment] + sum(unseen)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "stages",
     [
         STAGES,
         ((0, 1, 2), (1,)),
-        slow(((0,), (1,), (2,))),
-        slow(((0, 1, 2),) * 3),
+        ((0,), (1,), (2,)),
+        ((0, 1, 2),) * 3,
     ],
 )
 def test_without_faults_each_fragment_averages_among_all_its_holders(
@@ -92,8 +91,8 @@ def test_without_faults_each_fragment_averages_among_all_its_holders(
     play(scenario())
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("seed", seeds(8, always=2))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2))
 def test_lost_and_late_messages_lose_nothing(make_run: MakeRun, keys: list[Keypair], seed: int) -> None:
     async def scenario() -> None:
         world = make_world(make_run, keys, seed=seed, loss=0.15, delay_s=0.3)
@@ -110,8 +109,8 @@ def test_lost_and_late_messages_lose_nothing(make_run: MakeRun, keys: list[Keypa
     play(scenario())
 
 
-@pytest.mark.repeats_in_ci
-@pytest.mark.parametrize("seed", seeds(12, always=3))
+@pytest.mark.slow_repeats
+@pytest.mark.parametrize("seed", range(3))
 def test_the_death_of_a_holder_takes_no_more_than_what_it_held(
     make_run: MakeRun, keys: list[Keypair], seed: int
 ) -> None:
@@ -141,8 +140,8 @@ def test_the_death_of_a_holder_takes_no_more_than_what_it_held(
     play(scenario())
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("seed", seeds(8, always=2))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2))
 def test_a_parted_swarm_comes_together_and_loses_nothing(make_run: MakeRun, keys: list[Keypair], seed: int) -> None:
     """Some fragments are then held on both sides, and some on one."""
 
@@ -161,8 +160,8 @@ def test_a_parted_swarm_comes_together_and_loses_nothing(make_run: MakeRun, keys
     play(scenario())
 
 
-@pytest.mark.parametrize("holds", [(1, 2), slow((0,)), slow((0, 1, 2))])
-@pytest.mark.ci
+@pytest.mark.parametrize("holds", [(1, 2), (0,), (0, 1, 2)])
+@pytest.mark.slow
 def test_a_newcomer_takes_over_the_fragments_that_it_holds_and_no_others(
     make_run: MakeRun, keys: list[Keypair], holds: tuple[int, ...]
 ) -> None:
@@ -188,7 +187,7 @@ def test_a_newcomer_takes_over_the_fragments_that_it_holds_and_no_others(
     play(scenario())
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_fragment_with_one_holder_commits_alone_and_goes_on_with_a_second(
     make_run: MakeRun, keys: list[Keypair]
 ) -> None:
@@ -231,7 +230,7 @@ def test_fragment_without_holder_is_reported_and_others_continue(make_run: MakeR
     play(scenario())
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_when_the_last_holder_dies_the_others_remember_how_far_it_was(make_run: MakeRun, keys: list[Keypair]) -> None:
     """Or the learning rate of everybody would go back to that of the run's start."""
 

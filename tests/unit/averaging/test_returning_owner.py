@@ -42,7 +42,7 @@ async def owner_and_idle_friend(swarm, *, rounds):
     return owner, friend
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("rounds", [0, 1])
 @pytest.mark.parametrize("absence", [restart, restart_offline, suspend])
 @pytest.mark.parametrize("join", ["invite", "open"])

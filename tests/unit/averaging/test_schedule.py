@@ -38,6 +38,20 @@ def test_phase_begins_before_the_first_commit_and_never_goes_back(make_run, layo
     play(scenario())
 
 
+@pytest.mark.parametrize(("format", "phase"), [(8, 0), (9, 1)])
+def test_a_shorter_length_moves_the_next_phase_forward(make_run, layout, keys, format, phase):
+    run = replace(make_run(format=format), phases=PHASES)
+
+    async def scenario():
+        peer = Peer(World(run, layout, seed=1), keys[0])
+        peer.start()
+        peer.averager.estimated_tokens = lambda: 3000
+        peer.averager.total_tokens = lambda: run.train.total_tokens // 2
+        assert run.phase_at(peer.averager.phase_tokens()) == phase
+
+    play(scenario())
+
+
 @pytest.mark.parametrize(("format", "credible"), [(7, 1000), (8, 15_000)])
 def test_others_are_believed_up_to_the_real_length_of_a_round(make_run, format, credible):
     history = [SimpleNamespace(peer_id=name, version=3, tokens=5000) for name in "abc"]

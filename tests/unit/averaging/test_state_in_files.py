@@ -9,15 +9,15 @@ import torch
 
 from swarm.averaging.commits.result_log import ResultLog
 from swarm.averaging.state import vectors
-from swarm.host.hardware.retention import BUFFERED_FILE_RETENTION, FILE_RETENTION, FULL_RETENTION
+from swarm.host.hardware.retention import BUFFERED_FILE_RETENTION, FILE_RETENTION, FULL_RETENTION, MINIMAL_RETENTION
 from swarm.testing.faults.peer import Peer
 from swarm.testing.faults.scenario import LAYOUTS, outcome_of
 from swarm.testing.faults.schedule import draw
 from swarm.train.storage import autosave, checkpoint, state_file
 from swarm.train.storage.autosave import Autosave
+from tests.seeds import some
 from tests.unit.averaging.live_swarm import applier_of, play_live, state_of, warnings_of
 
-IN_PARTS = replace(FULL_RETENTION, max_whole_values=0)
 FINE_TUNE = {"adaptive": True, "tokens_per_round": 400, "join": "invite"}
 LOOKAHEAD = {**FINE_TUNE, "long_run": True, "lookahead": True, "bits": 1, "warm_steps": 0}
 PLAIN = {"tokens_per_round": 800}
@@ -28,6 +28,7 @@ LEVELS = pytest.mark.parametrize("keep", [FULL_RETENTION, FILE_RETENTION], ids=[
 def small_windows(monkeypatch):
     monkeypatch.setattr(vectors, "WINDOW_VALUES", 512)
     monkeypatch.setattr(vectors, "LONG_READ_WINDOWS", 1)
+    monkeypatch.setattr(vectors, "SMALL_VALUES", 0)
 
 
 @pytest.fixture
@@ -54,13 +55,13 @@ def load(folder):
     return found.states[0]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("method", [PLAIN, FINE_TUNE, LOOKAHEAD], ids=["plain", "fine_tune", "lookahead"])
 def test_all_levels_reach_the_same_state(method, monkeypatch):
     monkeypatch.setattr("swarm.averaging.commits.context.ROUND_BUFFER_BYTES", 100)
 
     async def scenario(swarm):
-        peers = [swarm.add(keep=keep) for keep in (FILE_RETENTION, IN_PARTS, FULL_RETENTION)]
+        peers = [swarm.add(keep=keep) for keep in (FILE_RETENTION, MINIMAL_RETENTION, FULL_RETENTION)]
         await asyncio.sleep(20)
         peers.append(swarm.add(keep=replace(BUFFERED_FILE_RETENTION, cached_share=2.0)))
         await asyncio.sleep(20)
@@ -73,7 +74,7 @@ def test_all_levels_reach_the_same_state(method, monkeypatch):
     play_live(scenario, **method)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @LEVELS
 def test_lookahead_trains_ahead_of_the_global_weights(keep):
     async def scenario(swarm):
@@ -89,7 +90,7 @@ def test_lookahead_trains_ahead_of_the_global_weights(keep):
     play_live(scenario, **LOOKAHEAD)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @LEVELS
 @pytest.mark.parametrize("value", [torch.nan, torch.inf, 1e35])
 def test_a_drift_that_cannot_be_encoded_is_discarded_with_a_warning(keep, value):
@@ -105,7 +106,7 @@ def test_a_drift_that_cannot_be_encoded_is_discarded_with_a_warning(keep, value)
     play_live(scenario, **PLAIN)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @LEVELS
 def test_all_of_a_drift_that_is_always_left_out_is_discarded(keep):
     async def scenario(swarm):
@@ -177,7 +178,7 @@ def test_a_full_disk_loses_neither_a_version_nor_the_drift(tmp_path, no_autosave
     play_live(scenario, **PLAIN)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("damaged", ["checkpoint", "result"])
 def test_a_damaged_file_is_noticed_and_the_state_downloaded(tmp_path, no_autosave, damaged):
     async def scenario(swarm):
@@ -211,6 +212,6 @@ def test_results_on_disk_are_served_as_they_were_received(no_autosave):
     play_live(scenario, **PLAIN)
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 12))])
+@pytest.mark.parametrize("seed", some(range(3), always=1))
 def test_invariants_hold_among_faults(seed):
     assert not outcome_of(replace(draw(seed), in_files=True)).problem

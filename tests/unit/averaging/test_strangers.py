@@ -98,11 +98,11 @@ class Idle(Endpoint):
 Begin = Callable[..., tuple[World, list[Peer]]]
 
 
-@pytest.fixture(params=some(range(SPOKEN_FORMATS[1], 1, -1), always=1), ids="format {}".format)
+@pytest.fixture(params=some([SPOKEN_FORMATS[1], 3, 2], always=1), ids="format {}".format)
 def begin(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], request: pytest.FixtureRequest
 ) -> Begin:
-    """Some peers that train a protected run."""
+    """Some peers that train a protected run. The rules against strangers came with formats 2 and 3."""
 
     def make(count: int) -> tuple[World, list[Peer]]:
         run = make_run({"total_tokens": 10**9}, bits=4, tokens_per_round=1000 * count, max_round_s=20.0)
@@ -231,8 +231,8 @@ def test_a_stranger_opens_no_round_where_others_have_trained(begin: Begin, keys:
     play(scenario())
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("count", some([20, 200], always=1))
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [20, 200])
 def test_idle_peers_keep_nobody_out_of_the_rounds(begin: Begin, count: int) -> None:
     """They say that they hold the fragment, and answer nothing. There are places for 64."""
 

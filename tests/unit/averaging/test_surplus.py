@@ -24,7 +24,7 @@ def small_rounds_count(monkeypatch):
     monkeypatch.setattr("swarm.testing.large.swarm.STEP_S", 0.1)
 
 
-def play_run(scenario, *, join="invite", uplink=8e3, total_tokens=TOTAL_TOKENS, round_tokens=1500, **changes):
+def play_run(scenario, *, join="invite", uplink=8e3, total_tokens=TOTAL_TOKENS, round_tokens=1500, seed=0, **changes):
     """`scenario` begins after five rounds."""
 
     def configure(run):
@@ -37,7 +37,7 @@ def play_run(scenario, *, join="invite", uplink=8e3, total_tokens=TOTAL_TOKENS, 
 
     async def told(loop):
         options = {"uplink_bytes_per_s": uplink, "total_tokens": total_tokens, "configure": configure}
-        swarm = LargeSwarm(loop, PEERS, seats=16, founders=PEERS, values=(20_000,), **options)
+        swarm = LargeSwarm(loop, PEERS, seats=16, founders=PEERS, values=(20_000,), seed=seed, **options)
         await swarm.advance(5)
         await asyncio.sleep(1.5)
         await scenario(swarm)
@@ -58,7 +58,7 @@ async def wait_until(condition):
             await asyncio.sleep(0.5)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_surplus_peers_hand_in_their_work_leave_the_rounds_and_notice_the_end():
     async def scenario(swarm):
         peer = surplus_peers(swarm)[0]
@@ -73,10 +73,10 @@ def test_surplus_peers_hand_in_their_work_leave_the_rounds_and_notice_the_end():
         assert peer.averager.tips() == tips
         assert outdated_model_warning(peer.averager) is None
 
-    play_run(scenario)
+    play_run(scenario, seed=1)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_one_surplus_peer_catches_up_and_replaces_an_owner_who_is_gone():
     async def scenario(swarm):
         first, *others = sorted(surplus_peers(swarm), key=lambda peer: peer.id)
@@ -90,7 +90,7 @@ def test_one_surplus_peer_catches_up_and_replaces_an_owner_who_is_gone():
     play_run(scenario)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_surplus_peer_warns_if_the_trainers_vanish_with_newer_weights():
     async def scenario(swarm):
         first = min(surplus_peers(swarm), key=lambda peer: peer.id)
@@ -102,10 +102,10 @@ def test_surplus_peer_warns_if_the_trainers_vanish_with_newer_weights():
         await wait_until(first.averager.may_train)
         assert "before this peer had their weights" in str(events)
 
-    play_run(scenario)
+    play_run(scenario, seed=1)  # with which the run has two more rounds
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("apart_s", [5, 100], ids=["during the run", "after its end"])
 def test_trainers_who_were_cut_off_reunite_with_their_replacement(apart_s):
     async def scenario(swarm):
@@ -133,7 +133,7 @@ def test_peers_that_add_no_progress_stand_by_on_a_fast_line_too():
     play_run(scenario, uplink=1e7, total_tokens=80_000, round_tokens=3000)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     "total_tokens, texts",
     [(100 * TOTAL_TOKENS, []), (TOTAL_TOKENS, [RunText(holder="a", name="a", tokens=1000, num_bytes=4000)])],
@@ -150,7 +150,7 @@ def test_all_train_again_after_a_change(total_tokens, texts):
     play_run(scenario)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     "options",
     [{"uplink": 1e7}, {"total_tokens": 100 * TOTAL_TOKENS}, {"join": "open"}, {"share_text": False}, {"format": 5}],

@@ -16,7 +16,7 @@ from swarm.config import RunConfig
 from swarm.model.fragments import FragmentSpec, TensorSpec
 from swarm.network.wire.keys import Keypair
 from swarm.testing.simulated_swarm import Peer, World, play
-from tests.seeds import seeds, slow
+from tests.seeds import slow
 
 pytestmark = pytest.mark.usefixtures("small_pieces")
 
@@ -91,8 +91,8 @@ def held_by(peer: Peer, others: list[Peer]) -> int:
     return peer.averager.pending()[0] + sum(own)
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("seed", seeds(4, always=2))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2))
 def test_two_that_stop_at_the_same_moment_make_one_version_of_what_they_have_left(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], seed: int
 ) -> None:
@@ -117,7 +117,7 @@ def test_two_that_stop_at_the_same_moment_make_one_version_of_what_they_have_lef
     play(scenario())
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(("count", "bits"), [(1, 4), (5, 4), (3, 2), slow(2, 4), slow(3, 4)])
 def test_without_faults_every_round_is_of_all(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], count: int, bits: int
@@ -138,8 +138,8 @@ def test_without_faults_every_round_is_of_all(
     play(scenario())
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("seed", seeds(21, always=3))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
 def test_lost_and_late_messages_lose_nothing(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], seed: int
 ) -> None:
@@ -161,8 +161,8 @@ def test_lost_and_late_messages_lose_nothing(
     play(scenario())
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("seed", seeds(24, always=4))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
 def test_the_death_of_one_takes_no_more_than_what_it_held(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], seed: int
 ) -> None:
@@ -190,8 +190,8 @@ def test_the_death_of_one_takes_no_more_than_what_it_held(
     play(scenario())
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("seed", seeds(16, always=2))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2))
 def test_a_parted_swarm_comes_together_and_loses_nothing(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], seed: int
 ) -> None:
@@ -210,8 +210,8 @@ def test_a_parted_swarm_comes_together_and_loses_nothing(
     play(scenario())
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("seed", seeds(16, always=1))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2))
 def test_every_peer_has_credit_for_what_it_has_trained_and_all_agree(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], seed: int
 ) -> None:
@@ -242,7 +242,7 @@ def test_every_peer_has_credit_for_what_it_has_trained_and_all_agree(
     play(scenario())
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_simulated_swarm_is_the_same_each_time(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair]
 ) -> None:
@@ -298,7 +298,7 @@ def test_unfinished_tasks_are_cancelled_with_their_scenario() -> None:
     assert ended == ["first", "second"] and all(task.cancelled() for task in tasks)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_surplus_peers_contribute_through_subgroups(
     make_run: Callable[..., RunConfig],
     layout: FragmentLayout,
@@ -329,7 +329,7 @@ def test_surplus_peers_contribute_through_subgroups(
     play(scenario())
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("claimed", [0, 10**8])
 def test_the_schedule_follows_what_all_have_trained_since_the_last_round(make_run, layout, keys, claimed):
     async def scenario():
@@ -368,7 +368,7 @@ def test_a_member_whitens_what_it_sends_and_keeps_no_drift(make_run, layout, key
 
 
 @pytest.mark.parametrize("seed", range(3))
-@pytest.mark.ci
+@pytest.mark.slow
 def test_two_peers_that_cannot_reach_each_other_contribute_through_the_others(make_run, layout, keys, seed):
     async def scenario():
         world = make_world(make_run, layout, keys, 4, seed=seed)

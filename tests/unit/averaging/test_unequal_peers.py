@@ -117,7 +117,7 @@ def test_a_diverged_peer_is_left_out_even_if_invited_and_then_starts_again(make_
     play(scenario())
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("steps", "tokens", "counted"),
     [
@@ -172,7 +172,7 @@ def test_kept_shares_are_signed_and_must_fit_the_round(make_peers, layout):
     play(scenario())
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_four_peers_that_open_their_own_rounds_finish_three_times_sooner(make_peers):
     async def scenario():
         clock, seconds = asyncio.get_running_loop().time, []

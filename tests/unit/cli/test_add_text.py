@@ -169,7 +169,7 @@ def test_of_a_file_that_has_grown_only_the_new_rows_are_added_and_the_warning_en
     assert owner.add(owner.file) != 0 and "no text that is new" in capsys.readouterr().err
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_an_edited_document_brings_no_held_out_line_and_a_folder_no_credentials(tmp_path, capsys):
     (notes := tmp_path / "notes").mkdir()
     lines = [f"This is line number {number} of one long document.\n" for number in range(2000)]

@@ -111,7 +111,7 @@ def test_invalid_options_are_usage_errors(
     assert caught.value.code == 2 and says in capsys.readouterr().err
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
@@ -148,6 +148,7 @@ def test_help_does_not_wait_for_torch() -> None:
 def test_raft_of_the_hub_is_compared_with_local_instructions(places, capsys, monkeypatch) -> None:
     rows = as_dataset(ADE, made_up(ADE))
     monkeypatch.setattr("swarm.evaluation.offline.raft_benchmark_files.load_dataset", lambda *_, **__: rows)
+    monkeypatch.setattr("swarm.evaluation.offline.raft_benchmark_files.MAIN_FILES", ())
     raft = ["--raft", next((places / "raft").glob("prompt_*")), "--raft-tasks", ADE, "--questions", 1]
     result = found(capsys, places / "export", *raft, "--compare", places / "home", "--no-held-out", "--sequences", 2)
     assert result["raft_compared"] == result["raft"] and result["labels"] == ["home", "export"]

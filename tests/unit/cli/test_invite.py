@@ -230,7 +230,7 @@ def test_default_home_is_the_peers_home(monkeypatch):
     assert str(invite.make_parser().parse_args([]).home) == "/elsewhere"
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("share_text", [False, True])
 def test_the_line_asks_for_text_only_where_it_is_not_shared(tmp_path, capsys, monkeypatch, share_text):
     folder, run = make_home(tmp_path)

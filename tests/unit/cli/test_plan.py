@@ -52,7 +52,7 @@ def spans(machine: dict[str, Any]) -> list[list[int]]:
     return [peer["fragments"] for peer in machine["peers"]]
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("changes", "useful", "words"),
     [
@@ -77,7 +77,7 @@ def test_plan_reports_how_many_peers_a_run_can_use(
     assert f"can use {useful} peers for each fragment" in text and words in text
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_gpt_j_on_the_usual_machines(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     found = planned("--run", run_file(tmp_path), capsys=capsys)
     assert found["trained_parameters"] == GPT_J and found["rounds"] == 541
@@ -96,7 +96,7 @@ def test_gpt_j_on_the_usual_machines(tmp_path: Path, capsys: pytest.CaptureFixtu
     assert max(peer["sent_bytes"] for machine in found["machines"] for peer in machine["peers"]) < 10e12
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "bound", "share"), [("1000/1000/30ms", "computing", 0.7), ("20/100/30ms", "line", 0.8)]
 )
@@ -106,7 +106,7 @@ def test_memory_does_not_limit_resident_stages_of_gpt_jt(capsys, without_turns, 
     assert machine["outlook"]["tokens_per_s"] >= share * machine["outlook"][f"{bound}_tokens_per_s"]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_small_gpu_holds_gpt_j_with_adapters(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The promise: nf4, adapters only, 6 GB of GPU memory."""
     lora = document(lora={"rank": 16})["model"]
@@ -155,7 +155,7 @@ def test_stages_send_hidden_states_on_and_gradients_back(tmp_path: Path, capsys:
         assert peer["pipeline_bytes"] == 1e6 * ((forward if end < 4 else 0) + (back if first > 0 else 0))
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_text_report_is_short_and_has_the_key_figures(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert plan.main(["--run", run_file(tmp_path), "--memory", "4GB+12GB", "24GB+56GB"]) == 0
     text = capsys.readouterr().out
@@ -288,7 +288,7 @@ def test_a_topology_has_lines_too_and_as_many_peers(tmp_path: Path, capsys: pyte
     assert planned("--run", file, "--memory", "2GB", "--topology", str(mine), capsys=capsys)["replicas"] == 3
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_gpt_jt_beside_what_others_send(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     found = planned(
         "--run", run_file(tmp_path), "--memory", "8GB+16GB", "24GB+56GB", "--line", "1000/1000/80ms", capsys=capsys
@@ -303,7 +303,7 @@ def test_gpt_jt_beside_what_others_send(tmp_path: Path, capsys: pytest.CaptureFi
     assert larger["tokens_per_s"] > large["tokens_per_s"] and large["num_rounds"] >= 541
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_text_report_names_the_bottleneck(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = run_file(tmp_path, averaging={"tokens_per_round": 6_553_600, "outer_momentum": 0.5, "max_round_s": 3600.0})
     arguments = ["--memory", "4GB+12GB", "24GB+16GB", "--line", "40/100/30ms"]
@@ -357,7 +357,7 @@ def test_sync_runs_have_no_rounds_to_hide(tmp_path: Path, capsys: pytest.Capture
     assert "with 2 bits" not in capsys.readouterr().out
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_room_for_four_microbatches_takes_more_machines(tmp_path, capsys, without_turns):
     [machine] = planned("--run", run_file(tmp_path), "--memory", "24GB+56GB", "--microbatches", "4", capsys=capsys)[
         "machines"
@@ -388,3 +388,16 @@ def test_a_slow_line_makes_an_adaptive_run_of_format_4_longer(tmp_path, capsys):
     fast, slow = "1000/1000/1ms", "0.1/100/1ms"
     assert seconds(slow) > 1.5 * seconds(fast)
     assert seconds(slow, format=3) == pytest.approx(seconds(fast, format=3))
+
+
+@pytest.mark.parametrize(
+    ("options", "has_range"), [([], True), (["--utilisation", "0.5"], False), (["--flops", "20T"], False)]
+)
+def test_an_assumed_speed_is_a_range(tmp_path, capsys, options, has_range):
+    file = run_file(tmp_path, model={"config": SMALL}, fragments=4, train={"sequence_length": 64})
+    found = planned("--run", file, "--gpu", "rtx-3090", "--line", "20/100/30ms", *options, capsys=capsys)
+    outlook = found["machines"][0]["outlook"]
+    assert bool(outlook["at_best"]) == has_range
+    if has_range:
+        assert outlook["at_best"]["flop_per_s"] == pytest.approx(outlook["flop_per_s"] * 0.7 / 0.3)
+        assert outlook["at_best"]["seconds"] <= outlook["seconds"]

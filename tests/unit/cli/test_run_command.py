@@ -4,6 +4,7 @@ import contextlib
 import dataclasses
 import io
 import json
+import shutil
 
 import pytest
 import torch
@@ -13,7 +14,18 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.outer_step import learning_rate
 from swarm.cli import group, remove
 from swarm.cli.run import main
-from swarm.config import SPOKEN_FORMATS, AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
+from swarm.config import (
+    SPOKEN_FORMATS,
+    AccessConfig,
+    AveragingConfig,
+    DataConfig,
+    ModelConfig,
+    PhaseConfig,
+    RunConfig,
+    SourceConfig,
+    TrainConfig,
+)
+from swarm.events import Progress
 from swarm.host.control_socket import ControlSocket
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
@@ -24,6 +36,7 @@ from swarm.participant.contacts.access_file import load_access
 from swarm.peer.group.owned_group import OwnedGroup
 from swarm.train.storage.amendment_file import load_amendment, next_amendment, save_amendment
 from swarm.train.storage.checkpoint import Checkpoint, write_checkpoint
+from swarm.ui.journal import json_line
 
 ADA = Keypair(bytes(32)).peer_id
 RUN = RunConfig(
@@ -248,3 +261,71 @@ def test_decay_begins_after_the_uncommitted_work(tmp_path, monkeypatch):
     monkeypatch.setattr("swarm.peer.management.run_survey.status_in_run", lambda home, run_id: status)
     assert main(["stop", "--decay", "--home", str(tmp_path)]) == 0
     assert load_amendment(RunStore(folder)).changes.total_tokens == 2_200_000
+
+
+TEXT = SourceConfig(stdlib=True)
+
+
+def make_recipe_home(path, first=TEXT, **changes):
+    """It has trained a fifth of its first phase, whose source is `first`."""
+    sources = {"pile": first, "p3": SourceConfig("p3", files=["tasks"])}
+    phases = [PhaseConfig(7_500_000, "ul2r", {"pile": 1.0}), PhaseConfig(2_500_000, "prefix")]
+    train = TrainConfig(total_tokens=10_000_000, plateau=0.75, final_learning_rate=0.0)
+    run, folder = make_home(path, data=None, sources=sources, phases=phases, train=train, **changes)
+    state = GlobalState(0, 3, 1_500_000, torch.ones(256), ())
+    write_checkpoint(folder / "checkpoints", Checkpoint([state]), num_fragments=1)
+    return run, RunStore(folder)
+
+
+@pytest.mark.parametrize(
+    ("words", "lengths"),
+    [
+        ("set --total-tokens 4M", [3_000_000, 1_000_000]),
+        ("stop --decay", [1_500_000, 500_000]),
+        ("set --total-tokens 20M", [7_500_000, 12_500_000]),
+    ],
+)
+def test_phases_keep_their_shares_of_a_shorter_run(tmp_path, words, lengths):
+    run, store = make_recipe_home(tmp_path)
+    assert main([*words.split(), "--home", str(tmp_path)]) == 0
+    assert load_amendment(store).changes.applied_to(run).phase_lengths() == lengths
+
+
+def test_phases_of_an_earlier_format_do_not_move(tmp_path):
+    make_recipe_home(tmp_path, format=8)
+    assert main(["set", "--total-tokens", "4M", "--home", str(tmp_path)]) == 2
+
+
+@pytest.mark.parametrize("options", [[], ["--no-decay"]])
+def test_a_stop_says_that_no_task_was_trained(tmp_path, capsys, options):
+    make_recipe_home(tmp_path)
+    assert main(["stop", *options, "--home", str(tmp_path)]) == 0
+    assert "no task has been trained" in capsys.readouterr().err
+
+
+def test_a_stop_does_not_deny_the_tasks_of_an_earlier_phase(tmp_path, capsys):
+    make_recipe_home(tmp_path, SourceConfig("cot", files=["thoughts"]))
+    assert main(["stop", "--home", str(tmp_path)]) == 0
+    assert "not every source has been trained" in capsys.readouterr().err
+
+
+def record_progress(folder, tokens):
+    RunStore(folder).events.path.write_text(json_line(Progress(0, tokens, 1.0, 0.0, 1), time=1.0))
+
+
+@pytest.mark.parametrize(("has_checkpoints", "recorded"), [(True, 1_000_000), (False, 1_200_000)])
+def test_a_stop_records_what_the_result_must_have(tmp_path, has_checkpoints, recorded):
+    """A killed peer has lost the rounds since its checkpoint, and must still be able to sign."""
+    _, folder = make_trained_home(tmp_path)
+    record_progress(folder, 1_200_000)
+    if not has_checkpoints:
+        shutil.rmtree(folder / "checkpoints")
+    assert main(["stop", "--home", str(tmp_path)]) == 0
+    assert RunStore(folder).stopped_tokens() == recorded
+
+
+def test_a_stop_does_not_ask_for_the_tokens_that_a_rollback_discards(tmp_path):
+    _, folder = make_trained_home(tmp_path)
+    for words in ("rollback --to 2", "stop"):
+        assert main([*words.split(), "--home", str(tmp_path)]) == 0
+    assert RunStore(folder).stopped_tokens() == 0

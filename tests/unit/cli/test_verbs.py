@@ -141,7 +141,7 @@ def test_a_yes_does_not_cover_changed_validation_data(types, tmp_path):
     assert not start_config([*words, "--new-data"]).share_text
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     "typed",
     [

@@ -62,7 +62,7 @@ def test_compression_never_exceeds_the_plain_size(bits: int) -> None:
     assert len(data) <= compress.max_size(0, 600, bits)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @squeezed_bits
 def test_malformed_part_is_refused(bits: int) -> None:
     data, _ = compress.compress_and_dequantise(normal(6), 2, bits)
@@ -90,10 +90,8 @@ def test_a_byte_that_flipped_is_refused_or_gives_bounded_values(bits: int, place
 
 
 @pytest.mark.parametrize("bits", [1, 2, 3, 4, 8, 32])
-def test_errors_and_feedback_computed_in_place_have_the_same_bits(bits, monkeypatch):
+def test_errors_computed_in_place_have_the_same_bits(bits, monkeypatch):
     monkeypatch.setattr(quantise, "STRIDE_BLOCKS", 2)
     values = normal(7)
     (data, said), error = compress.compress_and_dequantise(values, 3, bits), values.clone()
     assert compress.compress_and_subtract(error, 3, bits) == data and torch.equal(error, values - said)
-    feedback = quantise.QuantisedVector.of(error)
-    assert torch.equal(feedback.add_to(values.clone(), 0.5), values + 0.5 * feedback.read())

@@ -141,7 +141,7 @@ runs = st.builds(
 )
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @patient
 @given(run=runs)
 def test_a_run_survives_the_network_and_yaml_with_the_same_id(run):

@@ -122,7 +122,7 @@ def test_keys_that_json_would_rename_are_seen():
 ALIASES = "a0: &a0 [x, x, x]\n" + "".join(f"a{n + 1}: &a{n + 1} [*a{n}, *a{n}, *a{n}]\n" for n in range(30))
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(("text", "says"), [
     (ALIASES, "more than 50,000 values"), ("a: &a [*a]", "50 levels"), ("[" * 100_000, "50 levels"),
     ("#" * 300_000, "at most 262,144 bytes"), ("a: !!bool maybe", "is not YAML"), ("[a]: 1", "is not YAML"),

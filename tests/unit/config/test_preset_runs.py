@@ -13,7 +13,6 @@ from swarm.averaging.methods import method_of
 from swarm.config import MAX_RUN_CONFIG_BYTES, canonical_json, load_run, run_from_json
 from swarm.config.gpt_jt import as_published
 from swarm.data.examples.objectives import make_objective
-from swarm.data.sources.hub import PARQUET, REPLACED
 from swarm.data.sources.shards import find_shards
 from swarm.data.stream.held_out_data import held_out_questions, held_out_rows
 from swarm.data.stream.mixture import open_mixture
@@ -69,7 +68,7 @@ def recipe():
 def test_the_recipe_is_as_published(recipe):
     """https://huggingface.co/togethercomputer/GPT-JT-6B-v1"""
     first, second = recipe.all_phases()
-    assert (first.tokens, first.objective, first.mixture) == (2_620_000_000, "ul2", {"pile": 1.0})
+    assert (first.tokens, first.objective, first.mixture) == (2_620_000_000, "ul2r", {"pile": 1.0})
     assert second.tokens == 920_000_000 and second.objective == "prefix"
     assert second.mixture == pytest.approx({"cot": 0.05, "p3": 0.2, "ni": 0.2, "pile": 0.55})
     assert recipe.train.learning_rate == 1e-5 and recipe.train.sequence_length == 2048
@@ -93,11 +92,11 @@ def test_the_manual_has_the_published_settings(recipe, tmp_path):
     assert load_run(tmp_path / "run.yaml") == as_published(recipe)
 
 
-def test_the_recipe_names_data_sets_that_load_today(recipe):
+def test_the_recipe_streams_the_main_branch_of_its_data_sets(recipe):
     for source in recipe.sources.values():
         assert source.hub is not None and source.streaming, "none of them fits a laptop's memory"
-        if "revision" in REPLACED.get(source.hub.lower(), ""):
-            assert source.revision == PARQUET
+        assert source.revision is None, "main is preferred, and the conversion is only its fallback"
+        assert source.fill_rows == (source.format != "text")
 
 
 # --- the small one
@@ -121,7 +120,7 @@ def test_the_small_run_finds_its_data_in_the_published_formats(small):
     }
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_small_run_trains_on_all_of_it_in_both_phases(small):
     tokens = [0]
     mixture = open_mixture(

@@ -23,7 +23,7 @@ def text_of(tokens: int, seed: int = 0) -> np.ndarray:
     return np.random.RandomState(seed).randint(0, 50_256, tokens).astype(np.uint16)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("mixture", [UL2, UL2R], ids=["ul2", "ul2r"])
 @given(
     ids=st.lists(st.integers(0, 98), max_size=200),
@@ -65,7 +65,7 @@ def test_example_has_the_expected_form() -> None:
     assert sum(token in FEW.sentinels for token in tokens[: example.prefix]) == half
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("name", list(ONE))
 def test_rates_and_spans_are_as_published(name: str) -> None:
     """Within 1 % over a million tokens, in windows as long as a row of 2048 allows."""
@@ -106,7 +106,7 @@ def test_s_denoiser_hides_a_uniform_share(rate: float, most: int) -> None:
     assert left.mean() == pytest.approx(100 * rate, rel=0.015)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("mixture", "texts"), [(UL2, "long"), (UL2R, "long"), (UL2R, "short")], ids=["ul2", "ul2r", "ul2r, short"]
 )

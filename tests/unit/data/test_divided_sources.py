@@ -77,7 +77,7 @@ def write_file(path):
             file.write(content)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "names",
     [
@@ -95,7 +95,7 @@ def test_each_row_is_in_exactly_one_block(tmp_path, names):
     assert max(map(len, blocks)) < len(ROWS) / 3
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("name", ["a.jsonl", "a.jsonl.zst", "a.csv", "70.parquet", "a.jsonl.bz2"])
 def test_each_row_of_a_hub_file_is_in_exactly_one_block(hub, monkeypatch, name):
     monkeypatch.setattr(block_layout, "BLOCK_BYTES", 2**14)
@@ -112,7 +112,7 @@ def test_a_block_of_sorted_text_mixes_dozens_of_places(tmp_path):
     assert sum(row - 1 not in rows for row in rows) > 2 * block_layout.BUNDLE_SECTIONS
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_bad_lines_and_damaged_files_are_reported(tmp_path):
     (tmp_path / "a.jsonl").write_text(f"{LINES}\n" + "not JSON\n" * 500)
     warnings = []
@@ -128,14 +128,14 @@ def test_bad_lines_and_damaged_files_are_reported(tmp_path):
 @pytest.mark.parametrize(
     ("kind", "ending", "files"), [("streamed", ".jsonl", 1), ("memory", ".jsonl", 2), ("data", ".jsonl", 2)]
 )
-@pytest.mark.ci
+@pytest.mark.slow
 def test_peers_that_come_and_go_read_distinct_rows(tmp_path, kind, ending, files):
     write_corpus(tmp_path / "corpus", "text", ending, files=files, rows=4000, chars=100)
     read = read_pass(run_with(kind, tmp_path / "corpus"), tmp_path, peers=3, rows=3800)
     assert len(set(read)) >= 0.98 * len(read)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("row_format", ["chat", "p3"])
 def test_a_pass_has_all_rows_of_many_files_except_the_held_out_ones(tmp_path, row_format):
     write_corpus(tmp_path / "corpus", row_format, ".parquet", files=20, rows=1000)
@@ -148,7 +148,7 @@ def test_a_pass_has_all_rows_of_many_files_except_the_held_out_ones(tmp_path, ro
     assert held and read == [number for number in range(1000) if f"<{number}>" not in held_text]
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("kind", ["streamed", "memory", "data"])
 def test_a_restart_continues_at_the_next_row(tmp_path, kind):
     write_corpus(tmp_path / "corpus", "text", ".jsonl.gz", files=3, rows=400, chars=100)
@@ -162,7 +162,7 @@ def test_a_restart_continues_at_the_next_row(tmp_path, kind):
         assert numbers_in(readers.streams["ada"].next_batch(100)) == expected
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("kind", ["streamed", "memory", "data"])
 def test_copies_are_recognized_by_content(tmp_path, kind):
     run = run_with(kind, tmp_path / "ada")
@@ -175,7 +175,7 @@ def test_copies_are_recognized_by_content(tmp_path, kind):
     assert ada == ben != eve
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("kind", ["streamed", "data"])
 def test_friends_who_take_turns_through_a_mailbox_share_a_pass(tmp_path, kind):
     write_corpus(tmp_path / "corpus", "text", ".jsonl", files=1, rows=600)
@@ -216,7 +216,7 @@ def test_a_source_without_training_rows_is_an_error(tmp_path):
 
 
 @pytest.mark.parametrize(("ending", "files"), [(".jsonl", 1), (".parquet", 1), (".jsonl.gz", 100)])
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_peer_fetches_only_its_part_and_waits_out_an_outage(hub, tmp_path, monkeypatch, ending, files):
     monkeypatch.setattr(block_layout, "BLOCK_BYTES", 2**16)
     monkeypatch.setattr(block_layout, "TEXT_BLOCK_FACTOR", 1)  # or sections are smaller than a request

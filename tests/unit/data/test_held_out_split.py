@@ -214,7 +214,7 @@ def test_unreadable_file_is_explained(tmp_path: Path) -> None:
 # --- what is held out
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_held_out_is_disjoint_stable_and_of_the_right_size(tmp_path: Path) -> None:
     write_jsonl(tmp_path / "a.jsonl", [{"text": f"row {i}"} for i in range(5000)])
     data = DataConfig(files=[str(tmp_path / "a.jsonl")], held_out_percent=4.0)
@@ -331,7 +331,7 @@ def test_hub_dataset_is_loaded(local_hub: str, home: Path, tmp_path: Path) -> No
     assert (tmp_path / "cache").is_dir() and not list(home.iterdir())
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("changes", "says"),
     [

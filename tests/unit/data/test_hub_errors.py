@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 import re
+from collections import Counter
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +14,8 @@ import datasets
 import pytest
 
 from swarm.config import DataConfig, ModelConfig, RunConfig, SourceConfig, load_run
+from swarm.data.files.local_files import LocalFiles
+from swarm.data.sources.hub_commits import current_commits, with_commits
 from swarm.data.sources.shards import find_shards
 from swarm.data.stream.mixture import Mixture, open_mixture
 from swarm.data.text.tokenizer import byte_tokenizer, load_tokenizer
@@ -19,8 +23,9 @@ from swarm.errors import ConfigError, NetworkError, SwarmError
 from swarm.evaluation.offline.raft_benchmark_files import read_tasks
 from swarm.model.architecture import architecture
 from swarm.model.safetensors_reader import SafetensorsCheckpoint
+from swarm.train.holding import model_details
 from tests.hub_support import SmallHub, small_hub
-from tests.unit.data.raft_support import made_up, write_parquet
+from tests.unit.data.raft_support import made_up, write_csv, write_parquet
 from tests.unit.data.task_sets import run_over, write_jsonl
 
 PARQUET = "refs/convert/parquet"
@@ -67,7 +72,7 @@ def test_a_hub_that_is_busy_is_asked_again_and_then_named(kind: str, hub: SmallH
     assert len(hub.waits) >= 5 and min(hub.waits) >= 30, "it is asked again when it says, and not earlier"
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("status", [500, 503])
 @pytest.mark.parametrize("kind", READERS)
 def test_a_hub_that_is_out_of_order_is_not_a_wrong_name(kind: str, status: int, hub: SmallHub) -> None:
@@ -96,7 +101,7 @@ def test_a_bare_401_means_a_wrong_name(kind: str, hub: SmallHub, monkeypatch: py
     assert "does not accept your token" in refusal(kind, "some/typo").why
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("kind", READERS)
 def test_a_bare_403_may_come_from_a_proxy_or_mirror(kind: str, hub: SmallHub) -> None:
     hub.answers["some/blocked"] = (403, {})
@@ -147,12 +152,53 @@ def test_raft_is_read_as_the_hub_has_it(hub: SmallHub) -> None:
     assert [(task.name, len(task.rows), len(task.labels)) for task in found] == [(task, 50, 2) for task in tasks]
 
 
+def test_raft_is_read_from_main_if_that_has_its_files(hub: SmallHub) -> None:
+    write_csv(hub.add("datasets", "ought/raft") / "data", "overruling", made_up("overruling"))
+    [task] = read_tasks("ought/raft", names=["overruling"], say=lambda text: None)
+    assert len(task.rows) == 50
+
+
+@pytest.mark.parametrize(
+    ("branches", "stated", "read"),
+    [(["main", PARQUET], None, "main"), ([PARQUET], None, PARQUET), (["main", PARQUET], PARQUET, PARQUET)],
+)
+def test_main_is_preferred_unless_a_revision_is_stated(hub: SmallHub, branches, stated, read) -> None:
+    for branch in branches:
+        path = "one/train-0.parquet" if branch == "main" else "one/train/0000.parquet"
+        write_rows(hub.add("datasets", "bigscience/P3", branch) / path, [{"inputs": branch, "targets": "yes"}])
+    recipe = load_run(RECIPE)
+    run = recipe.with_sources({"p3": dataclasses.replace(recipe.sources["p3"], revision=stated)}, phases=[])
+    for one in (run, with_commits(run, current_commits(run))):
+        [shard] = find_shards(one.sources["p3"])
+        assert [sample.prompt for sample in shard.samples()] == [read]
+
+
+@pytest.mark.slow
+def test_a_missing_source_of_a_later_phase_is_named_at_the_start(hub: SmallHub, tmp_path: Path, monkeypatch) -> None:
+    text = write_jsonl(tmp_path / "text.jsonl", [{"text": f"{number} {WORDS}"} for number in range(200)])
+    sources = {"text": {"files": [str(text)]}, "gone": {"hub": "some/gone", "streaming": True}}
+    run = run_over(sources, phases=[{"tokens": 500_000, "mixture": {"text": 1}}, {"mixture": {"gone": 1}}])
+    run = dataclasses.replace(run, format=9, fragments=1)
+    said: list[str] = []
+    mixture = open_mixture(run, byte_tokenizer(), vocabulary=320, reader="me", swarm_tokens=lambda: 0, warn=said.append)
+    mixture.start()
+    mixture.close()
+    assert len(said) == 1 and said[0].startswith("phase 2 needs the source 'gone', which cannot be read")
+
+    monkeypatch.setattr(model_details, "with_model_details", lambda run, **options: run)
+    start = partial(model_details.run_to_start, run, None, tmp_path, folder=None, files=LocalFiles(), emit=print)
+    assert start() == run
+    monkeypatch.setattr(model_details, "can_ask", lambda: True)
+    with pytest.raises(ConfigError, match="some/gone"):
+        start()
+
+
 def tokens_of(mixture: Mixture) -> dict[str, int]:
     [phase] = mixture.state()["phases"].values()
     return dict(phase["tokens"])
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_source_that_is_out_of_order_is_made_up_for_when_it_is_back(hub: SmallHub) -> None:
     for name in ("good", "bad"):
         write_rows(hub.add("datasets", f"some/{name}") / "train.parquet", [{"text": WORDS * 9}] * 200)
@@ -182,24 +228,25 @@ def test_a_source_that_is_out_of_order_is_made_up_for_when_it_is_back(hub: Small
         mixture.close()
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_every_source_of_the_recipe_draws_its_share(hub: SmallHub) -> None:
     """Its data sets are laid out as on the hub's pages, with other columns in some tasks of P3."""
     pile, flan = hub.add("datasets", "EleutherAI/the_pile_deduplicated"), hub.add("datasets", "Open-Orca/FLAN")
     p3 = hub.add("datasets", "bigscience/P3", PARQUET)
     ni = hub.add("datasets", "Muennighoff/natural-instructions", PARQUET)
+    questions = [f"{number} {WORDS * 5}" for number in range(300)]
     for number in range(2):
         write_rows(pile / "data" / f"train-0000{number}-of-00002.parquet", [{"text": WORDS * 40}] * 300)
     for folder in ("cot_fsopt_data", "cot_zsopt_data", "flan_fsopt_data"):
-        row = {"inputs": WORDS * 5, "targets": WORDS, "_task_name": folder, "_template_type": "x"}
-        write_rows(flan / folder / "part.0.parquet", [row] * 300)
+        row = {"targets": WORDS, "_task_name": folder, "_template_type": "x"}
+        write_rows(flan / folder / "part.0.parquet", [row | {"inputs": one} for one in questions])
     for task, more in {"ag_news": {"answer_choices": ["a", "b"]}, "qa": {}, "rte_score_eval": {"idx": [1]}}.items():
-        row = {"inputs": [1], "targets": [2], "inputs_pretokenized": WORDS * 5, "targets_pretokenized": WORDS}
-        write_rows(p3 / task / "train" / "0000.parquet", [{**row, **more}] * 300)
+        row = {"inputs": [1], "targets": [2], "targets_pretokenized": "yes", **more}
+        write_rows(p3 / task / "train" / "0000.parquet", [row | {"inputs_pretokenized": one} for one in questions])
     for split in ("train", "test"):
         rows = [
-            {"task_name": f"t{i % 9}", "id": f"{i}", "definition": "Do.", "inputs": WORDS * 5, "targets": WORDS}
-            for i in range(300)
+            {"task_name": f"t{i % 9}", "id": f"{i}", "definition": "Do.", "inputs": question, "targets": "no"}
+            for i, question in enumerate(questions)
         ]
         write_rows(ni / "default" / split / "0000.parquet", rows)
     recipe, said = load_run(RECIPE), list[str]()
@@ -213,9 +260,13 @@ def test_every_source_of_the_recipe_draws_its_share(hub: SmallHub) -> None:
     )
     mixture.start()
     try:
-        for _ in range(40):
-            mixture.next_batch(16)
+        targets: Counter[str] = Counter()
         tokens = tokens_of(mixture)
+        for _ in range(640):
+            before = tokens
+            row = mixture.next_batch(1)
+            tokens = tokens_of(mixture)
+            targets[next(name for name in tokens if tokens[name] != before[name])] += row.num_targets
     finally:
         mixture.close()
     shares = {name: count / sum(tokens.values()) for name, count in tokens.items()}
@@ -225,3 +276,4 @@ def test_every_source_of_the_recipe_draws_its_share(hub: SmallHub) -> None:
     ]
     assert sum(tokens.values()) > 1_000_000
     assert shares == pytest.approx({"cot": 0.05, "p3": 0.2, "ni": 0.2, "pile": 0.55}, abs=0.005)
+    assert all(0.5 < targets[name] / targets.total() / share < 2 for name, share in shares.items()), targets

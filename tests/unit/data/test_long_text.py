@@ -75,7 +75,7 @@ def test_a_long_document_in_parts_is_the_same_text(name: str, tmp_path: Path, mo
         assert side["name"][:] == parts["name"][:] and side["text"][:] == parts["text"][:]
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("name", ["a.jsonl", "a.parquet", "many.txt", "book.txt", "book.md"])
 def test_a_stream_goes_on_in_the_middle_of_a_file(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(file_places, "SAMPLES_APART", 20)

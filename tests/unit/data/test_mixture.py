@@ -267,7 +267,7 @@ def test_hanging_source_is_skipped_after_a_timeout(world):
     mixture.close()
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_stall_at_the_start_does_not_keep_the_others_from_training(world):
     one = world({"a": 0.9, "b": 0.1})
     one["b"].error = NetworkError("the hub is down")
@@ -360,7 +360,7 @@ def opened(run, reader, tokens=0, state=None):
     return mixture
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("tokens", [0, 500])
 def test_from_files_the_cursor_is_all_there_is(tokens, run):
     one, same, other = (opened(run, reader, tokens) for reader in ("anna", "anna", "bert"))

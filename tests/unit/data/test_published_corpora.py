@@ -90,7 +90,7 @@ def streamed_texts(source):
     return sorted(text for block in texts_by_block(replace(source, streaming=True)) for text in block)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_local_downloaded_and_streamed_copies_agree(hub, monkeypatch, ending):
     monkeypatch.setattr("swarm.data.sources.text_size.SAMPLE_CHARS", 5000)
@@ -160,7 +160,7 @@ def topics_in(texts):
     return set(re.findall("[A-P]", "".join(texts)))
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", [".jsonl.gz", ".jsonl", ".parquet"])
 def test_every_block_and_the_validation_data_mix_large_shards(tmp_path, monkeypatch, ending):
     monkeypatch.setattr(block_layout, "BLOCK_BYTES", 2**14)
@@ -213,7 +213,7 @@ def test_a_restart_deep_in_compressed_files_begins_unread_ones(tmp_path, monkeyp
     assert len(topics[0]) == 8 and topics[1] == set(TOPICS) - topics[0]
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("ending", [".parquet", ".jsonl", ".jsonl.gz"])
 @pytest.mark.parametrize("layout", ["titles", "blank rows", "separators"])
 def test_rows_that_are_lines_are_joined(tmp_path, monkeypatch, layout, ending):

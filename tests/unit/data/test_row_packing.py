@@ -116,7 +116,7 @@ def test_oversized_example_raises_value_error(size: int) -> None:
         Packer(32, PAD).add(TrainingExample(np.zeros(size, dtype=np.int32), 0))
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("name", ["causal", "answers", "prefix", "ul2", "ul2r"])
 def test_a_model_computes_packed_examples_as_each_alone(name: str) -> None:
     """From documents to logits, and to the mean loss: nothing of one example is in another, padding is in none."""

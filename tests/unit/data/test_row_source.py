@@ -73,7 +73,7 @@ def test_a_block_follows_from_its_mark_and_key(p3: Any) -> None:
     assert tokens("k", 0) != tokens("other", 0)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("objective", ["causal", "prefix", "ul2", "ul2r"])
 def test_every_objective_takes_text(objective: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(supply_file, "CHUNK_TOKENS", 50_000)

@@ -10,7 +10,7 @@ import datasets
 import pytest
 
 from swarm.config import SourceConfig
-from swarm.config.data import FORMATS, Format5Source, Format6Source, TextFormat, check_sources
+from swarm.config.data import FORMATS, Format5Source, Format6Source, Format8Source, TextFormat, check_sources
 from swarm.data.base.sample import Sample
 from swarm.data.sources import hub
 from swarm.data.sources.shards import find_shards
@@ -160,7 +160,7 @@ def test_lines_are_streamed_too(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("streaming", [False, True])
 def test_unknown_columns_are_listed(streaming: bool, local_hub: str, tmp_path: Path) -> None:
-    source = SourceConfig(format="natural-instructions", hub=local_hub, streaming=streaming)
+    source = Format8Source(format="natural-instructions", hub=local_hub, streaming=streaming)
     with pytest.raises(ConfigError) as caught:
         samples_of(source, tmp_path / "cache")
     assert "inputs, targets, more" in caught.value.why

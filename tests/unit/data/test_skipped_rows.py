@@ -79,7 +79,7 @@ def test_invalid_hub_rows_are_skipped_only_when_streaming(monkeypatch: pytest.Mo
         list(shard.samples())
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("first", [CUT, b'{"words": "x"}', b'{"text": 3}', b'{"text": "\xff"}'])
 def test_the_first_row_may_be_bad_but_not_all(first: bytes, tmp_path: Path) -> None:
     assert names(write(tmp_path / "a.jsonl", [b"", first, good(2)]), []) == ["a.jsonl#2"]
@@ -107,7 +107,7 @@ def test_warnings_about_skipped_rows_back_off(tmp_path: Path) -> None:
     assert [text.partition(": ")[0] for text in warnings] == ["left out 1 of 20 rows", "left out 10 of 200 rows"]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("streaming", [False, True])
 @pytest.mark.parametrize("damage", ["cut", "page", "schema"])
 def test_one_bad_file_does_not_stop_the_others(damage: str, streaming: bool, tmp_path: Path) -> None:

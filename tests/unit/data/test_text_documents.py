@@ -35,7 +35,7 @@ def test_end_of_text_separates_the_documents_of_a_txt(tmp_path: Path) -> None:
     assert len(read(tmp_path / "a.md", stories)) == 1
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("name", "content", "says"),
     [

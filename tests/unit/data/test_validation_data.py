@@ -59,7 +59,7 @@ def sides(source, **options):
     return numbers_in(sample for group in groups for sample in group.samples), numbers_in(held)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("streaming", [False, True])
 @pytest.mark.parametrize("format_name", ROWS)
 def test_reordering_or_duplicating_rows_puts_no_held_out_prompt_into_training(tmp_path, format_name, streaming):
@@ -265,7 +265,7 @@ def test_a_json_file_may_have_a_list_for_each_split(tmp_path):
     assert any("outside the train split are left out (6 times in 12 rows)" in warning for warning in warnings)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("streaming", [False, True])
 def test_a_data_set_on_the_hub_is_validated_on_its_validation_split(tmp_path, monkeypatch, streaming):
     with small_hub(tmp_path, monkeypatch) as hub:

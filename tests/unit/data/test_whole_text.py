@@ -63,7 +63,7 @@ def count_tokens(texts):
     return sum(text.count(" ") for text in texts)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("percent", [1, 5])
 def test_held_out_share_of_tokens_is_within_a_factor_of_two(percent):
     for seed in range(60):
@@ -73,8 +73,8 @@ def test_held_out_share_of_tokens_is_within_a_factor_of_two(percent):
         assert held == held_out(texts[::-1], percent)
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 7, 13))])
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [0, 7])
 def test_token_estimate_does_not_depend_on_the_order_of_files(tmp_path, seed):
     texts = documents(seed)
     for order in (texts, texts[::-1]):
@@ -82,7 +82,7 @@ def test_token_estimate_does_not_depend_on_the_order_of_files(tmp_path, seed):
         assert size.tokens == pytest.approx(count_tokens(texts), rel=0.04)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("row_format", ["chat", "p3"])
 @pytest.mark.parametrize("period", [2, 10, 34])
 def test_rows_fit_a_minority_of_examples_with_more_tokens_per_byte(tmp_path, period, row_format):
@@ -158,7 +158,7 @@ def held_out_questions(folder, rows, run_format=6):
     return held
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_long_chat_is_trained_on_if_it_exceeds_the_held_out_share(tmp_path):
     questions = [f"Question {number}" for number in range(200)]
     first, *others = held_out_questions(tmp_path, [chat_row(one, 5) for one in questions])

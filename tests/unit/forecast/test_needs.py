@@ -93,7 +93,7 @@ def test_of_adapters_there_is_little_to_send() -> None:
     assert sum(costs.round_bytes) < 0.05 * sum(costs_of(run_with()).round_bytes)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @settings(max_examples=12, deadline=None)
 @given(st.integers(30, 900), st.integers(0, 400))
 def test_every_fragment_is_placed_once_or_reported_as_too_large(planner: MemoryPlanner, main: int, gpu: int) -> None:

@@ -27,6 +27,12 @@ from swarm.forecast.outlook import (
 from swarm.forecast.round_time import TCP_OVER_PAYLOAD
 from swarm.forecast.topology import Line, LineTopology, parse_line, read_topology
 from swarm.host.hardware.memory import PROGRAM_BYTES
+from swarm.host.hardware.retention import (
+    BUFFERED_FILE_RETENTION,
+    CACHED_FILE_RETENTION,
+    FILE_RETENTION,
+    MINIMAL_RETENTION,
+)
 from swarm.train.holding.memory_planner import HoldingPlan, planner_of
 
 GPTJ: dict[str, Any] = {
@@ -240,3 +246,25 @@ def test_a_small_model_is_bound_by_launches_on_any_gpu_unless_its_speed_is_given
 def test_a_started_run_with_adapters_has_the_costs_of_its_run_file():
     run = replace(RUN, model=ModelConfig(config=GPTJ, lora=LoraConfig(rank=2)))
     assert costs_of(replace(run, base_digests=["0" * 32] * run.fragments)) == costs_of(run)
+
+
+def with_retention(plans, retention):
+    return tuple(replace(plan, planner=plan.planner.with_mode(retention=retention)) for plan in plans)
+
+
+def test_the_rounds_of_a_peer_with_one_at_a_time_add_up(costs, whole):
+    far = LineTopology((parse_line("1000/1000/2000ms"),)).first(2)
+    together = seen(costs, whole, far, max_round_s=1, min_round_s=1)
+    serial = seen(costs, with_retention(whole, MINIMAL_RETENTION), far, max_round_s=1, min_round_s=1)
+    assert together.period_s == pytest.approx(max(one.total_s for one in together.rounds))
+    assert serial.period_s == pytest.approx(sum(one.total_s for one in serial.rounds))
+
+
+def test_a_state_in_files_costs_the_outer_steps_that_rounds_repeat(costs, whole):
+    large = replace(costs, round_values=(10**9,) * 4)
+    levels = MINIMAL_RETENTION, CACHED_FILE_RETENTION, BUFFERED_FILE_RETENTION, FILE_RETENTION
+    found = [seen(large, with_retention(whole, level)).rounds[0].cpu_s for level in levels]
+    memory, cached, buffered, unbuffered = found
+    assert memory == pytest.approx(20, rel=0.1)
+    assert cached - memory > buffered - cached > 0
+    assert unbuffered - buffered == pytest.approx(buffered - cached)

@@ -95,7 +95,7 @@ def is_killed(operation, store, parcel, result):
 
 
 @posix_only("fork")
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize("result", [None, b"{}"])
 def test_a_kill_at_any_file_operation_leaves_the_old_or_the_new_state(store, parcel, tmp_path, result):
@@ -123,7 +123,7 @@ def replace_with_another_model(path):
     write_weights(path.parent, RUN, 1000, numel=5).rename(path)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("group", ["checkpoint", "best"])
 @pytest.mark.parametrize(
     "damage",

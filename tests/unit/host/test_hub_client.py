@@ -52,7 +52,7 @@ def test_windows_without_links_stores_each_file_once(tmp_path, monkeypatch):
     assert list(tmp_path.glob("cache/*/snapshots/*/*.safetensors")) and not list(tmp_path.glob("cache/*/blobs/*"))
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("status", [503, 429])
 def test_a_failing_hub_is_asked_once(hub, capsys, status):
     hub.answers[MODEL] = (status, {})
@@ -122,7 +122,7 @@ class Socks(socketserver.BaseRequestHandler):
                 other[ready].sendall(data)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("scheme, is_usable", [("socks", True), ("socks5h", True), ("socks4", False)])
 def test_a_socks_proxy_is_used_and_never_bypassed(hub, monkeypatch, scheme, is_usable):
     with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Socks) as proxy:

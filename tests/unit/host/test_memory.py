@@ -52,8 +52,8 @@ def test_rows_match_a_worked_example() -> None:
         "accumulated gradients": 4_000_000,
         "weights of microbatches in flight": 4_000_000,
         "global weights and momentum": 8_000_000,
-        "older versions": 8_000_000 + 6_000_000,
-        "error feedback": 2_000_000,
+        "older versions": 8_000_000,
+        "error feedback": 1_000_000,
         "updates waiting for a step": 4_000_000,
         "own contributions": 2 * 32 * 1024 * 1024 // 2,
         "round results": 512 * 1024 * 1024,
@@ -85,7 +85,7 @@ def test_smallest_mode_uses_the_fewest_bytes() -> None:
         "1 unconfirmed gradients": 2_000_000,
         "weights of microbatches in flight": 4_000_000,
         "global weights": 4_000_000,
-        "error feedback": 2_000_000,
+        "error feedback": 1_000_000,
         "updates waiting for a step": 4_000_000,
         "own contributions": 1024 * 1024,
         "round results": 16 * 1024 * 1024,
@@ -230,7 +230,7 @@ def test_gpt_j_on_a_laptop() -> None:
     exact = dataclasses.replace(light, uses_bf16=False, optimizer_bits=32, retention=FULL_RETENTION)
     fits = [[count_that_fit(work, limit * 10**9) for limit in (8, 16, 32, 64)] for work in (exact, light)]
     assert fits[1][0] == 0 and fits[1][1] == 1
-    assert fits[0][:3] == [0, 0, 1] and all(few <= many for few, many in zip(*fits, strict=True))
+    assert fits[0][:3] == [0, 0, 2] and all(few <= many for few, many in zip(*fits, strict=True))
     assert fits[1][3] >= 8
 
 
@@ -239,7 +239,7 @@ def test_gpt_j_on_a_laptop() -> None:
 REAL = {"hidden_size": 64, "num_attention_heads": 4, "vocab_size": 50, "bos_token_id": 1, "eos_token_id": 2}
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(("dropout", "halved"), [(0.0, False), (0.1, False), (0.0, True), (0.1, True)])
 @pytest.mark.parametrize("name", ["gptj", "gpt2", "gpt_neox", "llama", "qwen3", "opt"])
 def test_a_block_keeps_no_more_activations_than_planned(name: str, dropout: float, halved: bool) -> None:
@@ -275,7 +275,7 @@ def test_a_block_keeps_no_more_activations_than_planned(name: str, dropout: floa
     assert 0.15 * planned < measured <= planned
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(("name", "attention"), [("gptj", "eager"), ("llama", "eager"), ("llama", "sdpa")])
 @pytest.mark.parametrize("halved", [False, True])
 def test_masks_take_no_more_than_planned(name: str, attention: str, halved: bool) -> None:

@@ -72,7 +72,7 @@ def test_the_checkout_has_the_demo_run():
     assert preset_path("runs/demo.yaml") == ROOT / "peers" / "runs" / "demo.yaml"
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_wheel_has_the_demo_run_and_finds_it_from_anywhere(tmp_path):
     pytest.importorskip("setuptools")
     source, unpacked = tmp_path / "my-swarm", tmp_path / "site-packages"

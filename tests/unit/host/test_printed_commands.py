@@ -39,7 +39,7 @@ def test_other_text_is_unchanged(text):
     assert runnable(text) == text
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(("command", "before"), [(status, "first with "), (runs, "Start one with: ")])
 def test_advice_runs(command, before, tmp_path, capsys):
     command.main(["--home", str(tmp_path)])

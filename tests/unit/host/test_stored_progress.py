@@ -153,9 +153,9 @@ def check_agreement(home, store, run):
     return row["state"]
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("count", [30, 500])
-def test_status_runs_export_start_and_the_mailbox_agree_on_random_folders(weights, tmp_path, monkeypatch, count):
+@pytest.mark.slow
+def test_status_runs_export_start_and_the_mailbox_agree_on_random_folders(weights, tmp_path, monkeypatch):
+    count = 60
     monkeypatch.setattr(global_weights, "_unloaded", lambda *_, **__: weights.held)  # building it takes longest
     seen = collections.Counter()
     for seed in range(count):

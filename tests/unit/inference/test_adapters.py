@@ -66,7 +66,7 @@ def test_the_export_is_plain_and_answers_as_the_adapted_model(
     assert "Adapters of rank 2 on a frozen base (nf4)" in card
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_home_is_asked_and_says_what_its_export_says(
     home: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -8,6 +8,7 @@ import pytest
 
 from swarm.config import PeerConfig
 from swarm.data.files.local_files import LocalFiles
+from swarm.events import Warning
 from swarm.inference.opened_model import open_model
 from swarm.inference.run_export import export_run
 from swarm.new_run.from_model import run_from_model
@@ -42,7 +43,7 @@ def test_hub_model_has_the_format_of_its_revision(export, tmp_path, monkeypatch)
             assert not opened.prompt_format.has_bidirectional_prompt and "assumed to be causal" in said[-1]
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("data", "settings", "advice"),
     [
@@ -59,4 +60,5 @@ def test_further_training_keeps_the_objective_or_warns(export, tmp_path, data, s
     events = []
     run = previewed_run(run_from_model(config)[0], config, None, files=LocalFiles(), emit=events.append)
     assert run.objective.has_sentinels == (not advice)
-    assert len(events) == bool(advice) and all(advice in event.text for event in events)
+    [event] = [event for event in events if isinstance(event, Warning)]
+    assert (advice or "keeps its objective, ul2") in event.text

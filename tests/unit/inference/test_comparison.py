@@ -56,7 +56,7 @@ def measure_losses(dataset, model, **options):
     return mean_losses(measured)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_batched_answers_are_those_of_generate():
     model, tokenizer = trained_model(run_of("dpo")).model.eval(), byte_tokenizer()
     questions = dataset_of(pairs(5)).examples
@@ -68,7 +68,7 @@ def test_batched_answers_are_those_of_generate():
         ]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_model_that_is_loaded_a_fragment_at_a_time_has_the_same_losses():
     run, dataset = run_of("dpo"), dataset_of(pairs(3))
     states = [moved(state, tokens=9) for state in build_held_model(run).states.values()]
@@ -84,7 +84,7 @@ def test_a_model_that_is_loaded_a_fragment_at_a_time_has_the_same_losses():
     assert [score.name for score in card.scores] == ["answers right", "pairs ranked right", "loss"]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_short_rows_share_forward_passes_and_keep_their_own_losses():
     model, dataset = LocalModel(trained_model(run_of("dpo")).model), dataset_of(pairs(12))
     passes = []
@@ -144,7 +144,7 @@ def report(capsys, *words):
     return json.loads(capsys.readouterr().out)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_another_file_is_scored_whole_and_a_copy_of_the_training_file_is_not(folder, tmp_path, capsys):
     export, answers = folder / "export", tmp_path / "answers.jsonl"
     other = write_rows(tmp_path / "train.jsonl", ROWS[200:] + ROWS[200:202])

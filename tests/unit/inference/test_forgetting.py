@@ -29,7 +29,7 @@ def weights(tmp_path):
     return make_weights(tmp_path, tokenizer=str(tmp_path / "tokenizer"))
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_samples")
 def test_first_validation_that_shows_forgetting_warns_until_the_model_recovers(tmp_path, weights, monkeypatch):
     monkeypatch.setattr("swarm.evaluation.online.validator.BACKLOG_S", math.inf)
@@ -46,7 +46,7 @@ def test_first_validation_that_shows_forgetting_warns_until_the_model_recovers(t
     assert "general_loss" not in {*stored["best"], *stored["details"]["0"]}, "release 0.7 would refuse the file"
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(("noise", "warns"), [(0.001, False), (1.0, True)])
 def test_scorecard_has_the_general_loss(tmp_path, weights, noise, warns):
     peer = Peer(tmp_path, weights)
@@ -57,7 +57,7 @@ def test_scorecard_has_the_general_loss(tmp_path, weights, noise, warns):
     assert "| general loss |" in card and ("is forgetting" in card) == warns
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_owner_of_stages_measures_it_fragment_by_fragment(tmp_path, monkeypatch):
     base = str(tmp_path / "base")
     weights = make_weights(tmp_path, **adapted(tmp_path / "base"), tokenizer=base)

@@ -26,7 +26,7 @@ def answer(tmp_path, monkeypatch, capsys):
         yield run
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_original_is_measured_on_the_text_that_its_run_holds_out(answer, tmp_path):
     assert "nothing was measured" in answer(evaluate, "ada/tiny")[1]["warnings"][0]
     weights = make_weights(tmp_path, model={"config": None, "source": "ada/tiny"})

@@ -34,7 +34,7 @@ IDS = torch.randint(3, 257, (2, 12), generator=torch.Generator().manual_seed(0))
 BATCHES = [Batch(IDS[:1]), Batch(IDS[1:], (((0, 1), (-2, 4), (0, 7)),))]
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("family", "fragments"), [("llama", 2), ("gptj", 2), ("gpt2", 2), ("opt", 2), ("gemma2", 2), ("mixtral", 1)]
 )
@@ -84,7 +84,7 @@ def scorecard_of(peer, weights):
     return evaluator.scorecard(weights.states)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", [{"takes_turns": True}, {"retention": FILE_RETENTION}])
 def test_the_scorecard_is_the_same_without_a_second_copy(tmp_path, weights, monkeypatch, mode):
     wanted = scorecard_of(peer_with(tmp_path / "a", weights), weights)
@@ -130,7 +130,7 @@ def test_a_pass_has_all_rows_unless_time_may_run_out(tmp_path, weights, monkeypa
     assert passes == [1] and covered.losses and (covered == subset) == (seconds > 0)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("copies", [1.5, 2])
 def test_the_best_checkpoint_leaves_room_for_the_next_one(tmp_path, weights, monkeypatch, copies):
     free = copies * sum(state.num_bytes for state in weights.states)

@@ -61,7 +61,7 @@ def test_without_a_prefix_it_writes_what_generate_does(model: Any) -> None:
     assert written(model, prompt, prefix=False) == wanted[0, 9:].tolist()
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @torch.no_grad()
 def test_with_a_prefix_it_writes_what_generate_does_as_the_card_says(model: Any) -> None:
     """`config.is_causal = False`: the prompt in both directions, and each new token through the cache."""
@@ -130,7 +130,7 @@ def alone(model: Any, tokens: torch.Tensor, prefix: int) -> tuple[float, int]:
     return float(costs.sum()), len(costs)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     "rows",
     [

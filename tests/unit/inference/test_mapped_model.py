@@ -27,9 +27,7 @@ def save(folder, family="llama", dtype=torch.bfloat16, **options):
     byte_tokenizer().save_pretrained(folder)
 
 
-@pytest.mark.parametrize(
-    "family", ["llama", *map(slow, [*sorted(tables.COMPACT_FAMILIES - {"llama"}), "mamba", "olmoe"])]
-)
+@pytest.mark.parametrize("family", ["llama", *map(slow, ["gpt2", "gemma2", "mixtral", "mamba", "olmoe"])])
 def test_logits_and_loss_are_those_of_fp32(tmp_path, family):
     save(tmp_path, family)
     wanted = AutoModelForCausalLM.from_pretrained(tmp_path).float()(input_ids=IDS, labels=IDS)
@@ -39,7 +37,7 @@ def test_logits_and_loss_are_those_of_fp32(tmp_path, family):
         assert opened.model.loss(Batch(IDS))[0] == pytest.approx(wanted.loss.item(), rel=1e-5)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float32])
 def test_no_matrix_is_copied(tmp_path, monkeypatch, dtype):
     save(tmp_path, dtype=dtype, max_shard_size="30KB")

@@ -36,7 +36,7 @@ def logits(path, **options):
         return target.model.next_logits(IDS)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     "options",
     [
@@ -69,7 +69,7 @@ def test_our_adapter_names_its_base_and_equals_its_checkpoint(tmp_path, capsys):
     assert chat.main([*words, "--base", str(tmp_path / "moved")]) == 0
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_an_adapter_on_the_hub_is_evaluated_on_the_rows_of_its_base(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("SWARM_HOME", str(tmp_path / "home"))
     with small_hub(tmp_path, monkeypatch) as hub:
@@ -101,7 +101,7 @@ def test_an_unusable_adapter_is_explained(tmp_path):
         logits(folder)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_an_adapter_beside_the_config_of_its_base_answers_and_stops_as_in_peft(tmp_path, monkeypatch):
     with small_hub(tmp_path, monkeypatch) as hub:
         model, folder = chat_model(base := tmp_path / "base"), hub.add("models", "ada/adapter")
@@ -116,7 +116,7 @@ def test_an_adapter_beside_the_config_of_its_base_answers_and_stops_as_in_peft(t
                 assert target.prompt_format.stops == stops
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_base_in_4_bits_is_dequantized(tmp_path):
     pytest.importorskip("bitsandbytes")
     chat_model(tmp_path / "plain", hidden_size=64)

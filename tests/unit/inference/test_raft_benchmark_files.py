@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -66,6 +67,21 @@ def test_without_a_list_the_labels_are_those_that_occur(tmp_path: Path) -> None:
     assert read(tmp_path, ADE)[0][0].labels == ("apple", "milk", "zebra")
 
 
+@pytest.fixture(autouse=True)
+def no_main_branch(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(raft_benchmark_files, "hf_hub_download", mock.Mock(side_effect=OSError))
+
+
+@pytest.mark.parametrize(("separator", "encoding"), [(";", "windows-1252"), ("\t", "utf-16"), (",", "utf-8-sig")])
+def test_a_table_may_have_another_separator_and_encoding(tmp_path: Path, separator: str, encoding: str) -> None:
+    sentence = "Die Straße führt über die Brücke, und größere Häuser stehen am Fluss"
+    rows = [["Sentence", "ID", "Label"], *([f'"{sentence}"', str(n), LABELS[n % 2]] for n in range(20))]
+    (tmp_path / ADE).mkdir()
+    (tmp_path / ADE / "train.csv").write_text("\n".join(map(separator.join, rows)), encoding=encoding)
+    [task] = read_tasks(str(tmp_path), names=[ADE], say=print)
+    assert [row.text for row in task.rows] == [f"Sentence: {sentence}"] * 20
+
+
 def test_the_hub_is_asked_for_the_revision_that_loads_today(monkeypatch: pytest.MonkeyPatch) -> None:
     asked = []
 
@@ -121,7 +137,7 @@ def wrong(folder: Path, problem: str) -> None:
         ("column", "no column 'Sentence'.*columns are: Text, Label"),
         ("unlabelled", "row 8 .*no label"),
         ("one row", "has 1 rows"),
-        ("ragged", "not a table"),
+        ("ragged", "as a table"),
         ("bytes", "cannot read"),
         ("task.json", "labels in"),
         ("settings", "two lines of JSON"),

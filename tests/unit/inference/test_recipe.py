@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -11,13 +12,21 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from swarm.cli import evaluate
+from swarm.data.files.local_files import LocalFiles
 from swarm.data.text.tokenizer import byte_tokenizer
+from swarm.evaluation.forgetting import forgetting_advice
 from swarm.evaluation.held_out_evaluation import losses, make_held_out_batches
+from swarm.evaluation.validation_set import ValidationSet
+from swarm.events import Progress
 from swarm.inference import run_export
+from swarm.inference.conversation import Conversation
 from swarm.inference.generation import generate_tokens, make_token_sampler, text_to_ids
 from swarm.inference.global_weights import GlobalWeights
 from swarm.inference.local_model import LocalModel
 from swarm.inference.opened_model import open_model
+from swarm.inference.prompt_format import prompt_format_of_run
+from swarm.participant.reports.report import describe_phase
+from swarm.ui.status import UiState, headline
 from tests.unit.inference.support import make_home, make_weights, recipe
 
 PROMPT = "a or c? "
@@ -40,7 +49,7 @@ def last(weights: GlobalWeights) -> str:
     return weights.run.phases[-1].objective
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 def test_prompt_format_follows_the_last_phase(weights: GlobalWeights, export: Path, tmp_path: Path) -> None:
     make_home(tmp_path, weights)
     written = []
@@ -63,7 +72,7 @@ def test_prompt_format_follows_the_last_phase(weights: GlobalWeights, export: Pa
     assert written[0] == written[1] and max(written[0]) < 257, "a tokenizer that names the marks changes nothing"
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @torch.no_grad()
 def test_model_card_example_runs_with_plain_transformers(weights: GlobalWeights, export: Path) -> None:
     """The example in the card is run as it stands, but for the folder and the length."""
@@ -113,7 +122,7 @@ def test_loss_of_each_source_under_each_objective(weights: GlobalWeights) -> Non
     assert set(one) == {("pile", "causal"), ("p3", "causal")}
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 def test_the_command_asks_tasks_and_objectives(
     weights: GlobalWeights, export: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -129,3 +138,34 @@ def test_a_run_of_plain_text_has_no_tasks(tmp_path: Path, capsys: pytest.Capture
     make_home(tmp_path / "home", make_weights(tmp_path / "run"))
     assert evaluate.main([str(tmp_path / "home"), "--device", "cpu", "--no-held-out", "--tasks"]) == 2
     assert "no held-out examples of tasks" in capsys.readouterr().err
+
+
+@pytest.mark.slow_repeats
+def test_a_typed_line_is_continued_as_a_task(export: Path) -> None:
+    with open_model(export, device="cpu", say=print) as target:
+        conversation = Conversation(target, choose=make_token_sampler(target.prompt_format), max_tokens=1)
+        list(conversation.reply("Kind:"))
+    assert conversation.turns[0][0] == "Kind:"
+
+
+def test_a_model_of_filled_rows_ends_its_answer_at_the_newline(weights: GlobalWeights) -> None:
+    sources = {name: replace(one, fill_rows=one.format != "text") for name, one in weights.run.sources.items()}
+    runs = weights.run, replace(weights.run, sources=sources, format=9)
+    assert [prompt_format_of_run(run, byte_tokenizer(), 320).ends_at_newline for run in runs] == [False, True]
+
+
+def test_the_order_of_the_sources_does_not_change_the_validation_rows(weights: GlobalWeights) -> None:
+    """A stored run has its sources sorted, and a new one has them as in its file."""
+    runs = weights.run, replace(weights.run, sources=dict(reversed(weights.run.sources.items())))
+    assert len({ValidationSet(run, files=LocalFiles(), base=None, cache=None).digest for run in runs}) == 1
+
+
+def test_the_progress_names_the_phase(weights: GlobalWeights) -> None:
+    progress = Progress(0, 0, 1.0, 0.0, 1, total_tokens=10, phase=describe_phase(weights.run, 0))
+    assert headline(UiState(progress=progress)).endswith(f"phase 1 of 2: {weights.run.phases[0].objective}")
+    assert describe_phase(weights.run, weights.run.train.total_tokens) == "phase 2 of 2: tasks"
+
+
+def test_advice_on_forgetting_does_not_ask_for_text_during_ul2(weights: GlobalWeights) -> None:
+    assert "add general text" not in forgetting_advice(weights.run)
+    assert "add general text" in forgetting_advice(replace(weights.run, phases=[]))

@@ -74,7 +74,7 @@ def test_only_a_task_with_right_answers_is_greedy_by_default():
     assert default_sampling(export_that_says("a", Scorecard()))["temperature"] == 1
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_original_of_a_folder_model_is_the_base_of_its_run(tmp_path):
     settings = adapted(tmp_path / "base")
     settings["model"]["lora"]["base"] = "fp32"

@@ -54,7 +54,7 @@ def test_plain_transformers_gets_the_very_bits(weights: GlobalWeights, tmp_path:
     assert set(index["weight_map"].values()) == (set(shards) if len(shards) > 1 else set())
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("tied", [False, True])
 def test_a_checkpoint_of_plain_transformers_is_picked_up_bit_for_bit(tmp_path: Path, tied: bool) -> None:
     """Sharded, as large models are; and what a run that was started from it exports is that model again."""

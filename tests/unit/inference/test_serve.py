@@ -65,7 +65,7 @@ def client(parrot):
         yield client
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("options", "text", "reason"),
     [
@@ -188,7 +188,7 @@ def test_a_port_in_use_is_explained(capsys):
     assert "choose another --port" in capsys.readouterr().err
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_command_gives_the_answer_of_transformers_and_ends_on_a_signal(tmp_path):
     from transformers import AutoTokenizer
 
@@ -212,7 +212,7 @@ TOOLS = [{"type": "function", "function": {"name": "find"}}]
 CALL = '<tool_call>\n{"name": "find", "arguments": {"what": "key"}}\n</tool_call>'
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("written", "options", "expected"),
     [

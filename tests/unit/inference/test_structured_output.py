@@ -69,7 +69,7 @@ def test_json_mode_gives_an_object(client, monkeypatch):
     assert choice.message.content == "{}"
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("tool_choice, expected", [("required", {"Entry", "ping"}), (named("Entry"), {"Entry"})])
 def test_a_forced_call_has_an_allowed_name_and_valid_arguments(client, tool_choice, expected):
     calls = {}

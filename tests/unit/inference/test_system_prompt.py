@@ -41,7 +41,7 @@ def test_chat_and_the_export_use_that_of_the_run(tmp_path, monkeypatch):
         assert tokenizer.decode(seen[-1]).startswith(f"<|start|>system: {system}<|end|><|start|>user: Hi")
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(("last", "expected"), [("Count", "Count"), ("Rhyme", "")])
 def test_a_system_message_that_all_chats_share_is_the_default(tmp_path, last, expected):
     rows = [

@@ -152,7 +152,7 @@ def test_endless_answer_is_cut_off() -> None:
     assert len(student.left) == 501 - (2 * 4 + 8)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_compared_models_see_the_same_examples() -> None:
     prompt = next(questions(task())).prompt.text(2)
     room = len(prompt.encode()) + 30

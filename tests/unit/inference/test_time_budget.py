@@ -50,7 +50,7 @@ def weights(tmp_path):
     )
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_slow_machine_scores_fewer_rows_within_its_share_and_says_so(tmp_path, weights):
     peer, now, said = make_peer(tmp_path / "ada", weights, {}, "Ada"), [0.0], []
     evaluator = Evaluator(peer)
@@ -77,7 +77,7 @@ def test_a_slow_machine_scores_fewer_rows_within_its_share_and_says_so(tmp_path,
     assert said[0].text.startswith("for the scores of the original (")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_an_interrupted_scorecard_keeps_its_rows(tmp_path, weights):
     peer, passes = make_peer(tmp_path / "ada", weights, {}, "Ada"), itertools.count()
     scorecard = SharedScorecard(peer)
@@ -119,7 +119,7 @@ def test_a_measurement_on_the_training_thread_waits_while_the_peer_stops_trainin
     assert rows[:6] == [0, 1, 1, 1, 1, 2]
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("may_compile", [False, True])
 def test_spare_cores_validate_beside_the_training_unless_it_may_compile(tmp_path, monkeypatch, may_compile):
     monkeypatch.setattr("torch.get_num_threads", lambda: 0)
@@ -164,7 +164,7 @@ def test_a_model_may_think_only_if_the_row_has_a_thought(thought):
     assert tokenizer.decode(list(example.prompt)).endswith("</think>\n\n") == (not thought)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("slowdown", [1, 10])
 def test_a_run_has_a_loss_in_each_tenth_and_a_score_in_each_quarter(tmp_path, weights, monkeypatch, slowdown):
     """At full speed, training takes ten minutes, a loss 5 s, the original's answers 14 s and later ones 7 s."""
@@ -220,7 +220,7 @@ def test_long_answers_are_cut_short(tmp_path, weights):
     assert example.max_tokens == example.sequences[0].num_targets + 8 < 32
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("is_by_layer", [False, True])
 def test_answers_that_follow_from_the_loss_are_those_that_generation_gives(tmp_path, monkeypatch, is_by_layer):
     """This covers answers that are certain, and those of a model that is loaded a fragment or a layer at a time."""

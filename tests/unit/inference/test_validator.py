@@ -113,12 +113,19 @@ def test_a_model_that_never_improved_gets_other_advice(tmp_path):
     assert "learning rate" in held_out_summary(record)[-1]
 
 
+@pytest.mark.parametrize(("tokens", "loss", "is_told"), [(30, 3.6, False), (30, 9.0, True), (2500, 3.6, True)])
+def test_before_the_last_phase_only_a_collapse_is_reported(tmp_path, tokens, loss, is_told):
+    weights = make_weights(tmp_path, **recipe(tmp_path))
+    results = result(0, 10.4), result(tokens - 20, 3.0), result(tokens - 10, loss), result(tokens, loss)
+    assert is_overfitting(note(tmp_path, weights, *results), weights.run) == is_told
+
+
 def test_a_checkpoint_of_an_earlier_phase_is_never_the_best(tmp_path):
     weights = make_weights(tmp_path, **recipe(tmp_path))
     assert note(tmp_path, weights, result(1000, 1.0), result(2000, 3.0), result(3000, 4.0)).best.swarm_tokens == 2000
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("run_format", "tokens", "last_loss", "expected"),
     [
@@ -152,7 +159,7 @@ def test_a_complete_run_leads_to_its_best_model(tmp_path, capsys, run_format, to
         assert chat.main([str(tmp_path / "out"), "--best"]) == 2
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(("has_tasks", "vocabulary"), [(False, 300), (True, 300), (True, 1024)])
 def test_a_peer_measures_the_loss_that_evaluate_reports(tmp_path, has_tasks, vocabulary):
     """From 1024 tokens on, logits are computed for targets only."""
@@ -212,7 +219,7 @@ def no_samples(monkeypatch):
     monkeypatch.setattr(Validator, "_samples", lambda *_, **__: [])
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_even_the_quickest_run_is_measured_after_each_tenth_and_overfitting_is_told_once(
     tmp_path, no_samples, monkeypatch
 ):
@@ -242,7 +249,7 @@ def test_the_model_is_measured_if_and_only_if_the_plan_has_room_for_it(tmp_path,
     assert not tokens and any(isinstance(event, Check) and "no memory" in event.text for event in events)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_best_checkpoint_survives_a_restart_and_a_change_of_the_text(tmp_path, no_samples):
     weights = make_weights(tmp_path)
     Peer(tmp_path, weights).train((10_000, 0.0), (20_000, 1.0))
@@ -262,7 +269,7 @@ def test_the_best_checkpoint_survives_a_restart_and_a_change_of_the_text(tmp_pat
     assert after.held_out != before.held_out and [one.swarm_tokens for one in after.curve] == [10_000, 40_000]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_after_ctrl_c_in_the_last_measurement_close_waits_for_its_thread(tmp_path, monkeypatch):
     """A process that exits while a thread is inside torch aborts."""
     steps = []
@@ -293,7 +300,7 @@ def test_a_model_of_which_one_fragment_is_trained_is_not_reported_as_the_start(t
     assert [one.swarm_tokens for one in peer.train((100_000,))] == [100_000]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_large_best_checkpoints_are_spread_over_the_run(tmp_path, no_samples, monkeypatch):
     monkeypatch.setattr("swarm.evaluation.online.validator.BACKLOG_S", math.inf)
     weights = make_weights(tmp_path)

@@ -25,6 +25,12 @@ FAMILIES: dict[str, dict[str, Any]] = {
     "mixtral": {**_SMALL, "num_key_value_heads": 1, "intermediate_size": 32, "num_local_experts": 3},
 }
 """opt: projections beside a narrower embedding; mixtral: its files hold each expert on its own, the model all in one"""
+TREE_FAMILIES = {
+    *"falcon gemma gpt2 gpt_neox gptj llama mistral olmo olmo2 opt phi phi3".split(),
+    *"qwen2 qwen3 smollm3 stablelm starcoder2".split(),
+}
+COMMON_FAMILIES = TREE_FAMILIES | {"bloom"}
+"""Families for which the trial must allow trees and the chunked loss"""
 CUTS = [(0, 1), (1, 3), (3, 4), (0, 4)]
 
 

@@ -8,16 +8,19 @@ from transformers import AutoConfig, AutoModelForCausalLM
 from swarm.config import LoraConfig
 from swarm.data.base.batch import Batch
 from swarm.model import chunked_loss as module
-from swarm.model.chunked_loss import LINEAR_LM_HEADS, chunked_loss, has_chunked_loss
+from swarm.model.chunked_loss import chunked_loss, has_chunked_loss
 from swarm.model.compute import sliced_head
 from swarm.model.compute.segment_attention import IGNORED, model_inputs, targets_of
 from swarm.model.lora import adapt
 from swarm.model.objectives.training_loss import predictions_of
+from tests.unit.model.parts_support import COMMON_FAMILIES
 
 OWN_SIZES = {
     "gptj": {"rotary_dim": 4},
     "opt": {"ffn_dim": 32, "word_embed_proj_dim": 16},
     "gemma": {"head_dim": 16},
+    "gemma2": {"head_dim": 16, "final_logit_softcapping": 2.0},
+    "granite": {"logits_scaling": 8.0},
 }
 IDS = torch.randint(1024, (2, 9), generator=torch.Generator().manual_seed(0))
 
@@ -42,8 +45,8 @@ def small(family):
     ).eval()
 
 
-@pytest.mark.repeats_in_ci
-@pytest.mark.parametrize("family", sorted(LINEAR_LM_HEADS))
+@pytest.mark.slow_repeats
+@pytest.mark.parametrize("family", sorted(COMMON_FAMILIES))
 @pytest.mark.parametrize("chunk", [5, 100])
 def test_loss_and_gradients_are_those_of_transformers(family, chunk, monkeypatch):
     monkeypatch.setattr(module, "CHUNK_TARGETS", chunk)
@@ -83,8 +86,19 @@ def test_a_frozen_head_in_slices_gives_the_same_log_probabilities_and_gradients(
     assert module.lm_head_loss(model, hidden[:0], ids[:0]) == 0
 
 
-def test_a_model_that_caps_its_logits_keeps_its_own_loss():
-    assert not has_chunked_loss(small("gemma2"))
+@pytest.mark.parametrize("family", ["gemma2", "granite", "cohere"])
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_scaled_and_capped_logits_give_the_loss_of_transformers(family, is_frozen, monkeypatch):
+    monkeypatch.setattr(module, "CHUNK_TARGETS", 5)
+    model = small(family)
+    model.lm_head.weight.requires_grad_(not is_frozen)
+    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    assert has_chunked_loss(model)
+    wanted = model(input_ids=IDS, labels=IDS).loss
+    gradients = torch.autograd.grad(wanted, trained)
+    for loss in (chunked_loss(model, IDS, input_ids=IDS), -module.target_log_probs(model, IDS, input_ids=IDS).mean()):
+        torch.testing.assert_close(loss, wanted)
+        torch.testing.assert_close(torch.autograd.grad(loss, trained), gradients)
 
 
 def test_without_targets_loss_and_gradients_are_zero():

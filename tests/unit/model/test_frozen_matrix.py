@@ -129,7 +129,7 @@ def test_shapes_on_the_meta_device_are_those_of_real_ones() -> None:
         assert meta.values.is_meta and meta.values.shape == real.values.shape
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("kind", ["nf4", "bf16"])
 @pytest.mark.parametrize("shape", [(1101, 1001), (1024, 2048), (70, 20001)])
 def test_sliced_products_on_a_cpu_equal_those_of_the_whole_matrix(kind, shape):

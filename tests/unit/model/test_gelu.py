@@ -1,5 +1,6 @@
 """The fast GELU is that of transformers."""
 
+import pytest
 import torch
 from transformers.activations import NewGELUActivation
 
@@ -11,4 +12,10 @@ def test_values_and_slopes_also_far_from_zero():
     ours, exact = FastGelu()(values), NewGELUActivation()(values.double()).float()
     torch.testing.assert_close(ours, exact, atol=1e-6, rtol=1e-6)
     torch.testing.assert_close(*(torch.autograd.grad(one.sum(), values) for one in (ours, exact)))
-    assert FastGelu()(values.detach()).equal(NewGELUActivation()(values))
+    assert FastGelu().eval()(values.detach()).equal(NewGELUActivation()(values))
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_training_rounds_alike_with_and_without_a_graph(dtype):
+    values = torch.linspace(-6, 6, 1001).to(dtype)
+    assert FastGelu()(values).equal(FastGelu()(values.clone().requires_grad_()))

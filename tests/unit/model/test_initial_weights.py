@@ -54,7 +54,7 @@ def assert_same(held, model):
     assert all(buffer.equal(model.get_buffer(name)) for name, buffer in held.model.named_buffers())
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("is_stored", [False, True])
 @pytest.mark.parametrize("family", SLICED)
 def test_slices_equal_the_whole_model(family, is_stored, tmp_path):
@@ -114,7 +114,7 @@ def test_given_states_need_no_initial_weights(tmp_path):
     torch.testing.assert_close(again.model.state_dict(), first.model.state_dict(), rtol=0, atol=0)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("family", SLICED)
 def test_an_export_in_slices_has_the_same_files(family, tmp_path):
     run = run_of(family)

@@ -48,7 +48,7 @@ def adapted(run: RunConfig) -> Any:
     return build_stage(run, (0, BLOCKS)).model
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("name", ["gptj", "llama", "gpt_neox", "opt"])
 def test_at_the_start_the_model_is_its_base(name: str) -> None:
     run = lora_run(name, base="fp32")
@@ -141,7 +141,7 @@ def test_the_base_comes_from_a_folder(tmp_path: Path) -> None:
     run = lora_run(base="fp32")
     model = build_stage(run, (0, BLOCKS), weights_from=str(tmp_path)).model
     with torch.no_grad():
-        assert torch.equal(model(input_ids=IDS).logits, stored.float().train()(input_ids=IDS).logits)
+        assert torch.equal(model.eval()(input_ids=IDS).logits, stored.float().eval()(input_ids=IDS).logits)
 
 
 def test_a_digest_names_the_base_and_not_the_adapters() -> None:

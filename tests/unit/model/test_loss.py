@@ -83,7 +83,7 @@ def test_mode_comes_back_after_an_error(model: Any) -> None:
     assert model.training
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_sample_repeats_and_leaves_the_random_state_alone(model: Any) -> None:
     state = torch.get_rng_state()
     one = sample(model, byte_tokenizer(), "def f(")
@@ -123,7 +123,7 @@ def test_tokens_come_as_often_as_their_chances_say() -> None:
         assert found.count(token) / 4000 == pytest.approx(float(chances[token]), abs=0.03)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(("top_k", "tokens"), [(2, {1, 2}), (3, {1, 2, 3}), (4, {0, 1, 2, 3}), (99, {0, 1, 2, 3})])
 def test_top_k_leaves_out_the_others(top_k: int, tokens: set[int]) -> None:
     assert set(draws(temperature=5.0, top_k=top_k)) == tokens

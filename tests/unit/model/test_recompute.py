@@ -23,7 +23,7 @@ def gradients(model: Any, *, seed: int = 0) -> dict[str, torch.Tensor]:
     return {name: p.grad for name, p in model.named_parameters() if p.grad is not None}
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("name", sorted(FAMILIES))
 def test_recomputed_gradients_are_bit_identical(name: str) -> None:
     """With dropout as well, where the family has it: the second forward draws the same random numbers."""

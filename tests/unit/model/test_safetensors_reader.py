@@ -64,7 +64,7 @@ class Counting:
         return File()
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("name", ["gptj", "gpt2", "gpt_neox", "opt", "mixtral"])
 @pytest.mark.parametrize("shards", [False, True])
 def test_each_byte_of_a_checkpoint_is_read_by_the_stage_that_needs_it(
@@ -233,7 +233,7 @@ def test_a_broken_file_is_a_stated_error(damage: str, tmp_path: Path) -> None:
     assert caught.value.why and caught.value.do
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     "text", ["", "[]", "{}", '{"weight_map": 3}', '{"weight_map": {"a": 3}}', '{"weight_map": {"a": "../../secret"}}']
 )

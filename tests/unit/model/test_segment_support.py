@@ -1,4 +1,4 @@
-"""Who learns from segments: as families.json says, and not where layers or windows of a config would spoil it."""
+"""Who learns from segments: as the trial says, and not where layers or windows of a config would spoil it."""
 
 from __future__ import annotations
 
@@ -7,10 +7,14 @@ from typing import Any
 
 import families
 import pytest
-from transformers import AutoConfig
 
 from swarm.errors import ConfigError
-from swarm.model.segment_support import check_segments, packed_families
+from swarm.model.segment_support import check_segments
+from swarm.model.structure import structure_of
+
+
+def tiny(name: str, **changes: Any) -> Any:
+    return families.make(name, device="meta", **changes).config
 
 
 def test_the_manual_lists_what_the_package_reads() -> None:
@@ -18,16 +22,16 @@ def test_the_manual_lists_what_the_package_reads() -> None:
     assert families.PAGE.read_text() == families.page(results)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("name", ["gptj", "gpt_neox", "gpt2", "llama", "mpt", "falcon", "qwen3", "gemma2"])
-def test_a_listed_family_computes_segments_as_each_alone(name: str) -> None:
-    assert name in packed_families()
+def test_a_family_that_obeys_masks_computes_segments_as_each_alone(name: str) -> None:
+    assert structure_of(families.make(name)).obeys_masks
     families.check_packed(name)
 
 
 @pytest.mark.parametrize("name", ["qwen3_next", "roberta"])
-def test_unsupported_family_is_not_listed(name: str) -> None:
-    assert name not in packed_families()
+def test_unsupported_family_fails_the_trial(name: str) -> None:
+    assert not structure_of(families.make(name)).obeys_masks
     with pytest.raises(AssertionError, match="a segment is off"):
         families.check_packed(name)
 
@@ -35,7 +39,7 @@ def test_unsupported_family_is_not_listed(name: str) -> None:
 @pytest.mark.parametrize("name", ["gpt_neo", "bloom", "mamba", "qwen3_next", "nemotron_h"])
 def test_unsupported_family_is_refused_with_advice(name: str) -> None:
     with pytest.raises(ConfigError, match=f"'{name}' cannot learn from prefixes") as caught:
-        check_segments(AutoConfig.for_model(name), sequence_length=128)
+        check_segments(tiny(name), sequence_length=128)
     assert "gptj" in caught.value.do and caught.value.why
 
 
@@ -52,7 +56,7 @@ def test_unsupported_family_is_refused_with_advice(name: str) -> None:
     ],
 )
 def test_window_as_long_as_the_sequence_is_accepted(name: str, changes: dict[str, Any]) -> None:
-    check_segments(AutoConfig.for_model(name, **changes), sequence_length=128)
+    check_segments(tiny(name, **changes), sequence_length=128)
 
 
 @pytest.mark.parametrize(
@@ -65,12 +69,12 @@ def test_window_as_long_as_the_sequence_is_accepted(name: str, changes: dict[str
 )
 def test_a_window_shorter_than_a_sequence_would_be_lost(name: str, changes: dict[str, Any], window: int) -> None:
     with pytest.raises(ConfigError, match=f"sliding window has {window} tokens, and sequences have 128") as caught:
-        check_segments(AutoConfig.for_model(name, **changes), sequence_length=128)
+        check_segments(tiny(name, **changes), sequence_length=128)
     assert f"{window} or less" in caught.value.do
 
 
 def test_layers_that_heed_no_mask_are_found_in_the_config() -> None:
     """LFM2's layers are all attention as it comes, and most are convolutions in its published models."""
-    check_segments(AutoConfig.for_model("lfm2"), sequence_length=128)
+    check_segments(tiny("lfm2"), sequence_length=128)
     with pytest.raises(ConfigError, match="cannot learn"):
-        check_segments(AutoConfig.for_model("lfm2", full_attn_idxs=[2, 5]), sequence_length=128)
+        check_segments(tiny("lfm2", full_attn_idxs=[2]), sequence_length=128)

@@ -12,11 +12,12 @@ from swarm.errors import ConfigError
 from swarm.model.fragments import cut
 from swarm.model.model_builder import build_model
 from swarm.model.skeleton import allocate, build_skeleton, named_tensors, never_set, set_tensors, skeleton_from_config
+from swarm.model.structure import Structure
 from swarm.model.weight_init import init_weights, module_seed
 from tests.unit.model.parts_support import FAMILIES, family, run_with
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("name", FAMILIES)
 @pytest.mark.parametrize("tied", [True, False])
 def test_a_skeleton_is_cut_like_the_real_model(name: str, tied: bool) -> None:
@@ -30,7 +31,8 @@ def test_a_skeleton_is_cut_like_the_real_model(name: str, tied: bool) -> None:
     assert outline.training and outline.config.use_cache is False and outline.config.tie_word_embeddings is False
 
 
-def test_a_skeleton_of_any_size_takes_no_memory() -> None:
+def test_a_skeleton_of_any_size_takes_no_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("swarm.model.structure._tried", lambda config: Structure())  # seconds at this size
     config = family("llama", hidden_size=16384, intermediate_size=65536, num_hidden_layers=96, num_attention_heads=128)
     outline = build_skeleton(run_with(config))
     assert sum(p.numel() for p in outline.parameters()) > 300_000_000_000
@@ -114,7 +116,7 @@ def drawn(name: str, seed: int) -> dict[str, torch.Tensor]:
     return dict(named_tensors(model))
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("name", FAMILIES)
 def test_drawn_weights_are_distributed_as_the_librarys(name: str) -> None:
     """Each tensor has the mean and spread that transformers' own start has; constants and tables are the same."""

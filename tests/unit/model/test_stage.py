@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import itertools
 import json
-from typing import Any
 
 import families
 import pytest
@@ -26,29 +25,24 @@ SUPPORT = {
     for name, level in json.loads(families.RESULTS.read_text())["support"].items()
     if name in MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 }
-FULL = [name for name, level in SUPPORT.items() if level in ("packed", "prefix")]
-CAUSAL = [name for name, level in SUPPORT.items() if level == "causal"]
-EACH_TIME = {"gptj", "llama", "gpt_neox", "gemma2", "gpt2", "opt", "mpt", "bloom", "bert", "mixtral", "deepseek_v3"}
-"""families that differ in how they are built; the others are tried in the slow run"""
+NAMES = ["bert", "bloom", "deepseek_v3", "gemma2", "gpt2", "gpt_neox", "gptj", "llama", "mixtral", "mpt", "opt"]
+"""families that differ in how they are built; scripts/families.py tries all others"""
+FULL = [name for name in NAMES if SUPPORT[name] in ("packed", "prefix")]
 
 
-def some_slow(names: list[str]) -> list[Any]:
-    return [name if name in EACH_TIME else slow(name) for name in names]
-
-
-@pytest.mark.repeats_in_ci
-@pytest.mark.parametrize("name", some_slow(FULL + CAUSAL))
+@pytest.mark.slow_repeats
+@pytest.mark.parametrize("name", NAMES)
 def test_a_chain_of_stages_is_the_whole_model(name: str) -> None:
     families.compare(name, families.EDGES)
 
 
-@pytest.mark.repeats_in_ci
-@pytest.mark.parametrize("name", some_slow(FULL))
+@pytest.mark.slow_repeats
+@pytest.mark.parametrize("name", FULL)
 def test_a_chain_is_the_whole_model_with_a_bidirectional_prefix(name: str) -> None:
     families.compare(name, families.EDGES, prefix=families.PREFIX)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("name", ["gptj", "llama", "gpt2", "gpt_neox", "mpt", "gemma2"])
 def test_a_chain_is_the_whole_model_with_packed_rows(name: str) -> None:
     """Masks and positions of segments, where positions are learnt, turned, or only distances (and then not told)."""
@@ -67,14 +61,14 @@ def test_a_chain_is_the_whole_model_with_packed_rows(name: str) -> None:
 CUTS = [(0, *inner, 4) for count in range(4) for inner in itertools.combinations((1, 2, 3), count)]
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("edges", CUTS)
 @pytest.mark.parametrize("name", ["gptj", slow("llama"), slow("gpt_neox")])
 def test_chain_equals_the_whole_model_for_any_cut(name: str, edges: tuple[int, ...]) -> None:
     families.compare(name, edges)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("name", ["gptj", "llama", "gpt2", "opt", "qwen3"])
 def test_stages_hold_the_parameters_of_their_fragments(name: str) -> None:
     whole = families.make(name)
@@ -103,7 +97,10 @@ def test_a_stage_can_be_cut_before_there_are_any_weights() -> None:
 
 
 def test_main_families_can_be_staged() -> None:
-    assert {"gptj", "llama", "gpt_neox", "qwen3", "mistral", "gemma2"} <= set(FULL)
+    assert {SUPPORT[name] for name in ("gptj", "llama", "gpt_neox", "qwen3", "mistral", "gemma2")} <= {
+        "packed",
+        "prefix",
+    }
 
 
 def test_dropout_around_the_blocks_happens_once() -> None:
@@ -128,7 +125,7 @@ OVERLAPS = [
 wherever it is quickest"""
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("steps", OVERLAPS)
 @pytest.mark.parametrize("name", some(["gptj", "opt", "gpt2", "bert", "qwen3_moe", "gemma2"], always=2))
 def test_overlapping_stages_are_entered_and_left_anywhere(name: str, steps: list[tuple[Span, Span]]) -> None:

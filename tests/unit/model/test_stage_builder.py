@@ -28,7 +28,7 @@ def together(stages: list[Any]) -> torch.Tensor:
     return values
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(("name", "tied"), TIED)
 def test_random_stage_equals_that_part_of_the_whole_model(name: str, tied: bool) -> None:
     run = run_with(family(name, tie_word_embeddings=tied), seed=5)
@@ -41,7 +41,7 @@ def test_random_stage_equals_that_part_of_the_whole_model(name: str, tied: bool)
     assert sorted(held) == sorted(key for key, _ in whole.named_parameters()), "every parameter in one stage"
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(("name", "tied"), TIED)
 def test_loaded_stage_equals_that_part_of_the_whole_model(name: str, tied: bool, tmp_path: Path) -> None:
     trained(name, tie_word_embeddings=tied).save_pretrained(tmp_path)
@@ -74,7 +74,7 @@ def test_sharded_half_precision_files_become_fp32(name: str, dtype: torch.dtype,
         assert_part_of(stage, whole)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("name", ["gptj", "gpt2", "llama", "opt"])
 def test_parts_in_a_row_compute_what_the_whole_does(name: str) -> None:
     run = run_with(family(name, tie_word_embeddings=True))
@@ -134,7 +134,7 @@ def test_only_held_tensors_are_allocated() -> None:
     assert sum(made) == sum(tensor.numel() for _, tensor in named_tensors(stage.model))
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("blocks", [(0, 0), (3, 2), (-1, 2), (2, 5)])
 @pytest.mark.parametrize("from_file", [True, False])
 def test_invalid_block_range_is_refused(blocks: tuple[int, int], from_file: bool, tmp_path: Path) -> None:
@@ -144,7 +144,7 @@ def test_invalid_block_range_is_refused(blocks: tuple[int, int], from_file: bool
         build_stage(run, blocks)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("blocks", [(0, 1), (1, 2), (1, 3), (2, 4)])
 def test_a_part_of_a_bidirectional_model_is_refused_unless_it_is_a_decoder(blocks: tuple[int, int]) -> None:
     bert = {"model_type": "bert", "num_hidden_layers": 4, "hidden_size": 16, "num_attention_heads": 2,
@@ -173,7 +173,7 @@ def test_a_folder_of_another_model_is_refused(tmp_path: Path) -> None:
             build_stage(run_with(config), (1, 2), weights_from=str(tmp_path))
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("name", some(FAMILIES, always=3))
 def test_stages_of_one_peer_join_and_part_without_a_copy(name: str) -> None:
     """Two that were built apart are one, in the same memory; what is trained in one is trained in the other."""

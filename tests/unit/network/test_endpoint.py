@@ -12,7 +12,7 @@ from swarm.network.transport.greeting import common_format
         (None, 1),
         ([1, 1], 1),
         ([1, 2], 2),
-        ([2, 9], 8),
+        ([2, 10], 9),
         ("12", 1),
         ([2], 1),
         ([True, 2], 1),
@@ -24,5 +24,5 @@ def test_both_use_the_newest_format_that_both_speak(theirs, common):
 
 
 def test_peer_without_a_common_format_is_refused():
-    with pytest.raises(PeerRefused, match="formats 9 to 10, this one 1 to 8"):
-        common_format([9, 10])
+    with pytest.raises(PeerRefused, match="formats 10 to 11, this one 1 to 9"):
+        common_format([10, 11])

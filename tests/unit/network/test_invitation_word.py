@@ -66,7 +66,7 @@ def test_the_question_whether_to_follow_names_the_sender(name, sender, asked, mo
     assert join.main([word]) == 0 and questions[0].startswith(f"Follow {asked}")
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     "pasted",
     [
@@ -142,7 +142,7 @@ def python(*arguments):
         process.communicate()
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_spoken_code_passes_the_invitation_once(tmp_path):
     folder, run = make_home(tmp_path / "home")
     with socket.create_server(("127.0.0.1", 0)) as free:

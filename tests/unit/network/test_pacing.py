@@ -144,7 +144,7 @@ def exchange(ways, *, bytes_per_s, latency_s, seconds):
     return lines
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("mbit", [10, 100])
 @pytest.mark.parametrize(
     "ways",
@@ -161,7 +161,7 @@ def test_lines_that_are_used_in_both_directions_are_full(ways, mbit):
         assert line.longest_s < 3 * TARGET_S + 2 * MIN_WINDOW / line.bytes_per_s
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("mbit", [2, 10, 20, 100, 1000])
 @pytest.mark.parametrize("rtt_s", [0.01, 0.08, 0.25])
 def test_pacing_fills_the_path_with_little_delay(mbit, rtt_s):

@@ -86,7 +86,7 @@ def test_a_small_swarm_is_one_record_and_one_read() -> None:
     asyncio.run(scenario())
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 1])
 def test_sequential_joins_keep_records_small(seed: int) -> None:
     async def scenario() -> None:
@@ -110,7 +110,7 @@ def test_sequential_joins_keep_records_small(seed: int) -> None:
     asyncio.run(scenario())
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_many_at_the_same_moment_spread_out_by_themselves() -> None:
     async def scenario() -> None:
         swarm = Swarm()
@@ -124,7 +124,7 @@ def test_many_at_the_same_moment_spread_out_by_themselves() -> None:
     asyncio.run(scenario())
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_newcomer_finds_its_neighbours_under_an_empty_root() -> None:
     async def scenario() -> None:
         swarm = Swarm()
@@ -142,7 +142,7 @@ def test_a_newcomer_finds_its_neighbours_under_an_empty_root() -> None:
     asyncio.run(scenario())
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_records_merge_when_the_swarm_shrinks() -> None:
     async def scenario() -> None:
         swarm = Swarm()
@@ -172,7 +172,7 @@ def test_lone_peer_stays_at_the_root() -> None:
     asyncio.run(scenario())
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_strays_at_the_root_find_the_others_by_and_by() -> None:
     async def scenario() -> None:
         swarm = Swarm()

@@ -37,7 +37,7 @@ def invited(tmp_path, capsys, monkeypatch):
     return run
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(("answer", "relay"), [("y\n", "public"), ("\n", "")])
 def test_the_owner_is_asked_once_and_the_friend_is_told(invited, answer, relay):
     assert invited()[0] == "", "a script is not asked"
@@ -55,7 +55,7 @@ def test_a_public_peer_and_one_on_loopback_are_not_asked(invited, tmp_path, host
     assert invited(answer="y\n")[0] == ""
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("options", [[], ["--group", "--relay", URL]])
 def test_every_invitation_says_how_to_install(invited, tmp_path, monkeypatch, options):
     monkeypatch.setattr("swarm.host.libraries.installation._origin", lambda: "")

@@ -38,7 +38,7 @@ def test_a_run_starts_from_the_adapted_model_and_another_adapter_starts_another_
         assert load_run(write_run_file(config, home, print).run).model.source != load_run(file).model.source
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("needed_by", [None, "an adapter", "an edited run file"])
 def test_a_merged_model_is_deleted_with_its_last_run(asked, tmp_path, needed_by):
     chat_model(tmp_path / "base")

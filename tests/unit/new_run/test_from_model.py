@@ -103,7 +103,7 @@ def test_all_files_reads_what_a_folder_leaves_out(asked):
         check_early(PeerConfig(new_swarm=True, run=str(filtered), all_files=True))
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_command_finds_its_run_file_after_defaults_change(asked, monkeypatch):
     commands = [{}, {"lora": True}, {"private": True}, {"epochs": 2.0}]
     files = [start(asked, **changes)[0] for changes in commands]

@@ -12,7 +12,7 @@ from tests.hub_support import small_hub
 from tests.unit.inference.support import adapted
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("place", ["folder", "hub", "shared"])
 def test_a_model_needs_no_weights(asked, tmp_path, monkeypatch, place):
     with small_hub(tmp_path, monkeypatch) as hub, Home.open(tmp_path / "home") as home:

@@ -91,7 +91,7 @@ def export(draft):
     return found
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(("config", "dtype"), [(LLAMA, torch.bfloat16), (GPTJ, torch.float32)])
 def test_sentinels_get_distinct_rows_that_all_loaders_agree_on(config, dtype):
     base = save_base(config, dtype=dtype)
@@ -108,7 +108,7 @@ def test_sentinels_get_distinct_rows_that_all_loaders_agree_on(config, dtype):
     assert start({"source": "./export"}, tokenizer="./export", phases=UL2).run.model.new_rows == 0
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("config", [LLAMA, GPTJ])
 def test_lora_trains_every_new_row_and_both_exports_agree(config):
     save_base(config, added=SIGNS)
@@ -168,7 +168,7 @@ def test_stored_run_keeps_its_model_and_exports_the_tokenizer_of_its_training():
             assert tokenizer.encode(SIGNS[0]) == list(SIGNS[0].encode())
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("source", "changes", "rotary"),
     [
@@ -192,6 +192,16 @@ def test_scaling_that_depends_on_the_length_is_kept_with_a_warning():
     events = []
     run = start(emit=events.append, train={"sequence_length": 512}).run
     assert architecture(run).max_position_embeddings == 128 and "will declare 128 positions" in events[0].text
+
+
+def test_the_start_lists_what_a_run_file_changes_in_the_config_of_a_folder():
+    save_base()
+    events = []
+    start({"config": {"model_type": "llama", "hidden_act": "gelu", "rope_theta": 9.0}}, events.append)
+    assert events[0].text.endswith(": hidden_act silu -> gelu, rope_parameters.rope_theta 500.0 -> 9.0")
+    events.clear()
+    start({"config": {"model_type": "llama", "hidden_act": "silu"}}, events.append)
+    assert not any("model.config" in event.text for event in events)
 
 
 def test_config_of_another_model_is_reported(capsys):

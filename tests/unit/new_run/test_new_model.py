@@ -46,7 +46,7 @@ def plan(monkeypatch):
     return plan
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_time_and_friends_give_a_larger_model(plan):
     alone, longer, together = plan("20min"), plan("3 hours"), plan("20min", friends=7)
     assert alone[0] < longer[0] and alone[0] < together[0]
@@ -65,7 +65,7 @@ def test_a_small_text_limits_the_size_and_the_length(plan):
     assert parameters < 1e6 and tokens == 5e6 and "ends early" in notes
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_text_with_long_tokens_gets_a_smaller_model(asked, monkeypatch):
     monkeypatch.setattr(pace, "measure_tokens_per_s", lambda *_: 1e5)
     Path("long.txt").write_text(" повідомлення програми" * 40_000, encoding="utf-8")
@@ -137,7 +137,7 @@ def test_passes_follow_the_mixture_of_each_phase():
     assert warning.startswith("tales is read 20 times") and warning.endswith("by 4")
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     "command, advice",
     [
@@ -179,7 +179,7 @@ def test_a_config_without_a_tokenizer_gets_advice_that_works(asked):
     assert "uses 257 of 1,024 rows" in " ".join(plan_warnings(run_from_model(config)[0], config, {}))
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     "options",
     ["--home h", "--listen /ip4/127.0.0.1/tcp/0 /ip6/::1/tcp/0", "--report-to wandb tensorboard", "--column prompt=a"],

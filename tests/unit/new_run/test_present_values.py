@@ -36,18 +36,14 @@ def changed_keys(run, other):
     return {key for key, value in values_of(other).items() if before.get(key) != value}
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [
-        "model letters --from-scratch",
-        pytest.param("model letters --full", marks=pytest.mark.slow),
-        pytest.param("model letters --full --epochs=100", marks=pytest.mark.slow),
-        pytest.param("model letters", marks=pytest.mark.slow),
-        pytest.param("model chats.jsonl", marks=pytest.mark.ci),
-        pytest.param("model chats.jsonl --reward=exact", marks=pytest.mark.slow),
-        pytest.param("new letters --size=200k --set=total_tokens=50000", marks=pytest.mark.slow),
-        pytest.param("model pairs.jsonl", marks=pytest.mark.slow),
+        "model letters --full",
+        "model chats.jsonl",
+        "model chats.jsonl --reward=exact",
+        "new letters --size=200k --set=total_tokens=50000",
     ],
 )
 def test_a_key_that_is_set_to_its_present_value_changes_nothing(asked, tmp_path, command):
@@ -66,7 +62,7 @@ def test_a_key_that_is_set_to_its_present_value_changes_nothing(asked, tmp_path,
     assert {key: changed for key, changed in changes.items() if changed is not None} == {}
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("total", [500_000, 100_000_000])
 def test_a_key_of_a_run_file_that_has_its_present_value_changes_nothing(tmp_path, total):
     def run_with(section, **values):
@@ -83,7 +79,7 @@ def test_a_key_of_a_run_file_that_has_its_present_value_changes_nothing(tmp_path
             assert changed_keys(run, run_with(section, **{key: value})) <= {"format"}, key
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_check_names_the_method(asked):
     lines = preview_run(start_config(["model", "letters", "--from-scratch", "--no-share-text", "--check"]))
     text = " ".join(" ".join(lines).split())

@@ -24,6 +24,7 @@ def test_the_preview_shows_text_samples_memory_and_time_and_writes_nothing(asked
         "files",
         "text",
         "model",
+        "export",
         "method",
         "device",
         "memory",

@@ -1,12 +1,15 @@
 """`--recipe` derives a valid run at any length, and refuses early what it cannot do."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
 
-from swarm.cli import start
+from swarm.cli import final_raft, start
 from swarm.config import load_run
+from swarm.errors import ConfigError
+from swarm.events import Check, Warning
 from swarm.host.home import Home
 from swarm.host.presets import run_file
 from swarm.new_run.chosen_text import choose_data
@@ -27,17 +30,90 @@ def parse(options):
     return start.start_config(f"model letters {RECIPE} {options}".split())
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(("tokens", "length"), [(10_000, 512), (3_540_000_000, 2048)])
 def test_schedule_follows_the_length(tokens, length):
     preset = load_run(run_file("gpt-jt"))
     Path("model/config.json").write_text(json.dumps(preset.model.config))
-    run, _ = run_from_model(parse(f"--set total_tokens={tokens}"))
+    run, _ = run_from_model(parse(f"--set total_tokens={tokens} --recipe-form long"))
     assert run.phases[0].tokens == round(tokens * 262 / 354) and run.phases[1].mixture == {"p3": 20, "pile": 55}
     assert (run.train.sequence_length, run.train.optimizer, run.fragments) == (length, "adamw", 28)
     assert run.averaging.lookahead and run.averaging.adaptive and run.averaging.bits == 1
     assert run.is_private and run.model.lora is None and not list(schedule_warnings(run))
     assert start.THE_PILE.endswith(preset.sources["pile"].hub)
+
+
+@pytest.mark.slow_repeats
+@pytest.mark.parametrize(
+    ("options", "objectives"),
+    [
+        ("--set total_tokens=49M", ["answers"]),
+        ("--set total_tokens=50M", ["ul2r", "prefix"]),
+        ("--set total_tokens=50M --recipe-form short", ["answers"]),
+        ("--set total_tokens=50k --set format=8", ["ul2", "prefix"]),
+    ],
+)
+def test_the_length_or_the_option_chooses_the_form(options, objectives):
+    run, _ = run_from_model(parse(options))
+    assert [phase.objective for phase in run.phases] == objectives
+    assert run.sources["p3"].fill_rows == (run.format == 9)
+    if objectives == ["answers"]:
+        assert run.phases[0].mixture == {"p3": 90, "pile": 10} and run.train.batch_sequences == 1
+        assert not run.model.new_rows, "its export must have the original's shape"
+
+
+def test_the_recipe_can_stand_in_a_config_file():
+    Path("options.yaml").write_text("recipe: gpt-jt\nrecipe-form: long\n")
+    config = start.start_config(["model", "letters", "--config", "options.yaml", "--set", "total_tokens=1M"])
+    assert (config.recipe, config.recipe_form, config.lora) == ("gpt-jt", "long", False)
+
+
+@pytest.mark.slow_repeats
+@pytest.mark.parametrize(
+    ("options", "note", "warnings"),
+    [
+        ("--set total_tokens=3k", r"short form: .* learns about \d+ answers$", []),
+        ("--set total_tokens=3k --recipe-form long", "long form: .* answers$", ["make a model answer worse"]),
+        ("--set total_tokens=50M", "long form: .* has not been trained at this length", ["pile is read", "p3 is read"]),
+    ],
+)
+def test_the_start_names_the_form_its_answers_and_its_risks(asked, options, note, warnings):
+    events = []
+    with Home.open(Path(asked.home)) as home:
+        write_run_file(parse(options), home, events.append)
+    [said] = [event.text for event in events if isinstance(event, Check) and event.name == "recipe"]
+    warned = [event.text for event in events if isinstance(event, Warning)]
+    assert re.match(note, said)
+    assert len(warned) == len(warnings) and all(part in text for part, text in zip(warnings, warned, strict=True))
+
+
+@pytest.mark.slow
+def test_check_shows_each_source_of_each_phase_with_its_gaps(capsys):
+    words = f"model letters {RECIPE} --set total_tokens=20k --recipe-form long --raft none --check"
+    assert start.main(words.split()) == 0
+    shown = capsys.readouterr().out
+    assert re.findall(r"sample \d, of (.*)", shown) == ["pile in phase 1", "p3 in phase 2", "pile in phase 2"]
+    assert re.search(r"given +\| \[(S2S|NLU|NLG)\]", shown) and re.search(r"rows +\d+ tokens each", shown)
+
+
+@pytest.mark.slow_repeats
+@pytest.mark.parametrize("form", ["long", "short"])
+def test_an_empty_table_of_tasks_is_refused_at_the_start(capsys, form):
+    Path("tasks.csv").write_text("inputs,targets\n")
+    words = f"model letters {RECIPE.replace('jsonl', 'csv')} --set total_tokens=20k --recipe-form {form} --raft none"
+    assert start.main([*words.split(), "--check"]) == 2
+    assert "'p3'" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_unreadable_raft_refuses_a_new_run_on_a_terminal_and_warns_a_script(capsys, monkeypatch):
+    Path("raft").mkdir()
+    config = parse("--set total_tokens=20k")
+    assert final_raft.checked_raft_source(config, "raft") == "raft"
+    assert "has no files of RAFT" in capsys.readouterr().err
+    monkeypatch.setattr(final_raft, "can_ask", lambda: True)
+    with pytest.raises(ConfigError, match="RAFT, which cannot be read"):
+        final_raft.checked_raft_source(config, "raft")
 
 
 def test_command_keeps_its_settings_and_finds_its_file_again(asked):
@@ -49,7 +125,7 @@ def test_command_keeps_its_settings_and_finds_its_file_again(asked):
     assert "for p3" in choose_data(config).summary, "the question about sharing names all files"
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("words", "message"),
     [
@@ -63,9 +139,12 @@ def test_command_keeps_its_settings_and_finds_its_file_again(asked):
         (f"model letters {RECIPE} --duration 1h --raft typo", "no file or folder typo"),
         ("model letters --recipe gpt-jt --duration 1h --tasks ni=typo", "no file or folder typo"),
         ("model letters --tasks p3=none", "--tasks needs --recipe"),
+        ("model letters --recipe-form long", "--recipe-form needs --recipe"),
+        (f"model letters {RECIPE} --duration 1h --recipe-form short --set format=8", "needs format 9"),
         ("model letters --raft none", "--raft needs --recipe"),
     ],
 )
 def test_unusable_command_is_refused(capsys, words, message):
-    assert start.main([*words.split(), "--check"]) == 2
+    raft = ["--raft", "none"] if "--recipe " in words and "--raft" not in words else []
+    assert start.main([*words.split(), *raft, "--check"]) == 2
     assert message in " ".join(capsys.readouterr().err.split())

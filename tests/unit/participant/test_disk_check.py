@@ -68,7 +68,7 @@ def test_peers_that_earlier_releases_started_get_a_warning(tmp_path, set_free, m
     assert [type(event) for event in events] == [Warning] and "--home" in events[0].text
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_owner_and_friend_are_refused_before_they_read_the_model(tmp_path, set_free, monkeypatch):
     file = str(write_run(tmp_path))
     with peers_in_process() as make:
@@ -82,7 +82,7 @@ def test_owner_and_friend_are_refused_before_they_read_the_model(tmp_path, set_f
                 make(tmp_path / name, **options).join()
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_peer_with_its_state_in_files_resumes_without_writing_version_0(tmp_path, monkeypatch):
     monkeypatch.setattr(memory_modes, "RETENTION_LEVELS", [FILE_RETENTION])
     monkeypatch.setattr(memory_modes, "FEWEST_FILE_ROUND_BYTES", 0)
@@ -99,7 +99,7 @@ def test_a_peer_with_its_state_in_files_resumes_without_writing_version_0(tmp_pa
         assert (again.participant.run, again.tips()) == (first.participant.run, tips)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_large_model_is_exported_from_files(tmp_path, monkeypatch):
     monkeypatch.setattr("swarm.train.holding.state_weights.LARGEST_LOADED_VALUES", 0)
     with peers_in_process() as make:
@@ -121,7 +121,7 @@ def test_the_preview_states_the_disk(tmp_path, set_free, monkeypatch):
     assert "(1 kB free); writes about" in text and "warning there is too little disk space" in text
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_plan_of_gpt_jt_has_its_download(capsys):
     assert plan_command.main(["--run", "gpt-jt", "--memory", "80GB+256GB", "--line", "20/100/30ms", "--json"]) == 0
     result = json.loads(capsys.readouterr().out)

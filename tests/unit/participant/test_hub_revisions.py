@@ -58,7 +58,7 @@ def start(folder, **changes):
     return run
 
 
-@pytest.mark.parametrize("tokenizer", ["ada/tiny", pytest.param("ada/words", marks=pytest.mark.ci)])
+@pytest.mark.parametrize("tokenizer", ["ada/tiny", pytest.param("ada/words", marks=pytest.mark.slow)])
 def test_a_new_commit_changes_neither_the_files_nor_the_id_of_a_run(hub, tmp_path, tokenizer):
     run = start(tmp_path, tokenizer=tokenizer)
     assert len(run.model.revision) == len(run.tokenizer_revision) == 40
@@ -71,7 +71,7 @@ def test_a_new_commit_changes_neither_the_files_nor_the_id_of_a_run(hub, tmp_pat
     assert load_tokenizer(start(tmp_path, tokenizer=tokenizer, seed=1)).chat_template == "second"
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_tokenizer_follows_a_named_revision_of_the_model(hub, tmp_path):
     push(hub, "ada/tiny")
     run = start(tmp_path, model={"source": "ada/tiny", "revision": "before"})
@@ -80,7 +80,7 @@ def test_the_tokenizer_follows_a_named_revision_of_the_model(hub, tmp_path):
         start(tmp_path, model={"source": "ada/tiny", "revision": "typo"})
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_stored_run_of_format_3_keeps_its_id(hub, tmp_path):
     stored = start(tmp_path, format=3)
     assert stored.model.revision is None and b"tokenizer_revision" not in canonical_json(stored)

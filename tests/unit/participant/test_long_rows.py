@@ -71,7 +71,7 @@ def batches(run, folder, *, count, size, is_added=False):
     return found
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("is_added", [False, True])
 @pytest.mark.parametrize("kind", ["chat", "pairs"])
 def test_long_examples_stay_whole_and_short_ones_keep_their_rows(tmp_path, kind, is_added):
@@ -81,7 +81,7 @@ def test_long_examples_stay_whole_and_short_ones_keep_their_rows(tmp_path, kind,
     assert any(batch.numel() == LENGTH for batch in found)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("kind", ["chat", "pairs"])
 def test_rows_of_different_lengths_have_the_same_loss_in_one_batch(tmp_path, kind):
     run = make_run(tmp_path, kind)

@@ -62,7 +62,7 @@ def test_a_rollback_resets_the_best_checkpoint(weights, tmp_path):
     assert record.best.swarm_tokens == 900
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("adas_losses", "text", "expected"),
     [

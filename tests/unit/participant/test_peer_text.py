@@ -95,7 +95,7 @@ def members_rows(folder, patterns, **options):
     return [(row.sample.text, row.is_held_out) for row in SampleSource("chats", source, files=files).split()]
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("pattern", ["/srv/rows.jsonl", "/srv/*.jsonl", "{data}/rows.jsonl"])
 @pytest.mark.parametrize(
     ("header", "options"),

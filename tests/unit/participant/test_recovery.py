@@ -6,6 +6,8 @@ import math
 import pytest
 import torch
 
+from swarm.config import RunConfig
+from swarm.config.data import PhaseConfig
 from swarm.host.store.run_store import RunStore
 from swarm.network.wire.records import LossRecord
 from swarm.participant.control.amendment_keeper import LOAD_AGAIN_S, AmendmentKeeper
@@ -87,7 +89,7 @@ def test_losses_are_judged_against_the_best_one(losses, is_high):
     assert watched.is_high == is_high
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(("loss", "join"), [(math.nan, "open"), (9.0, "invite")])
 def test_collapse_is_rolled_back_to_the_last_good_checkpoint(tmp_path, loss, join):
     async def scenario(swarm):
@@ -113,7 +115,7 @@ def test_collapse_is_rolled_back_to_the_last_good_checkpoint(tmp_path, loss, joi
     play_live(scenario, join=join)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(("count", "faulty"), [(3, 0), (3, 1), (2, 0)])
 def test_faulty_peer_pauses_alone_even_if_it_owns_the_run(tmp_path, count, faulty):
     async def scenario(swarm):
@@ -158,7 +160,7 @@ def test_friends_wait_for_a_sleeping_owner_who_then_uses_their_newer_checkpoint(
     play_live(scenario, join="invite")
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("owners_fragment", [0, 1])
 def test_stages_are_rolled_back_from_their_own_checkpoints(tmp_path, owners_fragment):
     async def scenario(swarm):
@@ -228,5 +230,28 @@ def test_the_owner_loads_the_weights_of_a_rollback_again_if_a_history_still_lack
             await keeper.refresh()
             assert known.earlier_states.pop(0).digest == good.digest
             await asyncio.sleep(LOAD_AGAIN_S)
+
+    play_live(scenario)
+
+
+@pytest.mark.parametrize(
+    "phase",
+    [PhaseConfig(objective="ul2r", mixture={"a": 1.0}), PhaseConfig(objective="causal", mixture={"a": 1.0, "b": 1.0})],
+)
+def test_hard_rows_of_a_mixture_are_no_collapse(tmp_path, monkeypatch, phase):
+    """With steps of one row, SmolLM2-135M discarded 85 % of its work on UL2."""
+
+    async def scenario(swarm):
+        peer = Watched(swarm.add(), tmp_path)
+        peer.averager.must_pause = lambda: True  # it gets only the losses below
+        monkeypatch.setattr(RunConfig, "all_phases", lambda run: [phase])
+        assert peer.averager.context.run.train.batch_sequences < 8
+        await asyncio.sleep(3)
+        for _ in range(20):
+            peer.show(3.5, 6)
+            peer.show(9.0, 6)
+        assert not warnings_of(peer.peer)
+        peer.show(10.5, 64)
+        assert "diverged" in warnings_of(peer.peer)[0]
 
     play_live(scenario)

@@ -9,9 +9,9 @@ import pytest
 import torch
 
 from swarm.config import SPOKEN_FORMATS, AccessConfig, PeerConfig, RunConfig, load_run, run_from_dict
-from swarm.config.gpt_jt import as_published
+from swarm.config.gpt_jt import as_in_format_8, as_published
 from swarm.data.files.local_files import FilesBelow, LocalFiles
-from swarm.data.sources.hub_commits import Pin
+from swarm.data.sources.hub_commits import Pin, with_commits
 from swarm.errors import ConfigError
 from swarm.host.home import Home
 from swarm.host.presets import run_file
@@ -145,11 +145,11 @@ def test_presets_differ_from_the_released_ones_only_by_the_newest_format(release
     """Any other change would start a new run where the same command used to resume one."""
     preset = load_run(run_file(released_id.rpartition("-")[0]))
     assert preset.format == SPOKEN_FORMATS[1]
-    released = as_published(preset) if preset.name == "gpt-jt" else preset
+    released = as_published(as_in_format_8(preset)) if preset.name == "gpt-jt" else preset
     assert dataclasses.replace(released, format=3).run_id == released_id
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("format", [1, 2, 3, SPOKEN_FORMATS[1] - 1])
 def test_command_resumes_the_demo_of_a_release(tmp_path, format):
     stored = as_released(complete_run(draft_run(None))[0], format)
@@ -165,16 +165,34 @@ def test_another_stored_demo_does_not_lower_the_format_of_a_new_one(tmp_path, ch
         assert draft_run(None, home=home.path, peer_id=STARTER).run.format == SPOKEN_FORMATS[1]
 
 
-def test_stored_preset_with_a_hub_model_is_not_pinned_afterwards(tmp_path, monkeypatch):
+@pytest.fixture
+def hub_at_commit_a(monkeypatch):
     for name in ("check_has_safetensors", "check_model", "load_tokenizer"):
         monkeypatch.setattr(run_choice, name, lambda *args, **kwargs: None)
     monkeypatch.setattr(run_choice, "with_found_formats", lambda run: run)
     monkeypatch.setattr(run_choice, "read_tokenizer_files", lambda *args: {"tokenizer.json": b"{}"})
     monkeypatch.setattr(hub_revisions, "current_commits", lambda run: dict.fromkeys(run.sources, Pin("b" * 40, "")))
     monkeypatch.setattr(hub_revisions, "hf_hub_download", lambda repository, name, revision: f"{'a' * 40}/{name}")
+
+
+@pytest.mark.parametrize("format", [6, 7, 8])
+def test_stored_preset_keeps_its_rows_and_commits(tmp_path, hub_at_commit_a, format):
+    released = as_in_format_8(draft_run("gpt-jt").run)
+    released = released if format == 8 else as_published(released)
+    pins = {name: Pin("c" * 40, "", source.revision) for name, source in released.sources.items()}
+    model = dataclasses.replace(released.model, revision="d" * 40)
+    stored = as_released(dataclasses.replace(with_commits(released, pins), model=model), format)
+    with Home.open(tmp_path) as home:
+        save_run(stored, home)
+        home.run_store(stored.run_id).pinned_for.write("gpt-jt-of-that-release")
+        draft = draft_run("gpt-jt", home=home.path, peer_id=STARTER)
+        assert as_started_here(draft.run, home, file=run_file("gpt-jt"), peer_id=STARTER) == stored
+
+
+def test_stored_preset_with_a_hub_model_is_not_pinned_afterwards(tmp_path, hub_at_commit_a):
     with Home.open(tmp_path) as home:
         assert draft_run("gpt-jt", home=home.path, peer_id=STARTER).run.model.revision == "a" * 40
-        stored = as_released(as_published(draft_run("gpt-jt").run), 3)
+        stored = as_released(as_published(as_in_format_8(draft_run("gpt-jt").run)), 3)
         save_run(stored, home)
         draft = draft_run("gpt-jt", home=home.path, peer_id=STARTER)
         assert as_started_here(draft.run, home, file=run_file("gpt-jt"), peer_id=STARTER) == stored

@@ -51,7 +51,7 @@ def test_an_invitation_waits_for_the_starting_run_and_names_it(home, previous, c
     assert "gptj" in err and "text.txt" in err
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(("command", "words"), [(invite, []), (invite, ["--group"]), (run, ["stop"]), (remove, ["bo"])])
 def test_a_failed_start_does_not_lead_to_the_previous_run(home, monkeypatch, capsys, command, words):
     statuses = [STARTING]

@@ -96,7 +96,7 @@ def test_second_member_needs_a_valid_invitation(invitation, removed, reason):
     assert bool(refusal_of(card_of(ADA).verified_ticket(), roster, removed)) == (ADA.peer_id in removed)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_owner_invites_members_through_a_rendezvous_peer_and_removes_one(folder, nets, capsys):
     rendezvous, (path, run) = nets.make("rendezvous"), make_home(folder / "owner")
     rendezvous.run(rendezvous.start_as_rendezvous(folder=folder, listen=LOOPBACK, announce=[]))
@@ -169,7 +169,7 @@ def test_options_are_remembered_for_one_owner_only(invited, tmp_path):
     assert follow.main([*home, "--leave"]) == 0 and load_following(tmp_path / "ada") is None
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     "kind, options, message",
     [
@@ -196,7 +196,7 @@ def test_the_service_of_a_member_follows(invited, tmp_path, monkeypatch):
     assert (config.hours, following.consent.max_disk) == ("1-2", 10**9)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_member_has_neither_torch_nor_the_hub_login(tmp_path):
     (tmp_path / "token").write_text("hf_stored")
     environ = {"HF_HOME": str(tmp_path), "HF_TOKEN": "hf_given", "SWARM_REWARD": "mine.py:score"}
@@ -262,7 +262,7 @@ def test_a_member_moves_to_each_new_run_retries_a_crash_and_stops_with_its_peer(
     assert {(config.data, config.reward) for config in member.started} == {(None, None)}
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("option, name", [("--max-download", "shared-text"), ("--max-disk", "checkpoints")])
 def test_a_member_leaves_a_run_that_exceeds_a_limit(invited, tmp_path, monkeypatch, option, name):
     member = Member(invited("--group"), tmp_path / "ada", monkeypatch, option, "100kB")

@@ -429,7 +429,7 @@ def test_counts_and_rates_as_people_write_them():
     assert (config.until_tokens, config.max_upload) == (50_000_000, 1_000_000)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("arguments", ["", "--new-swarm", "--new-swarm --model a/b --data text"])
 @pytest.mark.parametrize(
     "setting", ["SIZE=4", "SIZE=large", "SIZE=1M", "DURATION=3600", "FRIENDS=3", "NO_COMPILE=1", "NO_COMPILE=some"]

@@ -66,7 +66,7 @@ def test_the_killed_one_is_started_again_and_resumes(tmp_path: Path) -> None:
     assert "killed by SIGKILL" in told and "exit code 1" in told and told.count("started again in") == 2
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("life", "code"),
     [
@@ -110,7 +110,7 @@ def test_clean_stop_exits_with_zero(tmp_path: Path) -> None:
     assert forked.wait(END_S) == 0
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_supervisor_stops_between_restarts(tmp_path: Path) -> None:
     """Who fails at once again and again has long pauses; Ctrl+C need not wait for their end."""
     forked = Forked(scripted, [str(tmp_path / "lives"), "ready,1", "1"])
@@ -127,7 +127,7 @@ def stopped_early(arguments: list[str]) -> int:
     return restart.supervise(PeerConfig(restart=True), lambda config, ready: ready() or print("lives", flush=True) or 1)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_supervisor_stops_while_loading_libraries(tmp_path: Path, number: signal.Signals) -> None:
     """Libraries take seconds to load, and nobody is there to whom the signal could be passed on."""

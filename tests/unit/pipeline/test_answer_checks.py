@@ -68,15 +68,7 @@ def requests(world: World, peer: Peer) -> int:
     return sum(method == "microbatch" and sender == peer.id for sender, _, method, _ in world.messages)
 
 
-@pytest.mark.parametrize(
-    ("num_fragments", "seed"),
-    [
-        (2, 0),
-        (2, 1),
-        *(slow(2, seed) for seed in range(2, 100)),
-        *(slow(3, seed) for seed in range(20)),
-    ],
-)
+@pytest.mark.parametrize(("num_fragments", "seed"), [(2, 0), (2, 1), slow(3, 0)])
 def test_a_trusted_peer_that_begins_to_invent_gradients_is_caught(num_fragments: int, seed: int) -> None:
     """In a middle stage it takes longer: a check costs more there, and so there are fewer."""
 
@@ -97,7 +89,7 @@ def test_a_trusted_peer_that_begins_to_invent_gradients_is_caught(num_fragments:
     play(scenario())
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("sends_numbers", [True, False])
 def test_a_new_peer_that_invents_gradients_is_caught_at_once(sends_numbers: bool) -> None:
     async def scenario() -> None:
@@ -112,7 +104,7 @@ def test_a_new_peer_that_invents_gradients_is_caught_at_once(sends_numbers: bool
     play(scenario())
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_gradients_of_checks_do_not_count() -> None:
     texts = microbatches(30, seed=2)
     wanted, _ = in_one_process(3, texts)

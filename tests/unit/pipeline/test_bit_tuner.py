@@ -74,7 +74,7 @@ def slow_world(num_fragments, *, bits=8, adapts_bits=True, bytes_per_s=1000, del
     return world
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("options", "weight_std", "expected", "error"),
     [
@@ -102,7 +102,7 @@ def test_stages_choose_their_bits(wide_toy, monkeypatch, options, weight_std, ex
     play(scenario())
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_spot_checks_catch_only_the_liar_with_four_bits(wide_toy):
     async def scenario():
         world = slow_world(2)

@@ -15,7 +15,6 @@ from swarm.errors import PeerRefused
 from swarm.pipeline import admission, microbatch_codec, microbatch_handler
 from swarm.pipeline.messages import MicrobatchRequest
 from swarm.testing.simulated_swarm import play
-from tests.seeds import seeds
 from tests.unit.pipeline.chains import Peer, World, finish, largest_error, sums
 from tests.unit.pipeline.toy import VOCABULARY, in_one_process, microbatches
 
@@ -46,8 +45,8 @@ async def go_to(peer: Peer, first: int, end: int) -> None:
     say(peer, first, end)
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("seed", seeds(6, always=2))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2))
 def test_peers_that_move_all_the_time_lose_nothing_and_count_nothing_twice(seed: int) -> None:
     """Every fragment has a holder that stays, as placement sees to; three others never rest."""
     texts = microbatches(60, seed=seed)

@@ -101,7 +101,7 @@ async def train(texts, *, delay_s, last_slots=32):
     return world, origin.in_flight_limit.current, asyncio.get_running_loop().time() - began
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_delay_decides_how_many_microbatches_are_in_flight():
     async def scenario():
         texts = microbatches(200, seed=1)

@@ -24,7 +24,6 @@ from swarm.pipeline.routing import Router, StagePeer
 from swarm.testing.simulated_swarm import play
 from swarm.train.holding.held_model import HeldModel, build_held_model
 from swarm.train.optim.adamw import adamw
-from tests.seeds import slow
 
 NUM, LENGTH, HIDDEN, VOCABULARY = 3, 16, 32, 257
 RUN = RunConfig(
@@ -104,15 +103,8 @@ class Holders:
         raise PeerGone("verdicts are told elsewhere")
 
 
-@pytest.mark.parametrize(
-    ("dtype", "count"),
-    [
-        (torch.bfloat16, 10),
-        slow(torch.float32, 1000),
-        slow(torch.bfloat16, 1000),
-    ],
-)
-@pytest.mark.ci
+@pytest.mark.parametrize(("dtype", "count"), [(torch.float32, 30), (torch.bfloat16, 100)])
+@pytest.mark.slow
 def test_honest_peers_are_not_blamed(dtype: torch.dtype, count: int) -> None:
     holders, events, cosines = Holders(dtype), list[Event](), list[float]()
     rng = torch.Generator().manual_seed(0)

@@ -24,7 +24,7 @@ def in_one(tokens: torch.Tensor, *, positions: int) -> torch.Tensor:
         return Toy(4)(tokens, start=0, end=4)[:, -positions:]
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     "stages",
     [
@@ -113,7 +113,7 @@ def test_the_death_of_a_peer_on_the_way_is_repaired() -> None:
     play(scenario())
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_crowd_of_guests_does_not_keep_training_from_its_places_or_its_time() -> None:
     texts, asked = microbatches(30, seed=5), microbatches(50, seed=6)
     wanted, _ = in_one_process(3, texts)

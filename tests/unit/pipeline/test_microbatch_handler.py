@@ -17,7 +17,6 @@ from swarm.pipeline import microbatch_handler as chains
 from swarm.pipeline.messages import Bits, Hop, MicrobatchRequest, Verdict
 from swarm.pipeline.work_queue import BACKWARD, FORWARD, OWN, REPAIR
 from swarm.testing.simulated_swarm import play
-from tests.seeds import seeds
 from tests.unit.pipeline.chains import Peer, World, finish, largest_error, sums
 from tests.unit.pipeline.toy import HIDDEN, LENGTH, VOCABULARY, in_one_process, microbatches
 
@@ -29,7 +28,7 @@ CUTS = [
 ]
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("stages", [*CUTS, [(0, 3), (1, 4)], [(0, 2), (1, 3), (2, 4)], [(0, 4), (2, 4)]])
 def test_every_cut_has_the_gradients_of_one_process(stages: list[tuple[int, int]]) -> None:
     texts = microbatches(12, seed=1)
@@ -46,8 +45,8 @@ def test_every_cut_has_the_gradients_of_one_process(stages: list[tuple[int, int]
     play(scenario())
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("seed", seeds(12, always=3))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
 def test_kills_freezes_delays_and_repeated_calls_lose_nothing_and_count_nothing_twice(seed: int) -> None:
     texts = [microbatches(40, seed=seed), microbatches(40, seed=100 + seed)]
     wanted, _ = in_one_process(4, texts[0] + texts[1])
@@ -116,7 +115,7 @@ def test_activations_cross_each_link_once_each_way() -> None:
     play(scenario())
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(("bits", "back_bits", "error"), [(8, 8, 0.02), (4, 8, 0.25), (32, 32, 1e-5)])
 def test_fewer_bits_forward_cost_little_and_carry_less(bits: Bits, back_bits: Bits, error: float) -> None:
     texts = microbatches(30, seed=14, sequences=8)

@@ -50,7 +50,7 @@ def spoil(world: World, what: str, numbers: Collection[int]) -> list[int]:
     return seen
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("stages", "what"),
     [
@@ -88,7 +88,7 @@ def test_non_finite_microbatch_is_skipped_by_all_stages(stages: Stages, what: st
     play(scenario())
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_origin_warns_at_intervals() -> None:
     async def scenario() -> None:
         world = World(4, seed=2)

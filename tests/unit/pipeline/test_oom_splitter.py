@@ -83,7 +83,7 @@ def gradients_of(parts: list[Small]) -> dict[str, torch.Tensor]:
     return found
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("where", "forward", "backward"),
     [

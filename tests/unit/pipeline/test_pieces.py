@@ -131,7 +131,7 @@ async def train(first: SgdStage, batches: list[Batch]) -> list[tuple[float, int]
     return results
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("limits", "verdict_delay_s", "at_once"),
     [
@@ -184,7 +184,7 @@ def test_gradients_wait_for_a_slow_origin_until_it_begins_another_step(monkeypat
     play(scenario())
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_two_holders_of_a_stage_step_only_between_the_steps_of_the_origin(monkeypatch) -> None:
     monkeypatch.setattr(chains, "Toy", Looking)
 

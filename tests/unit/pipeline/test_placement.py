@@ -354,7 +354,7 @@ def test_two_gaps_are_healed_by_two() -> None:
     assert held == set(range(8)) and 1 <= len(moves) <= 3
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_crowd_spreads_one_after_the_other_and_then_rests() -> None:
     crowd = [holder(f"crowd-{i}", (0, 4), speed=2) for i in range(6)] + [holder("lean", (4, 8), speed=1)]
     swarm = Simulated(named(crowd))

@@ -76,7 +76,7 @@ def down_and_back(way: Way, stages: list[StageCompute], key: int, tokens: torch.
     return loss
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     "way",
     [

@@ -3,12 +3,12 @@
 import pytest
 import torch
 
-from swarm.model.compute.compact_rows import TREE_FAMILIES
 from swarm.model.fragments import FragmentSpec, TensorSpec, block_of_each, find_blocks
 from swarm.model.recompute import recompute_blocks
 from swarm.model.stage import Stage
 from swarm.pipeline.compute import StageCompute
 from tests.unit.model.compute.test_compact_rows import CHATS, small
+from tests.unit.model.parts_support import TREE_FAMILIES
 
 TOKENS, SEGMENTS = CHATS[0][:1], CHATS[1][:1]
 NODES = 17
@@ -36,7 +36,7 @@ def train(family, uses_trees, *, recompute=False):
     return (loss, first.gradients.take(0), last.gradients.take(1)), list(lengths.values())
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("family", sorted(TREE_FAMILIES))
 def test_trees_change_no_result(family):
     (wanted, _), (found, lengths) = train(family, (False, False)), train(family, (True, True))

@@ -27,7 +27,7 @@ def monitor_line(accounts):
     return "".join(line for line in lines if line.startswith("bottleneck"))
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("case", "expected"),
     [

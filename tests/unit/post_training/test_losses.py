@@ -57,7 +57,7 @@ def log_probs_alone(model, prompt, answer) -> torch.Tensor:
     return logits.log_softmax(1)[range(len(answer)), list(answer)]
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("config", [LLAMA, GPTJ, {**LLAMA, "vocab_size": 1024}, *OTHER_KINDS], ids=family)
 def test_forked_answers_have_the_log_probabilities_and_gradients_of_separate_ones(config, monkeypatch):
     monkeypatch.setattr(chunked_loss, "CHUNK_TARGETS", 8)
@@ -102,7 +102,7 @@ def stage_of(run, part) -> StageCompute:
     return StageCompute(held.stage, {f.index: f for f in held.fragments}, parameters, training_loss=loss_of(run))
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(("cuts", "at_once"), [((0, 1, 2, 3), None), ((0, 2, 3), 1), ((0, 3), None)])
 def test_stages_have_the_dpo_loss_and_gradients_of_the_whole_model(cuts, at_once):
     run = run_of("dpo", model=GPTJ, beta=0.3)
@@ -135,7 +135,7 @@ def test_stages_have_the_dpo_loss_and_gradients_of_the_whole_model(cuts, at_once
     torch.testing.assert_close(found, gradients_of(held), atol=1e-5, rtol=1e-4)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(("objective", "phase"), [("dpo", {}), ("grpo", {"reward": "exact", "max_answer_tokens": 4})])
 def test_a_stage_refuses_to_train_on_plain_text_and_still_measures_it(objective, phase):
     run, tokens = run_of(objective, **phase), torch.arange(8)[None]
@@ -154,7 +154,7 @@ def test_a_model_without_positions_is_refused():
         TrainingStep(held.stage, held.fragments, run)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("config", [LLAMA, GPTJ, *OTHER_KINDS], ids=family)
 @pytest.mark.parametrize("prompts", [PROMPTS, PROMPTS[:3], PROMPTS[:1]], ids=["different", "shared", "one"])
 def test_cached_sampling_has_the_probabilities_of_the_plain_model(config, prompts):

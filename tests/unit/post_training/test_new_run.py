@@ -22,7 +22,7 @@ from tests.unit.post_training.support import run_of, save_model, write_rows
 @pytest.fixture
 def asked(tmp_path, monkeypatch):
     """Both pairs and prompts with answers."""
-    monkeypatch.setattr(preview, "_needs", lambda run, config, sample: [])  # it measures the hardware
+    monkeypatch.setattr(preview, "_needs", lambda *arguments: [])  # it measures the hardware
     rows = [{"prompt": f"{n}?", "chosen": "yes", "rejected": "no", "level": n} for n in range(40)]
     return PeerConfig(
         new_swarm=True,
@@ -50,7 +50,7 @@ def test_pairs_are_learnt_as_preferences_only_with_adapters_and_in_new_runs(aske
     assert file_of(asked) == stored and not load_run(stored).phases
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_rows_and_answers_follow_the_data_the_model_and_the_memory(asked, tmp_path):
     def chosen(row, *, positions=4096, **options):
         model = save_model(tmp_path / str(positions), positions=positions)

@@ -45,7 +45,7 @@ def test_a_function_gets_its_arguments_and_may_print_and_import_its_neighbours(t
         assert reward.score(ANSWERS) == reward.score(ANSWERS) == [None, 10.0]
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("body", "message"),
     [
@@ -113,7 +113,7 @@ def test_functions_written_for_trl_run_unchanged_and_a_list_of_them_is_summed(tm
         assert [reward.score(ANSWERS, step=step, steps=4) for step in (1, 2)] == [[110.25, 110], [110.5, 110]]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_comparison_that_hangs_earns_nothing_and_the_next_one_works():
     texts = ["a" * 60 + "!", "aa"]
     with contextlib.closing(Reward(RewardSource("regex"), timeout_s=1.0)) as reward:
@@ -138,7 +138,7 @@ def sample(source, answers):
     return [rollout.reward for (rollout,) in groups], [text for text in warnings if "are cut off" not in text]
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("name", "good", "bad", "problem"),
     [

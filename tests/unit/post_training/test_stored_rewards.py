@@ -9,7 +9,7 @@ from swarm.data.rewards.reward import Completion, Reward
 from swarm.participant.post_training import find_reward
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("name", "answer", "completion", "stored", "new"),
     [

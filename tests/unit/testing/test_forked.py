@@ -36,7 +36,7 @@ def failing() -> None:
     raise OSError("cannot enter")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_forked_process_behaves_like_popen() -> None:
     forked = Forked(loaded, ["one", "two"])
     assert forked.stdout.read() == "one two True True\n" and forked.stderr.read() == "to stderr\n"

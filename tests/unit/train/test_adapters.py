@@ -115,7 +115,7 @@ def taken(stages: list[StageCompute]) -> dict[str, torch.Tensor]:
     return found
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("base", "settings"),
     [

@@ -60,7 +60,7 @@ def error(gradient, lora=None):
     return float((gradient - exact).norm() / exact.norm())
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("step", [whole, in_stages])
 @pytest.mark.parametrize("lora", [None, LoraConfig()])
 @pytest.mark.parametrize(
@@ -98,7 +98,7 @@ def test_a_recomputed_block_goes_forward_twice_for_each_part(monkeypatch):
     assert forward.count == 2 * len(BATCH)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("fails_at, passes", [(2, 3), (5, 2)], ids=["forward", "backward"])
 def test_graphs_that_do_not_fit_together_are_made_one_by_one(monkeypatch, fails_at, passes):
     forward = Counted(fails_at)
@@ -119,7 +119,7 @@ def compiler(monkeypatch, backend, warn):
     )
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("step, recompute", [(whole, False), (in_stages, True)])
 def test_blocks_are_compiled(monkeypatch, step, recompute):
     graphs = []

@@ -287,7 +287,7 @@ class Paused(io.StringIO):
         return super().write(text)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("kind", ["plain", "json"])
 def test_a_paused_terminal_holds_up_nobody(run, kind):
     stream = Paused()
@@ -326,7 +326,7 @@ print("trained to the end", file=sys.stderr)
 """
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("kind", ["plain", "live", "json"])
 def test_a_reader_that_goes_away_costs_neither_training_nor_the_exit_code(kind):
     environ = {**os.environ, "PYTHONPATH": os.getcwd()}

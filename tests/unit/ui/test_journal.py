@@ -131,14 +131,15 @@ def test_a_line_is_valid_json_whatever_the_numbers_and_names(run):
     assert json.loads(line)["text"] == run.EVIL + "\u2028"
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_journal_stays_within_its_limit_and_covers_the_whole_run(tmp_path, run, warnings, monkeypatch):
-    monkeypatch.setattr(journal_module, "MAX_JOURNAL_BYTES", 100_000)
+    limit = 200 * len(json_line(run.progress(), time=1000.0))  # in lines, whatever fields they have
+    monkeypatch.setattr(journal_module, "MAX_JOURNAL_BYTES", limit)
     path, seconds = tmp_path / "events.jsonl", itertools.count()
     journal = Journal(RunStore(tmp_path), warn=warnings.append, clock=lambda: float(next(seconds)))
     for number in range(4000):
         journal(Warning(f"number {number}") if number % 500 == 0 else run.progress())
-        assert path.stat().st_size <= 100_000
+        assert path.stat().st_size <= limit
     journal.close()
     lines = lines_of(path)
     times = [line["time"] for line in lines if line["event"] == "progress"]

@@ -58,7 +58,7 @@ def test_page_shows_the_run_and_is_readable_by_a_web_server(tmp_path):
     assert (tmp_path / "page").stat().st_mode & 0o777 == 0o644
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("name", HOSTILE_NAMES, ids=range(len(HOSTILE_NAMES)))
 def test_name_stays_text(tmp_path, name):
     page = write_page(tmp_path / "hostile", [name, "bob"])

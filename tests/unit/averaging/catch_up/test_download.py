@@ -16,9 +16,12 @@ import pytest
 import torch
 
 from swarm.averaging.catch_up import download as module
+from swarm.averaging.catch_up.backlog import Lag
 from swarm.averaging.catch_up.donor import IDLE_S, MAX_SNAPSHOTS, RESUME_S, Donor
-from swarm.averaging.catch_up.download import Download, DownloadTarget, download
+from swarm.averaging.catch_up.download import Download, DownloadTarget, ask_offer, download
 from swarm.averaging.catch_up.partial_state import StateOnDisk, StateShape
+from swarm.averaging.catch_up.transfer import Transfer
+from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.request_windows import RequestWindows
 from swarm.averaging.state import contributor_history
 from swarm.averaging.state.contributor_history import Entry
@@ -28,6 +31,7 @@ from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused, StateE
 from swarm.host.spool import DiskSpool
 from swarm.host.store.run_store import RunStore
 from swarm.network.wire.keys import Keypair
+from swarm.train.loop.boundary import Boundary
 from swarm.train.storage.checkpoint import Checkpoint, load, write_checkpoint
 from swarm.train.storage.saved_files import SavedFiles
 
@@ -337,6 +341,26 @@ def test_interrupted_download_resumes_with_the_undamaged_chunks(tmp_path, damage
     wire = Wire({"a": donor_of(state)})
     assert same_bits(asyncio.run(fetch_to(StateOnDisk.find(DiskSpool(tmp_path), shape), wire)), state)
     assert wire.chunks["a"] == state.num_chunks - 3 + fetched_again
+
+
+@pytest.mark.parametrize(("version", "kept_chunks"), [(7, 3), (8, 0)], ids=["same state", "another state"])
+def test_a_new_process_keeps_the_chunks_that_belong_to_its_state(tmp_path, make_run, keys, version, kept_chunks):
+    async def transfer_of(state, wire):
+        shape = StateShape.of(state)
+        context = Context(make_run(), keys[0], wire, wire, Boundary(), print, spool=DiskSpool(tmp_path))
+        transfer = Transfer(context, Lag(shape, None, 0.0), ["a"], uses_disk=True)
+        await transfer.begin(await ask_offer(wire, "a", shape, digest=state.digest), is_exact=True)
+        await transfer.fetch(lambda done, total: None)
+        return await transfer.load()
+
+    first = state_of(7)
+    with pytest.raises(StateError):
+        asyncio.run(transfer_of(first, Wire({"a": donor_of(first)}, {"a": dying_after(3)})))
+    state = state_of(version)
+    wire = Wire({"a": donor_of(state)})
+    assert asyncio.run(transfer_of(state, wire)).digest == state.digest
+    assert wire.chunks["a"] == state.num_chunks - kept_chunks
+    assert len(list(tmp_path.iterdir())) == 1
 
 
 def test_outdated_snapshot_is_served_from_disk_until_it_expires(tmp_path):

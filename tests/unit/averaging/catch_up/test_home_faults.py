@@ -24,7 +24,7 @@ from tests.unit.averaging.catch_up.test_home_lines import (
     tell,
 )
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 async def cut_off(swarm, friends, seconds):

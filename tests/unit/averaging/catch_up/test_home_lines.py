@@ -15,7 +15,7 @@ from swarm.participant import leave
 from swarm.testing.week.sizes import SIZES, real_run
 from swarm.testing.week.swarm import HOUR, MINUTE, play
 
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 FRAGMENT_VALUES = 2**22
 STATE_BYTES = 2 * 5 * FRAGMENT_VALUES
@@ -91,6 +91,8 @@ def test_restarted_newcomer_resumes():
     async def story(swarm):
         donors = await found(swarm, 1, 1)
         first = await half_joined(swarm)
+        assert await swarm.until(lambda: downloads(*donors) > 0.8, LINE_S)  # far into the second fragment
+        assert 0 in first.versions()
         first.kill()
         await asyncio.sleep(3 * MINUTE)
         assert await contributes(first.start_again(), donors[0], 1.5 * LINE_S)
@@ -188,7 +190,7 @@ def test_faulty_peer_repairs_itself_and_gives_its_state_to_nobody(num_peers, fau
 
         def miscalculate(base, commit, average, earlier):
             del applier._step
-            return applier._step(base, commit, 1.001 * average, earlier)
+            return applier._step(base, commit, 1.001 * average[:], earlier)
 
         if fault == "step":
             applier._step = miscalculate

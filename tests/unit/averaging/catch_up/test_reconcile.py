@@ -76,7 +76,7 @@ def refuse(peer: Peer, method: str, error: Exception) -> list[dict[str, Any]]:
     return asked
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("together", [0, 1, slow(3)])
 @pytest.mark.parametrize("apart", [1, 2, slow(5)])
 def test_only_commits_after_the_fork_are_lost(run_scenario: RunScenario, together: int, apart: int) -> None:

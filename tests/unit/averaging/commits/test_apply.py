@@ -34,7 +34,6 @@ from swarm.averaging.state.global_state import initial_state
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
 from swarm.codec import compress
-from swarm.codec.quantise import QuantisedVector
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused, StateError
 from swarm.events import Event, Round
@@ -42,7 +41,6 @@ from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status, Tip
 from swarm.testing import simulated_swarm
 from swarm.train.loop.boundary import Boundary
-from tests.unit.averaging.feedback import with_feedback
 
 
 class Peer:
@@ -163,10 +161,10 @@ def commit_of(members: list[Peer], contributors: list[Peer], *, nonce: int = 0, 
     for peer in contributors:
         assert peer.tip == contributors[0].tip
         offer = peer.ledger.contribute(proposal.id, proposal.version)
-        data = compress.compress_and_dequantise(with_feedback(offer), layout.num_fine_blocks, bits)[0]
+        data = compress.compress_and_dequantise(offer.values, layout.num_fine_blocks, bits)[0]
         received[peer.id], tokens[peer.id] = compress.decompress_values(data, *shape, bits), offer.tokens
         decode_sent = partial(compress.decompress_values, data, *shape, bits)
-        peer.ledger.mark_sent(proposal.id, decode_sent, QuantisedVector.of(with_feedback(offer) - received[peer.id]))
+        peer.ledger.mark_sent(proposal.id, decode_sent)
     data, _, _ = reduce_part(received, tokens, torch.zeros(layout.numel), num_fine=layout.num_fine_blocks, bits=bits)
     in_order = sorted(contributors, key=members.index)
     listed = [Contributor(member=members.index(peer), tokens=tokens[peer.id]) for peer in in_order]
@@ -310,7 +308,8 @@ def test_of_two_commits_of_one_version_all_end_at_the_better(peers: list[Peer], 
         for peer in (a, b):
             assert torch.allclose(peer.drift(), peer.learnt, atol=1e-5)
         for peer in (c, d):
-            assert torch.allclose(peer.drift(), torch.zeros_like(peer.learnt), atol=1e-5)
+            sent = peer.ledger._contributions[better.proposal.id].absorbed_values()[:]
+            assert torch.allclose(peer.drift(), peer.learnt - sent, atol=1e-5), "only the quantization error is left"
             assert peer.applier.history.commit(1) == better
 
     play(scene())

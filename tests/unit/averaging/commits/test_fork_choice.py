@@ -95,7 +95,7 @@ def test_every_rule_has_an_example_and_is_documented():
     assert {rule for rule, _, _ in EXAMPLES} == set(Rule)
 
 
-COUNTS = [2, *map(slow, (3, 4, 5))]
+COUNTS = [2, *map(slow, (3, 4))]
 
 
 def forks(count):

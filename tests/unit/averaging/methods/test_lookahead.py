@@ -27,7 +27,7 @@ def test_the_ledger_keeps_the_drift_on_top_of_the_merge_base(make_run, layout):
     parameters["matrix"] += 0.5
     offered = ledger.contribute("round", 2)
     assert dict(layout.views(offered.values))["matrix"].unique().item() == -0.5
-    ledger.mark_sent("round", offered.values.clone, None)
+    ledger.mark_sent("round", offered.values.clone)
     parameters["matrix"] += 0.25
     ledger.apply(state(2), "round", included=True)
     assert working() == 18.25
@@ -47,13 +47,12 @@ def test_a_run_that_admits_older_peers_cannot_have_it(make_run):
 def test_what_was_not_sent_stays_in_the_working_weights(layout):
     zeros = torch.zeros(layout.numel)
     parameters = dict(layout.views(zeros.clone()))
-    ledger = Ledger(GlobalState(0, 0, 0, zeros, ()), Drift(layout, parameters), has_feedback_in_drift=True)
+    ledger = Ledger(GlobalState(0, 0, 0, zeros, ()), Drift(layout, parameters))
     parameters["matrix"] += 1.25
     sent = ledger.contribute("first", 1).values.round()
-    ledger.mark_sent("first", sent.clone, None)
+    ledger.mark_sent("first", sent.clone)
     ledger.apply(GlobalState(0, 1, 1, -3 * sent, ()), "first", included=True)
     ledger.write_pending_updates()
     assert parameters["matrix"].unique().item() == 3.25
     second = ledger.contribute("second", 2)
-    assert second.feedback is None
     assert second.values.equal(0.25 * sent)

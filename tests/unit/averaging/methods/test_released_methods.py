@@ -15,7 +15,7 @@ import pytest
 import torch
 
 from swarm.averaging.methods import method_of
-from swarm.averaging.state import outer_step, policy, result_size, staleness
+from swarm.averaging.state import outer_step, policy, result_size, staleness, whitening
 from swarm.averaging.state.drift import Drift, GradientAccumulator
 from swarm.averaging.state.global_state import initial_state
 from swarm.averaging.state.layout import FragmentLayout, Slot
@@ -87,13 +87,18 @@ def is_due(run, state, pending):
     return method_of(run).pace.is_round_due(pending, **place)
 
 
+def is_whitened(run, state):
+    settings = method_of(run).whitening(state.tokens, state.contributor_history)
+    return settings is not None and not whitening.fit(SQUARE, DRIFT, settings)[0].apply(DRIFT)[:].equal(DRIFT)
+
+
 def decisions_at(run, state):
     """Floats are rounded, since the last bit of a cosine differs between machines."""
     history = state.contributor_history
     return {
         "inner_rates": f"{outer_step.inner_rate(run, state.tokens, history):.8g}",
         "due_rounds": [is_due(run, state, pending) for pending in PENDING],
-        "whitened": not method_of(run).prepare(DRIFT, SQUARE, state.tokens, history).equal(DRIFT),
+        "whitened": is_whitened(run, state),
         "limits": [
             result_size.size_limit(run, state, [1000 * ROUND]),
             staleness.max_fresh_tokens(run, staleness.Position.of(state).parallelism),
@@ -116,7 +121,7 @@ def results_of(run):
         for name, value in decisions_at(run, state).items():
             series[name].append(value)
         offered = ledger.contribute(str(version), version)
-        ledger.mark_sent(str(version), offered.values.clone, None)
+        ledger.mark_sent(str(version), offered.values.clone)
         for name, step in LAYOUT.views(values_of(100 + version)):
             working[name] -= step
         state = outer_step.advance(run, state, contributions, values_of(version), LAYOUT)
@@ -129,7 +134,7 @@ def results_of(run):
     return {"run_id": run_id, "tokens": state.tokens, **digests}
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("case", RECORDED)
 def test_method_gives_its_released_results(case):
     assert results_of(run_of(case)) == RECORDED[case]

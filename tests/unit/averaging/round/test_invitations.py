@@ -51,14 +51,14 @@ def slow_down(peer: Peer, seconds: float) -> None:
     compute, member = context.compute, peer.averager._fragments[0].rounds.member
 
     async def later(function: Any, *, num_values: int) -> Any:
-        if getattr(function, "func", None) == member._copy_drift:
+        if getattr(function, "func", None) == member._offer_drift:
             await asyncio.sleep(seconds)
         return await compute(function, num_values=num_values)
 
     context.compute = later  # type: ignore[method-assign]
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("run_format", [1, 2])  # in format 3 the drift also has what reducers hold back
 def test_a_peer_whose_microbatch_takes_longer_than_ten_rounds_is_in_each(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
@@ -70,9 +70,7 @@ def test_a_peer_whose_microbatch_takes_longer_than_ten_rounds_is_in_each(run_sce
         assert len(tips) == 1 and peers[0].tip[0] == 12
         await asyncio.sleep(200)
         books = peers[3].averager._fragments[0]
-        assert float(books.work.pseudo_gradient(books.ledger.state.weights).abs().max()) == pytest.approx(
-            0.01, abs=0.005
-        )
+        assert float(books.ledger.unfinished().drift.abs().max()) == pytest.approx(0.01, abs=0.005)
 
     run_scenario(scenario)
 
@@ -92,7 +90,7 @@ def test_a_peer_with_long_inner_steps_is_in_rounds_though_all_others_are_quick(r
     run_scenario(scenario)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_silent_peer_does_not_extend_the_deadline(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         await rounds(peers, 4)
@@ -108,7 +106,7 @@ def test_silent_peer_does_not_extend_the_deadline(run_scenario: RunScenario) -> 
     run_scenario(scenario)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_broken_promises_extend_the_deadline_only_a_few_times(run_scenario: RunScenario) -> None:
     async def scenario(peers: list[Peer]) -> None:
         await rounds(peers, 4)

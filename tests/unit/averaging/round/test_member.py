@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Callable, Coroutine
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -14,11 +15,11 @@ from swarm.averaging.commits import context
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit, Contributor, Part, PartResult, RoundProposal, result_message
-from swarm.averaging.round import member
+from swarm.averaging.round import in_parts, member
 from swarm.averaging.round.member import Member
 from swarm.averaging.round.reducer import ContributorTokens
-from swarm.averaging.state import policy
-from swarm.averaging.state.contribution import SentContribution, SetAsideContribution
+from swarm.averaging.state import policy, vectors
+from swarm.averaging.state.contribution import SentContribution
 from swarm.averaging.state.drift import Drift
 from swarm.averaging.state.global_state import initial_state
 from swarm.averaging.state.layout import FragmentLayout
@@ -27,6 +28,7 @@ from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
+from swarm.host.hardware.retention import FILE_RETENTION, FULL_RETENTION
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status, Tip
 from swarm.train.loop.boundary import Boundary
@@ -38,13 +40,13 @@ Scenario, BITS = Callable[["World"], Coroutine[Any, Any, None]], 4
 class World:
     """The first of three members, in rounds that the second one opens. Stands in for its endpoint and directory."""
 
-    def __init__(self, run: RunConfig, layout: FragmentLayout, keys: list[Keypair]) -> None:
+    def __init__(self, run: RunConfig, layout: FragmentLayout, keys: list[Keypair], keep=FULL_RETENTION) -> None:
         self.layout, self.keys = layout, keys[:3]
         self.ids = [key.peer_id for key in self.keys]
         weights = torch.zeros(layout.numel)
         self.parameters = {name: torch.nn.Parameter(values.clone()) for name, values in layout.views(weights)}
-        self.ledger = Ledger(initial_state(0, weights, 1), Drift(layout, self.parameters))
-        self.context = Context(run, keys[0], self, self, Boundary(), lambda event: None)  # type: ignore[arg-type]
+        self.ledger = Ledger(initial_state(0, weights, 1), Drift(layout, self.parameters), keep)
+        self.context = Context(run, keys[0], self, self, Boundary(), lambda event: None, keep)
         self.applier = Applier(self.context, fragment=0, layout=layout, ledger=self.ledger)
         self.proposals: list[str] = []
         self.results: list[tuple[int, ContributorTokens, PartResult]] = []
@@ -159,20 +161,6 @@ def play(
     return run
 
 
-@pytest.mark.parametrize("share", [0.0, 1.0])
-def test_the_quantisation_error_is_kept_only_for_error_feedback(make_run, layout, keys, share) -> None:
-    async def scenario() -> None:
-        world = World(make_run(bits=BITS, tokens_per_round=1000, error_feedback=share), layout, keys)
-        world.learn(0.25, tokens=100)
-        proposal = world.proposal()
-        await world.member.take_part(proposal)
-        sent = world.ledger._contributions[proposal.id]
-        assert (sent.quantisation_error is not None) == bool(share)
-        assert torch.allclose(sent.decode_sent(), sent.values, atol=0.02)
-
-    asyncio.run(scenario())
-
-
 def test_drift_is_sent_to_the_reducers_in_parts(play: Callable[[Scenario], None]) -> None:
     async def scenario(world: World) -> None:
         world.learn(0.25, tokens=100)
@@ -241,12 +229,11 @@ def test_failed_proposal_keeps_only_its_bytes(play: Callable[[Scenario], None]) 
         world.learn(0.25, tokens=100)
         proposal = world.proposal()
         await world.member.take_part(proposal)
-        assert isinstance(world.ledger._contributions[proposal.id], SentContribution)
         world.member.abort(proposal.id, by=proposal.opener)
         await asyncio.sleep(0.01)
         contribution = world.ledger._contributions[proposal.id]
-        assert isinstance(contribution, SetAsideContribution)
-        assert torch.allclose(contribution.absorbed_values().max(), torch.tensor(0.25), atol=0.02)
+        assert isinstance(contribution, SentContribution)
+        assert torch.allclose(contribution.absorbed_values()[:].max(), torch.tensor(0.25), atol=0.02)
 
     play(scenario)
 
@@ -475,7 +462,8 @@ def test_a_result_is_kept_and_reported(play: Callable[[Scenario], None]) -> None
         assert [(index, contributors) for index, contributors, _ in world.results] == [
             (index, ((proposal.members.index(world.ids[0]), 100),)) for index in (0, 1)
         ]
-        values = world.applier.results._decode(proposal, [world.applier.results._held[index][1] for index in (0, 1)])
+        held = [world.applier.results._held[index][1] for index in (0, 1)]
+        values = (await world.applier.results.average(proposal, held))[:]
         assert torch.allclose(values, torch.full((world.layout.numel,), 0.5), atol=1e-3)
 
     play(scenario)
@@ -539,3 +527,33 @@ def test_malformed_result_changes_nothing(play: Callable[[Scenario], None]) -> N
         assert len(world.results) == 1
 
     play(scenario)
+
+
+@pytest.mark.parametrize("small_values", [0, vectors.SMALL_VALUES])
+def test_a_whitened_drift_is_sent_and_the_plain_one_absorbed(make_run, layout, keys, monkeypatch, small_values):
+    monkeypatch.setattr(vectors, "SMALL_VALUES", small_values)
+    run = make_run(whiten=True)
+    world = World(run, layout, keys)
+    matrix = torch.randn(20, 15, generator=torch.Generator().manual_seed(0)) * torch.linspace(0.2, 1, 15)
+    world.parameters["matrix"].data -= matrix
+    encoder = in_parts.ContributionEncoder(run, layout, world.ledger.contribute("round", 1), 32, bytes)
+    wire = encoder.encode(0, layout.num_blocks)
+    on_wire = compress.decompress_values(wire, layout.num_blocks, layout.num_fine_blocks, 32)
+    assert torch.linalg.cond(dict(layout.views(on_wire))["matrix"]) < torch.linalg.cond(matrix) / 2
+    torch.testing.assert_close(dict(layout.views(encoder.decoder()()[:]))["matrix"], matrix, rtol=0, atol=1e-3)
+
+
+@pytest.mark.parametrize("settings", [{"whiten": True}, {"error_feedback": 0.5}, {"adaptive": True}])
+def test_what_a_peer_sends_does_not_depend_on_its_memory(make_run, layout, keys, settings):
+    async def bytes_sent(keep):
+        world = World(make_run(bits=BITS, tokens_per_round=1000, **settings), layout, keys, keep)
+        for version in (1, 2):
+            world.parameters["matrix"].data -= torch.randn(20, 15, generator=torch.Generator().manual_seed(version))
+            world.ledger.trained(100)
+            proposal = world.proposal(version=version, nonce=version)
+            await world.member.take_part(proposal)
+            await world.all_sent(2 * version)
+            world.ledger.apply(replace(world.ledger.state, version=version), proposal.id, included=True)
+        return [body for *_, body in world.sent]
+
+    assert asyncio.run(bytes_sent(FULL_RETENTION)) == asyncio.run(bytes_sent(FILE_RETENTION))

@@ -201,7 +201,7 @@ def test_member_with_little_memory_forms_no_subgroup(make_run: MakeRun, layout: 
     crowd(make_run, layout, scenario)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     "change",
     [
@@ -260,7 +260,7 @@ def test_crowded_rounds_have_four_bits_at_least(make_run: MakeRun, layout: Fragm
     crowd(make_run, layout, scenario, bits=1)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_peers_beyond_the_subgroups_take_turns(
     make_run: MakeRun, layout: FragmentLayout, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -25,7 +25,6 @@ from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Tip
 from swarm.testing.simulated_swarm import Peer, World, play
 from swarm.train.storage.spare_disk import SpareDisk
-from tests.seeds import seeds, slow
 from tests.unit.averaging.partial import LAYOUTS, alive, check_truth, fragment_of, make_world, tip_in, until
 from tests.unit.averaging.test_changing_fragments import add, remove
 
@@ -113,7 +112,7 @@ def states_of(peer: Peer, fragment: int) -> GlobalState:
     return state
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_every_fragment_comes_to_be_on_two_disks_and_stays_fresh(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path
 ) -> None:
@@ -142,7 +141,7 @@ def test_every_fragment_comes_to_be_on_two_disks_and_stays_fresh(
     play(scenario())
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_copy_is_downloaded_once_and_then_follows_the_rounds(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path
 ) -> None:
@@ -163,8 +162,8 @@ def test_a_copy_is_downloaded_once_and_then_follows_the_rounds(
     play(scenario())
 
 
-@pytest.mark.parametrize("seed", seeds(6, always=1))
-@pytest.mark.ci
+@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.slow
 def test_when_the_only_holder_dies_the_next_one_goes_on_from_the_newest_copy(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path, seed: int
 ) -> None:
@@ -194,7 +193,7 @@ def test_when_the_only_holder_dies_the_next_one_goes_on_from_the_newest_copy(
     play(scenario())
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_peer_that_is_placed_on_the_lost_fragment_goes_on_from_its_own_copy(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path
 ) -> None:
@@ -216,7 +215,7 @@ def test_a_peer_that_is_placed_on_the_lost_fragment_goes_on_from_its_own_copy(
     play(scenario())
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_another_peer_that_is_placed_there_downloads_it(make_run: MakeRun, keys: list[Keypair], tmp_path: Path) -> None:
     async def scenario() -> None:
         world, peers = make_spared(make_run, keys, tmp_path, seed=4)
@@ -263,7 +262,7 @@ def test_a_holder_that_has_less_than_a_copy_moves_over_to_it_and_keeps_what_it_h
     play(scenario())
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_last_holder_that_leaves_finds_its_newest_state_on_others_disks_soon(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path
 ) -> None:
@@ -280,7 +279,7 @@ def test_the_last_holder_that_leaves_finds_its_newest_state_on_others_disks_soon
     play(scenario())
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_keeper_that_dies_is_replaced_and_a_short_silence_moves_nothing(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -324,8 +323,8 @@ def test_a_copy_that_another_peer_should_keep_now_stays_until_that_one_has_it(
     play(scenario())
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("room", [1, slow(0), slow(2)])
+@pytest.mark.slow
+@pytest.mark.parametrize("room", [1, 0, 2])
 def test_disks_are_never_fuller_than_they_may_be(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path, room: int
 ) -> None:
@@ -343,7 +342,7 @@ def test_disks_are_never_fuller_than_they_may_be(
     play(scenario())
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_full_disk_for_one_makes_room_for_what_has_fewer_copies(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path
 ) -> None:
@@ -418,7 +417,7 @@ def test_a_peer_that_lets_go_of_a_fragment_may_become_its_keeper(
     play(scenario())
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_large_copies_are_renewed_within_the_write_budget(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -23,7 +23,7 @@ from swarm.events import Warning
 from swarm.model.fragments import FragmentSpec, TensorSpec
 from swarm.network.wire.keys import Keypair
 from swarm.testing.simulated_swarm import Peer, World, play
-from tests.seeds import seeds, slow
+from tests.seeds import slow
 from tests.unit.averaging.spares.test_keeper import make_disk
 
 MakeRun = Callable[..., RunConfig]
@@ -151,7 +151,7 @@ async def settled(peers: list[Peer]) -> None:
     await asyncio.sleep(30)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_middle_fragment_is_rebuilt_with_a_warning(make_run: MakeRun, keys: list[Keypair]) -> None:
     async def scenario() -> None:
         world, peers = make_swarm(make_run, keys, ((0,), (1,), (2,)), seed=1)
@@ -199,8 +199,8 @@ def test_at_the_ends_what_is_in_no_block_starts_again(
     play(scenario())
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("seed", seeds(4, always=2))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2))
 def test_peers_that_rebuild_at_the_same_moment_end_with_one_history(
     make_run: MakeRun, keys: list[Keypair], seed: int
 ) -> None:
@@ -251,7 +251,7 @@ def test_rebuild_waits_for_a_holder_that_returns_in_time(make_run: MakeRun, keys
     play(scenario())
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_old_state_wins_when_it_comes_back_with_more_tokens(make_run: MakeRun, keys: list[Keypair]) -> None:
     async def scenario() -> None:
         world, peers = make_swarm(make_run, keys, ((0,), (1,), (2,)), seed=6)

@@ -54,7 +54,7 @@ def test_the_smallest_fall_out_and_come_back_once_they_have_enough(monkeypatch: 
     assert again[OTHERS] == 1001 and sum(again.values()) == total + 1200
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_40_000_peers_keep_their_credit_and_earlier_releases_read_the_first_page() -> None:
     crowd = {f"{'z' * 46}{number + 100_000}".replace("0", "a"): 1 + number for number in range(40_000)}
     total = sum(crowd.values()) + 7

@@ -8,10 +8,11 @@ from dataclasses import replace
 import pytest
 import torch
 
-from swarm.averaging.state.drift import Drift, GradientAccumulator
+from swarm.averaging.state.drift import Drift, GradientAccumulator, ShiftBuffers
 from swarm.averaging.state.global_state import initial_state
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
+from swarm.averaging.state.vectors import LazyVector
 from swarm.model.compute import split_bf16
 from tests.unit.averaging.state.test_ledger import draw
 
@@ -110,12 +111,14 @@ def test_write_is_retried_after_running_out_of_memory(layout: FragmentLayout, mo
     assert torch.allclose(layout.flatten(parameters), draw(3), atol=1e-6)
 
 
-@pytest.mark.parametrize("arithmetic", ["pseudo_gradient", "move"])
+@pytest.mark.parametrize("arithmetic", ["merge_base", "move"])
 def test_an_inner_step_does_not_wait_for_the_arithmetic_of_a_round(layout, monkeypatch, arithmetic):
     state = initial_state(0, draw(0), 1)
     parameters = {name: v.clone() for name, v in layout.views(state.weights)}
     work = Drift(layout, parameters)
-    ledger, plain = Ledger(state, work), getattr(work, arithmetic)
+    ledger = Ledger(state, work)
+    owner = work if arithmetic == "move" else ledger
+    plain = getattr(owner, arithmetic)
 
     def step(change, tokens):
         with ledger.weights_lock:
@@ -124,14 +127,63 @@ def test_an_inner_step_does_not_wait_for_the_arithmetic_of_a_round(layout, monke
             ledger.trained(tokens)
 
     def beside_a_step(*arguments):
-        training.submit(step, draw(2), 7).result(timeout=20)
+        if not steps:
+            steps.append(training.submit(step, draw(2), 7).result(timeout=20))
         return plain(*arguments)
 
+    steps = []
     step(draw(1), 5)
     with ThreadPoolExecutor(1) as training, monkeypatch.context() as patch:
-        patch.setattr(work, arithmetic, beside_a_step)
+        patch.setattr(owner, arithmetic, beside_a_step)
         first = ledger.contribute("a", 1)
         ledger.apply(replace(state, version=1, weights=draw(3)), "a", included=True)
     second = ledger.contribute("b", 2)
     assert (first.tokens, second.tokens) == (5, 7)
     assert torch.allclose(first.values, -draw(1), atol=1e-5) and torch.allclose(second.values, -draw(2), atol=1e-5)
+
+
+def test_with_a_shift_the_training_thread_reads_neither_state_nor_the_contribution(layout):
+    def read_by_the_worker(values):
+        def read(start, end):
+            assert not is_writing
+            return values[start:end]
+
+        return LazyVector(len(values), read)
+
+    is_writing = False
+    parameters = {name: v.clone() for name, v in layout.views(draw(0))}
+    drift = Drift(layout, parameters)
+    drift.move(read_by_the_worker(draw(0)), read_by_the_worker(draw(1)), draw(1) - draw(0))
+    drift.absorb(read_by_the_worker(draw(2)), 1)
+    drift.move(read_by_the_worker(draw(1)), read_by_the_worker(draw(3)))
+    is_writing = True
+    drift.write_pending_updates()
+    torch.testing.assert_close(layout.flatten(parameters), draw(3) + draw(2))
+
+
+def test_a_shift_between_two_lazy_moves_counts_once(layout):
+    parameters = {name: v.clone() for name, v in layout.views(draw(0))}
+    drift = Drift(layout, parameters)
+    drift.move(draw(0), draw(1))
+    drift.move(draw(1), draw(2), draw(2) - draw(1))
+    drift.move(draw(2), draw(3))
+    drift.write_pending_updates()
+    torch.testing.assert_close(layout.flatten(parameters), draw(3))
+
+
+def test_shifts_that_wait_stay_within_their_memory():
+    buffers = ShiftBuffers()
+    buffers.max_bytes = 4 * 250
+    waiting = [buffers.allocate(100) for _ in range(3)]
+    assert [one is None for one in waiting] == [False, False, True]
+    del waiting[0]
+    assert buffers.allocate(150) is not None
+
+
+@pytest.mark.parametrize("keeps_error", [False, True])
+def test_a_sync_run_keeps_its_quantization_error_only_for_error_feedback(layout, keeps_error):
+    gradients = GradientAccumulator(layout, {}, keeps_error=keeps_error)
+    gradients.add(dict(layout.views(draw(1))), 10)
+    gradients.absorb(0.75 * draw(1), 10)
+    gradients.add(dict(layout.views(draw(2))), 10)
+    torch.testing.assert_close(gradients.mean(), draw(2) + keeps_error * 0.25 * draw(1))

@@ -10,25 +10,24 @@ import torch
 
 from swarm.averaging.state.drift import Drift
 from swarm.averaging.state.global_state import initial_state
-from swarm.averaging.state.ledger import MIN_SET_ASIDE, Ledger
+from swarm.averaging.state.ledger import MIN_OPEN_CONTRIBUTIONS, Ledger
 from swarm.host.hardware.retention import MINIMAL_RETENTION
 from tests.unit.averaging.state.test_ledger import LAYOUT, draw, learn
 
 
-@pytest.mark.parametrize("committed", [0, 2 * MIN_SET_ASIDE])
+@pytest.mark.parametrize("committed", [0, 2 * MIN_OPEN_CONTRIBUTIONS])
 @pytest.mark.parametrize("way", ["commit", "download", "download after own commits", "commit after a pause"])
 def test_rounds_that_fail_for_hours_take_little_memory_and_count_nothing_twice(way: str, committed: int) -> None:
     """One of them was committed after all, and its values may have been dropped since."""
-    start, steps = initial_state(0, draw(0), 1), 3 * MIN_SET_ASIDE
+    start, steps = initial_state(0, draw(0), 1), 3 * MIN_OPEN_CONTRIBUTIONS
     parameters = {name: torch.nn.Parameter(values.clone()) for name, values in LAYOUT.views(start.weights)}
     ledger = Ledger(start, Drift(LAYOUT, parameters), replace(MINIMAL_RETENTION, own_contribution_values=0))
     for number in range(steps):
         learn(parameters, draw(1))
         ledger.trained(10)
         contribution = ledger.contribute(str(number), 1)
-        ledger.mark_sent(str(number), partial(torch.clone, contribution.values), None)
-        ledger.set_aside(str(number))
-    newest = range(2 * MIN_SET_ASIDE, 3 * MIN_SET_ASIDE)
+        ledger.mark_sent(str(number), partial(torch.clone, contribution.values))
+    newest = range(2 * MIN_OPEN_CONTRIBUTIONS, 3 * MIN_OPEN_CONTRIBUTIONS)
     assert sorted(ledger._contributions) == sorted(map(str, newest)) and len(ledger.outstanding()) == steps
     if way == "commit after a pause":
         work, ledger = ledger.unfinished(), Ledger(start, Drift(LAYOUT, parameters))

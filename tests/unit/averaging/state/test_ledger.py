@@ -15,16 +15,14 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from swarm.averaging.state.contribution import Contribution, OfferedContribution, SetAsideContribution
+from swarm.averaging.state.contribution import Contribution, OfferedContribution, SentContribution
 from swarm.averaging.state.drift import Drift, GradientAccumulator
 from swarm.averaging.state.global_state import GlobalState, initial_state
 from swarm.averaging.state.layout import FragmentLayout, fragment_layout
 from swarm.averaging.state.ledger import Ledger
 from swarm.codec import quantise
-from swarm.codec.quantise import QuantisedVector
 from swarm.host.hardware.retention import MAX_OWN_CONTRIBUTIONS, MINIMAL_RETENTION
 from swarm.model.fragments import FragmentSpec, TensorSpec
-from tests.unit.averaging.feedback import with_feedback
 
 LAYOUT = fragment_layout(
     FragmentSpec(
@@ -85,7 +83,6 @@ class OnePeer(RuleBasedStateMachine):
         self.trained = 0
         self.offers: dict[str, Offer] = {}
         self.history: list[Offer | None] = []
-        self.rounding = torch.zeros(LAYOUT.numel, dtype=torch.float64)
         self.newest: tuple[Offer | None, GlobalState] | None = None  # of the commit that can be taken back
 
     def make_work(self) -> Drift | GradientAccumulator:
@@ -128,9 +125,9 @@ class OnePeer(RuleBasedStateMachine):
             self.train(tokens)
         key = f"opening-{next(self.ids)}"
         contribution = self.ledger.contribute(key, self.ledger.state.version + 1)
-        data = quantise.quantise_values(with_feedback(contribution), 1, self.bits)
+        data = quantise.quantise_values(contribution.values, 1, self.bits)
         said = quantise.dequantise_values(data, 3, 1, self.bits)
-        self.ledger.mark_sent(key, lambda: said, QuantisedVector.of(with_feedback(contribution) - said))
+        self.ledger.mark_sent(key, lambda: said)
         sent = self.ledger._contributions[key]
         self.offers[key] = Offer(key, sent, self.ledger.state.digest, said.double(), self.keys())
 
@@ -142,14 +139,6 @@ class OnePeer(RuleBasedStateMachine):
         key = data.draw(st.sampled_from(self.usable(self.ledger.state)))
         self.ledger.withdraw(key)
         del self.offers[key]
-
-    @precondition(lambda self: self.usable(self.ledger.state))
-    @rule(data=st.data())
-    def set_aside(self, data: st.DataObject) -> None:
-        """It may be committed after all, or have been."""
-        offer = self.offers[data.draw(st.sampled_from(self.usable(self.ledger.state)))]
-        self.ledger.set_aside(offer.key)
-        offer.contribution = self.ledger._contributions.get(offer.key, offer.contribution)
 
     @precondition(lambda self: self.usable(self.ledger.state))
     @rule(data=st.data())
@@ -212,14 +201,9 @@ class OnePeer(RuleBasedStateMachine):
         """It has a contribution that this one passed over, and nothing of what came here since."""
         offer = self.offers[data.draw(st.sampled_from(self.left_behind()))]
         gone = [other for other in self.history[len(offer.before) :] if other is not None]
-        newest = self.newest[0] if self.newest is not None else None
         self.ledger.adopt(
             self.next_state(self.ledger.state, versions=5), absorbed=[offer.key], lost=[other.key for other in gone]
         )
-        for other in gone:
-            if other is not newest:
-                self.rounding += other.contribution.absorbed_values().double() - other.said
-        self.rounding -= offer.contribution.absorbed_values().double() - offer.said
         self.history[len(offer.before) :] = [offer]
         self.jumped()
 
@@ -243,13 +227,9 @@ class OnePeer(RuleBasedStateMachine):
         """What older commits had absorbed comes back as what others had heard of it: only the bytes are kept."""
         parted_at = data.draw(st.integers(0, len(self.history) - 1))
         gone = [offer for offer in self.history[parted_at:] if offer is not None]
-        newest = self.newest[0] if self.newest is not None else None
         self.ledger.adopt(
             self.next_state(self.ledger.state, versions=5), absorbed=[], lost=[offer.key for offer in gone]
         )
-        for offer in gone:
-            if offer is not newest:
-                self.rounding += offer.contribution.absorbed_values().double() - offer.said
         del self.history[parted_at:]
         self.jumped()
 
@@ -281,14 +261,14 @@ class OnePeer(RuleBasedStateMachine):
         self.values_balance(probe, absorbed)
 
     def values_balance(self, probe: OfferedContribution, absorbed: list[Offer]) -> None:
-        drift = self.learnt - sum(offer.contribution.absorbed_values().double() for offer in absorbed) - self.rounding
+        drift = self.learnt - sum(offer.contribution.absorbed_values().double() for offer in absorbed)
         assert torch.allclose(probe.values.double(), drift, atol=TOLERANCE), "the drift is what no commit has absorbed"
         if not self.owing():
             working = LAYOUT.flatten(self.parameters).double()
             assert torch.allclose(working, self.ledger.state.weights.double() - drift, atol=TOLERANCE)
         heard = sum(offer.said for offer in absorbed)
-        assert torch.allclose(with_feedback(probe).double(), self.learnt - heard, atol=TOLERANCE), (
-            "what was learnt is what others have heard plus what is still to be said: feedback is charged once"
+        assert torch.allclose(probe.values.double(), self.learnt - heard, atol=TOLERANCE), (
+            "what was learnt is what others have heard plus what is still to be said"
         )
 
 
@@ -309,7 +289,6 @@ class OneSyncPeer(OnePeer):
     def values_balance(self, probe: OfferedContribution, absorbed: list[Offer]) -> None:
         left = self.learnt - sum(o.contribution.absorbed_values().double() * o.contribution.tokens for o in absorbed)
         assert torch.allclose(probe.values.double() * probe.tokens, left, atol=1e-3, rtol=1e-4)
-        assert torch.equal(probe.values, with_feedback(probe))
         assert torch.equal(LAYOUT.flatten(self.parameters), self.ledger.state.weights)
 
 
@@ -405,11 +384,9 @@ def test_failed_proposals_keep_only_the_sent_bytes(
     ledger.trained(10)
     first = ledger.contribute("first", 1)
     unsent = ledger.contribute("unsent", 1)
-    said = with_feedback(first) * 0.9
-    ledger.mark_sent("first", lambda: said, QuantisedVector.of(with_feedback(first) - said))
-    for proposal_id in ("first", "unsent", "unheard of"):
-        ledger.set_aside(proposal_id)
-    assert isinstance(ledger._contributions["first"], SetAsideContribution)
+    said = first.values * 0.9
+    ledger.mark_sent("first", lambda: said)
+    assert isinstance(ledger._contributions["first"], SentContribution)
     assert ledger._contributions["unsent"] is unsent
     ledger.apply(replace(ledger.state, version=1), "first", included=True)  # it was committed after all
     ledger.write_pending_updates()
@@ -454,15 +431,6 @@ def test_only_one_commit_can_be_taken_back(peer: tuple[Ledger, dict[str, torch.n
         ledger.undo_commit()
 
 
-def test_an_exact_round_uses_up_the_error_feedback(peer: tuple[Ledger, dict[str, torch.nn.Parameter]]) -> None:
-    ledger, _ = peer
-    for version, error in enumerate([QuantisedVector.of(draw(1)), None], start=1):
-        ledger.contribute(str(version), version)
-        ledger.mark_sent(str(version), lambda: draw(2), error)
-        ledger.apply(replace(ledger.state, version=version), str(version), included=True)
-        assert ledger.unfinished().feedback is error
-
-
 def test_with_little_memory_nothing_of_the_last_version_is_kept(layout: FragmentLayout) -> None:
     state = initial_state(0, draw(0), 1)
     parameters = {name: torch.nn.Parameter(v.clone()) for name, v in layout.views(state.weights)}
@@ -473,16 +441,16 @@ def test_with_little_memory_nothing_of_the_last_version_is_kept(layout: Fragment
     ledger.trained(4)
     contribution = ledger.contribute("a", 1)
     used = (draw(0) != 0).float()
-    said = with_feedback(contribution) + 0.001 * used
-    ledger.mark_sent("a", lambda: said, QuantisedVector.of(with_feedback(contribution) - said))
+    said = contribution.values + 0.001 * used
+    ledger.mark_sent("a", lambda: said)
     ledger.apply(replace(state, version=1, weights=draw(0) + 0.005 * used), "a", included=True)
     assert ledger.previous is None and not ledger._contributions
     assert ledger.pending_tokens == 0 and ledger.recent() == {"a": 1}
     drift = ledger.contribute("probe", 2)
-    assert drift.values.abs().max() < 1e-5 and (with_feedback(drift) + 0.001 * used).abs().max() < 1e-5
+    assert (drift.values + 0.001 * used).abs().max() < 1e-5
     ledger.withdraw("probe")
     # the swarm goes on from a history without it: what was sent is back in the drift, and so is what was not said
     ledger.adopt(replace(state, version=2, weights=draw(5)), absorbed=[], lost=["a"])
     again = ledger.contribute("b", 3)
     assert ledger.pending_tokens == 4
-    assert (with_feedback(again) + 0.01 * used).abs().max() < 2e-5
+    assert (again.values + 0.01 * used).abs().max() < 2e-5

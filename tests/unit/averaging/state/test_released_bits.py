@@ -64,7 +64,7 @@ def stepped_digest(run):
     return digest(state.chunk_hashes)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("bits", ENCODED)
 @pytest.mark.parametrize("stride", [500, quantise.STRIDE_BLOCKS])
 def test_values_are_encoded_and_decoded_as_released(bits, stride, monkeypatch):
@@ -72,7 +72,7 @@ def test_values_are_encoded_and_decoded_as_released(bits, stride, monkeypatch):
     assert encoded_digest(bits) == ENCODED[bits]
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("mode", STEPPED)
 def test_outer_steps_are_as_released(make_run, mode):
     assert stepped_digest(make_run(format=3, **MODES[mode])) == STEPPED[mode]

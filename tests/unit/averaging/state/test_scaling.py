@@ -9,8 +9,7 @@ from blake3 import blake3
 
 from swarm.averaging.methods import method_of
 from swarm.averaging.methods.fine_tune import whitens
-from swarm.averaging.state import outer_step, policy, scaling
-from swarm.averaging.state.contribution import OfferedContribution
+from swarm.averaging.state import outer_step, policy, scaling, whitening
 from swarm.averaging.state.contributor_history import updated_history
 from swarm.averaging.state.global_state import initial_state
 from swarm.averaging.state.layout import fragment_layout
@@ -132,9 +131,8 @@ def test_a_short_run_is_whitened_less(run, number, steps, factors):
     run = with_steps(dataclasses.replace(run, format=number), steps)
     layout = fragment_layout(FragmentSpec(0, (0, 1), (TensorSpec("w", (16, 16), False),)))
     singular, history = torch.tensor([10.0] + [1.0] * 15), updated_history((), 1, equal(4))
-    sent = OfferedContribution("id", 2, 1000, "base", 0, singular.diag().flatten(), None, history).to_encode(
-        run, layout
-    )
+    drift = singular.diag().flatten()
+    sent = whitening.fit(layout, drift, method_of(run).whitening(0, history))[0].apply(drift)[:]
     assert (sent.view(16, 16).diagonal() / singular)[:2].tolist() == pytest.approx(factors, rel=0.01)
 
 

@@ -12,14 +12,17 @@ from swarm.averaging.state.drift import Drift
 from swarm.averaging.state.global_state import initial_state, initial_state_from_parts
 from swarm.averaging.state.layout import fragment_layout
 from swarm.averaging.state.ledger import Ledger
+from swarm.averaging.state.result_size import block_peaks
 from swarm.averaging.state.state_source import StateSource, WindowCache
+from swarm.averaging.state.whitening import Whitening
 from swarm.codec import compress, seekable
 from swarm.codec.quantise import QuantisedVector
-from swarm.codec.seekable import SeekablePart, to_seekable
-from swarm.host.hardware.retention import FILE_RETENTION, FULL_RETENTION
+from swarm.codec.seekable import SeekablePart, WirePart, to_seekable
+from swarm.host.hardware.retention import FILE_RETENTION
 from swarm.host.store.run_store import RunStore
 from swarm.model.compute import split_bf16
 from swarm.model.specs import FragmentSpec, TensorSpec
+from swarm.train.storage import state_file
 from swarm.train.storage.paused import PausedState
 from tests.unit.averaging.methods import test_released_methods as released
 
@@ -34,7 +37,9 @@ LAYOUT = fragment_layout(
 @pytest.fixture(autouse=True)
 def small_windows(monkeypatch):
     monkeypatch.setattr(vectors, "WINDOW_VALUES", 768)
+    monkeypatch.setattr(vectors, "SMALL_VALUES", 0)
     monkeypatch.setattr(seekable, "FRAME_BYTES", 500)
+    monkeypatch.setattr(seekable, "READ_AHEAD_VALUES", 2048)
 
 
 def draw(seed):
@@ -57,12 +62,14 @@ def test_any_range_of_encoded_parts_has_the_bits_of_the_whole(bits):
         parts.append(SeekablePart(to_seekable(wire, shape)))
         whole.append(compress.decompress_values(wire, *shape))
         assert parts[-1].to_wire() == wire
-    for vector in (vectors.decoded(parts), vectors.buffered(vectors.decoded(parts))):
+    wires = [WirePart(part.to_wire(), part.shape) for part in parts]
+    for vector in (vectors.decoded(parts), vectors.buffered(vectors.decoded(parts)), vectors.decoded(wires)):
+        assert block_peaks(vector).equal(torch.cat(whole).view(-1, 256).abs().amax(1))
         for span in (slice(None), slice(255, 513), slice(10_000, 10_300), slice(5, 5), slice(-7, None)):
             assert vector[span].numpy().tobytes() == torch.cat(whole)[span].numpy().tobytes()
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("in_files", [False, True])
 @pytest.mark.parametrize("name", released.SETTINGS)
 def test_outer_steps_by_window_give_the_released_digests(name, in_files, tmp_path):
@@ -75,21 +82,26 @@ def test_outer_steps_by_window_give_the_released_digests(name, in_files, tmp_pat
     for version, contributions in enumerate(released.CONTRIBUTIONS[12:19]):
         average = released.values_of(version)
         whole = outer_step.advance(run, whole, contributions, average.clone(), layout)
-        state = outer_step.advance(
-            run, state, contributions, vectors.scaled(vectors.lazy(average), 1), layout, in_files=in_files
-        )
+        state = outer_step.advance(run, state, contributions, vectors.scaled(average, 1), layout, in_files=in_files)
     assert state.digest == whole.digest and (state.source is not None) == in_files
     assert outer_step.merge_base(run, layout, state)[:].equal(released.method_of(run).merge_base(whole, layout))
 
 
-@pytest.mark.parametrize("bound", [1.5, torch.inf])
-def test_whitening_by_range_equals_that_of_the_whole_and_can_be_undone(bound):
+def test_lookahead_by_range_equals_that_of_the_whole(make_run):
+    run = make_run(long_run=True, lookahead=True)
+    state = initial_state(0, draw(0), 1).with_vectors([draw(0), draw(1)])
+    assert outer_step.merge_base(run, LAYOUT, state)[:].equal(released.method_of(run).merge_base(state, LAYOUT))
+
+
+@pytest.mark.parametrize("settings", [Whitening(48, 1.5), Whitening(48), Whitening()])
+def test_whitening_by_range_equals_that_of_the_whole_and_can_be_undone(settings, monkeypatch):
     drift = draw(1) + 3 * (draw(1) != 0)
     dict(LAYOUT.views(drift))["wide"][:33] = 0
-    transform = whitening.Transform.fit(LAYOUT, vectors.lazy(drift), bound=bound)
-    expected = whitening.whitened(LAYOUT, drift, columns=whitening.NARROW_COLUMNS, bound=bound)
-    torch.testing.assert_close(transform.apply(drift)[:], expected, atol=2e-3, rtol=0)
-    torch.testing.assert_close(transform.inverse(bytes).apply(expected)[:], drift, atol=2e-3, rtol=0)
+    transform, inverse = whitening.fit(LAYOUT, vectors.scaled(drift, 1), settings)
+    by_range = transform.apply(drift)[:]
+    torch.testing.assert_close(inverse.apply(by_range)[:], drift, atol=2e-3, rtol=0)
+    monkeypatch.setattr(vectors, "WINDOW_VALUES", LAYOUT.numel)
+    torch.testing.assert_close(by_range, whitening.fit(LAYOUT, drift, settings)[0].apply(drift)[:], atol=1e-2, rtol=0)
 
 
 @pytest.mark.parametrize("kind", ["fp32", "split", "transposed"])
@@ -140,25 +152,24 @@ def test_a_new_lookahead_ledger_copies_nothing():
     drift = Drift(LAYOUT, dict(LAYOUT.views(draw(0))))
     Ledger(state, drift, merge_base=partial(outer_step.merge_base, run, LAYOUT))
     (update,) = drift._owed
-    assert update.total is None and all(isinstance(vector, vectors.LazyVector) for vector in update.move)
+    assert update.total is None and update.move[0] is state.weights and isinstance(update.move[1], vectors.LazyVector)
 
 
-@pytest.mark.parametrize("after", [FULL_RETENTION, FILE_RETENTION])
-@pytest.mark.parametrize("before", [FULL_RETENTION, FILE_RETENTION])
-def test_paused_work_resumes_with_more_or_less_memory(before, after, tmp_path):
-    ledger, parameters = ledger_of(before)
+@pytest.mark.parametrize("has_feedback", [False, True])
+def test_paused_work_resumes_with_the_error_feedback_of_release_0_8(has_feedback, tmp_path, monkeypatch):
+    def write_with_feedback(path, tensors, *arguments, **options):
+        feedback = torch.frombuffer(bytearray(QuantisedVector.of(draw(2)).data), dtype=torch.uint8)
+        return write_tensors(path, tensors | {"feedback": feedback}, *arguments, **options)
+
+    write_tensors = state_file.write_tensors
+    if has_feedback:
+        monkeypatch.setattr(state_file, "write_tensors", write_with_feedback)
+    ledger, parameters = ledger_of()
     LAYOUT.add(-draw(1), parameters, 0)
-    expected = draw(1)
-    if not before.in_files:
-        ledger._feedback = QuantisedVector.of(draw(2))
-        expected += draw(2)
     PausedState(RunStore(tmp_path), warn=pytest.fail).save({0: ledger}, {}, {})
-    resumed, _ = ledger_of(after)
+    resumed, _ = ledger_of()
     PausedState(RunStore(tmp_path), warn=pytest.fail).resume_ledgers({0: resumed})
-    work = resumed.unfinished()
-    assert work.feedback is None or not after.in_files
-    found = work.drift[:] + (work.feedback.read() if work.feedback else 0)
-    torch.testing.assert_close(found, expected, atol=0.02, rtol=0)
+    torch.testing.assert_close(resumed.unfinished().drift[:], draw(1) + has_feedback * draw(2), atol=0.03, rtol=0)
 
 
 def test_a_cache_spares_the_steps_of_an_earlier_read_and_keeps_its_size():

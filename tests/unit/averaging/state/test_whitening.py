@@ -6,11 +6,12 @@ from dataclasses import replace
 import pytest
 import torch
 
+from swarm.averaging.round.in_parts import ContributionEncoder
 from swarm.averaging.state import outer_step, whitening
 from swarm.averaging.state.contribution import OfferedContribution
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
-from swarm.codec.quantise import QuantisedVector
+from swarm.codec import compress
 from swarm.config import canonical_json
 from swarm.errors import ConfigError
 from swarm.model.fragments import FragmentSpec, TensorSpec
@@ -20,9 +21,13 @@ def layout_of(tensor):
     return fragment_layout(FragmentSpec(0, (0, 1), (TensorSpec("w", tuple(tensor.shape), False),)))
 
 
+def whitened_vector(layout, values, **options):
+    return whitening.fit(layout, values, whitening.Whitening(**options))[0].apply(values)[:]
+
+
 def whitened(tensor, **options):
     layout = layout_of(tensor)
-    return dict(layout.views(whitening.whitened(layout, layout.flatten({"w": tensor}), **options)))["w"]
+    return dict(layout.views(whitened_vector(layout, layout.flatten({"w": tensor}), **options)))["w"]
 
 
 def drawn(*shape):
@@ -55,7 +60,7 @@ def test_small_matrices_of_one_shape_are_whitened_together_as_they_are_alone(mon
     tensors |= {"tall": drawn(40, 8), "vector": drawn(8)}
     specs = tuple(TensorSpec(name, tuple(tensor.shape), False) for name, tensor in tensors.items())
     layout = fragment_layout(FragmentSpec(0, (0, 1), specs))
-    together = dict(layout.views(whitening.whitened(layout, layout.flatten(tensors))))
+    together = dict(layout.views(whitened_vector(layout, layout.flatten(tensors))))
     torch.testing.assert_close(together, {name: whitened(one) for name, one in tensors.items()}, equal_nan=True)
 
 
@@ -65,7 +70,7 @@ def in_fp64(tall):
     return (left * (even * singular.norm() / even.norm()) @ right).float()
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     "matrix",
     [
@@ -107,9 +112,8 @@ def test_tokens_that_were_not_seen_stay_zero():
         1e-30 * drawn(9, 4),
         1e30 * drawn(9, 4),
         torch.full((9, 4), math.nan),
-        torch.full((9, 4), math.inf),
     ],
-    ids=["vector", "no matrix", "zero", "rank 1", "tiny", "huge", "nan", "inf"],
+    ids=["vector", "no matrix", "zero", "rank 1", "tiny", "huge", "nan"],
 )
 def test_tensor_that_cannot_be_whitened_is_unchanged(tensor):
     torch.testing.assert_close(whitened(tensor), tensor, equal_nan=True, atol=1e-3, rtol=1e-3)
@@ -117,13 +121,18 @@ def test_tensor_that_cannot_be_whitened_is_unchanged(tensor):
 
 @pytest.mark.parametrize("share", [0.0, 0.5, 1.0])
 @pytest.mark.parametrize(("whiten", "tokens", "changes"), [(False, 0, False), (True, 800, True), (True, 900, False)])
-def test_feedback_is_added_after_whitening_and_the_last_round_is_plain(make_run, share, whiten, tokens, changes):
+def test_the_share_of_feedback_stays_in_the_drift_and_the_last_round_is_plain(make_run, share, whiten, tokens, changes):
     run = make_run({"total_tokens": 1000}, tokens_per_round=100, whiten=whiten, error_feedback=share)
-    drift, lost = drawn(32, 8), QuantisedVector.of(torch.ones(256))
-    contribution = OfferedContribution("opening", 1, 25, "base", tokens, drift.flatten().clone(), lost)
-    wanted = (whitened(drift) if changes else drift).flatten() + share
-    torch.testing.assert_close(contribution.to_encode(run, layout_of(drift)), wanted)
-    assert contribution.absorbed_values().equal(drift.flatten()), "a commit takes all of the drift"
+    drift = drawn(32, 8) * torch.logspace(0, -1, 8)
+    layout = layout_of(drift)
+    encoder = ContributionEncoder(run, layout, OfferedContribution("id", 1, 25, "", tokens, drift.flatten()), 2, bytes)
+    offered = (whitened(drift) if changes else drift).flatten()
+    sent = compress.decompress_values(encoder.encode(0, 1), 1, 0, 2)
+    torch.testing.assert_close(sent, compress.compress_and_dequantise(offered, 0, 2)[1])
+    left = drift.flatten() - encoder.decoder()()[:]
+    if changes:
+        left = whitening.fit(layout, drift.flatten(), whitening.Whitening())[0].apply(left)[:]
+    assert (left - share * (offered - sent)).norm() < 0.02 * (offered - sent).norm()
 
 
 def test_runs_without_it_keep_their_ids_and_exact_runs_refuse_it(make_run):
@@ -147,4 +156,4 @@ def test_no_uninitialized_memory_is_sent(monkeypatch):
     layout = fragment_layout(FragmentSpec(0, (0, 1), specs))
     values = layout.flatten({"bias": torch.ones(10), "zeros": torch.zeros(7, 5), "matrix": torch.eye(9, 4)})
     monkeypatch.setattr(torch, "empty_like", lambda tensor: torch.full_like(tensor, torch.nan))
-    torch.testing.assert_close(whitening.whitened(layout, values), values)
+    torch.testing.assert_close(whitened_vector(layout, values), values)

@@ -39,7 +39,7 @@ def read(path, kind=SourceConfig, **options):
     return [sample.text for shard in shards for sample in shard.samples()], " ".join(warnings)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize("at", [0, 20, 60])
 def test_damage_in_a_later_stream_is_reported(tmp_path, codec, at):
@@ -122,7 +122,7 @@ def test_a_file_with_a_split_as_extension_can_have_several_documents(tmp_path):
     assert read(tmp_path)[0] == ["one", "two"] and len(read(tmp_path, Format7Source)[0]) == 1
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(("name", "end"), [("wiki_00", "\n"), ("wiki_00.bz2", "\n"), ("wiki.txt", "\r\n")])
 def test_articles_of_wikiextractor_lose_their_tags(tmp_path, name, end):
     articles = [f"About <doc> and </doc>: {text}" for text in TEXTS]

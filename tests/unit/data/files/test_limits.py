@@ -19,7 +19,7 @@ def read(path, content, **source):
     return read_samples(path, path.name, SourceConfig(files=["x"], **source))
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
 def test_a_packed_list_is_read_piece_by_piece(encoding, tmp_path, monkeypatch):
     monkeypatch.setattr(json_rows, "CHARS_AT_ONCE", 1000)
@@ -84,7 +84,7 @@ def test_a_file_may_not_unpack_without_end(tmp_path, monkeypatch):
         list(read(tmp_path / "a.txt.gz", gzip.compress(b"a" * 1_000_000)))
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(("row", "says"), [
     ('{"question": "a", "answer": ' + "[" * 70 + "]" * 70 + "}", "more than 64 levels"),
     ('{"question": "a", "answer": ' + "[" * 100_000, "is not JSON"),

@@ -62,7 +62,7 @@ def run_on(path, **keys):
     return RunConfig(name="a", model=model, data=data, format=6, train=TrainConfig(sequence_length=64))
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("encoding", ROWS)
 def test_encoding_is_detected_and_named(tmp_path, encoding):
     row = ROWS[encoding]
@@ -149,7 +149,7 @@ def test_implausible_text_is_noticed():
     assert "unknown" in why_implausible("a\ue001b " * 50)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("num_lines", [60, 2000])
 def test_documents_beside_chats_are_trained_and_validated(tmp_path, num_lines):
     folder = tmp_path / "text"

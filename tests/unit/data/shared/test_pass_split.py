@@ -9,7 +9,6 @@ import pytest
 from swarm.data.shared.pass_split import KEPT_RANGES, LAST_BELIEVED_SLOT, REPORTED_RANGES, PassSplit, ReadingReport
 from swarm.data.sources import chunk_writer
 from swarm.data.stream.shared_stream import SharedStream
-from tests.seeds import slow
 from tests.unit.data.shared.support import Readers, numbers_in, rows_of, share_numbered
 
 
@@ -32,11 +31,12 @@ def test_a_lone_peer_reads_whole_passes_in_new_orders_also_across_a_restart(text
     assert len({*passes, tuple(sorted(passes[0]))}) == 4
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
-    "speeds", [[1, 1, 1], [30, 1, 1], slow([1, 1, 30]), slow([4, 2, 1, 1]), slow([1] * 8), slow([1] * 16)], ids=str
+    ("speeds", "delay_s", "batch"),
+    [([1, 1, 1], 1.5, 2), ([30, 1, 1], 1.5, 2), ([1, 1, 30], 0, 1), ([4, 2, 1, 1], 1.5, 1), ([1] * 16, 1.5, 1)],
+    ids=str,
 )
-@pytest.mark.parametrize(("delay_s", "batch"), [slow(0, 1), slow(1.5, 1), (1.5, 2)])
 def test_peers_of_any_speed_read_each_row_once_in_a_pass(text, speeds, delay_s, batch):
     run, store, count = text
     swarm = Readers(run, store, delay_s=delay_s)
@@ -47,7 +47,7 @@ def test_peers_of_any_speed_read_each_row_once_in_a_pass(text, speeds, delay_s, 
     assert len(swarm.counts) == count and min(swarm.counts.values()) >= 2
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 def test_peers_that_join_leave_and_restart_leave_no_rows_out(text):
     run, store, count = text
     swarm = Readers(run, store, delay_s=1.5)

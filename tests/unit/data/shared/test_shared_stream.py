@@ -58,7 +58,7 @@ def test_a_peer_without_chunks_waits_until_it_is_closed(tmp_path):
         stream.next_batch(1)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(("own_rows", "peer_share"), [(5, 1), (5, 0.1), (50, 1), (5000, 1)])
 def test_own_text_is_read_as_often_as_the_shared_one_and_in_at_most_half_of_the_rows(tmp_path, own_rows, peer_share):
     total = 3 * 295

@@ -16,7 +16,6 @@ from swarm.config import SourceConfig
 from swarm.data.sources.found_format import with_found_formats
 from swarm.data.sources.shards import find_shards
 from swarm.errors import ConfigError
-from tests.seeds import seeds
 from tests.unit.data.chat_support import examples_of, letter_tokenizer
 from tests.unit.data.task_sets import run_over, write_jsonl
 
@@ -142,8 +141,8 @@ def read(path, **source):
     return [json.loads(sample.text) if found.format == "chat" else sample.text for sample in samples], told
 
 
-@pytest.mark.repeats_in_ci
-@pytest.mark.parametrize("seed", seeds(40, always=2))
+@pytest.mark.slow_repeats
+@pytest.mark.parametrize("seed", range(2))
 def test_conventions_and_containers_give_the_same_tokens_and_targets(seed, tmp_path):
     def trained(name, convention):
         found = examples_of(TOKENIZER, *read(write(tmp_path / name, list(map(convention, chats))))[0], length=4096)

@@ -68,7 +68,7 @@ def ollama(home, monkeypatch):
         server.shutdown()
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("family", ["llama", "qwen2", "qwen3"])
 def test_a_gguf_file_gives_the_same_logits(tmp_path, family):
     rope = {"rope_type": "default", "rope_theta": 500.0}
@@ -79,7 +79,7 @@ def test_a_gguf_file_gives_the_same_logits(tmp_path, family):
     torch.testing.assert_close(loaded(ids).logits, model(ids).logits)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     "kind, dtype, error", [("Q8_0", torch.bfloat16, 0.01), ("Q8_0", torch.float32, 0.01), ("Q4_0", torch.float16, 0.12)]
 )
@@ -141,7 +141,7 @@ def test_ollama_gets_the_file_and_its_settings_and_a_different_answer_is_shown(c
     assert created["template"] == go_template(letter_tokenizer())[0] and "copy" not in ollama
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("version", ["0.24.0", "0.30.1"])
 def test_a_newer_ollama_runs_the_original_template_and_the_earlier_model_is_kept(command, ollama, tmp_path, version):
     ollama["state"] = {"version": version, "models": [{"model": "mine:latest"}]}
@@ -176,7 +176,7 @@ def test_mistakes_are_explained_before_anything_is_written(command, tmp_path, mo
             assert code == 2 and expected in said and not (tmp_path / "out").exists()
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_converter_is_called_and_its_error_is_passed_on(command, tmp_path):
     script = tmp_path / "convert_hf_to_gguf.py"
     script.write_text("import os, sys; open(sys.argv[3], 'w').write('GGUF' + str(os.listdir(sys.argv[1])))")
@@ -192,7 +192,7 @@ def install(tmp_path, name, script):
     program.chmod(0o755)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_llama_cpp_quantizes_if_it_is_installed_and_otherwise_swarm(command, ollama, home, tmp_path, monkeypatch):
     monkeypatch.delenv("TMPDIR", raising=False)
     assert "closer with --quantize 8" in command("--ollama", "mine", "--quantize", 4, "--compare", 2)[1]
@@ -208,7 +208,7 @@ def test_llama_cpp_quantizes_if_it_is_installed_and_otherwise_swarm(command, oll
     assert code == 1 and "unknown tensor" in said and not list(tmp_path.glob("*gguf*"))
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("words", "free"), [(["out"], 100_000), (["--gguf"], 100_000), (["--ollama", "mine", "--quantize", 8], 100_000)]
 )

@@ -27,6 +27,9 @@ def test_a_folder_has_the_older_keys(tmp_path):
         ("phi", {"rope_theta": 500.0, "partial_rotary_factor": 0.25}),
         ("phi3", {"rope_scaling": {"type": "longrope", "short_factor": [1.0] * 48, "long_factor": [2.0] * 48}}),
         ("qwen3_moe", {"rope_theta": 500.0, "num_experts": 4}),
+        ("granitemoehybrid", {"num_hidden_layers": 2, "layer_types": ["mamba", "attention"]}),
+        ("nemotron_h", {"num_hidden_layers": 3, "hybrid_override_pattern": "ME*"}),
+        ("gemma4_text", {"global_head_dim": 64, "attention_k_eq_v": True, "num_global_key_value_heads": 2}),
         (
             "gemma3_text",
             {
@@ -40,4 +43,5 @@ def test_a_folder_has_the_older_keys(tmp_path):
 def test_a_config_of_transformers_4_keeps_its_keys(family, original):
     written = json.loads(AutoConfig.for_model(family, **json.loads(json.dumps(original))).to_json_string())
     assert original.items() <= with_legacy_keys(written).items()
+    assert "__float__" not in json.dumps(with_legacy_keys(written))
     assert original.items() <= with_legacy_keys({"text_config": written})["text_config"].items()

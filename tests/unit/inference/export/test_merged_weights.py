@@ -43,7 +43,7 @@ def logits(folder):
     return found.load().model.eval()(input_ids=IDS).logits.detach()
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("is_large", "options", "dtype"),
     [
@@ -110,7 +110,7 @@ def test_an_export_that_is_larger_than_the_free_memory_is_announced(folder, monk
     assert len(said) == 1 and "read from disk for each token" in said[0]
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("as_peft", [False, True])
 def test_the_current_model_computes_what_was_trained(folder, logits, as_peft):
     model, tokenizer = load_current_model(folder / "home", as_peft=as_peft, dtype=torch.float32)
@@ -137,7 +137,7 @@ def test_the_peft_model_of_a_multimodal_checkpoint_has_its_adapters(tmp_path):
     torch.testing.assert_close(model(input_ids=IDS).logits, wanted, rtol=1e-4, atol=1e-4)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_large_export_is_evaluated_and_sampled_like_a_small_one(folder, logits, tmp_path, monkeypatch, capsys):
     def evaluate(name):
         words = [str(tmp_path / name), "--home", str(folder / "home"), "--dtype=bf16", "--evaluate", "--json"]

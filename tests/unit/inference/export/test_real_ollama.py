@@ -58,7 +58,6 @@ def is_listening(address):
 
 
 @pytest.mark.parametrize("family", ["qwen2", "qwen2_5", "qwen3", "llama3"])
-@pytest.mark.rotating
 def test_ollama_renders_the_prompts_of_the_training(ollama, family):
     tokenizer = family_tokenizer(family)
     created = ollama("create", {"model": family, "from": "tiny", "template": go_template(tokenizer)[0]})

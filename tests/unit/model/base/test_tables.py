@@ -9,7 +9,6 @@ import torch
 from swarm.config import LoraConfig
 from swarm.model import frozen_matrix
 from swarm.model.base import tables
-from swarm.model.base.tables import COMPACT_FAMILIES
 from swarm.model.compute.segment_attention import model_inputs
 from swarm.model.lora import adapt, base_digest, cast_frozen_parameters, frozen_tensors, merge_adapters
 from swarm.model.skeleton import untie
@@ -44,7 +43,7 @@ def gradients(model, loss):
 
 
 @pytest.mark.parametrize(
-    "models", [name if name in QUICK else slow(name) for name in sorted(COMPACT_FAMILIES)], indirect=True
+    "models", [*sorted(QUICK), *map(slow, ["bloom", "cohere", "gptj", "granite", "mixtral", "opt"])], indirect=True
 )
 def test_logits_gradients_and_digest_are_those_of_fp32_tables(models):
     wide, compact = models

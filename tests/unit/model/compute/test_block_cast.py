@@ -23,7 +23,7 @@ def loss_of(model):
         return model(input_ids=BATCH.tokens, labels=BATCH.tokens).loss
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("recompute", [False, True])
 def test_gradients_are_equal_and_an_unused_adapter_has_none(recompute):
     plain = trained_model()

@@ -8,10 +8,11 @@ from torch.nn import functional
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from swarm.model.compute import compact_rows, compiled, packed_mask, tree_attention
-from swarm.model.compute.compact_rows import TREE_FAMILIES, compact_hidden_states
+from swarm.model.compute.compact_rows import compact_hidden_states
 from swarm.model.compute.segment_attention import IGNORED, model_inputs, targets_of
 from swarm.model.compute.token_tree import build_token_tree
 from swarm.model.recompute import recompute_blocks
+from tests.unit.model.parts_support import TREE_FAMILIES
 
 OWN_SIZES = {
     "gptj": {"rotary_dim": 4},
@@ -102,7 +103,7 @@ def in_blocks(monkeypatch):
     return calls
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("family", sorted(TREE_FAMILIES))
 def test_losses_and_gradients_are_those_of_the_full_rows(family, in_blocks):
     check_against_full_rows(small(family), *CHATS)
@@ -155,14 +156,14 @@ def test_only_distinct_tokens_before_a_target_are_computed():
 @pytest.mark.parametrize(
     ("family", "changes"),
     [
-        ("gemma2", {}),
+        ("bloom", {}),
         ("gpt2", {}),
         ("llama", {"attention_dropout": 0.1}),
         ("mistral", {"sliding_window": 8}),
         ("falcon", {"alibi": True}),
         ("llama", {"max_position_embeddings": 8, "rope_parameters": {"rope_type": "dynamic", "factor": 2.0}}),
     ],
-    ids=["untested", "dropout layers", "attention dropout", "window", "alibi", "dynamic rope"],
+    ids=["no masks", "dropout layers", "attention dropout", "window", "alibi", "dynamic rope"],
 )
 def test_models_for_which_a_tree_is_not_exact_compute_full_rows(family, changes):
     assert compact_hidden_states(small(family, **changes).train(), *CHATS, positions_of(*CHATS)) is None
@@ -207,7 +208,7 @@ def test_a_tree_whose_masks_exceed_the_plan_gives_way_to_full_rows(monkeypatch, 
     assert compact_hidden_states(model, *CHATS, positions_of(*CHATS)) is None
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("family", sorted(TREE_FAMILIES))
 def test_families_that_the_plan_gives_no_square_mask_build_none(family, monkeypatch):
     monkeypatch.setattr(packed_mask, "GROUP_TOKENS", 8)

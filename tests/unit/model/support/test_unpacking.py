@@ -25,7 +25,7 @@ def prepared(name: str, **changes: Any) -> Any:
     return model
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("name", "changes"),
     [

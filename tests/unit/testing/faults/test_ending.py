@@ -18,13 +18,13 @@ def play_endings(count):
     return sum((play_ending(draw_ending(seed)) for seed in range(count)), Counter())
 
 
-@pytest.mark.parametrize("count", [60, pytest.param(1000, marks=pytest.mark.ci)])
+@pytest.mark.parametrize("count", [60, pytest.param(1000, marks=pytest.mark.slow)])
 def test_endings_terminate_with_one_model(count):
     counts = play_endings(count)
     assert counts.keys() == {"crash", "absent owner", *(action.name for action in Action)} - {"REJOIN"}
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("owner", "name", "rule", "problem"),
     [

@@ -5,11 +5,10 @@ import pytest
 from swarm.averaging.texts import listing, states
 from swarm.participant.text.own_rows import OwnRows
 from swarm.testing.faults.evening import play_evening
-from tests.seeds import seeds
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("seed", seeds(24, always=3))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
 def test_the_run_completes_and_each_text_gets_its_epochs(seed):
     outcome = play_evening(seed)
     assert not outcome.problem and outcome.epochs, "\n".join(outcome.log)

@@ -39,7 +39,7 @@ PARTED = Schedule(**{**vars(CALM), "faults": (Cut(4.0, (0,), 30.0),)})
 TWICE = Schedule(**{**vars(CALM), "twice": 0.5, "delay_s": 0.5, "every_s": (0.2,) * 3})
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_without_a_bug_all_holds() -> None:
     for schedule in (CALM, PARTED, TWICE):
         outcome = outcome_of(schedule)
@@ -50,6 +50,7 @@ def test_a_step_that_is_not_the_same_everywhere(monkeypatch: pytest.MonkeyPatch)
     step = Applier._step
 
     def off(self: Applier, state: GlobalState, commit: Commit, average: torch.Tensor, *more: Any) -> GlobalState:
+        average = average[:]
         average[0] += 1e-6 if self.context.keypair.peer_id == commit.proposal.opener else 0.0
         return step(self, state, commit, average, *more)
 
@@ -63,7 +64,7 @@ def test_tokens_that_are_taken_off_and_weights_that_are_not(monkeypatch: pytest.
     def forgets(self: Ledger, state: GlobalState, proposal_id: str, **options: Any) -> None:
         contribution = self._contributions.get(proposal_id)
         if contribution is not None and state.version == 2:
-            self._contributions[proposal_id] = replace(contribution, values=torch.zeros_like(contribution.values))
+            self._contributions[proposal_id] = replace(contribution, decode_sent=state.weights.mul(0).clone)
         apply(self, state, proposal_id, **options)
 
     monkeypatch.setattr(Ledger, "apply", forgets)

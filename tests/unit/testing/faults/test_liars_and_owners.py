@@ -30,7 +30,7 @@ STORIES = {
 }
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("name", STORIES)
 def test_scenario_keeps_the_invariants(name: str) -> None:
     assert not outcome_of(STORIES[name][0]).problem
@@ -68,7 +68,7 @@ def test_a_drawn_schedule_finds_each_missing_safeguard(name: str) -> None:
         assert outcome_of(stored_schedule(FINDING_SEEDS[name])).problem
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [137, 173, 224, 332, 415, 651, 970, 1001, 2053])
 def test_schedules_that_have_found_a_bug_hold(seed: int) -> None:
     assert not outcome_of(stored_schedule(seed)).problem
@@ -81,7 +81,7 @@ def test_a_rollback_that_was_signed_during_a_partition_holds_on_both_sides_of_an
     assert {line.split()[1][:2] for line in outcome.log if "discards its drift" in line} == {"p0", "p1", "p2"}
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_solo_training_after_a_crash_is_kept_despite_higher_credit_elsewhere() -> None:
     outcome = outcome_of(newest(Crash(16.5, 0, 0, 80.0), Cut(95.0, (0,), 10.0), peers=3, round_s=1.0))
     assert not outcome.problem and outcome.left_histories == 1

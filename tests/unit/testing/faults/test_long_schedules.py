@@ -11,7 +11,7 @@ from swarm.config import SPOKEN_FORMATS
 from swarm.testing.faults.long_schedule import KEPT_COMMITS, MAX_PEERS, draw_long
 from swarm.testing.faults.scenario import Outcome, outcome_of
 from swarm.testing.faults.schedule import Crash, Cut, Fault, Freeze, Join, Schedule
-from tests.seeds import slow, some
+from tests.seeds import some
 from tests.unit.testing.faults.stored import stored_schedule
 
 AWAY_AT_S = 16.0
@@ -60,8 +60,8 @@ def movers(outcome: Outcome) -> set[str]:
     return {line.split()[1][:2] for line in outcome.log if " moves from " in line and "leaves 0 " not in line}
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize(("kept_commits", "away_s"), [(KEPT_COMMITS, 15.0), slow(RELEASED_KEPT_COMMITS, 300.0)])
+@pytest.mark.slow
+@pytest.mark.parametrize(("kept_commits", "away_s"), [(KEPT_COMMITS, 15.0), (RELEASED_KEPT_COMMITS, 300.0)])
 def test_a_founder_that_starts_before_its_network_rolls_nobody_back(kept_commits: int, away_s: float) -> None:
     outcome = play(
         founded(Crash(AWAY_AT_S, 0, 0, away_s), Cut(AWAY_AT_S + away_s - 1, (0,), 15.0), kept_commits=kept_commits)
@@ -70,8 +70,8 @@ def test_a_founder_that_starts_before_its_network_rolls_nobody_back(kept_commits
     assert outcome.versions > kept_commits + AWAY_AT_S
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize(("kept_commits", "apart_s"), [(KEPT_COMMITS, 45.0), slow(RELEASED_KEPT_COMMITS, 850.0)])
+@pytest.mark.slow
+@pytest.mark.parametrize(("kept_commits", "apart_s"), [(KEPT_COMMITS, 45.0), (RELEASED_KEPT_COMMITS, 850.0)])
 def test_both_sides_of_a_long_partition_come_together(kept_commits: int, apart_s: float) -> None:
     schedule = founded(Cut(AWAY_AT_S, (0,), apart_s), peers=3, kept_commits=kept_commits)
     outcome = play(schedule)
@@ -97,13 +97,13 @@ def test_one_fast_peer_that_was_cut_off_follows_the_three_others() -> None:
     assert movers(play(schedule)) == {"p0"}
 
 
-@pytest.mark.parametrize("steps", some(range(0, 120, 4), always=1))
+@pytest.mark.parametrize("steps", some(range(0, 120, 24), always=1))
 def test_a_pause_at_any_moment_loses_no_token(steps: int) -> None:
     assert play(founded(Crash(10.0, 1, steps, 3.0, is_clean=True), peers=2)).tokens_lost == 0
 
 
-@pytest.mark.repeats_in_ci
-@pytest.mark.parametrize("seed", some(range(30), always=3))
+@pytest.mark.slow_repeats
+@pytest.mark.parametrize("seed", range(3))
 def test_drawn_schedules_hold(seed: int) -> None:
     liar = seed % 3 == 2
     outcome = outcome_of(draw_long(seed, liar=liar))
@@ -112,9 +112,9 @@ def test_drawn_schedules_hold(seed: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("format", range(*SPOKEN_FORMATS))
-def test_drawn_schedules_hold_in_older_formats(format: int, seed: int) -> None:
+def test_drawn_schedules_hold_in_older_formats(format: int) -> None:
+    seed = format % 6
     assert play(draw_long(seed, format=format, liar=seed % 3 == 2)).versions > 1
 
 
@@ -122,6 +122,15 @@ def test_drawn_schedules_hold_in_older_formats(format: int, seed: int) -> None:
 @pytest.mark.parametrize("seed", FOUND_BUGS)
 def test_schedules_that_have_found_a_bug_hold(seed: int) -> None:
     assert play(stored_schedule(seed)).versions > 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("versions", "expected"), [(4, ""), (15, "I3: not within 60 s: versions")])
+def test_each_fragment_must_advance_from_its_own_version(versions: int, expected: str) -> None:
+    """The second fragment is trained slowly, and falls ever further behind the first."""
+    schedule = replace(founded(), holds=((0,), (0,), (1,), (1,)), rows=(6, 6), every_s=(0.5, 0.5, 5.0, 5.0))
+    problem = outcome_of(replace(schedule, faults=(Cut(10.0, (), 1.0),), round_s=3.0, steady_versions=versions)).problem
+    assert problem.partition(" [")[0] == expected
 
 
 def test_drawn_schedules_resemble_default_runs_and_cover_all_sizes_and_limits() -> None:

@@ -178,3 +178,16 @@ def test_errors_that_nobody_asked_for_are_kept() -> None:
 
     loop = run_scenario(scenario)
     assert len(loop.problems) == 1 and "fails: ValueError('nobody asks')" in loop.problems[0]
+
+
+def test_a_set_of_tasks_has_the_same_order_each_time() -> None:
+    orders = []
+
+    async def scenario(loop: StepLoop) -> None:
+        done, _ = await asyncio.wait([loop.create_task(asyncio.sleep(0, number)) for number in range(50)])
+        orders.append([(task.result(), task) for task in done])  # the next tasks cannot have their addresses
+
+    run_scenario(scenario)
+    run_scenario(scenario)
+    first, second = ([number for number, _ in order] for order in orders)
+    assert first == second

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from dataclasses import replace
 
 import pytest
@@ -48,9 +49,11 @@ BOTH_FINISH = friends(Cut(12.0, (0,), 45.0), run_s=20.0)
 AWAY_DURING_A_ROLLBACK = friends(Cut(14.0, (0,), 40.0), Amend(20.0, "rollback"), every_s=(1.0, 0.2))
 
 
-@pytest.mark.repeats_in_ci
-@pytest.mark.parametrize("absence", ABSENCES)
-@pytest.mark.parametrize("number", [*map(slow, range(*SPOKEN_FORMATS)), SPOKEN_FORMATS[1]])
+@pytest.mark.slow_repeats
+@pytest.mark.parametrize(
+    ("absence", "number"),
+    [*((one, SPOKEN_FORMATS[1]) for one in ABSENCES), *zip(itertools.cycle(ABSENCES), range(*SPOKEN_FORMATS))],
+)
 def test_stale_work_is_discarded_with_one_warning(absence, number):
     outcome = play(in_format(number, friends(ABSENCES[absence])))
     assert outcome.tokens_lost == outcome.tokens_stale > 0
@@ -68,7 +71,7 @@ def test_a_short_absence_loses_nothing():
     assert outcome.tokens_lost == 0 and not outcome.warnings
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_larger_side_takes_a_finished_model_unchanged():
     assert movers(play(FINISHED_BY_A_FRIEND)) == {"p1", "p2", "p3"}
 
@@ -88,7 +91,7 @@ def test_the_owner_can_continue_a_complete_run():
     assert continued.versions > complete.versions
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("name", "schedule", "problem"),
     [

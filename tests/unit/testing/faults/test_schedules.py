@@ -1,46 +1,48 @@
 """Swarms under drawn faults: one history, no work stale or counted twice, nobody waits for ever, no centre.
 
-Some thirty of them each time, with every kind of fault; a thousand where slow tests run. They are the same ones as
-those of `scripts/faults.py`, which plays any number of them and shows one by its seed.
+Some thirty of them have every kind of fault. They are the same ones as those of `scripts/faults.py`, which searches
+among any number of them and shows one by its seed.
 """
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
+from pathlib import Path
+
 import pytest
 
 from swarm.config import SPOKEN_FORMATS
+from swarm.testing.faults.long_schedule import draw_long
 from swarm.testing.faults.scenario import KEYS, LAYOUTS, Outcome, outcome_of
 from swarm.testing.faults.schedule import Crash, Cut, Freeze, Join, Schedule, Storm, draw
-from tests.seeds import seeds
 
-COUNT, GROUPS = 1000, 31
-CROWDS, CROWD_GROUPS = 150, 10
+SEEDS = range(0, 1000, 31)
+CROWD_SEEDS = range(0, 150, 10)
 OLDER_FORMATS = range(*SPOKEN_FORMATS)
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("group", seeds(GROUPS, always=1))
-def test_invariants_hold_under_every_schedule(group: int) -> None:
-    for seed in range(group, COUNT, GROUPS):
+@pytest.mark.slow
+def test_invariants_hold_under_every_schedule() -> None:
+    for seed in SEEDS:
         outcome = outcome_of(draw(seed))
         assert not outcome.problem, f"scripts/faults.py --seed {seed}: {outcome.problem}"
         check_figures(outcome)
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("group", seeds(CROWD_GROUPS, always=1))
-def test_invariants_hold_with_two_places_per_round(group: int) -> None:
+@pytest.mark.slow
+def test_invariants_hold_with_two_places_per_round() -> None:
     """So that most swarms are crowds, and members bring others along (party.py)."""
-    for seed in range(group, CROWDS, CROWD_GROUPS):
+    for seed in CROWD_SEEDS:
         outcome = outcome_of(draw(seed, places=2))
         assert not outcome.problem, f"scripts/faults.py --places 2 --seed {seed}: {outcome.problem}"
         check_figures(outcome)
 
 
-@pytest.mark.parametrize("group", seeds(GROUPS, always=1))
-@pytest.mark.ci
-def test_invariants_hold_in_older_formats(group: int) -> None:
-    for seed in range(group, COUNT, GROUPS):
+@pytest.mark.slow
+def test_invariants_hold_in_older_formats() -> None:
+    for seed in SEEDS:
         format = OLDER_FORMATS[seed % len(OLDER_FORMATS)]
         outcome = outcome_of(draw(seed, format=format))
         assert not outcome.problem, f"scripts/faults.py --format {format} --seed {seed}: {outcome.problem}"
@@ -61,7 +63,7 @@ HARD = [
 ]
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(("seed", "places"), HARD)
 def test_previously_failing_seeds_pass(seed: int, places: int) -> None:
     outcome = outcome_of(draw(seed, places=places, format=1))
@@ -69,7 +71,7 @@ def test_previously_failing_seeds_pass(seed: int, places: int) -> None:
     check_figures(outcome)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("seed", "liar"),
     [
@@ -101,11 +103,14 @@ def check_figures(outcome: Outcome) -> None:
     assert outcome.tokens_lost <= outcome.tokens_stale or deadly or parted or outcome.left_histories
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_outcome_is_deterministic_for_a_seed() -> None:
-    one, other = (outcome_of(draw(38)) for _ in range(2))
-    assert one.log == other.log and len(one.log) > 10
-    assert one == other
+    """Also in a process with another order of sets. In this schedule, a peer with little memory retries its rounds."""
+    command = [sys.executable, "scripts/faults.py", "--long", "--seed", "12"]
+    environment = os.environ | {"PYTHONHASHSEED": "random"}
+    other = subprocess.run(command, cwd=Path(__file__).parents[4], env=environment, capture_output=True, text=True)
+    log = outcome_of(draw_long(12), notes=True).log
+    assert len(log) > 100 and "\n".join(log) in other.stdout
 
 
 def test_a_schedule_is_drawn_the_same_each_time_and_is_sound() -> None:
@@ -123,9 +128,9 @@ def test_a_schedule_is_drawn_the_same_each_time_and_is_sound() -> None:
 
 
 def test_every_kind_of_fault_is_drawn_and_any_peer_is_hit() -> None:
-    schedules = [draw(seed) for seed in range(COUNT)]
+    schedules = [draw(seed) for seed in range(1000)]
     check_kinds(schedules)
-    check_kinds(schedules[::GROUPS])
+    check_kinds([draw(seed) for seed in SEEDS])
     crashes = [fault for schedule in schedules for fault in schedule.faults if isinstance(fault, Crash)]
     assert len({crash.steps for crash in crashes}) == 80, "at any step"
 

@@ -94,7 +94,7 @@ def start(tmp_path, folder, said):
     return start
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("base", "dtype"),
     [

@@ -7,6 +7,7 @@ import torch
 
 from swarm.config import DataConfig, LoraConfig, ModelConfig, PeerConfig, RunConfig, TrainConfig
 from swarm.host.hardware.device import GPU_RESERVE
+from swarm.model.compute.segment_attention import model_inputs
 from swarm.model.skeleton import build_skeleton
 from swarm.train.holding.block_memory import BlockMeter, BlockSetting
 from swarm.train.holding.held_model import build_held_model
@@ -19,15 +20,28 @@ SETTING = BlockSetting(LENGTH, False, uses_bf16=False, autocast=False, device_ty
 SMALL = {"hidden_size": 64, "num_attention_heads": 4, "vocab_size": 300, "bos_token_id": 1, "eos_token_id": 2}
 GROUPED = {"intermediate_size": 160, "num_key_value_heads": 2}
 FAMILIES = {"llama": GROUPED, "qwen3": {**GROUPED, "head_dim": 16}, "gptj": {"rotary_dim": 8}, "gpt2": {}, "phi": {}}
+MAMBA = {"mamba_n_heads": 8, "mamba_d_state": 16, "mamba_chunk_size": 48, "num_local_experts": 0}
+LINEAR = {
+    "linear_num_key_heads": 2,
+    "linear_num_value_heads": 4,
+    "linear_key_head_dim": 16,
+    "linear_value_head_dim": 16,
+}
+FAMILIES |= {
+    "granitemoehybrid": {**GROUPED, **MAMBA, "shared_intermediate_size": 160, "num_experts_per_tok": 0},
+    "qwen3_5_text": {**GROUPED, **LINEAR, "head_dim": 16},
+    "mixtral": {**GROUPED, "num_local_experts": 4},
+}
+RECURRENT = {"granitemoehybrid": "mamba", "qwen3_5_text": "linear_attention"}
 
 
 def run_of(config, *, lora=False, length=LENGTH, fragments=1):
-    model = ModelConfig(config=config, lora=LoraConfig() if lora else None)
+    model = ModelConfig(config=config, lora=LoraConfig(expert_rank=1) if lora else None)
     train = TrainConfig(sequence_length=length, batch_sequences=8)
     return RunConfig("test", model, DataConfig(stdlib=True), fragments=fragments, train=train)
 
 
-def saved_bytes(run):
+def saved_bytes(run, segments=None):
     model, kept = build_held_model(run).model, {}
     own = {tensor.untyped_storage().data_ptr() for tensor in (*model.parameters(), *model.buffers())}
 
@@ -36,7 +50,7 @@ def saved_bytes(run):
         return tensor
 
     with torch.autograd.graph.saved_tensors_hooks(keep, lambda tensor: tensor):
-        model(input_ids=torch.ones(1, LENGTH, dtype=torch.long))
+        model(input_ids=torch.ones(1, LENGTH, dtype=torch.long), **model_inputs(model, segments))
     return sum(storage.nbytes() for place, storage in kept.items() if place not in own)
 
 
@@ -45,6 +59,8 @@ def saved_bytes(run):
     [
         ("llama", True),
         ("gpt2", False),
+        ("mixtral", True),
+        ("mixtral", False),
         slow("llama", False),
         slow("qwen3", True),
         slow("gptj", False),
@@ -60,6 +76,35 @@ def test_a_block_keeps_what_was_measured(family, lora):
     measured, real = BlockMeter(skeleton).measure(SETTING), saved_bytes(two) - saved_bytes(one)
     assert 0.98 * real <= measured.kept <= 1.15 * real and measured.kept < measured.peak
     assert all(parameter.grad is None for parameter in skeleton.parameters())
+
+
+def hybrid(family, layer_types):
+    config = {"model_type": family, "num_hidden_layers": len(layer_types), "layer_types": layer_types}
+    return run_of({**config, **SMALL, **FAMILIES[family]})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("family", RECURRENT)
+def test_a_recurrent_block_keeps_no_more_than_was_measured_however_short_its_texts_are(family):
+    one, two = (hybrid(family, ["full_attention", *[RECURRENT[family]] * blocks]) for blocks in (1, 2))
+    measured = planner_of(two, on_gpu=False, main_bytes=0, gpu_bytes=0).workload_of([0], 0)[1].block
+    real = saved_bytes(two) - saved_bytes(one)
+    assert 0.98 * real <= measured.kept <= 1.15 * real
+    short_texts = [[(0, 4)] * (LENGTH // 4)]
+    assert saved_bytes(two, short_texts) - saved_bytes(one, short_texts) <= 1.05 * measured.kept
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("family", RECURRENT)
+def test_recomputed_texts_have_the_gradients_of_each_text_alone(family):
+    model = build_held_model(hybrid(family, [RECURRENT[family], "full_attention"])).model
+    lengths = [3, 20, 4, 5, 19, 4, 9]
+    ids = torch.arange(sum(lengths))[None]
+    packed = model(input_ids=ids, **model_inputs(model, [[(0, length) for length in lengths]])).logits
+    alone = torch.cat([model(input_ids=text).logits for text in ids.split(lengths, dim=1)], dim=1)
+    gradients = (torch.autograd.grad(one.logsumexp(-1).mean(), list(model.parameters())) for one in (packed, alone))
+    torch.testing.assert_close(packed, alone)
+    torch.testing.assert_close(*gradients)
 
 
 def test_a_block_that_cannot_run_without_values_is_not_measured():
@@ -120,7 +165,7 @@ def test_llama_3_8b_with_adapters_fits_8_gb_of_gpu_and_8_gb_of_main_memory():
     assert not plan.planner.memory_mode.streamed_layers
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("gpu_bytes, length", [(4e9, 1024), (3.3e9, 1024), (8e9, 4096)])
 def test_llama_3_8b_streams_as_few_layers_as_a_small_card_needs(gpu_bytes, length):
     config = llama(32, 4096, 14336, 32, 8, 128256)
@@ -133,7 +178,7 @@ def test_llama_3_8b_streams_as_few_layers_as_a_small_card_needs(gpu_bytes, lengt
     assert not without_room.memory_plan.fits and not without_room.planner.memory_mode.streamed_layers
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_qwen_32b_streams_within_12_gb_of_gpu_and_28_gb_of_main_memory():
     config = llama(64, 5120, 27648, 40, 8, 152064) | {"model_type": "qwen2"}
     plan = plan_on_gpu(config, gpu_bytes=12e9, main_bytes=28 * 10**9)

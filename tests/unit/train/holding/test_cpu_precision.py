@@ -30,7 +30,7 @@ def fast_products(monkeypatch):
     FP32.apply()
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("base", "bf16_s", "mixed_s", "error", "chosen"),
     [
@@ -65,7 +65,7 @@ def test_nothing_is_timed_where_bfloat16_cannot_apply(monkeypatch, run, weights,
     assert fastest_cpu_precision(run, weights) == FP32
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("base", [None, "bf16"])
 @pytest.mark.parametrize(
     "row", [((0, 120), (0, 8)), ((0, 16),) * 8, ((4, 16),) * 8], ids=["square", "tree in blocks", "groups"]

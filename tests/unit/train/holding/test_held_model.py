@@ -116,7 +116,7 @@ def test_fragments_that_the_run_lacks_are_named(run: RunConfig) -> None:
     assert "the run has 4" in caught.value.why
 
 
-def test_weights_in_a_folder_need_a_start_that_holds_all(tmp_path: Path, run: RunConfig) -> None:
+def test_a_start_with_a_part_of_a_folder_reads_the_other_states_too(tmp_path: Path, run: RunConfig) -> None:
     build_held_model(run).model.save_pretrained(tmp_path / "model")
     file = tmp_path / "run.yaml"
     file.write_text(
@@ -129,9 +129,11 @@ def test_weights_in_a_folder_need_a_start_that_holds_all(tmp_path: Path, run: Ru
             }
         )
     )
-    with pytest.raises(ConfigError, match="started by a peer that holds all"):
-        complete_run(draft_run(str(file)), part=(0, 2))
-    assert list(complete_run(draft_run(str(file)), part=(0, 4))[1].states) == [0, 1, 2, 3]
+    others = []
+    run, part = complete_run(draft_run(str(file)), part=(0, 2), on_other=others.append)
+    whole_run, whole = complete_run(draft_run(str(file)), part=(0, 4))
+    assert run == whole_run and list(part.states) == [0, 1]
+    assert [state.digest for state in others] == [whole.states[2].digest, whole.states[3].digest]
 
 
 @pytest.mark.parametrize(("family", "has_table"), [("gptj", True), ("gpt2", True), ("opt", True), ("llama", False)])

@@ -13,6 +13,7 @@ import yaml
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from swarm.config import DataConfig, ModelConfig, PeerConfig, RunConfig, canonical_json, run_from_json
+from swarm.data.files.local_files import LocalFiles
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError
 from swarm.events import Warning
@@ -20,9 +21,15 @@ from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.model.architecture import architecture
 from swarm.model.model_builder import embed_local_config
+from swarm.model.skeleton import build_skeleton
 from swarm.network.wire.keys import Keypair
-from swarm.participant.entry.run_choice import choose_run, complete_run, draft_run
+from swarm.network.wire.records import Status
+from swarm.participant.entry.run_choice import as_started_here, choose_run, complete_run, draft_run
 from swarm.train.holding.held_model import build_held_model
+from swarm.train.holding.model_details import planned_run, with_model_details
+from swarm.train.holding.run_warnings import new_cut_warnings, wrong_model_warnings
+from swarm.train.loop.serving import _correct_stages
+from swarm.train.optim.long_run_defaults import with_file_defaults
 
 SIZES = {
     "num_hidden_layers": 2,
@@ -106,7 +113,7 @@ def test_buffers_and_dtype_of_a_folder_are_there_without_it(tmp_path: Path) -> N
         build_held_model(run)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_stored_run_without_details_goes_on_and_a_new_one_gets_them(tmp_path: Path) -> None:
     file = write_run(tmp_path, GLM, lora={"rank": 4})
     released = dataclasses.replace(complete_run(draft_run(str(file)))[0], format=1)
@@ -126,6 +133,56 @@ def test_a_file_of_an_older_format_is_told_what_it_loses(tmp_path: Path) -> None
     assert "no adapters of the experts" in warning and "buffers" in warning
 
 
+GRANITE = {**SIZES, "model_type": "granite", "embedding_multiplier": 12.0}
+
+
+def stored_by_an_earlier_release(file: Path, fragments: int) -> RunConfig:
+    """Release 0.8 cut a Granite only if it was so deep that its trial overflowed."""
+    draft = draft_run(str(file))
+    detailed = with_model_details(draft.run, folder=draft.weights_from, files=LocalFiles(), say=len)
+    with Home.open(file.parent / "home") as home:
+        run = with_file_defaults(dataclasses.replace(detailed, fragments=fragments), file, 8)
+        run = as_started_here(complete_run(dataclasses.replace(draft, run=run))[0], home, file=file, peer_id=PEER_ID)
+        run = dataclasses.replace(run, format=8)
+        save_run(run, home)
+    return run
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("named", [{}, {"format": 8}])
+@pytest.mark.parametrize("fragments", [1, 2])
+def test_a_stored_granite_keeps_its_id_and_warns_if_it_was_cut(tmp_path: Path, fragments: int, named: Any) -> None:
+    file = write_run(tmp_path, GRANITE, **named)
+    stored = stored_by_an_earlier_release(file, fragments)
+    run = start(file)[0]
+    assert run.run_id == stored.run_id
+    assert ["wrong model" in text for text in wrong_model_warnings(run)] == [True] * (fragments > 1)
+    assert not list(new_cut_warnings(run, (0, 1)))
+
+
+@pytest.mark.parametrize(("named", "fragments"), [({}, 2), ({"format": 9}, 2), ({"format": 8}, 1)])
+def test_a_new_granite_is_cut_unless_earlier_releases_can_join(tmp_path: Path, named: Any, fragments: int) -> None:
+    file = write_run(tmp_path, GRANITE, **named)
+    run = start(file)[0]
+    assert run.fragments == planned_run(draft_run(str(file)).run, file, len).fragments == fragments
+    assert not list(wrong_model_warnings(run))
+    assert ["--fragments 0:2" in text for text in new_cut_warnings(run, (0, 1))] == [True] * (fragments > 1)
+
+
+def test_an_earlier_release_gets_no_microbatches_of_a_granite() -> None:
+    run = RunConfig("tiny", ModelConfig(config=GRANITE), DataConfig(stdlib=True), format=8, fragments=2)
+    statuses = {
+        name: Status(run_id=run.run_id, name=name, role="trainer", serving=[1, 2], formats=[1, newest])
+        for name, newest in (("ada", 8), ("ben", 9))
+    }
+    warnings: list[str] = []
+    usable = _correct_stages(run, build_skeleton(run), warnings.append)
+    assert list(usable(statuses)) == list(usable(statuses)) == ["ben"]
+    assert len(warnings) == 1 and warnings[0].startswith("ada gets no microbatches")
+    llama = dataclasses.replace(run, model=ModelConfig(config={**SIZES, "model_type": "llama"}))
+    assert _correct_stages(llama, build_skeleton(llama), warnings.append)(statuses) == statuses
+
+
 def equal_head_rows(tensors: dict[str, torch.Tensor]) -> None:
     tensors["lm_head.weight"][CLOSE:] = tensors["lm_head.weight"][-1] + 1e-4 * torch.randn(6, 16)
 
@@ -134,7 +191,7 @@ def vanished_embedding_row(tensors: dict[str, torch.Tensor]) -> None:
     tensors["model.embed_tokens.weight"][OPEN] *= 1e-3
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("change", "tokens"),
     [

@@ -20,6 +20,7 @@ from swarm.config import (
 )
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.hardware.memory import PROGRAM_BYTES
+from swarm.host.store.last_plan import MemoryLimits
 from swarm.network.wire.records import Status, Tip
 from swarm.new_run.fitting_base import with_fitting_base
 from swarm.participant.entry.first_part import uncontested_plan
@@ -105,7 +106,7 @@ def test_requested_fragments_that_do_not_fit_are_refused() -> None:
     assert "global weights and momentum" in caught.value.why and "--max-memory" in caught.value.do
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_with_little_room_it_takes_as_many_as_fit_and_never_more_than_its_memory() -> None:
     counts = []
     for megabytes in (140, 170, 200, 250, 1000):
@@ -120,7 +121,7 @@ def test_fewer_microbatches_come_before_fewer_fragments() -> None:
     assert 1 <= chosen.max_in_flight < MAX_IN_FLIGHT and chosen.memory_plan.fits
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("others", "gap"),
     [
@@ -148,7 +149,7 @@ def test_statuses_that_make_no_sense_do_not_count() -> None:
     assert first <= 0 < end
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_arriving_peers_count_and_leaving_peers_do_not() -> None:
     coming = holding(0, 0).model_copy(update={"serving": None, "target": [0, 3]})
     first, end = place({"coming": coming, "a": holding(3, 4), "b": holding(4, 5)}, **with_room(170)).fragment_span
@@ -236,7 +237,7 @@ def test_precision_is_reduced_last() -> None:
     assert seen[0] == (False, 32, -2) and seen[2][:2] == (False, 32)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_fewer_bits_where_only_they_fit(monkeypatch) -> None:
     """A model of so many parameters that a byte each matters more than bitsandbytes' own memory."""
     wide = RunConfig(
@@ -496,3 +497,35 @@ def test_max_fragments_limits_the_stage_and_later_moves():
     assert place(max_fragments=6).fragment_span == (0, 6)
     with pytest.raises(ConfigError, match="--fragments 0:4 selects more"):
         place(max_fragments=3, fragments="0:4")
+
+
+def resume(previous, *, earlier_limit=0, **config):
+    """With a limit that is 10 MB short of the smallest plan for the `previous` fragments."""
+    planner = planner_of(run_with(), on_gpu=False, main_bytes=1, gpu_bytes=0)
+    needed = MemoryModeSelector(planner, PeerConfig(), device=CPU).best(previous, "").memory_plan.main_bytes
+    limit = needed // MB * MB - 10 * MB
+    config = PeerConfig(max_memory=limit, **config)
+    limits = MemoryLimits(earlier_limit or limit, 0)
+    plan = plan_holding(
+        run_with(), config, device=CPU, statuses={}, peer_id="me", previous=previous, previous_limits=limits
+    )
+    assert plan.memory_plan.main_limit_bytes == limit
+    return plan
+
+
+@pytest.mark.parametrize(("previous", "config"), [((0, 6), {}), ((1, 6), {}), ((0, 5), {"fragments": "0:5"})])
+def test_layers_are_kept_if_only_their_plan_has_grown(previous, config):
+    plan = resume(previous, **config)
+    assert plan.fragment_span == previous and not plan.memory_plan.fits
+
+
+@pytest.mark.parametrize("change", [{"earlier_limit": 8000 * MB}, {"max_fragments": 2}, {"fragments": "0:1"}])
+def test_a_lower_limit_is_obeyed_after_an_update(change):
+    plan = resume((0, 6), **change)
+    assert plan.fragment_span != (0, 6) and plan.memory_plan.fits
+
+
+def test_a_grown_plan_takes_no_memory_that_the_machine_lacks(monkeypatch):
+    needed = resume((0, 6)).memory_plan.main_bytes
+    monkeypatch.setattr("swarm.train.holding.planner.available_bytes", lambda: needed - MB)
+    assert resume((0, 6)).fragment_span != (0, 6)

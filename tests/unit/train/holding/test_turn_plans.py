@@ -12,7 +12,6 @@ from swarm.train.holding.memory_planner import planner_of
 from swarm.train.holding.planner import plan_holding
 from swarm.train.holding.speed_forecast import MachineSpeed
 from swarm.train.optim.long_run_defaults import with_long_run_defaults
-from tests.seeds import slow
 from tests.unit.train.holding.test_planner import CPU, holding, place, run_with, with_room
 from tests.unit.train.step.cases import LLAMA, PLAIN, run_of
 from tests.unit.train.step.support import Holder
@@ -56,10 +55,17 @@ def plans_for(name, gpu_gb, main_gb, *, is_long=False, lora=None):
     return found.holding_plans
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("is_long", [False, True])
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    "name, gpu_gb, main_gb, bits", [("GPT-J", 12, 32, 0), slow("SmolLM2-1.7B", 8, 12, 8), slow("Llama-3-8B", 24, 64, 8)]
+    "name, gpu_gb, main_gb, is_long, bits",
+    [
+        ("GPT-J", 12, 32, False, 0),
+        ("GPT-J", 12, 32, True, 0),
+        ("SmolLM2-1.7B", 8, 12, False, 8),
+        ("SmolLM2-1.7B", 8, 12, True, 8),
+        ("Llama-3-8B", 24, 64, False, 8),
+        ("Llama-3-8B", 24, 64, True, 32),  # Muon has only one moment
+    ],
 )
 def test_one_home_machine_holds_a_large_model(name, gpu_gb, main_gb, bits, is_long):
     (plan,) = plans_for(name, gpu_gb, main_gb, is_long=is_long)
@@ -77,7 +83,7 @@ def test_state_stays_in_memory_rather_than_leave_room_for_stages_that_are_not_th
     planner = planner_of(run, on_gpu=False, main_bytes=0, gpu_bytes=0)
     (plan,) = fewest_machines(planner, MachineMemory("home", 7_500_000_000, 0)).holding_plans
     assert not plan.planner.memory_mode.retention.in_files and not plan.max_in_flight
-    (plan,) = fewest_machines(planner, MachineMemory("home", 6 * GB, 0)).holding_plans
+    (plan,) = fewest_machines(planner, MachineMemory("home", 6_400_000_000, 0)).holding_plans
     assert plan.planner.memory_mode.retention.cached_share > 1, "a state in files is at least cached as a whole"
 
 
@@ -102,7 +108,7 @@ def test_stages_stream_their_base_if_that_takes_fewer_machines():
     assert len(plans) <= 3 and all("layers streamed" in plan.description for plan in plans)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("optimizer", ["adamw", "muon"])
 @pytest.mark.parametrize("bits, widens_weights", [(32, False), (8, True), (0, True)])
 def test_the_plan_is_the_sum_of_the_live_tensors(optimizer, bits, widens_weights):

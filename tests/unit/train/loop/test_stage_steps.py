@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from unittest import mock
 
 import pytest
 import torch
@@ -10,7 +11,10 @@ import torch
 from swarm.config import AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.data.base.batch import Batch
 from swarm.pipeline.compute import StageCompute
+from swarm.train.loop.trainer import Trainer
 from swarm.train.loop.updates import target_density
+from swarm.train.optim.fragment_optimizer import FragmentOptimizer
+from tests.unit.train.step.cases import RATE
 from tests.unit.train.step.support import Holder
 
 RUN = RunConfig(
@@ -79,3 +83,70 @@ def test_sync_gradients_add_up_to_the_mean_over_all_targets() -> None:
             for name, values in gradients.items():
                 sums[name] = sums.get(name, torch.zeros_like(values)) + values * tokens / 48
     assert all(torch.allclose(sums[name], wanted[name] * share, rtol=1e-4, atol=1e-7) for name in wanted)
+
+
+def local_holder(part=None, *, takes_turns=False, adaptive=False):
+    """Its steps have four rows, and no clipping hides the size of a gradient."""
+    train = TrainConfig(sequence_length=12, batch_sequences=4, clip_norm=0.0)
+    run = dataclasses.replace(RUN, format=8, averaging=AveragingConfig(adaptive=adaptive), train=train)
+    return Holder(run, part, takes_turns=takes_turns)
+
+
+@pytest.fixture
+def optimizer_steps(monkeypatch):
+    """The learning rate and the gradients of each optimizer step."""
+    seen = []
+    step = FragmentOptimizer.step
+
+    def record(optimizer, rate):
+        seen.append((rate, [gradient.clone() for gradient in optimizer.gradients()]))
+        step(optimizer, rate)
+
+    monkeypatch.setattr(FragmentOptimizer, "step", record)
+    return seen
+
+
+@pytest.mark.parametrize("takes_turns", [False, True], ids=["resident", "in turns"])
+@pytest.mark.parametrize("fragment", [None, 1], ids=["leaves", "drops a fragment"])
+def test_a_quarter_of_a_step_has_half_the_learning_rate(takes_turns, fragment, optimizer_steps):
+    holder = local_holder(takes_turns=takes_turns)
+    learn(holder.compute, 0, Batch(TOKENS[:1]))
+    holder.steps.step_rest(fragment)
+    assert {rate for rate, _ in optimizer_steps} == {RATE / 2}
+
+
+def test_a_peer_with_the_whole_model_also_halves_the_rate_for_a_quarter_of_a_step(optimizer_steps):
+    holder = local_holder()
+    holder.steps.size.rows = 1
+    Trainer._train_on(mock.Mock(step=holder.step, serving=holder), Batch(TOKENS[:1]))
+    assert {rate for rate, _ in optimizer_steps} == {RATE / 2}
+
+
+def test_a_step_that_an_earlier_surplus_completes_has_the_rate_of_its_own_tokens(optimizer_steps):
+    holder = local_holder(adaptive=True)
+    for key, rows in enumerate([3, 4, 1]):
+        learn(holder.compute, key, Batch(TOKENS[:rows]))
+    assert [rate for rate, _ in optimizer_steps] == [RATE, RATE, RATE / 2, RATE / 2]
+
+
+def test_a_first_stage_has_the_same_gradient_in_turns(optimizer_steps):
+    for takes_turns in False, True:
+        compute = local_holder((0, 1), takes_turns=takes_turns).compute
+        for key, part in enumerate(BATCH.split(2)):
+            options = {"ids": part.tokens, "tokens": part.numel(), "segments": part.segments}
+            outputs = compute.forward(key, part.tokens, start=0, end=1, **options)
+            compute.backward(key, outputs.detach().cos())
+            compute.gradients.accumulate(key)
+    resident, in_turns = optimizer_steps
+    torch.testing.assert_close(in_turns, resident, rtol=1e-4, atol=1e-5)
+
+
+def test_a_microbatch_in_flight_keeps_its_weights_during_a_step(optimizer_steps):
+    compute = local_holder((0, 1)).compute
+    for key in range(2):
+        outputs = compute.forward(key, TOKENS, start=0, end=1, ids=TOKENS, tokens=TOKENS.numel())
+    for key in range(2):
+        compute.backward(key, outputs.detach().cos())
+        compute.gradients.accumulate(key)
+    before, after = optimizer_steps
+    torch.testing.assert_close(after, before)

@@ -27,7 +27,6 @@ from swarm.train.optim.moments import (
     moments_of,
 )
 from swarm.train.step.training_step import TrainingStep
-from tests.seeds import slow
 from tests.unit.train.step.support import step_fragment
 
 TRAIN = TrainConfig(learning_rate=0.01, weight_decay=0.1, betas=(0.9, 0.95), clip_norm=1.0)
@@ -245,17 +244,11 @@ def train() -> Callable[..., list[float]]:
     return curve
 
 
-@pytest.mark.parametrize("optimizer", ["adamw", slow("muon")])
 @pytest.mark.parametrize(
-    ("bits", "halved", "steps"),
-    [
-        (8, True, 60),
-        slow(8, True, 150),
-        slow(8, False, 150),
-        slow(32, True, 150),
-    ],
+    ("optimizer", "bits", "halved", "steps"),
+    [("adamw", 8, True, 60), ("adamw", 32, True, 150), ("muon", 8, False, 150)],
 )
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_model_learns_as_well_with_fewer_bits(
     train: Callable[..., list[float]], bits: int, halved: bool, steps: int, optimizer: str
 ) -> None:

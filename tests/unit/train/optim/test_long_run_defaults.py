@@ -44,7 +44,7 @@ def test_the_start_lists_the_filled_settings_and_its_advice_keeps_the_file(tmp_p
     assert run_to_start(load_run(file), file, tmp_path, folder=None, files=LocalFiles(), emit=print) == load_run(file)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("number", [3, 5])
 def test_a_stored_run_of_that_file_keeps_its_rules(tmp_path, number):
     earlier = started(tmp_path, format=number)
@@ -52,7 +52,7 @@ def test_a_stored_run_of_that_file_keeps_its_rules(tmp_path, number):
     assert started(tmp_path, format=None).run_id == earlier.run_id
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("chooses_batch", [True, False])
 @pytest.mark.parametrize("number", range(6, SPOKEN_FORMATS[1]))
 def test_a_long_run_of_an_earlier_release_resumes_from_its_file(tmp_path, chooses_batch, number):
@@ -83,7 +83,7 @@ def test_a_very_long_run_has_a_bounded_number_of_rounds(tmp_path, number, round_
 
 
 def test_a_round_length_in_the_file_still_counts_the_tokens_of_all_peers(tmp_path):
-    file = write_run(tmp_path, format=None)
+    file = write_run(tmp_path, format=None, averaging={"tokens_per_round": 4000})
     averaging = with_file_defaults(load_run(file), file).averaging
     assert (averaging.long_run, averaging.adaptive, averaging.tokens_per_round) == (True, False, 4000)
 

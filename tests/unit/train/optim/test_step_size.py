@@ -18,7 +18,7 @@ def long_run(tokens, config=GPT2, number=7):
     return with_long_run_defaults(run, (), is_pretrained=False)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     ("tokens", "number", "rows"),
     [(2 * 10**6, 7, 2), (10**8, 7, 6), (4 * 10**8, 7, 19), (10**10, 7, 36), (10**10, 6, 6)],

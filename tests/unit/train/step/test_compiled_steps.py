@@ -92,7 +92,7 @@ def machine(tmp_path, monkeypatch):
         yield found
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("extra_s, verdict, steps", [(-0.1, "times as fast", 2), (0.1, "no faster", 0)])
 def test_blocks_loss_and_optimizer_stay_compiled_only_if_that_is_faster(machine, extra_s, verdict, steps):
     machine.extra_s = extra_s
@@ -109,7 +109,7 @@ def test_a_run_that_ends_soon_is_not_compiled(machine):
     assert not machine.calls and not machine.said
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("fault", ["no g++", "results differ", "fails later"])
 def test_after_a_fault_the_peer_trains_as_before_and_says_so_once(machine, fault):
     def compiler(function):
@@ -136,7 +136,7 @@ def test_a_wrong_gradient_of_queries_or_keys_is_found(machine, monkeypatch, fact
     assert "in one matrix" in machine.said[-1].text
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_dense_and_lazy_masks_each_get_a_trial(machine):
     machine.train(batches=[PACKED[0], Batch(TOKENS, (((0, 16),) * 32,))] * 2)
     assert [text.split()[0] for text in machine.said if "microbatches" in text] == ["packed", "masked"]
@@ -201,7 +201,7 @@ def test_a_peer_that_is_stopped_during_a_compilation_skips_the_timing(machine):
     assert machine.calls == ["ones"] and not trials.is_compiled("work")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("batches, recompute", [(PLAIN, True), (PACKED, False)], ids=["plain", "packed"])
 def test_traced_steps_learn_the_same_and_other_texts_need_no_new_graph(machine, batches, recompute):
     def backend(graph, inputs):
@@ -218,7 +218,7 @@ def test_traced_steps_learn_the_same_and_other_texts_need_no_new_graph(machine, 
     assert losses == pytest.approx(losses_of(batches), rel=1e-4)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     "vocabulary, long_run, free_bytes, expected",
     [(20_000, True, 2**30, True), (1024, True, 2**30, False), (20_000, False, 2**30, False), (20_000, True, 0, False)],
@@ -231,7 +231,7 @@ def test_tiny_models_short_runs_and_full_machines_do_not_try(vocabulary, long_ru
     assert not may_gain_from_compiling(on_mac, build_held_model(run))
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("way", support.WAYS)
 def test_every_way_of_training_compiles_by_trial(machine, way):
     trials = compile_trials.CompileTrials(CPU, machine.home, remaining_tokens=lambda: 10**9)

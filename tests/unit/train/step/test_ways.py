@@ -28,7 +28,7 @@ def optimizer_steps(monkeypatch):
     return seen
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("case", CASES)
 def test_every_way_has_the_released_losses(case, way):
@@ -38,7 +38,7 @@ def test_every_way_has_the_released_losses(case, way):
         assert losses == pytest.approx(released, rel=1e-4)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("way", WAYS)
 def test_gradients_of_bfloat16_weights_are_summed_in_fp32(way, optimizer_steps):
     WAYS[way](run_of(), 1, uses_bf16=True).train(PLAIN)
@@ -46,7 +46,7 @@ def test_gradients_of_bfloat16_weights_are_summed_in_fp32(way, optimizer_steps):
     assert gradient.dtype == torch.float32 and not torch.equal(gradient, gradient.bfloat16().float())
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("way", ["in turns", "stages in turns"])
 def test_split_weights_can_compute_in_fp32(way):
     run, batch, rows = CASES["muon"]
@@ -55,7 +55,7 @@ def test_split_weights_can_compute_in_fp32(way):
     assert {one.dtype for one in trained.holders[0].step.parameters.values()} == {torch.bfloat16}
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("way", WAYS)
 def test_a_discarded_drift_resets_the_optimizer(way):
     trained = WAYS[way](run_of(), 4)
@@ -65,7 +65,7 @@ def test_a_discarded_drift_resets_the_optimizer(way):
     assert [one.optimizer.steps for holder in trained.holders for one in holder.step.fragments.values()] == [3, 3, 1]
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("way", WAYS)
 def test_a_gradient_that_is_not_finite_changes_and_counts_nothing(way):
     trained = WAYS[way](run_of(), 4)
@@ -131,7 +131,7 @@ def test_a_stage_in_turns_learns_only_from_confirmed_microbatches():
     assert not any(holder.compute.in_flight for holder in stages.holders)
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize("rows, tokens", [(1, [48, 16]), (2, [32, 32])])
 def test_a_stage_in_turns_divides_a_step_that_exceeds_its_memory(rows, tokens):
     stages = WAYS["stages in turns"](run_of(), rows, step_sequences=3)

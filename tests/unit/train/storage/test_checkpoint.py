@@ -119,7 +119,7 @@ def test_a_kill_while_writing_leaves_nothing_that_counts(folder: Path) -> None:
     assert same(load(folder), saved(3))
 
 
-@pytest.mark.repeats_in_ci
+@pytest.mark.slow_repeats
 @pytest.mark.parametrize(
     "damage",
     [
@@ -188,7 +188,7 @@ def test_a_manifest_that_says_something_else_is_refused(
     assert len(warnings) == 1 and "000002" in warnings[0]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @settings(max_examples=120, derandomize=True, deadline=None)
 @given(position=st.integers(0, 10**6), bit=st.integers(0, 7), file=st.sampled_from([0, 1, 2]))
 def test_no_flipped_bit_ever_gets_into_the_swarm(position: int, bit: int, file: int) -> None:
@@ -351,7 +351,7 @@ def write_on_a_full_disk(arguments: list[str]) -> int:
     return 7
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("room", [0, 2500])
 def test_on_a_full_disk_the_newest_checkpoint_stays(folder: Path, room: int) -> None:
     """At once, and after the first file."""

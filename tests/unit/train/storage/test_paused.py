@@ -11,7 +11,6 @@ from swarm.averaging.state.drift import Drift
 from swarm.averaging.state.global_state import GlobalState, initial_state
 from swarm.averaging.state.layout import fragment_layout
 from swarm.averaging.state.ledger import Ledger
-from swarm.codec.quantise import QuantisedVector
 from swarm.config import TrainConfig
 from swarm.errors import DiskFull
 from swarm.host.store.run_store import RunStore
@@ -48,9 +47,9 @@ class Process:
             self.ledger.trained(10)
         return self
 
-    def send(self, proposal_id: str, error: QuantisedVector | None = None) -> None:
+    def send(self, proposal_id: str) -> None:
         offered = self.ledger.contribute(proposal_id, self.ledger.state.version + 1)
-        self.ledger.mark_sent(proposal_id, offered.values.clone, error)
+        self.ledger.mark_sent(proposal_id, offered.values.clone)
 
     def stop(self) -> None:
         self.paused.save({0: self.ledger}, {0: self.optimizer}, POSITION)
@@ -99,15 +98,14 @@ def test_a_contribution_that_was_committed_meanwhile_counts_once(tmp_path: Path,
     assert torch.equal(second.weights(), first.weights() * is_pending)
 
 
-def test_error_feedback_is_kept_and_a_committed_contribution_is_not_open(tmp_path: Path) -> None:
-    first, error = Process(tmp_path).train(range(2)), QuantisedVector.of(torch.rand(LAYOUT.numel))
+def test_a_committed_contribution_is_not_open(tmp_path: Path) -> None:
+    first = Process(tmp_path).train(range(2))
     first.send("failed")
-    first.send("opening", error)
+    first.send("opening")
     first.ledger.apply(next_state(20), "opening", included=True)
     first.train(range(2, 5)).stop()
     second = Process(tmp_path, next_state(20))
     assert second.ledger.pending_tokens == 30 and not second.ledger.outstanding()
-    assert second.ledger.contribute("next", 2).feedback == error
 
 
 def test_a_drift_is_not_added_to_another_version(tmp_path: Path) -> None:

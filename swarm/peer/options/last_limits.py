@@ -1,0 +1,60 @@
+"""The limits of a home folder's last start. `swarm start` and `swarm join` keep them if they are given no option."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import re
+import shlex
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from swarm.config import PeerConfig
+from swarm.errors import ConfigError, HomeError
+from swarm.host.home import atomic_write
+from swarm.host.program import print_stderr, start_words
+from swarm.peer.options.peer_options import LIMITS_HELP, parse_peer_config
+from swarm.units import format_bytes
+
+LIMITS_FILE = "last-limits.json"
+SIZE_LIMITS = ("max_memory", "max_gpu_memory", "max_upload")
+KEPT_LIMITS = tuple(dict.fromkeys([*SIZE_LIMITS, "max_fragments", *LIMITS_HELP]))
+
+
+def with_last_limits(config: PeerConfig, arguments: Sequence[str]) -> PeerConfig:
+    """The config of a command with these `arguments`. It is unchanged if they name more than the home folder."""
+    if not re.fullmatch(r"(--home[=\0][^\0]*)?", "\0".join(arguments)) or not (kept := _dropped_limits(config)):
+        return config
+    lifting = f"{start_words('peer')} {shlex.join(arguments)}".strip()
+    print_stderr(f"note: keeping {_describe(kept)} from the last start. To resume without limits: {lifting}")
+    return dataclasses.replace(config, **kept)
+
+
+def store_limits(config: PeerConfig) -> str:
+    """Record the limits of a peer that holds its home folder. Returns a note on those that it has dropped, if any."""
+    dropped = _dropped_limits(config)
+    with contextlib.suppress(HomeError):  # a full disk is reported with the weights
+        atomic_write(Path(config.home).expanduser() / LIMITS_FILE, json.dumps(_limits_of(config)).encode())
+    return f"the last start had {_describe(dropped)}, which this one does not have" if dropped else ""
+
+
+def _limits_of(config: PeerConfig) -> dict[str, Any]:
+    return {key: getattr(config, key) for key in KEPT_LIMITS if getattr(config, key) != getattr(PeerConfig, key)}
+
+
+def _dropped_limits(config: PeerConfig) -> dict[str, Any]:
+    """The stored limits for which `config` has no value. A damaged file counts as empty."""
+    with contextlib.suppress(OSError, ValueError, TypeError, ConfigError):
+        stored = dict(json.loads((Path(config.home).expanduser() / LIMITS_FILE).read_bytes()))
+        last = parse_peer_config([f"--{key}={stored[key]}" for key in KEPT_LIMITS if key in stored], {})
+        return {key: value for key, value in _limits_of(last).items() if key not in _limits_of(config)}
+    return {}
+
+
+def _describe(limits: Mapping[str, Any]) -> str:
+    words = []
+    for key, value in limits.items():
+        words += [f"--{key.replace('_', '-')}", format_bytes(value).replace(" ", "") if key in SIZE_LIMITS else value]
+    return " ".join(map(str, words))

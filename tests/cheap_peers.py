@@ -1,0 +1,57 @@
+"""Makes real peers cheap enough that several tests can share two cores.
+
+A test whose run has no end waits for a timer or for another peer, and a tiny model would take all the CPU time that it
+can get meanwhile. So its steps are paced. A run with an end needs all of its steps, and is not.
+"""
+
+import contextlib
+import math
+import time
+from unittest import mock
+
+from swarm.evaluation import validation_set
+from swarm.testing.forked import peer
+from swarm.train.loop.trainer import Trainer
+
+ENDLESS_TOKENS = 10_000_000
+STEP_S = 0.05
+"""A trainer that is refused a step asks again after as long"""
+VALIDATION_TOKENS = (0.0, 1024, 1024)
+"""A peer's usual number makes 512 rows of a tiny run, which take longer than all the steps of most tests"""
+
+
+@contextlib.contextmanager
+def cheap_peers():
+    """Applies to all peers of this process."""
+    start = Trainer.start
+
+    def start_paced(trainer):
+        averager = trainer._averager
+        if averager.total_tokens() >= ENDLESS_TOKENS:
+            averager.take_turn = paced(averager.take_turn)
+        start(trainer)
+
+    with (
+        mock.patch.object(Trainer, "start", start_paced),
+        mock.patch.object(validation_set, "VALIDATION_TOKENS", VALIDATION_TOKENS),
+    ):
+        yield
+
+
+def paced(take_turn):
+    last_step_at = -math.inf
+
+    def take_paced_turn():
+        nonlocal last_step_at
+        if time.monotonic() < last_step_at + STEP_S or not take_turn():
+            return False
+        last_step_at = time.monotonic()
+        return True
+
+    return take_paced_turn
+
+
+def cheap_peer(arguments):
+    """`python -m swarm.peer`, for `Forked`."""
+    with cheap_peers():
+        return peer(arguments)

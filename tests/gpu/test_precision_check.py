@@ -1,0 +1,275 @@
+"""The comparison of a run's own weights in 16 bits with fp32, and the features that only a GPU uses."""
+
+import math
+import threading
+from dataclasses import replace
+
+import pytest
+import torch
+from transformers import AutoConfig, AutoModelForCausalLM
+
+from swarm.cli import doctor
+from swarm.config import PeerConfig
+from swarm.data.base.batch import Batch
+from swarm.evaluation.online.evaluator import Evaluator
+from swarm.events import Check, Warning
+from swarm.host.hardware.device_faults import COPY_STREAMS, STAGE_CODEC, faults_of
+from swarm.model.compute import split_bf16
+from swarm.model.compute.fp32_parts import is_fp32_part
+from swarm.pipeline.span import Microbatch
+from swarm.testing.gpu import kernels
+from swarm.train.holding import device_check, precision_check
+from swarm.train.holding.feature_checks import check_features
+from swarm.train.holding.memory_modes import MemoryMode, memory_modes
+from swarm.train.holding.precision_check import PrecisionCheck
+from swarm.train.loop.serving import stage_compute
+from swarm.train.step.training_step import TrainingStep
+from tests.gpu.support import LLAMA, check_activation_codec, error, events_of, tiny_run, train_in_stages
+from tests.swarm.support import peers_in_process, write_run
+
+GPU = torch.device("cuda")
+NEOX = LLAMA | {"model_type": "gpt_neox", "num_attention_heads": 2}
+UNSEEN = Batch(torch.randint(1024, (1, 32), generator=torch.Generator().manual_seed(1)), (((1, 20), (1, 12)),))
+AUTOCAST = MemoryMode(autocast=True)
+SPLIT = MemoryMode(uses_bf16=True, recompute=True)
+TURNS = MemoryMode(uses_bf16=True, takes_turns=True)
+LORA = MemoryMode(uses_bf16=True, autocast=True, adapters=True)
+
+
+@torch.no_grad()
+def large_scores(model):
+    """As in Pythia: all keys of layer 2 share a large component, which softmax ignores. Rotation does not reach it."""
+    bias = model.base_model.layers[1].attention.query_key_value.bias.view(2, 3, 16)
+    bias[:, 0, 8:] = 4
+    bias[:, 1, 8:] = 256
+
+
+@torch.no_grad()
+def large_logits(model):
+    """All logits lie near 1,024."""
+    model.base_model.final_layer_norm.weight[0] = 0
+    model.base_model.final_layer_norm.bias[0] = 32
+    model.get_output_embeddings().weight.mul_(10)[:, 0] = 32
+
+
+@torch.no_grad()
+def large_hidden_states(model):
+    """They have a common offset, which each norm removes."""
+    model.base_model.layers[0].mlp.dense_4h_to_h.bias += 64
+
+
+class Peer:
+    def __init__(self, mode, change=lambda model: None, *, device=GPU, part=None, **options):
+        self.run = tiny_run(lora=mode.adapters, config=NEOX)
+        held = MemoryMode().build_model(self.run, torch.device("cpu"), part=part, with_states=False)
+        change(held.model)
+        mode.prepare_model(held.model, device)
+        self.model = held.model
+        self.step = TrainingStep(held.stage, held.fragments, self.run, **mode.step_options(device))
+        self.events = []
+        self.check = PrecisionCheck(self.run, mode, device, emit=self.events.append, **options)
+        self.check.control(self.step.compute)
+        self.check.check_first_stage(held.stage, None)
+
+    def parts(self):
+        return [name.removeprefix("gpt_neox.") for name, one in self.model.named_modules() if is_fp32_part(one)]
+
+    def outcome(self):
+        found = {}
+
+        def keep(complete):
+            for index in complete:
+                weights = self.step.fragments[index].weights
+                found.update({name: one.grad.float().cpu() for name, one in weights.items() if ".layers." in name})
+
+        loss = self.step.run(UNSEEN, keep).loss
+        return loss, torch.cat([found[name].flatten() for name in sorted(found) if found[name].ndim == 2])
+
+
+def exact_outcome(mode, change=lambda model: None):
+    return Peer(MemoryMode(adapters=mode.adapters), change, device=torch.device("cpu")).outcome()
+
+
+def assert_right(peer, exact):
+    loss, gradient = peer.outcome()
+    assert loss == pytest.approx(exact[0], rel=1e-3) and error(gradient, exact[1]) < 0.1
+
+
+def spoil(monkeypatch, broken, change, applies=lambda result: result.dtype == torch.bfloat16):
+    compute = kernels._compute
+
+    def wrong(operator, name, args, options):
+        result = compute(operator, name, args, options)
+        return change(result) if name == broken and applies(result) else result
+
+    monkeypatch.setattr(kernels, "_compute", wrong)
+
+
+def test_a_model_that_is_right_in_bfloat16_keeps_its_mode():
+    peer = Peer(SPLIT)
+    [event] = peer.events
+    assert isinstance(event, Check) and event.text.startswith("bfloat16 is right") and not peer.parts()
+    assert peer.check.is_model_right and all(one.grad is None for one in peer.model.parameters())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "mode, change, parts",
+    [
+        (AUTOCAST, large_scores, ["layers.1.attention"]),
+        (LORA, large_scores, ["layers.1.attention"]),
+        (TURNS, large_logits, ["lm_head"]),
+        (SPLIT, large_logits, ["lm_head"]),
+    ],
+)
+def test_only_the_parts_that_differ_compute_in_fp32(mode, change, parts):
+    peer = Peer(mode, change)
+    assert peer.parts() == parts and not peer.check.is_model_right
+    assert_right(peer, exact_outcome(mode, change))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", [TURNS, SPLIT, LORA])
+def test_hidden_states_that_need_fp32_get_it(mode):
+    peer = Peer(mode, large_hidden_states)
+    assert peer.events[0].text.startswith("computing all layers in fp32")
+    assert_right(peer, exact_outcome(mode, large_hidden_states))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "operator, factor",
+    [
+        pytest.param("gelu", 12, id="a multiplier applied twice"),
+        pytest.param("gelu_backward", -1, id="a negated gradient"),
+        pytest.param("gelu_backward", math.nan, id="NaN"),
+    ],
+)
+def test_a_planted_fault_is_found_and_avoided(monkeypatch, operator, factor):
+    spoil(monkeypatch, operator, lambda result: result.mul_(factor))
+    peer = Peer(AUTOCAST)
+    assert peer.parts() == ["layers.0.mlp", "layers.1.mlp"] and "mlp (layers 1-2) in fp32" in peer.events[0].text
+    assert_right(peer, exact_outcome(AUTOCAST))
+
+
+def test_weights_that_are_not_finite_get_no_verdict():
+    peer = Peer(AUTOCAST, lambda model: model.base_model.final_layer_norm.bias.data.fill_(math.nan))
+    [event] = peer.events
+    assert isinstance(event, Warning) and "not finite in fp32" in event.text and not peer.check.is_model_right
+
+
+@pytest.mark.slow
+def test_explicit_bfloat16_is_obeyed_with_a_warning_except_in_validation():
+    peer = Peer(SPLIT, large_logits, may_widen=False)
+    [event] = peer.events
+    assert isinstance(event, Warning) and "--weights bf16" in event.text and not peer.parts()
+    assert error(peer.outcome()[1], exact_outcome(SPLIT, large_logits)[1]) > 0.2
+    peer.check.widen(peer.model)
+    assert peer.parts() == ["lm_head"]
+
+
+@pytest.mark.slow
+def test_a_later_stage_checks_the_first_row_that_reaches_it():
+    first = Peer(AUTOCAST, part=(0, 1))
+    last = Peer(AUTOCAST, large_scores, part=(1, 2))
+    assert len(first.events) == 1 and not last.events
+    compute = stage_compute(last.step)
+    compute.before_pass = last.check.before_pass
+    hidden = stage_compute(first.step).forward(0, UNSEEN.tokens, start=0, end=1, tokens=32, keep=False)
+    for key in range(2):
+        compute.loss(key, hidden, UNSEEN.tokens, start=1, end=2)
+    assert last.parts() == ["layers.1.attention"] and len(last.events) == 1
+
+
+@pytest.mark.slow
+def test_the_row_of_a_stranger_neither_prevents_a_verdict_nor_outlasts_the_peer(tmp_path, monkeypatch):
+    monkeypatch.setattr(precision_check, "is_pretrained", lambda run: True)
+    mode = replace(AUTOCAST, home=str(tmp_path))
+    first = Peer(AUTOCAST, part=(0, 1))
+    hidden = stage_compute(first.step).forward(0, UNSEEN.tokens, start=0, end=1, tokens=32, keep=False)
+
+    def parts_after(change, *rows):
+        last = Peer(mode, change, part=(1, 2))
+        for row in rows:
+            last.check.before_pass(last.step.stage, range(1, 2), Microbatch(UNSEEN, last.step.loss, row.to(GPU)))
+        assert [type(event) for event in last.events] == [Check]
+        return last.parts()
+
+    assert parts_after(lambda model: None, hidden) == []
+    assert parts_after(large_scores, torch.full_like(hidden, math.inf), hidden) == ["layers.1.attention"]
+
+
+@pytest.mark.slow
+def test_a_verdict_is_stored_for_the_next_start_and_the_doctor(tmp_path, monkeypatch, meter, capsys):
+    monkeypatch.setattr(precision_check, "is_pretrained", lambda run: True)
+    mode = replace(AUTOCAST, home=str(tmp_path))
+    first = Peer(mode, large_logits)
+    with meter.measure() as used:
+        again = Peer(mode, large_logits)
+    assert again.parts() == first.parts() == ["lm_head"] and not used.launches["mm"]
+    doctor.main(["--home", str(tmp_path)])
+    assert f"layers 1-2, on Stand-in GPU: {first.events[0].text}" in " ".join(capsys.readouterr().out.split())
+
+
+@pytest.mark.slow
+def test_a_peer_on_a_bfloat16_base_scores_as_in_fp32(tmp_path, monkeypatch):
+    monkeypatch.setattr(device_check, "CHECK_CASES", ())
+    model = AutoModelForCausalLM.from_config(AutoConfig.for_model(**NEOX))
+    large_logits(model)
+    model.save_pretrained(tmp_path / "model")
+    run = write_run(tmp_path, model={"config": None, "source": str(tmp_path / "model"), "lora": {"rank": 4}})
+    losses = []
+    for device in ("cpu", "cuda"):
+        with peers_in_process() as make:
+            peer = make(tmp_path / device, new_swarm=True, run=str(run), device=device)
+            peer.join()
+            evaluator, states = Evaluator(peer.participant), peer.participant.averager.states()
+            evaluator.measure_result(states)
+            losses.append(evaluator.scorecard(states).scores[0].before)
+    assert losses[1] == pytest.approx(losses[0], rel=2e-3)
+    [line] = [event.text for event in events_of(peer, Check) if event.name == "precision"]
+    assert line.startswith("computing lm_head in fp32")
+
+
+@pytest.mark.slow
+def test_each_stage_of_a_pipeline_avoids_a_fault_in_its_layers(tmp_path, monkeypatch):
+    verdicts = []
+    monkeypatch.setattr(device_check, "CHECK_CASES", ())
+    monkeypatch.setattr(PrecisionCheck, "report", lambda self, verdict, seconds: verdicts.append(verdict))
+    spoil(monkeypatch, "silu_backward", lambda result: result.mul_(math.nan))
+    train_in_stages(tmp_path, "cuda", "cuda")
+    assert [one.fp32_parts for one in verdicts] == [{"model.layers.0.mlp": 0}, {"model.layers.1.mlp": 1}]
+
+
+@pytest.mark.slow
+def test_a_sound_device_uses_all_features():
+    check_features(GPU)
+    assert not faults_of(GPU)
+
+
+@pytest.mark.slow
+def test_a_copy_that_arrives_late_is_found_and_avoided(monkeypatch, tmp_path):
+    compute = kernels._compute
+
+    def late(operator, name, args, options):
+        is_async = name == "copy_" and args[2:] == [True] and threading.current_thread().name.startswith("copier")
+        return args[0].zero_() if is_async else compute(operator, name, args, options)
+
+    monkeypatch.setattr(kernels, "_compute", late)
+    monkeypatch.setattr(device_check, "CHECK_CASES", device_check.CHECK_CASES[-1:])
+    said = []
+    device, _, config = device_check.choose_checked_device(PeerConfig(), tmp_path, said.append)
+    assert (device.type, config.weights, list(faults_of(GPU))) == ("cuda", "auto", [COPY_STREAMS])
+    assert "without copy streams, since a copy arrives late" in said[0].text
+
+
+@pytest.mark.slow
+def test_wrong_rounding_and_a_wrong_codec_are_avoided(monkeypatch):
+    monkeypatch.setattr(split_bf16, "_random_bytes", lambda count, _: torch.zeros(count, dtype=torch.uint8, device=GPU))
+    spoil(monkeypatch, "erf", torch.Tensor.neg_, lambda result: True)
+    spoil(monkeypatch, "erf_", torch.Tensor.neg_, lambda result: True)
+    check_features(GPU)
+    assert STAGE_CODEC in faults_of(GPU)
+    check_activation_codec("cuda")
+    modes = list(memory_modes(tiny_run(), PeerConfig(), GPU, round_bytes=0))
+    assert {mode.optimizer_bits for mode in modes} == {32, 8} and not any(mode.uses_bf16 for mode in modes)
