@@ -18,14 +18,23 @@ os.environ["SWARM_MDNS"] = "off"  # multicast must not leave this machine; the l
 # Printed commands depend on whether the environment is active.
 os.environ["PATH"] = os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path()])
 
+import hypothesis
 import psutil
 import pytest
+from hypothesis.internal.conjecture import providers
 
 import swarm.network  # noqa: F401  # on Windows, tests can import hivemind only after this
 from tests.warm_python import serving, warm_starts
 
 OURS = ("p2pd", "watchdog.py")
 GONE_S = 10.0
+
+# A commit has one outcome. `--hypothesis-profile search` draws new examples instead.
+hypothesis.settings.register_profile("search", derandomize=False)
+hypothesis.settings.register_profile("repeatable", derandomize=True)
+hypothesis.settings.load_profile("repeatable")
+# It would also draw the constants of all imported modules, which depend on the tests that a worker has run before.
+mock.patch.object(providers, "_get_local_constants", lambda: providers._local_constants).start()
 
 
 def daemons() -> list[psutil.Process]:

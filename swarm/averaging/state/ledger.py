@@ -359,7 +359,10 @@ class Ledger:
             self.undo_commit()
         already = self._applied.contribution if self._applied else None
         self._work.move(self.merge_base(self.state), self.merge_base(state))
-        newly, again = [], [old for old in self._absorbed if old.proposal_id in lost]
+        again = [old for old in self._absorbed if old.proposal_id in lost]
+        for old in again:  # first, since a sum of gradients is cleared whenever no tokens are pending
+            self._release(old)
+        newly = []
         for proposal_id in absorbed:
             self._recall(proposal_id)
             is_new = self._contributions.get(proposal_id) is not already
@@ -371,8 +374,6 @@ class Ledger:
             if old.proposal_id in absorbed:
                 newly.append(replace(old, kept=kept.get(old.proposal_id, ())))
                 self._absorb(newly[-1])
-        for old in again:
-            self._release(old)
         # the swarm may still continue in a third history, or in the one that this peer leaves
         settled = [*(old for old in self._absorbed if old not in again), *newly]
         names = {old.proposal_id for old in settled}

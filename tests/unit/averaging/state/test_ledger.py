@@ -309,6 +309,19 @@ class TestOneSyncPeerForLong(TestOneSyncPeer):
     settings = settings(machine, max_examples=50)
 
 
+def test_a_gradient_stays_pending_when_one_contribution_replaces_another_with_as_many_tokens():
+    peer = OneSyncPeer()
+    peer.begin()
+    peer.contribute(1)
+    peer.contribute(0)
+    peer.commit("opening-0", included=True)
+    peer.adopt_what_names_a_commit_that_was_applied_meanwhile()
+    peer.train(1)
+    peer.ledger.adopt(peer.next_state(peer.ledger.state, versions=5), absorbed=["opening-1"], lost=["opening-0"])
+    peer.history = [peer.offers["opening-1"]]
+    peer.the_books_balance()
+
+
 @pytest.fixture
 def peer(layout: FragmentLayout) -> tuple[Ledger, dict[str, torch.nn.Parameter]]:
     state = initial_state(0, draw(0), 1)
