@@ -432,14 +432,7 @@ class Averager:
         return fragment.ledger.pending_tokens
 
     def _size_buffers(self) -> None:
-        """With states in files, the memory plan allows buffers in proportion to the held fragments."""
-        keep = self.context.retention
-        states = [fragment.ledger.state for fragment in self._fragments.values()]
-        if keep.in_files and states:
-            numels = [state.weights.numel() for state in states]
-            self.context.lasting.memory_bytes = keep.kept_bytes_per_value * sum(numels)
-            self.context.state_cache.max_bytes = int(keep.cached_share * sum(one.num_bytes for one in states))
-            self.context.shifts.max_bytes = keep.shift_bytes(sum(numels), max(numels), len(numels))
+        self.context.states.resize([fragment.ledger.state for fragment in self._fragments.values()])
 
     def _may_go(self, fragment: FragmentAverager) -> bool:
         if fragment.ledger.pending_tokens or self._scheduler.is_in_round(fragment):

@@ -30,7 +30,6 @@ from swarm.averaging.state import policy, staleness
 from swarm.averaging.state.rules import rules_of
 from swarm.averaging.state.turns import FEWEST_RESTED_ROUNDS
 from swarm.errors import NetworkError, StateError
-from swarm.host.hardware.write_budget import LONE_VALUES_PER_S
 from swarm.network.discovery.peer_table import ALIVE_S
 from swarm.network.wire.records import Status
 
@@ -480,10 +479,8 @@ class RoundScheduler:
         if self._context.turns.is_line_limited:  # or a slow member's upload would postpone the next round too
             waited_s += fragment.rounds.last_round_s
         is_overdue = waited_s >= self._context.run.averaging.max_round_s
-        if is_overdue and not holders and self._context.retention.in_files:  # such a round would only wear the disk
-            is_overdue = waited_s * LONE_VALUES_PER_S >= sum(
-                one.applier.layout.numel for one in self._fragments.values()
-            )
+        if not holders and waited_s < self._context.states.shortest_lone_round_s:
+            is_overdue = False
         i_leave = self._is_ending(fragment) and fragment.ledger.pending_tokens > 0
         return is_overdue or i_leave or schedule.progress.any_leaving(holders)
 

@@ -18,6 +18,7 @@ import torch
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
+from swarm.averaging.state.state_store import StateStore
 from swarm.config import RunConfig, run_from_json
 from swarm.data.files.local_files import LocalFiles
 from swarm.errors import ConfigError, HomeError, JoinError, NetworkError, StateError, SwarmError
@@ -47,7 +48,6 @@ from swarm.train.holding import held_model
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.held_model import CPU, HeldModel
 from swarm.train.holding.model_sharing import ModelReceiver
-from swarm.train.holding.state_weights import stays_in_files
 from swarm.train.storage import checkpoint
 from swarm.train.storage.checkpoint import Checkpoint
 from swarm.train.storage.result_file import load_result
@@ -256,7 +256,8 @@ def _fetch_states(observer: Observer, held: HeldModel, home: Path | None, say: S
     spool = None
     states = []
     try:
-        if stays_in_files(numels) and free_bytes(parent) > 4 * (1 + num_buffers) * sum(numels.values()):
+        is_large = StateStore.for_reading(numels).reads_by_range
+        if is_large and free_bytes(parent) > 4 * (1 + num_buffers) * sum(numels.values()):
             folder = tempfile.mkdtemp(prefix=".swarm-", dir=parent)
             atexit.register(shutil.rmtree, folder, ignore_errors=True)
             spool = DiskSpool(Path(folder))
@@ -341,11 +342,7 @@ def _saved(
     base = base or resolve_base_folder(run, store, None)
     held = _unloaded(run, base, with_base=with_base)
     numels = {index: layout.numel for index, layout in held.layouts.items()}
-    options: dict[str, Any] = {
-        "numels": numels,
-        "num_buffers": outer_step.num_buffers(run),
-        "in_files": stays_in_files(numels),
-    }
+    options: dict[str, Any] = {"numels": numels, "num_buffers": outer_step.num_buffers(run)}
 
     def newest_in(folder: Path) -> Checkpoint | None:
         return checkpoint.load_newest(folder, num_fragments=run.fragments, warn=say, **options)

@@ -58,6 +58,8 @@ class LayerwiseModel(LocalModel):
         self._total_read_s = 0.0
         self.max_tokens = pass_tokens(model.config.get_text_config().hidden_size * dtype.itemsize)
         """For one call of `predict`, which keeps the hidden states of all its rows"""
+        self.call_modules: Callable[[Callable[[], None]], None] = lambda compute: compute()
+        """Runs the work of one block in `predict`, after its weights were read. See `reads_between_blocks`"""
         self._read = read
         self._absent = torch.full((), torch.nan, dtype=dtype, device=device)
         trained = {name: one for name, one in model.named_parameters(remove_duplicate=False) if one.requires_grad}
@@ -73,6 +75,11 @@ class LayerwiseModel(LocalModel):
         self._lm_head = model.get_output_embeddings()
         self._lm_head_form = structure_of(model).lm_head
         self._read_on_demand()
+
+    @property
+    def reads_between_blocks(self) -> bool:
+        """Whether `predict` calls modules only through `call_modules`, and reads nearly all weights outside of it."""
+        return self._is_staged and self._lm_head_form is not None
 
     def predict(self, batches: Sequence[Batch], num_tokens: int, between: Callable[[], None]) -> Predicted:
         """For the targets of all batches, in order. `num_tokens`: the size of the tokenizer. `between` is called often,
@@ -105,19 +112,28 @@ class LayerwiseModel(LocalModel):
 
     def _outputs(self, batches: Sequence[Batch], between: Callable[[], None]) -> Iterator[torch.Tensor]:
         """The model's output for each batch. A family that cannot be cut reads its blocks again for each."""
-        device = self._absent.device
-        values = [batch.tokens.to(device) for batch in batches]
-        stride = 1 if self._is_staged else len(self._blocks)
-        for start in range(0, len(self._blocks), stride):
-            with self._loaded(self._blocks[start]) if self._is_staged else contextlib.nullcontext():
-                for batch in batches:
-                    between()
-                    inputs = attention_inputs(batch.segments, dtype=self._absent.dtype, device=device)
-                    inputs["skips_lm_head"] = self._lm_head_form is not None
-                    with torch.no_grad():
-                        values.append(self._stage(values.pop(0), start=start, end=start + stride, **inputs))
-                    if start + stride == len(self._blocks):
-                        yield values.pop()
+        values = [batch.tokens.to(self._absent.device) for batch in batches]
+
+        def advance(indices: Sequence[int], start: int, end: int) -> None:
+            for index in indices:
+                between()
+                inputs = attention_inputs(batches[index].segments, dtype=self._absent.dtype, device=self._absent.device)
+                inputs["skips_lm_head"] = self._lm_head_form is not None
+                with torch.no_grad():
+                    values[index] = self._stage(values[index], start=start, end=end, **inputs)
+
+        num_blocks = len(self._blocks)
+        # Logits are large, so the block that ends in them computes one batch at a time.
+        together = num_blocks - (self._lm_head_form is None) if self._is_staged else 0
+        for start in range(together):
+            with self._loaded(self._blocks[start]):
+                self.call_modules(functools.partial(advance, range(len(batches)), start, start + 1))
+        with self._loaded(self._blocks[-1]) if self._is_staged and together < num_blocks else contextlib.nullcontext():
+            for index in range(len(batches)):
+                if together < num_blocks:
+                    advance([index], together, num_blocks)
+                yield values[index]
+                values[index] = self._absent
 
     def _read_on_demand(self) -> None:
         """Make the blocks, embeddings and head read their weights when they are called, and read the few others now."""

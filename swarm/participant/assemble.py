@@ -13,6 +13,7 @@ import torch
 from swarm.averaging.averager import Averager
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.layout import fragment_layout
+from swarm.averaging.state.state_store import StateStore
 from swarm.config import PeerConfig, RunConfig
 from swarm.errors import HomeError
 from swarm.events import Check, Event, Warning
@@ -134,7 +135,7 @@ class PartBuilder:
             part = first_part(entry.run, plan, entry.store, statuses=network.directory.alive(), peer_id=network.peer_id)
             network.run(self.fetch_base(range(*part)))
             mode = plan.planner.memory_mode
-            self.saved = self._open_checkpoint(part) if mode.retention.in_files else None
+            self.saved = self._open_checkpoint(part, StateStore(mode.retention))
             states = self.saved.states if self.saved else []
             held = mode.build_model(
                 entry.run, device, part=part, weights_from=entry.base_folder, cache=self.base_cache, states=states
@@ -154,8 +155,10 @@ class PartBuilder:
         plan.planner.memory_mode.prepare_model(held.model, device)
         return plan, held
 
-    def _open_checkpoint(self, part: tuple[int, int]) -> Checkpoint | None:
+    def _open_checkpoint(self, part: tuple[int, int], store: StateStore) -> Checkpoint | None:
         """A peer that resumes starts from it, so that it need not write the initial weights to disk again."""
+        if not store.reads_by_range:
+            return None
         run = self._entry.run
         fragments = fragments_of(run, build_skeleton(run))[slice(*part)]
         warnings: list[str] = []
@@ -165,7 +168,7 @@ class PartBuilder:
             num_fragments=run.fragments,
             num_buffers=outer_step.num_buffers(run),
             warn=warnings.append,
-            in_files=True,
+            store=store,
         )
         for text in warnings if saved else ():  # otherwise `restore_state` reports them
             self._emit(Warning(text))

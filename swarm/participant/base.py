@@ -201,8 +201,7 @@ class BaseParticipant(ABC):
             context.at_boundary = self._at_boundary_in_thread
         restored = restore_state(weights, context, self.network, self.entry.store, spare_disk=spare_disk)
         self._paused = restored.paused
-        if retention.in_files:
-            self._saving = Autosave(self.bus.emit, in_files=True)
+        self._saving = Autosave(self.bus.emit, store=restored.averager.context.states)
         self._check("state", restored.summary, began)
         self._install(restored.averager)
         return restored.stream_position

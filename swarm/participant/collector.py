@@ -23,7 +23,6 @@ from swarm.events import Warning
 from swarm.host.store.run_store import RunStore
 from swarm.model.specs import FragmentSpec
 from swarm.participant.entry.run_folder import needs_model_from_peers
-from swarm.train.holding.state_weights import stays_in_files
 from swarm.train.storage import checkpoint
 from swarm.train.storage.autosave import thin_out
 from swarm.train.storage.checkpoint import NOT_HELD, Checkpoint
@@ -67,7 +66,6 @@ class Collector(Averager):
             numels=self._numels,
             num_fragments=len(self._numels),
             num_buffers=self._num_buffers,
-            in_files=stays_in_files(self._numels),
         ) or Checkpoint([])
         tips = self._disk.tips()
         for state in self._newest_states():
@@ -87,10 +85,4 @@ class Collector(Averager):
                 thin_out(folder)
 
     def _newest_states(self) -> list[GlobalState]:
-        return with_spares(
-            self._saved.states,
-            self._store,
-            numels=self._numels,
-            num_buffers=self._num_buffers,
-            in_files=stays_in_files(self._numels),
-        )
+        return with_spares(self._saved.states, self._store, numels=self._numels, num_buffers=self._num_buffers)

@@ -32,7 +32,7 @@ def peer_in_files(arguments):
                 os.kill(os.getpid(), signal.SIGKILL)
 
     state_file._pieces = pieces_until_killed
-    memory_modes.RETENTION_LEVELS = (FILE_RETENTION,)
+    memory_modes.LEAST_RETENTIONS = (FILE_RETENTION,)
     memory_modes.FEWEST_FILE_ROUND_BYTES = 0
     autosave.MAX_APPENDED_ROUNDS = 3
     return cheap_peer([*arguments, "--no-validation"])

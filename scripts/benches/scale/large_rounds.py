@@ -50,7 +50,7 @@ METHODS: dict[str, dict[str, Any]] = {
 LEVELS = {
     "files": retention.FILE_RETENTION,
     "buffered": retention.BUFFERED_FILE_RETENTION,
-    "cached": replace(retention.CACHED_FILE_RETENTION, cached_share=1.1),  # this is one of many fragments
+    "cached": replace(retention.BUFFERED_FILE_RETENTION, cached_share=1.1),  # this is one of many fragments
     "memory": retention.MINIMAL_RETENTION,
 }
 
@@ -127,7 +127,9 @@ async def measure(loop: StepLoop, options: argparse.Namespace, folder: Path) -> 
     seconds = [await timed_round(peers) for _ in range(options.rounds)]
     began = time.process_time()
     for peer in peers:
-        Autosave(print, in_files=keep.in_files).write(folder / peer.name, peer.averager, dict, num_fragments=1)
+        Autosave(print, store=peer.averager.context.states).write(
+            folder / peer.name, peer.averager, dict, num_fragments=1
+        )
     checkpoint_s = (time.process_time() - began) / len(peers)
 
     work = Workload(WIDTH, 1, 1, averaging_bits=run.averaging.bits, buffers=buffers, retention=keep)

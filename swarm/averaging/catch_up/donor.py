@@ -18,8 +18,8 @@ from swarm.averaging.state.control import NO_CONTROL
 from swarm.averaging.state.credit import Credit
 from swarm.averaging.state.global_state import GlobalState, Manifest
 from swarm.averaging.state.saved_states import SNAPSHOT_PREFIX, SavedStates
+from swarm.averaging.state.state_store import is_worth_saving
 from swarm.errors import BadMessage, PeerRefused
-from swarm.host.hardware.write_budget import ALL_WRITES
 from swarm.host.spool import MemorySpool, Spool
 
 MAX_SNAPSHOTS = 4
@@ -45,8 +45,7 @@ class _Snapshot:
 
     @property
     def needs_saving(self) -> bool:
-        """A state in files takes no memory, so saving it only protects against a restart."""
-        return not self.is_saved and (self.state.source is None or ALL_WRITES.allows(self.state.num_bytes))
+        return not self.is_saved and is_worth_saving(self.state)
 
 
 class Donor:
@@ -80,7 +79,7 @@ class Donor:
         async with self._opening:
             if digest not in self._snapshots and self._has_room():
                 like = next(iter(self._states()))
-                if state := await self._spool.run(lambda: self._saved.open(like, digest, in_files=True)):
+                if state := await self._spool.run(lambda: self._saved.open(like, digest)):
                     self._add(_Snapshot(state, is_saved=True, kept_s=RESUME_S))
 
     def keep(self, digest: object, user: str = "") -> None:
@@ -126,10 +125,8 @@ class Donor:
             return read()
 
     async def read_chunk(self, digest: object, index: object) -> bytes:
-        """Like `chunk`, but the event loop does not wait for a state in files."""
+        """Like `chunk`, but the event loop does not wait for the read."""
         with self._reading(digest, index) as read:
-            if self._find(digest).state.source is None:
-                return read()
             async with self._computing:  # or downloads would occupy the threads that rounds need
                 return await self._spool.run(read)
 

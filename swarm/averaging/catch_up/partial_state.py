@@ -12,7 +12,7 @@ import torch
 
 from swarm.averaging.methods import method_of
 from swarm.averaging.state import vectors
-from swarm.averaging.state.global_state import GlobalState, chunk_length, chunk_offset, num_chunks, state_in_files
+from swarm.averaging.state.global_state import GlobalState, chunk_length, chunk_offset, num_chunks, stored_state
 from swarm.averaging.state.saved_states import PARTIAL_PREFIX
 from swarm.config import RunConfig
 from swarm.host.spool import Spool, scratch_name
@@ -74,13 +74,12 @@ class StateInMemory:
 
 
 class StateInFile:
-    def __init__(self, spool: Spool, shape: StateShape, name: str, *, in_files: bool, start: int = 0) -> None:
-        """With `in_files`, the loaded state reads from this file. `start` bytes are left for a header."""
+    def __init__(self, spool: Spool, shape: StateShape, name: str, *, start: int = 0) -> None:
+        """The loaded state reads from this file. `start` bytes are left for a header."""
         self._start = start
         self._spool = spool
         self._shape = shape
         self.name = name
-        self._in_files = in_files
 
     async def missing(self, is_right: Callable[[int, bytes], bool]) -> list[int]:
         indices = range(self._shape.num_chunks)
@@ -102,8 +101,7 @@ class StateInFile:
         numel = self._shape.numel
         offsets = range(self._start, self._start + self._shape.num_bytes, 4 * numel)
         stored = [vectors.stored(blob, offset, numel) for offset in offsets]
-        state = state_in_files(self._shape.fragment, stored)
-        return state if self._in_files else state.with_vectors([vector[:] for vector in stored])
+        return stored_state(self._shape.fragment, stored)
 
     def _read(self, index: int) -> bytes:
         return self._spool.read(self.name, chunk_length(self._shape.numel, index), self._offset(index))
@@ -115,9 +113,9 @@ class StateInFile:
 class StateOnDisk(StateInFile):
     """A download that a later process can resume."""
 
-    def __init__(self, spool: Spool, shape: StateShape, tip: Tip, *, in_files: bool = False, start: int = 0) -> None:
+    def __init__(self, spool: Spool, shape: StateShape, tip: Tip, *, start: int = 0) -> None:
         name = f"{PARTIAL_PREFIX}{shape.fragment}-{tip.version}-{tip.tokens}-{tip.digest}"
-        super().__init__(spool, shape, name, in_files=in_files, start=start)
+        super().__init__(spool, shape, name, start=start)
         self.tip = tip
 
     @classmethod
@@ -131,10 +129,10 @@ class StateOnDisk(StateInFile):
 
 
 def temporary_state(shape: StateShape, spool: Spool | None) -> PartialState:
-    """For a download that is not resumed. With a `spool`, it gives a state in files."""
+    """For a download that is not resumed. With a `spool`, it is written there."""
     if spool is None:
         return StateInMemory(shape)
     name = scratch_name()
-    partial = StateInFile(spool, shape, name, in_files=True)
+    partial = StateInFile(spool, shape, name)
     weakref.finalize(partial, spool.remove, name)
     return partial

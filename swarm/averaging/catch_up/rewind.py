@@ -37,8 +37,7 @@ async def replay_from_common_state(
         return None
     state = previous
     if state is None or state.version != version:
-        read = partial(context.saved.open, applier.ledger.state, digests[version], in_files=context.retention.in_files)
-        state = await context.spool.run(read)
+        state = await context.states.open(applier.ledger.state, digests[version])
     try:
         for number, commit in enumerate(commits):
             if state is None or commit.proposal.base != state.digest:

@@ -12,7 +12,6 @@ import statistics
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from functools import partial
 
 from swarm.averaging.catch_up.backlog import Backlog, Lag
 from swarm.averaging.catch_up.departure import Departures, KeepHistory
@@ -97,9 +96,8 @@ class Synchroniser:
         file = StateOnDisk.find(context.spool, StateShape.of(own))
         if file is None or (applier.start_is_valid and file.tip.tokens <= own.tokens):
             return
-        read = partial(context.saved.open, own, file.tip.digest, in_files=context.retention.in_files)
         async with self._loading:
-            if state := await context.spool.run(read):
+            if state := await context.states.open(own, file.tip.digest):
                 await applier.adopt(state)
                 self.unsaved[state.fragment] = state.version
 
@@ -325,8 +323,7 @@ class Synchroniser:
         context = self._context
         shape = StateShape.of(like)
         async with self._opening:
-            read = partial(context.saved.open, like, digest, in_files=context.retention.in_files)
-            if state := await context.spool.run(read):
+            if state := await context.states.open(like, digest):
                 return state
         versions = [tip.version for tip in self.sources.known_tips(self.sources.tips(like.fragment)).values()]
         if is_large(shape) and statistics.median_low(versions or [0]) > like.version + 1:

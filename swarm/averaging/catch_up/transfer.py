@@ -54,12 +54,11 @@ class Transfer:
         if earlier is not None and earlier.tip != tip:
             await earlier.remove()
             earlier = None
-        if self._uses_disk and (earlier or context.retention.in_files or context.spool.has_room(self._shape.num_bytes)):
-            in_files = context.retention.in_files or self._lag.applier is None
-            start = context.saved.header_bytes
-            self._partial = StateOnDisk(context.spool, self._shape, tip, in_files=in_files, start=start)
+        needed_spool = context.states.download_spool
+        if self._uses_disk and (earlier or needed_spool or context.spool.has_room(self._shape.num_bytes)):
+            self._partial = StateOnDisk(context.spool, self._shape, tip, start=context.saved.header_bytes)
         else:
-            self._partial = temporary_state(self._shape, context.state_spool)
+            self._partial = temporary_state(self._shape, needed_spool)
         return tip
 
     async def fetch(self, on_progress: OnProgress) -> None:
@@ -88,7 +87,10 @@ class Transfer:
 
     async def load(self) -> GlobalState:
         """Raises StateError and OSError."""
-        return await self._download.load(self._partial)
+        state = await self._download.load(self._partial)
+        if self._lag.applier is None:  # a spare copy is only written to its own file
+            return state
+        return await self._context.states.take(state)
 
     async def save(self, state: GlobalState) -> None:
         """Make the file of the loaded `state` a saved state, which needs no donor after a restart."""

@@ -19,7 +19,6 @@ from swarm.averaging.commits.amendments import amended_state
 from swarm.averaging.commits.context import Context, DiskUnusable
 from swarm.averaging.commits.history import CommitHistory, Reconciliation
 from swarm.averaging.commits.known_peers import KnownPeers
-from swarm.averaging.commits.memory_check import MemoryCheck
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.commits.model_rank import ModelRank
 from swarm.averaging.commits.own_share import OwnShare
@@ -34,6 +33,7 @@ from swarm.averaging.state.global_state import GlobalState, Manifest, outranks
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
 from swarm.averaging.state.roster import Roster
+from swarm.averaging.state.state_store import DamageCheck
 from swarm.averaging.state.vectors import Vector
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, PeerRefused
@@ -83,8 +83,8 @@ class Applier:
         """Whether the fragment's bytes take long on any home line"""
         self.is_damaged = False
         """The state is not what its commits make. It is not served, and a download replaces it"""
-        self._memory = MemoryCheck()
-        self._memory.record(ledger.state)
+        self._damage = DamageCheck()
+        self._damage.record(ledger.state)
         self._seconds_in = seconds_in
         self.roster_before: Roster | None = None
         """under which the commit was made that was applied last"""
@@ -195,7 +195,7 @@ class Applier:
             encoded, earlier = await self._fetch(base, commit, source)
             async with self.context.applying:
                 wants_shift = self.ledger.has_drift and not replaces
-                shift = self.context.shifts.allocate(self.layout.numel) if wants_shift else None
+                shift = self.context.states.shifts.allocate(self.layout.numel) if wants_shift else None
                 state = await self._make_state(base, commit, encoded, earlier, shift)
                 if makes is not None and state.digest != makes:
                     raise BadMessage("a commit that does not belong to the history that it came with")
@@ -272,7 +272,7 @@ class Applier:
             new = self._step(base, commit, average, earlier)
             if shift is not None:
                 outer_step.hash_with_shift(self.ledger.merge_base(base), self.ledger.merge_base(new), new, out=shift)
-            self._memory.record(new)  # this needs the digest, which is thus computed here in a worker thread
+            self._damage.record(new)  # this needs the digest, which is thus computed here in a worker thread
             return new
 
         try:
@@ -292,8 +292,8 @@ class Applier:
         return state
 
     async def _check_integrity(self, state: GlobalState) -> None:
-        if await self.context.compute(partial(self._memory.has_changed, state), num_values=self.layout.numel):
-            self.mark_damaged("have changed in memory" if state.source is None else "have changed on disk")
+        if symptom := await self.context.compute(partial(self._damage.symptom, state), num_values=self.layout.numel):
+            self.mark_damaged(symptom)
 
     def _progress_of(self, commit: Commit, base: GlobalState) -> int:
         run = self.run_at(base)
@@ -348,16 +348,7 @@ class Applier:
         peaks = result_size.block_peaks(average)
         check_sizes(run, state, commit, peaks)
         tokens = commit.counted_tokens(run, state)
-        new = outer_step.advance(
-            run,
-            state,
-            tokens,
-            average,
-            self.layout,
-            peaks=peaks,
-            in_files=self.context.retention.in_files,
-            cache=self.context.state_cache,
-        )
+        new = outer_step.advance(run, state, tokens, average, self.layout, peaks=peaks, store=self.context.states)
         if (roster := commit.roster_after(run, state.control.roster)) is not new.control.roster:
             new = replace(new, control=new.control.model_copy(update={"roster": roster}))
         if commit.proposal.amendment is not None:
@@ -402,7 +393,7 @@ class Applier:
 
     def _move_to(self, state: GlobalState, found: Reconciliation) -> int:
         """Returns the stale tokens that were discarded."""
-        self._memory.record(state)
+        self._damage.record(state)
         is_stale = self.is_damaged or self.is_work_stale_in(state, found)  # a drift is relative to the damaged weights
         self._drift_age.on_adopted(self.run_at(state), self.history, state, found)
         self.ledger.adopt(state, absorbed=found.absorbed, lost=found.lost, kept=found.kept)

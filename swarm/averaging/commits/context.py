@@ -21,19 +21,18 @@ from swarm.averaging.commits.network import Directory, Messenger
 from swarm.averaging.commits.request_windows import RequestWindows
 from swarm.averaging.commits.stale_work import DiscardReport
 from swarm.averaging.commits.upload_meter import UploadMeter
-from swarm.averaging.state.drift import ShiftBuffers
 from swarm.averaging.state.roster import Roster
 from swarm.averaging.state.saved_states import SavedStates
-from swarm.averaging.state.state_source import WindowCache
+from swarm.averaging.state.state_store import StateStore
 from swarm.averaging.state.turns import FragmentTurns, SlowUploads
 from swarm.averaging.state.unlinked import UnlinkedReducers
 from swarm.config import RunConfig
 from swarm.errors import PeerRefused
 from swarm.events import Event, Warning
 from swarm.host.blobs import Blob, LazyBytes
-from swarm.host.hardware.retention import FULL_RETENTION, ROUND_BUFFER_BYTES, Retention
+from swarm.host.hardware.retention import FULL_RETENTION, Retention
 from swarm.host.hardware.write_budget import PRECAUTION_BYTES, DailyAllowance
-from swarm.host.spool import MemorySpool, Scratch, Spool
+from swarm.host.spool import MemorySpool, Spool
 from swarm.network.access.reputation import Reputation
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Tip
@@ -83,8 +82,7 @@ class Context:
     )
     """Limits what is written only in case a missing peer returns"""
     windows: RequestWindows = field(init=False, default_factory=RequestWindows)
-    state_cache: WindowCache = field(init=False, default_factory=WindowCache)
-    shifts: ShiftBuffers = field(init=False, default_factory=ShiftBuffers)
+    states: StateStore = field(init=False)
     results: ResultStore = field(init=False)
     amendments: KnownAmendments = field(init=False)
     colleagues: Colleagues = field(init=False, default_factory=Colleagues)
@@ -104,11 +102,7 @@ class Context:
 
     def __post_init__(self) -> None:
         self.results = ResultStore(self.retention.results_bytes)
-        in_files = self.retention.in_files
-        self.transient = Scratch(self.spool, memory_bytes=ROUND_BUFFER_BYTES if in_files else math.inf)
-        """For the encoded parts of a round in progress"""
-        self.lasting = Scratch(self.spool, memory_bytes=0 if in_files else math.inf)
-        """For what is kept until later rounds. The averager raises its limit with the fragments that it holds"""
+        self.states = StateStore(self.retention, self.spool, self.saved)
         self._loaded_bodies = asyncio.Semaphore(MAX_LOADED_BODIES)
         self._sending_to: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._disk_warning_at = -math.inf
@@ -121,11 +115,6 @@ class Context:
         """As in this peer's status. The averager sets it"""
         self._in_rounds: Callable[[], Collection[int]] = tuple
         self._before_write: Callable[[int], None] = lambda fragment: None
-
-    @property
-    def state_spool(self) -> Spool | None:
-        """Where downloaded states are kept, or None if they are in memory."""
-        return self.spool if self.retention.in_files else None
 
     def watch_rounds(self, in_rounds: Callable[[], Collection[int]]) -> None:
         """`in_rounds` says of which fragments this peer is in a round now. Its averager, which knows, is made with this
@@ -191,7 +180,7 @@ class Context:
     def hold(self, data: Blob) -> Blob:
         """Keep a part of a round in progress. Raises DiskUnusable."""
         with self.using_disk():
-            return self.transient.keep(data)
+            return self.states.transient.keep(data)
 
     @contextlib.contextmanager
     def using_disk(self) -> Iterator[None]:

@@ -92,7 +92,7 @@ class ResultFetcher:
         for part, data in zip(proposal.parts, encoded, strict=True):
             shape = self._layout.part_shape(part.start, part.end, proposal.bits)
             compute = partial(self._context.compute, num_values=shape.num_blocks * BLOCK_VALUES)
-            if self._context.retention.in_files:
+            if self._context.states.reads_by_range:
                 seekable = await compute(partial(to_seekable, data, shape))
                 parts.append(await self.log.append(proposal.version, sha256_of(data), seekable))
             else:

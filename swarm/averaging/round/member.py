@@ -366,7 +366,7 @@ class Member:
         """Encode some parts while those before them are on their way. Raises PeerRefused where the proposal ends
         before all of them are encoded."""
         ledger = self._applier.ledger
-        keep = self._context.lasting.keep
+        keep = self._context.states.lasting.keep
         make_encoder = cache(
             partial(ContributionEncoder, self._applier.run, self._layout, contribution, proposal.bits, keep)
         )

@@ -152,7 +152,7 @@ class PartChecker:
 
         def is_same() -> bool:
             shape = PartShape(num_blocks, fine, bits)
-            values = in_parts.open_contributions(work.contributions, shape, self._context.transient.keep)
+            values = in_parts.open_contributions(work.contributions, shape, self._context.states.transient.keep)
             bounds = before.empty_below, result_size.plausible_below(self._context.run, before.size_limit)
             weighting = self._trust.judge(values, work.believed, warm, work.peers, claimed, *bounds)
             feedback = None if work.feedback is None else vectors.dequantised(work.feedback)

@@ -249,7 +249,7 @@ class PartReducer:
                 nonlocal before
                 sent = {peer_id: one.data for peer_id, one in heard.items()}
                 shape = self._layout.part_shape(*span, proposal.bits)
-                values = in_parts.open_contributions(sent, shape, self._context.transient.keep)
+                values = in_parts.open_contributions(sent, shape, self._context.states.transient.keep)
                 feedback = None if before is None else vectors.dequantised(before.values)
                 if feedback is not None and result_size.size_of(feedback) > result_size.MAX_FEEDBACK_SHARE * limit:
                     before = feedback = None
@@ -265,7 +265,12 @@ class PartReducer:
                     limit=limit,
                 )
                 plausible = [p for p in verdict.too_large if result_size.size_of(values[p]) <= max_size < math.inf]
-                return self._context.transient.keep(data), self._next_feedback(proposal, left), verdict, plausible
+                return (
+                    self._context.states.transient.keep(data),
+                    self._next_feedback(proposal, left),
+                    verdict,
+                    plausible,
+                )
 
             data, left, verdict, plausible = await self._context.compute(compute, num_values=num_values * len(heard))
             self.trust.say(verdict, version=proposal.version, plausible=plausible)
@@ -296,7 +301,7 @@ class PartReducer:
         if proposal.bits == 32 or (len(proposal.members) == 1 and proposal.bits == 8):
             return None
         feedback = QuantisedVector.of(error)
-        return replace(feedback, data=self._context.lasting.keep(feedback.data))
+        return replace(feedback, data=self._context.states.lasting.keep(feedback.data))
 
     def _feedback_for(self, proposal: RoundProposal, part: Part) -> Feedback | None:
         """The quantisation error of this part's last result, if it may be added to the next one."""

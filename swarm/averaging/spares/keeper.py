@@ -85,7 +85,7 @@ class SpareKeeper:
             emit=lambda event: None,
             at_boundary=_run_now,
             spool=MemorySpool(is_full=True),
-            retention=replace(context.retention, in_files=False),
+            retention=context.retention.in_memory(),
         )
         """for commits that a copy follows: they are no events of this peer, and do not involve its training thread"""
         self._quiet.results, self._quiet.applying = context.results, context.applying  # shared with the peer's rounds

@@ -90,6 +90,11 @@ class GlobalState:
         """None if the state is in memory."""
         return self.weights.source if isinstance(self.weights, StateVector) else None
 
+    @property
+    def num_replayed_steps(self) -> int:
+        """The outer steps that each read repeats."""
+        return 0 if self.source is None else self.source.num_steps
+
     def with_vectors(self, values: Sequence[Vector]) -> GlobalState:
         unchanged = self.contributor_history, self.credit, self.control  # `replace` would take as long as a window
         return GlobalState(self.fragment, self.version, self.tokens, values[0], tuple(values[1:]), *unchanged)
@@ -167,10 +172,10 @@ def initial_state_from_parts(
     except OSError as error:
         advice = "free some disk space, or choose another folder: --home DIR"
         raise HomeError(f"cannot write the model's weights to {folder}", why=str(error), do=advice) from None
-    return state_in_files(fragment, [vectors.stored(blob, 0, numel), *[vectors.zeros(numel)] * num_buffers])
+    return stored_state(fragment, [vectors.stored(blob, 0, numel), *[vectors.zeros(numel)] * num_buffers])
 
 
-def state_in_files(fragment: int, stored: Sequence[Vector]) -> GlobalState:
+def stored_state(fragment: int, stored: Sequence[Vector]) -> GlobalState:
     """A state of version 0 that reads its weights and buffers from `stored`."""
     weights, *buffers = StateSource.of(stored).vectors(stored[0].numel(), len(stored))
     return GlobalState(fragment, 0, 0, weights, tuple(buffers))

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 
 import torch
 from torch import Tensor
 
 from swarm.averaging.methods import method_of
 from swarm.averaging.methods.base import Method, RoundResult, learning_rate
-from swarm.averaging.state import contributor_history, credit, result_size, vectors
+from swarm.averaging.state import contributor_history, credit, result_size
 from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.rules import rules_of
-from swarm.averaging.state.state_source import StateSource, Step, Window, WindowCache
+from swarm.averaging.state.state_source import Window
+from swarm.averaging.state.state_store import StateStore
 from swarm.averaging.state.vectors import LazyVector, Vector
 from swarm.config import RunConfig
 
@@ -42,12 +43,11 @@ def advance(
     layout: FragmentLayout,
     *,
     peaks: Tensor | None = None,
-    in_files: bool = False,
-    cache: WindowCache | None = None,
+    store: StateStore | None = None,
 ) -> GlobalState:
     """The next version. It may overwrite `average`. `contributions`: peer id -> tokens that count; `peaks`:
-    `result_size.block_peaks(average)`, if the caller has them already. With `in_files`, the new state computes its
-    values from `state` and `average`, which must then be lazy, whenever they are read."""
+    `result_size.block_peaks(average)`, if the caller has them already. A `store` may read `average` again
+    later, so it must then be lazy."""
     progress = progress_of_commit(run, contributions)
     version = state.version + 1
     tokens = state.tokens + sum(progress.values())
@@ -73,12 +73,7 @@ def advance(
         weights, buffers = method.outer_step(shell.with_vectors(window), result, part)
         return weights, *buffers
 
-    stepped: Sequence[Vector]
-    if in_files:
-        source = (state.source or StateSource.of(state.vectors)).after(step, cache)
-        stepped = source.vectors(layout.numel, len(state.vectors))
-    else:
-        stepped = _in_memory(state, step)
+    stepped = (store or StateStore()).next_vectors(state, step)
     credited = credit.with_commit(state.credit, progress, history, tokens)
     return GlobalState(state.fragment, version, tokens, stepped[0], tuple(stepped[1:]), history, credited, control)
 
@@ -101,14 +96,3 @@ def hash_with_shift(old_base: Vector, new_base: Vector, new: GlobalState, *, out
     for start, end in new.hashing_pass():
         old = old_base[start:end]  # first, since the new state follows from it
         torch.sub(new_base[start:end], old, out=out[start:end])
-
-
-def _in_memory(state: GlobalState, step: Step) -> list[Tensor]:
-    numel = state.weights.numel()
-    tensors: list[Tensor] = []
-    for start, end in vectors.windows(numel):
-        stepped = step(tuple(vector[start:end] for vector in state.vectors), start, end)
-        tensors = tensors or [torch.empty(numel) for _ in stepped]
-        for tensor, values in zip(tensors, stepped, strict=True):
-            tensor[start:end] = values
-    return tensors

@@ -22,8 +22,8 @@ class SavedStates:
     def tips(self, fragment: int) -> list[Tip]:
         return []
 
-    def open(self, like: GlobalState, digest: str, *, in_files: bool) -> GlobalState | None:
-        """The verified state of the same fragment with this digest, if there is one."""
+    def open(self, like: GlobalState, digest: str) -> GlobalState | None:
+        """The verified state of the same fragment with this digest, if there is one. It takes no memory."""
         return None
 
     def save(self, name: str, state: GlobalState) -> GlobalState:

@@ -33,7 +33,7 @@ from swarm.evaluation.online.stored_model import WORD_FOR_WORD, StoredModel
 from swarm.evaluation.online.time_budget import OutOfTime, TimeBudget
 from swarm.evaluation.validation_set import ValidationSet
 from swarm.events import Check, Validation
-from swarm.host.hardware.device import available_bytes
+from swarm.host.hardware.device import available_bytes, is_single_threaded
 from swarm.host.hardware.reading_memory import validates_by_layer
 from swarm.inference.layerwise_model import LayerwiseModel
 from swarm.inference.local_model import LocalModel
@@ -83,6 +83,7 @@ class Evaluator:
         self._device = next((tensor.device for tensor in tensors if not tensor.is_cpu), torch.device("cpu"))
         mode = peer.plan.planner.memory_mode if peer.plan else MemoryMode()
         self._takes_turns = mode.takes_turns
+        self._validates_concurrently = mode.validates_concurrently
         if mode.takes_turns:
             self._device = peer.device
         self._is_by_layer = validates_by_layer(
@@ -151,7 +152,7 @@ class Evaluator:
         """Measure the model that the peer holds, and return the part of `subset` for which `seconds` sufficed.
 
         With spare cores, this runs beside the training. Otherwise it runs between two microbatches, in the memory of
-        their activations, and on the only thread that Metal allows."""
+        their activations, and on the only thread that Metal allows; but see `_measure_losses_concurrently`."""
         if into.covered(subset) == subset:
             return subset
         peer = self._peer
@@ -162,6 +163,8 @@ class Evaluator:
             self._fill(model, into, subset, end_s - self.budget.spent_s, blocks_training=blocks_training)
 
         if peer.trainer is not None and not self._has_spare_cores():
+            if not subset.answers and self._measure_losses_concurrently(states, into, subset, seconds):
+                return into.covered(subset)
             with contextlib.suppress(_Leaving):
                 peer.boundary.submit(lambda: run(blocks_training=True)).result()
                 return into.covered(subset)
@@ -172,6 +175,26 @@ class Evaluator:
         else:
             run(blocks_training=False)
         return into.covered(subset)
+
+    def _measure_losses_concurrently(
+        self, states: Sequence[GlobalState], into: Measurement, subset: Subset, seconds: float
+    ) -> bool:
+        """Reading a state in files repeats the outer steps since its checkpoint, which takes minutes for a large model.
+        This thread does that while the training goes on. Returns False if it cannot."""
+        peer = self._peer
+        if not self._validates_concurrently or not any(state.num_replayed_steps for state in states):
+            return False
+        if is_single_threaded(self._device) or (self._device.type == "cpu" and not _has_idle_cores()):
+            return False
+        if peer.trainer is not None and peer.trainer.may_compile:  # tracing patches `nn.Module` for all threads
+            model = peer.boundary.submit(lambda: self._held_model(states)).result()
+            if not isinstance(model, LayerwiseModel) or not model.reads_between_blocks:
+                return False
+            model.call_modules = lambda compute: peer.boundary.submit(compute).result()
+        else:
+            model = self._held_model(states)
+        self._fill(model, into, subset, seconds)
+        return True
 
     def measure_result(self, states: Sequence[GlobalState]) -> None:
         """After training, measure these weights and the original for `scorecard`, in the time that remains."""
@@ -326,8 +349,7 @@ class Evaluator:
         trainer = self._peer.trainer
         if trainer is not None and trainer.may_compile:  # tracing patches `nn.Module` for all threads
             return False
-        cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-        return self._device.type == "cpu" and 2 * torch.get_num_threads() <= cores
+        return self._device.type == "cpu" and _has_idle_cores()
 
     def _save_original(self) -> None:
         original = self.original
@@ -353,6 +375,11 @@ class Evaluator:
         return max(
             4 * CACHE_BYTES, plan.gpu_limit_bytes - plan.gpu_bytes
         )  # a GPU recovers from a batch that is too large
+
+
+def _has_idle_cores() -> bool:
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    return 2 * torch.get_num_threads() <= cores
 
 
 def model_with_states(peer: MeasuredPeer, states: Sequence[GlobalState]) -> CausalModel:

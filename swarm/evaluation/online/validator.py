@@ -17,6 +17,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.state.state_store import StateStore
 from swarm.errors import HomeError, NetworkError, SwarmError, one_line
 from swarm.evaluation.dataset import Subset
 from swarm.evaluation.forgetting import ForgettingWatch, forgetting_advice
@@ -146,6 +147,7 @@ class Validator:
         if not plan.planner.validates:
             self._say_not_measured("training leaves no memory for it")
             return
+        self._store = StateStore(plan.planner.memory_mode.retention)
         self._room = self._snapshots_that_fit(plan.memory_plan)
         self._is_starter = peer.config.new_swarm or noted_folder(peer.entry.store) == "/"
         self._start = self._snapshot()
@@ -386,7 +388,7 @@ class Validator:
             numels={state.fragment: state.weights.numel() for state in states},
             num_fragments=len(states),
             num_buffers=len(states[0].buffers),
-            in_files=states[0].source is not None,
+            store=self._store,
         )
         if saved is None:
             return []
@@ -417,7 +419,7 @@ class Validator:
     def _has_room_for_best(self, states: list[GlobalState]) -> bool:
         """A peer whose state is in files needs room for its next checkpoint more than it needs the best one."""
         needed = 2 * _state_bytes(states)
-        has_room = states[0].source is None or free_bytes(self._peer.entry.folder) >= needed
+        has_room = not self._store.reserved_disk_bytes(states) or free_bytes(self._peer.entry.folder) >= needed
         if self._had_room and not has_room:
             text = f"the best checkpoint is not updated while less than {format_bytes(needed)} of disk space are free"
             self._peer.bus.emit(Warning(text))

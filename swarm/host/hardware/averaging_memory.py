@@ -52,9 +52,9 @@ def _in_files(size: StageSize, work: Workload) -> list[tuple[str, int]]:
     state = size.num_parameters * (1 + work.buffers) * FP32_BYTES
     return [
         ("cache of the global weights on disk", int(work.retention.cached_share * state)),  # WindowCache
-        # Context.lasting
+        # StateStore.lasting
         ("own contributions and error feedback", int(work.retention.kept_bytes_per_value * size.num_parameters)),
-        # PartReducer and Context.transient
+        # PartReducer and StateStore.transient
         ("1 round in progress", _part_bytes(size.largest_fragment) + buffered),
     ]
 

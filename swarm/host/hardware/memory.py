@@ -190,6 +190,8 @@ class Workload:
     """whether only adapters are trained. They and their gradients are fp32, even with `uses_bf16`"""
     validates: bool = False
     """whether the global weights are validated: between two microbatches on a GPU, otherwise concurrently"""
+    validates_concurrently: bool = False
+    """whether a validation may also run during a step on a GPU, or during a turn"""
     cache_values: int = 0
     """values in the key-value cache of the answers to one prompt; 0: nothing is sampled"""
     panel_bytes: int = 0
@@ -401,8 +403,8 @@ def _averaging(size: StageSize, work: Workload) -> list[MemoryItem]:
 def _validation(size: StageSize, work: Workload) -> list[MemoryItem]:
     logits = _logits(size, replace(work, lm_head_slice=0, chunk_targets=0), sequences=1)
     forward = max(work.block_bytes.peak + _decoding(size, work), logits)
-    # In turns, it runs between two steps, and so in the memory of a turn.
-    turn = _one_turn(size, work) if work.takes_turns else []
+    # In turns, it may run between two steps, and so in the memory of a turn.
+    turn = _one_turn(size, work) if work.takes_turns and not work.validates_concurrently else []
     freed = sum(row.num_bytes for row in turn if row.on_gpu == work.on_gpu)
     return [MemoryItem(*row) for row in validation_rows(size, work, forward_bytes=forward, freed_bytes=freed)]
 

@@ -35,7 +35,7 @@ def validation_rows(
     size: StageSize, work: Workload, *, forward_bytes: int, freed_bytes: int = 0
 ) -> list[tuple[str, int, bool]]:
     """The fields of each `MemoryItem` of validation. `forward_bytes`: the peak of a forward pass of one sequence, which
-    on a GPU uses the memory of the training's activations. `freed_bytes`: what else training frees for it."""
+    on a GPU may use the memory of the training's activations. `freed_bytes`: what else training frees for it."""
     if not work.validates:
         return []
     in_files = work.retention.in_files
@@ -51,7 +51,9 @@ def validation_rows(
         version += LOADER_BYTES if in_files else 0
     else:
         working = 0 if is_view and not work.splits_weights else size.num_parameters * work.gradient_bytes
+    if work.validates_concurrently or not work.on_gpu:
+        working += forward_bytes
     return [
         ("a version being validated", version, False),
-        ("validation", max(0, working + (0 if work.on_gpu else forward_bytes) - freed_bytes), work.on_gpu),
+        ("validation", max(0, working - freed_bytes), work.on_gpu),
     ]

@@ -7,23 +7,28 @@
 No round needs any of these. A peer with little memory keeps less, and downloads a state where another peer would roll
 back. In every case each token is in exactly one commit, or still in the drift.
 
-At the last levels, the global state itself is in files (averaging/state/state_source.py).
+A plan starts from the least retention with which its mode fits, which may have the global state in files
+(averaging/state/state_source.py). The memory that is left is one budget, which buys `additions` in their order.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
 
 MAX_OWN_CONTRIBUTIONS = 256
 FEWEST_FILE_ROUND_BYTES = 10_000_000
 """If the results of all fragments are smaller, files would save little memory, and frequent rounds would wear a disk"""
+MINOR_GAIN_BYTES = 1_000_000_000
+"""The most that a peer spends on a longer history and on more than two rounds at once. They help small fragments, whose
+rounds are frequent and wait for messages rather than for the line or the CPU"""
 ROUND_BUFFER_BYTES = 200_000_000
 """With the state in files, the encoded parts of a round stay in memory up to this size"""
 
 
 @dataclass(frozen=True)
 class Retention:
-    name: str = "ample"
     keeps_previous: bool = True
     """whether to keep the previous version of each fragment"""
     own_contribution_values: int = 32 * 1024 * 1024
@@ -42,6 +47,14 @@ class Retention:
     """With `in_files`, the share of the state that stays in memory so that reads repeat fewer outer steps"""
     has_shift_buffers: bool = False
     """With `in_files`, whether a worker computes how a commit moves the working weights, as it does in memory"""
+
+    @property
+    def is_frugal(self) -> bool:
+        """Whether memory is so short that freed blocks return to the system, which costs some speed."""
+        return self.in_files or not self.keeps_previous
+
+    def in_memory(self) -> Retention:
+        return replace(self, in_files=False)
 
     @property
     def replays(self) -> int:
@@ -66,35 +79,45 @@ class Retention:
 
 
 FULL_RETENTION = Retention()
-REDUCED_RETENTION = Retention(
-    own_contribution_values=4 * 1024 * 1024,
-    min_own_contributions=1,
-    results_bytes=128 * 1024 * 1024,
-    max_rounds=2,
-    name="some",
-)
 MINIMAL_RETENTION = Retention(
     keeps_previous=False,
     own_contribution_values=1024 * 1024,
     min_own_contributions=1,
     results_bytes=16 * 1024 * 1024,
     max_rounds=1,
-    name="little",
 )
 FILE_RETENTION = replace(MINIMAL_RETENTION, in_files=True)
 BUFFERED_FILE_RETENTION = replace(
     FILE_RETENTION, keeps_previous=True, kept_bytes_per_value=0.75, has_shift_buffers=True
 )
-CACHED_FILE_RETENTION = replace(BUFFERED_FILE_RETENTION, cached_share=1 / 6)
-RETENTION_LEVELS = (
-    FULL_RETENTION,
-    REDUCED_RETENTION,
-    MINIMAL_RETENTION,
-    replace(CACHED_FILE_RETENTION, cached_share=1.5),  # a version stays until the next one replaces it
-    CACHED_FILE_RETENTION,
-    BUFFERED_FILE_RETENTION,
-    # enough with many peers, or with fewer than 4 bits
-    replace(BUFFERED_FILE_RETENTION, kept_bytes_per_value=0.5, has_shift_buffers=False),
-    FILE_RETENTION,
-)
-"""in descending order of memory use"""
+LEAST_RETENTIONS = (MINIMAL_RETENTION, BUFFERED_FILE_RETENTION, FILE_RETENTION)
+"""From the best to the smallest. Each is worth smaller forward passes, since the next one slows rounds or training"""
+
+
+class Addition(NamedTuple):
+    changes: dict[str, Any]
+    """Of a `Retention`"""
+    is_minor: bool = False
+
+
+def additions(least: Retention, *, largest_share: float, num_fragments: int) -> Iterator[Addition]:
+    """What more memory buys, with the largest gain for a byte first. The largest of the held fragments has
+    `largest_share` of their values."""
+    if not least.in_files:
+        yield Addition({"keeps_previous": True})
+        yield Addition({"max_rounds": 2})
+        yield Addition({"own_contribution_values": 4 * 1024 * 1024, "results_bytes": 128 * 1024 * 1024})
+        history = "own_contribution_values", "min_own_contributions", "results_bytes"
+        yield Addition({name: getattr(FULL_RETENTION, name) for name in history}, is_minor=True)
+        yield Addition({"max_rounds": 4}, is_minor=True)
+        yield Addition({"max_rounds": FULL_RETENTION.max_rounds}, is_minor=True)
+        return
+    if not least.kept_bytes_per_value:
+        # enough with many peers, or with fewer than 4 bits
+        yield Addition({"keeps_previous": True, "kept_bytes_per_value": 0.5})
+        yield Addition({"has_shift_buffers": True})
+    # A cache helps once it holds the fragment in a round, and better the next one too. More is of no use until it holds
+    # all of them, where a version stays until the next one replaces it.
+    for share in 1 / num_fragments, largest_share, 2 * largest_share:
+        yield Addition({"cached_share": min(1.5, 1.05 * share)})
+    yield Addition({"cached_share": 1.5})

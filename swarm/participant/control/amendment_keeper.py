@@ -69,7 +69,7 @@ class AmendmentKeeper:
                 numels={state.fragment: state.weights.numel()},
                 num_fragments=run.fragments,
                 num_buffers=len(state.buffers),
-                in_files=self._context.retention.in_files,
+                store=self._context.states,
             )
             known.earlier_states |= {one.fragment: one for one in saved.states}
 

@@ -11,7 +11,6 @@ import torch
 from swarm.config import PeerConfig, RunConfig
 from swarm.host.hardware.device import limit_device_memory
 from swarm.host.hardware.malloc import keep_freed_memory, return_freed_memory
-from swarm.host.hardware.retention import MINIMAL_RETENTION
 from swarm.host.store.last_plan import limits_before_upgrade
 from swarm.host.store.run_store import RunStore
 from swarm.network.wire.records import Status
@@ -52,7 +51,7 @@ def plan_part(
         has_own_text=has_own_text,
     )
     limit_device_memory(device, config.max_gpu_memory or config.max_memory)
-    if plan.planner.memory_mode.retention.name == MINIMAL_RETENTION.name:
+    if plan.planner.memory_mode.retention.is_frugal:
         return_freed_memory()
     elif device.type == "cpu" and 2 * plan.needed.main_bytes <= plan.memory_plan.main_limit_bytes:
         keep_freed_memory()

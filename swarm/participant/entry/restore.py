@@ -86,7 +86,6 @@ def restore_state(
     layouts = {fragment.index: fragment_layout(fragment) for fragment in held.fragments}
     numels = {index: layout.numel for index, layout in layouts.items()}
     checkpoint_bytes = sum(state.num_bytes for state in held.states.values())
-    in_files = context.retention.in_files
     spool = DiskSpool(store.catch_up, reserved_bytes=checkpoint_bytes)
     for prefix in [".", SCRATCH_PREFIX, *(f"{SNAPSHOT_PREFIX}{index}-" for index in layouts.keys() - held.states)]:
         spool.remove(*spool.sizes(prefix))
@@ -109,7 +108,7 @@ def restore_state(
         num_fragments=run.fragments,
         num_buffers=num_buffers,
         warn=warn,
-        in_files=in_files,
+        store=context.states,
     )
     states = {state.fragment: state for state in saved.states} if saved is not None else {}
     for state in checkpoint.newest_states(
@@ -117,7 +116,7 @@ def restore_state(
         numels={i: numel for i, numel in numels.items() if i not in states},
         num_fragments=run.fragments,
         num_buffers=num_buffers,
-        in_files=in_files,
+        store=context.states,
     ):
         known = disk.tips().get(state.fragment)
         if state.fragment in held.states:

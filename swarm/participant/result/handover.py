@@ -175,5 +175,5 @@ class Handover:
     def _download(self, wanted: DownloadTarget) -> GlobalState:
         """Raises StateError and OSError."""
         donors = self.agreement().donors(wanted.fragment, wanted.digest)
-        spool = DiskSpool(self._store.catch_up) if self._weights.in_files else None
+        spool = DiskSpool(self._store.catch_up) if self._weights.states.reads_by_range else None
         return self._network.run(download(self._network.endpoint, wanted, donors, spool=spool))

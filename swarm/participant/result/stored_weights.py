@@ -13,6 +13,7 @@ from swarm.averaging.commits.messages import Commit
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
+from swarm.averaging.state.state_store import StateStore
 from swarm.config import RunConfig
 from swarm.errors import HomeError, StateError
 from swarm.host.files import replace_path
@@ -22,7 +23,6 @@ from swarm.host.store.run_store import RunStore, scratch_folder
 from swarm.host.store.states import state_name
 from swarm.model.specs import FragmentSpec
 from swarm.network.wire.records import Tip
-from swarm.train.holding.state_weights import stays_in_files
 from swarm.train.storage import checkpoint, state_file
 from swarm.train.storage.checkpoint import Checkpoint
 from swarm.train.storage.result_file import RunResult
@@ -41,7 +41,7 @@ class StoredWeights:
         self._store = store
         self._num_buffers = outer_step.num_buffers(run)
         self._numels = {one.index: fragment_layout(one).numel for one in fragments or _model_fragments(run)}
-        self.in_files = stays_in_files(self._numels)
+        self.states = StateStore.for_reading(self._numels)
 
     @property
     def model_bytes(self) -> int:
@@ -60,7 +60,7 @@ class StoredWeights:
         return Checkpoint([states[index] for index in sorted(states)], commits=commits)
 
     def spares(self) -> list[GlobalState]:
-        return with_spares([], self._store, numels=self._numels, num_buffers=self._num_buffers, in_files=self.in_files)
+        return with_spares([], self._store, numels=self._numels, num_buffers=self._num_buffers)
 
     def store(self, result: RunResult, fragments: Sequence[int], download: Download, *, is_new: bool) -> None:
         """Adopt a result together with these fragments of its weights. Unless it `is_new`, nothing is written if they
@@ -96,10 +96,10 @@ class StoredWeights:
         shape = self._shape(index)
         for path in (file, self._store.spares / file.name):
             with contextlib.suppress(StateError, OSError):
-                return state_file.read_state(path, fragment=index, tip=tip, in_files=self.in_files, **shape)
+                return state_file.read_state(path, fragment=index, tip=tip, store=self.states, **shape)
         folder.mkdir(parents=True, exist_ok=True)
         state_file.write_state(file, download(DownloadTarget(index, tip.digest, **shape)))
-        return state_file.read_state(file, fragment=index, tip=tip, in_files=self.in_files, **shape)
+        return state_file.read_state(file, fragment=index, tip=tip, store=self.states, **shape)
 
     def _adopt(self, result: RunResult, final: Checkpoint | None, best: Checkpoint | None) -> None:
         store = self._store
@@ -136,7 +136,7 @@ class StoredWeights:
                 numels=numels,
                 num_fragments=len(self._numels),
                 num_buffers=self._num_buffers,
-                in_files=self.in_files,
+                store=self.states,
             )
         return Checkpoint([])
 

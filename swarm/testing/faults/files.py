@@ -7,7 +7,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 
-from swarm.averaging.state.global_state import GlobalState, Manifest, state_in_files
+from swarm.averaging.state.global_state import GlobalState, Manifest, stored_state
 from swarm.averaging.state.saved_states import SavedStates
 from swarm.host.spool import MemorySpool, Spool
 from swarm.network.wire.records import Tip
@@ -51,11 +51,11 @@ class SimulatedStates(SavedStates):
     def tips(self, fragment: int) -> list[Tip]:
         return [Manifest.of(state).tip for state in self._states() if state.fragment == fragment]
 
-    def open(self, like: GlobalState, digest: str, *, in_files: bool) -> GlobalState | None:
+    def open(self, like: GlobalState, digest: str) -> GlobalState | None:
         for state in self._states():
             if (state.fragment, state.digest) == (like.fragment, digest):
                 values = [vector[:] for vector in state.vectors]
-                return state.with_vectors(state_in_files(state.fragment, values).vectors if in_files else values)
+                return state.with_vectors(stored_state(state.fragment, values).vectors)
         return None
 
     def save(self, name: str, state: GlobalState) -> GlobalState:

@@ -128,7 +128,7 @@ class Friend(peer.Peer):
         """As train/storage/autosave.py does with states in files."""
         while self.swarm.retention.in_files:
             await asyncio.sleep(MINUTE)
-            if any(_appended_rounds(state) >= MAX_APPENDED_ROUNDS for state in self.averager.states()):
+            if any(state.num_replayed_steps >= MAX_APPENDED_ROUNDS for state in self.averager.states()):
                 self._save_and_count()
 
     def _save_and_count(self, states: Sequence[GlobalState] = ()) -> None:
@@ -291,10 +291,6 @@ class HomeSwarm:
         return bool(condition())
 
 
-def _appended_rounds(state: GlobalState) -> int:
-    return 0 if state.source is None else state.source.num_steps
-
-
 def _charged_arithmetic(real: RealRun) -> AbstractContextManager[object]:
     """Before each outer step, wait for as long as the forecast says that a real round computes without sending."""
     make_state = Applier._make_state
@@ -309,7 +305,7 @@ def _charged_arithmetic(real: RealRun) -> AbstractContextManager[object]:
             round_bytes=0,
             num_values=real.size.scale * base.weights.numel(),
             buffers=len(base.buffers),
-            replayed_steps=replays * _appended_rounds(base) if keep.in_files else None,
+            replayed_steps=replays * base.num_replayed_steps if keep.in_files else None,
         )
         await asyncio.sleep(cost.arithmetic_s)
         return await make_state(applier, base, commit, *others)

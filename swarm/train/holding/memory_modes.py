@@ -23,7 +23,7 @@ from swarm.config import PeerConfig, RunConfig
 from swarm.errors import ConfigError
 from swarm.host.hardware.device import has_own_memory
 from swarm.host.hardware.device_faults import fault_of, optimizer_feature
-from swarm.host.hardware.retention import FEWEST_FILE_ROUND_BYTES, FULL_RETENTION, RETENTION_LEVELS, Retention
+from swarm.host.hardware.retention import FEWEST_FILE_ROUND_BYTES, FULL_RETENTION, LEAST_RETENTIONS, Retention
 from swarm.host.system import thread_seconds
 from swarm.model.adapters.block_cast import cast_adapters_by_block
 from swarm.model.chunked_loss import set_chunk_targets
@@ -42,7 +42,6 @@ from swarm.train.optim.moments import eight_bit_problem
 from swarm.train.step.fragment_set import FragmentSet
 from swarm.train.step.training_step import TurnSettings
 
-RETENTION_WORDS = {"some": "fewer old versions kept", "little": "no old versions kept"}
 ROOMY_CHUNK_TARGETS = 2048
 """on a GPU with memory to spare: fewer launches, and fewer passes over the head and its gradient"""
 MAX_BF16_SLOWDOWN = 2.0
@@ -91,6 +90,8 @@ class MemoryMode:
     """in turns: the inputs of the layers wait in main memory"""
     step_sequences: int = 0
     """in turns: the most sequences in a step; 0: those of the run"""
+    validates_concurrently: bool = False
+    """with the state in files: there is memory for a validation during a step"""
 
     @property
     def splits_weights(self) -> bool:
@@ -170,8 +171,8 @@ class MemoryMode:
             words.append(f"{self.forward_sequences} sequence{'' if self.forward_sequences == 1 else 's'} at once")
         if self.retention.in_files:
             words.append("global weights in files")
-        elif self.retention.name in RETENTION_WORDS:
-            words.append(RETENTION_WORDS[self.retention.name])
+        elif not self.retention.keeps_previous:
+            words.append("no old versions kept")
         return ", ".join(words)
 
 
@@ -264,15 +265,20 @@ def _with_forward_sizes(
 
 
 def with_each_retention(mode: MemoryMode, run: RunConfig, *, round_bytes: int) -> Iterator[MemoryMode]:
-    for keep in RETENTION_LEVELS:
-        if keep.in_files:  # the results of a round need no memory there
-            if run.averaging.method.has_inner_steps and run.fragments * round_bytes >= FEWEST_FILE_ROUND_BYTES:
-                yield replace(mode, retention=keep)
-            continue
-        rounds = run.fragments if run.averaging.method.is_lockstep else keep.max_rounds
-        useful_bytes = min(keep.results_bytes, USEFUL_ROUNDS * run.fragments * round_bytes)
-        results_bytes = max(useful_bytes, rounds * round_bytes)
-        yield replace(mode, retention=replace(keep, max_rounds=rounds, results_bytes=results_bytes))
+    """The mode with each of the `LEAST_RETENTIONS` that the run admits."""
+    admits_files = run.averaging.method.has_inner_steps and run.fragments * round_bytes >= FEWEST_FILE_ROUND_BYTES
+    for keep in LEAST_RETENTIONS:
+        if admits_files or not keep.in_files:
+            yield replace(mode, retention=fit_to_rounds(keep, run, round_bytes=round_bytes))
+
+
+def fit_to_rounds(keep: Retention, run: RunConfig, *, round_bytes: int) -> Retention:
+    """With the room that the run's rounds need, and for no more results than are of use."""
+    if keep.in_files:  # the results of a round need no memory there
+        return keep
+    rounds = run.fragments if run.averaging.method.is_lockstep else keep.max_rounds
+    useful_bytes = min(keep.results_bytes, USEFUL_ROUNDS * run.fragments * round_bytes)
+    return replace(keep, max_rounds=rounds, results_bytes=max(useful_bytes, rounds * round_bytes))
 
 
 def _precisions(

@@ -26,7 +26,6 @@ from swarm.host.hardware.memory import (
     plan_memory,
     sampling_bytes,
 )
-from swarm.host.hardware.retention import MINIMAL_RETENTION
 from swarm.model.chunked_loss import CHUNK_TARGETS, has_chunked_loss
 from swarm.model.compute.compact_rows import GPU_LENGTH_MULTIPLE, METAL_LENGTH_MULTIPLE, avoids_square_masks
 from swarm.model.compute.packed_mask import MASK_KEYS
@@ -331,7 +330,6 @@ class MemoryPlanner:
         mode = self.memory_mode
         sizes = [self.with_optimizer(mode.optimizer_bits)[index] for index in sorted(held)]
         is_whole = len(sizes) == len(self.sizes)
-        returns_memory = mode.retention.name == MINIMAL_RETENTION.name  # see participant/entry/first_part.py
         is_sliced = self.device_type == "cpu" and self.work.adapters and not mode.uses_bf16
         work = replace(
             self.work,
@@ -347,7 +345,8 @@ class MemoryPlanner:
             keeps_parts=mode.keeps_parts,
             block=self._block,
             validates=self.validates and is_whole,
-            keeps_heap=self.device_type == "cpu" and self._block is not None and not returns_memory,
+            validates_concurrently=mode.validates_concurrently,
+            keeps_heap=self.device_type == "cpu" and self._block is not None and not mode.retention.is_frugal,
             chunk_targets=mode.chunk_targets,
             uses_fp16=mode.uses_fp16,
             lm_head_slice=SLICE_ROWS if is_sliced else 0,

@@ -16,12 +16,13 @@ from itertools import chain, count
 import torch
 
 from swarm.config import PeerConfig
+from swarm.host.hardware.retention import MINOR_GAIN_BYTES, additions
 from swarm.model.base.cpu_panels import has_panel_kernel
 from swarm.model.compute.flash_attention import has_flash_attention
 from swarm.placement.placement_snapshot import (
     StageSpan,
 )
-from swarm.train.holding.memory_modes import memory_levels, precision_problem
+from swarm.train.holding.memory_modes import fit_to_rounds, memory_levels, precision_problem
 from swarm.train.holding.memory_planner import HoldingPlan, MemoryPlanner, encoded_result_bytes
 from swarm.train.holding.microbatches import (
     STAGE_IN_FLIGHT,
@@ -49,6 +50,7 @@ class MemoryModeSelector:
         self._planner = replace(planner, device_type=device.type, has_flash_attention=has_flash)
         largest = max(size.num_parameters for size in planner.sizes)
         round_bytes = encoded_result_bytes(run, largest)
+        self._round_bytes = round_bytes
         self._modes = memory_levels(run, config, device, round_bytes=round_bytes, problem=problem, fast_bf16=fast_bf16)
         self._turn_modes = partial(
             turn_modes,
@@ -70,11 +72,34 @@ class MemoryModeSelector:
         for_stage = ((planner, planner.least_in_flight) for planner in self._for_stage(part))
         for planner, least in self._for_whole_model() if is_whole else for_stage:
             if planner.memory_of(range(*part), least).fits:
+                planner = self._with_free_memory(planner, part, least)
                 break
         if is_whole and self._may_add_panels and not planner.memory_mode.uses_bf16 and has_panel_kernel():
             faster = planner.with_mode(has_panels=True)
             planner = faster if faster.memory_of(range(*part), least).fits else planner
         return planner.plan_span(part, why, least=least)
+
+    def _with_free_memory(self, planner: MemoryPlanner, part: StageSpan, least: int) -> MemoryPlanner:
+        """Spend the memory that is left on rounds and on validation, as far as that costs a stage no microbatch."""
+        held = range(*part)
+        values = [planner.sizes[index].num_parameters for index in held]
+        room = _room_for_microbatches(planner, part, least)
+        keep = planner.memory_mode.retention
+        if keep.in_files and planner.validates and len(held) == len(planner.sizes) and not planner.work.adapters:
+            concurrent = planner.with_mode(validates_concurrently=True)
+            if concurrent.memory_of(held, least).fits:
+                planner = concurrent
+        minor_bytes = 0
+        for changes, is_minor in additions(keep, largest_share=max(values) / sum(values), num_fragments=len(held)):
+            keep = replace(planner.memory_mode.retention, **changes)
+            richer = planner.with_mode(retention=fit_to_rounds(keep, planner.run, round_bytes=self._round_bytes))
+            cost = richer.memory_of(held, least).main_bytes - planner.memory_of(held, least).main_bytes
+            if is_minor and minor_bytes + cost > MINOR_GAIN_BYTES:
+                continue
+            if _room_for_microbatches(richer, part, least) == room:
+                planner = richer
+                minor_bytes += cost if is_minor else 0
+        return planner
 
     def most_compact(self) -> MemoryPlanner:
         """In the mode in which most fragments fit, or the one that takes the least memory if not even one does. For a
@@ -156,3 +181,12 @@ class MemoryModeSelector:
 
     def _all(self) -> Iterator[MemoryPlanner]:
         return chain.from_iterable(self._levels())
+
+
+def _room_for_microbatches(planner: MemoryPlanner, part: StageSpan, least: int) -> tuple[int, ...]:
+    """What has decided for the mode of this planner."""
+    held = range(*part)
+    fits = planner.memory_of(held, least).fits
+    if not fits or len(held) == len(planner.sizes):
+        return (fits,)
+    return fits, planner.concurrency(part), planner.fills_line(held), planner.fills_line(held, STAGE_IN_FLIGHT)

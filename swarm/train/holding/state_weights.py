@@ -7,16 +7,9 @@ from collections.abc import Iterable, Iterator, Mapping
 import torch
 
 from swarm.averaging.state import vectors
-from swarm.averaging.state.global_state import GlobalState, state_in_files
+from swarm.averaging.state.global_state import GlobalState, stored_state
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.model.weight_slices import ReadValues, read_slices, write_slice
-
-LARGEST_LOADED_VALUES = 2**25
-
-
-def stays_in_files(numels: Mapping[int, int]) -> bool:
-    """Whether stored states of these lengths are read by range, outside of training. Smaller ones are mapped."""
-    return sum(numels.values()) > LARGEST_LOADED_VALUES
 
 
 def state_reader(layouts: Mapping[int, FragmentLayout], states: Iterable[GlobalState]) -> ReadValues:
@@ -55,4 +48,4 @@ def unstored_state(fragment: int, layout: FragmentLayout, read: ReadValues, num_
         return values
 
     weights = vectors.LazyVector(layout.numel, read_flat)
-    return state_in_files(fragment, [weights, *[vectors.zeros(layout.numel)] * num_buffers])
+    return stored_state(fragment, [weights, *[vectors.zeros(layout.numel)] * num_buffers])

@@ -21,11 +21,12 @@ from typing import Any
 from swarm.averaging.averager import Averager
 from swarm.averaging.state.common_versions import MOST_INTERVALS
 from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.state.state_store import StateStore
 from swarm.errors import DiskFull, HomeError
 from swarm.events import Event, Warning
 from swarm.host.files import remove_folder
-from swarm.host.hardware.write_budget import MAX_APPENDED_ROUNDS, WriteBudget
-from swarm.host.store.states import StoredState, state_name
+from swarm.host.hardware.write_budget import MAX_APPENDED_ROUNDS
+from swarm.host.store.states import state_name
 from swarm.train.storage import checkpoint, state_file
 from swarm.train.storage.checkpoint import KEPT_CHECKPOINTS, Checkpoint
 from swarm.units import format_bytes
@@ -42,15 +43,17 @@ NEWEST_KEPT = 2
 """The second one stands in if the newest is damaged"""
 SLOW_BYTES_PER_S = 10e6
 """A checkpoint that is written more slowly is considered stuck"""
-FREE_STATES = 1.5
-"""With a state in files, older checkpoints give way to this much room for results and the next checkpoint"""
 
 
 class Autosave:
     """Writes the checkpoints of one run. Thread-safe: a lock keeps writers from deleting each other's files."""
 
     def __init__(
-        self, emit: Callable[[Event], None], *, clock: Callable[[], float] = time.monotonic, in_files: bool = False
+        self,
+        emit: Callable[[Event], None],
+        *,
+        clock: Callable[[], float] = time.monotonic,
+        store: StateStore | None = None,
     ) -> None:
         self._emit, self._clock = emit, clock
         self._lock = threading.Lock()
@@ -58,13 +61,13 @@ class Autosave:
         """digests of the states in the newest checkpoint"""
         self._tokens = 0
         """progress at the last attempt"""
-        self._budget = WriteBudget.for_checkpoints(clock(), in_files=in_files)
+        self._store = store or StateStore()
+        self._budget = self._store.checkpoint_budget(clock())
         self._next_at = self._budget.started_at + AUTOSAVE_S
         self._latest_at = self._next_at
         """until then, a peer waits for versions that other holders save too"""
         self.versions: dict[int, int] = {}
         """of each fragment in the newest checkpoint"""
-        self._in_files = in_files
         self._has_failed = False
         self._busy_until = -math.inf
 
@@ -73,12 +76,11 @@ class Autosave:
         return self._lock.locked() and self._clock() < self._busy_until
 
     def is_due(self, averager: Averager | None = None) -> bool:
-        if averager is not None and self._in_files and not self._has_failed:
-            sources = [state.source for state in averager.states() if state.source is not None]
-            if any(source.num_steps >= MAX_APPENDED_ROUNDS for source in sources):
-                return True
-        if averager is not None and 0 < len(states := averager.states()) < averager.context.run.fragments:
-            unsaved_tokens = min(state.tokens for state in states) - self._tokens
+        held = [] if averager is None else averager.states()
+        if not self._has_failed and any(state.num_replayed_steps >= MAX_APPENDED_ROUNDS for state in held):
+            return True
+        if averager is not None and 0 < len(held) < averager.context.run.fragments:
+            unsaved_tokens = min(state.tokens for state in held) - self._tokens
             if unsaved_tokens * STAGE_CHECKPOINTS >= averager.total_tokens():
                 return True
         if averager is not None and averager.common_versions.has_company:
@@ -109,14 +111,14 @@ class Autosave:
                 return None
             num_bytes = sum(state.num_bytes for state in states)
             self._busy_until = began + num_bytes / SLOW_BYTES_PER_S
+            reserved_bytes = self._store.reserved_disk_bytes(states)
             try:
-                if self._in_files:
+                if reserved_bytes:
                     _require_room(folder, states)
                 saved = Checkpoint(states, position(), averager.commits(states))
                 path = checkpoint.write_checkpoint(folder, saved, num_fragments=num_fragments, keep=None)
-                if self._in_files:
-                    _rebase(states, path)
-                    _make_room(folder, FREE_STATES * num_bytes)
+                _rebase(states, path)
+                _make_room(folder, reserved_bytes)
                 self._written, num_bytes = newest, checkpoint_bytes(path)
                 self.versions = {state.fragment: state.version for state in states}
                 thin_out(folder)
@@ -136,16 +138,12 @@ class Autosave:
 
 def _rebase(states: Sequence[GlobalState], path: Path) -> None:
     """Let the states read from their new checkpoint. Raises HomeError if it was made from damaged files."""
-    sources = {state.fragment: state.source for state in states if state.source is not None}
     for state in states:
-        if state.source is not None and state.source.has_changed:
-            try:
-                StoredState.read(path / state_name(state.fragment)).check_digest()
-            except ValueError:
-                remove_folder(path)  # or it would displace the intact ones
-                raise HomeError(f"the files of fragment {state.fragment} are damaged", do="check the disk") from None
-    for fragment, source in sources.items():
-        source.rebase(state_file.open_vectors(path / state_name(fragment)))
+        if state_file.is_damaged_copy(state, path / state_name(state.fragment)):
+            remove_folder(path)  # or it would displace the intact ones
+            raise HomeError(f"the files of fragment {state.fragment} are damaged", do="check the disk")
+    for state in states:
+        state_file.rebase(state, path / state_name(state.fragment))
 
 
 def _make_room(folder: Path, num_bytes: float) -> bool:

@@ -31,6 +31,7 @@ from typing import Any
 
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.state.state_store import StateStore
 from swarm.errors import BadMessage, DiskFull, HomeError, StateError
 from swarm.host.files import remove_folder, replace_path, sync_folder
 from swarm.host.home import atomic_write
@@ -126,7 +127,8 @@ def add_checkpoint(folder: Path, checkpoint: Checkpoint, *, num_fragments: int) 
     finally:
         shutil.rmtree(temporary, ignore_errors=True)
     for state in checkpoint.states:
-        _note_file(state, target, manifest["files"])
+        name = state_name(state.fragment)
+        state_file.note_file(state, target / name, manifest["files"][name])
     return target
 
 
@@ -134,12 +136,6 @@ def remove_unfinished(folder: Path) -> None:
     """Delete what a peer has left that was killed while it wrote a checkpoint."""
     for path in folder.glob(".*.tmp"):
         remove_folder(path)
-
-
-def _note_file(state: GlobalState, checkpoint: Path, hashes: Mapping[str, str]) -> None:
-    if state.source is not None:
-        name = state_name(state.fragment)
-        state.source.saved[state.digest] = checkpoint / name, hashes[name]
 
 
 def read_notes(path: Path) -> dict[str, Any]:
@@ -165,16 +161,17 @@ def load_newest(
     num_fragments: int,
     num_buffers: int,
     warn: Callable[[str], None] = lambda text: None,
-    in_files: bool = False,
+    store: StateStore | None = None,
 ) -> Checkpoint | None:
     """Load the wanted fragments from the newest checkpoint that is undamaged, belongs to the run and has any of them.
     None where there is none. `warn` gets a sentence for each damaged one.
 
-    `numels`: wanted fragment -> length of its flat vector; `num_fragments`: of the run; `in_files`: see `read_state`.
+    `numels`: wanted fragment -> length of its flat vector; `num_fragments`: of the run. `store` is that of
+    a peer that trains them; without one, the size of the model decides (`StateStore.for_reading`).
     """
     for path in reversed(all_checkpoints(folder)):
         try:
-            found = _load(path, numels, num_fragments, num_buffers, in_files)
+            found = _load(path, numels, num_fragments, num_buffers, store)
         except (StateError, OSError) as error:
             warn(f"checkpoint {path.name} is damaged and was ignored: {error}")
         else:
@@ -184,18 +181,18 @@ def load_newest(
 
 
 def load(
-    path: Path, *, numels: Mapping[int, int], num_fragments: int, num_buffers: int, in_files: bool = False
+    path: Path, *, numels: Mapping[int, int], num_fragments: int, num_buffers: int, store: StateStore | None = None
 ) -> Checkpoint:
     """Load the checkpoint at `path`. The other arguments are those of `load_newest`. Raises StateError where it is
     damaged or of another run."""
     try:
-        return _load(path, numels, num_fragments, num_buffers, in_files)
+        return _load(path, numels, num_fragments, num_buffers, store)
     except (StateError, OSError) as error:
         raise StateError(f"the checkpoint {path} cannot be used", why=str(error), do="choose another one") from None
 
 
 def newest_states(
-    folder: Path, *, numels: Mapping[int, int], num_fragments: int, num_buffers: int, in_files: bool = False
+    folder: Path, *, numels: Mapping[int, int], num_fragments: int, num_buffers: int, store: StateStore | None = None
 ) -> list[GlobalState]:
     """Of each of these fragments the newest state in any checkpoint, where there is one: a peer may have held other
     ones before. Damaged checkpoints are passed over. Arguments as in `load_newest`."""
@@ -203,13 +200,13 @@ def newest_states(
     for path in reversed(all_checkpoints(folder)):
         missing = {index: numel for index, numel in numels.items() if index not in found}
         with contextlib.suppress(StateError, OSError):
-            found |= {
-                state.fragment: state for state in _load(path, missing, num_fragments, num_buffers, in_files).states
-            }
+            found |= {state.fragment: state for state in _load(path, missing, num_fragments, num_buffers, store).states}
     return [found[index] for index in sorted(found)]
 
 
-def _load(path: Path, numels: Mapping[int, int], num_fragments: int, num_buffers: int, in_files: bool) -> Checkpoint:
+def _load(
+    path: Path, numels: Mapping[int, int], num_fragments: int, num_buffers: int, store: StateStore | None
+) -> Checkpoint:
     try:
         manifest = read_manifest(path)
         entries = manifest["fragments"]
@@ -235,10 +232,10 @@ def _load(path: Path, numels: Mapping[int, int], num_fragments: int, num_buffers
                     tip=tip,
                     numel=numels[index],
                     num_buffers=num_buffers,
-                    in_files=in_files,
+                    store=store or StateStore.for_reading(numels),
                 )
             )
-            _note_file(states[-1], path, files)
+            state_file.note_file(states[-1], path / name, files[name])
             name = _commits_name(index)
             commits[index] = _commits(path / name, files.get(name))
     return Checkpoint(states, stream, commits)

@@ -10,7 +10,9 @@ from pathlib import Path
 
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.saved_states import PARTIAL_PREFIX, SNAPSHOT_PREFIX, SavedStates
+from swarm.averaging.state.state_store import StateStore
 from swarm.errors import HomeError, StateError
+from swarm.host.hardware.retention import FILE_RETENTION
 from swarm.host.spool import Spool
 from swarm.host.store.run_store import RunStore
 from swarm.host.store.states import MAX_HEADER_BYTES, state_name
@@ -29,12 +31,12 @@ class SavedFiles(SavedStates):
     def tips(self, fragment: int) -> list[Tip]:
         return [tip for _, tip in self._files(fragment)]
 
-    def open(self, like: GlobalState, digest: str, *, in_files: bool) -> GlobalState | None:
+    def open(self, like: GlobalState, digest: str) -> GlobalState | None:
         shape = {"fragment": like.fragment, "numel": like.weights.numel(), "num_buffers": len(like.buffers)}
         for path, tip in self._files(like.fragment):
             if tip.digest == digest:
                 with contextlib.suppress(StateError, OSError):  # another copy may be intact
-                    return state_file.read_state(path, tip=tip, in_files=in_files, **shape)
+                    return state_file.read_state(path, tip=tip, store=StateStore(FILE_RETENTION), **shape)
         return None
 
     def save(self, name: str, state: GlobalState) -> GlobalState:
@@ -51,7 +53,7 @@ class SavedFiles(SavedStates):
                 state_file.write_state(target, state)
             except HomeError as error:
                 raise OSError(errno.EIO, error.summary) from None
-        saved = self.open(state, state.digest, in_files=True)
+        saved = self.open(state, state.digest)
         if saved is None:
             raise OSError(errno.EIO, "the file is damaged")
         return saved

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
 from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.state.state_store import StateStore
 from swarm.errors import HomeError, StateError
 from swarm.host.store.progress import newer_spares
 from swarm.host.store.run_store import RunStore
@@ -48,17 +49,17 @@ def with_spares(
     *,
     numels: Mapping[int, int],
     num_buffers: int,
-    in_files: bool = False,
 ) -> list[GlobalState]:
     """`states`, completed and updated by the spare copies of the fragments in `numels`. Copies that are damaged or
     older than a rollback are skipped. It only reads, so the peer may be running."""
+    reading = StateStore.for_reading(numels)
     found = {state.fragment: state for state in states}
     ranks = {index: (state.control.changes.rollback_number, state.tokens) for index, state in found.items()}
     for spare in newer_spares(store, ranks, numels):
         with contextlib.suppress(StateError, OSError):
             index, tip = state_file.read_tip(spare.path)
             found[index] = state_file.read_state(
-                spare.path, fragment=index, tip=tip, numel=numels[index], num_buffers=num_buffers, in_files=in_files
+                spare.path, fragment=index, tip=tip, numel=numels[index], num_buffers=num_buffers, store=reading
             )
     return [found[index] for index in sorted(found)]
 

@@ -24,7 +24,8 @@ from safetensors import SafetensorError, safe_open
 
 from swarm.averaging.state import contributor_history, credit, vectors
 from swarm.averaging.state.control import ControlState
-from swarm.averaging.state.global_state import GlobalState, state_in_files
+from swarm.averaging.state.global_state import GlobalState, stored_state
+from swarm.averaging.state.state_store import StateStore
 from swarm.averaging.state.vectors import LazyVector, Vector, bytes_of
 from swarm.errors import BadMessage, StateError
 from swarm.host.blobs import LazyBytes, open_blob
@@ -77,7 +78,30 @@ def complete_state(path: Path, state: GlobalState) -> None:
         file.flush()
         os.fsync(file.fileno())
     if state.source is not None:
-        state.source.saved[state.digest] = path, sha256(path)
+        note_file(state, path, sha256(path))
+
+
+def note_file(state: GlobalState, path: Path, file_hash: str) -> None:
+    """Record that this file has the state, for `saved_file`."""
+    if state.source is not None:
+        state.source.saved[state.digest] = path, file_hash
+
+
+def is_damaged_copy(state: GlobalState, path: Path) -> bool:
+    """Whether the file to which a state was just written was made from damaged ones. Raises OSError."""
+    if state.source is None or not state.source.has_changed:
+        return False
+    try:
+        StoredState.read(path).check_digest()
+    except ValueError:
+        return True
+    return False
+
+
+def rebase(state: GlobalState, path: Path) -> None:
+    """Let a state that reads from files read from this one, which has all of it. Raises one of `UNREADABLE`."""
+    if state.source is not None:
+        state.source.rebase(open_vectors(path))
 
 
 def _content(state: GlobalState) -> tuple[dict[str, Vector], dict[str, str]]:
@@ -155,21 +179,22 @@ def open_vectors(path: Path) -> list[LazyVector]:
 
 
 def read_state(
-    path: Path, *, fragment: int, tip: Tip, numel: int, num_buffers: int, in_files: bool = False
+    path: Path, *, fragment: int, tip: Tip, numel: int, num_buffers: int, store: StateStore | None = None
 ) -> GlobalState:
-    """Read a state. With `in_files`, its vectors stay in the file and take no memory. Raises StateError where it is not
-    the one with this tip or has another shape, and OSError."""
+    """Read a state in the form that `store` holds; by default it is mapped. Raises StateError where it is not the one
+    with this tip or has another shape, and OSError."""
+    by_range = store is not None and store.reads_by_range
     if not path.is_file():
         raise FileNotFoundError(f"there is no {path.name}")
     malformed = SafetensorError, OverflowError, MemoryError, ValueError, KeyError, TypeError, RecursionError, BadMessage
     with (
         contextlib.suppress(*malformed),
-        safe_open(path, "pt", backend="pread" if in_files else TENSOR_BACKEND) as file,
+        safe_open(path, "pt", backend="pread" if by_range else TENSOR_BACKEND) as file,
     ):
         names = ["weights", *(f"buffer-{i}" for i in range(num_buffers))]
         if all(one.get_dtype() == "F32" and one.get_shape() == [numel] for one in map(file.get_slice, names)):
-            if in_files:
-                weights, *buffers = state_in_files(fragment, open_vectors(path)[: len(names)]).vectors
+            if by_range:
+                weights, *buffers = stored_state(fragment, open_vectors(path)[: len(names)]).vectors
             else:
                 weights, *buffers = map(file.get_tensor, names)
             said = file.metadata() or {}

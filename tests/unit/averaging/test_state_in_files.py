@@ -9,6 +9,7 @@ import torch
 
 from swarm.averaging.commits.result_log import ResultLog
 from swarm.averaging.state import vectors
+from swarm.averaging.state.state_store import StateStore
 from swarm.host.hardware.retention import BUFFERED_FILE_RETENTION, FILE_RETENTION, FULL_RETENTION, MINIMAL_RETENTION
 from swarm.testing.faults.peer import Peer
 from swarm.testing.faults.scenario import LAYOUTS, outcome_of
@@ -47,11 +48,14 @@ async def reach(peer, version):
 
 
 def save(peer, folder):
-    return Autosave(peer.events.append, in_files=True).write(folder, peer.averager, dict, num_fragments=1)
+    return Autosave(peer.events.append, store=StateStore(FILE_RETENTION)).write(
+        folder, peer.averager, dict, num_fragments=1
+    )
 
 
 def load(folder):
-    found = checkpoint.load_newest(folder, numels={0: LAYOUTS[0].numel}, num_fragments=1, num_buffers=0, in_files=True)
+    store = StateStore(FILE_RETENTION)
+    found = checkpoint.load_newest(folder, numels={0: LAYOUTS[0].numel}, num_fragments=1, num_buffers=0, store=store)
     return found.states[0]
 
 
@@ -128,7 +132,7 @@ def test_a_checkpoint_replaces_the_results_and_is_written_once(tmp_path, no_auto
     async def scenario(swarm):
         peer = swarm.add(keep=FILE_RETENTION)
         await reach(peer, 3)
-        saving = Autosave(print, in_files=True)
+        saving = Autosave(print, store=StateStore(FILE_RETENTION))
         state = state_of(peer)
         weights = state.weights[:]
         results = peer.disk.spool.sizes("result-")

@@ -29,7 +29,6 @@ from swarm.forecast.topology import Line, LineTopology, parse_line, read_topolog
 from swarm.host.hardware.memory import PROGRAM_BYTES
 from swarm.host.hardware.retention import (
     BUFFERED_FILE_RETENTION,
-    CACHED_FILE_RETENTION,
     FILE_RETENTION,
     MINIMAL_RETENTION,
 )
@@ -262,7 +261,8 @@ def test_the_rounds_of_a_peer_with_one_at_a_time_add_up(costs, whole):
 
 def test_a_state_in_files_costs_the_outer_steps_that_rounds_repeat(costs, whole):
     large = replace(costs, round_values=(10**9,) * 4)
-    levels = MINIMAL_RETENTION, CACHED_FILE_RETENTION, BUFFERED_FILE_RETENTION, FILE_RETENTION
+    with_cache = replace(BUFFERED_FILE_RETENTION, cached_share=1 / 6)
+    levels = MINIMAL_RETENTION, with_cache, BUFFERED_FILE_RETENTION, FILE_RETENTION
     found = [seen(large, with_retention(whole, level)).rounds[0].cpu_s for level in levels]
     memory, cached, buffered, unbuffered = found
     assert memory == pytest.approx(20, rel=0.1)

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from swarm.averaging.state.global_state import state_in_files
+from swarm.averaging.state.global_state import stored_state
 from swarm.data.base.batch import Batch
 from swarm.evaluation.dataset import Subset
 from swarm.evaluation.online import evaluator as evaluator_module
@@ -136,7 +136,7 @@ def test_the_best_checkpoint_leaves_room_for_the_next_one(tmp_path, weights, mon
     free = copies * sum(state.num_bytes for state in weights.states)
     monkeypatch.setattr("swarm.evaluation.online.validator.free_bytes", lambda _: free)
     peer = peer_with(tmp_path, weights, retention=FILE_RETENTION)
-    peer.averager.states = lambda: [one.with_vectors(state_in_files(0, one.vectors).vectors) for one in peer._states]
+    peer.averager.states = lambda: [one.with_vectors(stored_state(0, one.vectors).vectors) for one in peer._states]
     assert peer.train((50_000,), (100_000,))[-1].swarm_tokens == 100_000
     assert peer.entry.store.best.exists() == (copies == 2)
     assert sum(isinstance(event, Warning) for event in peer.events) == (copies < 2)

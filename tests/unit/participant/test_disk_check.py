@@ -84,7 +84,7 @@ def test_owner_and_friend_are_refused_before_they_read_the_model(tmp_path, set_f
 
 @pytest.mark.slow
 def test_a_peer_with_its_state_in_files_resumes_without_writing_version_0(tmp_path, monkeypatch):
-    monkeypatch.setattr(memory_modes, "RETENTION_LEVELS", [FILE_RETENTION])
+    monkeypatch.setattr(memory_modes, "LEAST_RETENTIONS", [FILE_RETENTION])
     monkeypatch.setattr(memory_modes, "FEWEST_FILE_ROUND_BYTES", 0)
     options = {"new_swarm": True, "run": str(write_run(tmp_path))}
     with peers_in_process() as make:
@@ -101,7 +101,7 @@ def test_a_peer_with_its_state_in_files_resumes_without_writing_version_0(tmp_pa
 
 @pytest.mark.slow
 def test_a_large_model_is_exported_from_files(tmp_path, monkeypatch):
-    monkeypatch.setattr("swarm.train.holding.state_weights.LARGEST_LOADED_VALUES", 0)
+    monkeypatch.setattr("swarm.averaging.state.state_store.LARGEST_LOADED_VALUES", 0)
     with peers_in_process() as make:
         peer = make(tmp_path / "a", new_swarm=True, run=str(write_run(tmp_path)))
         peer.join()

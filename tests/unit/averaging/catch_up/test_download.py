@@ -26,7 +26,7 @@ from swarm.averaging.commits.request_windows import RequestWindows
 from swarm.averaging.state import contributor_history
 from swarm.averaging.state.contributor_history import Entry
 from swarm.averaging.state.control import ControlState
-from swarm.averaging.state.global_state import STATE_CHUNK_BYTES, GlobalState, Manifest, state_in_files
+from swarm.averaging.state.global_state import STATE_CHUNK_BYTES, GlobalState, Manifest, stored_state
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused, StateError
 from swarm.host.spool import DiskSpool
 from swarm.host.store.run_store import RunStore
@@ -453,7 +453,7 @@ def test_finished_download_becomes_a_checkpoint_without_a_copy(tmp_path):
     store = RunStore(tmp_path)
     spool = DiskSpool(store.catch_up)
     saved = SavedFiles(store, spool)
-    file = StateOnDisk(spool, StateShape.of(state), Manifest.of(state).tip, in_files=True, start=saved.header_bytes)
+    file = StateOnDisk(spool, StateShape.of(state), Manifest.of(state).tip, start=saved.header_bytes)
 
     async def fetch_to_file():
         transfer = await Download.begin(Wire({"a": donor_of(state)}), StateShape.of(state), state.digest, ["a"])
@@ -463,7 +463,7 @@ def test_finished_download_becomes_a_checkpoint_without_a_copy(tmp_path):
     loaded = asyncio.run(fetch_to_file())
     assert saved.tips(1) == []
     saved.complete(file.name, loaded)
-    assert same_bits(saved.open(state, state.digest, in_files=False), state)
+    assert same_bits(saved.open(state, state.digest), state)
     path = write_checkpoint(store.checkpoints, Checkpoint([loaded]), num_fragments=2)
     assert (path / "fragment-001.safetensors").samefile(store.catch_up / file.name)
     assert same_bits(load(path, numels={1: NUMEL}, num_fragments=2, num_buffers=1).states[0], state)
@@ -473,7 +473,7 @@ def test_finished_download_becomes_a_checkpoint_without_a_copy(tmp_path):
 def test_beyond_the_write_budget_only_a_snapshot_that_takes_memory_is_saved(tmp_path, monkeypatch, in_files):
     monkeypatch.setattr("swarm.host.hardware.write_budget.ALL_WRITES.allows", lambda num_bytes: False)
     old = state_of()
-    states = [old.with_vectors(state_in_files(1, old.vectors).vectors) if in_files else old]
+    states = [old.with_vectors(stored_state(1, old.vectors).vectors) if in_files else old]
     donor = donor_on_disk(tmp_path, states)
     donor.keep(old.digest, "a")
     states[0] = dataclasses.replace(old, version=old.version + 1)

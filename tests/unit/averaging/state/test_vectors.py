@@ -14,11 +14,12 @@ from swarm.averaging.state.layout import fragment_layout
 from swarm.averaging.state.ledger import Ledger
 from swarm.averaging.state.result_size import block_peaks
 from swarm.averaging.state.state_source import StateSource, WindowCache
+from swarm.averaging.state.state_store import StateStore
 from swarm.averaging.state.whitening import Whitening
 from swarm.codec import compress, seekable
 from swarm.codec.quantise import QuantisedVector
 from swarm.codec.seekable import SeekablePart, WirePart, to_seekable
-from swarm.host.hardware.retention import FILE_RETENTION
+from swarm.host.hardware.retention import FILE_RETENTION, FULL_RETENTION
 from swarm.host.store.run_store import RunStore
 from swarm.model.compute import split_bf16
 from swarm.model.specs import FragmentSpec, TensorSpec
@@ -78,11 +79,12 @@ def test_outer_steps_by_window_give_the_released_digests(name, in_files, tmp_pat
     start = released.values_of(0)
     whole = initial_state(1, start, outer_step.num_buffers(run))
     parts = [(100, start[100:]), (0, start[:100])]
+    store = StateStore(replace(FULL_RETENTION, in_files=in_files))
     state = initial_state_from_parts(1, layout.numel, parts, len(whole.buffers), folder=tmp_path if in_files else None)
     for version, contributions in enumerate(released.CONTRIBUTIONS[12:19]):
         average = released.values_of(version)
         whole = outer_step.advance(run, whole, contributions, average.clone(), layout)
-        state = outer_step.advance(run, state, contributions, vectors.scaled(average, 1), layout, in_files=in_files)
+        state = outer_step.advance(run, state, contributions, vectors.scaled(average, 1), layout, store=store)
     assert state.digest == whole.digest and (state.source is not None) == in_files
     assert outer_step.merge_base(run, layout, state)[:].equal(released.method_of(run).merge_base(whole, layout))
 

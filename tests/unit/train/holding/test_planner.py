@@ -230,11 +230,9 @@ def test_precision_is_reduced_last() -> None:
     seen = []
     for megabytes in (5000, 700, 300, 230, 200, 180):
         settings = place(fragments="0:4", **with_room(megabytes)).planner.memory_mode
-        seen.append(
-            (settings.uses_bf16, settings.optimizer_bits, -["little", "some", "ample"].index(settings.retention.name))
-        )
+        seen.append((settings.uses_bf16, settings.optimizer_bits, -settings.retention.max_rounds))
     assert seen == sorted(seen, key=lambda way: (way[0], -way[1], way[2]))
-    assert seen[0] == (False, 32, -2) and seen[2][:2] == (False, 32)
+    assert seen[0] == (False, 32, -8) and seen[2][:2] == (False, 32)
 
 
 @pytest.mark.slow

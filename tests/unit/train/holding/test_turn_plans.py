@@ -7,7 +7,7 @@ import torch
 
 from swarm.config import AveragingConfig, DataConfig, LoraConfig, ModelConfig, PeerConfig, RunConfig, TrainConfig
 from swarm.forecast.needs import MachineMemory, fewest_machines
-from swarm.host.hardware.retention import RETENTION_LEVELS
+from swarm.host.hardware.retention import FILE_RETENTION
 from swarm.train.holding.memory_planner import planner_of
 from swarm.train.holding.planner import plan_holding
 from swarm.train.holding.speed_forecast import MachineSpeed
@@ -94,7 +94,7 @@ def test_a_cpu_keeps_the_buffers_of_its_rounds_rather_than_fp32_weights():
     planner = planner_of(run, on_gpu=False, main_bytes=0, gpu_bytes=0)
     (plan,) = fewest_machines(planner, MachineMemory("home", 10 * GB, 0)).holding_plans
     mode = plan.planner.memory_mode
-    assert mode.widens_weights and mode.retention != RETENTION_LEVELS[-1]
+    assert mode.widens_weights and mode.retention.kept_bytes_per_value > FILE_RETENTION.kept_bytes_per_value
 
 
 @pytest.mark.slow
