@@ -1,9 +1,8 @@
-"""Decides when this peer opens a round and which peers it invites. The live holders of a fragment take turns.
+"""Finds the rounds that are due, opens them as state/opening.py decides, and chooses whom to invite.
 
 A round of a fragment is due when its holders have trained enough tokens, or have waited long enough, or when one of
 them leaves. Statuses report each holder's version and pending tokens. Only holders are invited. If the fragment has a
-roster, only its peers and some guests are, and a pause follows each commit. Where the uplinks or the memory are
-limiting, the fragments take turns (state/turns.py).
+roster, only its peers and some guests are, and a pause follows each commit.
 """
 
 from __future__ import annotations
@@ -15,6 +14,7 @@ import statistics
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 from swarm.averaging.commits.context import Context
@@ -27,18 +27,15 @@ from swarm.averaging.progress import HolderProgress
 from swarm.averaging.round import admission
 from swarm.averaging.seats.standby import Standby
 from swarm.averaging.state import policy, staleness
+from swarm.averaging.state.opening import FEWEST_RESTED_ROUNDS, Decision, View, decide
 from swarm.averaging.state.rules import rules_of
-from swarm.averaging.state.turns import FEWEST_RESTED_ROUNDS
 from swarm.errors import NetworkError, StateError
 from swarm.network.discovery.peer_table import ALIVE_S
 from swarm.network.wire.records import Status
 
 TICK_S, DORMANT_TICK_S = 0.2, 1.0
-MIN_PATIENCE_S = 3.0
 OPENING_RETRY_S = 0.5
 """delay before a failed proposal is retried"""
-FOLLOW_ROLLBACK_S = 15.0
-"""how long a peer tries to follow a history that may have the owner's rollback before it opens that round itself"""
 RECONNECT_S = 20.0
 """how long a peer that wakes up alone waits for the other holders, since a round of its own would fork the history"""
 DOWNLOAD_STRETCH = 1.5
@@ -47,6 +44,15 @@ TIMED_ROUNDS = 16
 """rounds whose time is remembered"""
 
 log = logging.getLogger(__name__)
+
+
+class _DueRound(NamedTuple):
+    holders: list[str]
+    """at this peer's version"""
+    others: list[str]
+    """holders at another version, who are invited too"""
+    min_tokens: int
+    """with fewer, the round is aborted"""
 
 
 @dataclass
@@ -64,11 +70,8 @@ class _Schedule:
     """durations of the last rounds that this peer opened"""
     is_opening: bool = False
     opened_at: float = -math.inf
-    can_rest: bool = False
-    """whether the next round waits until the uplinks have rested"""
-
-    def usual_round_s(self, default: float) -> float:
-        return statistics.median(self.recent_round_s or [default])
+    spares_line: bool = False
+    """whether the next round can wait, so that rounds use only their share of the uplinks"""
 
 
 class RoundScheduler:
@@ -86,9 +89,11 @@ class RoundScheduler:
         self._context, self._fragments, self._follower, self._is_leaving = context, fragments, follower, is_leaving
         self._standby = standby
         self._lockstep = context.run.averaging.method.is_lockstep
-        self._is_due = self._is_step_due if self._lockstep else self._is_round_due
+        self._min_tokens = self._min_step_tokens if self._lockstep else self._min_round_tokens
         self._schedules: WeakKeyDictionary[FragmentAverager, _Schedule] = WeakKeyDictionary()
         self._woke_at = -math.inf
+        self._ready: list[int] | None = None
+        """The fragments that could open a round in this tick, once a queued one has asked"""
         self.is_stalled = False
         """whether the uncommitted work of a fragment has reached its limit (lead.py); any thread may read it"""
 
@@ -98,6 +103,7 @@ class RoundScheduler:
             self._standby.tick(loop.time())
             statuses = self._context.directory.alive()
             is_stalled = False
+            self._ready = None
             for fragment in list(self._fragments.values()):
                 try:
                     fragment.applier.voters.poll(loop.time())
@@ -136,7 +142,7 @@ class RoundScheduler:
         schedule = self._schedule(fragment)
         schedule.last_commit_at, schedule.due_since = now, None
         schedule.progress.on_commit(commit, fragment.ledger.state.digest, now=now)
-        self._context.turns.on_commit(fragment.index, began_at=now - fragment.rounds.last_round_s)
+        self._context.queue.on_commit(fragment.index, began_at=now - fragment.rounds.last_round_s)
         proposal = commit.proposal
         has_passed = fragment.rounds.member.uplinks.passed_version == proposal.version
         # where peers take turns, it is normal to be left out
@@ -196,7 +202,7 @@ class RoundScheduler:
             # The same commit has given it another digest. It must repair itself, and has no veto against a majority.
             return not level or not fragment.applier.voters.accept(state, [self._me, *level])
         # It could not fetch several results in time, and those of this round would be sent to it in vain.
-        return not (self._context.turns.is_line_limited and tip.version < state.version - 1)
+        return not (self._context.queue.is_line_limited and tip.version < state.version - 1)
 
     def _follows_roster(self, fragment: FragmentAverager, statuses: Mapping[str, Status]) -> bool:
         """False if the fragment has no roster, or if its whole committee is gone and the survivors continue without it
@@ -232,7 +238,7 @@ class RoundScheduler:
             return False
         # a pause before the round is due would never end
         holders, others = self.holders(fragment, statuses)
-        return bool(holders or others) and self._is_due(fragment, holders, now) is not None
+        return bool(holders or others) and self._min_tokens(fragment, holders, now) is not None
 
     def _heard(self, fragment: FragmentAverager, peer_id: str, status: Status) -> None:
         if not len(status.tips) == len(status.pending) == self._context.run.fragments:
@@ -285,55 +291,76 @@ class RoundScheduler:
             fragment.applier.discard_surplus()
 
     def _maybe_open(self, fragment: FragmentAverager, statuses: Mapping[str, Status], now: float) -> None:
-        crowd_factor = policy.crowd_factor(len(fragment.ledger.state.contributor_history) or len(statuses) + 1)
-        is_crowd = crowd_factor > 1 or fragment.ledger.state.control.roster is not None
-        if is_crowd and self.is_in_round(fragment):
-            # if this round fails the turns begin again, or all peers whose turn has passed would open at once
-            self._schedule(fragment).due_since = None
+        state = fragment.ledger.state
         schedule = self._schedule(fragment)
-        schedule.can_rest = self._can_rest(fragment, statuses)
-        lacks_memory = self._context.retention.max_rounds < len(self._fragments) and not self._lockstep
-        takes_turns = schedule.can_rest or lacks_memory or self._waits_for_line(fragment)
+        schedule.spares_line = self._can_spare_line(fragment, statuses)
+        is_queued = schedule.spares_line or self._lacks_memory or self._waits_for_line(fragment)
+        crowd_factor = policy.crowd_factor(len(state.contributor_history) or len(statuses) + 1)
+        is_crowd = crowd_factor > 1 or state.control.roster is not None
         if self._is_busy(fragment, now):
-            if takes_turns:  # or all holders would open at once when there is room again
+            # The order of openers begins again, or all peers whose time has come would open at once afterwards.
+            if is_queued or (is_crowd and self.is_in_round(fragment)):
                 schedule.due_since = None
             return
-        holders, others = self.holders(fragment, statuses)
-        is_reconnecting = not holders and now - self._woke_at < RECONNECT_S and not self._is_ending(fragment)
-        at_least = None
-        if not is_reconnecting and self._may_open(fragment, statuses, now):
-            at_least = self._is_due(fragment, holders, now)
-        if at_least is None or (takes_turns and self._next_in_turn(statuses, now) != fragment.index):
+        due = self._due_round(fragment, statuses, now)
+        if due is None or (is_queued and self._head(statuses, now) != fragment.index):
             schedule.due_since = None
             return
         if schedule.due_since is None:
             schedule.due_since = now
-        leaders = self._leaders(holders, statuses)
-        if self._me not in leaders or self._awaits_invitation(fragment, leaders):
+        leaders = self._leaders(due.holders, statuses)
+        view = View(
+            due_s=now - schedule.due_since,
+            place=self._turns(fragment, leaders).index(self._me) if self._me in leaders else None,
+            is_queued=is_queued,
+            crowd_factor=crowd_factor,
+            usual_round_s=statistics.median(schedule.recent_round_s or [1.0]),
+            is_own_line_busy=self._context.delays.is_own_line_busy(due.holders),
+            awaits_invitation=self._awaits_invitation(fragment, leaders),
+            may_follow_rollback=self.may_follow_rollback(fragment),
+            has_just_failed=now < schedule.retry_at,
+        )
+        if decide(view) is not Decision.OPEN:
             return
-        if now - schedule.due_since < FOLLOW_ROLLBACK_S and self.may_follow_rollback(fragment):
-            return
-        order = self._turns(fragment, leaders)
-        patience_s = MIN_PATIENCE_S * crowd_factor
-        if not takes_turns:  # otherwise all other fragments wait too
-            patience_s = max(patience_s, 3 * schedule.usual_round_s(1.0))
-        turn_s = order.index(self._me) * patience_s
-        if self._context.delays.is_own_line_busy(holders):  # the others skip this peer's turn
-            turn_s += MIN_PATIENCE_S
-        if now - schedule.due_since >= turn_s and now >= schedule.retry_at:
-            schedule.is_opening = True
-            schedule.opened_at = now
-            if is_crowd:
-                schedule.due_since = None  # the round may fail before the next tick
-            directory, unlinked = self._context.directory, self._context.unlinked
-            able = fragment.applier.known.proven(
-                [p for p in leaders if directory.maddrs(p) and unlinked.may_reduce(p, now)]
-            )
-            reducers = [p for p in leaders if p == self._me or p in able]
-            self._context.spawn(self._open(fragment, [*holders, *others], reducers, at_least))
+        schedule.is_opening = True
+        schedule.opened_at = now
+        if is_crowd:
+            schedule.due_since = None  # the round may fail before the next tick
+        directory = self._context.directory
+        linked = [p for p in leaders if directory.maddrs(p) and self._context.unlinked.may_reduce(p, now)]
+        able = fragment.applier.known.proven(linked)
+        self._context.spawn(self._open(fragment, due, [p for p in leaders if p == self._me or p in able]))
+
+    def _due_round(self, fragment: FragmentAverager, statuses: Mapping[str, Status], now: float) -> _DueRound | None:
+        holders, others = self.holders(fragment, statuses)
+        is_reconnecting = not holders and now - self._woke_at < RECONNECT_S and not self._is_ending(fragment)
+        if is_reconnecting or not self._may_open(fragment, statuses, now):
+            return None
+        min_tokens = self._min_tokens(fragment, holders, now)
+        return None if min_tokens is None else _DueRound(holders, others, min_tokens)
+
+    def _head(self, statuses: Mapping[str, Status], now: float) -> int | None:
+        """The queued fragment that may open its round now, if any."""
+        schedules = map(self._schedule, self._fragments.values())
+        if any(schedule.is_opening and now - schedule.opened_at < TICK_S for schedule in schedules):
+            return None  # its transfer has not been counted yet
+        if self._ready is None:
+            self._ready = [
+                index
+                for index, fragment in self._fragments.items()
+                if not self._is_busy(fragment, now)
+                and not fragment.applier.is_final()
+                and self._due_round(fragment, statuses, now) is not None
+            ]
+        return self._context.queue.head(self._ready, now)
+
+    @property
+    def _lacks_memory(self) -> bool:
+        """Whether this peer cannot be in a round of each of its fragments at once."""
+        return self._context.retention.max_rounds < len(self._fragments) and not self._lockstep
 
     def _awaits_invitation(self, fragment: FragmentAverager, leaders: list[str]) -> bool:
-        """Whether this peer has just arrived among others whose rounds take long. It does not know their turns, so its
+        """Whether this peer has just arrived among others whose rounds take long. It does not know their queue, so its
         proposals would be refused, and each costs a copy of the drift."""
         uplinks = fragment.rounds.member.uplinks
         if self._is_ending(fragment) or not uplinks.rates(leaders):
@@ -346,45 +373,28 @@ class RoundScheduler:
         """Whether this peer cannot open a round of the fragment now, even if one is due."""
         if self.is_in_round(fragment) or self._follower.is_switching_history(fragment):
             return True
-        turns = self._context.turns
-        version = fragment.ledger.state.version + 1
-        if self._schedule(fragment).can_rest:
-            if turns.is_resting(fragment.index, version, now):
+        spares_line = self._schedule(fragment).spares_line
+        if spares_line or self._waits_for_line(fragment):
+            version = fragment.ledger.state.version + 1
+            if now < self._context.queue.free_at(fragment.index, version, spares_line=spares_line):
                 return True
-        elif self._waits_for_line(fragment) and turns.is_sending(fragment.index, version, now):
-            return True
         has_room = self._context.has_room_for(fragment.index)
         return not has_room or not fragment.lifecycle.takes_part or self._context.directory.is_confirming_loss()
 
     def _waits_for_line(self, fragment: FragmentAverager) -> bool:
-        """Whether the next round waits for the bytes of other fragments, even if it cannot wait for a rest."""
+        """Whether the next round waits for the bytes of other fragments, even if it cannot spare the line."""
         takes_turns = self._context.run.averaging.method.takes_turns
-        return takes_turns and self._context.turns.is_line_limited and not self._is_ending(fragment)
+        return takes_turns and self._context.queue.is_line_limited and not self._is_ending(fragment)
 
-    def _can_rest(self, fragment: FragmentAverager, statuses: Mapping[str, Status]) -> bool:
-        """Whether the next round can wait for a rest. A peer that leaves cannot, nor can a run with few rounds."""
-        if not self._context.turns.is_line_limited or self._is_ending(fragment):
+    def _can_spare_line(self, fragment: FragmentAverager, statuses: Mapping[str, Status]) -> bool:
+        """Whether the next round can wait for the line. A peer that leaves cannot, nor can a run with few rounds."""
+        if not self._context.queue.is_line_limited or self._is_ending(fragment):
             return False
         if self._schedule(fragment).progress.any_leaving(statuses):
             return False
         total = fragment.applier.run.train.total_tokens
         trained = self.trained_tokens(fragment, statuses)
         return trained < min(total, fragment.ledger.state.tokens + total / FEWEST_RESTED_ROUNDS)
-
-    def _next_in_turn(self, statuses: Mapping[str, Status], now: float) -> int | None:
-        """The fragment that may open its round now, if any."""
-        ready = []
-        for index, fragment in self._fragments.items():
-            if self._schedule(fragment).is_opening and now - self._schedule(fragment).opened_at < TICK_S:
-                return None  # its transfer has not been counted yet
-            if self._is_busy(fragment, now) or fragment.applier.is_final():
-                continue
-            if not self._may_open(fragment, statuses, now):
-                continue
-            holders, _ = self.holders(fragment, statuses)
-            if self._is_due(fragment, holders, now) is not None:
-                ready.append(index)
-        return self._context.turns.first(ready, now)
 
     def may_follow_rollback(self, fragment: FragmentAverager) -> bool:
         """Whether this peer's state lacks the owner's newest rollback, and a holder in another history may have it.
@@ -429,7 +439,7 @@ class RoundScheduler:
             for other in self._fragments.values()
         )
 
-    def _is_round_due(self, fragment: FragmentAverager, holders: list[str], now: float) -> int | None:
+    def _min_round_tokens(self, fragment: FragmentAverager, holders: list[str], now: float) -> int | None:
         """The minimum number of tokens for the round that is due, or None. In a `local` run any number will do."""
         state, run = fragment.ledger.state, fragment.applier.run
         amendment = self._context.amendments.next_for(state)
@@ -448,16 +458,16 @@ class RoundScheduler:
         trainers = [
             peer_id for peer_id, tokens in zip(members, pending, strict=True) if tokens >= run.train.step_tokens
         ]
-        if self._schedule(fragment).can_rest and any(map(run.trusts, uplinks.arrived(trainers))):
+        if self._schedule(fragment).spares_line and any(map(run.trusts, uplinks.arrived(trainers))):
             return 0  # rounds may be many minutes apart, and a friend who arrives should see its work count
         if passing := uplinks.passing(members):
             pending = [tokens for peer_id, tokens in zip(members, pending, strict=True) if peer_id not in passing]
-        if self._schedule(fragment).can_rest and self._follower.serves_friend(fragment):
+        if self._schedule(fragment).spares_line and self._follower.serves_friend(fragment):
             pending = [tokens / DOWNLOAD_STRETCH for tokens in pending]
         place = {"fragment": fragment.index, "version": state.version, "tokens": state.tokens}
         return 0 if method_of(run).pace.is_round_due(pending, **place) else None
 
-    def _is_step_due(self, fragment: FragmentAverager, holders: list[str], now: float) -> int | None:
+    def _min_step_tokens(self, fragment: FragmentAverager, holders: list[str], now: float) -> int | None:
         """The same in a `sync` run, whose step needs its whole batch: a round with fewer tokens is aborted."""
         state, pending = fragment.ledger.state, self._pending(fragment, holders, now)
         if sum(pending) <= 0:
@@ -466,7 +476,9 @@ class RoundScheduler:
             return 0
         place = {"fragment": fragment.index, "version": state.version, "tokens": state.tokens}
         target = policy.target_tokens(fragment.applier.run, **place, staggered=False)
-        return None if sum(pending) < target else 0 if self._all_are_whole() else target
+        if sum(pending) < target:
+            return None
+        return 0 if self._all_are_whole() else target
 
     def _pending(self, fragment: FragmentAverager, holders: list[str], now: float) -> list[float]:
         """The uncommitted tokens of this peer, and by estimate of each other holder."""
@@ -476,7 +488,7 @@ class RoundScheduler:
         """Whether the round is overdue, or a peer with tokens is leaving."""
         schedule = self._schedule(fragment)
         waited_s = now - schedule.last_commit_at
-        if self._context.turns.is_line_limited:  # or a slow member's upload would postpone the next round too
+        if self._context.queue.is_line_limited:  # or a slow member's upload would postpone the next round too
             waited_s += fragment.rounds.last_round_s
         is_overdue = waited_s >= self._context.run.averaging.max_round_s
         if not holders and waited_s < self._context.states.shortest_lone_round_s:
@@ -537,14 +549,16 @@ class RoundScheduler:
             others, first=first, fragment=fragment.index, version=version, most=most - len(chosen)
         )
 
-    async def _open(self, fragment: FragmentAverager, members: list[str], reducers: list[str], at_least: int) -> None:
-        schedule, began = self._schedule(fragment), asyncio.get_running_loop().time()
+    async def _open(self, fragment: FragmentAverager, due: _DueRound, reducers: list[str]) -> None:
+        schedule = self._schedule(fragment)
+        began = asyncio.get_running_loop().time()
+        members = [*due.holders, *due.others]
         commit = None
         try:
             invited = self._select_members(fragment, members)
             invited_reducers = [p for p in reducers if p == self._me or p in invited]
             commit = await fragment.rounds.opener.open(
-                invited, invited_reducers, at_least=at_least, crowded=len(invited) < len(members)
+                invited, invited_reducers, at_least=due.min_tokens, crowded=len(invited) < len(members)
             )
         except (NetworkError, StateError) as error:
             log.warning("round of fragment %d: %s", fragment.index, error)
@@ -552,13 +566,9 @@ class RoundScheduler:
             schedule.is_opening = False
             now = asyncio.get_running_loop().time()
             if commit is None:
-                # at random: two peers with room for one round each would otherwise refuse each other's for ever
-                spread_s = (
-                    OPENING_RETRY_S * self._context.chance.random() * 4
-                    if self._context.retention.max_rounds < len(self._fragments)
-                    else 0.0
-                )
-                schedule.retry_at = now + (TICK_S if self._lockstep else OPENING_RETRY_S) + spread_s
+                schedule.retry_at = now + (TICK_S if self._lockstep else OPENING_RETRY_S)
+                if self._lacks_memory:  # or two peers that open different fragments would refuse each other for ever
+                    schedule.retry_at += fragment.index * TICK_S
             else:
                 schedule.recent_round_s.append(now - began)
         for peer_id in fragment.rounds.opener.at_other_version:

@@ -21,10 +21,11 @@ from swarm.averaging.commits.network import Directory, Messenger
 from swarm.averaging.commits.request_windows import RequestWindows
 from swarm.averaging.commits.stale_work import DiscardReport
 from swarm.averaging.commits.upload_meter import UploadMeter
+from swarm.averaging.state.opening import RoundQueue
 from swarm.averaging.state.roster import Roster
 from swarm.averaging.state.saved_states import SavedStates
 from swarm.averaging.state.state_store import StateStore
-from swarm.averaging.state.turns import FragmentTurns, SlowUploads
+from swarm.averaging.state.turns import SlowUploads
 from swarm.averaging.state.unlinked import UnlinkedReducers
 from swarm.config import RunConfig
 from swarm.errors import PeerRefused
@@ -90,7 +91,7 @@ class Context:
     discards: DiscardReport = field(init=False)
     delays: LineDelays = field(init=False)
     upload_meter: UploadMeter = field(init=False, default_factory=UploadMeter)
-    turns: FragmentTurns = field(init=False, default_factory=FragmentTurns)
+    queue: RoundQueue = field(init=False, default_factory=RoundQueue)
     slow_uploads: SlowUploads = field(init=False, default_factory=SlowUploads)
     unlinked: UnlinkedReducers = field(init=False, default_factory=UnlinkedReducers)
     rosters: dict[int, Roster | None] = field(init=False, default_factory=dict)

@@ -287,7 +287,7 @@ class Member:
         """Tell the other fragments for how long this round occupies the uplinks."""
         now = asyncio.get_running_loop().time()
         transfer_s = self.uplinks.usual_s(proposal)
-        self._context.turns.on_round(self._fragment, proposal.version, transfer_s=transfer_s, now=now)
+        self._context.queue.on_round(self._fragment, proposal.version, transfer_s=transfer_s, now=now)
 
     async def _contribute(self, current: _Current) -> dict[str, Any]:
         """Contribute this peer's drift or, if a round has no room for all holders, its subgroup's average."""

@@ -59,7 +59,7 @@ class FragmentRounds:
         proposal = self.member.proposal
         if proposal is None:
             return
-        if not self._context.turns.is_line_limited:  # the first round measures the uplinks
+        if not self._context.queue.is_line_limited:  # the first round measures the uplinks
             self.member.count_turn(proposal)
         if proposal.id == self._measured_id:
             return

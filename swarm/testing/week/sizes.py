@@ -18,9 +18,9 @@ from unittest import mock
 import numpy as np
 import torch
 
-from swarm.averaging.commits import context, result_fetcher, result_log
+from swarm.averaging.commits import result_fetcher, result_log
 from swarm.averaging.round import part_checks
-from swarm.averaging.state import global_state, policy, trainer_count, vectors
+from swarm.averaging.state import global_state, policy, state_store, trainer_count, vectors
 from swarm.averaging.state.control import ControlState
 from swarm.cli.start import start_config
 from swarm.codec import compress
@@ -37,7 +37,7 @@ GPU_BYTES = 24 * 10**9
 RUN_GPU_S = 2_400_000
 """A run takes four GPUs a week"""
 SCALED_CONSTANTS = (
-    (context, "ROUND_BUFFER_BYTES"),
+    (state_store, "ROUND_BUFFER_BYTES"),
     (global_state, "STATE_CHUNK_BYTES"),
     (policy, "MIN_PART_BLOCKS"),
     (policy, "MAX_PART_BLOCKS"),

@@ -85,10 +85,6 @@ class MemoryModeSelector:
         values = [planner.sizes[index].num_parameters for index in held]
         room = _room_for_microbatches(planner, part, least)
         keep = planner.memory_mode.retention
-        if keep.in_files and planner.validates and len(held) == len(planner.sizes) and not planner.work.adapters:
-            concurrent = planner.with_mode(validates_concurrently=True)
-            if concurrent.memory_of(held, least).fits:
-                planner = concurrent
         minor_bytes = 0
         for changes, is_minor in additions(keep, largest_share=max(values) / sum(values), num_fragments=len(held)):
             keep = replace(planner.memory_mode.retention, **changes)
@@ -99,6 +95,10 @@ class MemoryModeSelector:
             if _room_for_microbatches(richer, part, least) == room:
                 planner = richer
                 minor_bytes += cost if is_minor else 0
+        if keep.in_files and planner.validates and len(held) == len(planner.sizes) and not planner.work.adapters:
+            concurrent = planner.with_mode(validates_concurrently=True)
+            if concurrent.memory_of(held, least).fits:
+                return concurrent
         return planner
 
     def most_compact(self) -> MemoryPlanner:

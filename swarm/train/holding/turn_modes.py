@@ -11,6 +11,7 @@ import torch
 from swarm.config import PeerConfig, RunConfig
 from swarm.host.hardware.device import has_own_memory
 from swarm.host.hardware.device_faults import fault_of, optimizer_feature
+from swarm.host.hardware.retention import FILE_RETENTION
 from swarm.train.holding.memory_modes import MemoryMode, with_each_retention
 from swarm.train.holding.microbatches import GPU_FORWARD_TOKENS, forward_sizes
 from swarm.train.optim.fragment_optimizer import NO_MOMENTS
@@ -51,7 +52,7 @@ def turn_modes(
         stored = [
             replace(mode, optimizer_bits=bits, retention=level.retention)
             for level in with_each_retention(fastest, run, round_bytes=round_bytes)
-            for mode in formats
+            for mode in (formats[::-1] if level.retention == FILE_RETENTION else formats)
             if not fault_of(device, optimizer_feature(splits_weights=mode.splits_weights, bits=bits))
         ]
         for kept, rows, offloads, size in itertools.product(stored, _step_sizes(run, width), offloading, sizes):

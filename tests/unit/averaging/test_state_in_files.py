@@ -62,7 +62,7 @@ def load(folder):
 @pytest.mark.slow
 @pytest.mark.parametrize("method", [PLAIN, FINE_TUNE, LOOKAHEAD], ids=["plain", "fine_tune", "lookahead"])
 def test_all_levels_reach_the_same_state(method, monkeypatch):
-    monkeypatch.setattr("swarm.averaging.commits.context.ROUND_BUFFER_BYTES", 100)
+    monkeypatch.setattr("swarm.averaging.state.state_store.ROUND_BUFFER_BYTES", 100)
 
     async def scenario(swarm):
         peers = [swarm.add(keep=keep) for keep in (FILE_RETENTION, MINIMAL_RETENTION, FULL_RETENTION)]

@@ -1,24 +1,29 @@
-"""How much a peer keeps in memory of rounds that are over, from level to level."""
+"""How much a peer keeps in memory of rounds that are over."""
 
 from __future__ import annotations
 
+from dataclasses import replace
+
+import pytest
+
 from swarm.host.hardware.retention import (
     FULL_RETENTION,
+    LEAST_RETENTIONS,
     MAX_OWN_CONTRIBUTIONS,
-    MINIMAL_RETENTION,
-    RETENTION_LEVELS,
     Retention,
+    additions,
 )
 
 
-def test_each_level_retains_less() -> None:
-    levels = [level for level in RETENTION_LEVELS if not level.in_files]
-    for more, less in zip(levels, levels[1:], strict=False):
-        assert more.keeps_previous >= less.keeps_previous
-        assert more.results_bytes > less.results_bytes
-        assert more.max_own_contributions(10**8) >= less.max_own_contributions(10**8)
-        assert more.max_rounds > less.max_rounds
-    assert FULL_RETENTION.keeps_previous and not MINIMAL_RETENTION.keeps_previous and MINIMAL_RETENTION.max_rounds == 1
+@pytest.mark.parametrize("least", LEAST_RETENTIONS)
+@pytest.mark.parametrize(("largest_share", "num_fragments"), [(1.0, 1), (0.07, 28)])
+def test_no_addition_takes_anything_away(least, largest_share, num_fragments) -> None:
+    keep = least
+    for changes, _ in additions(least, largest_share=largest_share, num_fragments=num_fragments):
+        assert all(value >= getattr(keep, name) for name, value in changes.items())
+        keep = replace(keep, **changes)
+    assert keep.replays == 0
+    assert keep.in_files or keep == FULL_RETENTION
 
 
 def test_of_small_fragments_more_contributions_are_kept() -> None:

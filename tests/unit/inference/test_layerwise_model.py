@@ -2,7 +2,9 @@
 
 import itertools
 import math
+import threading
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -11,8 +13,10 @@ import pytest
 import torch
 
 from swarm.averaging.state.global_state import stored_state
+from swarm.averaging.state.state_store import StateStore
 from swarm.data.base.batch import Batch
 from swarm.evaluation.dataset import Subset
+from swarm.evaluation.measurement import Measurement
 from swarm.evaluation.online import evaluator as evaluator_module
 from swarm.evaluation.online.evaluator import NOT_GENERATED, Evaluator
 from swarm.evaluation.online.stored_model import WORD_FOR_WORD, StoredModel
@@ -23,8 +27,11 @@ from swarm.inference.layerwise_model import LayerwiseModel
 from swarm.inference.local_model import LocalModel
 from swarm.model.objectives.training_loss import predictions_of
 from swarm.model.skeleton import named_tensors
+from swarm.participant.phase import PeerPhase
 from swarm.train.holding.held_model import CPU, build_held_model, load_states
 from swarm.train.holding.state_weights import state_reader
+from swarm.train.loop.boundary import Boundary
+from swarm.train.loop.meter import TrainingMeter
 from tests.unit.inference.support import make_weights, moved
 from tests.unit.inference.test_validator import Peer
 from tests.unit.model.test_initial_weights import run_of
@@ -140,3 +147,42 @@ def test_the_best_checkpoint_leaves_room_for_the_next_one(tmp_path, weights, mon
     assert peer.train((50_000,), (100_000,))[-1].swarm_tokens == 100_000
     assert peer.entry.store.best.exists() == (copies == 2)
     assert sum(isinstance(event, Warning) for event in peer.events) == (copies < 2)
+
+
+@pytest.mark.parametrize(("has_memory", "may_compile"), [(True, False), (True, True), (False, False)])
+def test_outer_steps_are_repeated_outside_the_training_thread(tmp_path, weights, monkeypatch, has_memory, may_compile):
+    monkeypatch.setattr("torch.get_num_threads", lambda: 0)
+    mode = {"retention": FILE_RETENTION, "takes_turns": True, "validates_concurrently": has_memory}
+    peer = peer_with(tmp_path, weights, **mode)
+    subset = Subset(Evaluator(peer).held_out.for_scorecard.losses, [])
+    wanted = Measurement(Evaluator(peer).held_out.dataset)
+    Evaluator(peer).measure(weights.states, wanted, subset, math.inf)
+
+    blocks_read_by = set()
+    blocks_computed_by = set()
+    loaded = LayerwiseModel._loaded
+
+    def noting_reads(model, block):
+        if any(parameter in model._unread for parameter in block.parameters()):
+            blocks_read_by.add(threading.current_thread().name)
+        else:
+            blocks_computed_by.add(threading.current_thread().name)
+        return loaded(model, block)
+
+    monkeypatch.setattr(LayerwiseModel, "_loaded", noting_reads)
+    store = StateStore(FILE_RETENTION)
+    states = [one.with_vectors(store.next_vectors(one, lambda window, *_: window)) for one in weights.states]
+    peer.trainer = TrainingMeter()
+    peer.trainer.may_compile = may_compile
+    peer.phase = PeerPhase.ACTIVE
+    peer.boundary = Boundary()
+    peer.boundary.begin_training()
+    found = Measurement(wanted.dataset)
+    with ThreadPoolExecutor(1, "validation") as pool:
+        measured = pool.submit(Evaluator(peer).measure, states, found, subset, math.inf)
+        while not measured.done():
+            peer.boundary.run_pending(wait_s=0.01)
+    assert measured.result() == subset and found.log_probs == wanted.log_probs
+    training = threading.current_thread().name
+    assert blocks_read_by == {"validation_0" if has_memory else training}
+    assert blocks_computed_by == {"validation_0" if has_memory and not may_compile else training}

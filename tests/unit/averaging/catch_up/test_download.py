@@ -117,7 +117,7 @@ def donor_on_disk(folder, states, now=(0.0,), **options) -> Donor:
 
 def same_bits(one: GlobalState, other: GlobalState) -> bool:
     tensors = zip((one.weights, *one.buffers), (other.weights, *other.buffers), strict=True)
-    return one.digest == other.digest and all(a.numpy().tobytes() == b.numpy().tobytes() for a, b in tensors)
+    return one.digest == other.digest and all(a[:].numpy().tobytes() == b[:].numpy().tobytes() for a, b in tensors)
 
 
 def dying_after(chunks: int) -> Fault:

@@ -2,22 +2,7 @@ from collections import Counter
 
 import pytest
 
-from swarm.averaging.state.turns import MAX_PASSES, TURN_S, FragmentTurns, SlowUploads
-
-
-def test_the_fragment_that_has_waited_longest_is_first_until_its_turn_has_passed():
-    turns = FragmentTurns()
-    turns.on_commit(0, began_at=5.0)
-    turns.on_commit(1, began_at=2.0)
-    assert turns.first([0, 1], 10.0) == turns.first([0, 1], 10.0 + TURN_S) == 1
-    assert turns.first([0, 1], 11.0 + TURN_S) == 0
-
-
-def test_a_failed_round_is_repeated_without_a_rest():
-    turns = FragmentTurns()
-    turns.on_round(0, 7, transfer_s=10.0, now=0.0)
-    assert turns.is_resting(1, 7, 5.0) and turns.is_resting(0, 8, 5.0)
-    assert not turns.is_resting(0, 7, 5.0)
+from swarm.averaging.state.turns import MAX_PASSES, SlowUploads
 
 
 def test_a_slow_member_serves_all_fragments_even_if_its_rest_takes_one_cycle():

@@ -87,6 +87,26 @@ def test_state_stays_in_memory_rather_than_leave_room_for_stages_that_are_not_th
     assert plan.planner.memory_mode.retention.cached_share > 1, "a state in files is at least cached as a whole"
 
 
+def test_free_memory_is_not_filled_with_rounds_and_history_of_large_fragments():
+    shape = {"hidden_size": 1024, "intermediate_size": 4096, "num_hidden_layers": 16, "vocab_size": 32_000}
+    model = ModelConfig(LLAMA | shape | {"num_attention_heads": 16, "num_key_value_heads": 4})
+    run = RunConfig(
+        "test", model, DataConfig(stdlib=True), format=8, fragments=8, train=TrainConfig(sequence_length=32)
+    )
+    planner = planner_of(run, on_gpu=False, main_bytes=0, gpu_bytes=0)
+    (plan,) = fewest_machines(planner, MachineMemory("home", 1000 * GB, 0)).holding_plans
+    keep = plan.planner.memory_mode.retention
+    assert keep.keeps_previous and 2 <= keep.max_rounds < 8
+
+
+@pytest.mark.slow
+def test_each_further_gigabyte_of_gpt_j_buys_what_rounds_gain_most_from():
+    modes = [plans_for("GPT-J", 24, main_gb, is_long=True)[0].planner.memory_mode for main_gb in (28, 30, 44)]
+    assert all(mode.validates_concurrently and mode.retention.has_shift_buffers for mode in modes)
+    assert [mode.retention.replays for mode in modes] == [2, 1, 1]
+    assert modes[-1].retention.cached_share < 0.15, "two fragments"
+
+
 def test_a_cpu_keeps_the_buffers_of_its_rounds_rather_than_fp32_weights():
     train = TrainConfig(sequence_length=64, batch_sequences=1)
     model = ModelConfig(SHAPES["SmolLM2-1.7B"])

@@ -77,7 +77,7 @@ def test_only_what_is_new_is_written(tmp_path: Path) -> None:
 def times_of_checkpoints(folder: Path, monkeypatch: pytest.MonkeyPatch, num_bytes: int, days: int) -> list[float]:
     """When a peer that commits all the time writes checkpoints of that size."""
     peer, times = Peer(folder), list[float]()
-    monkeypatch.setattr(checkpoint, "write_checkpoint", lambda *_, **__: times.append(peer.now))
+    monkeypatch.setattr(checkpoint, "write_checkpoint", lambda *_, **__: times.append(peer.now) or folder)
     monkeypatch.setattr(autosave, "checkpoint_bytes", lambda path: num_bytes)
     monkeypatch.setattr(autosave, "thin_out", lambda folder: None)
     for peer.now in range(0, days * DAY_S, 20):
@@ -193,7 +193,7 @@ def test_a_full_disk_is_a_warning_and_tried_again(tmp_path: Path, monkeypatch: p
 @pytest.mark.parametrize(("fragments", "tokens", "is_due"), [(2, 49, False), (2, 50, True), (1, 500, False)])
 def test_a_stage_saves_after_a_twentieth_of_the_run(fragments: int, tokens: int, is_due: bool) -> None:
     averager: Any = SimpleNamespace(
-        states=lambda: [SimpleNamespace(tokens=tokens)],
+        states=lambda: [SimpleNamespace(tokens=tokens, num_replayed_steps=0)],
         total_tokens=lambda: 1000,
         common_versions=CommonVersions(),
         context=SimpleNamespace(run=SimpleNamespace(fragments=fragments)),

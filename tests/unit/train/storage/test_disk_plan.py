@@ -3,8 +3,8 @@
 import pytest
 
 from swarm.averaging.state.layout import FragmentLayout
+from swarm.averaging.state.opening import LINE_SHARE
 from swarm.averaging.state.shares import uploaded_fragments
-from swarm.averaging.state.turns import LINE_SHARE
 from swarm.averaging.traffic import DAY_S
 from swarm.host.hardware.averaging_memory import averaging_rows
 from swarm.host.hardware.memory import StageSize, Workload

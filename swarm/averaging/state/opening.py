@@ -1,0 +1,139 @@
+"""Which round opens next, and whether this peer opens it now.
+
+The fragments of a peer share its uplink and its memory. Rounds that travel together all arrive late, and leave nothing
+to downloads or to the household. So rounds that are due wait in one `RoundQueue`. Members see the same rounds and
+rates, and thus agree on its order without messages. For the round at its head, scheduler.py describes what this peer
+sees, `decide` is a pure function of that, and the scheduler acts on the decision.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections.abc import Collection
+from dataclasses import dataclass
+
+LINE_SHARE = 0.5
+"""The share of the time for which rounds may use the busiest uplink"""
+FEWEST_RESTED_ROUNDS = 200
+"""A run with fewer rounds needs every one that its uplinks can carry, so none waits beyond that share of the run"""
+HEAD_S = 30.0
+"""A fragment whose rounds fail for this long goes to the end of the queue"""
+MIN_PATIENCE_S = 3.0
+FOLLOW_ROLLBACK_S = 15.0
+"""How long a peer tries to follow a history that may have the owner's rollback before it opens that round itself"""
+
+
+class Decision(enum.Enum):
+    """The reasons to wait in the order in which they are tried."""
+
+    NOT_REACHABLE = "some holders cannot connect to this peer"
+    AWAITS_INVITATION = "this peer has just arrived, and does not know the others' queue"
+    FOLLOWS_ROLLBACK = "another history may have the owner's rollback"
+    OTHERS_FIRST = "peers before this one may still open the round"
+    HAS_FAILED = "its last proposal has just failed"
+    OPEN = "this peer opens the round"
+
+
+@dataclass(frozen=True)
+class View:
+    """What a peer sees of a round that is due, and for which the queue has room."""
+
+    due_s: float
+    """For how long that has been so"""
+    place: int | None
+    """Of this peer in the order of openers. None if it is not among them"""
+    is_queued: bool = False
+    """Whether other fragments wait for this round"""
+    crowd_factor: float = 1.0
+    usual_round_s: float = 1.0
+    is_own_line_busy: bool = False
+    awaits_invitation: bool = False
+    may_follow_rollback: bool = False
+    has_just_failed: bool = False
+
+
+def decide(view: View) -> Decision:
+    if view.place is None:
+        return Decision.NOT_REACHABLE
+    if view.awaits_invitation:
+        return Decision.AWAITS_INVITATION
+    if view.may_follow_rollback and view.due_s < FOLLOW_ROLLBACK_S:
+        return Decision.FOLLOWS_ROLLBACK
+    patience_s = MIN_PATIENCE_S * view.crowd_factor
+    if not view.is_queued:
+        patience_s = max(patience_s, 3 * view.usual_round_s)
+    wait_s = view.place * patience_s
+    if view.is_own_line_busy:  # the others skip this peer
+        wait_s += MIN_PATIENCE_S
+    if view.due_s < wait_s:
+        return Decision.OTHERS_FIRST
+    return Decision.HAS_FAILED if view.has_just_failed else Decision.OPEN
+
+
+class RoundQueue:
+    """The fragment that has waited longest goes next, once the uplinks are free. Times are on the caller's clock."""
+
+    def __init__(self) -> None:
+        self._queued_at: dict[int, float] = {}
+        self._head: int | None = None
+        self._head_since = 0.0
+        self._overtaken: set[int] = set()
+        """Fragments that lost their place to a member who does not hold them, or who has another order"""
+        self._versions: dict[int, int] = {}
+        self._transfer_s = 0.0
+        self._sending_until: dict[int, float] = {}
+        self._sent_at = -math.inf
+        self._rested_at = -math.inf
+
+    @property
+    def is_line_limited(self) -> bool:
+        """Whether the bytes of the newest round took a noticeable time."""
+        return self._transfer_s > 0
+
+    def on_round(self, fragment: int, version: int, *, transfer_s: float, now: float) -> None:
+        """Record that this peer is in a round. Further calls for the same version delay nothing further."""
+        self._transfer_s = transfer_s
+        if self._versions.get(fragment) == version:
+            return
+        self._versions[fragment] = version
+        slot_s = transfer_s / LINE_SHARE
+        self._sent_at = now + transfer_s
+        self._sending_until[fragment] = now + slot_s
+        self._head_since = now + slot_s
+        queued_at = self._queued_at.get(fragment, -math.inf)
+        self._overtaken |= {other for other, at in self._queued_at.items() if at < queued_at}
+        # Idle time counts for one round of each fragment, so that rounds make up for a slow member's upload.
+        # A slot that another member has cut short is over, or this peer would never get to open a round again.
+        earliest = now - len(self._versions) * slot_s
+        self._rested_at = min(max(self._rested_at, earliest), now) + slot_s
+
+    def on_commit(self, fragment: int, *, began_at: float) -> None:
+        # Members join simultaneous rounds in different orders, so these get one time, and then follow their index.
+        close = (at for at in self._queued_at.values() if abs(at - began_at) < self._transfer_s / 2)
+        self._queued_at[fragment] = next(close, began_at)
+        self._overtaken.discard(fragment)
+        self._sending_until.pop(fragment, None)
+        if fragment == self._head:
+            self._head = None
+
+    def free_at(self, fragment: int, version: int, *, spares_line: bool) -> float:
+        """When the uplinks are free for the round to this version. If it `spares_line`, rounds keep to `LINE_SHARE`.
+
+        Otherwise it only waits for the bytes of other rounds. Estimates would let those pile up, so that lasts until
+        their commits, unless it takes far longer, as with a slow member."""
+        if self._versions.get(fragment) == version:  # a failed round is repeated at once
+            return -math.inf
+        if not spares_line:
+            return max(self._sending_until.values(), default=-math.inf)
+        return self._sent_at if fragment in self._overtaken else max(self._sent_at, self._rested_at)
+
+    def head(self, ready: Collection[int], now: float) -> int | None:
+        """The next of the fragments that could open a round now."""
+        if self._head is not None and self._head in ready and now - self._head_since > HEAD_S:
+            self._queued_at[self._head] = now
+        head = min(ready, key=lambda index: (self._queued_at.get(index, -math.inf), index), default=None)
+        if head is not None and head != self._head:
+            self._head = head
+            self._head_since = now
+        return head

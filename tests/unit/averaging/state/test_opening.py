@@ -1,0 +1,66 @@
+import math
+from dataclasses import replace
+
+import pytest
+
+from swarm.averaging.state.opening import FOLLOW_ROLLBACK_S, HEAD_S, Decision, RoundQueue, View, decide
+
+FIRST = View(due_s=0.0, place=0)
+
+
+@pytest.mark.parametrize(
+    ("changes", "decision"),
+    [
+        ({}, Decision.OPEN),
+        ({"place": None, "due_s": 1e6}, Decision.NOT_REACHABLE),
+        ({"awaits_invitation": True, "due_s": 1e6}, Decision.AWAITS_INVITATION),
+        ({"may_follow_rollback": True}, Decision.FOLLOWS_ROLLBACK),
+        ({"may_follow_rollback": True, "due_s": FOLLOW_ROLLBACK_S}, Decision.OPEN),
+        ({"has_just_failed": True}, Decision.HAS_FAILED),
+    ],
+)
+def test_the_first_opener_waits_only_for_a_reason(changes, decision):
+    assert decide(replace(FIRST, **changes)) is decision
+
+
+@pytest.mark.parametrize(
+    ("changes", "wait_s"),
+    [
+        ({"place": 2}, 6.0),
+        ({"place": 2, "crowd_factor": 4.0}, 24.0),
+        ({"place": 1, "usual_round_s": 60.0}, 180.0),
+        ({"place": 1, "usual_round_s": 60.0, "is_queued": True}, 3.0),
+        ({"is_own_line_busy": True}, 3.0),
+    ],
+)
+def test_a_later_opener_waits_for_those_before_it(changes, wait_s):
+    assert decide(replace(FIRST, due_s=wait_s - 0.1, **changes)) is Decision.OTHERS_FIRST
+    assert decide(replace(FIRST, due_s=wait_s, **changes)) is Decision.OPEN
+
+
+def test_the_fragment_that_has_waited_longest_is_the_head_until_it_has_failed_for_too_long():
+    queue = RoundQueue()
+    queue.on_commit(0, began_at=5.0)
+    queue.on_commit(1, began_at=2.0)
+    assert queue.head([0, 1], 10.0) == queue.head([0, 1], 10.0 + HEAD_S) == 1
+    assert queue.head([0, 1], 11.0 + HEAD_S) == 0
+
+
+@pytest.mark.parametrize("spares_line", [False, True])
+def test_only_a_failed_round_is_repeated_at_once(spares_line):
+    queue = RoundQueue()
+    queue.on_round(0, 7, transfer_s=10.0, now=0.0)
+    assert queue.free_at(1, 7, spares_line=spares_line) >= 10
+    assert queue.free_at(0, 8, spares_line=spares_line) >= 10
+    assert queue.free_at(0, 7, spares_line=spares_line) == -math.inf
+
+
+def test_rounds_that_spare_the_line_use_half_of_its_time():
+    queue = RoundQueue()
+    now = 0.0
+    for number in range(100):
+        queue.on_round(number % 2, number // 2, transfer_s=10.0, now=now)
+        queue.on_commit(number % 2, began_at=now)
+        assert queue.free_at(0, 1000, spares_line=False) < now
+        now = queue.free_at(0, 1000, spares_line=True)
+    assert now == pytest.approx(2000, rel=0.05)

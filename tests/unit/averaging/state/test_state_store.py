@@ -1,0 +1,44 @@
+import asyncio
+
+import pytest
+import torch
+
+from swarm.averaging.state.global_state import initial_state, stored_state
+from swarm.averaging.state.saved_states import SavedStates
+from swarm.averaging.state.state_store import LARGEST_LOADED_VALUES, StateStore
+from swarm.averaging.state.vectors import LazyVector
+from swarm.host.hardware.retention import FILE_RETENTION, FULL_RETENTION
+
+
+class OneFile(SavedStates):
+    def __init__(self):
+        self.values = torch.arange(1024.0)
+        self.state = stored_state(0, [LazyVector(1024, lambda start, end: self.values[start:end].clone())])
+        self.digest = self.state.digest
+
+    def open(self, like, digest):
+        return self.state if digest == self.digest else None
+
+
+@pytest.mark.parametrize("retention", [FULL_RETENTION, FILE_RETENTION])
+def test_a_saved_state_opens_in_the_form_that_the_peer_holds(retention):
+    saved = OneFile()
+    store = StateStore(retention, saved=saved)
+    state = asyncio.run(store.open(saved.state, saved.digest))
+    assert state.digest == initial_state(0, saved.values, 0).digest
+    assert state.weights[:].equal(saved.values)
+    assert isinstance(state.weights, torch.Tensor) != retention.in_files
+    assert asyncio.run(store.open(saved.state, "other")) is None
+
+
+def test_a_file_that_changes_after_its_verification_is_not_loaded():
+    saved = OneFile()
+    stored_state(0, [torch.zeros(256)]).weights[:]  # so that this thread does not remember the verified window
+    saved.values[7] = 1e30
+    assert asyncio.run(StateStore(saved=saved).open(saved.state, saved.digest)) is None
+
+
+def test_only_a_large_model_is_exported_by_range():
+    half = LARGEST_LOADED_VALUES // 2
+    assert not StateStore.for_reading({0: half, 1: half}).reads_by_range
+    assert StateStore.for_reading({0: half, 1: half + 1}).reads_by_range
