@@ -48,13 +48,16 @@ def turn_modes(
     for bits in (32, 8, NO_MOMENTS) if config.optimizer_bits == "auto" else (int(config.optimizer_bits),):
         if problem(device, halved=formats[0].uses_bf16, bits=bits):
             continue
-        # Weights lose their last 8 bits before rounds lose their buffers, which would wear the disk.
-        stored = [
-            replace(mode, optimizer_bits=bits, retention=level.retention)
-            for level in with_each_retention(fastest, run, round_bytes=round_bytes)
-            for mode in (formats[::-1] if level.retention == FILE_RETENTION else formats)
+        usable = [
+            mode
+            for mode in formats
             if not fault_of(device, optimizer_feature(splits_weights=mode.splits_weights, bits=bits))
         ]
+        stored = []
+        for least in with_each_retention(fastest, run, round_bytes=round_bytes):
+            # Weights lose their last 8 bits before rounds lose all their buffers, which would wear the disk.
+            preferred = usable[1:] if least.retention == FILE_RETENTION else []
+            stored += [replace(mode, optimizer_bits=bits, retention=least.retention) for mode in [*preferred, *usable]]
         for kept, rows, offloads, size in itertools.product(stored, _step_sizes(run, width), offloading, sizes):
             at_once = size if size < run.train.batch_sequences else 0
             yield replace(kept, step_sequences=rows, offloads_inputs=offloads, forward_sequences=at_once)

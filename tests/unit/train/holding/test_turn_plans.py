@@ -9,6 +9,7 @@ from swarm.config import AveragingConfig, DataConfig, LoraConfig, ModelConfig, P
 from swarm.forecast.needs import MachineMemory, fewest_machines
 from swarm.host.hardware.retention import FILE_RETENTION
 from swarm.train.holding.memory_planner import planner_of
+from swarm.train.holding.mode_selector import MemoryModeSelector
 from swarm.train.holding.planner import plan_holding
 from swarm.train.holding.speed_forecast import MachineSpeed
 from swarm.train.optim.long_run_defaults import with_long_run_defaults
@@ -115,6 +116,8 @@ def test_a_cpu_keeps_the_buffers_of_its_rounds_rather_than_fp32_weights():
     (plan,) = fewest_machines(planner, MachineMemory("home", 10 * GB, 0)).holding_plans
     mode = plan.planner.memory_mode
     assert mode.widens_weights and mode.retention.kept_bytes_per_value > FILE_RETENTION.kept_bytes_per_value
+    smallest = MemoryModeSelector(planner, PeerConfig(), device=torch.device("cpu")).best((0, 24), "")
+    assert smallest.planner.memory_mode.widens_weights and not smallest.memory_plan.fits
 
 
 @pytest.mark.slow
