@@ -46,21 +46,24 @@ def sha256_of(blob: Blob) -> str:
 
 def open_blob(path: Path) -> LazyBytes:
     """The content of a file, which stays readable if the file is deleted. Raises OSError."""
-    return _from_descriptor(open_deletable(path))
+    descriptor = open_deletable(path)
+    return _from_descriptor(descriptor, os.fstat(descriptor).st_size)
 
 
 def temporary_blob(folder: Path, size: int, parts: Iterable[tuple[int, memoryview]]) -> LazyBytes:
     """Write (offset, data) pairs to a file of zeros that not even a kill leaves behind. Raises OSError."""
     with tempfile.TemporaryFile(dir=folder, prefix=".", suffix=".tmp") as file:
+        if size:  # On a Windows drive under WSL2, a deleted file can be neither truncated nor asked for its size.
+            file.seek(size - 1)
+            file.write(bytes(1))
         for offset, data in parts:
             file.seek(offset)
             ALL_WRITES.record(file.write(data))
-        file.truncate(size)
         file.flush()
-        return _from_descriptor(os.dup(file.fileno()))
+        return _from_descriptor(os.dup(file.fileno()), size)
 
 
-def _from_descriptor(descriptor: int) -> LazyBytes:
-    blob = LazyBytes(os.fstat(descriptor).st_size, lambda size, offset: read_at(descriptor, size, offset))
+def _from_descriptor(descriptor: int, num_bytes: int) -> LazyBytes:
+    blob = LazyBytes(num_bytes, lambda size, offset: read_at(descriptor, size, offset))
     weakref.finalize(blob, os.close, descriptor)
     return blob

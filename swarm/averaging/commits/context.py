@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import logging
 import math
 import random
@@ -46,6 +47,8 @@ INLINE_VALUES = 100_000
 MAX_LOADED_BODIES = 12
 """Parts that are read into memory at the same time to be sent, each for another peer"""
 DISK_WARNING_S = 600.0
+FULL_DISK_ADVICE = "Free some disk space, or check the disk; its checkpoints are kept"
+DAMAGE_ADVICE = "Check the disk. If no other peer has the weights, restart this one to return to an intact checkpoint"
 
 
 class DiskUnusable(PeerRefused):
@@ -193,7 +196,8 @@ class Context:
             if (now := asyncio.get_running_loop().time()) >= self._disk_warning_at + DISK_WARNING_S:
                 self._disk_warning_at = now
                 text = f"this peer cannot take part in rounds, because it keeps the global weights on disk: {why}"
-                self.emit(Warning(f"{text}. Free some disk space, or check the disk; its checkpoints are kept"))
+                advice = DAMAGE_ADVICE if error.errno == errno.EIO else FULL_DISK_ADVICE
+                self.emit(Warning(f"{text}. {advice}"))
             raise DiskUnusable("this peer cannot use its disk", why=why) from None
 
     def bytes_since_last_round(self) -> tuple[int, int]:

@@ -22,7 +22,7 @@ from swarm.averaging.state import vectors
 from swarm.averaging.state.contributor_history import ContributorHistory, canonical_history
 from swarm.averaging.state.control import NO_CONTROL, ControlState
 from swarm.averaging.state.credit import Credit
-from swarm.averaging.state.state_source import StateSource, StateVector
+from swarm.averaging.state.state_source import UNNAMED_FILE, StateSource, StateVector
 from swarm.averaging.state.vectors import Vector, bytes_of
 from swarm.errors import HomeError
 from swarm.host.blobs import temporary_blob
@@ -175,9 +175,9 @@ def initial_state_from_parts(
     return stored_state(fragment, [vectors.stored(blob, 0, numel), *[vectors.zeros(numel)] * num_buffers])
 
 
-def stored_state(fragment: int, stored: Sequence[Vector]) -> GlobalState:
-    """A state of version 0 that reads its weights and buffers from `stored`."""
-    weights, *buffers = StateSource.of(stored).vectors(stored[0].numel(), len(stored))
+def stored_state(fragment: int, stored: Sequence[Vector], name: str = UNNAMED_FILE) -> GlobalState:
+    """A state of version 0 that reads its weights and buffers from `stored`. Errors use the `name` of their file."""
+    weights, *buffers = StateSource.of(stored, name).vectors(stored[0].numel(), len(stored))
     return GlobalState(fragment, 0, 0, weights, tuple(buffers))
 
 

@@ -3,6 +3,9 @@
 Writing a large state after each round would wear out a disk. So only the encoded result of a round is written, and each
 read repeats the outer steps for its range. They are elementwise, so this always gives the same bits (I1). The next
 checkpoint stores the outcome, and its file replaces the steps (`rebase`).
+
+A version notes a checksum of each window when it is first read, which is for its digest. Each later read of a file is
+compared with that, also of the checkpoint that is written later. So damage on disk raises OSError, and gets no digest.
 """
 
 from __future__ import annotations
@@ -28,25 +31,21 @@ Step = Callable[[Window, int, int], Window]
 """Computes the range [start, end) of the next version from that of the previous one"""
 
 FEWEST_CACHED_STEPS = 2
+UNNAMED_FILE = "a file of the global weights"
 
 _last_read = threading.local()
 """A thread usually reads the same range of several vectors, or of consecutive versions"""
 
 
+_UNKNOWN = -1
+
+
+@dataclass(eq=False)
 class _Base:
-    """Stored vectors. It notices if a window has changed since it was first read, as on a failing disk."""
-
-    def __init__(self, stored: Sequence[Vector]) -> None:
-        self.has_changed = False
-        self._stored = stored
-        self._checksums: dict[int, list[int]] = {}
-
-    def read(self, start: int, end: int) -> Window:
-        window = tuple(vector[start:end] for vector in self._stored)
-        found = [checksum(values) for values in window]
-        if self._checksums.setdefault(start, found) != found:
-            self.has_changed = True
-        return window
+    stored: Sequence[Vector]
+    name: str
+    """Of the file, for the user"""
+    has_changed: bool = False
 
 
 class WindowCache:
@@ -86,23 +85,26 @@ class _Derived(NamedTuple):
 class StateSource:
     """Any thread may call any method."""
 
-    def __init__(self, origin: _Base | _Derived, cache: WindowCache | None = None) -> None:
+    def __init__(self, origin: _Base | _Derived, shape: tuple[int, ...], cache: WindowCache | None = None) -> None:
+        """`shape` has the numbers of windows and of vectors."""
         self._cache = cache
         self.saved: dict[str, tuple[Path, str]] = {}
         """By the digest of a state with these vectors, its newest file and the SHA-256 of that"""
         self._origin = origin
+        self._checksums = np.full(shape, _UNKNOWN, np.int64)
         self._key = object()  # stands for this source in `_last_read`, which must not keep its files alive
 
     @classmethod
-    def of(cls, stored: Sequence[Vector]) -> StateSource:
-        return cls(_Base(stored))
+    def of(cls, stored: Sequence[Vector], name: str = UNNAMED_FILE) -> StateSource:
+        num_windows = -(-stored[0].numel() // vectors.WINDOW_VALUES)
+        return cls(_Base(stored, name), (num_windows, len(stored)))
 
     def after(self, step: Step, cache: WindowCache | None) -> StateSource:
-        return StateSource(_Derived(self, step), cache)
+        return StateSource(_Derived(self, step), self._checksums.shape, cache)
 
-    def rebase(self, stored: Sequence[Vector]) -> None:
+    def rebase(self, stored: Sequence[Vector], name: str = UNNAMED_FILE) -> None:
         """Read from these vectors from now on, which must have the same values. Later versions do so too."""
-        self._origin = _Base(stored)
+        self._origin = _Base(stored, name)
 
     @property
     def num_steps(self) -> int:
@@ -134,7 +136,7 @@ class StateSource:
         while key != (source._key, start, end):
             origin = source._origin
             if isinstance(origin, _Base):
-                window = origin.read(start, end)
+                window = source._read_stored(origin, start, end)
                 break
             if self._cache and (cached := self._cache.get((source._key, start), end - start)):
                 window = cached
@@ -143,9 +145,22 @@ class StateSource:
             source = origin.parent
         for step in reversed(steps):
             window = step(window, start, end)
+        noted = self._checksums[start // vectors.WINDOW_VALUES]
+        if noted[-1] == _UNKNOWN:
+            noted[:] = [checksum(values) for values in window]
         if self._cache and len(steps) >= FEWEST_CACHED_STEPS:
             self._cache.put((self._key, start), window)
         _last_read.entry = (self._key, start, end), window
+        return window
+
+    def _read_stored(self, base: _Base, start: int, end: int) -> Window:
+        window = tuple(vector[start:end] for vector in base.stored)
+        found = [checksum(values) for values in window]
+        noted = self._checksums[start // vectors.WINDOW_VALUES]
+        if noted[-1] == _UNKNOWN:
+            noted[:] = found
+        elif noted.tolist() != found:
+            raise OSError(errno.EIO, f"{base.name} is damaged")
         return window
 
     def _root(self) -> tuple[_Base, int]:

@@ -6,7 +6,6 @@ range in either case. The store also has the buffers of rounds, since their limi
 
 from __future__ import annotations
 
-import errno
 import math
 from collections.abc import Mapping, Sequence
 
@@ -104,8 +103,6 @@ class StateStore:
         if self.reads_by_range or state.source is None:
             return state
         loaded = state.with_vectors(_compute(state, lambda window, start, end: window))
-        if state.source.has_changed:
-            raise OSError(errno.EIO, "a file has changed since it was verified")
         vars(loaded)["chunk_hashes"] = state.chunk_hashes
         return loaded
 

@@ -5,6 +5,7 @@ The text, spare copies and exports are not counted: each has its own limit or ch
 
 from __future__ import annotations
 
+import contextlib
 import shutil
 from collections import Counter
 from dataclasses import dataclass, replace
@@ -18,6 +19,7 @@ from swarm.averaging.state.layout import fragment_layout
 from swarm.averaging.traffic import USUAL_PEERS
 from swarm.config import RunConfig
 from swarm.errors import DiskFull
+from swarm.host.hardware import sensors
 from swarm.host.hardware.disk_use import existing_folder, folder_bytes
 from swarm.host.hardware.write_budget import BEST_BYTES, DAILY_BYTES
 from swarm.model.architecture import architecture, checkpoint_config, is_folder
@@ -29,6 +31,8 @@ from swarm.train.storage.disk_plan import plan_disk
 from swarm.train.storage.validation_record import MILESTONES
 from swarm.units import format_bytes
 
+WSL_DRIVE = Path("/mnt/c")
+"""Where Windows keeps the virtual disk of WSL2, unless the user has moved it"""
 COLLECTED_COPIES = 3
 """A peer that only collects a run has its spare copies, a checkpoint and the next one"""
 
@@ -128,5 +132,10 @@ def disk_shortage(needs: DiskNeeds, home: Path, *, stored_bytes: int = 0) -> Dis
 
 
 def free_disk_bytes(path: Path) -> int:
-    """`path` need not exist yet."""
-    return shutil.disk_usage(existing_folder(path)).free
+    """`path` need not exist yet. The virtual disk of WSL2 claims 1 TB, but grows on a drive of Windows."""
+    folder = existing_folder(path)
+    free_bytes = shutil.disk_usage(folder).free
+    if sensors.is_wsl() and not folder.resolve().is_relative_to(WSL_DRIVE.parent):
+        with contextlib.suppress(OSError):  # the drives are not mounted
+            return min(free_bytes, shutil.disk_usage(WSL_DRIVE).free)
+    return free_bytes

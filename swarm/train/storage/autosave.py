@@ -117,7 +117,8 @@ class Autosave:
                     _require_room(folder, states)
                 saved = Checkpoint(states, position(), averager.commits(states))
                 path = checkpoint.write_checkpoint(folder, saved, num_fragments=num_fragments, keep=None)
-                _rebase(states, path)
+                for state in states:
+                    state_file.rebase(state, path / state_name(state.fragment))
                 _make_room(folder, reserved_bytes)
                 self._written, num_bytes = newest, checkpoint_bytes(path)
                 self.versions = {state.fragment: state.version for state in states}
@@ -136,22 +137,17 @@ class Autosave:
             return None if self._written == newest else problem
 
 
-def _rebase(states: Sequence[GlobalState], path: Path) -> None:
-    """Let the states read from their new checkpoint. Raises HomeError if it was made from damaged files."""
-    for state in states:
-        if state_file.is_damaged_copy(state, path / state_name(state.fragment)):
-            remove_folder(path)  # or it would displace the intact ones
-            raise HomeError(f"the files of fragment {state.fragment} are damaged", do="check the disk")
-    for state in states:
-        state_file.rebase(state, path / state_name(state.fragment))
-
-
 def _make_room(folder: Path, num_bytes: float) -> bool:
-    """Delete checkpoints, but never the newest, until that many bytes are free. Returns whether they are."""
+    """Delete checkpoints, but never the newest, until that many bytes are free. Returns whether they are.
+
+    btrfs and ZFS report freed space only seconds later, so the deleted bytes are counted too."""
+    free_bytes = state_file.free_bytes(folder.parent)
     for path in checkpoint.all_checkpoints(folder)[:-1]:
-        if state_file.free_bytes(folder) < num_bytes:
-            remove_folder(path)
-    return state_file.free_bytes(folder.parent) >= num_bytes
+        if free_bytes >= num_bytes:
+            break
+        free_bytes += sum(file.st_size for file in map(Path.stat, path.iterdir()) if file.st_nlink == 1)
+        remove_folder(path)
+    return free_bytes >= num_bytes
 
 
 def _require_room(folder: Path, states: Sequence[GlobalState]) -> None:

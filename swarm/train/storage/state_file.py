@@ -87,21 +87,10 @@ def note_file(state: GlobalState, path: Path, file_hash: str) -> None:
         state.source.saved[state.digest] = path, file_hash
 
 
-def is_damaged_copy(state: GlobalState, path: Path) -> bool:
-    """Whether the file to which a state was just written was made from damaged ones. Raises OSError."""
-    if state.source is None or not state.source.has_changed:
-        return False
-    try:
-        StoredState.read(path).check_digest()
-    except ValueError:
-        return True
-    return False
-
-
 def rebase(state: GlobalState, path: Path) -> None:
     """Let a state that reads from files read from this one, which has all of it. Raises one of `UNREADABLE`."""
     if state.source is not None:
-        state.source.rebase(open_vectors(path))
+        state.source.rebase(open_vectors(path), str(path))
 
 
 def _content(state: GlobalState) -> tuple[dict[str, Vector], dict[str, str]]:
@@ -194,7 +183,7 @@ def read_state(
         names = ["weights", *(f"buffer-{i}" for i in range(num_buffers))]
         if all(one.get_dtype() == "F32" and one.get_shape() == [numel] for one in map(file.get_slice, names)):
             if by_range:
-                weights, *buffers = stored_state(fragment, open_vectors(path)[: len(names)]).vectors
+                weights, *buffers = stored_state(fragment, open_vectors(path)[: len(names)], str(path)).vectors
             else:
                 weights, *buffers = map(file.get_tensor, names)
             said = file.metadata() or {}

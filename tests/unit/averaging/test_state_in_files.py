@@ -2,15 +2,19 @@
 
 import asyncio
 import errno
+import struct
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 import torch
 
 from swarm.averaging.commits.result_log import ResultLog
 from swarm.averaging.state import vectors
+from swarm.averaging.state.global_state import initial_state, initial_state_from_parts
 from swarm.averaging.state.state_store import StateStore
 from swarm.host.hardware.retention import BUFFERED_FILE_RETENTION, FILE_RETENTION, FULL_RETENTION, MINIMAL_RETENTION
+from swarm.host.store.states import StoredState
 from swarm.testing.faults.peer import Peer
 from swarm.testing.faults.scenario import LAYOUTS, outcome_of
 from swarm.testing.faults.schedule import draw
@@ -203,6 +207,45 @@ def test_a_damaged_file_is_noticed_and_the_state_downloaded(tmp_path, no_autosav
         assert any("changed on disk" in text for text in warnings_of(peer))
 
     play_live(scenario, **PLAIN)
+
+
+@pytest.mark.parametrize("rounds_before", [0, 1])
+@pytest.mark.parametrize("damage", [struct.pack("<f", 1e30), b"\1"], ids=["huge", "tiny"])
+def test_damage_at_a_lone_peer_gets_no_valid_hash(tmp_path, no_autosave, rounds_before, damage):
+    async def scenario(swarm):
+        peer = swarm.add(keep=FILE_RETENTION)
+        await reach(peer, 1)
+        save(peer, tmp_path)
+        intact = state_of(peer).digest
+        await reach(peer, 2)
+        save(peer, tmp_path)
+        await reach(peer, 2 + rounds_before)
+        path = max(tmp_path.glob("*/*.safetensors"))
+        with path.open("r+b") as file:
+            file.seek(StoredState.read(path).spans[0].start + 4 * 600)
+            file.write(damage)
+        await asyncio.sleep(30)
+        assert state_of(peer).version == 2 + rounds_before
+        assert [text for text in warnings_of(peer) if f"{path} is damaged" in text and "restart" in text]
+        assert "damaged" in save(peer, tmp_path) and load(tmp_path).digest == intact
+
+    play_live(scenario, **PLAIN)
+
+
+def test_space_that_is_freed_late_costs_no_second_checkpoint(tmp_path, monkeypatch):
+    state = initial_state(0, torch.ones(2**12), 1)
+    for _ in range(3):
+        checkpoint.write_checkpoint(tmp_path, checkpoint.Checkpoint([state]), num_fragments=1, keep=None)
+    monkeypatch.setattr(state_file, "free_bytes", lambda folder: state.num_bytes // 2)
+    autosave._require_room(tmp_path, [state])
+    assert len(checkpoint.all_checkpoints(tmp_path)) == 2
+
+
+def test_initial_weights_are_stored_on_a_drive_that_cannot_inspect_a_deleted_file(tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("os.fstat", mock.Mock(side_effect=FileNotFoundError))
+        state = initial_state_from_parts(0, 1024, [(768, torch.full((256,), -1.0))], 1, folder=tmp_path)
+    assert state.weights[:].tolist() == [0.0] * 768 + [-1.0] * 256
 
 
 def test_results_on_disk_are_served_as_they_were_received(no_autosave):

@@ -3,6 +3,7 @@
 import json
 import shutil
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 from huggingface_hub import constants
@@ -19,7 +20,14 @@ from swarm.inference.run_export import export_run
 from swarm.new_run import preview
 from swarm.participant.entry import disk_check
 from swarm.train.holding import held_model, memory_modes
-from swarm.train.holding.disk_needs import DiskNeeds, disk_needs, disk_shortage, without_cached
+from swarm.train.holding.disk_needs import (
+    WSL_DRIVE,
+    DiskNeeds,
+    disk_needs,
+    disk_shortage,
+    free_disk_bytes,
+    without_cached,
+)
 from swarm.train.holding.memory_planner import planner_of
 from tests.swarm.support import peers_in_process, write_run
 from tests.unit.inference.support import make_home, make_weights
@@ -129,3 +137,12 @@ def test_the_plan_of_gpt_jt_has_its_download(capsys):
     assert peer["disk_bytes"] > 4 * peer["download_bytes"] and peer["daily_written_bytes"] > peer["download_bytes"]
     assert peer["daily_written_bytes"] <= 300e9
     assert "of disk (24.2 GB downloaded), writes" in "\n".join(format_plan(result))
+
+
+@pytest.mark.parametrize(("is_wsl", "home", "free"), [(True, "/home", 60), (True, "/mnt", 950), (False, "/home", 950)])
+def test_under_wsl_the_drive_of_windows_limits_the_virtual_disk(monkeypatch, is_wsl, home, free):
+    usage = shutil.disk_usage(".")
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: usage._replace(free=60 if path == WSL_DRIVE else 950))
+    monkeypatch.setattr("swarm.host.hardware.sensors.is_wsl", lambda: is_wsl)
+    monkeypatch.setattr("swarm.train.holding.disk_needs.existing_folder", lambda path: path)
+    assert free_disk_bytes(Path(home, "d")) == free
