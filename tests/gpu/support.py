@@ -1,6 +1,7 @@
 """Tiny models and real peers on the stand-in GPU."""
 
 import threading
+from dataclasses import replace
 from unittest import mock
 
 import torch
@@ -12,6 +13,7 @@ from swarm.data.base.batch import Batch
 from swarm.evaluation.online.evaluator import Evaluator
 from swarm.evaluation.online.validator import Validator
 from swarm.events import Round, Validation, Warning
+from swarm.host.hardware.retention import FULL_RETENTION
 from swarm.model.lora import is_frozen_matrix_name
 from swarm.train.holding import device_check
 from swarm.train.holding.held_model import build_held_model
@@ -43,6 +45,7 @@ def tiny_run(*, lora=False, config=LLAMA, **train):
 def prepared(run, device, warn=lambda text: None):
     """(model, optimizer, mode) as a peer with enough memory has them."""
     mode = next(memory_modes(run, PeerConfig(), torch.device(device), round_bytes=0))
+    mode = replace(mode, retention=FULL_RETENTION)
     held = build_held_model(run)
     held.model.to(device)
     mode.prepare_model(held.model)

@@ -40,8 +40,15 @@ def test_peers_without_a_seat_say_so_do_not_train_and_take_over_a_free_seat(tmp_
             return [len(with_duty(duty)) for duty in ("training", "following", "applying")] == [2, 2, 1]
 
         wait_until(is_seated, timeout_s=WAIT_S, what="two trainers, two in the reserve and one applicant")
-        advance(1)
+        advance(2)  # until all openers have heard who has no seat
         idle, [last] = [*with_duty("following"), *with_duty("applying")], with_duty("applying")
+        averager = last.participant.averager
+
+        def is_applying_a_commit():
+            fragments = averager._fragments.values()
+            return any(averager._scheduler.is_in_round(one) or averager._follower.is_busy(one) for one in fragments)
+
+        wait_until(lambda: not is_applying_a_commit(), timeout_s=WAIT_S, what="the end of the applicant's last round")
         trained, tips = [peer.participant.trainer.tokens for peer in idle], last.tips()
         advance(3)
         assert [peer.participant.trainer.tokens for peer in idle] == trained and last.tips() == tips

@@ -16,6 +16,7 @@ import math
 import platform
 import tempfile
 from collections.abc import Callable, Collection
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -36,6 +37,7 @@ from swarm.host.hardware.device import (
 )
 from swarm.host.hardware.device_faults import COPY_STREAMS, avoid, fault_of, faults_of
 from swarm.host.hardware.device_timing import TIMED_FEATURES, product_seconds
+from swarm.host.hardware.retention import FULL_RETENTION
 from swarm.host.system import IS_WINDOWS
 from swarm.model.compute.autocast import fast_half_dtype, half_autocast, has_bf16_tensor_cores, set_fast_half_dtype
 from swarm.model.compute.comparison import HALF_TOLERANCE, mismatch, relative_error
@@ -189,7 +191,8 @@ def measure_precision(device: torch.device) -> dict[str, float]:
 
 
 def fastest_mode(run: RunConfig, device: torch.device, *, weights: str = "auto") -> MemoryMode:
-    return next(memory_modes(run, PeerConfig(weights=weights), device, round_bytes=0))
+    fastest = next(memory_modes(run, PeerConfig(weights=weights), device, round_bytes=0))
+    return replace(fastest, retention=FULL_RETENTION)  # or its description would mention rounds
 
 
 def training_step_on(run: RunConfig, device: torch.device, mode: MemoryMode) -> TrainingStep:
