@@ -106,6 +106,7 @@ def main() -> None:
     keep = LEVELS[sys.argv.pop(1)]
     steps = SleepingSteps(float(sys.argv.pop(1)))
     train = trainer.Trainer._train
+    load_held_out = ValidationSet.__init__
 
     def in_turns(selector: Any, part: tuple[int, int], why: str) -> Any:
         planner = next(one for one in selector._in_turns if one.memory_mode.splits_weights == keep.in_files)
@@ -116,12 +117,17 @@ def main() -> None:
             self._idle(0.2)
         train(self)
 
+    def with_one_row(held_out: Any, *arguments: Any, **options: Any) -> None:
+        """A validation reads all weights, however few its rows are. A GPU would compute many in no time."""
+        load_held_out(held_out, *arguments, **options)
+        held_out.for_validation = Subset([0], [])
+        held_out.for_scorecard = Subset([0], [])
+
     def sleep(updates: Any, step: Any, batch: Any, *, scale: float = 1.0) -> StepResult:
         return steps.train(updates._averager, step, batch.numel())
 
     with (
-        # A validation reads all weights, however few its rows are. A GPU would compute them in no time.
-        mock.patch.object(ValidationSet, "subset_of", return_value=Subset([0], [])),
+        mock.patch.object(ValidationSet, "__init__", with_one_row),
         mock.patch.object(MemoryModeSelector, "best", in_turns),
         mock.patch.object(write_budget.WriteBudget, "interval_s", return_value=write_budget.MAX_INTERVAL_S / SCALE),
         mock.patch.object(trainer, "lower_thread_priority", lambda: sys.setswitchinterval(trainer.SWITCH_S)),
