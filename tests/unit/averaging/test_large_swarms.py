@@ -11,6 +11,7 @@ import pytest
 
 from swarm.averaging.catch_up.replay import replay_commits
 from swarm.averaging.commits.messages import Commit
+from swarm.averaging.scheduler import TICK_S, _DueRound
 from swarm.averaging.state import policy
 from swarm.averaging.state.contributor_history import updated_history
 from swarm.averaging.state.layout import fragment_layout
@@ -68,6 +69,21 @@ def test_in_a_crowd_an_opener_that_fails_at_once_waits_for_its_turn_again(make_r
             scheduler._maybe_open(fragment, peers[0].alive(), asyncio.get_running_loop().time())
             await asyncio.sleep(0.2)
         assert failing.call_count == 2, "after 3.4 s each"
+
+    play(scenario())
+
+
+def test_with_memory_for_one_round_the_retries_of_different_fragments_drift_apart(make_run, monkeypatch) -> None:
+    async def scenario() -> None:
+        (peer,) = make_swarm(make_run(), count=1, values=4160)
+        scheduler, fragment = peer.averager._scheduler, peer.averager._fragments[0]
+        monkeypatch.setattr(type(scheduler), "_lacks_memory", True)
+        monkeypatch.setattr(fragment.rounds.opener, "open", AsyncMock(return_value=None))
+        delays = []
+        for fragment.index in 0, 1:
+            await scheduler._open(fragment, _DueRound([], [], 0), [peer.id])
+            delays.append(scheduler._schedule(fragment).retry_at - asyncio.get_running_loop().time())
+        assert delays[1] - delays[0] == pytest.approx(TICK_S)
 
     play(scenario())
 

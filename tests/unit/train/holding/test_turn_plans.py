@@ -7,8 +7,9 @@ import torch
 
 from swarm.config import AveragingConfig, DataConfig, LoraConfig, ModelConfig, PeerConfig, RunConfig, TrainConfig
 from swarm.forecast.needs import MachineMemory, fewest_machines
-from swarm.host.hardware.retention import FILE_RETENTION
+from swarm.host.hardware.retention import FILE_RETENTION, MINIMAL_RETENTION
 from swarm.train.holding.memory_planner import planner_of
+from swarm.train.holding.microbatches import LINE_IN_FLIGHT, STAGE_IN_FLIGHT
 from swarm.train.holding.mode_selector import MemoryModeSelector
 from swarm.train.holding.planner import plan_holding
 from swarm.train.holding.speed_forecast import MachineSpeed
@@ -106,6 +107,18 @@ def test_each_further_gigabyte_of_gpt_j_buys_what_rounds_gain_most_from():
     assert all(mode.validates_concurrently and mode.retention.has_shift_buffers for mode in modes)
     assert [mode.retention.replays for mode in modes] == [2, 1, 1]
     assert modes[-1].retention.cached_share < 0.15, "two fragments"
+
+
+def test_a_stage_spends_no_memory_on_rounds_that_its_microbatches_need():
+    model = ModelConfig(LLAMA | {"hidden_size": 512, "intermediate_size": 2048, "num_hidden_layers": 4})
+    train = TrainConfig(sequence_length=64, batch_sequences=8)
+    run = RunConfig("test", model, DataConfig(stdlib=True), format=8, fragments=4, train=train)
+    planner = planner_of(run, on_gpu=False, main_bytes=100 * GB, gpu_bytes=0)
+    ample = MemoryModeSelector(planner, PeerConfig(), device=CPU).best((0, 2), "").planner
+    frugal = ample.with_mode(retention=MINIMAL_RETENTION)
+    limit = frugal.memory_of(range(2), STAGE_IN_FLIGHT, overflow=LINE_IN_FLIGHT - STAGE_IN_FLIGHT).main_bytes
+    tight = MemoryModeSelector(replace(planner, main_bytes=limit), PeerConfig(), device=CPU).best((0, 2), "").planner
+    assert tight.fills_line(range(2), STAGE_IN_FLIGHT) and tight.concurrency((0, 2)) == STAGE_IN_FLIGHT
 
 
 def test_a_cpu_keeps_the_buffers_of_its_rounds_rather_than_fp32_weights():
