@@ -113,27 +113,37 @@ class LayerwiseModel(LocalModel):
     def _outputs(self, batches: Sequence[Batch], between: Callable[[], None]) -> Iterator[torch.Tensor]:
         """The model's output for each batch. A family that cannot be cut reads its blocks again for each."""
         values = [batch.tokens.to(self._absent.device) for batch in batches]
-
-        def advance(indices: Sequence[int], start: int, end: int) -> None:
-            for index in indices:
-                between()
-                inputs = attention_inputs(batches[index].segments, dtype=self._absent.dtype, device=self._absent.device)
-                inputs["skips_lm_head"] = self._lm_head_form is not None
-                with torch.no_grad():
-                    values[index] = self._stage(values[index], start=start, end=end, **inputs)
-
         num_blocks = len(self._blocks)
-        # Logits are large, so the block that ends in them computes one batch at a time.
-        together = num_blocks - (self._lm_head_form is None) if self._is_staged else 0
-        for start in range(together):
-            with self._loaded(self._blocks[start]):
-                self.call_modules(functools.partial(advance, range(len(batches)), start, start + 1))
-        with self._loaded(self._blocks[-1]) if self._is_staged and together < num_blocks else contextlib.nullcontext():
-            for index in range(len(batches)):
-                if together < num_blocks:
-                    advance([index], together, num_blocks)
-                yield values[index]
-                values[index] = self._absent
+        if not self._is_staged:
+            for batch in batches:
+                between()
+                yield self._forward(batch, values.pop(0), 0, num_blocks)
+            return
+
+        def pass_block(block: int) -> None:
+            for index, batch in enumerate(batches):
+                between()
+                values[index] = self._forward(batch, values[index], block, block + 1)
+
+        ends_in_logits = self._lm_head_form is None
+        for block in range(num_blocks - ends_in_logits):
+            with self._loaded(self._blocks[block]):
+                self.call_modules(functools.partial(pass_block, block))
+        if not ends_in_logits:
+            yield from (values.pop(0) for _ in batches)
+            return
+        with self._loaded(self._blocks[-1]):  # logits are large, so only those of one batch exist at a time
+            for batch in batches:
+                between()
+                yield self._forward(batch, values.pop(0), num_blocks - 1, num_blocks)
+
+    def _forward(self, batch: Batch, values: torch.Tensor, start: int, end: int) -> torch.Tensor:
+        """Pass a batch's tokens or hidden states through the blocks [start, end)."""
+        inputs = attention_inputs(batch.segments, dtype=self._absent.dtype, device=self._absent.device)
+        inputs["skips_lm_head"] = self._lm_head_form is not None
+        with torch.no_grad():
+            outputs: torch.Tensor = self._stage(values, start=start, end=end, **inputs)
+        return outputs
 
     def _read_on_demand(self) -> None:
         """Make the blocks, embeddings and head read their weights when they are called, and read the few others now."""

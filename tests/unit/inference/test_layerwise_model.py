@@ -70,6 +70,18 @@ def test_predictions_equal_those_of_the_whole_model(family, fragments, monkeypat
         torch.testing.assert_close(model.next_logits(ids), whole.next_logits(ids))
 
 
+def test_a_staged_model_whose_head_cannot_be_sliced_predicts_the_same():
+    run = replace(run_of("llama"), fragments=2)
+    held = build_held_model(run)
+    read = state_reader(held.layouts, [moved(state, tokens=1) for state in held.states.values()])
+    model = LayerwiseModel(run, dict(named_tensors(held.model)), read, CPU)
+    wanted = model.predict(BATCHES, 150, lambda: None)
+    model._lm_head_form = None
+    found = model.predict(BATCHES, 150, lambda: None)
+    torch.testing.assert_close(found.log_probs, wanted.log_probs)
+    assert not model.reads_between_blocks
+
+
 @pytest.fixture
 def weights(tmp_path):
     rows = write_rows(tmp_path / "rows.jsonl", [{"prompt": f"Is {n} fine?", "completion": " yes"} for n in range(60)])
