@@ -34,15 +34,16 @@ from swarm.host.hardware.memory import StageSize, Workload
 from swarm.host.hardware.write_budget import WriteBudget
 from swarm.host.spool import DiskSpool
 from swarm.model.specs import FragmentSpec, TensorSpec
+from swarm.network.wire.keys import Keypair
 from swarm.testing.faults.loop import StepLoop, play
 from swarm.testing.faults.network import Network
 from swarm.testing.faults.peer import STEP, Disk, Environment, Peer
-from swarm.testing.faults.scenario import KEYS
 from swarm.train.storage.autosave import Autosave
 from swarm.train.storage.disk_plan import plan_disk
 
 WIDTH = 4096
 ROUND_TOKENS = 1000
+KEYS = [Keypair(bytes([number]) * 32) for number in range(1, 33)]
 METHODS: dict[str, dict[str, Any]] = {
     "fine_tune": {"bits": 4},
     "lookahead": {"bits": 1, "long_run": True, "lookahead": True},
@@ -150,7 +151,7 @@ async def measure(loop: StepLoop, options: argparse.Namespace, folder: Path) -> 
 def main(argv: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--values", type=float, default=200, help="millions of values in the fragment (200)")
-    parser.add_argument("--peers", type=int, default=1, choices=range(1, len(KEYS) + 1))
+    parser.add_argument("--peers", type=int, default=1, choices=range(1, len(KEYS) + 1), metavar="1 to 32")
     parser.add_argument("--rounds", type=int, default=3, help="before the checkpoint (3)")
     parser.add_argument("--method", choices=METHODS, default="fine_tune")
     parser.add_argument("--level", choices=LEVELS, default="files", help="where the global state is")
