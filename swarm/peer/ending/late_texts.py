@@ -68,15 +68,20 @@ class LateTexts:
 
     def take(self) -> None:
         """At the owner, continue the run for the texts of newcomers, or say why it does not."""
-        alive = self._network.directory.alive() if self._is_owner else {}
+        if not self._is_owner:
+            return
+        obstacle = self._obstacle()
+        statuses = self._network.directory.alive()
+        if obstacle:  # a newcomer does not wait then, and can come and go between two calls
+            statuses |= self._network.directory.silent()
         late = {
-            one: status for one, status in alive.items() if one not in self._reported and self._is_late(one, status)
+            one: status for one, status in statuses.items() if one not in self._reported and self._is_late(one, status)
         }
         if not late:
             return
         names = ", ".join(sorted(printable(status.name) for status in late.values()))
         self._reported.update(late)
-        if obstacle := self._obstacle():
+        if obstacle:
             self._bus.emit(Warning(f"the text of {names} has come after the end. {obstacle}"))
             return
         self._network.run(self._list(late))
